@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lagging_cache_makes_a_second_key() {
+    fn a_lagging_cache_creates_a_second_key() {
         finds(
             Bug::TrustsCachedSecrets,
             Effect::Lag,

@@ -7,14 +7,14 @@
 #   json-file: 2 lines, 3 replaced bytes
 #   local: 1 lines, 0 replaced bytes
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'kill $(jobs -p); wait; rm -rf "$folder"' EXIT
-cd "$folder"
+dir=$(mktemp -d)
+trap 'kill $(jobs -p); wait; rm -rf "$dir"' EXIT
+cd "$dir"
 apt-get download -qq 'docker.io=20.10.24+*' 'containerd=1.6.20~*' 'runc=1.1.5+*' 'busybox-static=1:1.35.0-*' 2>/dev/null
 for package in *.deb; do dpkg -x "$package" .; done
-export PATH=$folder/usr/sbin:$folder/usr/bin:$PATH DOCKER_HOST=unix://$folder/socket
+export PATH=$dir/usr/sbin:$dir/usr/bin:$PATH DOCKER_HOST=unix://$dir/socket
 echo '{}' >config
-unshare --net dockerd --config-file config --host "$DOCKER_HOST" --data-root "$folder/data" --exec-root "$folder/run" --pidfile "$folder/pid" \
+unshare --net dockerd --config-file config --host "$DOCKER_HOST" --data-root "$dir/data" --exec-root "$dir/run" --pidfile "$dir/pid" \
   --containerd-namespace finding --bridge none --iptables=false --storage-driver vfs >log 2>&1 &
 for _ in $(seq 120); do docker version >/dev/null 2>&1 && break || sleep 0.5; done
 { printf '€%.0s' $(seq 6000) && printf '\nnext\n'; } >text

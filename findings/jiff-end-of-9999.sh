@@ -7,9 +7,9 @@
 #   Timestamp::MAX: 9999-12-30T22:00:00.999999999Z
 #   9999-12-31T23:59:59Z as a Timestamp: an error
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+cd "$dir"
 mkdir src
 cat >Cargo.toml <<'T'
 [package]

@@ -9,10 +9,10 @@
 #   "spec":{"defaulted":{"size":1},"nullable":{"size":1}}
 #   "spec":{"defaulted":{"size":9},"nullable":null}
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
-micromamba create --quiet --yes --prefix "$folder/tools" --channel conda-forge etcd=3 kubernetes-server=1.34.3 >/dev/null
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+cd "$dir"
+micromamba create --quiet --yes --prefix "$dir/tools" --channel conda-forge etcd=3 kubernetes-server=1.34.3 >/dev/null
 openssl req -x509 -nodes -subj /CN=x -keyout key -out crt 2>/dev/null
 echo secret,admin,admin,system:masters >tokens
 cat >inside <<'S'

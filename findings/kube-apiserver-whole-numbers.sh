@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# kube-apiserver 1.34.3: a definition's schema drops the fraction of a bound when the checked number is whole.
+# kube-apiserver 1.34.3: a CRD's schema drops the fraction of a bound when the checked number is whole.
 #
 # So `multipleOf: 0.5` refuses 1, and 1 is not below the exclusive maximum 1.5. A schema's default shows it without an object.
 # It needs root, for a network namespace. Seen:
@@ -8,10 +8,10 @@
 #   must be positive: 0
 #   should be less than 1
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
-micromamba create --quiet --yes --prefix "$folder/tools" --channel conda-forge etcd=3 kubernetes-server=1.34.3 >/dev/null
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+cd "$dir"
+micromamba create --quiet --yes --prefix "$dir/tools" --channel conda-forge etcd=3 kubernetes-server=1.34.3 >/dev/null
 openssl req -x509 -nodes -subj /CN=x -keyout key -out crt 2>/dev/null
 echo secret,admin,admin,system:masters >tokens
 cat >inside <<'S'

@@ -7,9 +7,9 @@
 #   default_retry=true: 2 requests, the caller gets 409
 #   default_retry=false: 1 requests, the caller gets 504
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+cd "$dir"
 mkdir src
 cat >Cargo.toml <<'T'
 [package]

@@ -7,9 +7,9 @@
 #   0.14.10: PKCS_ECDSA_P256_SHA256
 #   0.14.12: PKCS_ECDSA_P384_SHA384
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+cd "$dir"
 mkdir src
 cat >src/main.rs <<'R'
 fn main() {

@@ -6,9 +6,9 @@
 #   0.5.4: /users/:id for /users42: None
 #   0.6.0: /users/:id for /users42: Some(["42"])
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+cd "$dir"
 mkdir src
 cat >Cargo.toml <<'T'
 [package]

@@ -8,9 +8,9 @@
 #   X25519 first on both sides: secp384r1 FullWithHelloRetryRequest
 #   a server without secp384r1: X25519 Full
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+cd "$dir"
 mkdir src
 cat >Cargo.toml <<'T'
 [package]

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# wasmtime 48.0.12: `bindgen!` honours `wasmtime_crate` for an enum of WIT, but not for flags.
+# wasmtime 48.0.12: `bindgen!` honors `wasmtime_crate` for an enum of WIT, but not for flags.
 #
 # The option serves a crate that has wasmtime under another name, or through another crate. For flags the bindings call the macro `flags!`,
 # whose expansion always names a crate `wasmtime`. So one more type in the WIT file breaks the host's build. Seen:
@@ -7,9 +7,9 @@
 #   enum: builds
 #   flags: error[E0433]: cannot find module or crate `wasmtime` in this scope
 set -euo pipefail
-folder=$(mktemp -d)
-trap 'rm -rf "$folder"' EXIT
-cd "$folder"
+dir=$(mktemp -d)
+trap 'rm -rf "$dir"' EXIT
+cd "$dir"
 mkdir src
 cat >Cargo.toml <<'T'
 [package]

@@ -12,7 +12,7 @@ BENCHES = Path(__file__).resolve().parent.parent / "benches"
 ROWS = [
     ("starting a test API server", "etcd and kube-apiserver", "bench envtest", "every 2 ms: Coracle is faster#"),
     ("the same, polled as envtest does", "etcd and kube-apiserver", "bench envtest", "as by envtest: Coracle is faster#"),
-    ("one run of the search, on two threads", "starting that pair", "scripts/bench-search.sh DIR", "of a start: all processors#"),
+    ("one run of the search, on two threads", "starting that pair", "scripts/bench-search.sh DIR", "of a start: all CPUs#"),
     ("the same with mimalloc", "starting that pair", "scripts/bench-search.sh DIR", "of a start: .*?with mimalloc#"),
     ("one run of the search, on one thread", "starting that pair", "scripts/bench-search.sh DIR", "of a start: .*?one thread#"),
     ("requests to a WASI 0.2 service", "wasmtime serve", "bench wasm-http", "beside wasmtime serve, 0.2#"),
@@ -48,9 +48,9 @@ def chart(bars):
     for ratio in (0.1, 1, 10, 100, 1000):
         yield f'<path d="M{x(ratio)} 24V{bottom}" stroke="#ccc"/><text x="{x(ratio)}" y="17" text-anchor="middle">{ratio}×</text>'
     for index, (label, ratio) in enumerate(bars):
-        y, colour = 39 + 18 * index, "#2166ac" if ratio >= 1 else "#d6604d"
+        y, color = 39 + 18 * index, "#2166ac" if ratio >= 1 else "#d6604d"
         yield (f'<text x="380" y="{y + 4}" text-anchor="end">{escape(label)}</text>'
-               f'<path d="M{x(1)} {y}H{x(ratio)}" stroke="{colour}" stroke-width="12"/>'
+               f'<path d="M{x(1)} {y}H{x(ratio)}" stroke="{color}" stroke-width="12"/>'
                f'<text x="{x(max(ratio, 1)) + 5}" y="{y + 4}">{ratio:g}</text>')
     yield "</svg>\n"
 

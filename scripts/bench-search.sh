@@ -3,7 +3,7 @@
 #
 # The search is that of examples/search_test.rs for the correct operator, in a crate with the Cargo.toml of docs/guides/testing.md.
 # A start lasts until /readyz answers, as envtest waits for it. It needs etcd, kube-apiserver, openssl and curl on the path;
-# conda-forge has the first two in `etcd` and `kubernetes-server`. It reads processor times from Linux's /proc.
+# conda-forge has the first two in `etcd` and `kubernetes-server`. It reads CPU times from Linux's /proc.
 set -euo pipefail
 
 TOP=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -38,7 +38,7 @@ answers() {
   done
 }
 
-# Prints the wall and processor seconds of one start.
+# Prints the wall and CPU seconds of one start.
 start() {
   local began=$EPOCHREALTIME pid ticks=0
   rm -rf "$WORK/etcd"
@@ -57,18 +57,18 @@ start() {
   stop
 }
 
-# search [FLAG]: prints the wall and processor seconds of one run.
+# search [FLAG]: prints the wall and CPU seconds of one run.
 search() {
   local TIMEFORMAT='%R %U %S' times
   times=$({ time "$SEARCH" --correct "$@" >"$WORK/summary"; } 2>&1)
   awk -v runs="$(sed -n 's/.*no bug in \([0-9]*\) runs.*/\1/p' "$WORK/summary")" '{ print $1 / runs, ($2 + $3) / runs }' <<<"$times"
 }
 
-echo "wall and processor seconds of: a start, a run on all processors, a run on one thread, a run on all with mimalloc"
+echo "wall and CPU seconds of: a start, a run on all CPUs, a run on one thread, a run on all with mimalloc"
 for _ in 1 2 3 4 5; do
   { start && search && search --one-thread && SEARCH=${SEARCH}_mimalloc search; } >"$WORK/round"
   paste -s "$WORK/round" | tee -a "$WORK/rounds"
 done
 cat "$WORK/summary"
 median() { awk "{ print $1 }" "$WORK/rounds" | sort -g | sed -n 3p; }
-echo "runs in the time of a start: all processors $(median '$1 / $3'), one thread $(median '$1 / $5'), with mimalloc $(median '$1 / $7'), by processor time $(median '$2 / $6')"
+echo "runs in the time of a start: all CPUs $(median '$1 / $3'), one thread $(median '$1 / $5'), with mimalloc $(median '$1 / $7'), by CPU time $(median '$2 / $6')"

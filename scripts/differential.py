@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """differential.py CORACLE [REQUESTS [SEED]]: sends the same random requests to Coracle and to a real API server, and compares the answers.
 
-It generates definitions, CEL rules, custom objects, and sequences of writes by two managers. It compares the codes and the stored objects.
+It generates CRDs, CEL rules, custom objects, and sequences of writes by two managers. It compares the codes and the stored objects.
 It needs root, and `etcd`, `kube-apiserver`, `kubectl` and `openssl` on the path. All servers run in a network namespace without a route out.
 It fails on each difference that neither KNOWN nor RARE lists, and prints the smallest example of its kind.
 """
@@ -27,23 +27,23 @@ KNOWN = {
     r"Coracle: .*format int32 in": "Kubernetes 1.36 checks the range of int32, and 1.34 does not",
     r"Coracle: .*must be of type k8s-short-name": "Coracle checks this format, as Kubernetes documents it",
     r"Coracle 422.*Coracle: .*(must be of type (integer,)?string: \\\"|Unsupported value: -?\d)": "Coracle checks types and enums more strictly",
-    r"^definition.*int-or-string.*Kubernetes: .*default.*must be of type": "beside x-kubernetes-int-or-string, Coracle ignores `type` also for a default",
+    r"^CRD.*int-or-string.*Kubernetes: .*default.*must be of type": "beside x-kubernetes-int-or-string, Coracle ignores `type` also for a default",
     r"^apply.*preserve-unknown.*Coracle: .*field not declared": "below a node that preserves unknown fields, Kubernetes prunes where Coracle refuses",
     r"^apply.*(fieldManager[^\n]*(\{\}|\[\]).*before:|before:.*Kubernetes: [^\n]*null)": "an apply that empties a map or a list leaves null in 1.34, but not in 1.36.0",
     r'(other owners|Kubernetes 500).*"items": \{"x-kubernetes-preserve-unknown-fields": true\}, "x-kubernetes-list-type": "set"':
         "Coracle manages a set with maps or lists of no type as one value; Kubernetes refuses its apply",
-    r"^definition: Kubernetes 201.*Duplicate value": "Coracle checks a default's sets and map lists with the definition",
+    r"^CRD: Kubernetes 201.*Duplicate value": "Coracle checks a default's sets and map lists with the CRD",
     r"^rule.*[qQ]uantity\([^\n]*(substring|charAt)": "Kubernetes reads a sign, a point or a suffix without digits as the quantity 0",
     r'^apply.*\{"x-kubernetes-preserve-unknown-fields": true\}[^\n]*fieldManager[^\n]*": null':
         "both drop an applied null in a field of no type, but Kubernetes validates the object before, and Coracle the one that clients read",
     r'^apply: Kubernetes 200, Coracle 422.*Kubernetes: \{"content": \{\}.*Coracle: .*null': "Kubernetes removes a spec that an applied null empties; Coracle refuses",
     r"Coracle: .*boundary value must be of type integer": "Coracle refuses each integer whose bound is a fraction; Kubernetes takes some, such as a map's values",
-    r'^definition: Kubernetes 201.*"type": "object", [^{}]*"format".*Coracle: .*must be of type object': "Kubernetes takes a text for an object that has a format",
+    r'^CRD: Kubernetes 201.*"type": "object", [^{}]*"format".*Coracle: .*must be of type object': "Kubernetes takes a text for an object that has a format",
     r"Kubernetes 422, Coracle 20.*Kubernetes: [^\n]*\d\dt\d\d[^\n]*cannot parse": "Kubernetes stores a date-time in lower case, and then its rules cannot read it",
     r'other owners.*"items": \{"type": "array"[^\n]*"x-kubernetes-list-type": "set".*Kubernetes: [^\n]*"owners": \{\}': "Kubernetes drops all managers of an object with some sets of lists",
 }
 
-DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
+CRDS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 X = "x-kubernetes-"
 NAMES = ["a", "b", "c", "name"]
 TEXTS = ["", "a", "b", "ab", "A-1", "é€", "5", "50%", "a b", "a,b"]
@@ -321,7 +321,7 @@ def null_in_default(difference):
 
 def only_kubernetes_refuses(difference, is_known):
     """`is_known` gets each cause's message, the schemas on the way to its field, and the steps between them."""
-    if not difference.title.startswith("definition: Kubernetes 422, Coracle 201"):
+    if not difference.title.startswith("CRD: Kubernetes 422, Coracle 201"):
         return False
     for cause in causes(difference.real):
         way, steps = [difference.spec], re.findall(r"\.(?:properties\[(\w+)\]|([\w-]+))", cause.get("field", "").partition("properties[spec]")[2])
@@ -370,19 +370,19 @@ class Comparison:
         bodies = [body | {"metadata": old["metadata"]} if old and method == "PUT" else body for old in last]
         (code, real), (our_code, ours) = (server.send(method, path, body, kind) for server, body in zip(self.servers, bodies))
         self.codes[code] += 1
-        told = [answer.get("message") or stored(answer) for answer in (real, ours)]
+        results = [answer.get("message") or stored(answer) for answer in (real, ours)]
         if code != our_code:
-            message = re.sub(r'"[^"]*"|\S*[.\[/]\S*|\d+', "_", str(told[code < 300]).split(" is invalid: ")[-1].lstrip("[").split(", spec")[0])
+            message = re.sub(r'"[^"]*"|\S*[.\[/]\S*|\d+', "_", str(results[code < 300]).split(" is invalid: ")[-1].lstrip("[").split(", spec")[0])
             title = f"{what}: Kubernetes {code}, Coracle {our_code}: {message[-60:]!r}"
-        elif code < 300 and what != "definition" and told[0] != told[1]:
-            title = f"{what}: other {next(part for part in told[0] if told[0][part] != told[1][part])}"
+        elif code < 300 and what != "CRD" and results[0] != results[1]:
+            title = f"{what}: other {next(part for part in results[0] if results[0][part] != results[1][part])}"
         else:
             return code, (real, ours)
-        lines = {"input": context, "before": last[0] and stored(last[0]), "Kubernetes": told[0], "Coracle": told[1]}
-        shown = {name: line for name, line in lines.items() if line and (what != "definition" or name == "input" or isinstance(line, str))}
+        lines = {"input": context, "before": last[0] and stored(last[0]), "Kubernetes": results[0], "Coracle": results[1]}
+        shown = {name: line for name, line in lines.items() if line and (what != "CRD" or name == "input" or isinstance(line, str))}
         report = "\n  ".join([title] + [f"{name}: {json.dumps(line, ensure_ascii=False)}" for name, line in shown.items()])
         reason = next((reason for pattern, reason in KNOWN.items() if re.search(pattern, report, re.S)), None)
-        spec, sent = (context, None) if what == "definition" else (context[0], context[-1])
+        spec, sent = (context, None) if what == "CRD" else (context[0], context[-1])
         difference = Difference(title, spec, sent, last[0], real, ours)
         reason = reason or next((reason for explains, reason in RARE.items() if explains(difference)), None)
         self.counts[reason or title] += 1
@@ -391,11 +391,11 @@ class Comparison:
         return None, None
 
     def define(self, spec, query=""):
-        """Returns the new group, if both servers accept the definition."""
+        """Returns the new group, if both servers accept the CRD."""
         group = f"g{self.codes.total()}.example.test"
         version = {"name": "v1", "served": True, "storage": True, "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}}
         body = {"group": group, "scope": "Cluster", "names": {"plural": "things", "kind": "Thing"}, "versions": [version]}
-        code, _ = self.send("definition", spec, "POST", DEFINITIONS + query, {"metadata": {"name": f"things.{group}"}, "spec": body})
+        code, _ = self.send("CRD", spec, "POST", CRDS + query, {"metadata": {"name": f"things.{group}"}, "spec": body})
         return group if code == 201 else None
 
     def things(self, group):
@@ -436,7 +436,7 @@ class Comparison:
         groups = {self.define(spec := schema(pick([1, 2, 3]), "object")): spec for _ in range(40)}
         groups[self.define({"type": "object", "properties": rules})] = None
         groups.pop(None, None)
-        # Kubernetes delays each create in a definition's first five seconds, so these requests come in between.
+        # Kubernetes delays each create in a CRD's first five seconds, so these requests come in between.
         for _ in range(600):
             spec, word = copy.deepcopy(schema(pick([0, 1, 2]))), pick(list(MISPLACED))
             pick(list(nodes(spec)))[word] = pick(MISPLACED[word])
@@ -444,7 +444,7 @@ class Comparison:
         for group, spec in groups.items():
             self.writes(group, spec) if spec else self.evaluations(group, rules)
         for group in groups:
-            self.delete(f"{DEFINITIONS}/things.{group}")
+            self.delete(f"{CRDS}/things.{group}")
 
 
 def start(coracle, processes):
@@ -473,8 +473,8 @@ def main(coracle, requests=100_000, seed=None):
     coracle, processes, seed = os.path.abspath(coracle), [], int(seed or time.time())
     print(f"seed {seed}", flush=True)
     random.seed(seed)
-    with tempfile.TemporaryDirectory() as folder:
-        os.chdir(folder)
+    with tempfile.TemporaryDirectory() as directory:
+        os.chdir(directory)
         try:
             comparison = Comparison(start(coracle, processes))
             while comparison.codes.total() < int(requests):

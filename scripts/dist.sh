@@ -31,8 +31,8 @@ while (($#)); do
   shift
 done
 [[ $tag$binary ]] || fail "name a tag or --binary FILE; see scripts/dist.sh --help"
-[[ ! $deb ]] || command -v dpkg-shlibdeps >/dev/null || fail "the .deb needs dpkg-dev; install it, or say --no-deb"
-[[ ! $image ]] || docker version >/dev/null 2>&1 || fail "the image needs Docker Engine; start it, or say --no-image"
+[[ ! $deb ]] || command -v dpkg-shlibdeps >/dev/null || fail "the .deb needs dpkg-dev; install it, or pass --no-deb"
+[[ ! $image ]] || docker version >/dev/null 2>&1 || fail "the image needs Docker Engine; start it, or pass --no-image"
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -47,7 +47,7 @@ if [[ ! $binary ]]; then
   binary=$top/target/dist/coracle
 fi
 version=$("$binary" --version | cut -d' ' -f2)
-[[ ! $tag || ${tag#v} == "$version" ]] || fail "the tag is $tag, but the program's version is $version"
+[[ ! $tag || ${tag#v} == "$version" ]] || fail "the tag is $tag, but the binary's version is $version"
 name=coracle-$version-linux-$(uname -m)
 tree=$work/$name made=$work/made
 mkdir "$made"
@@ -58,7 +58,7 @@ archive() {
   install -D "$binary" "$tree/bin/coracle"
   mkdir -p "$share"/{doc/coracle/examples,bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
   cp -r "$work"/source/{README.md,CHANGELOG.md,LICENSE,docs} "$share/doc/coracle"
-  (cd "$work/source" && "$top/scripts/licences.py") >"$share/doc/coracle/THIRD-PARTY-LICENSES"
+  (cd "$work/source" && "$top/scripts/licenses.py") >"$share/doc/coracle/THIRD-PARTY-LICENSES"
   cp -r "$work/source/examples/web" "$share/doc/coracle/examples"
   if "$binary" help man >/dev/null 2>&1; then
     "$binary" man "$share/man/man1"
@@ -97,17 +97,17 @@ END
   dpkg-deb --root-owner-group -Zgzip -z6 --build "$root" "$made" >/dev/null
 }
 
-# The image has the binary, its libraries, and the public certificate authorities for pulls from registries.
+# The image has the binary, its libraries, and the public CA certificates for pulls from registries.
 scratch() {
-  local root=$work/image/root library authorities=(/usr/share/ca-certificates/mozilla/*.crt)
+  local root=$work/image/root library ca_files=(/usr/share/ca-certificates/mozilla/*.crt)
   install -D "$binary" "$root/usr/bin/coracle"
   install -m 644 -Dt "$root/usr/share/doc/coracle" "$tree"/share/doc/coracle/*LICENSE*
   for library in $(ldd "$binary" | grep -o '/[^ ]*'); do install -D "$library" "$root$library"; done
   mkdir -p "$root"/{etc/ssl/certs,tmp} "$work/image/home/data"
   chmod 1777 "$root/tmp"
-  # The machine's own bundle may hold private authorities.
-  [[ -f ${authorities[0]} ]] || fail "the image needs the package ca-certificates; install it, or say --no-image"
-  cat "${authorities[@]}" >"$root/etc/ssl/certs/ca-certificates.crt"
+  # The machine's own bundle may hold private CAs.
+  [[ -f ${ca_files[0]} ]] || fail "the image needs the package ca-certificates; install it, or pass --no-image"
+  cat "${ca_files[@]}" >"$root/etc/ssl/certs/ca-certificates.crt"
   cat >"$work/image/Dockerfile" <<'END'
 FROM scratch
 COPY root/ /

@@ -23,15 +23,15 @@ def contents(path):
 copy = Path(sys.argv[1])
 listed = subprocess.check_output(["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"])
 files = {Path(name) for name in os.fsdecode(listed).split("\0") if os.path.lexists(name)}
-folders = {folder for file in files for folder in file.parents}
+directories = {parent for file in files for parent in file.parents}
 # Cargo watches only the settings that clippy has read, so it would miss a new file of them.
 anew = "--anew" in sys.argv[2:] or any(file.name.endswith("clippy.toml") and not (copy / file).exists() for file in files)
 
-# Children come before their folder. A removal renews the folder's time, which `rerun-if-changed` notices.
+# Children come before their directory. A removal renews the directory's time, which `rerun-if-changed` notices.
 for path in sorted(copy.rglob("*"), reverse=True):
     name = path.relative_to(copy)
     if path.is_dir() and not path.is_symlink():
-        if name not in folders:
+        if name not in directories:
             path.rmdir()
     elif anew or name not in files or contents(path) != contents(name):
         path.unlink()

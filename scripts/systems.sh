@@ -46,7 +46,7 @@ C
 LIB=/usr/aarch64-linux-gnu/lib
 case $EMULATOR in
   wine) start_wine; RUN=(wine) PLATFORM=windows/amd64 DRIVE=Z: DATA=$WINEPREFIX/drive_c/users/$(id -un)/AppData/Local/coracle ;;
-  # qemu keeps memory for each address that was ever mapped, so `-R` bounds them. With `-L` it would redirect the path `/`.
+  # qemu keeps memory for each address that was ever mapped, so `-R` limits them. With `-L` it would redirect the path `/`.
   qemu) RUN=(qemu-aarch64 -R 256G -cpu cortex-a72 "$LIB/ld-linux-aarch64.so.1" --library-path "$LIB") PLATFORM=linux/arm64 DRIVE= DATA=$WORK/.local/share/coracle ;;
   linux) RUN=() PLATFORM=linux/amd64 DRIVE= DATA=$WORK/.local/share/coracle ;;
 esac
@@ -144,7 +144,7 @@ tour() {
   kubectl set image "$WEB" express-api-container=coracle.dev/examples/web:v2
   kubectl rollout status "$WEB" --timeout 10m | tail -n 1
   shows 'express-api v2' get http://127.0.0.1:30080
-  # A trap must end only its request.
+  # A trap must fail only its request.
   shows '^5..$' get --output /dev/null --write-out '%{http_code}' http://127.0.0.1:30080/crash
   password wrong
   shows 'password authentication failed' coracle why "$WEB"

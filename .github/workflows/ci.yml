@@ -65,7 +65,7 @@ jobs:
           cargo build --locked --profile dist --package coracle-cli --features descriptions --target "$TARGET"
           cp "target/$TARGET/dist/$PROGRAM" .
           test "v$("./$PROGRAM" --version | cut -d' ' -f2)" = "$GITHUB_REF_NAME"
-          python3 scripts/licences.py "$TARGET" >THIRD-PARTY-LICENSES
+          python3 scripts/licenses.py "$TARGET" >THIRD-PARTY-LICENSES
           tar -czf "coracle-$GITHUB_REF_NAME-$TARGET.tar.gz" "$PROGRAM" ./*LICENSE* ./*.md docs examples/web
       - uses: actions/upload-artifact@v4
         with:

@@ -287,13 +287,13 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
     );
     report.figure("HTTP through the API's proxy", proxied, "µs", Target::None);
     report.figure(
-        "pooled calls for each processor second, beside the proxy",
+        "pooled calls for each CPU second, beside the proxy",
         proxied / own,
         "times",
         Target::AtLeast(10.0),
     );
     report.figure(
-        "their processor time beside bare wasmtime",
+        "their CPU time beside bare wasmtime",
         own / bare_export,
         "times",
         Target::AtMost(3.0),

@@ -87,7 +87,7 @@ pub(crate) fn run<T: DeserializeOwned>(cluster: &Cluster, work: Work) -> anyhow:
     child
         .stdin
         .take()
-        .context("the client has an input")?
+        .context("the client's stdin is piped")?
         .write_all(&serde_json::to_vec(&order)?)?;
     let output = child.wait_with_output()?;
     ensure!(output.status.success(), "the client failed");
@@ -95,10 +95,7 @@ pub(crate) fn run<T: DeserializeOwned>(cluster: &Cluster, work: Work) -> anyhow:
 }
 
 /// The client's entry point. Reads the work from stdin and writes the result to stdout.
-#[expect(
-    clippy::print_stdout,
-    reason = "its answer to the process that started it"
-)]
+#[expect(clippy::print_stdout, reason = "the reply to the parent process")]
 pub fn main() -> anyhow::Result<()> {
     let mut text = Vec::new();
     std::io::stdin().read_to_end(&mut text)?;
@@ -107,13 +104,13 @@ pub fn main() -> anyhow::Result<()> {
         .worker_threads(2)
         .enable_all()
         .build()?;
-    let answer = runtime.block_on(async {
+    let response = runtime.block_on(async {
         anyhow::Ok(match order.work.clone() {
             Work::Creates(creates) => serde_json::to_string(&create(&order, creates).await?)?,
             Work::Reads(reads) => serde_json::to_string(&read(&order, &reads).await?)?,
         })
     })?;
-    println!("{answer}");
+    println!("{response}");
     Ok(())
 }
 

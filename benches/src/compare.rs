@@ -183,7 +183,9 @@ async fn install_operator(api: &Api) -> anyhow::Result<()> {
             .err()
             .map(|error| error.to_string());
         ensure!(
-            refusal.as_ref().is_some_and(|why| why.contains("operator")),
+            refusal
+                .as_ref()
+                .is_some_and(|reason| reason.contains("operator")),
             "a write of {resource}: {refusal:?}"
         );
     }

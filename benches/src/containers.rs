@@ -32,7 +32,7 @@ const BUSYBOX: &str = "/bin/busybox";
 pub(crate) const NAMESPACE: &str = "/api/v1/namespaces/default/pods";
 const STARTS: usize = 20;
 const PODS: usize = 100;
-const PATIENCE: Duration = Duration::from_mins(5);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Runs the selected parts.
 pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
@@ -81,22 +81,22 @@ pub(crate) fn one_node(directory: &Path, socket: &Path) -> anyhow::Result<(Membe
 
 /// Builds a busybox image with the applets that the bench uses.
 pub(crate) fn image() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let bin = folder.path().join("bin");
+    let directory = tempfile::tempdir()?;
+    let bin = directory.path().join("bin");
     std::fs::create_dir(&bin)?;
     std::fs::copy(BUSYBOX, bin.join("busybox"))
-        .context("there is no /bin/busybox; Debian has it in busybox-static")?;
+        .context("/bin/busybox is missing (Debian: busybox-static)")?;
     for applet in ["sh", "sleep"] {
         std::os::unix::fs::symlink("busybox", bin.join(applet))?;
     }
-    import(folder.path(), IMAGE)
+    import(directory.path(), IMAGE)
 }
 
 /// Imports a directory into the Engine as an image.
-pub(crate) fn import(folder: &Path, name: &str) -> anyhow::Result<()> {
+pub(crate) fn import(directory: &Path, name: &str) -> anyhow::Result<()> {
     let mut tar = Command::new("tar")
         .arg("-C")
-        .arg(folder)
+        .arg(directory)
         .args(["-c", "."])
         .stdout(Stdio::piped())
         .spawn()?;
@@ -249,10 +249,10 @@ pub(crate) async fn ready(pods: &mut Watch, name: &str, count: usize) -> anyhow:
             }
         }
     };
-    let waited = tokio::time::timeout(PATIENCE, waiting).await;
+    let waited = tokio::time::timeout(TIMEOUT, waiting).await;
     waited.with_context(|| {
         format!(
-            "{} of {count} pods {name} are ready; the last news: {last}",
+            "{} of {count} pods {name} are ready; last event: {last}",
             done.len()
         )
     })??;

@@ -18,7 +18,7 @@ use crate::{Report, Target};
 const WATCHED: Duration = Duration::from_secs(10);
 /// How long a busy loop runs before it is measured.
 const WARM_UP: Duration = Duration::from_secs(1);
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const IMAGE: &str = "example.com/spin:1";
 const SPIN: &str =
     r#"(module (memory (export "memory") 1) (func (export "_start") (loop $again (br $again))))"#;
@@ -77,7 +77,7 @@ pub(crate) async fn limits(report: &mut Report) -> anyhow::Result<()> {
         let what = format!("a busy loop limited to {limit}m, over ten seconds: off by");
         report.figure(&what, off(used, limit), "%", Target::AtMost(5.0));
         report.figure(
-            "  processor time of the other threads",
+            "  CPU time of the other threads",
             beside * 1e3,
             "ms/s",
             Target::None,
@@ -97,7 +97,7 @@ async fn idle(report: &mut Report) -> anyhow::Result<()> {
     tokio::time::sleep(WATCHED / 4).await;
     let used = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();
     report.figure(
-        "processor time while no guest runs",
+        "CPU time while no guest runs",
         used * 1e3,
         "ms/s",
         Target::None,
@@ -133,9 +133,9 @@ async fn work(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Resul
     let succeeded = format!("metadata.name={name},status.phase=Succeeded");
     let started = Instant::now();
     send(cluster, post(PODS, pod)).await?;
-    while count(cluster, PODS, ("fieldSelector", succeeded.as_str())).await? == 0 {
+    while count(cluster, PODS, Some(succeeded.as_str())).await? == 0 {
         ensure!(
-            started.elapsed() < PATIENCE,
+            started.elapsed() < TIMEOUT,
             "the pod {name} has not succeeded"
         );
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -160,7 +160,7 @@ fn pod(name: &str, resources: &Value) -> Value {
 async fn spin(cluster: &Cluster, name: &str, resources: &Value) -> anyhow::Result<()> {
     send(cluster, post(PODS, pod(name, resources))).await?;
     Ok(cluster
-        .wait_for(&format!("pod/{name}"), "Ready", PATIENCE)
+        .wait_for(&format!("pod/{name}"), "Ready", TIMEOUT)
         .await?)
 }
 
@@ -179,7 +179,7 @@ async fn used(
     .await?;
     tokio::time::sleep(WARM_UP).await;
     let cpu = clock()?;
-    let others = CpuTime::beside_spinning()?;
+    let others = CpuTime::without_spinning_guests()?;
     let started = Instant::now();
     tokio::time::sleep(WATCHED).await;
     let used = cpu.used()?.as_secs_f64() / started.elapsed().as_secs_f64();

@@ -11,14 +11,14 @@ use crate::objects::{get, send};
 use crate::report::CpuTime;
 use crate::{Report, Target};
 
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 /// Each field has three rules.
 const FIELDS: usize = 10;
 const OBJECTS: usize = 1_000;
 const ROUNDS: usize = 5;
 const COUNT: usize = 1_000;
 const GROUPS: usize = 100;
-const PATIENCE: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 /// Runs both measurements on in-memory clusters. The CRDs come first, while the allocator has no
 /// freed memory to reuse.
@@ -27,7 +27,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     requests(report).await
 }
 
-fn definition(number: usize, spec: &Value) -> Value {
+fn crd(number: usize, spec: &Value) -> Value {
     let group = format!("g{}.example.com", number % GROUPS);
     let plural = format!("widget{number}s");
     let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}});
@@ -72,7 +72,7 @@ async fn requests(report: &mut Report) -> anyhow::Result<()> {
         json!({"type": "object", "properties": properties, "x-kubernetes-validations": rules});
     let cluster = Cluster::builder()
         .nodes(0)
-        .crd(definition(0, &spec))
+        .crd(crd(0, &spec))
         .start()
         .await?;
     let kinds = [
@@ -114,7 +114,7 @@ async fn requests(report: &mut Report) -> anyhow::Result<()> {
     }
     let [plain, custom] = used.map(|used| used.as_secs_f64() * 1e6 / (ROUNDS * OBJECTS) as f64);
     report.figure(
-        "create, get and patch of a ConfigMap, processor time",
+        "create, get and patch of a ConfigMap, CPU time",
         plain,
         "µs",
         Target::None,
@@ -149,24 +149,20 @@ async fn many(report: &mut Report) -> anyhow::Result<()> {
     let before = resident()?;
     let started = Instant::now();
     for number in 0..COUNT {
-        send(
-            &cluster,
-            request(Method::Post, DEFINITIONS, &definition(number, &spec)),
-        )
-        .await?;
+        send(&cluster, request(Method::Post, CRDS, &crd(number, &spec))).await?;
     }
     for number in 0..COUNT {
         cluster
             .wait_for(
                 &format!("crd/widget{number}s.g{}.example.com", number % GROUPS),
                 "Established",
-                PATIENCE,
+                TIMEOUT,
             )
             .await?;
     }
-    let size = definition(0, &spec).to_string().len() / 1000;
+    let size = crd(0, &spec).to_string().len() / 1000;
     report.time(
-        &format!("1,000 definitions of {size} KB established"),
+        &format!("1,000 CRDs of {size} KB established"),
         started.elapsed(),
         Target::AtMost(5000.0),
     );

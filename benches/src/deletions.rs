@@ -56,13 +56,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         ),
     ] {
         create_pods(&cluster, COUNT, &json!({})).await?;
-        until_count(
-            &cluster,
-            PODS,
-            ("fieldSelector", "status.phase!=Running"),
-            0,
-        )
-        .await?;
+        until_count(&cluster, PODS, Some("status.phase!=Running"), 0).await?;
         // Let the Events about the pods' start be written first.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let time = deleted(&cluster, grace).await?;
@@ -80,7 +74,7 @@ async fn deleted(cluster: &Cluster, grace: Option<u32>) -> anyhow::Result<Durati
     }
     let gone = async {
         send(cluster, request).await?;
-        until_count(cluster, PODS, ("", ""), 0).await
+        until_count(cluster, PODS, None, 0).await
     };
     let (time, result) = timed(gone).await;
     result?;
@@ -93,8 +87,8 @@ async fn empty_namespaces(cluster: &Cluster, report: &mut Report) -> anyhow::Res
         let path = format!("{NAMESPACES}/bench-{number}");
         let namespace = json!({"metadata": {"name": format!("bench-{number}")}});
         send(cluster, post(NAMESPACES, namespace)).await?;
-        until_count(cluster, &format!("{path}/serviceaccounts"), ("", ""), 1).await?;
-        until_count(cluster, &format!("{path}/configmaps"), ("", ""), 1).await?;
+        until_count(cluster, &format!("{path}/serviceaccounts"), None, 1).await?;
+        until_count(cluster, &format!("{path}/configmaps"), None, 1).await?;
         let gone = async {
             send(
                 cluster,

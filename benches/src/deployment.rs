@@ -62,7 +62,7 @@ pub async fn measure(report: &mut Report, target: &Path) -> anyhow::Result<()> {
             ),
         )
         .await?;
-        until_count(&cluster, PODS, ("", ""), 1000).await
+        until_count(&cluster, PODS, None, 1000).await
     };
     let (time, result) = timed(thousand).await;
     result?;
@@ -90,7 +90,7 @@ pub async fn measure(report: &mut Report, target: &Path) -> anyhow::Result<()> {
         ),
     )
     .await?;
-    until_count(&cluster, PODS, ("", ""), 1000).await?;
+    until_count(&cluster, PODS, None, 1000).await?;
     report.time(
         "  the same with 100 fake nodes that run them meanwhile",
         started.elapsed(),
@@ -100,7 +100,7 @@ pub async fn measure(report: &mut Report, target: &Path) -> anyhow::Result<()> {
         .wait_for("deployment/thousand", "readyReplicas=1000", WAIT)
         .await?;
     report.time("  all of them Ready", started.elapsed(), Target::None);
-    report.time("  the processor time of it all", cpu.used()?, Target::None);
+    report.time("  the CPU time of it all", cpu.used()?, Target::None);
     cluster.shutdown().await;
     Ok(())
 }
@@ -138,5 +138,5 @@ async fn remove(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     let request = Request::new(Method::Delete, path, UserInfo::default())
         .query("propagationPolicy", "Background");
     send(cluster, request).await?;
-    until_count(cluster, PODS, ("", ""), 0).await
+    until_count(cluster, PODS, None, 0).await
 }

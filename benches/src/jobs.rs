@@ -18,7 +18,7 @@ use crate::{Report, Target, containers, wasm};
 const JOBS: &str = "/apis/batch/v1/namespaces/default/jobs";
 /// The number of Jobs that are timed in sequence.
 const RUNS: usize = 20;
-const PATIENCE: Duration = Duration::from_mins(5);
+const TIMEOUT: Duration = Duration::from_mins(5);
 /// How long allocators get to release the memory used during startup.
 const MEMORY_RELEASE: Duration = Duration::from_secs(5);
 
@@ -146,7 +146,7 @@ impl Side {
 
 async fn until(jobs: &mut Watch, name: &str, is_reached: fn(&Value) -> bool) -> anyhow::Result<()> {
     loop {
-        let job = tokio::time::timeout(PATIENCE, jobs.next())
+        let job = tokio::time::timeout(TIMEOUT, jobs.next())
             .await
             .with_context(|| format!("Job {name} is stuck"))??;
         if job["metadata"]["name"] == name && is_reached(&job["status"]) {

@@ -143,17 +143,17 @@ impl Node {
             target,
         );
         report.time(
-            "  the node's processor time until then",
+            "  the node's CPU time until then",
             process_cpu(pid)?.saturating_sub(cpu),
             Target::None,
         );
         sleep(Duration::from_secs(1)).await;
-        until("the code is optimised", async || {
+        until("the code is optimized", async || {
             (!self.compiles()).then_some(())
         })
         .await?;
         report.time(
-            "  the same until the code is optimised",
+            "  the same until the code is optimized",
             process_cpu(pid)?.saturating_sub(cpu),
             Target::None,
         );

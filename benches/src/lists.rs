@@ -45,7 +45,10 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     report.time("LIST of 5,000 pods as a Table", time, Target::AtMost(60.0));
 
     let (time, size) = list(&cluster, get(PODS).query("labelSelector", "app=other")).await?;
-    ensure!(size < 1000, "a selector of nothing gave {size} bytes");
+    ensure!(
+        size < 1000,
+        "a selector that matches nothing returned {size} bytes"
+    );
     report.time(
         "LIST of 5,000 pods, label-selected to nothing",
         time,
@@ -94,6 +97,6 @@ fn outside(
     let cpu = cpu.used()? / u32::try_from(RUNS)?;
     ensure!(size > 2_000_000, "the list has {size} bytes only");
     report.time(what, median(times), Target::AtMost(target));
-    report.time("  the server's processor time for each", cpu, Target::None);
+    report.time("  the server's CPU time for each", cpu, Target::None);
     Ok(())
 }

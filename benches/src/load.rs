@@ -19,7 +19,7 @@ use crate::client::{self, Order, Version, Work};
 /// The size of a value, in bytes.
 const VALUE: usize = 1 << 10;
 /// How long a single request may take.
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 /// The number of attempts for a write while there is no leader, and the delay between them.
 const TRIES: u32 = 1000;
 const RETRY: Duration = Duration::from_millis(5);
@@ -159,9 +159,9 @@ impl Api {
         path: &str,
         body: &Value,
     ) -> anyhow::Result<Bytes> {
-        let answer = async { self.connect().await?.bytes(method, path, body).await };
-        let answer = tokio::time::timeout(PATIENCE, answer).await;
-        answer.with_context(|| format!("{method} {path} is not answered within {PATIENCE:?}"))?
+        let response = async { self.connect().await?.bytes(method, path, body).await };
+        let response = tokio::time::timeout(TIMEOUT, response).await;
+        response.with_context(|| format!("{method} {path} timed out after {TIMEOUT:?}"))?
     }
 
     /// Watches the objects at a path, or only the named one, starting with the existing ones.
@@ -170,17 +170,17 @@ impl Api {
         let only = name
             .map(|name| format!("&fieldSelector=metadata.name%3D{name}"))
             .unwrap_or_default();
-        let answer = connection
+        let response = connection
             .ask("GET", &format!("{path}?watch=true{only}"), String::new())
             .await?;
         ensure!(
-            answer.status().is_success(),
+            response.status().is_success(),
             "a watch of {path}: {}",
-            answer.status()
+            response.status()
         );
         Ok(Watch {
             _connection: connection,
-            body: answer.into_body(),
+            body: response.into_body(),
             read: BytesMut::new(),
         })
     }
@@ -220,13 +220,13 @@ impl ApiConnection {
         } else {
             body.to_string()
         };
-        let (status, answer) = self.send(method, path, text).await?;
+        let (status, reply) = self.send(method, path, text).await?;
         ensure!(
             status.is_success(),
             "{method} {path}: {status}: {}",
-            String::from_utf8_lossy(&answer)
+            String::from_utf8_lossy(&reply)
         );
-        Ok(answer)
+        Ok(reply)
     }
 
     async fn send(
@@ -260,7 +260,7 @@ impl ApiConnection {
             r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}"}},"data":{{"value":"{value}"}}}}"#
         );
         for _ in 0..TRIES {
-            let (status, answer) = self
+            let (status, reply) = self
                 .send(
                     "POST",
                     "/api/v1/namespaces/default/configmaps",
@@ -274,11 +274,11 @@ impl ApiConnection {
             ensure!(
                 status == http::StatusCode::SERVICE_UNAVAILABLE,
                 "{status}: {}",
-                String::from_utf8_lossy(&answer)
+                String::from_utf8_lossy(&reply)
             );
             tokio::time::sleep(RETRY).await;
         }
-        bail!("nobody leads")
+        bail!("there is no leader")
     }
 }
 
@@ -348,7 +348,7 @@ impl Writes for EtcdConnection {
             .trailers()
             .and_then(|trailers| trailers.get("grpc-status"))
             .context("no grpc-status")?;
-        ensure!(status == "0", "etcd answers {status:?}");
+        ensure!(status == "0", "etcd returned {status:?}");
         Ok(())
     }
 }

@@ -23,7 +23,7 @@ const OBJECTS: usize = 100_000;
 const KILLS: usize = 100;
 const IDLE: Duration = Duration::from_mins(1);
 /// The timeout for every wait.
-const PATIENCE: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 /// How a member is started.
@@ -73,10 +73,7 @@ struct Started {
 
 /// The member's entry point. Reads its configuration from stdin, prints one line once it is
 /// running, and runs until it is killed.
-#[expect(
-    clippy::print_stdout,
-    reason = "its answer to the process that started it"
-)]
+#[expect(clippy::print_stdout, reason = "the reply to the parent process")]
 pub fn main() -> anyhow::Result<()> {
     // `RUST_LOG=coracle=info` shows slow steps, slow syncs and changes of the leader.
     let filter = tracing_subscriber::EnvFilter::from_default_env();
@@ -128,7 +125,7 @@ pub fn main() -> anyhow::Result<()> {
         if let Some(address) = order.extras.ingress {
             builder = builder.ingress_http(address);
         }
-        let cluster = builder.start_timeout(PATIENCE).start().await?;
+        let cluster = builder.start_timeout(TIMEOUT).start().await?;
         let started = Started {
             address: cluster.address().context("it listens")?,
             token: cluster.token(),
@@ -196,10 +193,10 @@ impl Member {
         child
             .stdin
             .as_mut()
-            .context("it has an input")?
+            .context("stdin is piped")?
             .write_all(&text)?;
         let mut line = String::new();
-        BufReader::new(child.stdout.as_mut().context("it has an output")?).read_line(&mut line)?;
+        BufReader::new(child.stdout.as_mut().context("stdout is piped")?).read_line(&mut line)?;
         let started = serde_json::from_str(&line).context("a member did not start")?;
         Ok(Self {
             name,
@@ -237,7 +234,7 @@ impl Member {
     }
 
     /// The address and token for joining this member's cluster.
-    pub(crate) async fn door(&self) -> anyhow::Result<(String, String)> {
+    pub(crate) async fn join_credentials(&self) -> anyhow::Result<(String, String)> {
         let made = self
             .api()
             .json("POST", "/coracle/v1/tokens", &json!({}))
@@ -279,7 +276,7 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
     let directory = tempfile::tempdir()?;
     let mut members = three(directory.path(), &<[Extras; 3]>::default()).await?;
     if wanted("members-writes") {
-        beside_etcd(report, &members, directory.path()).await?;
+        versus_etcd(report, &members, directory.path()).await?;
     }
     if wanted("members-idle") {
         idle(report, &members).await?;
@@ -296,7 +293,7 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
     Ok(())
 }
 
-async fn beside_etcd(
+async fn versus_etcd(
     report: &mut Report,
     members: &[Member],
     directory: &Path,
@@ -362,7 +359,7 @@ async fn writes(target: &impl Load) -> anyhow::Result<Vec<(usize, Measured)>> {
 
 pub(crate) async fn three(directory: &Path, extras: &[Extras; 3]) -> anyhow::Result<Vec<Member>> {
     let members = joined(directory, extras).await?;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let list = members[0]
             .api()
@@ -394,7 +391,7 @@ pub(crate) async fn joined(directory: &Path, extras: &[Extras]) -> anyhow::Resul
             extras,
         )?;
         if door.is_none() {
-            door = Some(member.door().await?);
+            door = Some(member.join_credentials().await?);
         }
         members.push(member);
     }
@@ -403,7 +400,7 @@ pub(crate) async fn joined(directory: &Path, extras: &[Extras]) -> anyhow::Resul
 
 /// Returns the index of the leader among the running members.
 pub(crate) async fn leader(members: &[Member]) -> anyhow::Result<usize> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         for member in members {
             let Ok(list) = member
@@ -426,7 +423,7 @@ pub(crate) async fn leader(members: &[Member]) -> anyhow::Result<usize> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    bail!("nobody leads")
+    bail!("there is no leader")
 }
 
 /// Measures one idle minute.
@@ -457,7 +454,7 @@ async fn idle(report: &mut Report, members: &[Member]) -> anyhow::Result<()> {
         written += bytes - bytes_before;
     }
     report.figure(
-        "an idle cluster for a minute: processor of the busiest member",
+        "an idle cluster for a minute: CPU of the busiest member",
         most * 100.0,
         "%",
         Target::AtMost(1.0),
@@ -539,8 +536,8 @@ pub(crate) async fn kill_leader(members: &mut [Member], kill: usize) -> anyhow::
     members[lost].kill();
     for attempt in 0.. {
         ensure!(
-            started.elapsed() < PATIENCE,
-            "nobody leads after {kill} kills"
+            started.elapsed() < TIMEOUT,
+            "there is no leader after {kill} kills"
         );
         let name = format!("after-{kill}-{attempt}");
         let written = tokio::time::timeout(Duration::from_secs(2), connection.create(&name)).await;

@@ -1,5 +1,5 @@
 //! The cost of the cluster's network. It compares a Service port with HAProxy and with no proxy. It
-//! also measures the DNS, and endpoint updates of a thousand Services. Nothing here needs Docker or
+//! also measures DNS, and endpoint updates for a thousand Services. Nothing here needs Docker or
 //! root.
 
 pub(crate) mod relay;
@@ -37,11 +37,11 @@ const ROUNDS: usize = 3;
 const SERVICES: usize = 1_000;
 const ENDPOINTS: usize = 10;
 const CHANGES: usize = 50;
-const QUESTIONS: usize = 400_000;
+const QUERIES: usize = 400_000;
 /// The number of paced queries, and their rate per second. Each query has a unique ID.
 const PACED: usize = u16::MAX as usize;
 const PACED_RATE: f64 = 10_000.0;
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Runs the selected parts.
 pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyhow::Result<()> {
@@ -62,7 +62,7 @@ pub async fn measure(report: &mut Report, wanted: impl Fn(&str) -> bool) -> anyh
             proxy(report, &member.api(), directory.path()).await?;
         }
         if wanted("network-dns") {
-            let dns = extras.dns.context("it was asked for")?;
+            let dns = extras.dns.context("it was requested")?;
             dns_rate(report, &member, dns)?;
         }
     }
@@ -99,7 +99,7 @@ pub(crate) async fn backend_with(
             let _ = stream.set_nodelay(true);
             let tls = tls.clone();
             tokio::spawn(async move {
-                let answer = hyper::service::service_fn(|_| async {
+                let response = hyper::service::service_fn(|_| async {
                     Ok::<_, std::convert::Infallible>(http::Response::new(Full::new(
                         Bytes::from_static(b"hello"),
                     )))
@@ -108,13 +108,13 @@ pub(crate) async fn backend_with(
                 match tls {
                     Some(tls) => {
                         server
-                            .serve_connection(TokioIo::new(tls.accept(stream).await?), answer)
+                            .serve_connection(TokioIo::new(tls.accept(stream).await?), response)
                             .await
                     }
                     None => {
                         server
                             .http1_only()
-                            .serve_connection(TokioIo::new(stream), answer)
+                            .serve_connection(TokioIo::new(stream), response)
                             .await
                     }
                 }
@@ -188,7 +188,7 @@ pub(crate) fn haproxy(
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn()
-        .context("HAProxy cannot be started; Debian has it in haproxy")?;
+        .context("cannot start HAProxy (Debian: haproxy)")?;
     Ok((Proxy(child), listen))
 }
 
@@ -252,9 +252,12 @@ pub(crate) fn middle(mut measured: Vec<Measured>) -> Measured {
 }
 
 async fn until_open(address: SocketAddr) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while TcpStream::connect(address).await.is_err() {
-        ensure!(Instant::now() < deadline, "nobody listens at {address}");
+        ensure!(
+            Instant::now() < deadline,
+            "nothing is listening on {address}"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     Ok(())
@@ -300,14 +303,14 @@ pub(crate) async fn requests_to(
                     let request = http::Request::get("/")
                         .header("host", "bench")
                         .body(Empty::new())?;
-                    let answer = sender
+                    let response = sender
                         .send_request(request)
                         .await?
                         .into_body()
                         .collect()
                         .await?
                         .to_bytes();
-                    ensure!(&answer[..] == b"hello", "another answer");
+                    ensure!(&response[..] == b"hello", "unexpected response");
                     times.push(began.elapsed());
                 }
                 anyhow::Ok(times)
@@ -349,7 +352,7 @@ fn last_bytes(packet: &[u8], question: usize) -> Option<Vec<u8>> {
 /// Measures pipelined queries of several clients, and then paced queries at a busy node's rate.
 fn dns_rate(report: &mut Report, member: &Member, dns: SocketAddr) -> anyhow::Result<()> {
     const CLIENTS: usize = 2;
-    const ON_THE_WAY: usize = 16;
+    const IN_FLIGHT: usize = 16;
     let before = member.cpu()?;
     let started = Instant::now();
     let asking: Vec<_> = (0..CLIENTS)
@@ -360,11 +363,11 @@ fn dns_rate(report: &mut Report, member: &Member, dns: SocketAddr) -> anyhow::Re
                 socket.set_read_timeout(Some(Duration::from_secs(2)))?;
                 let mut packet = question("kubernetes.default.svc.cluster.local");
                 let mut sent = vec![Instant::now(); usize::from(u16::MAX) + 1];
-                let mut times = Vec::with_capacity(QUESTIONS / CLIENTS);
+                let mut times = Vec::with_capacity(QUERIES / CLIENTS);
                 let mut next = 0_usize;
                 let mut buffer = [0; 512];
-                while times.len() < QUESTIONS / CLIENTS {
-                    while next < QUESTIONS / CLIENTS && next - times.len() < ON_THE_WAY {
+                while times.len() < QUERIES / CLIENTS {
+                    while next < QUERIES / CLIENTS && next - times.len() < IN_FLIGHT {
                         let id = next as u16;
                         packet[..2].copy_from_slice(&id.to_be_bytes());
                         sent[usize::from(id)] = Instant::now();
@@ -373,10 +376,10 @@ fn dns_rate(report: &mut Report, member: &Member, dns: SocketAddr) -> anyhow::Re
                     }
                     let length = socket
                         .recv(&mut buffer)
-                        .context("a question is not answered")?;
+                        .context("a query got no response")?;
                     ensure!(
                         length > packet.len() && buffer[3].trailing_zeros() >= 4,
-                        "another answer"
+                        "unexpected response"
                     );
                     times.push(
                         sent[usize::from(u16::from_be_bytes([buffer[0], buffer[1]]))].elapsed(),
@@ -386,7 +389,7 @@ fn dns_rate(report: &mut Report, member: &Member, dns: SocketAddr) -> anyhow::Re
             })
         })
         .collect();
-    let mut times = Vec::with_capacity(QUESTIONS);
+    let mut times = Vec::with_capacity(QUERIES);
     for client in asking {
         times.extend(
             client
@@ -396,23 +399,23 @@ fn dns_rate(report: &mut Report, member: &Member, dns: SocketAddr) -> anyhow::Re
     }
     let took = started.elapsed();
     let cores = member.cpu()?.saturating_sub(before).as_secs_f64();
-    let measured = Measured::new(QUESTIONS as f64 / took.as_secs_f64(), times);
+    let measured = Measured::new(QUERIES as f64 / took.as_secs_f64(), times);
     report.figure(
-        "DNS: answers, two clients on the same two cores",
+        "DNS: responses, two clients on the same two cores",
         measured.rate,
         "/s",
         Target::None,
     );
     report.figure(
         "  a core of the node's",
-        QUESTIONS as f64 / cores,
+        QUERIES as f64 / cores,
         "/s",
         Target::AtLeast(50_000.0),
     );
     report.time("  99 % within", measured.quantile(0.99), Target::None);
     let paced = Measured::new(PACED_RATE, paced(dns)?);
     report.figure(
-        "DNS: questions, each asked when it is due",
+        "DNS: queries at a fixed rate",
         paced.rate,
         "/s",
         Target::None,
@@ -447,10 +450,10 @@ fn paced(dns: SocketAddr) -> anyhow::Result<Vec<Duration>> {
     while times.len() < PACED {
         let length = socket
             .recv(&mut buffer)
-            .context("a question is not answered")?;
+            .context("a query got no response")?;
         ensure!(
             length > packet.len() && buffer[3].trailing_zeros() >= 4,
-            "another answer"
+            "unexpected response"
         );
         times.push(due(usize::from(u16::from_be_bytes([buffer[0], buffer[1]]))).elapsed());
     }
@@ -541,18 +544,18 @@ fn sees_change(dns: SocketAddr, packet: &[u8]) -> anyhow::Result<()> {
     let socket = UdpSocket::bind("127.0.0.1:0")?;
     socket.connect(dns)?;
     socket.set_read_timeout(Some(Duration::from_secs(2)))?;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut buffer = [0; 512];
     while Instant::now() < deadline {
         socket.send(packet)?;
         let length = socket
             .recv(&mut buffer)
-            .context("a question is not answered")?;
+            .context("a query got no response")?;
         let found =
-            last_bytes(&buffer[..length], packet.len()).context("an answer is too short")?;
+            last_bytes(&buffer[..length], packet.len()).context("a response is too short")?;
         if found.len() == ENDPOINTS && found.iter().all(|last| *last > 10) {
             return Ok(());
         }
     }
-    bail!("the change does not come")
+    bail!("the change did not arrive")
 }

@@ -87,11 +87,11 @@ pub(crate) fn deployment(name: &str, image: &str, replicas: usize) -> Value {
 pub(crate) async fn count(
     cluster: &Cluster,
     path: &str,
-    selector: (&str, &str),
+    field_selector: Option<&str>,
 ) -> anyhow::Result<usize> {
     let mut request = get(path).query("limit", "1");
-    if !selector.0.is_empty() {
-        request = request.query(selector.0, selector.1);
+    if let Some(selector) = field_selector {
+        request = request.query("fieldSelector", selector);
     }
     let list = send(cluster, request).await?.value();
     let items = list["items"].as_array().context("a list has items")?.len();
@@ -102,12 +102,12 @@ pub(crate) async fn count(
 pub(crate) async fn until_count(
     cluster: &Cluster,
     path: &str,
-    selector: (&str, &str),
+    field_selector: Option<&str>,
     wanted: usize,
 ) -> anyhow::Result<()> {
     let started = Instant::now();
     loop {
-        let found = count(cluster, path, selector).await?;
+        let found = count(cluster, path, field_selector).await?;
         if found == wanted {
             return Ok(());
         }
@@ -123,7 +123,7 @@ pub(crate) async fn until_count(
 pub(crate) async fn until_gone(cluster: &Cluster, path: &str) -> anyhow::Result<()> {
     let started = Instant::now();
     while cluster.request(get(path)).await.status != 404 {
-        ensure!(started.elapsed() < WAIT, "{path} does not go");
+        ensure!(started.elapsed() < WAIT, "{path} was not deleted");
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     Ok(())

@@ -14,7 +14,7 @@ use crate::report::process_cpu;
 
 /// The variable that names the measured binary.
 pub(crate) const MEASURED: &str = "CORACLE_BENCH_PROGRAM";
-const PATIENCE: Duration = Duration::from_mins(10);
+const TIMEOUT: Duration = Duration::from_mins(10);
 const POLL: Duration = Duration::from_millis(20);
 
 /// The binary that a variable names.
@@ -53,7 +53,10 @@ pub(crate) async fn until<T>(
         if let Some(found) = look().await {
             return Ok(found);
         }
-        ensure!(started.elapsed() < PATIENCE, "waited in vain until {what}");
+        ensure!(
+            started.elapsed() < TIMEOUT,
+            "timed out waiting until {what}"
+        );
         sleep(POLL).await;
     }
 }

@@ -84,7 +84,7 @@ impl CpuTime {
     }
 
     /// The CPU time of all threads but those of spinning guests.
-    pub(crate) fn beside_spinning() -> anyhow::Result<Self> {
+    pub(crate) fn without_spinning_guests() -> anyhow::Result<Self> {
         Self::of(|name| name != "coracle-spins")
     }
 
@@ -123,7 +123,7 @@ fn threads(counts: fn(&str) -> bool) -> anyhow::Result<BTreeMap<OsString, u64>> 
                 .and_then(|field| field.parse().ok());
             threads.insert(
                 task.file_name(),
-                nanos.context("/proc/self/task/*/schedstat tells no processor time")?,
+                nanos.context("/proc/self/task/*/schedstat has no CPU time")?,
             );
         }
     }

@@ -64,7 +64,10 @@ pub fn main(arguments: &[String]) -> anyhow::Result<()> {
             "--nodes" => size.nodes = number()?,
             "--pods" => size.pods = number()?,
             group if GROUPS.contains(&group) => groups.push(group),
-            other => bail!("{other} is none of --nodes, --pods, {}", GROUPS.join(", ")),
+            other => bail!(
+                "{other} is not one of --nodes, --pods, {}",
+                GROUPS.join(", ")
+            ),
         }
     }
     ensure!(
@@ -131,7 +134,7 @@ fn run(group: &str, size: Size) -> anyhow::Result<()> {
     done.with_context(|| format!("{group} takes longer than {GROUP_MAX:?}"))?
 }
 
-#[expect(clippy::print_stderr, reason = "a long bench shows that it advances")]
+#[expect(clippy::print_stderr, reason = "a long bench reports progress")]
 pub(crate) fn progress(line: &str) {
     eprintln!("# {line}");
 }

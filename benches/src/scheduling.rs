@@ -57,7 +57,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let (time, result) = timed(until_count(
         &cluster,
         PODS,
-        ("fieldSelector", "status.phase!=Running"),
+        Some("status.phase!=Running"),
         0,
     ))
     .await;
@@ -88,12 +88,12 @@ async fn time_binding(
                 .map(|number| patch(cluster, format!("/api/v1/nodes/fake-{number}"), &labels)),
         )
         .await?;
-        until_count(cluster, PODS, ("fieldSelector", "spec.nodeName="), 0).await
+        until_count(cluster, PODS, Some("spec.nodeName="), 0).await
     };
     let (time, result) = timed(opened).await;
     result?;
     report.time(title, time, target);
-    report.time("  the processor time of it", cpu.used()?, Target::None);
+    report.time("  the CPU time of it", cpu.used()?, Target::None);
     Ok(())
 }
 

@@ -27,7 +27,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         Target::AtLeast(5000.0),
     );
     report.figure(
-        "  the server's processor time for each",
+        "  the server's CPU time for each",
         cpu.as_secs_f64() * 1e3,
         "ms",
         Target::AtMost(0.15),
@@ -43,7 +43,7 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
         Target::None,
     );
     report.figure(
-        "  the server's processor time for each",
+        "  the server's CPU time for each",
         cpu.as_secs_f64() * 1e3,
         "ms",
         Target::AtMost(0.4),
@@ -59,7 +59,7 @@ async fn creates(path: &str, object: &Value, requests: usize) -> anyhow::Result<
         .listen(([127, 0, 0, 1], 0).into())
         .start()
         .await?;
-    let there = count(&cluster, path, ("", "")).await?;
+    let there = count(&cluster, path, None).await?;
     let work = Work::Creates(Creates {
         connections: CONNECTIONS,
         requests,
@@ -69,10 +69,10 @@ async fn creates(path: &str, object: &Value, requests: usize) -> anyhow::Result<
     let cpu = CpuTime::of_all()?;
     let seconds: f64 = tokio::task::block_in_place(|| client::run(&cluster, work))?;
     let cpu = cpu.used()? / u32::try_from(requests)?;
-    let found = count(&cluster, path, ("", "")).await?;
+    let found = count(&cluster, path, None).await?;
     ensure!(
         found == there + requests,
-        "{found} objects where {} should be",
+        "found {found} objects, expected {}",
         there + requests
     );
     cluster.shutdown().await;
@@ -81,10 +81,10 @@ async fn creates(path: &str, object: &Value, requests: usize) -> anyhow::Result<
         .data_dir(directory.path())
         .start()
         .await?;
-    let kept = count(&cluster, path, ("", "")).await?;
+    let kept = count(&cluster, path, None).await?;
     ensure!(
         kept == found,
-        "{kept} objects of {found} are there after a restart"
+        "{kept} of {found} objects remain after a restart"
     );
     cluster.shutdown().await;
     Ok((requests as f64 / seconds, cpu))

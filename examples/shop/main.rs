@@ -236,7 +236,7 @@ async fn quote(
         rule.call_quote(&mut store, &sku, count).await
     });
 
-    // The outer result tells whether the call worked. The inner one is the rule's own answer.
+    // The outer result says whether the call worked. The inner one is the rule's own answer.
     let answer = call.await.map_err(|error| match error.kind() {
         CallErrorKind::NotFound => http_error(StatusCode::NOT_FOUND, error),
         _ => http_error(StatusCode::BAD_GATEWAY, error),

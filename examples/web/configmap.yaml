@@ -1,4 +1,4 @@
-# The application's configuration, the guide's `.env`. With another DB_PASSWORD its pods end in CrashLoopBackOff.
+# The application's configuration, the guide's `.env`. With another DB_PASSWORD its pods go into CrashLoopBackOff.
 apiVersion: v1
 kind: ConfigMap
 metadata:

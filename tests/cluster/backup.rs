@@ -12,12 +12,12 @@ use coracle::{
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::support::waiting::at_last;
+use crate::support::waiting::eventually;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const JUMP: u64 = 1_000_000_000;
 /// Less than the 40 seconds after which the garbage collector deletes the pods of a missing node.
-const PATIENCE: Duration = Duration::from_secs(35);
+const TIMEOUT: Duration = Duration::from_secs(35);
 /// A StatefulSet with a claim on the node `NODE`.
 const NOTES: &str = "
 apiVersion: v1
@@ -65,7 +65,7 @@ async fn start_notes(cluster: &Cluster, node: &str) {
 
 /// Waits until the pod serves the file that it first wrote on this node.
 async fn until_notes_are_served(cluster: &Cluster, born_on: &str) {
-    let served = at_last("the notes are served", PATIENCE, async || {
+    let served = eventually("the notes are served", TIMEOUT, async || {
         let mut text = String::new();
         cluster
             .connect("notes-0.default.pod", 8080)
@@ -82,14 +82,14 @@ async fn until_notes_are_served(cluster: &Cluster, born_on: &str) {
 /// Waits until the cluster serves the old data and this is its only node.
 async fn until_taken_over(cluster: &Cluster, node: &str, born_on: &str) {
     until_notes_are_served(cluster, born_on).await;
-    at_last("the other nodes are gone", PATIENCE, async || {
-        let nodes = ask(cluster, "/api/v1/nodes").await.value();
+    eventually("the other nodes are gone", TIMEOUT, async || {
+        let nodes = send_get(cluster, "/api/v1/nodes").await.value();
         (nodes["items"][0]["metadata"]["name"] == node && nodes["items"][1].is_null()).then_some(())
     })
     .await;
 }
 
-async fn ask(cluster: &Cluster, path: &str) -> Response {
+async fn send_get(cluster: &Cluster, path: &str) -> Response {
     cluster
         .request(Request::new(Method::Get, path, UserInfo::default()))
         .await
@@ -107,7 +107,7 @@ async fn create(cluster: &Cluster, name: &str) {
 
 /// Returns the names of the ConfigMaps, and the revision of the list.
 async fn maps(cluster: &Cluster) -> (Vec<String>, u64) {
-    let list = ask(cluster, MAPS).await.value();
+    let list = send_get(cluster, MAPS).await.value();
     let name = |item: &serde_json::Value| item["metadata"]["name"].as_str().unwrap().to_owned();
     let names = list["items"].as_array().unwrap().iter().map(name).collect();
     (
@@ -131,7 +131,7 @@ async fn check_expired(cluster: &Cluster, revision: u64) {
     assert!(now > revision + JUMP / 2, "{now} after {revision}");
 }
 
-async fn three_of_which_the_last_misses_something(data: &Path, node_of_notes: &str) -> Cluster {
+async fn three_members_with_one_lagging(data: &Path, node_of_notes: &str) -> Cluster {
     let cluster = machine("n")
         .members(3)
         .data_dir(data)
@@ -148,9 +148,9 @@ async fn three_of_which_the_last_misses_something(data: &Path, node_of_notes: &s
 
 #[tokio::test]
 async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
-    let file = folder.path().join("a.backup");
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
+    let file = directory.path().join("a.backup");
     let cluster = machine("old").data_dir(&data).start().await.unwrap();
     start_notes(&cluster, "old").await;
     create(&cluster, "before").await;
@@ -166,8 +166,8 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     let authority = cluster.ca_certificate();
     cluster.shutdown().await;
 
-    let new = folder.path().join("new");
-    let keys = folder.path().join("keys");
+    let new = directory.path().join("new");
+    let keys = directory.path().join("keys");
     let summary = restore_backup(
         &file,
         &BackupKey::File(data.join("data.key")),
@@ -178,7 +178,7 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     assert_eq!(
         (summary.objects["configmaps"], summary.incarnation.as_str()),
         (6, ""),
-        "the cluster's authority is in four, and that of the front proxy in one"
+        "the cluster's CA is in four, and that of the front proxy in one"
     );
     let cluster = machine("new").data_dir(&new).start().await.unwrap();
     until_taken_over(&cluster, "new", "old").await;
@@ -191,28 +191,28 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
     create(&cluster, "later").await;
 
     // Repeat the cycle, starting from the restored cluster.
-    let second = folder.path().join("b.backup");
+    let second = directory.path().join("b.backup");
     cluster.save_backup(&second, None).await.unwrap();
-    let node = ask(&cluster, "/api/v1/nodes/new").await.value();
+    let node = send_get(&cluster, "/api/v1/nodes/new").await.value();
     let (_, seen) = maps(&cluster).await;
     cluster.shutdown().await;
     let again = restore_backup(
         &second,
         &BackupKey::Found,
-        &folder.path().join("newer"),
+        &directory.path().join("newer"),
         None,
     )
     .unwrap();
     assert!(!again.incarnation.is_empty(), "another life than the first");
     // A machine of the same name keeps its Node and its pods.
     let cluster = machine("new")
-        .data_dir(folder.path().join("newer"))
+        .data_dir(directory.path().join("newer"))
         .start()
         .await
         .unwrap();
     until_taken_over(&cluster, "new", "old").await;
     assert_eq!(
-        ask(&cluster, "/api/v1/nodes/new").await.value()["metadata"]["uid"],
+        send_get(&cluster, "/api/v1/nodes/new").await.value()["metadata"]["uid"],
         node["metadata"]["uid"]
     );
     assert_eq!(
@@ -225,8 +225,8 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
 
 #[tokio::test]
 async fn a_cluster_in_memory_is_saved_with_a_passphrase() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("a.backup");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("a.backup");
     let cluster = machine("n").members(3).start().await.unwrap();
     start_notes(&cluster, "n-3").await;
     create(&cluster, "a").await;
@@ -243,9 +243,9 @@ async fn a_cluster_in_memory_is_saved_with_a_passphrase() {
     let key = BackupKey::Passphrase("correct horse".into());
     let summary = inspect_backup(&file, &key).unwrap();
     assert_eq!(summary.objects["members.coracle.dev"], 3);
-    restore_backup(&file, &key, &folder.path().join("data"), None).unwrap();
+    restore_backup(&file, &key, &directory.path().join("data"), None).unwrap();
     let cluster = machine("n-2")
-        .data_dir(folder.path().join("data"))
+        .data_dir(directory.path().join("data"))
         .start()
         .await
         .unwrap();
@@ -255,9 +255,9 @@ async fn a_cluster_in_memory_is_saved_with_a_passphrase() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_restored_leaves_nothing_and_touches_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("a.backup");
+async fn a_failed_restore_creates_and_changes_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("a.backup");
     let key = BackupKey::Passphrase("correct horse".into());
     let cluster = without_nodes().start().await.unwrap();
     cluster
@@ -265,16 +265,16 @@ async fn what_cannot_be_restored_leaves_nothing_and_touches_nothing() {
         .await
         .unwrap();
     cluster.shutdown().await;
-    let target = folder.path().join("target");
-    let names = |folder: &Path| {
-        let mut names: Vec<_> = std::fs::read_dir(folder)
+    let target = directory.path().join("target");
+    let names = |directory: &Path| {
+        let mut names: Vec<_> = std::fs::read_dir(directory)
             .unwrap()
             .map(|entry| entry.unwrap().file_name())
             .collect();
         names.sort();
         names
     };
-    let before = names(folder.path());
+    let before = names(directory.path());
     let wrong = BackupKey::Passphrase("wrong horse".into());
     assert_eq!(
         restore_backup(&file, &wrong, &target, None)
@@ -282,7 +282,7 @@ async fn what_cannot_be_restored_leaves_nothing_and_touches_nothing() {
             .kind(),
         ErrorKind::Corrupt
     );
-    assert_eq!(names(folder.path()), before);
+    assert_eq!(names(directory.path()), before);
     std::fs::create_dir(&target).unwrap();
     std::fs::write(target.join("mine"), "x").unwrap();
     let occupied = restore_backup(&file, &key, &target, None).unwrap_err();
@@ -293,10 +293,10 @@ async fn what_cannot_be_restored_leaves_nothing_and_touches_nothing() {
 }
 
 #[tokio::test]
-async fn the_survivor_of_several_goes_on_alone_with_everything_it_has() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path();
-    let cluster = three_of_which_the_last_misses_something(data, "n-2").await;
+async fn a_recovered_survivor_keeps_its_complete_log() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path();
+    let cluster = three_members_with_one_lagging(data, "n-2").await;
     let (_, seen) = maps(&cluster).await;
     let in_use = recover(data, None).unwrap_err();
     assert!(
@@ -343,10 +343,10 @@ async fn the_survivor_of_several_goes_on_alone_with_everything_it_has() {
 }
 
 #[tokio::test]
-async fn a_member_that_is_chosen_goes_on_with_what_it_has() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path();
-    let cluster = three_of_which_the_last_misses_something(data, "n-3").await;
+async fn recovery_uses_the_log_of_the_chosen_member() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path();
+    let cluster = three_members_with_one_lagging(data, "n-3").await;
     cluster.shutdown().await;
     let recovered = recover(data, Some(3)).unwrap();
     assert_eq!(recovered.member, 3);
@@ -358,10 +358,14 @@ async fn a_member_that_is_chosen_goes_on_with_what_it_has() {
 
 #[tokio::test]
 async fn a_cluster_of_one_can_be_recovered_again_and_again() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut seen = 0;
     for round in 0..3 {
-        let cluster = machine("n").data_dir(folder.path()).start().await.unwrap();
+        let cluster = machine("n")
+            .data_dir(directory.path())
+            .start()
+            .await
+            .unwrap();
         if round == 0 {
             start_notes(&cluster, "n").await;
         }
@@ -373,9 +377,9 @@ async fn a_cluster_of_one_can_be_recovered_again_and_again() {
         }
         (_, seen) = maps(&cluster).await;
         cluster.shutdown().await;
-        recover(folder.path(), None).unwrap();
+        recover(directory.path(), None).unwrap();
     }
-    let nothing = recover(&folder.path().join("elsewhere"), None).unwrap_err();
+    let nothing = recover(&directory.path().join("elsewhere"), None).unwrap_err();
     assert!(
         nothing
             .to_string()
@@ -386,8 +390,8 @@ async fn a_cluster_of_one_can_be_recovered_again_and_again() {
 
 #[tokio::test]
 async fn the_pod_range_of_the_first_start_outlives_a_restart_and_a_restore() {
-    let folder = tempfile::tempdir().unwrap();
-    let [data, new, file] = ["data", "new", "a.backup"].map(|name| folder.path().join(name));
+    let temporary = tempfile::tempdir().unwrap();
+    let [data, new, file] = ["data", "new", "a.backup"].map(|name| temporary.path().join(name));
     let cluster = without_nodes()
         .data_dir(&data)
         .pod_range([10, 64, 0, 0].into(), 12)
@@ -405,7 +409,7 @@ async fn the_pod_range_of_the_first_start_outlives_a_restart_and_a_restore() {
             .await
             .unwrap();
         assert_eq!(
-            ask(&cluster, "/api/v1/nodes/fake-0").await.value()["spec"]["podCIDR"],
+            send_get(&cluster, "/api/v1/nodes/fake-0").await.value()["spec"]["podCIDR"],
             "10.64.0.0/24"
         );
         cluster.shutdown().await;

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use self::plugin::Plugin;
 use self::plugin::test::plugin::host;
 use crate::support::component::component;
-use crate::support::waiting::at_last;
+use crate::support::waiting::eventually;
 
 mod plugin {
     coracle::wasmtime::component::bindgen!({
@@ -33,11 +33,11 @@ mod plugin {
 }
 
 /// A timeout that nothing here should reach.
-const PATIENCE: Duration = Duration::from_mins(3);
+const TIMEOUT: Duration = Duration::from_mins(3);
 const HOST: &str = "test:plugin/host@1.0.0";
 
 /// The host state that a test observes.
-struct Seen {
+struct Observed {
     /// The number of live states.
     alive: AtomicU32,
     /// The number of blocked host functions, and the signal that releases them.
@@ -46,7 +46,7 @@ struct Seen {
 }
 
 /// The state of one container.
-struct Counter(AtomicU32, Arc<Seen>);
+struct Counter(AtomicU32, Arc<Observed>);
 
 impl Drop for Counter {
     fn drop(&mut self) {
@@ -106,8 +106,8 @@ impl host::HostTally for Caller<'_, Counter> {
     }
 }
 
-fn interface() -> (Interface, Arc<Seen>) {
-    let seen = Arc::new(Seen {
+fn interface() -> (Interface, Arc<Observed>) {
+    let seen = Arc::new(Observed {
         alive: 0.into(),
         blocked: 0.into(),
         release: OnceLock::new(),
@@ -167,7 +167,7 @@ fn pod(name: &str, settings: &[(&str, &str)]) -> Value {
 async fn ready(cluster: &Cluster, pod: Value) -> ComponentClient {
     let target = format!("pod/{}", pod["metadata"]["name"].as_str().unwrap());
     cluster.apply(&pod.to_string()).await.unwrap();
-    cluster.wait_for(&target, "Ready", PATIENCE).await.unwrap();
+    cluster.wait_for(&target, "Ready", TIMEOUT).await.unwrap();
     cluster.component(&target).unwrap()
 }
 
@@ -198,7 +198,7 @@ async fn read(cluster: &Cluster, path: &str) -> Value {
 
 /// Waits until `is_so` holds for the status of a pod's container, and returns that status.
 async fn status_when(cluster: &Cluster, pod: &str, is_so: impl Fn(&Value) -> bool) -> Value {
-    at_last("the container's status changes", PATIENCE, async || {
+    eventually("the container's status changes", TIMEOUT, async || {
         let pod = read(cluster, &format!("namespaces/default/pods/{pod}")).await;
         Some(pod["status"]["containerStatuses"][0].clone()).filter(&is_so)
     })

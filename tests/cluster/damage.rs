@@ -17,10 +17,10 @@ fn without_nodes() -> ClusterBuilder {
 
 /// A directory that a cluster has used.
 async fn used(members: u64) -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let cluster = without_nodes()
         .members(members)
-        .data_dir(folder.path())
+        .data_dir(directory.path())
         .start()
         .await
         .unwrap();
@@ -29,7 +29,7 @@ async fn used(members: u64) -> tempfile::TempDir {
         .await
         .unwrap();
     cluster.shutdown().await;
-    folder
+    directory
 }
 
 async fn refused(members: u64, directory: &Path) -> Error {
@@ -42,9 +42,9 @@ async fn refused(members: u64, directory: &Path) -> Error {
 }
 
 #[tokio::test]
-async fn a_missing_file_is_named_and_put_back_all_is_there() {
-    let folder = used(1).await;
-    let aside = folder.path().join("aside");
+async fn a_missing_file_is_reported_and_restoring_it_loses_nothing() {
+    let directory = used(1).await;
+    let aside = directory.path().join("aside");
     for file in [
         "raft.log",
         "ca.key",
@@ -55,13 +55,13 @@ async fn a_missing_file_is_named_and_put_back_all_is_there() {
         "data.key",
         "key-file",
     ] {
-        fs::rename(folder.path().join(file), &aside).unwrap();
-        let error = refused(1, folder.path()).await;
+        fs::rename(directory.path().join(file), &aside).unwrap();
+        let error = refused(1, directory.path()).await;
         assert!(error.to_string().contains(file), "{file}: {error}");
-        fs::rename(&aside, folder.path().join(file)).unwrap();
+        fs::rename(&aside, directory.path().join(file)).unwrap();
     }
     let cluster = without_nodes()
-        .data_dir(folder.path())
+        .data_dir(directory.path())
         .start()
         .await
         .unwrap();
@@ -77,7 +77,7 @@ async fn a_missing_file_is_named_and_put_back_all_is_there() {
 
 #[tokio::test]
 async fn a_flipped_bit_in_a_key_or_certificate_is_noticed() {
-    let folder = used(1).await;
+    let directory = used(1).await;
     for file in [
         "ca.key",
         "peer-ca.key",
@@ -86,24 +86,26 @@ async fn a_flipped_bit_in_a_key_or_certificate_is_noticed() {
         "peer-ca.crt",
         "data.key",
     ] {
-        let path = folder.path().join(file);
+        let path = directory.path().join(file);
         let good = fs::read(&path).unwrap();
         // These positions are past the comment at the start of a key file.
         for position in [good.len() * 3 / 4, good.len() * 4 / 5] {
             let mut bad = good.clone();
             bad[position] ^= 1;
             fs::write(&path, &bad).unwrap();
-            let error = refused(1, folder.path()).await;
+            let error = refused(1, directory.path()).await;
             assert_eq!(error.kind(), ErrorKind::Corrupt, "{file}: {error}");
             assert!(
-                error.to_string().contains(folder.path().to_str().unwrap()),
+                error
+                    .to_string()
+                    .contains(directory.path().to_str().unwrap()),
                 "{file}: {error}"
             );
         }
         fs::write(&path, &good).unwrap();
     }
     without_nodes()
-        .data_dir(folder.path())
+        .data_dir(directory.path())
         .start()
         .await
         .unwrap()
@@ -113,9 +115,9 @@ async fn a_flipped_bit_in_a_key_or_certificate_is_noticed() {
 
 #[tokio::test]
 async fn the_error_about_any_damaged_file_names_a_remedy() {
-    let folder = used(1).await;
-    coracle::recover(folder.path(), None).unwrap();
-    let snapshot = fs::read_dir(folder.path().join("snapshots"))
+    let directory = used(1).await;
+    coracle::recover(directory.path(), None).unwrap();
+    let snapshot = fs::read_dir(directory.path().join("snapshots"))
         .unwrap()
         .next()
         .unwrap()
@@ -132,13 +134,13 @@ async fn the_error_about_any_damaged_file_names_a_remedy() {
         "admin.token",
     ];
     for path in files
-        .map(|file| folder.path().join(file))
+        .map(|file| directory.path().join(file))
         .into_iter()
         .chain([snapshot])
     {
         let good = fs::read(&path).unwrap();
         fs::write(&path, [0; 1024]).unwrap();
-        let error = refused(1, folder.path()).await;
+        let error = refused(1, directory.path()).await;
         let line = format!(
             "{error}: {}",
             std::error::Error::source(&error)
@@ -195,7 +197,7 @@ fn truncations(log: &Path) -> [usize; 5] {
 }
 
 #[tokio::test]
-async fn a_truncated_or_missing_log_or_snapshot_is_refused_with_the_way_out() {
+async fn a_truncated_or_missing_log_or_snapshot_is_rejected_with_a_remedy() {
     let data = used(1).await;
     let remedy = "coracle snapshot restore";
     let log = data.path().join("raft.log");
@@ -220,7 +222,7 @@ async fn a_truncated_or_missing_log_or_snapshot_is_refused_with_the_way_out() {
 }
 
 #[tokio::test]
-async fn a_recovery_without_a_log_names_the_way_out() {
+async fn a_recovery_without_a_log_suggests_a_remedy() {
     let data = used(1).await;
     fs::remove_file(data.path().join("raft.log")).unwrap();
     let error = coracle::recover(data.path(), None).unwrap_err();
@@ -265,10 +267,14 @@ async fn a_truncated_log_of_one_of_three_members_is_refused_and_the_advice_keeps
 
 #[tokio::test]
 async fn unreadable_logs_of_containers_do_not_stop_a_start() {
-    let folder = used(1).await;
-    fs::write(folder.path().join("logs/.DS_Store"), "no folder of a pod").unwrap();
+    let directory = used(1).await;
+    fs::write(
+        directory.path().join("logs/.DS_Store"),
+        "not a pod's directory",
+    )
+    .unwrap();
     without_nodes()
-        .data_dir(folder.path())
+        .data_dir(directory.path())
         .start()
         .await
         .unwrap()
@@ -277,10 +283,10 @@ async fn unreadable_logs_of_containers_do_not_stop_a_start() {
 }
 
 #[tokio::test]
-async fn what_belongs_to_another_cluster_or_member_is_refused() {
+async fn files_of_another_cluster_or_member_are_rejected() {
     let one = used(3).await;
     let other = used(3).await;
-    let log = |folder: &Path, member: u64| folder.join(format!("member-{member}/raft.log"));
+    let log = |directory: &Path, member: u64| directory.join(format!("member-{member}/raft.log"));
     let kept = one.path().join("kept");
     fs::rename(log(one.path(), 1), &kept).unwrap();
     fs::copy(log(other.path(), 1), log(one.path(), 1)).unwrap();
@@ -310,7 +316,7 @@ async fn what_belongs_to_another_cluster_or_member_is_refused() {
 }
 
 #[tokio::test]
-async fn a_directory_that_cannot_be_written_is_said_to_be_so() {
+async fn an_unwritable_directory_is_reported() {
     let error = refused(1, Path::new("/proc/coracle-test")).await;
     assert_eq!(error.to_string(), "cannot create /proc/coracle-test");
     assert_eq!(error.kind(), ErrorKind::DataDirectory);
@@ -318,8 +324,8 @@ async fn a_directory_that_cannot_be_written_is_said_to_be_so() {
 
 /// Writes a ConfigMap that no client could create into a stopped cluster's log. Its managed fields
 /// nest deeper than the parsers allow.
-fn write_unreadable(folder: &Path) {
-    let directory = DataDirectory::open(folder, None).unwrap();
+fn write_unreadable(path: &Path) {
+    let directory = DataDirectory::open(path, None).unwrap();
     let opened = coracle_disk::open(&directory, None).unwrap();
     let entries = opened.found.unwrap().raft.entries;
     let last = entries.last().unwrap();
@@ -372,9 +378,9 @@ fn write_unreadable(folder: &Path) {
 }
 
 #[tokio::test]
-async fn a_body_that_no_parser_reads_keeps_no_cluster_from_starting() {
-    let folder = used(1).await;
-    write_unreadable(folder.path());
+async fn an_unparsable_object_does_not_prevent_the_start() {
+    let directory = used(1).await;
+    write_unreadable(directory.path());
     let deep = Request::new(
         Method::Get,
         "/api/v1/namespaces/default/configmaps/deep",
@@ -383,7 +389,7 @@ async fn a_body_that_no_parser_reads_keeps_no_cluster_from_starting() {
     // Both a start and a recovery apply the entry.
     for _ in 0..2 {
         let cluster = without_nodes()
-            .data_dir(folder.path())
+            .data_dir(directory.path())
             .start()
             .await
             .unwrap();
@@ -393,17 +399,17 @@ async fn a_body_that_no_parser_reads_keeps_no_cluster_from_starting() {
             "the store refuses the write"
         );
         cluster.shutdown().await;
-        coracle::recover(folder.path(), None).unwrap();
+        coracle::recover(directory.path(), None).unwrap();
     }
 }
 
 #[tokio::test]
 async fn a_node_with_a_damaged_checkpoint_learns_its_pods_from_the_api_server() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
     let builder = Cluster::builder()
         .name("own")
-        .data_dir(folder.path())
+        .data_dir(directory.path())
         .function("idle", move |_| {
             started.send(()).unwrap();
             std::future::pending::<()>()
@@ -416,16 +422,16 @@ async fn a_node_with_a_damaged_checkpoint_learns_its_pods_from_the_api_server() 
             .await
             .unwrap();
         cluster.shutdown().await;
-        fs::write(folder.path().join("nodes/own/checkpoint"), "damaged").unwrap();
+        fs::write(directory.path().join("nodes/own/checkpoint"), "damaged").unwrap();
     }
 }
 
 #[tokio::test]
 async fn a_malformed_token_does_not_tell_a_member_to_delete_its_data() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let machine = || {
         without_nodes()
-            .data_dir(folder.path())
+            .data_dir(directory.path())
             .listen(([127, 0, 0, 1], 0).into())
     };
     machine().start().await.unwrap().shutdown().await;
@@ -444,9 +450,9 @@ async fn a_malformed_token_does_not_tell_a_member_to_delete_its_data() {
 async fn a_directory_of_another_cluster_cannot_join_and_keeps_its_objects() {
     let own = used(1).await;
     let other = tempfile::tempdir().unwrap();
-    let machine = |folder: &Path| {
+    let machine = |directory: &Path| {
         without_nodes()
-            .data_dir(folder)
+            .data_dir(directory)
             .listen(([127, 0, 0, 1], 0).into())
     };
     let other = machine(other.path()).start().await.unwrap();

@@ -95,7 +95,7 @@ async fn a_data_directory_belongs_to_one_cluster_at_a_time() {
 }
 
 #[tokio::test]
-async fn a_failed_start_gives_the_data_directory_back() {
+async fn a_failed_start_releases_the_data_directory() {
     let directory = tempfile::tempdir().unwrap();
     let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let builder = without_nodes()
@@ -125,8 +125,8 @@ async fn a_member_that_cannot_start_stops_those_before_it() {
 #[tokio::test]
 async fn the_data_of_a_running_cluster_cannot_be_deleted() {
     for members in [1, 3] {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("data");
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path().join("data");
         let cluster = without_nodes()
             .members(members)
             .data_dir(&data)
@@ -140,7 +140,7 @@ async fn the_data_of_a_running_cluster_cannot_be_deleted() {
         );
         {
             let error =
-                coracle::program::delete_container_files(&data, &folder.path().join("docker.sock"))
+                coracle::cli::delete_container_files(&data, &directory.path().join("docker.sock"))
                     .await
                     .unwrap_err();
             assert!(
@@ -155,7 +155,7 @@ async fn the_data_of_a_running_cluster_cannot_be_deleted() {
 }
 
 #[tokio::test]
-async fn a_shutdown_gives_the_address_back() {
+async fn a_shutdown_releases_the_address() {
     let cluster = without_nodes()
         .listen(([127, 0, 0, 1], 0).into())
         .start()
@@ -177,7 +177,7 @@ async fn a_shutdown_gives_the_address_back() {
 }
 
 #[tokio::test]
-async fn two_clusters_in_one_program_know_nothing_of_each_other() {
+async fn two_clusters_in_one_process_are_isolated() {
     let one = without_nodes().start().await.unwrap();
     let other = without_nodes().start().await.unwrap();
     one.apply(&config_map("mine", "1")).await.unwrap();
@@ -193,7 +193,7 @@ async fn two_clusters_in_one_program_know_nothing_of_each_other() {
 }
 
 #[tokio::test]
-async fn waiting_says_what_did_not_happen() {
+async fn a_failed_wait_reports_the_unmet_condition() {
     let cluster = without_nodes().start().await.unwrap();
     let waited =
         |object: &'static str, condition: &'static str| cluster.wait_for(object, condition, SHORT);
@@ -277,7 +277,7 @@ async fn a_cluster_without_a_wasm_node_takes_no_image() {
         .unwrap_err();
     assert_eq!(
         error.to_string(),
-        "this process has no node that keeps images"
+        "this process has no node that stores images"
     );
 }
 
@@ -312,12 +312,12 @@ async fn a_dropped_cluster_stops() {
 
 #[cfg(unix)]
 #[tokio::test]
-async fn no_pod_mounts_the_cache_of_machine_code_be_it_the_default_or_a_named_one() {
+async fn no_pod_can_mount_the_default_or_a_custom_code_cache() {
     let program = std::env::current_exe().unwrap();
     let temporary = tempfile::tempdir().unwrap();
     let usual = program.ancestors().nth(2).unwrap().join("coracle-code");
     let named = temporary.path().join("code");
-    for (builder, folder) in [
+    for (builder, directory) in [
         (Cluster::builder(), usual),
         (Cluster::builder().code_cache(Some(named.clone())), named),
     ] {
@@ -327,14 +327,14 @@ async fn no_pod_mounts_the_cache_of_machine_code_be_it_the_default_or_a_named_on
             .await
             .unwrap();
         let container = json!({"name": "c", "image": "idle", "volumeMounts": [{"name": "v", "mountPath": "/v"}]});
-        let volume = json!({"name": "v", "hostPath": {"path": folder}});
+        let volume = json!({"name": "v", "hostPath": {"path": directory}});
         let spec =
             json!({"restartPolicy": "Never", "containers": [container], "volumes": [volume]});
         cluster
             .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}))
             .await
             .unwrap();
-        let is_hidden = crate::support::waiting::at_last(
+        let is_hidden = crate::support::waiting::eventually(
             "the pod has started or not",
             Duration::from_mins(1),
             async || {
@@ -345,7 +345,7 @@ async fn no_pod_mounts_the_cache_of_machine_code_be_it_the_default_or_a_named_on
                     .then(|| events.contains("the node hides"))
             },
         );
-        assert!(is_hidden.await, "a pod has mounted {}", folder.display());
+        assert!(is_hidden.await, "a pod has mounted {}", directory.display());
         cluster.shutdown().await;
     }
 }

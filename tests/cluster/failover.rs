@@ -54,7 +54,7 @@ async fn create_and_see(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_watcher_follows_the_living_members_through_the_death_of_each() {
+async fn a_watcher_survives_the_failure_of_each_member() {
     let cluster = three().start().await.unwrap();
     let mut seen = watch(cluster.client());
     create_and_see(&cluster, &mut seen, "first").await;

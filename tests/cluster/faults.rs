@@ -312,7 +312,7 @@ async fn a_crashed_controller_starts_again_and_its_old_tasks_send_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_controller_that_is_never_quiet_is_named_with_its_request_its_field_or_its_end() {
+async fn a_controller_that_never_settles_is_reported_with_its_request_field_or_exit() {
     let cluster = builder().start().await.unwrap();
     set(&cluster, 0).await;
     for (pause, words) in [
@@ -355,7 +355,7 @@ async fn a_controller_that_is_never_quiet_is_named_with_its_request_its_field_or
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_hears_nobody_is_replaced_and_catches_up_after_the_repair() {
+async fn a_partitioned_leader_is_replaced_and_catches_up_after_the_repair() {
     for is_oneway in [false, true] {
         let cluster = builder().members(3).start().await.unwrap();
         cluster.member(3).lead().await.unwrap();

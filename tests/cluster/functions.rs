@@ -14,11 +14,11 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::support::waiting::at_last;
+use crate::support::waiting::eventually;
 
 mod services;
 
-const PATIENCE: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
 fn builder() -> ClusterBuilder {
@@ -26,7 +26,9 @@ fn builder() -> ClusterBuilder {
 }
 
 /// Registers the image `lent`, whose containers hand their context to the test and then wait.
-fn lending(builder: ClusterBuilder) -> (ClusterBuilder, mpsc::UnboundedReceiver<Context>) {
+fn with_context_channel(
+    builder: ClusterBuilder,
+) -> (ClusterBuilder, mpsc::UnboundedReceiver<Context>) {
     let (sender, contexts) = mpsc::unbounded_channel();
     let lend = move |context| {
         sender.send(context).unwrap();
@@ -36,7 +38,7 @@ fn lending(builder: ClusterBuilder) -> (ClusterBuilder, mpsc::UnboundedReceiver<
 }
 
 async fn next(contexts: &mut mpsc::UnboundedReceiver<Context>) -> Context {
-    tokio::time::timeout(PATIENCE, contexts.recv())
+    tokio::time::timeout(TIMEOUT, contexts.recv())
         .await
         .expect("a container starts")
         .unwrap()
@@ -52,7 +54,7 @@ async fn run(cluster: &Cluster, name: &str, image: &str, mut container: Value, m
     cluster.apply(&pod.to_string()).await.unwrap();
 }
 
-async fn ask(cluster: &Cluster, method: Method, path: &str) -> Value {
+async fn request_json(cluster: &Cluster, method: Method, path: &str) -> Value {
     cluster
         .request(Request::new(method, path, UserInfo::default()))
         .await
@@ -66,8 +68,8 @@ async fn until_pod(
     holds: impl Fn(&Value) -> bool,
 ) -> Value {
     let path = format!("{PODS}/{name}");
-    at_last(what, PATIENCE, async || {
-        Some(ask(cluster, Method::Get, &path).await).filter(&holds)
+    eventually(what, TIMEOUT, async || {
+        Some(request_json(cluster, Method::Get, &path).await).filter(&holds)
     })
     .await
 }
@@ -82,7 +84,7 @@ fn main_status(pod: &Value) -> &Value {
         .unwrap_or(&Value::Null)
 }
 
-async fn ended(cluster: &Cluster, name: &str) -> Value {
+async fn until_terminated(cluster: &Cluster, name: &str) -> Value {
     let pod = until_pod(cluster, name, "it ends", |pod| {
         main_status(pod)["state"]["terminated"].is_object()
     })
@@ -90,7 +92,7 @@ async fn ended(cluster: &Cluster, name: &str) -> Value {
     main_status(&pod)["state"]["terminated"].clone()
 }
 
-async fn until_it_says(cluster: &Cluster, name: &str, words: &str) {
+async fn until_it_reports(cluster: &Cluster, name: &str, words: &str) {
     until_pod(cluster, name, words, |pod| {
         pod["status"].to_string().contains(words)
     })
@@ -135,7 +137,7 @@ async fn a_result_is_an_exit_code_and_a_panic_is_a_crash() {
             json!({"restartPolicy": "Never"}),
         )
         .await;
-        let end = ended(&cluster, name).await;
+        let end = until_terminated(&cluster, name).await;
         assert_eq!(
             (&end["exitCode"], end["message"].as_str()),
             (&json!(code), message),
@@ -207,7 +209,7 @@ async fn a_function_has_its_arguments_environment_and_log() {
         json!({"restartPolicy": "Never"}),
     )
     .await;
-    ended(&cluster, "p").await;
+    until_terminated(&cluster, "p").await;
     {
         let pods =
             kube::Api::<k8s_openapi::api::core::v1::Pod>::default_namespaced(cluster.client());
@@ -216,7 +218,7 @@ async fn a_function_has_its_arguments_environment_and_log() {
             .await
             .unwrap();
         let expected = [
-            "coracle: the node does not hold a function to its limits of CPU and memory",
+            "coracle: CPU and memory limits are not enforced for functions",
             r#"["main", "world"] Some("world") None"#,
             "default/p on coracle",
             "Error: the end",
@@ -228,7 +230,7 @@ async fn a_function_has_its_arguments_environment_and_log() {
 
 #[tokio::test(start_paused = true)]
 async fn containers_share_volumes_follow_a_config_map_and_cannot_write_to_read_only_places() {
-    let (builder, mut contexts) = lending(builder());
+    let (builder, mut contexts) = with_context_channel(builder());
     let prepare = async |context: Context| context.write("/work/prepared", "yes").await;
     let cluster = builder.function("prepare", prepare).start().await.unwrap();
     let map = |colour| {
@@ -261,18 +263,18 @@ async fn containers_share_volumes_follow_a_config_map_and_cannot_write_to_read_o
             .to_string()
             .starts_with("/etc/passwd: ")
     );
-    let [folder, file] = ["/work", "/etc/colour"].map(|path| context.host_path(path).unwrap());
+    let [directory, file] = ["/work", "/etc/colour"].map(|path| context.host_path(path).unwrap());
     assert_eq!(
-        [folder.join("prepared"), file].map(|path| std::fs::read_to_string(path).unwrap()),
+        [directory.join("prepared"), file].map(|path| std::fs::read_to_string(path).unwrap()),
         ["yes", "red"]
     );
     #[cfg(unix)]
     {
-        std::os::unix::fs::symlink("/etc/passwd", folder.join("link")).unwrap();
+        std::os::unix::fs::symlink("/etc/passwd", directory.join("link")).unwrap();
         assert!(context.read("link").await.is_err() && context.host_path("link").is_err());
     }
     cluster.apply(&map("green")).await.unwrap();
-    at_last("the file changes", PATIENCE, async || {
+    eventually("the file changes", TIMEOUT, async || {
         context
             .read("/config/colour")
             .await
@@ -281,16 +283,16 @@ async fn containers_share_volumes_follow_a_config_map_and_cannot_write_to_read_o
     })
     .await;
 
-    ask(&cluster, Method::Delete, &format!("{PODS}/p")).await;
-    at_last("the pod's files are gone", PATIENCE, async || {
-        (!folder.exists()).then_some(())
+    request_json(&cluster, Method::Delete, &format!("{PODS}/p")).await;
+    eventually("the pod's files are gone", TIMEOUT, async || {
+        (!directory.exists()).then_some(())
     })
     .await;
     cluster.shutdown().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_is_a_signal_for_a_function_that_asks_and_the_end_for_any_other() {
+async fn a_stop_signals_a_function_that_listens_for_it_and_aborts_any_other() {
     let program = async |context: Context| {
         if let Ok(seconds) = context.args()[1].parse() {
             context.termination().await;
@@ -330,14 +332,14 @@ async fn a_stop_is_a_signal_for_a_function_that_asks_and_the_end_for_any_other()
                 .is_success()
         );
         cluster
-            .wait_for(&format!("pod/{name}"), "Ready", PATIENCE)
+            .wait_for(&format!("pod/{name}"), "Ready", TIMEOUT)
             .await
             .unwrap();
         let began = tokio::time::Instant::now();
-        ask(&cluster, Method::Delete, &format!("{PODS}/{name}")).await;
+        request_json(&cluster, Method::Delete, &format!("{PODS}/{name}")).await;
         assert_eq!(
             (
-                &ended(&cluster, name).await["exitCode"],
+                &until_terminated(&cluster, name).await["exitCode"],
                 began.elapsed().as_secs()
             ),
             (&json!(code), seconds),
@@ -348,8 +350,8 @@ async fn a_stop_is_a_signal_for_a_function_that_asks_and_the_end_for_any_other()
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_end_of_a_container_or_of_its_member_ends_its_tasks_ports_and_connections() {
-    let (builder, mut contexts) = lending(builder());
+async fn terminating_a_container_or_its_member_closes_its_tasks_ports_and_connections() {
+    let (builder, mut contexts) = with_context_channel(builder());
     let cluster = builder.start().await.unwrap();
     for name in ["deleted", "killed"] {
         run(&cluster, name, "lent", json!({}), json!({})).await;
@@ -367,13 +369,13 @@ async fn the_end_of_a_container_or_of_its_member_ends_its_tasks_ports_and_connec
         if name == "killed" {
             cluster.member(1).kill();
         } else {
-            ask(&cluster, Method::Delete, &format!("{PODS}/{name}")).await;
+            request_json(&cluster, Method::Delete, &format!("{PODS}/{name}")).await;
         }
-        let broken = tokio::time::timeout(PATIENCE, accepted.read_u8())
+        let broken = tokio::time::timeout(TIMEOUT, accepted.read_u8())
             .await
             .unwrap();
         assert_eq!(broken.unwrap_err().kind(), ErrorKind::ConnectionAborted);
-        at_last("the task is dropped", PATIENCE, async || {
+        eventually("the task is dropped", TIMEOUT, async || {
             (Arc::strong_count(&held) == 1).then_some(())
         })
         .await;
@@ -384,7 +386,7 @@ async fn the_end_of_a_container_or_of_its_member_ends_its_tasks_ports_and_connec
 
 #[tokio::test(start_paused = true)]
 async fn functions_connect_as_their_pods_and_policies_hold() {
-    let (builder, mut contexts) = lending(builder());
+    let (builder, mut contexts) = with_context_channel(builder());
     let cluster = builder.start().await.unwrap();
     run(
         &cluster,
@@ -401,7 +403,7 @@ async fn functions_connect_as_their_pods_and_policies_hold() {
     run(&cluster, "app", "lent", json!({}), json!({})).await;
     let app = next(&mut contexts).await;
 
-    let mut client = at_last("the Service has its pod", PATIENCE, async || {
+    let mut client = eventually("the Service has its pod", TIMEOUT, async || {
         app.connect("db", 5432).await.ok()
     })
     .await;
@@ -446,7 +448,7 @@ async fn a_function_that_retries_a_connection_without_a_pause_lets_the_clock_adv
         json!({"restartPolicy": "Never", "containers": [{"name": "server", "image": "server"}]});
     run(&cluster, "p", "client", json!({}), spec).await;
     cluster
-        .wait_for("pod/p", "phase=Succeeded", PATIENCE)
+        .wait_for("pod/p", "phase=Succeeded", TIMEOUT)
         .await
         .unwrap();
     cluster.shutdown().await;
@@ -454,7 +456,7 @@ async fn a_function_that_retries_a_connection_without_a_pause_lets_the_clock_adv
 
 #[tokio::test(start_paused = true)]
 async fn probes_and_the_functions_own_report_decide_readiness_and_restarts() {
-    let (builder, mut contexts) = lending(builder());
+    let (builder, mut contexts) = with_context_channel(builder());
     let cluster = builder.start().await.unwrap();
     let container = json!({"readinessProbe": {"httpGet": {"path": "/ready", "port": 80}, "periodSeconds": 1},
         "livenessProbe": {"exec": {"command": ["check", "-v"]}, "periodSeconds": 1, "initialDelaySeconds": 1}});
@@ -481,10 +483,10 @@ async fn probes_and_the_functions_own_report_decide_readiness_and_restarts() {
     let router = axum::Router::new().route("/ready", axum::routing::get(async || "yes"));
     let listener = context.listen(80).unwrap();
     context.spawn(async move { axum::serve(listener, router).await.unwrap() });
-    cluster.wait_for("pod/p", "Ready", PATIENCE).await.unwrap();
+    cluster.wait_for("pod/p", "Ready", TIMEOUT).await.unwrap();
     context.set_ready(false);
     cluster
-        .wait_for("pod/p", "Ready=False", PATIENCE)
+        .wait_for("pod/p", "Ready=False", TIMEOUT)
         .await
         .unwrap();
     assert!(contexts.is_empty());
@@ -496,11 +498,11 @@ async fn probes_and_the_functions_own_report_decide_readiness_and_restarts() {
         "has set no handler with `on_exec`",
     ] {
         let events = async || {
-            ask(&cluster, Method::Get, "/api/v1/namespaces/default/events")
+            request_json(&cluster, Method::Get, "/api/v1/namespaces/default/events")
                 .await
                 .to_string()
         };
-        at_last(words, PATIENCE, async || {
+        eventually(words, TIMEOUT, async || {
             events().await.contains(words).then_some(())
         })
         .await;
@@ -509,8 +511,8 @@ async fn probes_and_the_functions_own_report_decide_readiness_and_restarts() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_of_a_function_goes_to_no_node_without_it() {
-    let (builder, mut contexts) = lending(builder().fake_nodes(5));
+async fn a_function_pod_is_only_scheduled_on_nodes_with_the_function() {
+    let (builder, mut contexts) = with_context_channel(builder().fake_nodes(5));
     let cluster = builder.start().await.unwrap();
     for name in ["a", "b", "c"] {
         run(&cluster, name, "lent", json!({}), json!({})).await;
@@ -524,7 +526,7 @@ async fn a_pod_of_a_function_goes_to_no_node_without_it() {
         json!({"nodeSelector": {"kubernetes.io/hostname": "fake-0"}}),
     )
     .await;
-    until_it_says(
+    until_it_reports(
         &cluster,
         "d",
         "1 node(s) didn't have the function that the pod's image names",
@@ -534,11 +536,11 @@ async fn a_pod_of_a_function_goes_to_no_node_without_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_a_function_cannot_have_is_refused_with_the_reason() {
-    let (builder, _contexts) = lending(builder());
+async fn unsupported_features_of_a_function_pod_are_rejected_with_the_reason() {
+    let (builder, _contexts) = with_context_channel(builder());
     let cluster = builder.start().await.unwrap();
     run(&cluster, "tty", "lent", json!({"tty": true}), json!({})).await;
-    until_it_says(&cluster, "tty", "tty is not supported by this node").await;
+    until_it_reports(&cluster, "tty", "tty is not supported by this node").await;
     run(
         &cluster,
         "fuel",
@@ -547,7 +549,7 @@ async fn what_a_function_cannot_have_is_refused_with_the_reason() {
         json!({}),
     )
     .await;
-    until_it_says(
+    until_it_reports(
         &cluster,
         "fuel",
         "a limit of fuel applies only to WebAssembly",
@@ -559,7 +561,7 @@ async fn what_a_function_cannot_have_is_refused_with_the_reason() {
         coracle::api::annotations::outgoing::ALLOWED_HOSTS
     );
     cluster.apply(&confined).await.unwrap();
-    until_it_says(&cluster, "hosts", "restricts only WebAssembly").await;
+    until_it_reports(&cluster, "hosts", "restricts only WebAssembly").await;
     cluster.shutdown().await;
 
     let idle = async |_| ();
@@ -594,7 +596,7 @@ async fn what_a_function_cannot_have_is_refused_with_the_reason() {
 #[tokio::test(start_paused = true)]
 async fn webassembly_runs_beside_functions_on_a_node_but_not_in_one_pod() {
     let (builder, _contexts) =
-        lending(builder().image("wasm", *br#"(module (func (export "_start")))"#));
+        with_context_channel(builder().image("wasm", *br#"(module (func (export "_start")))"#));
     let cluster = builder.start().await.unwrap();
     run(
         &cluster,
@@ -605,7 +607,7 @@ async fn webassembly_runs_beside_functions_on_a_node_but_not_in_one_pod() {
     )
     .await;
     assert!(
-        ended(&cluster, "alone").await["containerID"]
+        until_terminated(&cluster, "alone").await["containerID"]
             .as_str()
             .unwrap()
             .starts_with("wasmtime://")
@@ -624,7 +626,7 @@ async fn webassembly_runs_beside_functions_on_a_node_but_not_in_one_pod() {
         ("class", "lent", json!({"runtimeClassName": "wasm"})),
     ] {
         run(&cluster, name, image, json!({}), spec).await;
-        until_it_says(
+        until_it_reports(
             &cluster,
             name,
             "a pod cannot mix the host's functions with WebAssembly",
@@ -638,7 +640,7 @@ async fn webassembly_runs_beside_functions_on_a_node_but_not_in_one_pod() {
 async fn a_claim_outlives_the_host_and_a_node_withdraws_what_its_host_has_lost() {
     let directory = tempfile::tempdir().unwrap();
     let durable = || Cluster::builder().name("n").data_dir(directory.path());
-    let (first, mut contexts) = lending(durable().service("web", axum::Router::new()));
+    let (first, mut contexts) = with_context_channel(durable().service("web", axum::Router::new()));
     let cluster = first.start().await.unwrap();
     let claim = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data},
         spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}";
@@ -659,15 +661,16 @@ async fn a_claim_outlives_the_host_and_a_node_withdraws_what_its_host_has_lost()
         .await
         .unwrap();
     assert!(
-        ask(&cluster, Method::Get, "/api/v1/nodes/n").await["metadata"]["labels"]["service.coracle.dev/web"]
+        request_json(&cluster, Method::Get, "/api/v1/nodes/n").await["metadata"]["labels"]["service.coracle.dev/web"]
             .is_string()
     );
     cluster.shutdown().await;
 
-    let (second, mut contexts) = lending(durable());
+    let (second, mut contexts) = with_context_channel(durable());
     let cluster = second.start().await.unwrap();
-    let metadata = at_last("the node withdraws the service", PATIENCE, async || {
-        let metadata = ask(&cluster, Method::Get, "/api/v1/nodes/n").await["metadata"].take();
+    let metadata = eventually("the node withdraws the service", TIMEOUT, async || {
+        let metadata =
+            request_json(&cluster, Method::Get, "/api/v1/nodes/n").await["metadata"].take();
         metadata["labels"]["service.coracle.dev/web"]
             .is_null()
             .then_some(metadata)

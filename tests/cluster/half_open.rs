@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle::Cluster;
 
 #[tokio::test]
-async fn who_connects_and_says_nothing_is_sent_away() {
+async fn a_silent_connection_is_closed() {
     let cluster = Cluster::builder()
         .nodes(0)
         .listen(([127, 0, 0, 1], 0).into())

@@ -36,6 +36,6 @@ trait Internals {
 
 impl Internals for Cluster {
     fn member_set(&self) -> &MemberSet {
-        coracle::program::member_set(self)
+        coracle::cli::member_set(self)
     }
 }

@@ -8,11 +8,11 @@ use coracle_test_targets::needs_wasm_targets;
 use serde_json::{Value, json};
 
 use crate::support::component::component;
-use crate::support::waiting::at_last;
+use crate::support::waiting::eventually;
 
 const IMAGE: &str = "example.com/keys:1";
 /// A timeout that nothing here should reach.
-const PATIENCE: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 async fn three() -> Cluster {
     Cluster::builder()
@@ -24,7 +24,7 @@ async fn three() -> Cluster {
         .unwrap()
 }
 
-async fn ask(cluster: &Cluster, method: Method, path: &str) -> Value {
+async fn request_json(cluster: &Cluster, method: Method, path: &str) -> Value {
     cluster
         .request(Request::new(method, path, UserInfo::default()))
         .await
@@ -33,8 +33,8 @@ async fn ask(cluster: &Cluster, method: Method, path: &str) -> Value {
 
 /// The names of the nodes, once there are three.
 async fn nodes(cluster: &Cluster) -> Vec<String> {
-    at_last("there are three nodes", PATIENCE, async || {
-        let list = ask(cluster, Method::Get, "/api/v1/nodes").await;
+    eventually("there are three nodes", TIMEOUT, async || {
+        let list = request_json(cluster, Method::Get, "/api/v1/nodes").await;
         let names = list["items"].as_array().into_iter().flatten();
         let names: Vec<String> = names
             .filter_map(|node| node["metadata"]["name"].as_str().map(str::to_owned))
@@ -62,17 +62,17 @@ impl Caller<'_> {
             },
         });
         // A new namespace gets its ServiceAccount a moment later.
-        at_last("the pod is taken", PATIENCE, async || {
+        eventually("the pod is taken", TIMEOUT, async || {
             self.cluster.apply(&pod.to_string()).await.ok()
         })
         .await;
     }
 
     /// Returns the pod's output after it has terminated.
-    async fn said(&self, name: &str) -> String {
+    async fn output_of(&self, name: &str) -> String {
         let path = format!("/api/v1/namespaces/{}/pods/{name}", self.namespace);
-        at_last("the pod ends", PATIENCE, async || {
-            let pod = ask(self.cluster, Method::Get, &path).await;
+        eventually("the pod ends", TIMEOUT, async || {
+            let pod = request_json(self.cluster, Method::Get, &path).await;
             let ended = &pod["status"]["containerStatuses"][0]["state"]["terminated"];
             ended
                 .is_object()
@@ -83,13 +83,13 @@ impl Caller<'_> {
 
     async fn call(&self, name: &str, node: &str, words: &str) -> String {
         self.start(name, node, words).await;
-        self.said(name).await
+        self.output_of(name).await
     }
 }
 
 #[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_is_read_on_every_member_and_increments_at_once_are_all_counted() {
+async fn a_write_is_read_on_every_member_and_concurrent_increments_all_count() {
     let cluster = three().await;
     let nodes = nodes(&cluster).await;
     let caller = Caller {
@@ -97,7 +97,7 @@ async fn a_write_is_read_on_every_member_and_increments_at_once_are_all_counted(
         namespace: "default",
         account: "default",
     };
-    let said = caller
+    let output_of = caller
         .call(
             "writer",
             &nodes[0],
@@ -105,15 +105,15 @@ async fn a_write_is_read_on_every_member_and_increments_at_once_are_all_counted(
         )
         .await;
     assert_eq!(
-        said,
+        output_of,
         "set a 1 Ok(())\nget a Ok(Some(\"1\"))\nset-many b=2 c=3 Ok(())\ndelete c Ok(())\nkeys Ok([\"a\", \"b\"])\n"
     );
     for (name, node) in ["two", "three"].into_iter().zip(&nodes[1..]) {
-        let said = caller
+        let output_of = caller
             .call(name, node, "stock get-many b x a -- exists a -- exists c")
             .await;
         assert_eq!(
-            said,
+            output_of,
             "get-many b x a Ok([Some((\"b\", \"2\")), None, Some((\"a\", \"1\"))])\nexists a Ok(true)\nexists c Ok(false)\n"
         );
     }
@@ -123,8 +123,8 @@ async fn a_write_is_read_on_every_member_and_increments_at_once_are_all_counted(
             .await;
     }
     for node in &nodes {
-        let said = caller.said(&format!("counts-{node}")).await;
-        assert!(said.starts_with("count n 50 Ok("), "{said}");
+        let output_of = caller.output_of(&format!("counts-{node}")).await;
+        assert!(output_of.starts_with("count n 50 Ok("), "{output_of}");
     }
     assert_eq!(
         caller.call("sum", &nodes[0], "stock increment n 0").await,
@@ -135,7 +135,7 @@ async fn a_write_is_read_on_every_member_and_increments_at_once_are_all_counted(
 
 #[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
-async fn accounts_have_buckets_of_their_own_and_a_namespace_takes_them_with_it() {
+async fn accounts_have_their_own_buckets_which_are_deleted_with_the_namespace() {
     let cluster = three().await;
     let nodes = nodes(&cluster).await;
     let namespace =
@@ -183,9 +183,9 @@ async fn accounts_have_buckets_of_their_own_and_a_namespace_takes_them_with_it()
         "{too_long}"
     );
 
-    ask(&cluster, Method::Delete, "/api/v1/namespaces/shop").await;
-    at_last("the namespace is gone", PATIENCE, async || {
-        let answer = ask(&cluster, Method::Get, "/api/v1/namespaces/shop").await;
+    request_json(&cluster, Method::Delete, "/api/v1/namespaces/shop").await;
+    eventually("the namespace is gone", TIMEOUT, async || {
+        let answer = request_json(&cluster, Method::Get, "/api/v1/namespaces/shop").await;
         (answer["code"] == 404).then_some(())
     })
     .await;
@@ -200,7 +200,7 @@ async fn accounts_have_buckets_of_their_own_and_a_namespace_takes_them_with_it()
 
 #[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_acknowledged_outlives_the_leader() {
+async fn acknowledged_writes_survive_the_loss_of_the_leader() {
     let cluster = three().await;
     let nodes = nodes(&cluster).await;
     let caller = Caller {
@@ -231,7 +231,7 @@ async fn what_was_acknowledged_outlives_the_leader() {
     let kept = caller.call("kept", &at(others[1]), "stock wait a").await;
     assert_eq!(kept, "wait a Ok(Some(\"kept\"))\n");
     cluster.member(lost).kill();
-    at_last("another one leads", PATIENCE, async || {
+    eventually("another member becomes the leader", TIMEOUT, async || {
         cluster.leader().filter(|leader| *leader != lost)
     })
     .await;
@@ -257,7 +257,7 @@ async fn a_guest_under_virtual_time_has_the_store_too() {
         namespace: "default",
         account: "default",
     };
-    let said = caller
+    let output_of = caller
         .call(
             "one",
             "coracle",
@@ -265,7 +265,7 @@ async fn a_guest_under_virtual_time_has_the_store_too() {
         )
         .await;
     assert_eq!(
-        said,
+        output_of,
         "increment n 2 Ok(2)\nincrement n 3 Ok(5)\nget n Ok(Some(\"5\"))\n"
     );
     cluster.shutdown().await;

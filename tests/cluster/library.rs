@@ -15,7 +15,7 @@ use kube::api::{
 use kube::{Error, ResourceExt};
 use serde_json::json;
 
-use crate::support::waiting::at_last;
+use crate::support::waiting::eventually;
 
 const SOON: Duration = Duration::from_secs(20);
 
@@ -193,7 +193,7 @@ async fn a_list_comes_in_pages_of_one_revision() {
 }
 
 #[tokio::test]
-async fn server_side_apply_gives_fields_to_managers_and_tells_of_conflicts() {
+async fn server_side_apply_tracks_field_managers_and_reports_conflicts() {
     let (_cluster, maps) = without_nodes().await;
     let applied = |value: &str| {
         Patch::Apply(json!({
@@ -280,7 +280,7 @@ async fn a_wasm_pod_runs_prints_and_is_deleted() {
         lines.next().await.is_none(),
         "the log ends with the container"
     );
-    at_last("the pod is gone", SOON, async || {
+    eventually("the pod is gone", SOON, async || {
         pods.get_opt("hello").await.unwrap().is_none().then_some(())
     })
     .await;
@@ -288,7 +288,7 @@ async fn a_wasm_pod_runs_prints_and_is_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deployment_is_scaled_and_goes_with_its_pods() {
+async fn a_deployment_is_scaled_and_deleted_with_its_pods() {
     let cluster = Cluster::builder()
         .clock(ClusterClock::Virtual)
         .fake_nodes(3)

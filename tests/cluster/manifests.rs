@@ -15,7 +15,7 @@ mod refusals;
 mod rest;
 
 const MINUTE: Duration = Duration::from_mins(1);
-const DEFINITION: &str = "
+const CRD: &str = "
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: boats.example.com}
@@ -143,7 +143,7 @@ async fn a_crd_waits_for_a_valid_ca_bundle_and_then_keeps_it() {
         let config =
             format!("{{caBundle: {bundle}, service: {{name: operator, namespace: default}}}}");
         let webhook = format!("{{conversionReviewVersions: [v1], clientConfig: {config}}}");
-        format!("{DEFINITION}  conversion: {{strategy: Webhook, webhook: {webhook}}}")
+        format!("{CRD}  conversion: {{strategy: Webhook, webhook: {webhook}}}")
     };
     let established = async || {
         cluster
@@ -183,7 +183,7 @@ async fn a_crd_waits_for_a_valid_ca_bundle_and_then_keeps_it() {
 #[tokio::test(start_paused = true)]
 async fn one_post_applies_a_file_in_order_and_another_deletes_it() {
     let cluster = cluster().await;
-    let shop = |value| file(&[BOAT, &map("a", value), DEFINITION, SHOP]);
+    let shop = |value| file(&[BOAT, &map("a", value), CRD, SHOP]);
     let lines = |verbs: [&str; 4]| {
         let names = [
             "namespace/shop",
@@ -220,7 +220,7 @@ async fn one_post_applies_a_file_in_order_and_another_deletes_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn every_mistake_has_its_place_and_nothing_is_written_not_even_the_namespace() {
+async fn every_error_has_a_location_and_nothing_is_written_not_even_the_namespace() {
     let cluster = cluster().await;
     let unknown = deployment("web").replace("image:", "imagee:");
     let invalid = deployment("web").replace('2', "-2");
@@ -289,7 +289,7 @@ async fn an_object_may_need_the_ones_before_it_and_a_late_refusal_says_what_stay
     let (code, text) = post(
         &cluster,
         "apply",
-        &file(&[DEFINITION, &BOAT.replace('2', "two"), &map("late", "1")]),
+        &file(&[CRD, &BOAT.replace('2', "two"), &map("late", "1")]),
     )
     .await;
     assert!(
@@ -303,7 +303,7 @@ async fn an_object_may_need_the_ones_before_it_and_a_late_refusal_says_what_stay
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_route_has_only_the_rights_of_its_caller() {
+async fn the_route_has_only_the_permissions_of_its_caller() {
     let cluster = cluster().await;
     let binding = "{apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: jane, namespace: shop},
         roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: edit}, subjects: [{kind: User, name: jane}]}";
@@ -522,7 +522,7 @@ async fn a_null_for_a_field_that_the_server_fills_in_does_not_fail_the_second_ap
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_wait_ends_with_readiness_with_a_failure_or_with_the_sentence_of_why() {
+async fn a_wait_ends_with_readiness_a_failure_or_an_explanation() {
     let cluster = cluster().await;
     let waits = "apply?wait=2m";
     assert_eq!(
@@ -573,7 +573,7 @@ async fn a_wait_ends_with_readiness_with_a_failure_or_with_the_sentence_of_why()
 }
 
 #[tokio::test(start_paused = true)]
-async fn apply_takes_typed_objects_values_lists_files_and_folders() {
+async fn apply_takes_typed_objects_values_lists_files_and_directories() {
     let cluster = cluster().await;
     cluster.apply(map("a", "1")).await.unwrap();
     let mut typed: ConfigMap = kube::Api::default_namespaced(cluster.client())
@@ -592,8 +592,8 @@ async fn apply_takes_typed_objects_values_lists_files_and_folders() {
         "secret/a created"
     );
 
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("list.yaml");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("list.yaml");
     let write = |second: &str| {
         std::fs::write(
             &path,
@@ -602,7 +602,7 @@ async fn apply_takes_typed_objects_values_lists_files_and_folders() {
         .unwrap();
     };
     write(&map("c, name: d", "1"));
-    let applied = cluster.apply(folder.path()).await.unwrap();
+    let applied = cluster.apply(directory.path()).await.unwrap();
     assert_eq!((applied[0].warnings.len(), &*applied[1].name), (0, "d"));
     assert!(
         applied[1].warnings[0]
@@ -689,7 +689,7 @@ async fn typed_conditions_follow_a_rollout_a_service_a_job_and_a_deletion() {
 #[tokio::test(start_paused = true)]
 async fn a_condition_that_a_kind_does_not_have_fails_at_once() {
     let cluster = cluster().await;
-    cluster.apply(DEFINITION).await.unwrap();
+    cluster.apply(CRD).await.unwrap();
     let began = cluster.now();
     for (object, condition, part) in [
         ("deploy/a", "Availble", "it has: Available, Progressing"),
@@ -771,7 +771,7 @@ async fn an_image_must_be_webassembly_and_gives_a_virtual_cluster_a_node() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_deletion_in_a_version_that_the_definition_does_not_serve_is_refused() {
+async fn a_deletion_in_a_version_that_the_crd_does_not_serve_is_rejected() {
     let definition =
         "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: pots.a.example},
         spec: {group: a.example, scope: Cluster, names: {kind: Pot, plural: pots},

@@ -6,7 +6,7 @@ use coracle::api::{Method, Request, Response, UserInfo};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind};
 use serde_json::json;
 
-use crate::support::waiting::at_last;
+use crate::support::waiting::eventually;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
@@ -30,15 +30,11 @@ fn succeeded(response: &Response) {
 
 /// Creates through a member, and retries while there is no leader. A create with an unknown outcome
 /// may already have succeeded.
-async fn create_at_last(cluster: &Cluster, member: u64, name: &str) {
-    at_last(
-        "somebody leads again",
-        Duration::from_secs(20),
-        async || {
-            let response = cluster.member(member).request(create(name)).await.unwrap();
-            (response.is_success() || response.status == 409).then_some(())
-        },
-    )
+async fn create_with_retries(cluster: &Cluster, member: u64, name: &str) {
+    eventually("there is a leader", Duration::from_secs(20), async || {
+        let response = cluster.member(member).request(create(name)).await.unwrap();
+        (response.is_success() || response.status == 409).then_some(())
+    })
     .await;
 }
 
@@ -77,7 +73,7 @@ async fn every_member_refuses_writes_to_a_full_store_and_the_deletion_of_a_names
             UserInfo::default(),
         )
     };
-    at_last("the pod runs", Duration::from_mins(1), async || {
+    eventually("the pod runs", Duration::from_mins(1), async || {
         (cluster.request(read_pod()).await.value()["status"]["phase"] == "Running").then_some(())
     })
     .await;
@@ -106,7 +102,7 @@ async fn every_member_refuses_writes_to_a_full_store_and_the_deletion_of_a_names
     }
     let namespace = |method| Request::new(method, "/api/v1/namespaces/n0", UserInfo::default());
     succeeded(&cluster.request(namespace(Method::Delete)).await);
-    at_last(
+    eventually(
         "the namespace is gone",
         Duration::from_mins(2),
         async || (cluster.request(namespace(Method::Get)).await.status == 404).then_some(()),
@@ -117,7 +113,7 @@ async fn every_member_refuses_writes_to_a_full_store_and_the_deletion_of_a_names
 }
 
 #[tokio::test]
-async fn what_is_written_through_one_member_is_read_through_every_other_at_once() {
+async fn a_write_through_one_member_is_immediately_visible_on_all_others() {
     let cluster = three().start().await.unwrap();
     for round in 0..20 {
         for member in cluster.members() {
@@ -132,7 +128,7 @@ async fn what_is_written_through_one_member_is_read_through_every_other_at_once(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_takes_the_lead_right_after_the_leader_has_died() {
+async fn leadership_can_be_transferred_right_after_the_leader_has_died() {
     for (seed, next) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
         let cluster = three()
             .clock(coracle::ClusterClock::Virtual)
@@ -153,7 +149,7 @@ async fn a_cluster_survives_the_loss_of_any_member_and_takes_it_back() {
         cluster.member(lost).lead().await.unwrap();
         cluster.member(lost).kill();
         let other = follower(&cluster);
-        create_at_last(&cluster, other, &format!("without-{lost}")).await;
+        create_with_retries(&cluster, other, &format!("without-{lost}")).await;
         let gone = cluster.member(lost).request(read("x")).await.unwrap_err();
         assert_eq!(gone.kind(), ErrorKind::Stopped);
         cluster.member(lost).start().await.unwrap();
@@ -184,17 +180,17 @@ async fn without_a_majority_nothing_is_written_and_nothing_stale_is_read() {
     let content = read("before").query("resourceVersion", "0");
     succeeded(&cluster.member(1).request(content).await.unwrap());
     cluster.member(2).start().await.unwrap();
-    create_at_last(&cluster, 1, "after").await;
+    create_with_retries(&cluster, 1, "after").await;
     cluster.shutdown().await;
 }
 
 #[tokio::test]
 async fn members_that_were_all_killed_have_everything_that_was_acknowledged() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let keys = tempfile::tempdir().unwrap();
     let builder = || {
         three()
-            .data_dir(folder.path().join("data"))
+            .data_dir(directory.path().join("data"))
             .key_dir(keys.path())
     };
     let cluster = builder().start().await.unwrap();
@@ -213,7 +209,7 @@ async fn members_that_were_all_killed_have_everything_that_was_acknowledged() {
         .into_iter()
         .for_each(|id| cluster.member(id).kill());
     cluster.shutdown().await;
-    coracle::rotate_keys(&folder.path().join("data")).unwrap();
+    coracle::rotate_keys(&directory.path().join("data")).unwrap();
     let cluster = builder().start().await.unwrap();
     for number in 0..50 {
         succeeded(
@@ -247,7 +243,7 @@ async fn members_elect_and_replace_their_leader_under_virtual_time() {
     let leader = cluster.leader().unwrap();
     cluster.member(leader).kill();
     let other = follower(&cluster);
-    create_at_last(&cluster, other, "after").await;
+    create_with_retries(&cluster, other, "after").await;
     assert_ne!(cluster.leader().unwrap(), leader);
     cluster.member(leader).start().await.unwrap();
     assert_eq!(
@@ -278,17 +274,19 @@ async fn an_idle_hour_has_no_heartbeats_and_failures_after_it_are_noticed_as_soo
     idle_hour().await;
     let first = cluster.leader().unwrap();
     cluster.member(first).kill();
-    at_last("another leads", Duration::from_millis(300), async || {
-        cluster.leader().filter(|id| *id != first)
-    })
+    eventually(
+        "another member becomes the leader",
+        Duration::from_millis(300),
+        async || cluster.leader().filter(|id| *id != first),
+    )
     .await;
-    create_at_last(&cluster, follower(&cluster), "without-one").await;
+    create_with_retries(&cluster, follower(&cluster), "without-one").await;
     idle_hour().await;
     let second = cluster.leader().unwrap();
     let last = follower(&cluster);
     cluster.member(last).kill();
     let has_stepped_down = async || (!cluster.member(second).is_leader()).then_some(());
-    at_last(
+    eventually(
         "the leader misses its majority",
         Duration::from_millis(1_300),
         has_stepped_down,
@@ -306,7 +304,7 @@ async fn an_idle_hour_has_no_heartbeats_and_failures_after_it_are_noticed_as_soo
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leader_that_is_stopped_hands_the_lead_over_and_nobody_waits() {
+async fn a_stopping_leader_transfers_leadership_without_downtime() {
     let cluster = three()
         .clock(ClusterClock::Virtual)
         .fake_nodes(1)
@@ -316,9 +314,11 @@ async fn a_leader_that_is_stopped_hands_the_lead_over_and_nobody_waits() {
     let leader = cluster.leader().unwrap();
     cluster.member(leader).stop().await;
     // An election timeout takes at least three times as long.
-    at_last("another leads", Duration::from_millis(200), async || {
-        cluster.leader()
-    })
+    eventually(
+        "another member becomes the leader",
+        Duration::from_millis(200),
+        async || cluster.leader(),
+    )
     .await;
     succeeded(
         &cluster

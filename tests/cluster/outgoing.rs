@@ -9,9 +9,9 @@ use kube::api::{Api, LogParams};
 use serde_json::{Value, json};
 
 use crate::support::component::component;
-use crate::support::waiting::at_last;
+use crate::support::waiting::eventually;
 
-const PATIENCE: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const READER: &str = "
 {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: reader},
@@ -24,12 +24,12 @@ async fn call(cluster: &Cluster, name: &str, annotations: Value, urls: &[&str]) 
         "spec": {"restartPolicy": "Never", "containers": [{"name": "main", "image": "example.com/caller:1", "args": urls,
             "env": [{"name": "POD_IP", "valueFrom": {"fieldRef": {"fieldPath": "status.podIP"}}}]}]},
     });
-    at_last("the pod is taken", PATIENCE, async || {
+    eventually("the pod is taken", TIMEOUT, async || {
         cluster.apply(&pod.to_string()).await.ok()
     })
     .await;
     cluster
-        .wait_for(&format!("pod/{name}"), "phase=Succeeded", PATIENCE)
+        .wait_for(&format!("pod/{name}"), "phase=Succeeded", TIMEOUT)
         .await
         .unwrap();
     Api::<Pod>::default_namespaced(cluster.client())

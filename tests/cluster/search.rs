@@ -85,7 +85,7 @@ fn a_retry_that_creates_a_second_object_is_reported_and_one_line_replays_it() {
         "The controller fails when the answer to `create secrets` is lost.",
         "After step 1, apply ConfigMap a:\n  Secret key-* matches 2 objects, but 1 without the fault\n",
         "`create secrets` happens 2 times with the fault, and once without",
-        "<-- FAULT: carried out, but the connection breaks",
+        "<-- FAULT: executed, but the connection breaks",
     ] {
         assert!(report.contains(part), "{report}");
     }
@@ -109,7 +109,7 @@ fn a_retry_that_creates_a_second_object_is_reported_and_one_line_replays_it() {
 }
 
 #[test]
-fn random_names_and_values_times_and_late_retries_are_no_alarm() {
+fn random_names_values_times_and_late_retries_are_not_reported() {
     static DRAWN: AtomicU64 = AtomicU64::new(0);
     let summary = search(async |map, client| {
         let secrets = Api::<Secret>::default_namespaced(client.clone())
@@ -291,7 +291,7 @@ fn a_bug_in_the_path_of_a_retry_needs_a_pair() {
 }
 
 #[test]
-fn a_step_that_needs_the_work_of_a_held_controller_is_no_alarm() {
+fn a_step_that_needs_the_work_of_a_held_controller_is_not_reported() {
     let reads = search(ownerless_key).step("read the key", async |cluster| {
         Api::<Secret>::default_namespaced(cluster.client())
             .get("key")
@@ -386,7 +386,7 @@ fn a_search_that_could_prove_nothing_is_refused() {
     assert!(refusal(search(async |_, _| Ok(()))).contains("writes nothing"));
     assert!(refusal(search(ownerless_key).apply("kind: [")).contains("line 1"));
     assert!(refusal(search(ownerless_key).ignore("secrest")).contains("\"secrest\""));
-    assert!(refusal(search(ownerless_key).replay("crash")).contains("no list of faults"));
+    assert!(refusal(search(ownerless_key).replay("crash")).contains("not a list of faults"));
     let runtime = tokio::runtime::Builder::new_current_thread()
         .build()
         .unwrap();

@@ -7,13 +7,13 @@ use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterClock};
 use serde_json::json;
 
-use crate::support::waiting::at_last;
+use crate::support::waiting::eventually;
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const VALUE_BYTES: usize = 1_000_000;
 /// Enough objects for a snapshot.
 const COUNT: usize = coracle_engine::SNAPSHOT_AFTER_BYTES / VALUE_BYTES + 3;
-const PATIENCE: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 async fn fill(cluster: &Cluster) {
     for number in 0..COUNT {
@@ -27,7 +27,7 @@ async fn fill(cluster: &Cluster) {
 
 async fn until_it_has_all(cluster: &Cluster, member: u64) {
     for number in 0..COUNT {
-        let answer = at_last("the member answers", PATIENCE, async || {
+        let answer = eventually("the member answers", TIMEOUT, async || {
             let read = Request::new(Method::Get, format!("{MAPS}/{number}"), UserInfo::default());
             Some(cluster.member(member).request(read).await.unwrap())
                 .filter(|answer| answer.status < 500)
@@ -48,7 +48,7 @@ async fn a_member_in_memory_catches_up_from_a_snapshot() {
     let follower = (1..=3).find(|id| !cluster.member(*id).is_leader()).unwrap();
     cluster.member(follower).stop().await;
     fill(&cluster).await;
-    tokio::time::sleep(PATIENCE).await;
+    tokio::time::sleep(TIMEOUT).await;
     cluster.member(follower).start().await.unwrap();
     until_it_has_all(&cluster, follower).await;
 }
@@ -56,34 +56,34 @@ async fn a_member_in_memory_catches_up_from_a_snapshot() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_machine_gets_a_snapshot_although_the_leaders_file_is_damaged_and_keeps_it_over_a_restart()
  {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let machine = |name: &str| {
         let builder = Cluster::builder()
             .nodes(0)
             .name(name)
-            .data_dir(folder.path().join(name));
+            .data_dir(directory.path().join(name));
         builder
             .listen(([127, 0, 0, 1], 0).into())
-            .start_timeout(PATIENCE)
+            .start_timeout(TIMEOUT)
     };
     let first = machine("first").start().await.unwrap();
     fill(&first).await;
     let is_short = || {
-        fs::metadata(folder.path().join("first/raft.log"))
+        fs::metadata(directory.path().join("first/raft.log"))
             .unwrap()
             .len()
             < (COUNT * VALUE_BYTES / 2) as u64
     };
-    at_last(
+    eventually(
         "the leader has dropped its first entries",
-        PATIENCE,
+        TIMEOUT,
         async || is_short().then_some(()),
     )
     .await;
-    for snapshot in fs::read_dir(folder.path().join("first/snapshots")).unwrap() {
+    for snapshot in fs::read_dir(directory.path().join("first/snapshots")).unwrap() {
         fs::write(snapshot.unwrap().path(), "damaged").unwrap();
     }
-    let token = first.join_token(PATIENCE).await.unwrap();
+    let token = first.join_token(TIMEOUT).await.unwrap();
     for builder in [
         machine("second").join(first.address().unwrap().to_string(), token),
         machine("second"),

@@ -75,7 +75,7 @@ async fn counted() {
             .start()
             .await
             .unwrap();
-        assert!(threads().iter().any(|name| name == "coracle-brain"));
+        assert!(threads().iter().any(|name| name == "coracle-control"));
         cluster.shutdown().await;
     }
     until_gone(&before).await;

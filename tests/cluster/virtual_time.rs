@@ -306,7 +306,7 @@ async fn a_pod_is_ready_when_its_probe_says_so() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_clusters_share_a_program_and_its_time() {
+async fn two_clusters_share_a_process_and_its_clock() {
     let one = virtual_cluster().fake_nodes(1).start().await.unwrap();
     let other = virtual_cluster().fake_nodes(1).start().await.unwrap();
     one.apply(&deployment("web", 1)).await.unwrap();
@@ -324,7 +324,7 @@ async fn two_clusters_share_a_program_and_its_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_same_seed_draws_the_same_names() {
+async fn the_same_seed_generates_the_same_names() {
     let mut names = Vec::new();
     for _ in 0..2 {
         let cluster = virtual_cluster().fake_nodes(2).start().await.unwrap();
@@ -345,7 +345,7 @@ async fn the_same_seed_draws_the_same_names() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_knows_no_virtual_time_is_refused() {
+async fn options_that_need_real_time_are_rejected() {
     let directory = tempfile::tempdir().unwrap();
     for (builder, message) in [
         (

@@ -6,10 +6,10 @@ use crate::harness::{Embedded, User, eventually};
 use crate::tests;
 
 tests! {
-    users_have_the_rights_that_their_roles_grant: [Kubectl],
+    users_have_the_permissions_that_their_roles_grant: [Kubectl],
 }
 
-fn users_have_the_rights_that_their_roles_grant() {
+fn users_have_the_permissions_that_their_roles_grant() {
     let cluster = Embedded::without_nodes();
     default_roles(&cluster);
     granting(&cluster);
@@ -37,7 +37,7 @@ fn default_roles(cluster: &User) {
     }
     // A controller aggregates the roles: view from one role, edit from view and another, and admin
     // from all of them.
-    eventually("the roles are put together", || {
+    eventually("the roles are aggregated", || {
         let rules = cluster.kubectl("get clusterrole admin -o jsonpath={.rules[*].resources}");
         let all = ["rolebindings", "pods/exec", "pods/log"]
             .iter()
@@ -57,8 +57,9 @@ fn default_roles(cluster: &User) {
 }
 
 fn granting(cluster: &User) {
-    let done =
-        |arguments: &str, said: &str| assert_eq!(cluster.kubectl(arguments), format!("{said}\n"));
+    let done = |arguments: &str, output: &str| {
+        assert_eq!(cluster.kubectl(arguments), format!("{output}\n"));
+    };
     done("create namespace shop", "namespace/shop created");
     done(
         "create serviceaccount app -n shop",
@@ -76,7 +77,7 @@ fn granting(cluster: &User) {
     );
     let editors = "create rolebinding editors -n shop --clusterrole=edit --serviceaccount=shop:app --group=dev";
     done(editors, &format!("{bound}/editors created"));
-    for (question, answer) in [
+    for (question, response) in [
         ("list pods -n shop --as bob", "yes"),
         ("get pods --subresource=log -n shop --as bob", "yes"),
         ("delete pods -n shop --as bob", "no"),
@@ -97,7 +98,7 @@ fn granting(cluster: &User) {
         let ran = cluster.run(&arguments);
         assert_eq!(
             (ran.stdout.trim(), ran.code),
-            (answer, Some(i32::from(answer == "no"))),
+            (response, Some(i32::from(response == "no"))),
             "{question}: {ran:?}"
         );
     }

@@ -7,8 +7,8 @@ use crate::harness::{Embedded, Http, Token, eventually};
 use crate::tests;
 
 tests! {
-    requests_are_written_down_as_the_policy_says: [Kubectl],
-    a_policy_that_cannot_be_used_stops_the_start_with_a_line: [],
+    requests_are_logged_according_to_the_policy: [Kubectl],
+    an_invalid_policy_fails_the_start_with_a_one_line_error: [],
 }
 
 const POLICY: &str = r#"
@@ -22,9 +22,9 @@ rules:
 - {level: Metadata}
 "#;
 
-fn requests_are_written_down_as_the_policy_says() {
-    let folder = tempfile::tempdir().unwrap();
-    let log = folder.path().join("audit.log");
+fn requests_are_logged_according_to_the_policy() {
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("audit.log");
     let mut audit = AuditOptions::new(&log);
     audit.policy = Some(POLICY.to_owned());
     let cluster = Embedded::with(|builder, _| builder.nodes(0).audit(audit));
@@ -109,15 +109,15 @@ fn requests_are_written_down_as_the_policy_says() {
     );
 }
 
-fn a_policy_that_cannot_be_used_stops_the_start_with_a_line() {
-    let folder = tempfile::tempdir().unwrap();
-    let policy = folder.path().join("policy.yaml");
+fn an_invalid_policy_fails_the_start_with_a_one_line_error() {
+    let directory = tempfile::tempdir().unwrap();
+    let policy = directory.path().join("policy.yaml");
     std::fs::write(
         &policy,
         "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Loud}]}",
     )
     .unwrap();
-    let mut command = crate::harness::program(folder.path());
+    let mut command = crate::harness::program(directory.path());
     command.args([
         "up",
         "--memory",
@@ -131,7 +131,7 @@ fn a_policy_that_cannot_be_used_stops_the_start_with_a_line() {
     ]);
     let ran = command
         .arg(&policy)
-        .current_dir(folder.path())
+        .current_dir(directory.path())
         .output()
         .unwrap();
     let errors = String::from_utf8_lossy(&ran.stderr);

@@ -8,13 +8,13 @@ use crate::harness::{Cluster, Notes, Options};
 use crate::tests;
 
 tests! {
-    a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew: [WasmTargets],
-    a_survivor_is_made_a_cluster_and_the_others_are_told_of: [WasmTargets],
+    a_cluster_is_restored_from_its_backup_and_every_watch_relists: [WasmTargets],
+    a_survivor_is_recovered_and_the_removed_members_are_listed: [WasmTargets],
 }
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
-fn a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew() {
+fn a_cluster_is_restored_from_its_backup_and_every_watch_relists() {
     let mut cluster = Cluster::with(&Options {
         arguments: &["--name", "old"],
         ..Options::default()
@@ -62,13 +62,13 @@ fn a_cluster_is_restored_from_its_backup_and_every_watch_begins_anew() {
 
     cluster.start(&["--name", "new", "--listen", &address]);
     assert_eq!(cluster.names("configmaps"), ["kept", "kube-root-ca.crt"]);
-    check_watches_begin_anew(&cluster, seen);
+    check_watches_relist(&cluster, seen);
     cluster.create("configmap/lost", json!({"data": {"a": "c"}}));
     notes.until_served(&cluster, &["monday"]);
     assert_eq!(cluster.names("nodes"), ["new"]);
 }
 
-fn a_survivor_is_made_a_cluster_and_the_others_are_told_of() {
+fn a_survivor_is_recovered_and_the_removed_members_are_listed() {
     let mut cluster = Cluster::with(&Options {
         arguments: &["--name", "n", "--members", "3"],
         ..Options::default()
@@ -110,7 +110,7 @@ fn a_survivor_is_made_a_cluster_and_the_others_are_told_of() {
     );
     cluster.start(&["--name", "n", "--listen", &address]);
     assert_eq!(cluster.names("configmaps"), ["kept", "kube-root-ca.crt"]);
-    check_watches_begin_anew(&cluster, seen);
+    check_watches_relist(&cluster, seen);
     let members = cluster.coracle(&["members"]).ok();
     assert_eq!(members.matches("leader").count(), 1, "{members}");
     notes.until_served(&cluster, &["monday"]);
@@ -127,7 +127,7 @@ fn revision(cluster: &Cluster) -> u64 {
 /// Checks that a watch from an earlier revision ends with a 410 ERROR event, and that revisions
 /// have jumped far ahead.
 #[track_caller]
-fn check_watches_begin_anew(cluster: &Cluster, seen: u64) {
+fn check_watches_relist(cluster: &Cluster, seen: u64) {
     let watch = cluster.http().get(&format!(
         "{MAPS}?watch=1&resourceVersion={seen}&timeoutSeconds=30"
     ));

@@ -22,8 +22,8 @@ const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 fn bad_input_is_refused_in_kubernetes_words() {
     let cluster = Embedded::without_nodes();
     let before = cluster.get(CONFIG_MAPS);
-    bodies_that_cannot_be_read(&cluster);
-    objects_that_cannot_be(&cluster);
+    unparsable_bodies(&cluster);
+    invalid_objects(&cluster);
     paths_and_users(&cluster);
     kubectl_shows_it_in_one_line(&cluster);
     assert_eq!(
@@ -40,14 +40,14 @@ fn bad_input_is_refused_in_kubernetes_words() {
 }
 
 fn post(cluster: &User, path: &str, kind: &str, body: impl Into<Vec<u8>>, expected: Expect) {
-    let answer = cluster
+    let response = cluster
         .http()
         .send("POST", path, kind, body.into())
         .expect("the server answers");
-    expected.assert_eq(&answer.status());
+    expected.assert_eq(&response.status());
 }
 
-fn bodies_that_cannot_be_read(cluster: &User) {
+fn unparsable_bodies(cluster: &User) {
     let json = "application/json";
     post(
         cluster,
@@ -147,7 +147,7 @@ fn bodies_that_cannot_be_read(cluster: &User) {
     );
 }
 
-fn objects_that_cannot_be(cluster: &User) {
+fn invalid_objects(cluster: &User) {
     let refused = |path: &str, body: serde_json::Value, expected: Expect| {
         expected.assert_eq(&cluster.http().json("POST", path, &body).status());
     };
@@ -256,7 +256,7 @@ fn kubectl_shows_it_in_one_line(cluster: &User) {
 fn the_routes_of_administrators_and_the_commands_say_what_is_wrong() {
     let cluster = Cluster::up();
     let tokens = cluster.get("/coracle/v1/tokens");
-    for (method, path, body, code, why) in [
+    for (method, path, body, code, reason) in [
         (
             "POST",
             "tokens",
@@ -347,7 +347,7 @@ fn the_routes_of_administrators_and_the_commands_say_what_is_wrong() {
             "snapshot",
             json!({"passphrase": 1234}),
             400,
-            "must be a text",
+            "must be a string",
         ),
         (
             "POST",
@@ -372,20 +372,20 @@ fn the_routes_of_administrators_and_the_commands_say_what_is_wrong() {
         ),
         ("POST", "nothing", json!({}), 404, "could not find"),
     ] {
-        let answer = cluster
+        let response = cluster
             .http()
             .json(method, &format!("/coracle/v1/{path}"), &body);
         assert!(
-            answer.code == code && answer.status().contains(why),
-            "{method} {path} {body}: {answer:?}"
+            response.code == code && response.status().contains(reason),
+            "{method} {path} {body}: {response:?}"
         );
     }
     assert_eq!(cluster.get("/coracle/v1/tokens"), tokens);
 
     cluster.write("kept", "a passphrase for this test");
     cluster.write("empty", "");
-    for (command, why) in [
-        ("credentials --ttl 1s", "--ttl is 10m to 24h"),
+    for (command, reason) in [
+        ("credentials --ttl 1s", "--ttl must be between 10m and 24h"),
         (
             "snapshot save kept --passphrase-file kept",
             "already exists",
@@ -396,13 +396,13 @@ fn the_routes_of_administrators_and_the_commands_say_what_is_wrong() {
         ),
         (
             "run coracle.dev/examples/web:v1 --name Web",
-            "cannot name a Service",
+            "is not a valid Service name",
         ),
     ] {
-        let said = cluster
+        let output = cluster
             .coracle(&command.split(' ').collect::<Vec<_>>())
             .fails();
-        assert!(said.contains(why), "{command}: {said}");
+        assert!(output.contains(reason), "{command}: {output}");
     }
     assert_eq!(
         std::fs::read(cluster.path("kept")).unwrap(),

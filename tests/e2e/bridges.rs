@@ -1,7 +1,7 @@
 //! Containers of two hosts, each with its own Engine. The tests reach Services and pods by address
 //! over TCP and UDP, and check node-local policies.
 
-use crate::harness::{Cluster, Docker, Engine, Hosts, Ran, eventually};
+use crate::harness::{Cluster, CommandOutput, Docker, Engine, Hosts, eventually};
 use crate::tests;
 
 tests! {
@@ -95,8 +95,8 @@ impl World {
             .iter()
             .map(|engine| engine.host().trim_start_matches("unix://").to_owned())
             .collect();
-        let mut first = Cluster::elsewhere();
-        let mut second = Cluster::elsewhere();
+        let mut first = Cluster::not_started();
+        let mut second = Cluster::not_started();
         let program = hosts.on(0, &crate::harness::program(first.directory()));
         let common = |host: usize| ["--host-network", "auto", "--docker", sockets[host].as_str()];
         let up = ["up", "--listen", "0.0.0.0:6443", "--name", "host-0"];
@@ -105,7 +105,7 @@ impl World {
         let line = output
             .lines()
             .find(|line| line.trim().starts_with("coracle join"))
-            .expect("it says how to join");
+            .expect("the output has the join command");
         let mut join: Vec<&str> = line.split_whitespace().skip(1).collect();
         join.extend(["--name", "host-1"]);
         join.extend(common(1));
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    fn kubectl(&self, arguments: &[&str]) -> Ran {
+    fn kubectl(&self, arguments: &[&str]) -> CommandOutput {
         self.hosts
             .run_on(0, &self.members[0], &[&["kubectl"], arguments].concat())
     }
@@ -154,12 +154,12 @@ impl World {
     }
 
     /// Runs a command in a pod.
-    fn exec(&self, pod: &str, command: &[&str]) -> Ran {
+    fn exec(&self, pod: &str, command: &[&str]) -> CommandOutput {
         self.kubectl(&[&["exec", pod, "--"], command].concat())
     }
 
     /// Fetches a page from inside a pod.
-    fn page(&self, pod: &str, address: &str) -> Result<String, Ran> {
+    fn page(&self, pod: &str, address: &str) -> Result<String, CommandOutput> {
         let ran = self.exec(pod, &["wget", "-q", "-O-", &format!("http://{address}/")]);
         if ran.code == Some(0) {
             Ok(ran.stdout)
@@ -169,7 +169,7 @@ impl World {
     }
 
     /// Sends a datagram from inside a pod and returns the reply.
-    fn datagram(&self, pod: &str, address: &str) -> Result<String, Ran> {
+    fn datagram(&self, pod: &str, address: &str) -> Result<String, CommandOutput> {
         let ran = self.exec(pod, &["datagrams", "ask", address, "hello"]);
         if ran.code == Some(0) {
             Ok(ran.stdout)
@@ -190,7 +190,7 @@ impl World {
         eventually(
             &format!("{pod} has an answer of {name} at {udp}"),
             || match self.datagram(pod, udp) {
-                Ok(answer) if answer == format!("{name}: hello\n") => Ok(()),
+                Ok(response) if response == format!("{name}: hello\n") => Ok(()),
                 other => Err(other),
             },
         );
@@ -206,7 +206,7 @@ impl World {
         });
         eventually(&format!("{pod} gets nothing from {udp}"), || {
             match self.datagram(pod, udp) {
-                Ok(answer) => Err(answer),
+                Ok(response) => Err(response),
                 Err(_) => Ok(()),
             }
         });
@@ -300,7 +300,7 @@ fn a_container_sees_the_address_of_its_client() {
 
 fn each_member_of_one_process_keeps_local_traffic_on_its_node() {
     let hosts = Hosts::new(1);
-    let mut cluster = Cluster::elsewhere();
+    let mut cluster = Cluster::not_started();
     let engine = Engine::new(Some(hosts.name(0)));
     let socket = Docker::at(&engine.host()).socket().to_owned();
     let program = hosts.on(0, &crate::harness::program(cluster.directory()));
@@ -352,7 +352,7 @@ fn services_and_pods_are_reached(world: &World, service: &str, far: &str) {
     world.answers("friend", "far", &pod, &format!("{far}:9053"));
     let page = world
         .page("friend", "far.default.svc.cluster.local")
-        .expect("its name leads there");
+        .expect("its name resolves to it");
     assert_eq!(page, "far\n");
     // From the machine itself, through the Service's address and through a node port on either
     // host.
@@ -418,7 +418,7 @@ spec:
     let _outside = world.hosts.serve_on_hub(9099);
     let beyond = format!("{}:9099", Hosts::HUB);
     let reached = |pod: &str| world.page(pod, &beyond);
-    eventually("a container reaches the outside", || reached("stranger"));
+    eventually("a container reaches external hosts", || reached("stranger"));
     world.apply(
         "
 apiVersion: networking.k8s.io/v1
@@ -432,18 +432,20 @@ spec:
 ",
     );
     eventually(
-        "a container reaches the outside no more",
+        "a container can no longer reach external hosts",
         || match reached("stranger") {
             Ok(page) => Err(page),
             Err(_) => Ok(()),
         },
     );
     let pod = format!("{far}:8080");
-    eventually("what the policy names is reached", || {
+    eventually("the peers that the policy allows are reachable", || {
         world.page("stranger", &pod)
     });
-    eventually("who is not meant still does", || reached("friend"));
+    eventually("pods that the policy does not select still connect", || {
+        reached("friend")
+    });
     world.kubectl(&["delete", "networkpolicy", "--all"]).ok();
     world.answers("stranger", "near", &tcp, &udp);
-    eventually("without policies all do", || reached("stranger"));
+    eventually("all pods connect without policies", || reached("stranger"));
 }

@@ -8,15 +8,15 @@ use expect_test::expect;
 use serde_json::Value;
 
 use crate::harness::{
-    Cluster, Guest, Mask, Options, Ran, User, eventually, finish, http_get, program,
+    Cluster, CommandOutput, Guest, Mask, Options, User, eventually, finish, http_get, program,
 };
 use crate::tests;
 
 tests! {
-    one_command_brings_the_example_up_and_another_down_and_all_comes_back: [Kubectl],
-    a_kubeconfig_keeps_what_else_is_in_it: [Kubectl],
-    on_a_terminal_no_color_leaves_colours_and_spinners_out: [Terminal],
-    what_is_not_running_is_said_in_a_line: [],
+    up_and_down_start_and_stop_the_example_and_keep_its_state: [Kubectl],
+    other_kubeconfig_entries_are_preserved: [Kubectl],
+    no_color_disables_colors_and_spinners_on_a_terminal: [Terminal],
+    a_missing_cluster_gives_a_one_line_error: [],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -28,17 +28,17 @@ fn example() -> String {
         .into_owned()
 }
 
-fn one_command_brings_the_example_up_and_another_down_and_all_comes_back() {
+fn up_and_down_start_and_stop_the_example_and_keep_its_state() {
     let example = example();
     let options = Options {
         arguments: &["-f", &example],
         ..Options::default()
     };
     let mut cluster = Cluster::with(&options);
-    says_what_it_does(&cluster);
+    prints_its_progress(&cluster);
     let before = names(&cluster);
     a_second_up_applies_and_leaves(&cluster);
-    what_is_taken_is_said_in_a_line(&cluster);
+    a_resource_in_use_gives_a_one_line_error(&cluster);
     cluster.write(
         "note.yaml",
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: note}\ndata: {a: b}\n",
@@ -47,7 +47,7 @@ fn one_command_brings_the_example_up_and_another_down_and_all_comes_back() {
     assert_eq!(
         cluster.signal("INT").code(),
         Some(0),
-        "Ctrl-C is no failure: {}",
+        "Ctrl-C is not a failure: {}",
         cluster.output()
     );
     images_can_be_managed_without_a_cluster(&cluster);
@@ -61,7 +61,7 @@ fn one_command_brings_the_example_up_and_another_down_and_all_comes_back() {
         .coracle(&["down", "--data-dir", "data", "--kubeconfig", "kubeconfig"])
         .ok();
     assert_eq!(down, "Coracle has stopped on this machine.\n");
-    assert_eq!(cluster.ended().code(), Some(0));
+    assert_eq!(cluster.wait_for_exit().code(), Some(0));
     let kubeconfig = fs::read_to_string(cluster.kubeconfig()).expect("the kubeconfig stays");
     assert!(!kubeconfig.contains("coracle"), "{kubeconfig}");
     cluster.start(&[]);
@@ -98,7 +98,7 @@ fn names(cluster: &Cluster) -> Vec<String> {
     names
 }
 
-fn says_what_it_does(cluster: &Cluster) {
+fn prints_its_progress(cluster: &Cluster) {
     let output = cluster.output().replace(&cluster.address(), "ADDRESS");
     let output = output.replace(
         &cluster.kubeconfig().to_string_lossy().into_owned(),
@@ -114,7 +114,7 @@ fn says_what_it_does(cluster: &Cluster) {
         .into_iter()
         .filter(|line| !["1/4", "2/4", "3/4"].iter().any(|part| line.contains(part)));
     expect![[r"
-        Coracle 0.1.0 serves Kubernetes at https://ADDRESS.
+        Coracle 0.1.0 is serving Kubernetes at https://ADDRESS.
         configmap/express-api-config created
         deployment.apps/express-api-deployment created
         service/express-api created
@@ -125,7 +125,7 @@ fn says_what_it_does(cluster: &Cluster) {
     .assert_eq(&steps.collect::<Vec<_>>().join("\n"));
     assert!(
         !output.contains('\u{1b}'),
-        "no colours where there is no terminal: {output:?}"
+        "no colors without a terminal: {output:?}"
     );
     let page = eventually("the node port answers", || {
         http_get(&format!("{}:30080", cluster.ip()), "/")
@@ -143,7 +143,7 @@ fn says_what_it_does(cluster: &Cluster) {
             cluster.data_dir().join("ca.key"),
         ] {
             let mode = fs::metadata(&secret)
-                .expect("it is there")
+                .expect("it exists")
                 .permissions()
                 .mode();
             assert_eq!(
@@ -178,7 +178,7 @@ fn a_second_up_applies_and_leaves(cluster: &Cluster) {
     assert!(up().contains("configmap/more unchanged\n"));
 }
 
-fn what_is_taken_is_said_in_a_line(cluster: &Cluster) {
+fn a_resource_in_use_gives_a_one_line_error(cluster: &Cluster) {
     let refused = |arguments: &[&str]| {
         let ran = cluster.coracle(arguments);
         assert_eq!(
@@ -194,7 +194,7 @@ fn what_is_taken_is_said_in_a_line(cluster: &Cluster) {
     .assert_eq(&refused(&["up", "--data-dir", "other", "--listen", &cluster.address()]));
     assert!(
         !cluster.directory().join("other").exists(),
-        "nothing is left of what did not start"
+        "a failed start leaves nothing behind"
     );
     let server = cluster.data_dir().join("server.json");
     let aside = cluster.directory().join("server.json");
@@ -256,7 +256,7 @@ fn images_can_be_managed_without_a_cluster(cluster: &Cluster) {
     let image = |arguments: &[&str]| {
         cluster.coracle(&[&["image"], arguments, &["--data-dir", "data"]].concat())
     };
-    let listed = |ran: Ran| {
+    let listed = |ran: CommandOutput| {
         ran.ok()
             .lines()
             .skip(1)
@@ -293,7 +293,7 @@ fn comes_back(cluster: &Cluster, before: &[String]) {
     );
 }
 
-fn a_kubeconfig_keeps_what_else_is_in_it() {
+fn other_kubeconfig_entries_are_preserved() {
     const OTHER: &str = "apiVersion: v1\nkind: Config\ncurrent-context: work\nclusters:\n- name: work\n  cluster: {server: https://work.example}\ncontexts:\n- name: work\n  context: {cluster: work, user: me}\nusers:\n- name: me\n  user: {token: secret}\n";
     let options = Options {
         arguments: &["--nodes", "0", "--fake-nodes", "2"],
@@ -315,7 +315,7 @@ fn a_kubeconfig_keeps_what_else_is_in_it() {
     fake_nodes_run_pods(&cluster);
     let down = cluster.coracle(&["down"]).ok();
     assert_eq!(down, "Coracle has stopped on this machine.\n");
-    assert_eq!(cluster.ended().code(), Some(0));
+    assert_eq!(cluster.wait_for_exit().code(), Some(0));
     assert_eq!(cluster.kubectl("config get-contexts -o name"), "work\n");
 }
 
@@ -351,9 +351,9 @@ fn columns(table: &str, count: usize) -> String {
     table.lines().map(line).collect()
 }
 
-fn on_a_terminal_no_color_leaves_colours_and_spinners_out() {
+fn no_color_disables_colors_and_spinners_on_a_terminal() {
     let escapes = |no_color: &str| {
-        let home = tempfile::tempdir().expect("there is room for a temporary directory");
+        let home = tempfile::tempdir().expect("a temporary directory can be created");
         let program = program(home.path());
         let run = format!(
             "{} up --memory --nodes 0 --fake-nodes 1 --listen 127.0.0.1:0 --host-network off --kubeconfig config -f web.yaml",
@@ -391,7 +391,7 @@ fn on_a_terminal_no_color_leaves_colours_and_spinners_out() {
         down.args(["down", "--kubeconfig", "config"])
             .current_dir(home.path());
         finish(down).ok();
-        assert!(child.wait().expect("it ends").success());
+        assert!(child.wait().expect("it exits").success());
         printed.contains('\u{1b}')
     };
     assert!(escapes(""), "a terminal shows the progress in place");
@@ -405,8 +405,8 @@ metadata: {name: web}
 spec: {containers: [{name: web, image: 'anything:v1'}]}
 ";
 
-fn what_is_not_running_is_said_in_a_line() {
-    let home = tempfile::tempdir().expect("there is room for a temporary directory");
+fn a_missing_cluster_gives_a_one_line_error() {
+    let home = tempfile::tempdir().expect("a temporary directory can be created");
     let refused = |arguments: &[&str]| {
         let mut command: Command = program(home.path());
         command.args(arguments).current_dir(home.path());
@@ -420,13 +420,13 @@ fn what_is_not_running_is_said_in_a_line() {
     };
     assert_eq!(
         refused(&["logs", "web", "--data-dir", "data"]),
-        "error: no cluster runs on data; start it with `coracle up --data-dir`\n"
+        "error: no cluster is running in data; start it with `coracle up --data-dir`\n"
     );
     assert_eq!(
         refused(&["logs", "web", "--kubeconfig", "config"]),
         "error: config has no context \"coracle\"; start a cluster with `coracle up`\n"
     );
-    fs::create_dir(home.path().join("precious")).expect("a folder is made");
+    fs::create_dir(home.path().join("precious")).expect("cannot create a directory");
     assert_eq!(
         refused(&["down", "--data-dir", "precious", "--delete-data", "--yes"]),
         "error: precious is not deleted: it is not a cluster's data directory\n"

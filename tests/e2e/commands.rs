@@ -51,8 +51,9 @@ fn the_commands_of_the_guides_work() {
 }
 
 fn creating(cluster: &User) {
-    let done =
-        |arguments: &str, said: &str| assert_eq!(cluster.kubectl(arguments), format!("{said}\n"));
+    let done = |arguments: &str, output: &str| {
+        assert_eq!(cluster.kubectl(arguments), format!("{output}\n"));
+    };
     done("create namespace shop", "namespace/shop created");
     cluster.kubectl("config set-context coracle --namespace shop");
     done(
@@ -319,7 +320,7 @@ fn logs(cluster: &User) {
     );
     cluster.import(
         "shop/counter:v1",
-        &Guest::new().print("tick\n").sleep(200).for_ever().wat(),
+        &Guest::new().print("tick\n").sleep(200).forever().wat(),
     );
     cluster.kubectl("run counter --image=shop/counter:v1 --restart=Never");
     cluster.kubectl("wait --for=condition=Ready pod/counter --timeout=60s");
@@ -333,7 +334,7 @@ fn logs(cluster: &User) {
     ));
     for _ in 0..3 {
         assert_eq!(
-            lines.next().expect("it goes on").expect("it can be read"),
+            lines.next().expect("it continues").expect("it can be read"),
             "tick"
         );
     }
@@ -343,8 +344,9 @@ fn logs(cluster: &User) {
 }
 
 fn changing(cluster: &User) {
-    let done =
-        |arguments: &str, said: &str| assert_eq!(cluster.kubectl(arguments), format!("{said}\n"));
+    let done = |arguments: &str, output: &str| {
+        assert_eq!(cluster.kubectl(arguments), format!("{output}\n"));
+    };
     done("label pod single tier=front", "pod/single labeled");
     assert_eq!(
         cluster.kubectl_fails("label pod single tier=back"),
@@ -411,16 +413,17 @@ fn changing(cluster: &User) {
 }
 
 fn rolling(cluster: &User) {
-    let done =
-        |arguments: &str, said: &str| assert_eq!(cluster.kubectl(arguments), format!("{said}\n"));
+    let done = |arguments: &str, output: &str| {
+        assert_eq!(cluster.kubectl(arguments), format!("{output}\n"));
+    };
     let image = || {
         cluster.kubectl("get deployment web -o jsonpath={.spec.template.spec.containers[0].image}")
     };
     let rolled_out = || {
-        let said = cluster.kubectl("rollout status deployment/web --timeout=60s");
+        let output = cluster.kubectl("rollout status deployment/web --timeout=60s");
         assert!(
-            said.ends_with("deployment \"web\" successfully rolled out\n"),
-            "{said}"
+            output.ends_with("deployment \"web\" successfully rolled out\n"),
+            "{output}"
         );
     };
     done(
@@ -476,7 +479,7 @@ fn rolling(cluster: &User) {
         "deployment.apps/web env updated",
     );
     cluster.wait(
-        "a paused one is looked at",
+        "a paused Deployment is reconciled",
         &format!("{DEPLOYMENTS}/web"),
         |it| it["status"]["observedGeneration"] == it["metadata"]["generation"],
     );
@@ -610,17 +613,17 @@ fn images(cluster: &User) {
         .fails();
     assert_eq!(
         refused,
-        "error: image \"coracle.dev/examples/web:v1\" is built into the program\n"
+        "error: image \"coracle.dev/examples/web:v1\" is built into the binary\n"
     );
 }
 
 fn teammates(cluster: &User) {
-    let said = cluster
+    let output = cluster
         .coracle(&["user", "add", "jane", "--group", "team"])
         .ok();
     assert!(
-        said.starts_with("jane.kubeconfig lets jane use the cluster until 2"),
-        "{said}"
+        output.starts_with("jane.kubeconfig lets jane use the cluster until 2"),
+        "{output}"
     );
     let whoami = cluster.kubectl("auth whoami --kubeconfig jane.kubeconfig");
     assert!(
@@ -634,15 +637,15 @@ fn teammates(cluster: &User) {
     let again = cluster.coracle(&["user", "add", "jane"]).fails();
     assert_eq!(
         again,
-        "error: jane.kubeconfig already exists; name another file with --output\n"
+        "error: jane.kubeconfig already exists; choose another file with --output\n"
     );
 
-    let said = cluster
+    let output = cluster
         .coracle(&["user", "add", "joe", "--namespace", "joes"])
         .ok();
     assert!(
-        said.contains("the namespace joes, which enforces the Pod Security level baseline"),
-        "{said}"
+        output.contains("the namespace joes, which enforces the Pod Security level baseline"),
+        "{output}"
     );
     let run = r#"run p --image=i --dry-run=server --overrides={"spec":{"hostPID":true}}"#;
     let refused = cluster.kubectl_fails(&format!("{run} --kubeconfig joe.kubeconfig"));
@@ -667,12 +670,12 @@ fn teammates(cluster: &User) {
             .kubectl_fails(run)
             .contains("violates PodSecurity \"restricted:latest\"")
     );
-    let said = cluster
+    let output = cluster
         .coracle(&["user", "add", "ann", "--namespace", "anns"])
         .ok();
     assert!(
-        said.contains("level restricted"),
-        "a stricter default stays: {said}"
+        output.contains("level restricted"),
+        "a stricter default stays: {output}"
     );
 
     let settings = cluster
@@ -711,9 +714,9 @@ fn watching(cluster: &User) {
             .map_while(Result::ok)
             .any(|line| line.contains(text))
     };
-    assert!(until("configmap/settings"), "what is there comes first");
+    assert!(until("configmap/settings"), "existing items come first");
     cluster.kubectl("create configmap watched --from-literal=a=b");
-    assert!(until("configmap/watched"), "then what is new");
+    assert!(until("configmap/watched"), "new items follow");
     let _ = watch.kill();
     let _ = watch.wait();
 }
@@ -734,12 +737,12 @@ fn deleting(cluster: &User) {
     assert_eq!(
         cluster.kubectl("get pods -l app=web -o name"),
         "",
-        "the pods went before their owners"
+        "the pods were deleted before their owners"
     );
     cluster.kubectl("scale deployment idle --replicas=1");
     cluster.kubectl("wait --for=condition=Available deployment/idle --timeout=60s");
     cluster.kubectl("delete deployment idle --cascade=background");
-    eventually("its pods go, too", || {
+    eventually("its pods are deleted too", || {
         let left = cluster.kubectl("get pods -l app=idle -o name");
         if left.is_empty() { Ok(()) } else { Err(left) }
     });

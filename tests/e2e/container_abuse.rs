@@ -8,7 +8,7 @@ use crate::harness::{Cluster, Docker, Options, eventually};
 use crate::tests;
 
 tests! {
-    a_flood_of_log_stays_within_its_bounds: [Docker, Alone],
+    a_log_flood_stays_within_its_limits: [Docker, Alone],
     a_container_that_fills_the_disk_is_evicted_wherever_it_writes: [Docker],
     commands_that_cannot_run_or_die_say_so_and_leave_the_container_alone: [Kubectl, Docker],
     a_fork_bomb_meets_the_limit_of_processes_and_its_pod_can_be_deleted: [Docker, Alone],
@@ -21,12 +21,12 @@ const DOCKER_LOG_MAX: u64 = 24 << 20;
 /// The allowed growth of the process while a container floods its log.
 const MEMORY_MAX: u64 = 64 << 20;
 
-struct Setting {
+struct Fixture {
     docker: Docker,
     cluster: Cluster,
 }
 
-impl Setting {
+impl Fixture {
     /// Starts a node with a neighbor that serves requests.
     fn new() -> Self {
         let docker = Docker::new();
@@ -50,13 +50,13 @@ impl Setting {
         Self { docker, cluster }
     }
 
-    fn neighbour_is_well(&self) {
-        let neighbour = self.cluster.get(&format!("{PODS}/neighbour"));
-        assert!(is_ready(&neighbour["status"]), "{neighbour}");
+    fn neighbor_is_healthy(&self) {
+        let neighbor = self.cluster.get(&format!("{PODS}/neighbour"));
+        assert!(is_ready(&neighbor["status"]), "{neighbor}");
         assert_eq!(
-            container(&neighbour["status"])["restartCount"],
+            container(&neighbor["status"])["restartCount"],
             0,
-            "{neighbour}"
+            "{neighbor}"
         );
     }
 
@@ -76,14 +76,14 @@ impl Setting {
     }
 }
 
-fn a_flood_of_log_stays_within_its_bounds() {
-    let setting = Setting::new();
-    let Setting { docker, cluster } = &setting;
+fn a_log_flood_stays_within_its_limits() {
+    let setting = Fixture::new();
+    let Fixture { docker, cluster } = &setting;
     let before = cluster.resident_memory();
     let script = "line=$(head -c 8000 /dev/zero | tr '\\0' x); echo begins; yes $line | head -c 268435456; echo; echo over; \
                   exec sleep 100000";
     create(cluster, &pod("loud", script, &json!({}), &json!({})));
-    let id = eventually("it has begun", || {
+    let id = eventually("it has started", || {
         docker
             .containers("coracle.dev/pod=loud")
             .into_iter()
@@ -103,11 +103,11 @@ fn a_flood_of_log_stays_within_its_bounds() {
         "all of it was written",
         || {
             largest = largest.max(size_of_log(&path));
-            let answer = cluster.http().get(&format!("{PODS}/loud/log?tailLines=3"));
-            if answer.text.ends_with("over\n") {
-                Ok(answer.text)
+            let response = cluster.http().get(&format!("{PODS}/loud/log?tailLines=3"));
+            if response.text.ends_with("over\n") {
+                Ok(response.text)
             } else {
-                Err(answer.text.len())
+                Err(response.text.len())
             }
         },
     );
@@ -117,7 +117,7 @@ fn a_flood_of_log_stays_within_its_bounds() {
     );
     assert!(
         largest > 0 || !can_read(&path),
-        "the log is in the container's folder"
+        "the log is in the container's directory"
     );
     assert!(
         largest <= DOCKER_LOG_MAX,
@@ -135,7 +135,7 @@ fn a_flood_of_log_stays_within_its_bounds() {
             "the process grew from {before} to {after} bytes"
         );
     }
-    setting.neighbour_is_well();
+    setting.neighbor_is_healthy();
 }
 
 fn can_read(path: &str) -> bool {
@@ -154,7 +154,7 @@ fn size_of_log(path: &str) -> u64 {
 }
 
 fn a_container_that_fills_the_disk_is_evicted_wherever_it_writes() {
-    let setting = Setting::new();
+    let setting = Fixture::new();
     let cluster = &setting.cluster;
     let fill = |path: &str| {
         format!("echo up; dd if=/dev/zero of={path} bs=1M count=32; exec sleep 100000")
@@ -175,7 +175,7 @@ fn a_container_that_fills_the_disk_is_evicted_wherever_it_writes() {
         ),
     );
 
-    for (name, why) in [
+    for (name, reason) in [
         (
             "volume",
             "Usage of EmptyDir volume \"own\" exceeds the limit \"16Mi\". ",
@@ -190,9 +190,9 @@ fn a_container_that_fills_the_disk_is_evicted_wherever_it_writes() {
         });
         assert_eq!(
             (&evicted["status"]["reason"], &evicted["status"]["message"]),
-            (&json!("Evicted"), &json!(why))
+            (&json!("Evicted"), &json!(reason))
         );
-        event(cluster, name, why);
+        event(cluster, name, reason);
     }
     let full = wait(cluster, "memory", "has failed", |status| {
         phase(status, "Failed")
@@ -205,18 +205,18 @@ fn a_container_that_fills_the_disk_is_evicted_wherever_it_writes() {
     logs(cluster, "memory", |text| {
         text.contains("No space left on device")
     });
-    setting.neighbour_is_well();
+    setting.neighbor_is_healthy();
 }
 
 fn commands_that_cannot_run_or_die_say_so_and_leave_the_container_alone() {
-    let setting = Setting::new();
-    let Setting { cluster, .. } = &setting;
+    let setting = Fixture::new();
+    let Fixture { cluster, .. } = &setting;
     let exec = |command: &[&str]| cluster.run(&[&["exec", "neighbour", "--"], command].concat());
     let absent = exec(&["/bin/nothing"]);
     assert!(!matches!(absent.code, None | Some(0)), "{absent:?}");
-    let told = format!("{}{}", absent.stdout, absent.stderr);
+    let output = format!("{}{}", absent.stdout, absent.stderr);
     assert!(
-        told.contains("no such file or directory") || told.contains("not found"),
+        output.contains("no such file or directory") || output.contains("not found"),
         "{absent:?}"
     );
     let forbidden = exec(&["/tmp"]);
@@ -233,7 +233,7 @@ fn commands_that_cannot_run_or_die_say_so_and_leave_the_container_alone() {
     assert_eq!((loud.code, loud.stdout.len()), (Some(0), 3_000_000));
 
     let probe = |command: Value| json!({"readinessProbe": {"exec": {"command": command}, "periodSeconds": 1, "timeoutSeconds": 1}});
-    for (name, command, why) in [
+    for (name, command, reason) in [
         ("absent", json!(["/bin/nothing"]), "/bin/nothing"),
         ("slow", json!(["sleep", "100"]), "timed out after 1s"),
         (
@@ -251,7 +251,7 @@ fn commands_that_cannot_run_or_die_say_so_and_leave_the_container_alone() {
             cluster,
             &pod(name, "exec sleep 100000", &json!({}), &probe(command)),
         );
-        event(cluster, name, why);
+        event(cluster, name, reason);
         let found = cluster.get(&format!("{PODS}/{name}"));
         assert!(!is_ready(&found["status"]), "{found}");
         assert_eq!(container(&found["status"])["restartCount"], 0, "{found}");
@@ -260,7 +260,7 @@ fn commands_that_cannot_run_or_die_say_so_and_leave_the_container_alone() {
     event(
         cluster,
         "slow",
-        "commands of probes before have timed out and still run",
+        "earlier probe commands timed out and are still running",
     );
     let listed = setting.docker.run(&["top", &setting.id("slow")]).ok();
     assert!(
@@ -286,11 +286,11 @@ fn commands_that_cannot_run_or_die_say_so_and_leave_the_container_alone() {
     });
     let ended = cluster.run(&["exec", "short", "--", "sleep", "100"]);
     assert!(!matches!(ended.code, None | Some(0)), "{ended:?}");
-    setting.neighbour_is_well();
+    setting.neighbor_is_healthy();
 }
 
 fn a_fork_bomb_meets_the_limit_of_processes_and_its_pod_can_be_deleted() {
-    let setting = Setting::new();
+    let setting = Fixture::new();
     let cluster = &setting.cluster;
     create(
         cluster,
@@ -309,14 +309,14 @@ fn a_fork_bomb_meets_the_limit_of_processes_and_its_pod_can_be_deleted() {
         .parse()
         .expect("a number");
     assert!((1..=4_096).contains(&limit), "{limit}");
-    setting.neighbour_is_well();
+    setting.neighbor_is_healthy();
     cluster.delete("pod/bomb");
-    setting.neighbour_is_well();
+    setting.neighbor_is_healthy();
 }
 
 fn volumes_in_memory_outlive_containers_and_have_parts() {
-    let setting = Setting::new();
-    let Setting { docker, cluster } = &setting;
+    let setting = Fixture::new();
+    let Fixture { docker, cluster } = &setting;
     let spec = json!({
         "volumes": [{"name": "m", "emptyDir": {"medium": "Memory", "sizeLimit": "4Mi"}}],
         "initContainers": [{"name": "first", "image": crate::harness::IMAGE,

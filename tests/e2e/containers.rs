@@ -11,14 +11,14 @@ tests! {
     a_token_belongs_to_the_pods_only_user: [Docker, Namespaces],
     an_attached_client_ends_with_its_input_and_the_container_reads_on: [Kubectl, Docker],
     a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind: [Docker],
-    pods_that_come_at_once_to_a_new_node_are_each_made_once: [Docker],
-    containers_end_as_docker_says_and_that_is_told: [Docker],
-    a_containers_last_words_are_in_its_log_though_no_newline_ends_them: [Docker],
-    containers_have_the_volumes_rights_and_neighbours_that_their_pod_says: [Docker],
+    concurrent_pods_on_a_new_node_are_each_created_once: [Docker],
+    container_exits_are_reported_as_docker_reports_them: [Docker],
+    a_containers_last_output_is_logged_without_a_trailing_newline: [Docker],
+    containers_have_the_volumes_permissions_and_neighbors_of_their_pod_spec: [Docker],
     the_engine_gets_no_path_to_a_part_of_a_volume_that_a_container_could_change: [Docker],
     a_killed_node_takes_its_containers_over_and_loses_no_line: [Docker],
-    a_container_that_will_not_end_is_killed_after_its_grace_and_one_that_forks_is_alone_with_it: [Docker],
-    a_policy_is_told_that_it_does_not_hold_on_a_bridge_where_the_hosts_network_is_left_alone: [Docker],
+    a_container_that_ignores_sigterm_is_killed_and_a_fork_bomb_is_contained: [Docker],
+    a_policy_reports_that_it_is_not_enforced_on_a_bridge_without_the_host_network: [Docker],
     containers_run_beside_wasm_and_without_an_engine_wasm_runs_alone: [Docker],
     a_container_is_probed_by_commands_and_over_its_network: [Docker],
 }
@@ -54,8 +54,8 @@ fn merge(into: &mut Value, from: &Value) {
 
 #[track_caller]
 pub(crate) fn create(cluster: &User, pod: &Value) {
-    let answer = cluster.http().json("POST", PODS, pod);
-    assert_eq!(answer.code, 201, "{answer:?}");
+    let response = cluster.http().json("POST", PODS, pod);
+    assert_eq!(response.code, 201, "{response:?}");
 }
 
 #[track_caller]
@@ -93,11 +93,11 @@ pub(crate) fn container(status: &Value) -> &Value {
 #[track_caller]
 pub(crate) fn logs(cluster: &User, pod: &str, holds: impl Fn(&str) -> bool) -> String {
     eventually(&format!("{pod} has printed what it should"), || {
-        let answer = cluster.http().get(&format!("{PODS}/{pod}/log"));
-        if answer.code == 200 && holds(&answer.text) {
-            Ok(answer.text)
+        let response = cluster.http().get(&format!("{PODS}/{pod}/log"));
+        if response.code == 200 && holds(&response.text) {
+            Ok(response.text)
         } else {
-            Err(answer)
+            Err(response)
         }
     })
 }
@@ -107,9 +107,9 @@ pub(crate) fn event(cluster: &User, pod: &str, text: &str) {
     eventually(&format!("the Events of {pod} tell of {text:?}"), || {
         let path =
             format!("/api/v1/namespaces/default/events?fieldSelector=involvedObject.name%3D{pod}");
-        let answer = cluster.http().get(&path);
-        let list = answer.json();
-        let told = list["items"].as_array().into_iter().flatten();
+        let response = cluster.http().get(&path);
+        let list = response.json();
+        let reported = list["items"].as_array().into_iter().flatten();
         let line = |event: &Value| {
             format!(
                 "{}: {}",
@@ -117,7 +117,7 @@ pub(crate) fn event(cluster: &User, pod: &str, text: &str) {
                 event["message"].as_str().unwrap_or_default()
             )
         };
-        let lines: Vec<String> = told.map(line).collect();
+        let lines: Vec<String> = reported.map(line).collect();
         if lines.iter().any(|line| line.contains(text)) {
             Ok(())
         } else {
@@ -186,13 +186,13 @@ fn a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind() {
         }
     });
     assert!(cluster.logs(names[0]).contains("serving"));
-    let told = &pods["items"][0]["status"]["containerStatuses"][0];
-    let id = told["containerID"]
+    let reported = &pods["items"][0]["status"]["containerStatuses"][0];
+    let id = reported["containerID"]
         .as_str()
         .and_then(|id| id.strip_prefix("docker://"))
         .unwrap();
     assert_eq!(docker.inspect(id, "{{.Id}}"), id, "it is the Engine's own");
-    assert_eq!(told["imageID"], docker.inspect(id, "{{.Image}}"));
+    assert_eq!(reported["imageID"], docker.inspect(id, "{{.Image}}"));
 
     // A user removes a container. The node restarts it, and leaves containers that it does not own
     // alone.
@@ -223,7 +223,7 @@ fn a_deployment_of_containers_is_served_healed_and_leaves_nothing_behind() {
     assert_eq!(docker.leftovers(), Vec::<String>::new());
 }
 
-fn pods_that_come_at_once_to_a_new_node_are_each_made_once() {
+fn concurrent_pods_on_a_new_node_are_each_created_once() {
     const PODS: usize = 6;
     let docker = Docker::new();
     let cluster = up(&docker, true);
@@ -249,14 +249,14 @@ fn pods_that_come_at_once_to_a_new_node_are_each_made_once() {
     }
     // An Engine that cannot protect its containers rejects the first sandbox, and the node does not
     // ask for that protection again.
-    let names = made.so_far();
+    let names = made.received();
     assert!(
         (2 * PODS..=2 * PODS + 1).contains(&names.len()),
         "{names:?}"
     );
 }
 
-fn containers_end_as_docker_says_and_that_is_told() {
+fn container_exits_are_reported_as_docker_reports_them() {
     let docker = Docker::new();
     let cluster = up(&docker, true);
     let never = json!({"restartPolicy": "Never"});
@@ -357,7 +357,7 @@ fn containers_end_as_docker_says_and_that_is_told() {
     assert!(message.contains("image will run as root"), "{message}");
 }
 
-fn a_containers_last_words_are_in_its_log_though_no_newline_ends_them() {
+fn a_containers_last_output_is_logged_without_a_trailing_newline() {
     const PODS: usize = 6;
     let docker = Docker::new();
     let cluster = up(&docker, true);
@@ -377,7 +377,7 @@ fn a_containers_last_words_are_in_its_log_though_no_newline_ends_them() {
     for number in 0..PODS {
         // A client that follows from the start gets the same output as one that asks after the
         // exit.
-        wait(&cluster, &name(number), "has begun", |status| {
+        wait(&cluster, &name(number), "has started", |status| {
             !phase(status, "Pending")
         });
         let followed = cluster.logs(&format!("-f {}", name(number)));
@@ -396,8 +396,8 @@ fn the_engine_gets_no_path_to_a_part_of_a_volume_that_a_container_could_change()
     let mount = |part: &str| json!([{"name": "own", "mountPath": "/own", "subPath": part}]);
     let spec = json!({"volumes": [{"name": "own", "emptyDir": {}}], "initContainers": [{
         "name": "prepare", "image": IMAGE, "volumeMounts": mount(""),
-        "command": ["/bin/sh", "-c", "mkdir /own/folder && busybox ln -s /nowhere /own/link"]}]});
-    for part in ["folder", "link"] {
+        "command": ["/bin/sh", "-c", "mkdir /own/dir && busybox ln -s /nowhere /own/link"]}]});
+    for part in ["dir", "link"] {
         create(
             &cluster,
             &pod(
@@ -415,8 +415,8 @@ fn the_engine_gets_no_path_to_a_part_of_a_volume_that_a_container_could_change()
         container(&refused["status"])["state"]["waiting"]["reason"],
         "CreateContainerConfigError"
     );
-    wait(&cluster, "folder", "is ready", is_ready);
-    let containers = docker.containers("coracle.dev/pod=folder");
+    wait(&cluster, "dir", "is ready", is_ready);
+    let containers = docker.containers("coracle.dev/pod=dir");
     let main = containers
         .iter()
         .find(|id| docker.inspect(id, "{{.Name}}").contains("_main_"))
@@ -426,7 +426,7 @@ fn the_engine_gets_no_path_to_a_part_of_a_volume_that_a_container_could_change()
         r#"{{range .Mounts}}{{if eq .Destination "/own"}}{{.Source}}{{end}}{{end}}"#,
     );
     assert!(
-        source.starts_with('/') && !source.trim().ends_with("/folder"),
+        source.starts_with('/') && !source.trim().ends_with("/dir"),
         "{source}"
     );
 }
@@ -443,7 +443,7 @@ metadata: {name: keys}
 stringData: {key: hush}
 ";
 
-fn containers_have_the_volumes_rights_and_neighbours_that_their_pod_says() {
+fn containers_have_the_volumes_permissions_and_neighbors_of_their_pod_spec() {
     let docker = Docker::new();
     let cluster = up(&docker, true);
     cluster.apply(SETTINGS);
@@ -546,7 +546,7 @@ fn a_killed_node_takes_its_containers_over_and_loses_no_line() {
     assert_eq!(docker.leftovers(), Vec::<String>::new());
 }
 
-fn a_container_that_will_not_end_is_killed_after_its_grace_and_one_that_forks_is_alone_with_it() {
+fn a_container_that_ignores_sigterm_is_killed_and_a_fork_bomb_is_contained() {
     let docker = Docker::new();
     let cluster = up(&docker, true);
     create(
@@ -607,7 +607,7 @@ metadata: {name: closed}
 spec: {podSelector: {}, policyTypes: [Ingress]}
 ";
 
-fn a_policy_is_told_that_it_does_not_hold_on_a_bridge_where_the_hosts_network_is_left_alone() {
+fn a_policy_reports_that_it_is_not_enforced_on_a_bridge_without_the_host_network() {
     let docker = Docker::new();
     let cluster = up(&docker, true);
     cluster.apply(CLOSED);
@@ -615,11 +615,11 @@ fn a_policy_is_told_that_it_does_not_hold_on_a_bridge_where_the_hosts_network_is
         &cluster,
         &pod("neighbour", "exec sleep 100000", &json!({}), &json!({})),
     );
-    let why = "does not hold its containers to it among themselves and to the outside: it leaves the host's network alone";
+    let reason = "does not hold its containers to it among themselves and to the outside: host network routing is disabled";
     event(
         &cluster,
         "closed",
-        &format!("\"NotEnforced\": node {} {why}", docker.node),
+        &format!("\"NotEnforced\": node {} {reason}", docker.node),
     );
 }
 
@@ -675,7 +675,7 @@ fn containers_run_beside_wasm_and_without_an_engine_wasm_runs_alone() {
         "Failed to create pod sandbox: Docker Engine cannot be reached at /nowhere/docker.sock",
     );
     let node = alone.wait(
-        "the node says what is missing",
+        "the node reports what is missing",
         "/api/v1/nodes/lonely",
         |node| {
             let conditions = node["status"]["conditions"]
@@ -758,7 +758,7 @@ fn a_claim_gets_the_pods_group() {
                 &json!({"volumeMounts": [{"name": "data", "mountPath": "/data"}]}),
             ),
         );
-        wait(&cluster, name, "has ended", |status| {
+        wait(&cluster, name, "has terminated", |status| {
             phase(status, "Succeeded")
         });
         logs(&cluster, name, |log| log.lines().count() == 2)
@@ -804,14 +804,14 @@ fn an_attached_client_ends_with_its_input_and_the_container_reads_on() {
         &pod("cat", "exec cat", &json!({}), &json!({"stdin": true})),
     );
     wait(&cluster, "cat", "is ready", is_ready);
-    eventually("the answer comes before the end", || {
-        let answer = cluster
+    eventually("the response arrives before the stream closes", || {
+        let response = cluster
             .run_with(&["attach", "-i", "cat"], &[], Some("hello\n"))
             .ok();
-        if answer.contains("hello") {
+        if response.contains("hello") {
             Ok(())
         } else {
-            Err(answer)
+            Err(response)
         }
     });
     cluster

@@ -33,36 +33,36 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     let (page, _) = link.split_once('#').expect("the code is in the fragment");
     let mut browser = Browser::start(cluster.directory());
     browser.open(link.trim());
-    browser.sees("No pod runs here.");
-    browser.sees("jane, until");
-    browser.sees("Leader");
+    browser.expect_text("No pod runs here.");
+    browser.expect_text("jane, until");
+    browser.expect_text("Leader");
 
     // A failure appears without a reload, and the pod's output is rendered as plain text.
     cluster.kubectl("run broken --image=example.com/broken:1 --restart=Never");
-    browser.sees("1 pod is failing.");
-    browser.types("j\r");
-    browser.sees("Timeline");
-    browser.types("l");
-    browser.sees("End of the log");
-    browser.sees(MARKUP);
+    browser.expect_text("1 pod is failing.");
+    browser.type_keys("j\r");
+    browser.expect_text("Timeline");
+    browser.type_keys("l");
+    browser.expect_text("End of the log");
+    browser.expect_text(MARKUP);
     assert!(
         browser
             .run("document.body.innerHTML = '<b>'")
             .contains("TrustedHTML")
     );
-    browser.types("e");
-    browser.sees("Scheduled");
-    browser.types("y");
-    browser.sees("restartPolicy: Never");
+    browser.type_keys("e");
+    browser.expect_text("Scheduled");
+    browser.type_keys("y");
+    browser.expect_text("restartPolicy: Never");
 
     cluster.kubectl("create deployment shop --image=example.com/program:1");
-    browser.types("2");
-    browser.sees("shop");
-    browser.types("j\r");
-    browser.sees("1 of 1 ready");
-    browser.types("s2\r");
-    browser.sees("2 of 2 ready");
-    browser.types("r\t\r");
+    browser.type_keys("2");
+    browser.expect_text("shop");
+    browser.type_keys("j\r");
+    browser.expect_text("1 of 1 ready");
+    browser.type_keys("s2\r");
+    browser.expect_text("2 of 2 ready");
+    browser.type_keys("r\t\r");
     cluster.wait("it restarts", DEPLOYMENT, |shop| {
         shop["spec"]["template"]["metadata"]["annotations"].is_object()
     });
@@ -81,20 +81,20 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     cluster.kubectl("create rolebinding open --clusterrole=view --user=system:anonymous");
     cluster.kubectl("wait --for=condition=Ready pod/chat --timeout=60s");
     browser.open(&page.replace("/dashboard/", "/api/v1/namespaces/default/pods/broken/log"));
-    browser.sees(MARKUP);
+    browser.expect_text(MARKUP);
     assert!(browser.run("localStorage.length").contains("SecurityError"));
 
     browser.open(&format!("{page}#/pods/default/chat/terminal"));
-    browser.sees("Attach");
+    browser.expect_text("Attach");
     browser.run("document.querySelector('[aria-label=Command]').select()");
-    browser.types("ls / /absent\r");
+    browser.type_keys("ls / /absent\r");
     // Each line begins at the left edge, and the error reaches the terminal too.
-    browser.sees("\ntmp");
-    browser.sees("\nls: ");
+    browser.expect_text("\ntmp");
+    browser.expect_text("\nls: ");
     browser.run("document.querySelector('[aria-label=Command]').select()");
-    browser.types("cat\r");
-    browser.sees("Connected.");
-    browser.types("ahoy\r");
+    browser.type_keys("cat\r");
+    browser.expect_text("Connected.");
+    browser.type_keys("ahoy\r");
     eventually("the terminal echoes, and cat answers", || {
         let text = browser.run("document.querySelector('.terminal').innerText");
         if text.matches("ahoy").count() == 2 {
@@ -107,19 +107,19 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
     // The log follows input that arrives over a second socket. The server closes that socket with
     // the session.
     browser.open(&format!("{page}#/pods/default/chat/logs"));
-    browser.sees("Following");
+    browser.expect_text("Following");
     browser.run(
         r"const { channels } = await import('./api.js');
         const socket = channels('/api/v1/namespaces/default/pods/chat/attach', 'stdin=true&stdout=true&tty=true');
         socket.onopen = () => socket.send(new TextEncoder().encode('\0a later line\r'));
         const socketEnd = new Promise((resolve) => socket.onclose = () => resolve('closed'));",
     );
-    browser.sees("a later line");
+    browser.expect_text("a later line");
     browser.run("document.querySelector('footer button:last-child').click()");
-    browser.sees("coracle dashboard");
+    browser.expect_text("coracle dashboard");
     assert_eq!(browser.run("await socketEnd"), "closed");
     browser.open(link.trim());
-    browser.sees("the link was used before");
+    browser.expect_text("the link was used before");
     assert!(browser.exceptions.is_empty(), "{:?}", browser.exceptions);
 }
 
@@ -133,17 +133,17 @@ fn a_pod_shows_its_usage_and_returns_after_its_deletion() {
     let link = cluster.coracle(&["dashboard"]).ok();
     let mut browser = Browser::start(cluster.directory());
     browser.open(link.trim());
-    browser.sees("1 pod ready");
+    browser.expect_text("1 pod ready");
     let pod = || cluster.names("pods").join(" ");
     let first = pod();
     browser.run(&format!("location.hash = '#/pods/default/{first}'"));
-    browser.sees(" MiB");
+    browser.expect_text(" MiB");
     browser.run("document.querySelector('.title .tools button').click()");
-    browser.sees("makes a new pod");
-    browser.types("\t\r");
+    browser.expect_text("creates a new pod");
+    browser.type_keys("\t\r");
     cluster.until_gone(&format!("pod/{first}"));
     cluster.until_ready("deployment/shop");
-    browser.sees(&pod());
+    browser.expect_text(&pod());
     assert!(browser.exceptions.is_empty(), "{:?}", browser.exceptions);
 }
 
@@ -160,11 +160,11 @@ fn the_pods_of_a_lost_member_do_not_count_as_ready() {
     desk.create_pod("far", "program:1", json!({"nodeName": "laptop"}));
     let mut browser = Browser::start(desk.directory());
     browser.open(desk.coracle(&["dashboard"]).ok().trim());
-    browser.sees("1 pod ready");
+    browser.expect_text("1 pod ready");
     laptop.signal("KILL");
-    browser.sees("0 pods ready");
-    browser.types("j\r");
-    browser.sees("Node lost");
+    browser.expect_text("0 pods ready");
+    browser.type_keys("j\r");
+    browser.expect_text("Node lost");
 }
 
 /// Each character arrives alone, so every sequence is split.

@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, Notes, Ran, User, eventually, machines, program};
+use crate::harness::{Cluster, CommandOutput, Notes, User, eventually, machines, program};
 use crate::tests;
 use crate::workers::worker;
 
@@ -48,7 +48,7 @@ fn printed(message: &str, beginning: &str) -> String {
 }
 
 /// Runs a printed command on a machine.
-fn run(machine: &User, command: &str) -> Ran {
+fn run(machine: &User, command: &str) -> CommandOutput {
     let words: Vec<&str> = command.split_whitespace().collect();
     assert_eq!(words[0], "coracle", "{command}");
     machine.coracle(&words[1..])
@@ -83,8 +83,8 @@ fn status_with(machine: &User, beginning: &str) -> String {
 fn advised(machine: &User, beginning: &str) -> String {
     eventually(&format!("status leads to `{beginning}`"), || {
         let status = machine.coracle(&["status"]).stdout;
-        let why = command_in(&status, "coracle why").ok_or(status)?;
-        let explanation = run(machine, &why).stdout;
+        let hint = command_in(&status, "coracle why").ok_or(status)?;
+        let explanation = run(machine, &hint).stdout;
         let deletion = explanation.find("kubectl delete").unwrap_or(usize::MAX);
         let safe_part = explanation.get(..deletion).unwrap_or(&explanation);
         command_in(safe_part, beginning).ok_or(explanation.clone())
@@ -179,7 +179,7 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
     a.kill();
     let status = status_with(&b, "coracle recover");
     run(&b, &printed(&status, "coracle down")).ok();
-    b.ended();
+    b.wait_for_exit();
     let recover = printed(&status, "coracle recover");
     let unconfirmed = run(&b, &recover).fails();
     assert!(
@@ -201,7 +201,7 @@ fn the_printed_commands_bring_the_data_back_after_losing_a_machine_the_majority_
     // All machines are lost.
     b.kill();
     shed.kill();
-    let mut new = Cluster::elsewhere();
+    let mut new = Cluster::not_started();
     let restore = printed(&wednesday.message, "coracle snapshot restore");
     let restored = run(
         &new,
@@ -224,9 +224,9 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     let photos = Notes::start(&a, "photos", "shed");
     diary.add(&a, "monday");
     laptop.signal("INT");
-    eventually("the majority takes a later write", || {
+    eventually("the majority accepts a later write", || {
         Some(a.try_create("configmap/later", json!({})))
-            .filter(|answer| matches!(answer.code, 201 | 409))
+            .filter(|response| matches!(response.code, 201 | 409))
             .ok_or("refused")
     });
     let warnings = laptop
@@ -271,10 +271,10 @@ fn a_recovered_member_has_no_power_over_the_majority_or_its_worker() {
     // files.
     laptop.signal("INT");
     run(&a, &printed(&status, "coracle members remove")).ok();
-    let why = a.coracle(&["why", "pvc/diary"]).ok();
+    let hint = a.coracle(&["why", "pvc/diary"]).ok();
     assert!(
-        why.contains("rename its data directory") && why.contains("join again as laptop"),
-        "{why}"
+        hint.contains("rename its data directory") && hint.contains("join again as laptop"),
+        "{hint}"
     );
     fs::rename(laptop.data_dir(), laptop.path("old")).unwrap();
     let again = a.joined(&machines::token(&a), &["--name", "laptop"]);

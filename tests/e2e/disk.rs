@@ -12,9 +12,9 @@ use crate::harness::{Cluster, eventually, finish, machines, program};
 use crate::tests;
 
 tests! {
-    a_member_runs_and_starts_on_a_full_disk_and_takes_deletions_there: [Namespaces],
+    a_member_runs_starts_and_accepts_deletions_on_a_full_disk: [Namespaces],
     a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members: [Namespaces, Members(3)],
-    a_log_that_cannot_be_overwritten_ends_the_process_with_a_line_and_loses_no_answered_write: [Program("prlimit")],
+    a_log_that_cannot_be_overwritten_stops_the_process_and_loses_no_acknowledged_write: [Program("prlimit")],
 }
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
@@ -24,13 +24,13 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
-    fn over(folder: &Path) -> Self {
+    fn over(directory: &Path) -> Self {
         let mut mount = Command::new("mount");
         mount
             .args(["-t", "tmpfs", "-o", "size=32m,mode=700", "small"])
-            .arg(folder);
+            .arg(directory);
         finish(mount).ok();
-        Self(folder.to_owned())
+        Self(directory.to_owned())
     }
 
     /// Uses up all free space.
@@ -41,7 +41,7 @@ impl SmallDisk {
             .open(self.0.join("videos"));
         let filled = std::io::copy(
             &mut std::io::repeat(1).take(64 << 20),
-            &mut file.expect("a file is made"),
+            &mut file.expect("a file is created"),
         );
         assert_eq!(
             filled.expect_err("the disk is small").kind(),
@@ -50,7 +50,7 @@ impl SmallDisk {
     }
 
     fn free(&self) {
-        fs::remove_file(self.0.join("videos")).expect("the file is there");
+        fs::remove_file(self.0.join("videos")).expect("the file exists");
     }
 }
 
@@ -73,13 +73,15 @@ impl Drop for Detached<'_> {
 /// was no response.
 fn create(cluster: &Cluster, name: &str) -> (u16, String) {
     let body = json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}, "data": {"a": "x".repeat(200 << 10)}});
-    let answer = cluster.http().send(
+    let response = cluster.http().send(
         "POST",
         MAPS,
         "application/json",
         body.to_string().into_bytes(),
     );
-    answer.map_or((0, String::new()), |answer| (answer.code, answer.text))
+    response.map_or((0, String::new()), |response| {
+        (response.code, response.text)
+    })
 }
 
 /// Creates ConfigMaps until one is not acknowledged. Returns the names of the others, and the last
@@ -97,14 +99,14 @@ fn create_until_refused(cluster: &Cluster) -> (Vec<String>, (u16, String)) {
 
 #[track_caller]
 fn delete(cluster: &Cluster, path: &str) {
-    let answer = cluster
+    let response = cluster
         .http()
         .send("DELETE", path, "application/json", Vec::new())
         .expect("the member answers");
-    assert_eq!(answer.code, 200, "{answer:?}");
+    assert_eq!(response.code, 200, "{response:?}");
     eventually("it is gone", || {
         Some(cluster.http().get(path))
-            .filter(|answer| answer.code != 404)
+            .filter(|response| response.code != 404)
             .map_or(Ok(()), Err)
     });
 }
@@ -118,9 +120,9 @@ fn until_created(cluster: &Cluster, name: &str) {
     });
 }
 
-fn a_member_runs_and_starts_on_a_full_disk_and_takes_deletions_there() {
+fn a_member_runs_starts_and_accepts_deletions_on_a_full_disk() {
     // The data, the keys, the kubeconfig and the output of `up -d` share the disk, as on a laptop.
-    let cluster = Cluster::elsewhere();
+    let cluster = Cluster::not_started();
     let disk = SmallDisk::over(cluster.directory());
     let _detached = Detached(&cluster);
     let up = |arguments: &[&str]| {
@@ -140,7 +142,7 @@ fn a_member_runs_and_starts_on_a_full_disk_and_takes_deletions_there() {
                 .http()
                 .send("GET", "/readyz", "text/plain", Vec::new())
             {
-                Ok(answer) if answer.code == 200 => Ok(()),
+                Ok(response) if response.code == 200 => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         });
@@ -178,7 +180,7 @@ fn a_member_runs_and_starts_on_a_full_disk_and_takes_deletions_there() {
     );
     // Without its last block, the output file cannot take another line.
     for output in
-        fs::read_dir(cluster.path(".local/share/coracle-logs")).expect("the output has a folder")
+        fs::read_dir(cluster.path(".local/share/coracle-logs")).expect("the output has a directory")
     {
         fs::write(output.expect("it can be listed").path(), "").expect("the file is emptied");
     }
@@ -195,8 +197,8 @@ fn a_member_runs_and_starts_on_a_full_disk_and_takes_deletions_there() {
 }
 
 fn a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members() {
-    let mut full = Cluster::elsewhere();
-    fs::create_dir(full.data_dir()).expect("a folder is made");
+    let mut full = Cluster::not_started();
+    fs::create_dir(full.data_dir()).expect("cannot create a directory");
     let disk = SmallDisk::over(&full.data_dir());
     full.start(&[
         "--nodes",
@@ -234,8 +236,8 @@ fn a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members() {
     until_created(&full, "after");
 }
 
-fn a_log_that_cannot_be_overwritten_ends_the_process_with_a_line_and_loses_no_answered_write() {
-    let mut cluster = Cluster::elsewhere();
+fn a_log_that_cannot_be_overwritten_stops_the_process_and_loses_no_acknowledged_write() {
+    let mut cluster = Cluster::not_started();
     let mut command = Command::new("sh");
     command
         .args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"])
@@ -264,7 +266,7 @@ fn a_log_that_cannot_be_overwritten_ends_the_process_with_a_line_and_loses_no_an
     ]);
     finish(limit).ok();
     assert_ne!(create(&cluster, "unanswered").0, 201);
-    let status = cluster.ended();
+    let status = cluster.wait_for_exit();
     let printed = cluster.output();
     assert_eq!(status.code(), Some(1), "{printed}");
     let last = printed.lines().last().unwrap_or_default();
@@ -273,7 +275,7 @@ fn a_log_that_cannot_be_overwritten_ends_the_process_with_a_line_and_loses_no_an
         "{printed}"
     );
     assert!(
-        last.ends_with("make room on that disk, then start again"),
+        last.ends_with("free up space on that disk, then start again"),
         "{printed}"
     );
     assert!(!printed.contains("panicked"), "{printed}");

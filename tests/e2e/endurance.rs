@@ -10,7 +10,7 @@
 //! - every watch reports every write once and in order, whichever members it goes through
 //!   (`watchers.rs`);
 //! - no read misses an object that exists (`readers.rs`);
-//! - no process grows (`figures.rs`), and none exits unless this program stops it (`members.rs`).
+//! - no process grows (`stats.rs`), and none exits unless this program stops it (`members.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write as _;
@@ -30,7 +30,6 @@ use crate::harness::http::connect_without_retries;
 use crate::harness::{Need, missing};
 
 mod faults;
-mod figures;
 mod greedy;
 mod hostile;
 pub(crate) mod machine;
@@ -38,6 +37,7 @@ mod members;
 mod pods;
 mod readers;
 mod shared;
+mod stats;
 mod stores;
 mod watchers;
 mod writers;
@@ -63,16 +63,16 @@ const NEEDS: [Need; 7] = [
     Need::Members(3),
 ];
 /// How long the members may take to respond once the faults have stopped.
-const HEALING: Duration = Duration::from_mins(1);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(1);
 /// The delay before a retry.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The events that must occur for a run to be meaningful.
 const HAPPENED: [&str; 6] = [
     "writes acknowledged",
     "reads",
-    "events of watches",
+    "watch events",
     "commands run",
-    "lines of logs",
+    "log lines",
     "hostile requests refused",
 ];
 
@@ -111,10 +111,10 @@ fn time(text: &str) -> Result<Duration, String> {
             .filter(|seconds| *seconds > 0)
             .map(Duration::from_secs)
     });
-    time.ok_or_else(|| "a time is a number and s, m or h, as in 3m".into())
+    time.ok_or_else(|| "a duration is a number followed by s, m or h, such as 3m".into())
 }
 
-fn say(line: &str) {
+fn print_line(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
@@ -122,25 +122,25 @@ fn say(line: &str) {
 pub(crate) fn run() -> ExitCode {
     let arguments = Arguments::parse_from(std::env::args().skip(1));
     let seed = arguments.seed.unwrap_or_else(|| fastrand::u64(..));
-    say(&format!(
+    print_line(&format!(
         "{COMMAND} --members {} --for {}s --seed {seed}",
         arguments.members,
         arguments.time.as_secs()
     ));
-    match endure(&arguments, seed) {
+    match run_endurance(&arguments, seed) {
         Ok(()) => {
-            say("Nothing broke.");
+            print_line("No failures.");
             ExitCode::SUCCESS
         }
-        Err(why) => {
-            let why = why.split_whitespace().collect::<Vec<_>>().join(" ");
-            let _ = writeln!(std::io::stderr(), "error: {why} (seed {seed})");
+        Err(error) => {
+            let error = error.split_whitespace().collect::<Vec<_>>().join(" ");
+            let _ = writeln!(std::io::stderr(), "error: {error} (seed {seed})");
             ExitCode::FAILURE
         }
     }
 }
 
-fn endure(arguments: &Arguments, seed: u64) -> Result<(), String> {
+fn run_endurance(arguments: &Arguments, seed: u64) -> Result<(), String> {
     if let Some(missing) = missing(&NEEDS) {
         return Err(missing);
     }
@@ -148,12 +148,13 @@ fn endure(arguments: &Arguments, seed: u64) -> Result<(), String> {
         .worker_threads(2)
         .enable_all()
         .build();
-    let runtime = runtime.map_err(|error| format!("no thread can be started: {error}"))?;
+    let runtime = runtime.map_err(|error| format!("cannot spawn a thread: {error}"))?;
     // Cargo runs a test in its package's directory. Copy the binary, so that a later build cannot
     // replace it.
     let original = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).join(&arguments.program);
-    let folder = tempfile::tempdir().map_err(|error| format!("no folder can be made: {error}"))?;
-    let program = folder.path().join("coracle");
+    let directory = tempfile::tempdir()
+        .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
+    let program = directory.path().join("coracle");
     std::fs::copy(&original, &program)
         .map_err(|error| format!("{} cannot be copied: {error}", original.display()))?;
     let mut members = Members::start(
@@ -166,9 +167,9 @@ fn endure(arguments: &Arguments, seed: u64) -> Result<(), String> {
     )?;
     let result =
         Run::begin(&runtime, &members).and_then(|run| run.go(arguments, seed, &mut members));
-    result.map_err(|why| {
+    result.map_err(|failure| {
         format!(
-            "{why}; the files of the members are in {}",
+            "{failure}; the files of the members are in {}",
             members.keep_files()
         )
     })
@@ -181,7 +182,7 @@ struct Run<'a> {
 }
 
 /// Client tasks that return the objects that they expect to exist.
-type Knowing<T> = Vec<JoinHandle<Option<BTreeMap<String, T>>>>;
+type ClientTasks<T> = Vec<JoinHandle<Option<BTreeMap<String, T>>>>;
 
 impl<'a> Run<'a> {
     fn begin(runtime: &'a Runtime, members: &Members) -> Result<Self, String> {
@@ -220,16 +221,16 @@ impl<'a> Run<'a> {
     /// Creates an object and returns its revision.
     fn create(&self, path: &str, object: &Value) -> Result<u64, String> {
         let body = object.to_string().into_bytes();
-        let answer = self
+        let response = self
             .runtime
             .block_on(self.shared.servers[0].ask("POST", path, JSON, body))?;
-        let created: Value = serde_json::from_str(&answer.text).unwrap_or_default();
+        let created: Value = serde_json::from_str(&response.text).unwrap_or_default();
         let revision = created["metadata"]["resourceVersion"]
             .as_str()
             .and_then(|revision| revision.parse().ok());
         revision
-            .filter(|_| answer.code == 201)
-            .ok_or_else(|| format!("{path} does not take an object: {answer:?}"))
+            .filter(|_| response.code == 201)
+            .ok_or_else(|| format!("cannot create an object at {path}: {response:?}"))
     }
 
     /// Makes one write after all clients have stopped, and returns its revision. The election after
@@ -237,10 +238,10 @@ impl<'a> Run<'a> {
     fn write_last(&self) -> Result<u64, String> {
         let marker =
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "last-"}});
-        let deadline = Instant::now() + HEALING;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             match self.create(&collection(), &marker) {
-                Err(_) if Instant::now() < deadline => std::thread::sleep(AGAIN),
+                Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
                 created => return created,
             }
         }
@@ -253,7 +254,7 @@ impl<'a> Run<'a> {
     ) -> JoinHandle<Option<T>> {
         let shared = Arc::clone(&self.shared);
         self.runtime
-            .spawn(async move { work.await.map_err(|why| shared.fail(&why)).ok() })
+            .spawn(async move { work.await.map_err(|error| shared.fail(&error)).ok() })
     }
 
     fn go(self, arguments: &Arguments, seed: u64, members: &mut Members) -> Result<(), String> {
@@ -269,23 +270,23 @@ impl<'a> Run<'a> {
             rng,
             time: arguments.time,
         };
-        if let Err(why) = faults.run() {
-            shared.fail(&why);
+        if let Err(error) = faults.run() {
+            shared.fail(&error);
         }
-        let (table, grown) = members.figures().table();
+        let (table, grown) = members.stats().table();
         shared.enter(Phase::Resolve);
-        say(&format!(
-            "{}  nothing fails any more",
+        print_line(&format!(
+            "{}  fault injection has stopped",
             shared::clock(shared.elapsed())
         ));
         let compared = self.compare(writers, watchers, &last);
         shared.enter(Phase::End);
-        say_figures(shared, &table);
+        print_stats(shared, &table);
         if let Some(broken) = shared.broken() {
             return Err(broken.to_owned());
         }
         compared?;
-        say("Every member and every watch has every acknowledged write.");
+        print_line("Every member and every watch has every acknowledged write.");
         members.check()?;
         members.stop_all()?;
         if !grown.is_empty() {
@@ -293,7 +294,7 @@ impl<'a> Run<'a> {
         }
         let counts = shared.counts();
         match HAPPENED.iter().find(|what| !counts.contains_key(**what)) {
-            Some(what) => Err(format!("the run tells nothing: it had no {what}")),
+            Some(what) => Err(format!("the run is inconclusive: it had no {what}")),
             None => Ok(()),
         }
     }
@@ -305,23 +306,25 @@ impl<'a> Run<'a> {
         seed: u64,
         members: &Members,
         last: &watch::Receiver<Option<u64>>,
-    ) -> (Knowing<Written>, Knowing<u64>) {
+    ) -> (ClientTasks<Written>, ClientTasks<u64>) {
         let mut seeds = Rng::with_seed(seed ^ 1);
         let shared = || Arc::clone(&self.shared);
-        let mut told = Vec::new();
+        let mut senders = Vec::new();
         let mut watchers = Vec::new();
         for _ in 0..arguments.clients {
             let (sender, written) = mpsc::unbounded_channel();
-            told.push(sender);
+            senders.push(sender);
             watchers
                 .push(self.spawn(Watcher::new(shared(), seeds.u64(..), written).run(last.clone())));
         }
         let rest = Duration::from_millis(arguments.rest);
         let writers = (0..arguments.clients)
-            .map(|id| self.spawn(Writer::new(shared(), seeds.u64(..), id, told.clone()).run(rest)))
+            .map(|id| {
+                self.spawn(Writer::new(shared(), seeds.u64(..), id, senders.clone()).run(rest))
+            })
             .collect();
         self.runtime
-            .spawn(stores::report(shared(), members.figures().process_of(0)));
+            .spawn(stores::report(shared(), members.stats().process_of(0)));
         let home = members.clusters()[0].directory();
         self.spawn(readers::read(shared(), seeds.fork()));
         self.spawn(pods::change(shared(), seeds.fork()));
@@ -337,8 +340,8 @@ impl<'a> Run<'a> {
     /// Compares the clients' expectations with each member's state.
     fn compare(
         &self,
-        writers: Knowing<Written>,
-        watchers: Knowing<u64>,
+        writers: ClientTasks<Written>,
+        watchers: ClientTasks<u64>,
         last: &watch::Sender<Option<u64>>,
     ) -> Result<(), String> {
         let mut written = BTreeMap::new();
@@ -346,7 +349,7 @@ impl<'a> Run<'a> {
             let known = self
                 .runtime
                 .block_on(writer)
-                .map_err(|defect| format!("a client that writes failed: {defect}"))?;
+                .map_err(|bug| format!("a writer failed: {bug}"))?;
             written.extend(known.unwrap_or_default());
         }
         if self.shared.broken().is_some() {
@@ -354,18 +357,18 @@ impl<'a> Run<'a> {
         }
         last.send_replace(Some(self.write_last()?));
         for watcher in watchers {
-            let told = self
+            let observed = self
                 .runtime
                 .block_on(watcher)
-                .map_err(|defect| format!("a client that watches failed: {defect}"))?;
-            let told = told.unwrap_or_default();
+                .map_err(|bug| format!("a watcher failed: {bug}"))?;
+            let observed = observed.unwrap_or_default();
             let differs = written
                 .iter()
-                .find(|(name, written)| told.get(*name) != Some(&written.revision));
+                .find(|(name, written)| observed.get(*name) != Some(&written.revision));
             if let Some((name, written)) = differs.filter(|_| self.shared.broken().is_none()) {
                 return Err(format!(
-                    "a watch left {name} at revision {:?}, and it is {written:?}",
-                    told.get(name)
+                    "a watch last saw {name} at revision {:?}, expected {written:?}",
+                    observed.get(name)
                 ));
             }
         }
@@ -379,12 +382,12 @@ impl<'a> Run<'a> {
 }
 
 /// Prints the counters so far, and the table of the processes.
-fn say_figures(shared: &Shared, table: &str) {
-    say(&format!("\nafter {}", shared::clock(shared.elapsed())));
+fn print_stats(shared: &Shared, table: &str) {
+    print_line(&format!("\nafter {}", shared::clock(shared.elapsed())));
     for (what, count) in shared.counts() {
-        say(&format!("{what:40} {count:>10}"));
+        print_line(&format!("{what:40} {count:>10}"));
     }
-    say(&format!("\n{table}"));
+    print_line(&format!("\n{table}"));
 }
 
 /// Compares everything that was acknowledged with a member's state.
@@ -394,7 +397,7 @@ async fn check_server(server: &Server, written: &BTreeMap<String, Written>) -> R
         if object.as_ref().and_then(read) != Some(*written) {
             let found = object.as_ref().and_then(read);
             return Err(format!(
-                "{} has {name} as {found:?}, and acknowledged is {written:?}",
+                "{} has {name} as {found:?}, but {written:?} was acknowledged",
                 server.address
             ));
         }
@@ -419,23 +422,23 @@ async fn check_server(server: &Server, written: &BTreeMap<String, Written>) -> R
 /// Fetches an object from a member, retrying until it responds. Returns `None` if the object does
 /// not exist.
 async fn present(server: &Server, path: &str) -> Result<Option<Value>, String> {
-    let deadline = Instant::now() + HEALING;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     loop {
-        let answer = server.get(path).await;
-        match &answer {
-            Ok(answer) if answer.code == 200 => {
-                return serde_json::from_str(&answer.text)
+        let response = server.get(path).await;
+        match &response {
+            Ok(response) if response.code == 200 => {
+                return serde_json::from_str(&response.text)
                     .map(Some)
                     .map_err(|error| format!("{path}: {error}"));
             }
-            Ok(answer) if answer.code == 404 => return Ok(None),
+            Ok(response) if response.code == 404 => return Ok(None),
             _ if Instant::now() > deadline => {
                 return Err(format!(
-                    "{} does not answer within {HEALING:?} of the last failure: {answer:?}",
+                    "{} did not respond within {RECOVERY_TIMEOUT:?} of the last failure: {response:?}",
                     server.address
                 ));
             }
-            _ => tokio::time::sleep(AGAIN).await,
+            _ => tokio::time::sleep(RETRY_DELAY).await,
         }
     }
 }

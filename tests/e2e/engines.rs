@@ -8,8 +8,8 @@ use crate::harness::{Cluster, Docker, Engine, Guest, Options, User, eventually};
 use crate::tests;
 
 tests! {
-    an_engine_that_ends_and_comes_back_has_its_pods_again_and_wasm_notices_nothing: [Docker, OwnDocker],
-    clusters_share_an_engine_and_the_next_one_clears_up_after_one_that_was_killed_and_kept_nothing: [Docker, OwnDocker, Members(3)],
+    a_restarted_engine_gets_its_pods_back_and_wasm_is_unaffected: [Docker, OwnDocker],
+    clusters_share_an_engine_and_clean_up_after_a_killed_in_memory_cluster: [Docker, OwnDocker, Members(3)],
 }
 
 fn condition<'a>(node: &'a Value, kind: &str) -> Option<&'a Value> {
@@ -24,7 +24,7 @@ fn condition<'a>(node: &'a Value, kind: &str) -> Option<&'a Value> {
 fn engine_is_there(cluster: &User, node: &str, is_there: bool) -> Value {
     let unhealthy = if is_there { "False" } else { "True" };
     let path = format!("/api/v1/nodes/{node}");
-    let found = cluster.wait("the node says how its Engine is", &path, |node| {
+    let found = cluster.wait("the node reports the state of its Engine", &path, |node| {
         condition(node, "ContainerRuntimeUnhealthy")
             .map_or(is_there, |condition| condition["status"] == unhealthy)
     });
@@ -36,7 +36,7 @@ fn engine_is_there(cluster: &User, node: &str, is_there: bool) -> Value {
     found
 }
 
-fn an_engine_that_ends_and_comes_back_has_its_pods_again_and_wasm_notices_nothing() {
+fn a_restarted_engine_gets_its_pods_back_and_wasm_is_unaffected() {
     let mut engine = Engine::new(None);
     let docker = Docker::at(&engine.host());
     let arguments = ["--name", &docker.node, "--docker", docker.socket()];
@@ -45,7 +45,7 @@ fn an_engine_that_ends_and_comes_back_has_its_pods_again_and_wasm_notices_nothin
         memory: true,
         ..Options::default()
     });
-    let beats = Guest::new().print("beat\n").sleep(100).for_ever().wat();
+    let beats = Guest::new().print("beat\n").sleep(100).forever().wat();
     cluster.import("coracle.test/beats:1", &beats);
     cluster.import("coracle.test/seven:1", &Guest::new().exit(7).wat());
     let wasm = |image: &str| json!({"image": image, "command": []});
@@ -122,8 +122,7 @@ fn an_engine_that_ends_and_comes_back_has_its_pods_again_and_wasm_notices_nothin
     assert_eq!(docker.leftovers(), Vec::<String>::new());
 }
 
-fn clusters_share_an_engine_and_the_next_one_clears_up_after_one_that_was_killed_and_kept_nothing()
-{
+fn clusters_share_an_engine_and_clean_up_after_a_killed_in_memory_cluster() {
     // Use a private Engine, because on the machine's Engine other tests' clusters would clean up
     // too.
     let engine = Engine::new(None);

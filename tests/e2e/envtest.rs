@@ -20,10 +20,10 @@ use crate::tests;
 
 tests! {
     a_suite_gets_an_api_server_with_its_certificates_and_no_controllers: [],
-    a_suite_installs_a_definition_and_its_own_webhook: [],
-    controllers_and_fake_nodes_run_when_the_folder_asks_for_them: [],
+    a_suite_installs_a_crd_and_its_own_webhook: [],
+    controllers_and_fake_nodes_run_when_the_directory_asks_for_them: [],
     an_unknown_flag_stops_the_start_and_the_suite_learns_why: [],
-    the_folder_replaces_only_its_own_programs: [],
+    the_directory_replaces_only_its_own_programs: [],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -33,7 +33,7 @@ fn new_key() -> KeyPair {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()
 }
 
-fn authority() -> CertifiedIssuer<'static, KeyPair> {
+fn new_ca() -> CertifiedIssuer<'static, KeyPair> {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     CertifiedIssuer::self_signed(params, new_key()).unwrap()
@@ -59,7 +59,7 @@ struct Suite {
     clients: CertifiedIssuer<'static, KeyPair>,
 }
 
-fn make_folder(home: &Path, options: &[&str]) -> Command {
+fn make_directory(home: &Path, options: &[&str]) -> Command {
     let mut command = program(home);
     command
         .current_dir(home)
@@ -72,7 +72,7 @@ impl Suite {
     fn new(options: &[&str]) -> Self {
         let home = tempfile::tempdir().unwrap();
         let address = Address::claim();
-        let assets = finish(make_folder(home.path(), options))
+        let assets = finish(make_directory(home.path(), options))
             .ok()
             .trim_end()
             .into();
@@ -83,8 +83,8 @@ impl Suite {
             assets,
             address,
             ports,
-            servers: authority(),
-            clients: authority(),
+            servers: new_ca(),
+            clients: new_ca(),
         };
         let (certificate, key) = suite.serving_certificate();
         for (name, text) in [
@@ -153,7 +153,7 @@ impl Suite {
         let health = eventually("the server answers", || {
             admin.send("GET", "/healthz", "", Vec::new())
         });
-        assert_eq!(health.code, 200, "the first answer is a good one");
+        assert_eq!(health.code, 200, "the first response is successful");
         ([etcd, server], admin)
     }
 
@@ -227,9 +227,9 @@ impl Suite {
 
 #[track_caller]
 fn create(client: &Http, path: &str, object: &Value) -> Value {
-    let answer = client.json("POST", path, object);
-    assert_eq!(answer.code, 201, "{answer:?}");
-    answer.json()
+    let response = client.json("POST", path, object);
+    assert_eq!(response.code, 201, "{response:?}");
+    response.json()
 }
 
 fn deployment() -> Value {
@@ -239,7 +239,7 @@ fn deployment() -> Value {
 }
 
 /// Creates the Boat CRD, and waits until the API server's controller has established it.
-fn define_boats(admin: &Http) {
+fn install_boat_crd(admin: &Http) {
     let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
     let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
     let spec = json!({"group": "example.com", "scope": "Cluster", "names": {"kind": "Boat", "plural": "boats"}, "versions": [version]});
@@ -275,7 +275,7 @@ fn a_suite_gets_an_api_server_with_its_certificates_and_no_controllers() {
     let node = create(&admin, "/api/v1/nodes", &json!({"metadata": {"name": "n"}}));
     assert_eq!(node["spec"].get("podCIDR"), None);
     // The controllers and the scheduler share one loop, which has now seen the earlier objects.
-    define_boats(&admin);
+    install_boat_crd(&admin);
     assert_eq!(
         admin.get(PODS).json()["items"][0]["metadata"],
         pod["metadata"]
@@ -318,7 +318,7 @@ fn a_suite_gets_an_api_server_with_its_certificates_and_no_controllers() {
     )
     .unwrap();
     assert!(
-        eventually("the server has ended", || server
+        eventually("the server has exited", || server
             .0
             .try_wait()
             .unwrap()
@@ -332,11 +332,11 @@ fn a_suite_gets_an_api_server_with_its_certificates_and_no_controllers() {
     );
 }
 
-fn a_suite_installs_a_definition_and_its_own_webhook() {
+fn a_suite_installs_a_crd_and_its_own_webhook() {
     let suite = Suite::new(&[]);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (_programs, admin) = suite.start(&[]);
-    define_boats(&admin);
+    install_boat_crd(&admin);
     let url = format!("https://{}/validate", suite.serve_webhook(&runtime));
     let webhook = json!({"name": "boats.example.com", "sideEffects": "None", "admissionReviewVersions": ["v1"],
         "clientConfig": {"url": url, "caBundle": STANDARD.encode(suite.servers.pem())},
@@ -357,7 +357,7 @@ fn a_suite_installs_a_definition_and_its_own_webhook() {
     );
 }
 
-fn controllers_and_fake_nodes_run_when_the_folder_asks_for_them() {
+fn controllers_and_fake_nodes_run_when_the_directory_asks_for_them() {
     let suite = Suite::new(&[
         "--controllers",
         "--fake-nodes",
@@ -382,10 +382,10 @@ fn an_unknown_flag_stops_the_start_and_the_suite_learns_why() {
     let reason = "--token-auth-file=tokens.csv is not supported";
     let mut server = suite.api_server();
     server.arg("--token-auth-file=tokens.csv");
-    let said = finish(server).fails();
+    let output = finish(server).fails();
     assert!(
-        said.contains(reason) && said.contains("--ignore-flag token-auth-file"),
-        "{said}"
+        output.contains(reason) && output.contains("--ignore-flag token-auth-file"),
+        "{output}"
     );
     if cfg!(target_os = "linux") {
         let mut discarding = Command::new("sh");
@@ -397,21 +397,21 @@ fn an_unknown_flag_stops_the_start_and_the_suite_learns_why() {
             .arg(suite.assets.join("kube-apiserver"))
             .arg("--cert-dir=.")
             .current_dir(suite.home.path());
-        let said = finish(discarding).fails();
+        let output = finish(discarding).fails();
         assert!(
-            said.starts_with(&format!("coracle envtest: {reason}")),
-            "{said}"
+            output.starts_with(&format!("coracle envtest: {reason}")),
+            "{output}"
         );
     }
 }
 
-fn the_folder_replaces_only_its_own_programs() {
+fn the_directory_replaces_only_its_own_programs() {
     let suite = Suite::new(&[]);
-    finish(make_folder(suite.home.path(), &["--controllers"])).ok();
+    finish(make_directory(suite.home.path(), &["--controllers"])).ok();
     let etcd = suite.assets.join("etcd");
     std::fs::write(&etcd, "the real one").unwrap();
     assert!(
-        finish(make_folder(suite.home.path(), &[]))
+        finish(make_directory(suite.home.path(), &[]))
             .fails()
             .contains("is another program")
     );

@@ -24,7 +24,7 @@ impl Drop for Detached {
 }
 
 fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
-    let detached = Detached(Cluster::elsewhere());
+    let detached = Detached(Cluster::not_started());
     let user = &detached.0;
     let coracle = |line: &str| user.coracle(&line.split(' ').collect::<Vec<_>>());
     let up = format!(
@@ -36,7 +36,11 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
             .fails()
             .starts_with("error: cannot read absent.yaml")
     );
-    assert!(coracle(&up).ok().contains("Coracle runs in the background"));
+    assert!(
+        coracle(&up)
+            .ok()
+            .contains("Coracle is running in the background")
+    );
     assert!(
         coracle(&up)
             .ok()
@@ -70,21 +74,21 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
         containers: [{name: c, image: 'broken:1'}]}}";
     user.apply(pod);
     eventually("the cause is the first line", || {
-        let why = coracle("why pod/broken").ok();
-        if why.starts_with("Container c exits with code 2 after it prints: no database\n") {
+        let explanation = coracle("why pod/broken").ok();
+        if explanation.starts_with("Container c exits with code 2 after it prints: no database\n") {
             Ok(())
         } else {
-            Err(why)
+            Err(explanation)
         }
     });
     let status = coracle("status").ok();
     for part in [
         "leader",
-        "2 of 3 well",
+        "2 of 3 healthy",
         "pod/broken: Container c exits with code 2 after it prints: no database",
         address,
         " free",
-        "server ends in 36",
+        "server expires in 36",
     ] {
         assert!(status.contains(part), "{part}: {status}");
     }

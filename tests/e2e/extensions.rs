@@ -53,7 +53,7 @@ fn converts(cluster: &User, bundle: &str) {
             "conversion": {"strategy": "Webhook", "webhook": {"conversionReviewVersions": ["v1"], "clientConfig": client}}}});
     cluster.kubectl_apply(&definition.to_string());
     let path = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/boats.example.com";
-    cluster.wait("the definition is established", path, |found| {
+    cluster.wait("the CRD is established", path, |found| {
         found["status"]["acceptedNames"]["kind"] == "Boat"
     });
     cluster.kubectl_apply("apiVersion: example.com/v1\nkind: Boat\nmetadata: {name: ark}\n");

@@ -6,13 +6,13 @@ use crate::harness::{Cluster, Embedded, Options};
 use crate::tests;
 
 tests! {
-    kubectl_meets_the_faults_of_requests_and_watches: [Kubectl],
+    kubectl_sees_injected_faults_in_requests_and_watches: [Kubectl],
     faults_need_the_option_and_the_group_of_masters: [Kubectl],
 }
 
 const FAULTS: &str = "/coracle/v1/faults";
 
-fn kubectl_meets_the_faults_of_requests_and_watches() {
+fn kubectl_sees_injected_faults_in_requests_and_watches() {
     let cluster = Cluster::with(&Options {
         arguments: &["--nodes", "0", "--allow-faults"],
         memory: true,

@@ -18,11 +18,11 @@ async fn server(context: Context) -> std::io::Result<()> {
     context.log("listening");
     loop {
         let (connection, _) = listener.accept().await?;
-        let answer = hyper::service::service_fn(async |_| {
+        let response = hyper::service::service_fn(async |_| {
             http::Response::builder().body("hello".to_owned())
         });
         let serving = hyper::server::conn::http1::Builder::new()
-            .serve_connection(hyper_util::rt::TokioIo::new(connection), answer);
+            .serve_connection(hyper_util::rt::TokioIo::new(connection), response);
         context.spawn(async move { drop(serving.await) });
     }
 }

@@ -4,14 +4,14 @@
 use serde_json::{Value, json};
 
 use crate::harness::machines::leader;
-use crate::harness::{Answers, Client, Cluster, Connections, Load, Runs, eventually};
+use crate::harness::{Client, Cluster, Connections, Load, Responses, RuntimeKind, eventually};
 use crate::tests;
 
 tests! {
-    what_is_planned_loses_no_request_of_wasm: [Kubectl, Members(3), Busy],
-    what_is_planned_loses_no_request_of_containers: [Kubectl, Docker, Members(3), Busy],
-    a_machine_that_dies_takes_only_its_own_requests_of_wasm_with_it: [Members(3), Busy],
-    a_machine_that_dies_takes_only_its_own_requests_of_containers_with_it: [Docker, Members(3), Busy],
+    planned_disruptions_lose_no_request_with_wasm: [Kubectl, Members(3), Busy],
+    planned_disruptions_lose_no_request_with_containers: [Kubectl, Docker, Members(3), Busy],
+    a_machine_failure_loses_only_its_own_requests_with_wasm: [Members(3), Busy],
+    a_machine_failure_loses_only_its_own_requests_with_containers: [Docker, Members(3), Busy],
 }
 
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");
@@ -21,23 +21,23 @@ const PORTS: [u16; 2] = [30_986, 30_987];
 /// How long a machine may be unresponsive.
 const NODE_GRACE: &str = "4s";
 
-fn what_is_planned_loses_no_request_of_wasm() {
-    what_is_planned_loses_no_request(&Runs::Wasm);
+fn planned_disruptions_lose_no_request_with_wasm() {
+    planned_disruptions_lose_no_request(&RuntimeKind::Wasm);
 }
 
-fn what_is_planned_loses_no_request_of_containers() {
-    what_is_planned_loses_no_request(&Runs::containers());
+fn planned_disruptions_lose_no_request_with_containers() {
+    planned_disruptions_lose_no_request(&RuntimeKind::containers());
 }
 
-fn a_machine_that_dies_takes_only_its_own_requests_of_wasm_with_it() {
-    a_machine_that_dies_takes_only_its_own_requests_with_it(&Runs::Wasm);
+fn a_machine_failure_loses_only_its_own_requests_with_wasm() {
+    a_machine_failure_loses_only_its_own_requests(&RuntimeKind::Wasm);
 }
 
-fn a_machine_that_dies_takes_only_its_own_requests_of_containers_with_it() {
-    a_machine_that_dies_takes_only_its_own_requests_with_it(&Runs::containers());
+fn a_machine_failure_loses_only_its_own_requests_with_containers() {
+    a_machine_failure_loses_only_its_own_requests(&RuntimeKind::containers());
 }
 
-fn what_is_planned_loses_no_request(runs: &Runs) {
+fn planned_disruptions_lose_no_request(runs: &RuntimeKind) {
     let mut machines = runs.machines();
     deploy(runs, &machines, 0);
     let kubectl = |arguments: &str| machines[0].kubectl(arguments);
@@ -70,7 +70,7 @@ fn what_is_planned_loses_no_request(runs: &Runs) {
     none_failed("the stop of a drained machine", &load.end(""));
 }
 
-fn a_machine_that_dies_takes_only_its_own_requests_with_it(runs: &Runs) {
+fn a_machine_failure_loses_only_its_own_requests(runs: &RuntimeKind) {
     let mut machines = runs.machines();
     machines[0]
         .coracle(&["settings", "--node-grace", NODE_GRACE])
@@ -86,14 +86,14 @@ fn a_machine_that_dies_takes_only_its_own_requests_with_it(runs: &Runs) {
     for answers in load.end("") {
         assert!(
             answers.failures.len() <= 1,
-            "more than what was asked at that moment: {answers:?}"
+            "more than the requests in flight: {answers:?}"
         );
     }
 }
 
 /// Deploys the example application with its Service. Also deploys, on the `asking` machine, a pod
 /// with its own Service that calls the application by name (`/fetch?express-api`).
-fn deploy(runs: &Runs, machines: &[Cluster; 3], asking: usize) {
+fn deploy(runs: &RuntimeKind, machines: &[Cluster; 3], asking: usize) {
     let cluster = &machines[asking];
     let deployment = DEPLOYMENT.replace("coracle.dev/examples/web:v1", &runs.image("v1"));
     let service = |name: &str, app: &str, node_port: u16| {
@@ -103,18 +103,16 @@ fn deploy(runs: &Runs, machines: &[Cluster; 3], asking: usize) {
     };
     let asker = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "asker", "labels": {"app": "asker"}}, "spec": {
         "nodeSelector": {"kubernetes.io/hostname": runs.node(asking)},
-        "containers": [{"name": "asker", "image": Runs::Wasm.image("v1"), "ports": [{"containerPort": 3000}],
+        "containers": [{"name": "asker", "image": RuntimeKind::Wasm.image("v1"), "ports": [{"containerPort": 3000}],
             "envFrom": [{"configMapRef": {"name": "express-api-config"}}]}]}});
-    let (service, asked) = (
-        service("express-api", "express-api", PORTS[0]),
-        service("asker", "asker", PORTS[1]),
-    );
+    let api_service = service("express-api", "express-api", PORTS[0]);
+    let asker_service = service("asker", "asker", PORTS[1]);
     cluster.apply(
         &[
             CONFIG,
             &deployment,
-            &service.to_string(),
-            &asked.to_string(),
+            &api_service.to_string(),
+            &asker_service.to_string(),
             &asker.to_string(),
         ]
         .join("\n---\n"),
@@ -129,11 +127,11 @@ fn deploy(runs: &Runs, machines: &[Cluster; 3], asking: usize) {
 
 /// Clients of the node ports of the `asked` machines, and of slow requests. The first machine also
 /// calls the Service by its cluster name.
-fn clients(runs: &Runs, machines: &[Cluster; 3], asked: &[usize]) -> Vec<Client> {
-    let kept = if matches!(runs, Runs::Wasm) {
+fn clients(runs: &RuntimeKind, machines: &[Cluster; 3], asked: &[usize]) -> Vec<Client> {
+    let kept = if matches!(runs, RuntimeKind::Wasm) {
         Connections::KeptAlive
     } else {
-        Connections::MadeAnew
+        Connections::Reconnecting
     };
     let client = |machine: usize, port: u16, path: &'static str, connections: Connections| Client {
         address: format!("{}:{port}", machines[machine].ip()),
@@ -144,16 +142,16 @@ fn clients(runs: &Runs, machines: &[Cluster; 3], asked: &[usize]) -> Vec<Client>
         asked[0],
         PORTS[1],
         "/fetch?express-api",
-        Connections::OneARequest,
+        Connections::OnePerRequest,
     )];
     for machine in asked {
-        clients.push(client(*machine, PORTS[0], "/", Connections::OneARequest));
+        clients.push(client(*machine, PORTS[0], "/", Connections::OnePerRequest));
         clients.push(client(*machine, PORTS[0], "/", kept));
         clients.push(client(
             *machine,
             PORTS[0],
             "/wait/200",
-            Connections::OneARequest,
+            Connections::OnePerRequest,
         ));
         clients.push(client(*machine, PORTS[0], "/wait/200", kept));
     }
@@ -168,7 +166,7 @@ fn nothing_fails(what: &str, clients: Vec<Client>, planned: impl FnOnce()) {
 }
 
 #[track_caller]
-fn none_failed(what: &str, answers: &[Answers]) {
+fn none_failed(what: &str, answers: &[Responses]) {
     let failures: Vec<_> = answers
         .iter()
         .flat_map(|answers| &answers.failures)
@@ -176,7 +174,7 @@ fn none_failed(what: &str, answers: &[Answers]) {
     let answered: u64 = answers.iter().map(|answers| answers.count).sum();
     assert!(
         failures.is_empty(),
-        "{what} failed {} requests beside {answered}: {failures:#?}",
+        "{what} failed {} requests, and {answered} succeeded: {failures:#?}",
         failures.len()
     );
 }
@@ -185,7 +183,7 @@ fn none_failed(what: &str, answers: &[Answers]) {
 /// another.
 #[track_caller]
 fn pods_are(cluster: &Cluster, count: usize, away_from: &str) {
-    eventually("the pods are as they should", || {
+    eventually("the pods reach the expected state", || {
         let list = cluster.get("/api/v1/namespaces/default/pods?labelSelector=app%3Dexpress-api");
         let pods = list["items"].as_array().expect("a list has items");
         // A lost machine's pods stay terminating until a user removes the machine.

@@ -105,7 +105,7 @@ endpoints: [{{addresses: ['{address}']}}]
             ]);
             command
         };
-        let said = eventually("a unary call is answered", || {
+        let output = eventually("a unary call is answered", || {
             let ran = finish(grpcurl(r#"{"text": "hello"}"#, "test.Echo/Once"));
             if ran.code == Some(0) {
                 Ok(ran.stdout)
@@ -113,9 +113,9 @@ endpoints: [{{addresses: ['{address}']}}]
                 Err(ran)
             }
         });
-        assert_eq!(said.matches("hello").count(), 1, "{host}:{port}");
-        let said = finish(grpcurl(r#"{"text": "hello"}"#, "test.Echo/Thrice")).ok();
-        assert_eq!(said.matches("hello").count(), 3, "{host}:{port}");
+        assert_eq!(output.matches("hello").count(), 1, "{host}:{port}");
+        let output = finish(grpcurl(r#"{"text": "hello"}"#, "test.Echo/Thrice")).ok();
+        assert_eq!(output.matches("hello").count(), 3, "{host}:{port}");
         each_message_is_answered_before_the_next(grpcurl("@", "test.Echo/Each"));
     }
 }
@@ -135,7 +135,7 @@ fn each_message_is_answered_before_the_next(mut grpcurl: Command) {
     });
     drop(input);
     assert!(
-        child.wait().expect("grpcurl ends").success() && answered == [true; 2],
+        child.wait().expect("grpcurl exits").success() && answered == [true; 2],
         "{grpcurl:?}"
     );
 }

@@ -14,9 +14,9 @@ use crate::tests;
 
 tests! {
     guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp: [WasmTargets, Members(2)],
-    a_guest_gets_to_nothing_that_listens_on_the_machines_own_loopback: [WasmTargets],
-    a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials: [WasmTargets, Namespaces, Program("curl"), Program("busybox")],
-    the_api_tells_a_guest_without_a_token_nothing: [WasmTargets],
+    a_guest_cannot_reach_the_machines_loopback: [WasmTargets],
+    a_guest_cannot_reach_the_cloud_metadata_service: [WasmTargets, Namespaces, Program("curl"), Program("busybox")],
+    the_api_rejects_a_guest_without_a_token: [WasmTargets],
 }
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -55,7 +55,7 @@ fn import(cluster: &User) {
 }
 
 /// Runs the program in a pod to completion, and returns each container's output.
-fn ask(cluster: &User, name: &str, node: &str, tasks: &[&[&str]]) -> Vec<String> {
+fn run_tasks(cluster: &User, name: &str, node: &str, tasks: &[&[&str]]) -> Vec<String> {
     cluster.apply(&pod(name, node, "Never", tasks));
     cluster.wait(
         &format!("{name} has ended"),
@@ -98,23 +98,23 @@ fn guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp() {
         &["udp-insist", "talk:71", "by name"],
         &["udp-insist", &udp, "by address"],
     ];
-    let said = ask(&first, "client", "first", &tasks);
+    let output = run_tasks(&first, "client", "first", &tasks);
     let own = first.field("pod/client", "/status/podIP");
-    for (said, how) in said
+    for (output, how) in output
         .iter()
         .zip(["by name", "by address", "by name", "by address"])
     {
-        assert!(said.contains(&format!("heard {how:?}")), "{said}");
+        assert!(output.contains(&format!("heard {how:?}")), "{output}");
         assert!(
-            said.contains(&format!("from {own}")),
-            "who is asked knows who asks: {said}"
+            output.contains(&format!("from {own}")),
+            "the server sees the client's address: {output}"
         );
     }
     let socket = UdpSocket::bind("127.0.0.1:0").expect("there is a free port");
     socket
         .set_read_timeout(Some(Duration::from_millis(200)))
-        .expect("it is a time");
-    eventually("a node port leads to a guest's datagrams", || {
+        .expect("the timeout is not zero");
+    eventually("a node port forwards datagrams to a guest", || {
         let mut buffer = [0; 100];
         socket
             .send_to(b"from outside", (first.ip(), NODE_PORT))
@@ -122,11 +122,11 @@ fn guests_of_two_machines_talk_by_service_and_by_address_over_tcp_and_udp() {
         let (length, _) = socket
             .recv_from(&mut buffer)
             .map_err(|error| error.to_string())?;
-        let answer = String::from_utf8_lossy(&buffer[..length]).into_owned();
-        if answer.starts_with("heard \"from outside\", 12 bytes") {
+        let response = String::from_utf8_lossy(&buffer[..length]).into_owned();
+        if response.starts_with("heard \"from outside\", 12 bytes") {
             Ok(())
         } else {
-            Err(answer)
+            Err(response)
         }
     });
 }
@@ -154,12 +154,12 @@ spec:
   ports: [{port: 80, targetPort: 3000, nodePort: 31872}]
 ";
 
-fn a_guest_gets_to_nothing_that_listens_on_the_machines_own_loopback() {
+fn a_guest_cannot_reach_the_machines_loopback() {
     let cluster = Embedded::up();
     let page = format!("{}:31872", cluster.ip());
     cluster.apply(PAGE);
     cluster.until_ready("pod/web");
-    eventually("the page is there", || http_get(&page, "/"));
+    eventually("the page is served", || http_get(&page, "/"));
     let own = TcpListener::bind("127.0.0.1:0").expect("there is a free port");
     own.set_nonblocking(true).expect("it can be set");
     let port = own.local_addr().expect("it listens").port();
@@ -174,11 +174,11 @@ fn a_guest_gets_to_nothing_that_listens_on_the_machines_own_loopback() {
     ] {
         let refused = http_get(&page, &format!("/fetch?{host}:{port}")).expect_err(host);
         assert!(refused.starts_with("HTTP/1.1 502 "), "{host}: {refused}");
-        assert!(own.accept().is_err(), "{host} led to the machine");
+        assert!(own.accept().is_err(), "{host} reached the host machine");
     }
 }
 
-fn a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials() {
+fn a_guest_cannot_reach_the_cloud_metadata_service() {
     const METADATA: &str = "169.254.169.254";
     let hosts = Hosts::new(1);
     let _server = hosts.serve_on_hub(80);
@@ -186,7 +186,7 @@ fn a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials() {
     hosts
         .exec(0, &["ip", "route", "add", METADATA, "dev", "eth0"])
         .ok();
-    let mut cluster = Cluster::elsewhere();
+    let mut cluster = Cluster::not_started();
     let program = hosts.on(0, &crate::harness::program(cluster.directory()));
     cluster.run_program(program, &["up", "--listen", "0.0.0.0:6443"]);
     cluster.write("page.yaml", PAGE);
@@ -197,14 +197,14 @@ fn a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials() {
     assert_eq!(
         curl(&format!("http://{METADATA}/")),
         "outside\n",
-        "the machine gets there"
+        "the host can connect"
     );
     let fetched = |address: &str| {
         let page = format!("http://127.0.0.1:31872/fetch?{address}");
         hosts.exec(0, &["curl", "-s", "--max-time", "20", &page])
     };
     // A pod that has just become Ready may not be behind its Service yet.
-    eventually("the guest gets outside", || {
+    eventually("the guest reaches an external host", || {
         let page = fetched(Hosts::HUB);
         if page.stdout.contains("outside") {
             Ok(())
@@ -221,18 +221,18 @@ fn a_guest_does_not_get_to_where_a_cloud_tells_a_machine_its_credentials() {
     }
 }
 
-fn the_api_tells_a_guest_without_a_token_nothing() {
+fn the_api_rejects_a_guest_without_a_token() {
     let cluster = Embedded::with(|builder, _| builder.name("here"));
     import(&cluster);
     cluster.create("secret/hush", json!({"stringData": {"key": "hush-hush"}}));
     let request = "GET /api/v1/namespaces/default/secrets HTTP/1.1\r\nhost: kubernetes\r\nconnection: close\r\n\r\n";
-    let said = ask(
+    let output = run_tasks(
         &cluster,
         "curious",
         "here",
         &[&["ask", "kubernetes.default:443", request]],
     );
-    assert!(!said[0].contains("hush"), "{said:?}");
+    assert!(!output[0].contains("hush"), "{output:?}");
     let path = "/api/v1/namespaces/default/secrets";
     let anonymous = Http::new(&cluster.kubeconfig(), Token::None).get(path);
     assert_eq!(anonymous.code, 403, "{anonymous:?}");

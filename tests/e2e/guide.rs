@@ -32,8 +32,8 @@ fn a_beginner_deploys_breaks_and_heals_an_application() {
     let cluster = Embedded::with(|builder, _| builder.name("laptop"));
     deploys(&cluster);
     columns_are_those_of_kubernetes(&cluster);
-    events_tell_what_happened(&cluster);
-    an_image_that_is_not_there_backs_off_and_its_import_heals(&cluster);
+    events_record_what_happened(&cluster);
+    a_missing_image_backs_off_until_it_is_imported(&cluster);
     a_wrong_password_loops_and_the_right_one_heals(&cluster);
 }
 
@@ -155,7 +155,7 @@ fn columns_are_those_of_kubernetes(cluster: &User) {
     );
 }
 
-fn events_tell_what_happened(cluster: &User) {
+fn events_record_what_happened(cluster: &User) {
     let pod = pods(cluster)[0].clone();
     expect![[r#"
         Type  Reason  Age  From  Message
@@ -183,7 +183,7 @@ fn events_tell_what_happened(cluster: &User) {
     .assert_eq(&events(cluster, "rs", "Created pod"));
 }
 
-fn an_image_that_is_not_there_backs_off_and_its_import_heals(cluster: &User) {
+fn a_missing_image_backs_off_until_it_is_imported(cluster: &User) {
     const IMAGE: &str = "localhost:1/express-api:v2.1.1";
     cluster.kubectl(&format!(
         "set image deployment/express-api-deployment express-api-container={IMAGE}"
@@ -252,7 +252,7 @@ fn a_wrong_password_loops_and_the_right_one_heals(cluster: &User) {
         Normal  Pulled  AGE (x2 over AGE)  kubelet  spec.containers{express-api-container}: Container image "localhost:1/express-api:v2.1.1" already present on machine
         Normal  Created  AGE (x2 over AGE)  kubelet  spec.containers{express-api-container}: Container created
         Normal  Started  AGE (x2 over AGE)  kubelet  spec.containers{express-api-container}: Container started
-        Warning  BackOff  AGE  kubelet  spec.containers{express-api-container}: Back-off restarting failed container express-api-container in pod POD_default(UID); what it printed when it first failed: coracle logs POD -c express-api-container --instance first
+        Warning  BackOff  AGE  kubelet  spec.containers{express-api-container}: Back-off restarting failed container express-api-container in pod POD_default(UID); for the logs of its first failure: coracle logs POD -c express-api-container --instance first
     "#]]
     .assert_eq(&events(cluster, &format!("pod {pod}"), "BackOff"));
     let log = expect![[r#"

@@ -6,14 +6,15 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 
 use crate::harness::{
-    Client, Cluster, Connections, Load, PASSWORD, Registry, Runs, USER, count_answers, eventually,
+    Client, Cluster, Connections, Load, PASSWORD, Registry, RuntimeKind, USER, count_responses,
+    eventually,
 };
 use crate::kill_loop::name;
 use crate::tests;
 
 tests! {
-    the_guide_is_walked_with_wasm: [Kubectl, Registry, Members(3), Busy],
-    the_guide_is_walked_with_containers: [Kubectl, Registry, Docker, Members(3), Busy],
+    the_guide_works_with_wasm: [Kubectl, Registry, Members(3), Busy],
+    the_guide_works_with_containers: [Kubectl, Registry, Docker, Members(3), Busy],
 }
 
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");
@@ -23,33 +24,33 @@ const NODE_PORT: u16 = 30_984;
 /// The number of requests used to show that the replicas share the load.
 const REQUESTS: usize = 10_000;
 
-fn the_guide_is_walked_with_wasm() {
-    walk(&Runs::Wasm);
+fn the_guide_works_with_wasm() {
+    walk(&RuntimeKind::Wasm);
 }
 
-fn the_guide_is_walked_with_containers() {
-    walk(&Runs::containers());
+fn the_guide_works_with_containers() {
+    walk(&RuntimeKind::containers());
 }
 
-fn walk(runs: &Runs) {
+fn walk(runs: &RuntimeKind) {
     let registry = Registry::private();
     let mut walk = Walk {
         runs,
         machines: runs.machines(),
     };
-    walk.four_copies_are_spread_over_the_machines();
-    walk.the_service_shares_the_requests_out();
-    walk.a_deleted_copy_is_replaced();
-    walk.a_copy_that_dies_comes_back();
-    walk.a_copy_that_takes_too_much_memory_is_killed_and_started_again();
+    walk.four_replicas_are_spread_over_the_machines();
+    walk.the_service_balances_the_requests();
+    walk.a_deleted_replica_is_replaced();
+    walk.a_crashed_replica_restarts();
+    walk.a_replica_over_its_memory_limit_is_killed_and_restarted();
     walk.an_update_under_load_drops_nothing();
     walk.a_private_image_is_denied_until_its_secret_is_there(&registry);
     walk.a_wrong_password_loops_and_the_right_one_heals();
-    walk.what_a_lost_machine_ran_is_run_by_the_others();
+    walk.the_pods_of_a_lost_machine_move_to_the_others();
 }
 
 struct Walk<'a> {
-    runs: &'a Runs,
+    runs: &'a RuntimeKind,
     machines: [Cluster; 3],
 }
 
@@ -126,7 +127,7 @@ impl Walk<'_> {
             .map(|machine| format!("{}:{NODE_PORT}", machine.ip()))
     }
 
-    fn four_copies_are_spread_over_the_machines(&self) {
+    fn four_replicas_are_spread_over_the_machines(&self) {
         let deployment = DEPLOYMENT.replace("coracle.dev/examples/web:v1", &self.runs.image("v1"));
         let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "express-api"}, "spec": {
             "type": "NodePort", "selector": {"app": "express-api"},
@@ -142,15 +143,15 @@ impl Walk<'_> {
         assert_eq!(
             nodes,
             (0..3).map(|machine| self.runs.node(machine)).collect(),
-            "every machine has some"
+            "every machine runs some of the pods"
         );
     }
 
-    fn the_service_shares_the_requests_out(&self) {
+    fn the_service_balances_the_requests(&self) {
         let pods: BTreeSet<String> = self.pods().iter().map(name).collect();
         // Two clients for each machine's node port.
         let addresses: Vec<String> = self.addresses().into_iter().cycle().take(6).collect();
-        let counts = count_answers(&addresses, REQUESTS);
+        let counts = count_responses(&addresses, REQUESTS);
         assert_eq!(
             counts.keys().cloned().collect::<BTreeSet<_>>(),
             pods,
@@ -165,7 +166,7 @@ impl Walk<'_> {
         }
     }
 
-    fn a_deleted_copy_is_replaced(&self) {
+    fn a_deleted_replica_is_replaced(&self) {
         let deleted = name(&self.pods()[0]);
         self.kubectl(&format!("delete pod {deleted} --wait=false"));
         self.four_ready("four copies run without the deleted one", |pod| {
@@ -175,10 +176,10 @@ impl Walk<'_> {
 
     /// Kills a container's process behind Kubernetes' back. A WebAssembly guest has no process, so
     /// there the instance of a request dies instead.
-    fn a_copy_that_dies_comes_back(&self) {
+    fn a_crashed_replica_restarts(&self) {
         let pod = self.pods().remove(0);
         let died = name(&pod);
-        if let Runs::Containers(containers) = self.runs {
+        if let RuntimeKind::Containers(containers) = self.runs {
             let dockers = &containers.machines;
             let label = format!("coracle.dev/pod={died}");
             let found = dockers.iter().flat_map(|docker| docker.containers(&label));
@@ -193,24 +194,27 @@ impl Walk<'_> {
                 name(pod) != died || restarts(pod) == 1
             });
         } else {
-            let answer = self
+            let response = self
                 .cluster()
                 .http()
                 .get(&format!("{PODS}/{died}:3000/proxy/crash"));
-            assert_eq!(answer.code, 500, "{answer:?}");
+            assert_eq!(response.code, 500, "{response:?}");
             self.four_ready("four copies run as before", |pod| restarts(pod) == 0);
         }
     }
 
-    fn a_copy_that_takes_too_much_memory_is_killed_and_started_again(&self) {
+    fn a_replica_over_its_memory_limit_is_killed_and_restarted(&self) {
         let pod = self.pods().remove(1);
         let greedy = name(&pod);
         let before = restarts(&pod);
-        let answer = self
+        let response = self
             .cluster()
             .http()
             .get(&format!("{PODS}/{greedy}:3000/proxy/memory/400"));
-        assert_eq!(answer.code, 200, "this much it may have: {answer:?}");
+        assert_eq!(
+            response.code, 200,
+            "this amount is within the limit: {response:?}"
+        );
         // Use kubectl, which sends the request once. Other clients retry when there is no response,
         // and would kill it again.
         self.cluster()
@@ -236,10 +240,10 @@ impl Walk<'_> {
     }
 
     fn an_update_under_load_drops_nothing(&self) {
-        let kept = if matches!(self.runs, Runs::Wasm) {
+        let kept = if matches!(self.runs, RuntimeKind::Wasm) {
             Connections::KeptAlive
         } else {
-            Connections::MadeAnew
+            Connections::Reconnecting
         };
         let clients = self.addresses().into_iter().flat_map(|address| {
             let client = |connections| Client {
@@ -247,7 +251,7 @@ impl Walk<'_> {
                 path: "/",
                 connections,
             };
-            [client(Connections::OneARequest), client(kept)]
+            [client(Connections::OnePerRequest), client(kept)]
         });
         let load = Load::begin(clients);
         self.set_image(&self.runs.image("v2"));
@@ -279,7 +283,10 @@ impl Walk<'_> {
         );
         assert!(events.contains("pull access denied"), "{events}");
         let ready = self.pods().iter().filter(|pod| is_ready(pod)).count();
-        assert!(ready >= 3, "the old version serves on: {ready} are ready");
+        assert!(
+            ready >= 3,
+            "the old version keeps serving: {ready} are ready"
+        );
         self.kubectl(&format!(
             "create secret docker-registry registry --docker-server={} --docker-username={USER} --docker-password={PASSWORD}",
             registry.host
@@ -309,15 +316,15 @@ impl Walk<'_> {
         self.restart();
         let pod = self.waiting("CrashLoopBackOff");
         let printed = self.kubectl(&format!("logs {pod} --previous"));
-        let why = "DatabaseConnectionError: db.example.internal: password authentication failed for user \"express\"";
-        assert!(printed.contains(why), "{printed}");
+        let message = "DatabaseConnectionError: db.example.internal: password authentication failed for user \"express\"";
+        assert!(printed.contains(message), "{printed}");
         self.cluster().kubectl_apply(CONFIG);
         self.restart();
         self.rolled_out();
         self.four_ready("four stable copies run", |pod| restarts(pod) == 0);
     }
 
-    fn what_a_lost_machine_ran_is_run_by_the_others(&mut self) {
+    fn the_pods_of_a_lost_machine_move_to_the_others(&mut self) {
         self.cluster()
             .coracle(&["settings", "--node-grace", "4s"])
             .ok();
@@ -332,7 +339,7 @@ impl Walk<'_> {
         let pods = self.four_ready("four copies run on the others", |pod| {
             pod["spec"]["nodeName"] != lost.as_str()
         });
-        let counts = count_answers(&self.addresses()[..2], 200);
+        let counts = count_responses(&self.addresses()[..2], 200);
         assert_eq!(
             counts.keys().cloned().collect::<BTreeSet<_>>(),
             pods.iter().map(name).collect()

@@ -7,7 +7,7 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use crate::harness::{Cluster, Hosts, Ran, eventually, finish, unique};
+use crate::harness::{Cluster, CommandOutput, Hosts, eventually, finish, unique};
 use crate::tests;
 
 tests! {
@@ -129,7 +129,7 @@ impl Container {
         Self { name }
     }
 
-    fn exec(&self, arguments: &[&str]) -> Ran {
+    fn exec(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.name]).args(arguments);
         finish(command)
@@ -148,17 +148,17 @@ impl Drop for Container {
 
 /// Sets the `/etc/resolv.conf` of `ip netns exec` to that of a pod in `default`.
 fn resolver(namespace: &str, server: &str) {
-    let folder = format!("/etc/netns/{namespace}");
-    fs::create_dir_all(&folder).expect("a folder is made");
+    let directory = format!("/etc/netns/{namespace}");
+    fs::create_dir_all(&directory).expect("cannot create a directory");
     let search = "default.svc.cluster.local svc.cluster.local cluster.local";
     let text = format!("nameserver {server}\nsearch {search}\noptions ndots:5\n");
-    fs::write(format!("{folder}/resolv.conf"), text).expect("a file is written");
+    fs::write(format!("{directory}/resolv.conf"), text).expect("a file is written");
 }
 
 fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
     let hosts = Hosts::new(2);
-    let mut first = Cluster::elsewhere();
-    let mut second = Cluster::elsewhere();
+    let mut first = Cluster::not_started();
+    let mut second = Cluster::not_started();
     let program = hosts.on(0, &crate::harness::program(first.directory()));
     hosts.exec(0, &["nft", "add", "table", "inet", "mine"]).ok();
     let up = [
@@ -175,7 +175,7 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
     let invitation = output
         .lines()
         .find(|line| line.trim().starts_with("coracle join"))
-        .expect("it says how to join");
+        .expect("the output has the join command");
     let mut join: Vec<&str> = invitation.split_whitespace().skip(1).collect();
     join.extend(["--name", "host-1", "--host-network", "auto"]);
     second.run_program(
@@ -191,7 +191,7 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
     };
     kubectl("apply -f application.yaml").ok();
     kubectl("rollout status deployment web --timeout=80s").ok();
-    eventually("the node says that the host's network is held", || {
+    eventually("the node reports that the host network is in use", || {
         let path = "jsonpath={.status.conditions[?(@.type==\"coracle.dev/HostNetwork\")].reason}";
         let reason = hosts.run_on(0, &first, &["kubectl", "get", "node", "host-0", "-o", path]);
         if reason.stdout == "Held" {
@@ -202,8 +202,8 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
     });
     let service = kubectl("get service web -o jsonpath={.spec.clusterIP}").ok();
     let pod = kubectl("get pods -l app=web -o jsonpath={.items[0].status.podIP}").ok();
-    let fetch = |run: &dyn Fn(&[&str]) -> Ran, url: &str| {
-        eventually("the page comes", || {
+    let fetch = |run: &dyn Fn(&[&str]) -> CommandOutput, url: &str| {
+        eventually("the page is served", || {
             let ran = run(&["curl", "-s", "--max-time", "10", url]);
             if ran.code == Some(0) && ran.stdout.contains("Hello from express-api v1") {
                 Ok(())
@@ -280,7 +280,7 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
         }
     });
 
-    let mut other = Cluster::elsewhere();
+    let mut other = Cluster::not_started();
     let program = hosts.on(0, &crate::harness::program(other.directory()));
     other.run_program(
         program,
@@ -295,7 +295,7 @@ fn a_machine_and_its_containers_reach_services_and_pods_by_their_addresses() {
         ],
     );
     eventually(
-        "a second process on the host says that another has it",
+        "a second process on the host reports that the network is in use",
         || {
             let path =
                 "jsonpath={.status.conditions[?(@.type==\"coracle.dev/HostNetwork\")].reason}";

@@ -4,23 +4,23 @@ use std::process::Stdio;
 
 use serde_json::{Value, json};
 
-use crate::harness::http::Answer;
+use crate::harness::http::HttpResponse;
 use crate::harness::{Cluster, Hosts, eventually};
-use crate::surroundings::with_clock;
+use crate::host_environment::with_clock;
 use crate::tests;
 
 tests! {
-    machines_that_are_carried_to_another_network_find_each_other: [Namespaces, Members(3)],
-    whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled: [Kubectl, Namespaces, Program("curl"), Program("ss"), Members(3)],
-    a_machine_whose_cable_is_pulled_decides_nothing_and_follows_when_it_is_back: [Namespaces, Members(3)],
-    a_machine_that_hears_nothing_from_the_leader_does_not_disturb_the_others: [Namespaces, Members(3)],
+    machines_that_move_to_another_network_find_each_other: [Namespaces, Members(3)],
+    service_traffic_avoids_a_disconnected_machine: [Kubectl, Namespaces, Program("curl"), Program("ss"), Members(3)],
+    a_disconnected_machine_commits_nothing_and_follows_when_it_is_back: [Namespaces, Members(3)],
+    a_machine_partitioned_from_the_leader_does_not_disrupt_the_others: [Namespaces, Members(3)],
     a_machine_that_gets_another_address_is_found_again: [Namespaces, Members(3)],
-    machines_that_find_nobody_are_told_where_one_of_the_others_is: [Namespaces, Members(3)],
+    machines_that_find_no_peer_can_be_given_an_address: [Namespaces, Members(3)],
     a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing: [Kubectl, Namespaces, Members(3)],
     workers_behind_firewalls_reach_each_other_and_start_alone: [Namespaces, Program("nft"), Program("curl"), Members(3)],
     machines_behind_nat_and_a_firewall_are_full_members: [Namespaces, Program("nft"), Program("curl"), Members(3)],
     a_machine_joins_at_a_forwarded_port_and_remembers_it: [Namespaces, Program("nft"), Members(2)],
-    a_machine_that_starts_alone_runs_its_pods_until_it_hears_of_their_deletion: [Namespaces, Program("curl"), Members(3)],
+    a_machine_that_starts_alone_runs_its_pods_until_it_sees_their_deletion: [Namespaces, Program("curl"), Members(3)],
     a_machine_with_a_wrong_clock_rejoins_and_the_status_names_it: [Namespaces, Program("faketime"), Members(3)],
     a_machine_that_lost_its_data_joins_again_and_takes_its_old_vote: [Namespaces, Members(3)],
     a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing: [Namespaces, Members(3)],
@@ -28,7 +28,7 @@ tests! {
 }
 
 /// Options that make nodes count as lost within seconds.
-const IMPATIENT: [&str; 4] = ["--node-grace", "4s", "--pod-toleration", "2s"];
+const SHORT_TIMEOUTS: [&str; 4] = ["--node-grace", "4s", "--pod-toleration", "2s"];
 const DEPLOYMENT: &str = include_str!("../../examples/web/deployment.yaml");
 const CONFIG_MAP: &str = include_str!("../../examples/web/configmap.yaml");
 const SERVICE: &str = include_str!("../../examples/web/service.yaml");
@@ -66,13 +66,13 @@ impl Machines {
 
     /// Starts the first machine, and returns the join command that it prints.
     fn found(hosts: Hosts) -> (Self, String) {
-        let mut first = Cluster::elsewhere();
+        let mut first = Cluster::not_started();
         let program = hosts.on(0, &crate::harness::program(first.directory()));
         first.run_program(
             program,
             &[
                 &["up", "--listen", "0.0.0.0:6443", "--name", "host-0"][..],
-                &IMPATIENT,
+                &SHORT_TIMEOUTS,
             ]
             .concat(),
         );
@@ -81,7 +81,7 @@ impl Machines {
             .lines()
             .find(|line| line.trim().starts_with("coracle join"));
         let invitation = invitation
-            .unwrap_or_else(|| panic!("it says how to join: {output}"))
+            .unwrap_or_else(|| panic!("the output has no join command: {output}"))
             .trim()
             .to_owned();
         (
@@ -96,7 +96,7 @@ impl Machines {
     /// Runs the printed command on the next host, as a person would.
     fn join(&mut self, invitation: &str) {
         let host = self.members.len();
-        let mut member = Cluster::elsewhere();
+        let mut member = Cluster::not_started();
         let program = self
             .hosts
             .on(host, &crate::harness::program(member.directory()));
@@ -153,7 +153,7 @@ impl Machines {
     }
 
     fn leader(&self, asked: usize) -> usize {
-        eventually("somebody leads", || {
+        eventually("there is a leader", || {
             let table = self.table(asked);
             let leader = table
                 .iter()
@@ -168,7 +168,7 @@ impl Machines {
         self.hosts.inside(host, || step(&self.members[host]))
     }
 
-    fn try_write(&self, host: usize, name: &str) -> Answer {
+    fn try_write(&self, host: usize, name: &str) -> HttpResponse {
         self.on(host, |member| {
             member.request(
                 "POST",
@@ -180,12 +180,12 @@ impl Machines {
 
     /// Retries a write through a host until it gets a response.
     fn write_through(&self, host: usize, name: &str) {
-        eventually("a write is answered", || {
-            let answer = self.try_write(host, name);
-            if matches!(answer.code, 201 | 409) {
+        eventually("a write is acknowledged", || {
+            let response = self.try_write(host, name);
+            if matches!(response.code, 201 | 409) {
                 Ok(())
             } else {
-                Err(answer)
+                Err(response)
             }
         });
     }
@@ -198,17 +198,17 @@ impl Machines {
 
     fn json(&self, host: usize, what: &str) -> Value {
         eventually("the member has a majority and answers", || {
-            let answer = self.on(host, |member| member.read(what));
-            if answer.code == 200 {
-                Ok(answer.json())
+            let response = self.on(host, |member| member.read(what));
+            if response.code == 200 {
+                Ok(response.json())
             } else {
-                Err(answer)
+                Err(response)
             }
         })
     }
 }
 
-fn a_machine_whose_cable_is_pulled_decides_nothing_and_follows_when_it_is_back() {
+fn a_disconnected_machine_commits_nothing_and_follows_when_it_is_back() {
     let machines = Machines::up();
     let lost = machines.leader(0);
     let [one, other] = [(lost + 1) % 3, (lost + 2) % 3];
@@ -217,35 +217,35 @@ fn a_machine_whose_cable_is_pulled_decides_nothing_and_follows_when_it_is_back()
     assert!(machines.has(other, "meanwhile"));
     assert!(machines.try_write(lost, "alone").code >= 500);
     machines.hosts.plug(lost, true);
-    eventually("it has heard of what it missed", || {
-        let answer = machines.on(lost, |member| member.read("configmap/meanwhile"));
-        if answer.code == 200 {
+    eventually("it has caught up", || {
+        let response = machines.on(lost, |member| member.read("configmap/meanwhile"));
+        if response.code == 200 {
             Ok(())
         } else {
-            Err(answer)
+            Err(response)
         }
     });
     for host in 0..3 {
         assert!(
             !machines.has(host, "alone"),
-            "what nobody acknowledged and no majority had is nowhere"
+            "an unacknowledged write that reached no majority is discarded"
         );
     }
 }
 
-fn a_machine_that_hears_nothing_from_the_leader_does_not_disturb_the_others() {
+fn a_machine_partitioned_from_the_leader_does_not_disrupt_the_others() {
     let machines = Machines::up();
     let leader = machines.leader(0);
     let deaf = (leader + 1) % 3;
     let before = machines.table(leader)[leader][3].clone();
-    machines.hosts.deafen(deaf, leader);
+    machines.hosts.drop_packets_from(deaf, leader);
     for round in 0..5 {
         machines.write_through(leader, &format!("round-{round}"));
     }
     let table = machines.table(leader);
     assert_eq!(
         table[leader][2], "leader",
-        "who cannot hear the leader does not take its place: {table:?}"
+        "a member that cannot reach the leader does not replace it: {table:?}"
     );
     assert_eq!(table[leader][3], before, "and starts no terms");
 }
@@ -278,7 +278,7 @@ fn a_machine_that_gets_another_address_is_found_again() {
         Some(3),
         "the certificate has the new address"
     );
-    eventually("its node says so, too", || {
+    eventually("its Node has the new address too", || {
         let node = machines.json(asked, &format!("node/host-{moved}"));
         if node["status"]["addresses"][0]["address"] == "10.77.0.77" {
             Ok(())
@@ -293,7 +293,7 @@ fn elsewhere(host: usize) -> String {
     format!("10.88.0.{}", host + 1)
 }
 
-fn machines_that_are_carried_to_another_network_find_each_other() {
+fn machines_that_move_to_another_network_find_each_other() {
     let mut machines = Machines::up();
     // Two of three have new addresses, and the third reaches neither at its old one.
     machines.hosts.move_to(0, "10.77.0.71");
@@ -302,13 +302,13 @@ fn machines_that_are_carried_to_another_network_find_each_other() {
         machines.write_through(host, &format!("moved-{host}"));
     }
     // All have new addresses, and one of them is suspended meanwhile.
-    machines.members[2].tell("STOP");
+    machines.members[2].send_signal("STOP");
     for host in 0..3 {
         machines.hosts.move_to(host, &elsewhere(host));
     }
     machines.write_through(0, "while-one-slept");
-    machines.members[2].tell("CONT");
-    eventually("the one that slept has what it missed", || {
+    machines.members[2].send_signal("CONT");
+    eventually("the suspended member has caught up", || {
         if machines.has(2, "while-one-slept") {
             Ok(())
         } else {
@@ -326,13 +326,13 @@ fn machines_that_are_carried_to_another_network_find_each_other() {
         let program = machines
             .hosts
             .on(host, &crate::harness::program(member.directory()));
-        member.begin(program, &[&["up"][..], &IMPATIENT].concat());
+        member.begin(program, &[&["up"][..], &SHORT_TIMEOUTS].concat());
     }
     for member in &mut machines.members {
         member.until_up();
     }
     machines.write_through(1, "at-the-end");
-    eventually("all three are there", || {
+    eventually("all three are present", || {
         let table = machines.table(0);
         let there = table
             .iter()
@@ -342,7 +342,7 @@ fn machines_that_are_carried_to_another_network_find_each_other() {
     });
 }
 
-fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
+fn machines_that_find_no_peer_can_be_given_an_address() {
     let machines = Machines::up();
     for host in 0..3 {
         // Many office and hotel networks do not carry multicast.
@@ -364,7 +364,7 @@ fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
             &["join", address, "--data-dir", "data"],
         )
     };
-    eventually("the others are missed", || {
+    eventually("the others are reported as unreachable", || {
         let ran = machines.hosts.run_on(0, &machines.members[0], &["members"]);
         if ran.stdout.contains("The cluster has no leader") {
             Ok(())
@@ -375,7 +375,7 @@ fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
     let nobody = join(0, "10.88.0.99:6443");
     assert!(
         nobody.fails().contains("no other member is found at"),
-        "an address where nobody is"
+        "an unused address"
     );
     assert!(
         join(0, &format!("{}:6443", elsewhere(1)))
@@ -388,14 +388,17 @@ fn machines_that_find_nobody_are_told_where_one_of_the_others_is() {
             .ok()
             .contains("host-0")
     );
-    eventually("the third hears of the second from the first", || {
-        let table = machines.table(2);
-        let there = table
-            .iter()
-            .filter(|row| matches!(row[2].as_str(), "leader" | "follower"))
-            .count();
-        if there == 3 { Ok(()) } else { Err(table) }
-    });
+    eventually(
+        "the third member discovers the second through the first",
+        || {
+            let table = machines.table(2);
+            let there = table
+                .iter()
+                .filter(|row| matches!(row[2].as_str(), "leader" | "follower"))
+                .count();
+            if there == 3 { Ok(()) } else { Err(table) }
+        },
+    );
 }
 
 fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() {
@@ -421,7 +424,7 @@ fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() 
     // A member only persists the commit index with the next entry. Only then does the write show up
     // after a start without the others.
     machines.write_through(0, "next");
-    eventually("the writes are everywhere", || {
+    eventually("every member has the writes", || {
         if machines.has(2, "next") {
             Ok(())
         } else {
@@ -447,11 +450,11 @@ fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() 
         "--request-timeout=5s",
     ];
     let check = |machines: &Machines| {
-        eventually("what is known is shown, and marked as old", || {
+        eventually("the last known state is shown and marked as stale", || {
             let ran = run(machines, &look);
-            let marked = ran
-                .stderr
-                .contains("last known state: no majority of the members is there: host-0, host-1");
+            let marked = ran.stderr.contains(
+                "last known state: no majority of the members is reachable: host-0, host-1",
+            );
             if ran.code == Some(0) && marked {
                 Ok(())
             } else {
@@ -483,7 +486,7 @@ fn a_machine_without_a_majority_shows_its_last_state_and_names_who_is_missing() 
     );
     // A member that starts in this state keeps waiting for the others, but still responds.
     machines.restart(2);
-    eventually("it says whom it waits for", || {
+    eventually("it reports which members it is waiting for", || {
         let output = machines.members[2].output();
         if output.contains("host-0 (10.77.0.1:6443), host-1 (10.77.0.2:6443)") {
             Ok(())
@@ -547,7 +550,7 @@ fn pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_rea
         .collect();
     assert!(!before.is_empty(), "every machine runs pods");
     machines.hosts.plug(lost, false);
-    eventually("what it ran is replaced", || {
+    eventually("its pods are replaced", || {
         let deployment = machines.json(0, "deployment/express-api-deployment");
         let leaving = on_lost(0)
             .iter()
@@ -588,7 +591,7 @@ fn pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_rea
         .collect();
     assert!(
         stayed.is_empty(),
-        "what no longer belongs to it was gone before it was ready: {stayed:?}"
+        "its stale pods were removed before it became ready: {stayed:?}"
     );
     eventually("four pods are ready", || {
         if ready(0) {
@@ -599,7 +602,7 @@ fn pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_rea
     });
 }
 
-fn whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled() {
+fn service_traffic_avoids_a_disconnected_machine() {
     let machines = Machines::up();
     let [_, _, name] = machines.deploy();
     let path = format!("/api/v1/namespaces/default/pods/{name}:3000/proxy/wait/600000");
@@ -610,7 +613,7 @@ fn whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled() {
         .stderr(Stdio::null())
         .spawn()
         .expect("kubectl starts");
-    eventually("the pod is asked", || {
+    eventually("the pod receives the request", || {
         let sockets = machines
             .hosts
             .exec(
@@ -632,7 +635,7 @@ fn whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled() {
         }
     });
     machines.hosts.plug(2, false);
-    let why = machines
+    let explanation = machines
         .hosts
         .run_on(
             0,
@@ -641,8 +644,8 @@ fn whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled() {
         )
         .stdout;
     assert!(
-        why.contains("Node host-2 is lost") && !why.contains("4 available"),
-        "{why}"
+        explanation.contains("Node host-2 is lost") && !explanation.contains("4 available"),
+        "{explanation}"
     );
     let ask = || {
         let curl = [
@@ -660,10 +663,13 @@ fn whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled() {
             .exec(0, &[&curl[..], &["http://127.0.0.1:30080/"]].concat())
             .ok();
         let (code, seconds) = asked.split_once(' ').expect("two words");
-        assert_eq!(code, "200", "nobody is refused for a machine that is gone");
+        assert_eq!(
+            code, "200",
+            "no request is refused because of a lost machine"
+        );
         seconds.parse::<f64>().expect("a number")
     };
-    eventually("the machine that is silent is tried last", || {
+    eventually("the unresponsive machine is tried last", || {
         let seconds: Vec<f64> = (0..12).map(|_| ask()).collect();
         if seconds.iter().all(|seconds| *seconds < 1.0) {
             Ok(())
@@ -672,7 +678,7 @@ fn whoever_asks_a_service_goes_around_a_machine_whose_cable_is_pulled() {
         }
     });
     eventually(
-        "who waits for its answer hears that none will come",
+        "a client that is waiting for its response gets an error",
         || match waiting.try_wait() {
             Ok(Some(ended)) if !ended.success() => Ok(()),
             other => Err(other),
@@ -736,7 +742,7 @@ fn workers_behind_firewalls_reach_each_other_and_start_alone() {
     }
     machines.on(0, |member| member.until_ready("nodes"));
     let until_served = |machines: &Machines, host, pod: &str| {
-        eventually("the node port leads to the pod", || {
+        eventually("the node port forwards to the pod", || {
             let ran = machines.hosts.exec(
                 host,
                 &["curl", "-sf", "--max-time", "10", "http://127.0.0.1:30080/"],
@@ -776,7 +782,7 @@ fn a_machine_joins_at_a_forwarded_port_and_remembers_it() {
     let command: Vec<&str> = invitation.split_whitespace().skip(1).collect();
     let refused = machines.hosts.run_on(
         1,
-        &Cluster::elsewhere(),
+        &Cluster::not_started(),
         &[&command[..], &["--data-dir", "data"]].concat(),
     );
     assert!(refused.fails().contains(
@@ -798,7 +804,7 @@ fn a_machine_joins_at_a_forwarded_port_and_remembers_it() {
     machines.write_through(1, "after-the-restart");
 }
 
-fn a_machine_that_starts_alone_runs_its_pods_until_it_hears_of_their_deletion() {
+fn a_machine_that_starts_alone_runs_its_pods_until_it_sees_their_deletion() {
     let mut machines = Machines::up();
     let [_, _, pod] = machines.deploy();
     eventually("the pod is an endpoint", || {

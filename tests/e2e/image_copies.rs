@@ -42,7 +42,10 @@ fn exit_code(cluster: &Cluster, pod: &str) -> i64 {
     let code = |pod: &Value| {
         pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"].as_i64()
     };
-    code(&cluster.wait("the pod has ended", &path(pod), |pod| code(pod).is_some())).unwrap()
+    code(&cluster.wait("the pod has terminated", &path(pod), |pod| {
+        code(pod).is_some()
+    }))
+    .unwrap()
 }
 
 /// Runs an image on a node, and returns its exit code.
@@ -142,12 +145,13 @@ fn a_damaged_copy_is_refused_and_why_names_the_node_that_has_it() {
     a.wait("the pull fails", &path("waits"), |pod| {
         pod.to_string().contains("does not have the digest")
     });
-    let why = a.coracle(&["why", "pod/waits"]).stdout;
+    let explanation = a.coracle(&["why", "pod/waits"]).stdout;
     assert!(
-        why.contains("on another node, which cannot send it") && why.contains("node \"b\""),
-        "{why}"
+        explanation.contains("on another node, which cannot send it")
+            && explanation.contains("node \"b\""),
+        "{explanation}"
     );
-    assert!(!why.contains("registry"), "{why}");
+    assert!(!explanation.contains("registry"), "{explanation}");
     b.import(IMAGE, &Guest::new().exit(9).wat());
     assert_eq!(exit_code(&a, "waits"), 9);
 }
@@ -201,12 +205,17 @@ fn a_damaged_only_copy_never_runs_and_why_says_to_import_it_again() {
     damage_programs(&cluster);
     cluster.start(&[]);
     start(&cluster, "waits", IMAGE, json!({}));
-    let pod = cluster.wait("the pod waits or has ended", &path("waits"), |pod| {
-        pod.to_string().contains("is damaged") || pod["status"]["phase"] == "Failed"
-    });
+    let pod = cluster.wait(
+        "the pod is waiting or has terminated",
+        &path("waits"),
+        |pod| pod.to_string().contains("is damaged") || pod["status"]["phase"] == "Failed",
+    );
     assert_eq!(pod["status"]["phase"], "Pending", "the damaged program ran");
-    let why = cluster.coracle(&["why", "pod/waits"]).stdout;
-    assert!(why.contains("Import the image again"), "{why}");
+    let explanation = cluster.coracle(&["why", "pod/waits"]).stdout;
+    assert!(
+        explanation.contains("Import the image again"),
+        "{explanation}"
+    );
     cluster.import(IMAGE, &Guest::new().exit(7).wat());
     assert_eq!(exit_code(&cluster, "waits"), 7);
 }
@@ -243,10 +252,14 @@ fn a_built_image_reaches_the_other_engine_and_a_backup() {
         "myapp",
         json!({"nodeSelector": {"kubernetes.io/hostname": "plain"}}),
     );
-    a.wait("the scheduler says why", &path("nowhere"), |pod| {
-        pod.to_string()
-            .contains("1 node(s) didn't have the runtime docker")
-    });
+    a.wait(
+        "the scheduler reports the reason",
+        &path("nowhere"),
+        |pod| {
+            pod.to_string()
+                .contains("1 node(s) didn't have the runtime docker")
+        },
+    );
     a.delete("pods");
 
     a.coracle(&["snapshot", "save", "a.backup"]).ok();
@@ -255,11 +268,11 @@ fn a_built_image_reaches_the_other_engine_and_a_backup() {
         two.run(&["image", "inspect", "myapp"])
             .code
             .filter(|code| *code != 0)
-            .ok_or("it is there")
+            .ok_or("it still exists")
     });
     one.run(&["image", "inspect", "myapp"]).ok();
 
-    let mut restored = Cluster::elsewhere();
+    let mut restored = Cluster::not_started();
     a.coracle(&[
         "snapshot",
         "restore",
@@ -313,7 +326,7 @@ fn a_worker_runs_a_built_image_and_cannot_replace_it() {
         two.run(&["image", "inspect", "myapp"])
             .code
             .filter(|code| *code != 0)
-            .ok_or("it is there")
+            .ok_or("it still exists")
     });
 }
 

@@ -11,7 +11,7 @@ tests! {
     the_replicated_store_passes_the_suite: [WasmTargets],
     a_redis_server_passes_the_suite_and_holds_more: [WasmTargets, Program("redis-server")],
     a_server_that_is_down_gives_an_error_and_an_event_until_it_is_back: [WasmTargets, Program("redis-server")],
-    a_secret_leads_only_where_its_pod_may_go: [WasmTargets, Program("redis-server")],
+    a_secret_can_only_name_servers_that_its_pod_may_reach: [WasmTargets, Program("redis-server")],
     deployments_under_the_default_account_share_keys_only_by_choice: [WasmTargets],
     a_user_lists_reads_writes_and_clears_keys_as_roles_allow: [Kubectl],
 }
@@ -41,7 +41,7 @@ fn start(cluster: &User, annotations: &Value, words: &str) -> String {
 
 fn output(cluster: &User, name: &str) -> String {
     let path = format!("/api/v1/namespaces/default/pods/{name}");
-    cluster.wait("the pod ends", &path, |pod| {
+    cluster.wait("the pod terminates", &path, |pod| {
         pod["status"]["phase"] == "Succeeded"
     });
     cluster.http().get(&format!("{path}/log")).text
@@ -73,7 +73,7 @@ fn suite(cluster: &User, annotations: &Value) {
         set */[ä] odd Ok(())
         get */[ä] Ok(Some("odd"))
         increment a 2 Ok(3)
-        increment */[ä] 1 Err(Error::Other("the value of \"*/[ä]\" is no number that could be incremented"))
+        increment */[ä] 1 Err(Error::Other("the value of \"*/[ä]\" is not a number that can be incremented"))
         increment big 9223372036854775807 Ok(9223372036854775807)
         increment big 1 Err(Error::Other("the value of \"big\" would overflow"))
         set-many ok=1 =2 Err(Error::Other("a key has 1 to 256 bytes, not 0"))
@@ -103,7 +103,7 @@ fn suite(cluster: &User, annotations: &Value) {
             .collect::<Vec<_>>()
             .join(" ")
     };
-    let said = call(
+    let printed = call(
         cluster,
         annotations,
         &format!(
@@ -113,7 +113,8 @@ fn suite(cluster: &User, annotations: &Value) {
         ),
     );
     assert_eq!(
-        said.lines()
+        printed
+            .lines()
             .last()
             .expect("it lists")
             .matches("\"k")
@@ -142,21 +143,22 @@ fn a_redis_server_passes_the_suite_and_holds_more() {
         .map(|key| format!("set-bytes {key} 1048576"))
         .collect::<Vec<_>>()
         .join(" -- ");
-    let said = call(
+    let output = call(
         &cluster,
         &plain,
         &format!("large {fill} -- get-many 0 1 2 3 4 5 6 7 8 -- exists 8"),
     );
-    assert_eq!(said.matches(" Ok(())\n").count(), 9, "{said}");
+    assert_eq!(output.matches(" Ok(())\n").count(), 9, "{output}");
     assert!(
-        said.contains("more than 8388608 bytes together") && said.ends_with("exists 8 Ok(true)\n"),
-        "{said}"
+        output.contains("more than 8388608 bytes together")
+            && output.ends_with("exists 8 Ok(true)\n"),
+        "{output}"
     );
 
-    let said = call(&cluster, &json!({SERVER: "secure"}), "stock get n");
+    let output = call(&cluster, &json!({SERVER: "secure"}), "stock get n");
     assert!(
-        said.starts_with("open Error::Other") && said.contains("certificate"),
-        "{said}"
+        output.starts_with("open Error::Other") && output.contains("certificate"),
+        "{output}"
     );
     let trusting = json!({SERVER: "secure", "coracle.dev/tls-authorities": "configmap/redis"});
     assert_eq!(
@@ -194,22 +196,22 @@ fn a_server_that_is_down_gives_an_error_and_an_event_until_it_is_back() {
     );
     redis.resume();
     redis.ask(&["SET", "default/default/stock/back", "again"]);
-    let said = output(&cluster, &name);
+    let printed = output(&cluster, &name);
     assert!(
-        said.contains("wait never Err(Error::Other(\"the key-value server of"),
-        "{said}"
+        printed.contains("wait never Err(Error::Other(\"the key-value server of"),
+        "{printed}"
     );
-    assert!(said.ends_with("retry back again\n"), "{said}");
+    assert!(printed.ends_with("retry back again\n"), "{printed}");
 }
 
-fn a_secret_leads_only_where_its_pod_may_go() {
+fn a_secret_can_only_name_servers_that_its_pod_may_reach() {
     let redis = Redis::start();
     let cluster = redis.cluster(with_keys);
     let refusal = |annotations: Value, cause: &str| {
-        let said = call(&cluster, &annotations, "stock keys");
+        let output = call(&cluster, &annotations, "stock keys");
         assert!(
-            said.contains(cause) && said.contains("cannot be used") && !said.contains("hush"),
-            "{said}"
+            output.contains(cause) && output.contains("cannot be used") && !output.contains("hush"),
+            "{output}"
         );
     };
     refusal(json!({SERVER: "absent"}), "the Secret does not exist");

@@ -13,7 +13,7 @@ use crate::harness::{Cluster, Http, Token, User, eventually};
 use crate::tests;
 
 tests! {
-    a_process_killed_again_and_again_loses_no_answered_write_and_doubles_no_pod: [],
+    a_repeatedly_killed_process_loses_no_acknowledged_write_and_duplicates_no_pod: [],
 }
 
 /// How often the process is killed.
@@ -29,7 +29,7 @@ pub(crate) const EXAMPLE: &str = concat!(
     include_str!("../../examples/web/deployment.yaml")
 );
 
-fn a_process_killed_again_and_again_loses_no_answered_write_and_doubles_no_pod() {
+fn a_repeatedly_killed_process_loses_no_acknowledged_write_and_duplicates_no_pod() {
     let seed = std::env::var("CORACLE_SEED")
         .ok()
         .and_then(|seed| seed.parse().ok())
@@ -73,7 +73,7 @@ fn a_process_killed_again_and_again_loses_no_answered_write_and_doubles_no_pod()
     let lost: Vec<_> = answered.difference(&there).collect();
     assert!(
         lost.is_empty(),
-        "of {} answered writes these are lost: {lost:?}",
+        "of {} acknowledged writes, these were lost: {lost:?}",
         answered.len()
     );
     pods_are_there_once(&cluster);
@@ -100,7 +100,7 @@ pub(crate) fn write(http: &Http, number: &AtomicU64, stop: &AtomicBool) -> Vec<S
             "application/json",
             body.to_string().into_bytes(),
         ) {
-            Ok(answer) if answer.code == 201 => answered.push(name),
+            Ok(response) if response.code == 201 => answered.push(name),
             Ok(_) => {}
             // The server is down and may be back soon.
             Err(_) => std::thread::sleep(Duration::from_millis(10)),

@@ -136,12 +136,17 @@ impl Pair {
                 assert_eq!(applied.code == Some(0), succeeds, "{applied:?}");
                 let path = format!("/coracle/v1/apply?namespace={namespace}");
                 let body = std::fs::read(self.posted.path(file)).expect("the file exists");
-                let answer = self
+                let response = self
                     .posted
                     .http()
                     .send("POST", &path, "application/yaml", body)
                     .expect("it answers");
-                assert_eq!(answer.code == 200, succeeds, "{namespace}: {}", answer.text);
+                assert_eq!(
+                    response.code == 200,
+                    succeeds,
+                    "{namespace}: {}",
+                    response.text
+                );
             }
             Kubectl(arguments) => {
                 for cluster in self.both() {

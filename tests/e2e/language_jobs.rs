@@ -71,10 +71,10 @@ fn main() {
 "#;
 
 #[track_caller]
-fn build(folder: &Path, arguments: &[&str]) {
+fn build(directory: &Path, arguments: &[&str]) {
     let built = Command::new("python3")
         .args(arguments)
-        .current_dir(folder)
+        .current_dir(directory)
         .output()
         .expect("python3 runs");
     assert!(
@@ -96,7 +96,7 @@ fn interfaces() -> PathBuf {
         "cargo metadata: {}",
         String::from_utf8_lossy(&metadata.stderr)
     );
-    let metadata: Value = serde_json::from_slice(&metadata.stdout).expect("cargo answers in JSON");
+    let metadata: Value = serde_json::from_slice(&metadata.stdout).expect("cargo prints JSON");
     let packages = metadata["packages"].as_array().expect("there are packages");
     let wasi = packages
         .iter()

@@ -70,13 +70,13 @@ fn the_built_in_module_is_a_build_of_its_source() {
         .into_iter()
         .flatten()
         .filter(|package| !package["source"].is_null());
-    let folders = fetched.filter_map(|package| {
+    let directories = fetched.filter_map(|package| {
         Path::new(package["manifest_path"].as_str()?)
             .parent()?
             .parent()
     });
-    let mut flags: Vec<_> = folders
-        .map(|folder| format!("--remap-path-prefix={}=crates", folder.display()))
+    let mut flags: Vec<_> = directories
+        .map(|directory| format!("--remap-path-prefix={}=crates", directory.display()))
         .collect();
     let sysroot = rustc_prints(&["--print", "sysroot"]);
     let version = rustc_prints(&["-vV"]);
@@ -108,7 +108,7 @@ fn launch(cluster: &User, page: &str, source: &str) {
         shown.contains(&read(format!("{TOP}/examples/guests/hello/{source}"))),
         "{page}.md differs from {source}"
     );
-    let (name, _) = source.split_once('/').expect("an example has a folder");
+    let (name, _) = source.split_once('/').expect("an example has a directory");
     let file = cluster.path("hello.wasm");
     if name == "python" {
         let inputs = ["build", source, "python/app.wit"]
@@ -130,11 +130,11 @@ fn check_served(cluster: &User, name: &str, language: &str) {
     let path = format!("{PODS}/{name}:8080/proxy/");
     let greeting = format!("Hello from {language}\n");
     eventually("the pod answers", || {
-        let answer = cluster.http().get(&path);
-        if answer.text == greeting {
+        let response = cluster.http().get(&path);
+        if response.text == greeting {
             Ok(())
         } else {
-            Err(answer)
+            Err(response)
         }
     });
     assert_eq!(
@@ -179,15 +179,18 @@ fn a_program_in_python_says_that_it_compiles_and_is_served() {
         pod["status"]["containerStatuses"][0]["state"]["waiting"]["reason"] == "Compiling"
     };
     cluster.wait(
-        "the pod says why it waits",
+        "the pod reports why it is waiting",
         &format!("{PODS}/python"),
         waits,
     );
-    let why = cluster
+    let explanation = cluster
         .read("/coracle/v1/why?kind=pod&name=python")
         .ok()
         .text;
-    assert!(!why.contains("The cause is unknown"), "{why}");
+    assert!(
+        !explanation.contains("The cause is unknown"),
+        "{explanation}"
+    );
     check_served(&cluster, "python", "Python");
     let events = cluster.events("reason=Compiling");
     assert!(

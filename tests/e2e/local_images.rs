@@ -9,7 +9,7 @@ use crate::tests;
 
 tests! {
     an_image_that_was_built_on_the_node_runs_by_its_name_alone: [Docker],
-    what_docker_saved_is_an_image_once_it_is_imported: [Docker],
+    a_docker_save_archive_can_be_imported: [Docker],
 }
 
 #[track_caller]
@@ -54,7 +54,7 @@ fn an_image_that_was_built_on_the_node_runs_by_its_name_alone() {
     });
     assert_eq!(
         built["spec"]["containers"][0]["imagePullPolicy"], "Always",
-        "as Kubernetes has it without a tag"
+        "Kubernetes' default for an image without a tag"
     );
     logs(&cluster, "built", |text| text == "built here\n");
     event(
@@ -76,7 +76,7 @@ fn an_image_that_was_built_on_the_node_runs_by_its_name_alone() {
     event(&cluster, "absent", "`docker build -t localhost:1/absent .`");
 }
 
-fn what_docker_saved_is_an_image_once_it_is_imported() {
+fn a_docker_save_archive_can_be_imported() {
     let docker = Docker::new();
     let cluster = up(&docker);
     let saved = Image::built(&docker);
@@ -87,12 +87,12 @@ fn what_docker_saved_is_an_image_once_it_is_imported() {
         docker: &docker,
         name: format!("example.com/{}:v2", saved.name),
     };
-    let told = cluster
+    let output = cluster
         .coracle(&["image", "import", &imported.name, &file])
         .ok();
     assert!(
-        told.starts_with(&format!("image {} imported (sha256:", imported.name)),
-        "{told}"
+        output.starts_with(&format!("image {} imported (sha256:", imported.name)),
+        "{output}"
     );
     create(
         &cluster,
@@ -110,8 +110,8 @@ fn what_docker_saved_is_an_image_once_it_is_imported() {
 
     let name = "example.com/damaged:v1";
     cluster.write("damaged.tar", &format!("{:257}ustar{:250}", "", ""));
-    let why = cluster
+    let reason = cluster
         .coracle(&["image", "import", name, "damaged.tar"])
         .fails();
-    assert!(why.contains("cannot import damaged.tar: "), "{why}");
+    assert!(reason.contains("cannot import damaged.tar: "), "{reason}");
 }

@@ -16,13 +16,13 @@ use crate::tests;
 tests! {
     a_pod_with_an_unknown_handler_gets_a_node_that_reports_it: [Members(2)],
     another_scheduler_binds_a_pod_to_a_node_that_is_no_member_and_has_no_logs: [Kubectl],
-    a_member_that_is_removed_stops_and_what_it_ran_is_replaced: [Members(3)],
+    a_removed_member_stops_and_its_pods_are_replaced: [Members(3)],
     any_of_three_machines_serves_the_cluster_and_any_may_be_lost: [Kubectl, Members(3)],
-    a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on: [Members(3)],
-    three_machines_killed_at_once_lose_no_answered_write_and_make_up_none: [Members(3)],
-    members_are_removed_until_one_is_left_and_it_goes_on: [Members(3)],
+    a_suspended_leader_is_replaced_and_follows_when_it_resumes: [Members(3)],
+    three_machines_killed_at_once_neither_lose_nor_invent_writes: [Members(3)],
+    a_cluster_can_shrink_to_one_member: [Members(3)],
     a_voter_that_stays_silent_gives_its_vote_to_a_spare: [Members(3)],
-    a_token_that_does_not_hold_lets_nobody_in_and_says_why: [Kubectl, Members(2)],
+    an_invalid_token_is_rejected_with_the_reason: [Kubectl, Members(2)],
     a_machine_without_the_others_waits_for_them_and_says_so: [Members(3)],
     the_second_of_two_machines_shows_its_last_state_while_the_first_sleeps: [Kubectl, Members(2)],
 }
@@ -41,7 +41,7 @@ pub(crate) fn three() -> [Cluster; 3] {
 fn write_through(cluster: &Cluster, name: &str) {
     let body =
         json!({"kind": "ConfigMap", "apiVersion": "v1", "metadata": {"name": name}}).to_string();
-    eventually("a write is answered", || {
+    eventually("a write is acknowledged", || {
         match cluster.http().send(
             "POST",
             CONFIG_MAPS,
@@ -49,7 +49,7 @@ fn write_through(cluster: &Cluster, name: &str) {
             body.clone().into_bytes(),
         ) {
             // An earlier request that got no response may have been written.
-            Ok(answer) if matches!(answer.code, 201 | 409) => Ok(()),
+            Ok(response) if matches!(response.code, 201 | 409) => Ok(()),
             other => Err(other),
         }
     });
@@ -84,10 +84,10 @@ fn any_of_three_machines_serves_the_cluster_and_any_may_be_lost() {
             let logs = cluster.logs(&name(pod));
             assert!(logs.contains("express-api v1 is starting"), "{logs}");
             let path = format!("/api/v1/namespaces/default/pods/{}:3000/proxy/", name(pod));
-            let answer = cluster.http().get(&path);
+            let response = cluster.http().get(&path);
             assert!(
-                answer.text.contains(&name(pod)),
-                "any machine reaches any pod: {answer:?}"
+                response.text.contains(&name(pod)),
+                "any machine reaches any pod: {response:?}"
             );
         }
     }
@@ -103,19 +103,19 @@ fn any_of_three_machines_serves_the_cluster_and_any_may_be_lost() {
             write_through(&members[one], name);
             assert!(
                 config_maps(&members[other]).contains(name),
-                "the other one knows at once"
+                "the other member sees it immediately"
             );
         }
         assert_eq!(
             watch.until(&format!("lost-{round}-4")),
             written,
-            "a watch of a survivor goes on, without a gap"
+            "a watch on a surviving member continues without a gap"
         );
         assert_eq!(row(&members[one], lost as u64 + 1)[2], "down");
         members[lost].start(&[]);
         assert!(
             config_maps(&members[lost]).contains(&written[4]),
-            "who comes back has caught up"
+            "the restarted member has caught up"
         );
         members[0].wait("the Deployment is ready", DEPLOYMENT, |deployment| {
             deployment["status"]["readyReplicas"] == 4
@@ -160,7 +160,7 @@ impl Watching {
         let names = self
             .lines
             .by_ref()
-            .map(|line| line.expect("the watch goes on").replace("configmap/", ""));
+            .map(|line| line.expect("the watch continues").replace("configmap/", ""));
         let mut seen = Vec::new();
         for name in names.filter(|name| name.starts_with(beginning)) {
             seen.push(name);
@@ -179,15 +179,15 @@ impl Drop for Watching {
     }
 }
 
-fn a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on() {
+fn a_suspended_leader_is_replaced_and_follows_when_it_resumes() {
     let mut members = three();
     let stopped = leader(&members, 0);
     let [one, other] = [(stopped + 1) % 3, (stopped + 2) % 3];
-    members[stopped].tell("STOP");
+    members[stopped].send_signal("STOP");
     write_through(&members[one], "meanwhile");
     let next = leader(&members, other);
     assert_ne!(next, stopped);
-    members[stopped].tell("CONT");
+    members[stopped].send_signal("CONT");
     // A read through the member sees the writes made while it was stopped, because it catches up
     // before it responds.
     assert!(config_maps(&members[stopped]).contains("meanwhile"));
@@ -203,8 +203,8 @@ fn a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on() {
     let asked = one;
     members[asked].coracle(&["members", "stop", &id]).ok();
     assert!(
-        members[stopped].ended().success(),
-        "a member of another machine is stopped in good order"
+        members[stopped].wait_for_exit().success(),
+        "a member on another machine shuts down gracefully"
     );
     assert_eq!(row(&members[asked], stopped as u64 + 1)[2], "down");
     write_through(&members[other], "two-of-three");
@@ -212,7 +212,7 @@ fn a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on() {
     assert!(config_maps(&members[stopped]).contains("two-of-three"));
 }
 
-fn three_machines_killed_at_once_lose_no_answered_write_and_make_up_none() {
+fn three_machines_killed_at_once_neither_lose_nor_invent_writes() {
     let mut members = three();
     let stop = AtomicBool::new(false);
     let number = AtomicU64::new(0);
@@ -246,7 +246,7 @@ fn three_machines_killed_at_once_lose_no_answered_write_and_make_up_none() {
     });
     assert!(
         answered.len() >= WRITES / 2,
-        "{} of {number:?} writes were answered",
+        "{} of {number:?} writes were acknowledged",
         answered.len()
     );
     for member in &mut members {
@@ -266,7 +266,7 @@ fn three_machines_killed_at_once_lose_no_answered_write_and_make_up_none() {
         let lost: Vec<_> = answered.difference(&there).collect();
         assert!(
             lost.is_empty(),
-            "of {} answered writes these are lost: {lost:?}",
+            "of {} acknowledged writes, these were lost: {lost:?}",
             answered.len()
         );
         let asked = |name: &&String| {
@@ -278,11 +278,11 @@ fn three_machines_killed_at_once_lose_no_answered_write_and_make_up_none() {
             .iter()
             .filter(|name| name.starts_with("write-") && !asked(name))
             .collect();
-        assert!(made_up.is_empty(), "nobody asked for these: {made_up:?}");
+        assert!(made_up.is_empty(), "no client wrote these: {made_up:?}");
     }
 }
 
-fn a_member_that_is_removed_stops_and_what_it_ran_is_replaced() {
+fn a_removed_member_stops_and_its_pods_are_replaced() {
     let mut members = three();
     members[0].apply(EXAMPLE);
     members[0].wait("the Deployment is ready", DEPLOYMENT, |deployment| {
@@ -290,7 +290,7 @@ fn a_member_that_is_removed_stops_and_what_it_ran_is_replaced() {
     });
     let removed = members[0].coracle(&["members", "remove", "3"]).ok();
     assert_eq!(removed, "Member 3 is removed.\n");
-    assert!(!members[2].ended().success());
+    assert!(!members[2].wait_for_exit().success());
     let output = members[2].output();
     assert!(
         output.contains("this member was removed from the cluster"),
@@ -325,18 +325,18 @@ fn a_member_that_is_removed_stops_and_what_it_ran_is_replaced() {
     assert_eq!(
         (row[1].as_str(), row[2].as_str()),
         ("third", "learner"),
-        "an id is never given twice"
+        "an ID is never reused"
     );
 }
 
-fn members_are_removed_until_one_is_left_and_it_goes_on() {
+fn a_cluster_can_shrink_to_one_member() {
     let mut members = three();
     // The last two voters must both agree to remove one of them.
     for gone in [2, 1] {
         members[0]
             .coracle(&["members", "remove", &(gone + 1).to_string()])
             .ok();
-        assert!(!members[gone].ended().success());
+        assert!(!members[gone].wait_for_exit().success());
         write_through(&members[0], &format!("without-{gone}"));
         assert_eq!(
             members[0].names("nodes").len(),
@@ -385,7 +385,7 @@ fn a_voter_that_stays_silent_gives_its_vote_to_a_spare() {
     assert!(config_maps(&spare).contains("two-of-three"));
 }
 
-fn a_token_that_does_not_hold_lets_nobody_in_and_says_why() {
+fn an_invalid_token_is_rejected_with_the_reason() {
     let cluster = Cluster::up();
     let other = Cluster::up();
     let join = |token: &str| {
@@ -464,7 +464,7 @@ fn a_machine_without_the_others_waits_for_them_and_says_so() {
     }
     let program = crate::harness::program(members[0].directory());
     members[0].begin(program, &["up"]);
-    eventually("it says that it waits", || {
+    eventually("it reports that it is waiting", || {
         let output = members[0].output();
         if output.contains("Waiting for the other members") {
             Ok(())
@@ -481,12 +481,12 @@ fn a_machine_without_the_others_waits_for_them_and_says_so() {
         .try_create("configmap/one-of-three", json!({}))
         .status();
     assert!(
-        refused.contains("no majority of the members is there"),
-        "one of three decides nothing: {refused}"
+        refused.contains("no majority of the members is reachable"),
+        "one member of three has no quorum: {refused}"
     );
     assert!(
         members[0].signal("INT").success(),
-        "a member that decides nothing can be stopped"
+        "a member without a quorum can be stopped"
     );
 }
 
@@ -502,8 +502,8 @@ fn the_second_of_two_machines_shows_its_last_state_while_the_first_sleeps() {
             Err(())
         }
     });
-    first.tell("STOP");
-    eventually("what is known is shown, and marked as old", || {
+    first.send_signal("STOP");
+    eventually("the last known state is shown and marked as stale", || {
         let ran = second.run(&["get", "configmap", "known", "--request-timeout=5s"]);
         if ran.code == Some(0) && ran.stderr.contains("last known state") {
             Ok(())
@@ -511,7 +511,7 @@ fn the_second_of_two_machines_shows_its_last_state_while_the_first_sleeps() {
             Err(ran)
         }
     });
-    first.tell("CONT");
+    first.send_signal("CONT");
     write_through(&second, "together-again");
 }
 

@@ -14,7 +14,7 @@ mod access;
 mod audit;
 mod backup;
 mod bad_input;
-mod behaviours;
+mod behaviors;
 mod bridges;
 mod cli;
 mod commands;
@@ -23,6 +23,7 @@ mod containers;
 mod dashboard;
 mod disasters;
 mod disk;
+mod dns;
 mod endurance;
 mod engines;
 mod envtest;
@@ -36,6 +37,7 @@ mod guest_sockets;
 mod guide;
 mod guide_on_three;
 mod harness;
+mod host_environment;
 mod host_network;
 mod hosts;
 mod image_copies;
@@ -49,13 +51,13 @@ mod machines;
 mod manifests;
 mod members;
 mod mixed_pods;
-mod name_service;
 mod network;
 mod outbound;
 mod pod_features;
 mod pods;
 mod pressure;
 mod registry;
+mod revocation;
 mod rollout;
 mod scale_to_zero;
 mod services;
@@ -66,9 +68,7 @@ mod small_members;
 mod spin;
 mod starts;
 mod storage;
-mod surroundings;
 mod terminals;
-mod theft;
 mod top;
 mod upgrade;
 mod volume_moves;
@@ -78,13 +78,13 @@ mod workers;
 /// The tests that a plain `cargo test` runs: one for each use of Coracle that the README lists.
 const SMOKE_TESTS: &[&str] = &[
     // Three laptops.
-    "machines::a_leader_that_is_stopped_is_replaced_and_follows_when_it_goes_on",
+    "machines::a_suspended_leader_is_replaced_and_follows_when_it_resumes",
     // A Rust host.
     "shop::a_shop_that_starts_again_repeats_an_image_name_only_for_the_same_rule",
     // YAML over HTTP.
     "manifests::the_curl_lines_of_the_readme_apply_and_delete_a_file",
     // A cluster inside a test.
-    "behaviours::pods_behave_on_the_scripted_runtime",
+    "behaviors::pods_behave_on_the_scripted_runtime",
 ];
 
 fn main() -> ExitCode {
@@ -96,7 +96,7 @@ fn main() -> ExitCode {
         audit::TESTS,
         backup::TESTS,
         bad_input::TESTS,
-        behaviours::TESTS,
+        behaviors::TESTS,
         bridges::TESTS,
         cli::TESTS,
         commands::TESTS,
@@ -130,7 +130,7 @@ fn main() -> ExitCode {
         manifests::TESTS,
         members::TESTS,
         mixed_pods::TESTS,
-        name_service::TESTS,
+        dns::TESTS,
         network::TESTS,
         outbound::TESTS,
         pod_features::TESTS,
@@ -150,8 +150,8 @@ fn main() -> ExitCode {
         volume_moves::TESTS,
         workers::TESTS,
         terminals::TESTS,
-        surroundings::TESTS,
-        theft::TESTS,
+        host_environment::TESTS,
+        revocation::TESTS,
         top::TESTS,
         upgrade::TESTS,
         without_root::TESTS,

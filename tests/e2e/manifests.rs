@@ -161,7 +161,8 @@ fn the_reader_gives_what_kubectl_gives() {
         .chain(std::iter::repeat_n("v: 1", 1_100))
         .map(|sample| format!("{HEAD}{sample}\n"));
     let text = documents.collect::<Vec<_>>().join("--- # next\n");
-    let ours = yaml::parse_documents(text.as_bytes()).expect("the reader takes what kubectl takes");
+    let ours =
+        yaml::parse_documents(text.as_bytes()).expect("the parser accepts what kubectl accepts");
     assert_same(&ours, &read_by_kubectl(&User::new(), &text));
 }
 
@@ -230,7 +231,7 @@ fn kubectl_reads_what_the_writer_writes() {
         .join("---\n");
     assert_same(
         &objects,
-        &yaml::parse_documents(written.as_bytes()).expect("the reader takes it"),
+        &yaml::parse_documents(written.as_bytes()).expect("the parser accepts it"),
     );
     assert_same(&objects, &read_by_kubectl(&User::new(), &written));
 }
@@ -240,11 +241,11 @@ fn kubectl_reads_what_the_writer_writes() {
 fn real_manifests_are_read_and_written_as_by_kubectl() {
     let own = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/web");
     let user = User::new();
-    let folder = std::env::var("CORACLE_MANIFESTS").unwrap_or_else(|_| own.into());
-    for file in std::fs::read_dir(folder).expect("the folder can be listed") {
+    let directory = std::env::var("CORACLE_MANIFESTS").unwrap_or_else(|_| own.into());
+    for file in std::fs::read_dir(directory).expect("the directory can be listed") {
         let text =
-            std::fs::read_to_string(file.expect("it is there").path()).expect("the file is text");
-        let ours = yaml::parse_documents(text.as_bytes()).expect("the reader takes it");
+            std::fs::read_to_string(file.expect("it exists").path()).expect("the file is UTF-8");
+        let ours = yaml::parse_documents(text.as_bytes()).expect("the parser accepts it");
         assert_same(&ours, &read_by_kubectl(&user, &text));
         let written = ours
             .iter()

@@ -21,7 +21,7 @@ fn any_member_answers_and_any_of_them_may_lead() {
         let moved = cluster
             .coracle(&["members", "transfer-leader", &id.to_string()])
             .ok();
-        assert_eq!(moved, format!("Member {id} leads.\n"));
+        assert_eq!(moved, format!("Member {id} is now the leader.\n"));
         let row = row(&cluster, id);
         assert_eq!((row[2].as_str(), &row[7]), ("leader", server), "{row:?}");
         cluster.kubectl(&format!(
@@ -34,7 +34,10 @@ fn any_member_answers_and_any_of_them_may_lead() {
             .lines()
             .filter(|line| line.starts_with("configmap/through-"))
             .count();
-        assert_eq!(through, 3, "every member knows what each was told: {maps}");
+        assert_eq!(
+            through, 3,
+            "every member has the writes sent to the others: {maps}"
+        );
     }
     eventually("every member has a node that is Ready", || {
         let nodes = cluster.kubectl("get nodes --no-headers");
@@ -75,7 +78,7 @@ fn any_member_answers_and_any_of_them_may_lead() {
     cluster.kubectl("create configmap without-one --from-literal=a=b");
     assert_eq!(
         cluster.coracle(&["members", "start", &name]).ok(),
-        format!("Member {stopped} runs.\n")
+        format!("Member {stopped} is running.\n")
     );
     let maps = cluster.kubectl(&format!(
         "get configmaps -o name --server=https://{}",
@@ -128,7 +131,7 @@ fn up_and_down_find_a_process_whose_first_member_is_stopped() {
         cluster.coracle(&["down", "--data-dir", "data"]).ok(),
         "Coracle has stopped on this machine.\n"
     );
-    assert!(cluster.ended().success());
+    assert!(cluster.wait_for_exit().success());
 }
 
 fn the_last_running_member_of_a_process_cannot_be_stopped() {
@@ -146,7 +149,7 @@ fn the_last_running_member_of_a_process_cannot_be_stopped() {
     cluster
         .coracle(&["down", "--kubeconfig", "kubeconfig"])
         .ok();
-    assert!(cluster.ended().success());
+    assert!(cluster.wait_for_exit().success());
 }
 
 /// Returns the address of each member, as printed by `coracle up`.

@@ -12,7 +12,7 @@ use crate::tests;
 
 tests! {
     webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_volumes: [Kubectl, Docker, WasmTargets],
-    a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_socket: [],
+    a_guest_sees_the_directory_of_the_node_that_its_pod_names_and_no_socket: [],
     no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work: [Docker],
 }
 
@@ -86,10 +86,10 @@ fn ready(cluster: &User, containers: &[(&str, u32)]) -> Value {
                 .map(Vec::as_slice)
                 .unwrap_or_default();
             containers.iter().all(|(name, restarts)| {
-                all.iter().any(|told| {
-                    told["name"] == *name
-                        && told["ready"] == true
-                        && told["restartCount"] == *restarts
+                all.iter().any(|reported| {
+                    reported["name"] == *name
+                        && reported["ready"] == true
+                        && reported["restartCount"] == *restarts
                 })
             })
         },
@@ -105,7 +105,7 @@ fn answers(cluster: &User, asker: &str, address: &str) {
         cluster,
         &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": asker}, "spec": spec}),
     );
-    wait(cluster, asker, "has asked", |status| {
+    wait(cluster, asker, "has sent its request", |status| {
         phase(status, "Succeeded")
     });
     let log = cluster.logs(asker);
@@ -140,15 +140,15 @@ fn webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_
         let all = mixed["status"]["containerStatuses"]
             .as_array()
             .expect("there are some");
-        let told = all
+        let status = all
             .iter()
-            .find(|told| told["name"] == *container)
-            .expect("it is there");
+            .find(|status| status["name"] == *container)
+            .expect("it exists");
         assert!(
-            told["containerID"]
+            status["containerID"]
                 .as_str()
                 .is_some_and(|id| id.starts_with(scheme)),
-            "{told}"
+            "{status}"
         );
     }
     let address = mixed["status"]["podIP"]
@@ -185,15 +185,15 @@ fn webassembly_and_containers_of_one_pod_share_its_address_its_loopback_and_its_
     });
 }
 
-fn a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_socket() {
+fn a_guest_sees_the_directory_of_the_node_that_its_pod_names_and_no_socket() {
     let cluster = Embedded::up();
     let files = Guest::new()
         .cat("word")
         .write("note", "from a guest\n")
         .exit(0);
     cluster.import("test/files:v1", &files.wat());
-    let folder = tempfile::tempdir().expect("there is room for a temporary directory");
-    std::fs::write(folder.path().join("word"), "of the node").expect("a file is written");
+    let directory = tempfile::tempdir().expect("a temporary directory can be created");
+    std::fs::write(directory.path().join("word"), "of the node").expect("a file is written");
     let pod = |name: &str, host_path: Value| {
         let container = json!({"name": "main", "image": "test/files:v1", "volumeMounts": [{"name": "host", "mountPath": "/host"}]});
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": {"restartPolicy": "Never",
@@ -201,26 +201,29 @@ fn a_guest_sees_the_folder_of_the_node_that_its_pod_names_and_no_socket() {
     };
     create(
         &cluster,
-        &pod("reads", json!({"path": folder.path(), "type": "Directory"})),
+        &pod(
+            "reads",
+            json!({"path": directory.path(), "type": "Directory"}),
+        ),
     );
     wait(&cluster, "reads", "has succeeded", |status| {
         phase(status, "Succeeded")
     });
     assert_eq!(cluster.logs("reads"), "of the node");
     cluster.delete("pod/reads");
-    let left = std::fs::read_to_string(folder.path().join("note")).expect("it is still there");
+    let left = std::fs::read_to_string(directory.path().join("note")).expect("it still exists");
     assert_eq!(left, "from a guest\n");
     create(
         &cluster,
         &pod(
             "socket",
-            json!({"path": folder.path().join("word"), "type": "Socket"}),
+            json!({"path": directory.path().join("word"), "type": "Socket"}),
         ),
     );
     event(
         &cluster,
         "socket",
-        "WebAssembly sees only files and folders",
+        "WebAssembly sees only files and directories",
     );
 }
 
@@ -240,7 +243,7 @@ fn no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work() {
     let home = cluster.path("");
     let text = |path: &std::path::Path| {
         path.to_str()
-            .expect("it is text")
+            .expect("it is UTF-8")
             .trim_end_matches('/')
             .to_owned()
     };
@@ -261,7 +264,7 @@ fn no_mount_shows_the_data_directory_or_the_kubeconfig_and_claims_work() {
     let host = |path: &std::path::Path| json!({"name": "v", "hostPath": {"path": path}});
     let mounts = json!([{"name": "v", "mountPath": "/v"}]);
     let logs = cluster.path(".local/share/coracle-logs");
-    std::fs::create_dir_all(&logs).expect("a folder is made");
+    std::fs::create_dir_all(&logs).expect("cannot create a directory");
     let refused = [
         ("logs", host(&logs)),
         ("data", host(&data)),

@@ -79,11 +79,11 @@ fn pods_are_reached_by_name_from_pods_and_through_port_forward_from_the_machine(
                 && pod["status"]["containerStatuses"][0]["ready"] == json!(false)
         },
     );
-    names_lead_to_ready_pods(&cluster);
-    port_forward_leads_to_a_pod(&cluster);
+    names_resolve_to_ready_pods(&cluster);
+    port_forward_reaches_a_pod(&cluster);
 }
 
-fn names_lead_to_ready_pods(cluster: &Embedded) {
+fn names_resolve_to_ready_pods(cluster: &Embedded) {
     let front = format!("{}:{NODE_PORT}", cluster.ip());
     // The response that a pod gets from `http://NAME/`.
     let fetched = |name: &str| http_get(&front, &format!("/fetch?{name}"));
@@ -107,7 +107,7 @@ fn names_lead_to_ready_pods(cluster: &Embedded) {
         let page = fetched("web").expect("every request is answered");
         let (_, server) = page
             .split_once("served by ")
-            .expect("the page says who served it");
+            .expect("the page names the pod that served it");
         servers.insert(
             server
                 .split_whitespace()
@@ -122,7 +122,7 @@ fn names_lead_to_ready_pods(cluster: &Embedded) {
     assert_eq!(
         servers.into_iter().collect::<Vec<_>>().join("\n") + "\n",
         sorted(&ready),
-        "all that are ready, no other"
+        "exactly the ready pods"
     );
     let unknown = fetched("nobody").expect_err("there is no such name");
     assert!(
@@ -168,7 +168,7 @@ impl Drop for Forward {
     }
 }
 
-fn port_forward_leads_to_a_pod(cluster: &User) {
+fn port_forward_reaches_a_pod(cluster: &User) {
     for (what, port) in [
         ("pod/unready", "3000"),
         ("deployment/web", "3000"),

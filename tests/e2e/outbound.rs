@@ -32,9 +32,7 @@ fn proxy() -> (String, Arc<Mutex<String>>) {
             let Some(request) = head.first() else {
                 continue;
             };
-            log.lock()
-                .expect("nothing panics while it holds the lock")
-                .push_str(request);
+            log.lock().unwrap().push_str(request);
             let status = if request.starts_with("CONNECT") {
                 "403 Forbidden"
             } else {
@@ -51,12 +49,8 @@ fn proxy() -> (String, Arc<Mutex<String>>) {
 
 fn pulls_webhooks_and_guests_go_through_the_proxy_but_not_to_the_machine_itself() {
     let (url, seen) = proxy();
-    let seen = || {
-        seen.lock()
-            .expect("nothing panics while it holds the lock")
-            .clone()
-    };
-    let mut cluster = Cluster::elsewhere();
+    let seen = || seen.lock().unwrap().clone();
+    let mut cluster = Cluster::not_started();
     let mut member = program(cluster.directory());
     member
         .env("HTTP_PROXY", &url)
@@ -89,7 +83,7 @@ fn pulls_webhooks_and_guests_go_through_the_proxy_but_not_to_the_machine_itself(
         }
     });
     cluster.wait(
-        "the guest has ended",
+        "the guest has exited",
         "/api/v1/namespaces/default/pods/caller",
         |pod| pod["status"]["phase"] == "Succeeded",
     );
@@ -138,9 +132,9 @@ const MODULE: &[u8] =
 /// Returns a self-signed certificate for 127.0.0.1.
 fn self_signed(is_ca: rcgen::IsCa) -> rcgen::CertifiedKey<rcgen::KeyPair> {
     let signing_key =
-        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key is made");
-    let mut params =
-        rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).expect("an address is a name");
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key is generated");
+    let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()])
+        .expect("an address is a valid subject name");
     params.is_ca = is_ca;
     rcgen::CertifiedKey {
         cert: params.self_signed(&signing_key).expect("it is signed"),
@@ -182,12 +176,12 @@ fn registry(
     let config =
         rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config
-        .expect("ring has TLS")
+        .expect("ring supports the TLS versions")
         .with_client_cert_verifier(verifier);
     let config = Arc::new(
         config
             .with_single_cert(vec![own.cert.der().clone()], key)
-            .expect("the key fits"),
+            .expect("the key matches the certificate"),
     );
     let blob = |kind: &str, bytes: &[u8]| json!({"mediaType": kind, "digest": digest(bytes), "size": bytes.len()});
     let manifest = json!({"schemaVersion": 2, "config": blob("application/vnd.wasm.config.v0+json", b"{}"),
@@ -236,7 +230,7 @@ fn registries_with_their_own_certificates_and_paths_are_configured_as_for_k3s() 
     let pinned = registry(&server, "/v2", None);
     let cache = registry(&server, "/v2/cache", None);
     let mutual = registry(&server, "/v2", Some(&client.cert));
-    let mut cluster = Cluster::elsewhere().in_memory();
+    let mut cluster = Cluster::not_started().in_memory();
     cluster.write("server.crt", &server.cert.pem());
     cluster.write("client.crt", &client.cert.pem());
     cluster.write("client.key", &client.signing_key.serialize_pem());

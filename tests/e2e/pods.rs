@@ -9,8 +9,8 @@ use crate::tests;
 
 tests! {
     a_guest_just_under_its_limit_runs_on: [Kubectl],
-    a_node_runs_as_many_pods_as_it_is_told: [],
-    pods_end_wait_and_are_told_things_as_in_kubernetes: [Kubectl],
+    a_node_respects_max_pods: [],
+    pods_exit_wait_and_are_configured_as_in_kubernetes: [Kubectl],
     a_pod_runs_despite_missing_imports_which_the_commands_and_one_event_list: [],
     pods_that_cannot_start_say_why: [Kubectl],
 }
@@ -46,8 +46,8 @@ fn merge(into: &mut Value, from: &Value) {
 
 #[track_caller]
 fn create(cluster: &User, pod: &Value) {
-    let answer = cluster.http().json("POST", PODS, pod);
-    assert_eq!(answer.code, 201, "{answer:?}");
+    let response = cluster.http().json("POST", PODS, pod);
+    assert_eq!(response.code, 201, "{response:?}");
 }
 
 fn container(pod: &Value) -> &Value {
@@ -57,16 +57,16 @@ fn container(pod: &Value) -> &Value {
 #[track_caller]
 fn logs(cluster: &User, pod: &str, holds: impl Fn(&str) -> bool) -> String {
     eventually(&format!("{pod} has printed what it should"), || {
-        let answer = cluster.http().get(&format!("{PODS}/{pod}/log"));
-        if answer.code == 200 && holds(&answer.text) {
-            Ok(answer.text)
+        let response = cluster.http().get(&format!("{PODS}/{pod}/log"));
+        if response.code == 200 && holds(&response.text) {
+            Ok(response.text)
         } else {
-            Err(answer)
+            Err(response)
         }
     })
 }
 
-fn a_node_runs_as_many_pods_as_it_is_told() {
+fn a_node_respects_max_pods() {
     let cluster = Embedded::with(|builder, _| builder.max_pods(2));
     cluster.import("example.com/stays:1", &Guest::new().sleep(3_600_000).wat());
     let spec = json!({"containers": [{"name": "main", "image": "example.com/stays:1"}], "terminationGracePeriodSeconds": 0});
@@ -79,15 +79,17 @@ fn a_node_runs_as_many_pods_as_it_is_told() {
             cluster.until_ready(&format!("pod/{name}"));
         }
     }
-    let waits = cluster.wait("the third has no place", &format!("{PODS}/three"), |pod| {
-        pod["status"]["conditions"][0]["reason"] == "Unschedulable"
-    });
-    let why = waits["status"]["conditions"][0]["message"]
+    let waits = cluster.wait(
+        "the third pod is unschedulable",
+        &format!("{PODS}/three"),
+        |pod| pod["status"]["conditions"][0]["reason"] == "Unschedulable",
+    );
+    let reason = waits["status"]["conditions"][0]["message"]
         .as_str()
         .unwrap_or_default();
     assert!(
-        why.starts_with("0/1 nodes are available: 1 Too many pods."),
-        "{why}"
+        reason.starts_with("0/1 nodes are available: 1 Too many pods."),
+        "{reason}"
     );
     assert_eq!(cluster.field("nodes", "/status/capacity/pods"), "2");
 }
@@ -131,14 +133,14 @@ fn events_until(cluster: &User, pod: &str, text: &str) -> String {
     })
 }
 
-fn pods_end_wait_and_are_told_things_as_in_kubernetes() {
+fn pods_exit_wait_and_are_configured_as_in_kubernetes() {
     // Use a separate process, because the test checks its memory.
     let cluster = Cluster::with(&Options {
         memory: true,
         ..Options::default()
     });
     cluster.apply(CONFIGURATION);
-    commands_end(&cluster);
+    commands_exit(&cluster);
     init_containers_run_first(&cluster);
     the_environment_comes_from_everywhere(&cluster);
     volumes_hold_files(&cluster);
@@ -146,9 +148,9 @@ fn pods_end_wait_and_are_told_things_as_in_kubernetes() {
     probes_decide(&cluster);
 }
 
-fn commands_end(cluster: &User) {
+fn commands_exit(cluster: &User) {
     let once_more = Guest::new()
-        .exit_if_there("tried", 0)
+        .exit_if_exists("tried", 0)
         .write("tried", "")
         .exit(3);
     cluster.import("test/once-more:v1", &once_more.wat());
@@ -297,7 +299,7 @@ fn volumes_hold_files(cluster: &User) {
         .cat("renamed");
     cluster.import(
         "test/files:v1",
-        &guest.print("\n").sleep(100).for_ever().wat(),
+        &guest.print("\n").sleep(100).forever().wat(),
     );
     let labels = json!([{"path": "tier", "fieldRef": {"fieldPath": "metadata.labels['tier']"}}]);
     let projected =
@@ -332,7 +334,7 @@ fn volumes_hold_files(cluster: &User) {
         .cat("token")
         .print("\n")
         .sleep(60_000)
-        .for_ever();
+        .forever();
     cluster.import("test/access:v1", &access.wat());
     create(
         cluster,
@@ -374,7 +376,7 @@ fn volumes_hold_files(cluster: &User) {
 }
 
 fn memory_is_limited(cluster: &Cluster) {
-    cluster.import("test/growing:v1", &Guest::new().grow_for_ever().wat());
+    cluster.import("test/growing:v1", &Guest::new().grow_forever().wat());
     let limits = json!({"resources": {"limits": {"memory": "16Mi"}}});
     create(
         cluster,
@@ -386,7 +388,7 @@ fn memory_is_limited(cluster: &Cluster) {
         ),
     );
     let ended = |pod: &Value| !container(pod)["state"]["terminated"].is_null();
-    let pod = cluster.wait("it ends", &format!("{PODS}/growing"), ended);
+    let pod = cluster.wait("it exits", &format!("{PODS}/growing"), ended);
     let state = &container(&pod)["state"]["terminated"];
     assert_eq!(
         (&state["reason"], &state["exitCode"]),
@@ -412,7 +414,7 @@ fn a_guest_just_under_its_limit_runs_on() {
             .grow_and_touch(14)
             .print("large\n")
             .sleep(60_000)
-            .for_ever()
+            .forever()
             .wat(),
     );
     let limits = json!({"resources": {"limits": {"memory": "16Mi"}}});
@@ -579,7 +581,7 @@ fn pods_that_cannot_start_say_why() {
             &json!({}),
         ),
     );
-    let said = |name: &str, reason: &str, last: &str| {
+    let output = |name: &str, reason: &str, last: &str| {
         let waiting = |pod: &Value| container(pod)["state"]["waiting"]["reason"] == reason;
         let pod = cluster.wait(
             &format!("{name}: {reason}"),
@@ -596,31 +598,31 @@ fn pods_that_cannot_start_say_why() {
         )
     };
     expect![[r#"
-        CreateContainerError: image "test/importing:v1": it imports js::memory, which is no function: this node offers only the standard functions of wasi_snapshot_preview1
+        CreateContainerError: image "test/importing:v1": it imports js::memory, which is not a function: this node offers only the standard functions of wasi_snapshot_preview1
         Normal Scheduled: Successfully assigned default/importing to coracle
         Normal Pulled: Container image "test/importing:v1" already present on machine
-        Warning Failed: Error: image "test/importing:v1": it imports js::memory, which is no function: this node offers only the standard functions of wasi_snapshot_preview1
+        Warning Failed: Error: image "test/importing:v1": it imports js::memory, which is not a function: this node offers only the standard functions of wasi_snapshot_preview1
     "#]]
-    .assert_eq(&said("importing", "CreateContainerError", "Failed: Error"));
+    .assert_eq(&output("importing", "CreateContainerError", "Failed: Error"));
     expect![[r#"
         CreateContainerError: image "test/broken:v1": the image is not valid WebAssembly: failed to parse WebAssembly module: malformed section id (at offset 0x8)
         Normal Scheduled: Successfully assigned default/broken to coracle
         Normal Pulled: Container image "test/broken:v1" already present on machine
         Warning Failed: Error: image "test/broken:v1": the image is not valid WebAssembly: failed to parse WebAssembly module: malformed section id (at offset 0x8)
-    "#]].assert_eq(&said("broken", "CreateContainerError", "Failed: Error"));
+    "#]].assert_eq(&output("broken", "CreateContainerError", "Failed: Error"));
     expect![[r#"
         ErrImageNeverPull: Container image "localhost:1/absent:v1" is not present with pull policy of Never
         Normal Scheduled: Successfully assigned default/never-pulled to coracle
         Warning ErrImageNeverPull: Container image "localhost:1/absent:v1" is not present with pull policy of Never
         Warning Failed: Error: ErrImageNeverPull
     "#]]
-    .assert_eq(&said("never-pulled", "ErrImageNeverPull", "Error: ErrImageNeverPull"));
+    .assert_eq(&output("never-pulled", "ErrImageNeverPull", "Error: ErrImageNeverPull"));
     expect![[r#"
         InvalidImageName: Failed to apply default image tag "Test/UPPER:v1": invalid reference format: repository name must be lowercase
         Normal Scheduled: Successfully assigned default/misnamed to coracle
         Warning InspectFailed: Failed to apply default image tag "Test/UPPER:v1": invalid reference format: repository name must be lowercase
         Warning Failed: Error: InvalidImageName
-    "#]].assert_eq(&said("misnamed", "InvalidImageName", "Error: InvalidImageName"));
+    "#]].assert_eq(&output("misnamed", "InvalidImageName", "Error: InvalidImageName"));
     expect![[r#"
         ImagePullBackOff: Back-off pulling image "localhost:1/absent:v1": ErrImagePull: the registry localhost:1 cannot be asked: dial tcp 127.0.0.1:1: connect: connection refused; an image can be imported as well: `coracle image import localhost:1/absent:v1 FILE`
         Normal Scheduled: Successfully assigned default/absent to coracle
@@ -629,9 +631,9 @@ fn pods_that_cannot_start_say_why() {
         Warning Failed: Error: ErrImagePull
         Normal BackOff: Back-off pulling image "localhost:1/absent:v1"
         Warning Failed: Error: ImagePullBackOff
-    "#]].assert_eq(&said("absent", "ImagePullBackOff", "Error: ImagePullBackOff"));
+    "#]].assert_eq(&output("absent", "ImagePullBackOff", "Error: ImagePullBackOff"));
     let unscheduled = |pod: &Value| pod["status"]["conditions"][0]["reason"] == "Unschedulable";
-    cluster.wait("nowhere fits", &format!("{PODS}/misplaced"), unscheduled);
+    cluster.wait("fits on no node", &format!("{PODS}/misplaced"), unscheduled);
     expect![[r"
         Warning FailedScheduling: 0/1 nodes are available: 1 node(s) didn't match Pod's node affinity/selector. preemption: 0/1 nodes are available: 1 Preemption is not helpful for scheduling.
     "]].assert_eq(&events_until(&cluster, "misplaced", "FailedScheduling"));

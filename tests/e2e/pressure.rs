@@ -10,7 +10,7 @@ tests! {
     a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory: [Cgroups],
     a_member_in_a_cgroup_refuses_an_image_that_it_lacks_the_memory_to_compile: [Cgroups],
     an_import_does_not_make_the_node_look_at_all_its_other_images: [],
-    a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so: [],
+    disk_pressure_evicts_compiled_code_and_the_pod_with_files_and_is_reported: [],
     a_changed_file_that_is_run_again_leaves_only_the_last_revisions: [],
 }
 
@@ -54,7 +54,7 @@ fn until_tainted(cluster: &Cluster, pressure: &str) {
 
 fn a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory() {
     let cgroup = MemoryCgroup::new(1 << 30).expect("the test's requirements are met");
-    let mut cluster = Cluster::elsewhere();
+    let mut cluster = Cluster::not_started();
     let listen = format!("{}:0", cluster.ip());
     cluster.run_program(
         cgroup.around(&program(cluster.directory())),
@@ -76,7 +76,7 @@ fn a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory() {
     until_running(&cluster, "modest");
 
     cluster.apply(&workload("DaemonSet", "hog"));
-    cluster.wait("the guest without a limit ends", PODS, |pods| {
+    cluster.wait("the guest without a limit terminates", PODS, |pods| {
         let mut ends = items(&pods["items"])
             .map(|pod| &pod["status"]["containerStatuses"][0]["lastState"]["terminated"]);
         ends.any(|end| end["reason"] == "OOMKilled")
@@ -104,12 +104,12 @@ fn a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory() {
         ),
         (&json!("Running"), &json!(0))
     );
-    assert_eq!(cluster.has_ended(), None);
+    assert_eq!(cluster.has_exited(), None);
 }
 
 fn a_member_in_a_cgroup_refuses_an_image_that_it_lacks_the_memory_to_compile() {
     let cgroup = MemoryCgroup::new(256 << 20).expect("the test's requirements are met");
-    let mut cluster = Cluster::elsewhere();
+    let mut cluster = Cluster::not_started();
     let listen = format!("{}:0", cluster.ip());
     cluster.run_program(
         cgroup.around(&program(cluster.directory())),
@@ -125,7 +125,7 @@ fn a_member_in_a_cgroup_refuses_an_image_that_it_lacks_the_memory_to_compile() {
     );
     cluster.apply(&pod("many", "many:latest", &json!({})));
     cluster.wait(
-        "the pod says what it lacks",
+        "the pod reports what is missing",
         &format!("{PODS}/many"),
         |pod| {
             let message = &pod["status"]["containerStatuses"][0]["state"]["waiting"]["message"];
@@ -138,7 +138,7 @@ fn a_member_in_a_cgroup_refuses_an_image_that_it_lacks_the_memory_to_compile() {
     cluster.import("idle", &Guest::new().sleep(AN_HOUR).wat());
     cluster.apply(&pod("idle", "idle", &json!({})));
     until_running(&cluster, "idle");
-    assert_eq!(cluster.has_ended(), None);
+    assert_eq!(cluster.has_exited(), None);
 }
 
 /// Regression test: comparing all images on each import kept dozens of threads busy, and each
@@ -157,7 +157,7 @@ fn an_import_does_not_make_the_node_look_at_all_its_other_images() {
     assert!(count.is_some_and(|count| count <= 5 * IMPORTS), "{line:?}");
 }
 
-fn a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so() {
+fn disk_pressure_evicts_compiled_code_and_the_pod_with_files_and_is_reported() {
     let mut cluster = Cluster::with(&Options {
         arguments: &["--name", "small"],
         ..Options::default()
@@ -208,11 +208,11 @@ fn a_short_disk_loses_compiled_code_and_the_pod_with_files_and_the_node_says_so(
     assert!(cluster.coracle(&["status"]).ok().contains(cause));
     cluster.apply(&pod("new", "idle", &json!({})));
     eventually("the pending pod's cause is the node's pressure", || {
-        let why = cluster.coracle(&["why", "pod/new"]).ok();
-        if why.starts_with(cause) && why.contains("Free space") {
+        let explanation = cluster.coracle(&["why", "pod/new"]).ok();
+        if explanation.starts_with(cause) && explanation.contains("Free space") {
             Ok(())
         } else {
-            Err(why)
+            Err(explanation)
         }
     });
 }
@@ -236,8 +236,8 @@ fn a_changed_file_that_is_run_again_leaves_only_the_last_revisions() {
         |sets| items(&sets["items"]).count() <= 3,
     );
     run(5);
-    let files = |folder: &str| {
-        std::fs::read_dir(cluster.data_dir().join("wasm").join(folder))
+    let files = |directory: &str| {
+        std::fs::read_dir(cluster.data_dir().join("wasm").join(directory))
             .unwrap()
             .count()
     };

@@ -11,7 +11,7 @@ tests! {
     a_private_version_rolls_out_once_its_secret_is_there: [Registry],
     a_service_accounts_secret_opens_a_registry_and_a_missing_one_is_named: [Registry],
     mirrors_of_the_registries_file_are_asked_first: [Registry],
-    an_image_that_is_not_there_is_not_found: [Registry],
+    a_missing_image_is_not_found: [Registry],
 }
 
 /// Returns a program that prints its version and keeps running.
@@ -43,12 +43,12 @@ fn a_private_version_rolls_out_once_its_secret_is_there() {
     let digest = pushed
         .split(['(', ')'])
         .nth(1)
-        .expect("the digest of what was pushed is told")
+        .expect("the push reports the digest")
         .to_owned();
 
     cluster.apply(&deployment(&old));
     cluster.until_ready("deployment/express");
-    the_events_tell_of_the_pull(&cluster, &old);
+    the_events_record_the_pull(&cluster, &old);
 
     cluster.set_image("deployment/express", "express", &new);
     let waiting = |reason: &'static str| {
@@ -98,7 +98,7 @@ fn create_pull_secret(cluster: &User, server: &str) {
     );
 }
 
-fn the_events_tell_of_the_pull(cluster: &User, image: &str) {
+fn the_events_record_the_pull(cluster: &User, image: &str) {
     let of = |reason: &str| cluster.events(&format!("reason={reason}"));
     assert!(of("Pulling").contains(&format!("Pulling image \"{image}\"")));
     let pulled = of("Pulled");
@@ -153,14 +153,14 @@ fn a_service_accounts_secret_opens_a_registry_and_a_missing_one_is_named() {
 
 fn mirrors_of_the_registries_file_are_asked_first() {
     let open = Registry::open();
-    let file = tempfile::NamedTempFile::new().expect("there is room for a file");
+    let file = tempfile::NamedTempFile::new().expect("a file can be created");
     let mirrors = format!(
         "mirrors:\n  r.example.com:\n    endpoint: ['http://{}']\n    rewrite: {{'^team/(.*)': 'mirrored/$1'}}\n",
         open.host
     );
     std::fs::write(file.path(), mirrors).expect("a file is written");
     let registries =
-        Registries::read(file.path()).expect("the file says how registries are reached");
+        Registries::read(file.path()).expect("the file configures access to registries");
     let cluster = Embedded::with(|builder, _| builder.registries(registries));
     open.push("mirrored/tool:1", &Guest::new().print("it runs\n").wat())
         .ok();
@@ -180,7 +180,7 @@ fn mirrors_of_the_registries_file_are_asked_first() {
     assert!(id.starts_with("r.example.com/team/tool@sha256:"), "{id}");
 }
 
-fn an_image_that_is_not_there_is_not_found() {
+fn a_missing_image_is_not_found() {
     let open = Registry::open();
     let cluster = Embedded::up();
     open.push("tool:1", &Guest::new().wat()).ok();

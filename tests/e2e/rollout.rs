@@ -30,7 +30,7 @@ fn rolling_from_one_release_to_the_next_under_load_loses_no_request() {
         path: "/",
         connections,
     };
-    let clients = [Connections::OneARequest, Connections::KeptAlive]
+    let clients = [Connections::OnePerRequest, Connections::KeptAlive]
         .into_iter()
         .flat_map(|kind| vec![client(kind); 3]);
     let load = Load::begin(clients);

@@ -106,8 +106,8 @@ fn services_are_reached_by_load_balancers_dns_and_ingresses_as_policies_allow() 
     cluster.kubectl("rollout status deployment web --timeout=60s");
     load_balancers_have_the_nodes_addresses(&cluster);
     the_dns_answers_for_the_cluster(&cluster);
-    ingresses_lead_by_host_and_path(&cluster);
-    policies_close_what_they_do_not_open(&cluster);
+    ingresses_route_by_host_and_path(&cluster);
+    policies_deny_what_they_do_not_allow(&cluster);
 }
 
 fn half_sent_requests_from_one_address_do_not_block_a_port_of_a_service() {
@@ -153,7 +153,7 @@ fn load_balancers_have_the_nodes_addresses(cluster: &Embedded) {
         "apiVersion: v1\nkind: Service\nmetadata: {{name: second}}\nspec: {{type: LoadBalancer, ports: [{{port: {BALANCED}}}]}}\n"
     );
     cluster.apply(&second);
-    eventually("the second is told that its port is taken", || {
+    eventually("the second Service reports that its port is in use", || {
         let events = cluster.kubectl(
             "get events --field-selector involvedObject.name=second,reason=PortAlreadyTaken",
         );
@@ -183,7 +183,7 @@ fn question(name: &str, kind: u8) -> Vec<u8> {
 fn read_answer(packet: &[u8]) -> (u8, u16, Ipv4Addr) {
     assert!(
         packet.len() > 12 && packet[..2] == [0, 7] && packet[2] & 0x80 != 0,
-        "it is an answer: {packet:?}"
+        "it is a DNS response: {packet:?}"
     );
     let last: [u8; 4] = packet[packet.len() - 4..].try_into().expect("four bytes");
     (
@@ -223,9 +223,9 @@ fn by_tcp(server: SocketAddr, name: &str, kind: u8) -> (u8, u16, Ipv4Addr) {
     stream.write_all(&packet).expect("it is sent");
     let mut length = [0; 2];
     stream.read_exact(&mut length).expect("it answers");
-    let mut answer = vec![0; usize::from(u16::from_be_bytes(length))];
-    stream.read_exact(&mut answer).expect("it answers");
-    read_answer(&answer)
+    let mut response = vec![0; usize::from(u16::from_be_bytes(length))];
+    stream.read_exact(&mut response).expect("it answers");
+    read_answer(&response)
 }
 
 fn the_dns_answers_for_the_cluster(cluster: &Embedded) {
@@ -252,9 +252,9 @@ fn the_dns_answers_for_the_cluster(cluster: &Embedded) {
             (0, 1, pod)
         );
         let (code, count, _) = ask(server, "gone.default.svc.cluster.local", 1);
-        assert_eq!((code, count), (3, 0), "nobody has the name");
+        assert_eq!((code, count), (3, 0), "the name does not exist");
         let (code, count, _) = ask(server, "backend.default.svc.cluster.local", 28);
-        assert_eq!((code, count), (0, 0), "it has no address of version 6");
+        assert_eq!((code, count), (0, 0), "it has no IPv6 address");
     }
     // A flood of invalid packets does no harm.
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).expect("a socket");
@@ -271,10 +271,10 @@ fn the_dns_answers_for_the_cluster(cluster: &Embedded) {
     );
 }
 
-fn ingresses_lead_by_host_and_path(cluster: &Embedded) {
+fn ingresses_route_by_host_and_path(cluster: &Embedded) {
     let ip = cluster.ip().to_string();
     let made = rcgen::generate_simple_self_signed(vec!["shop.example".to_owned()])
-        .expect("a certificate is made");
+        .expect("a certificate is generated");
     cluster.write("tls.crt", &made.cert.pem());
     cluster.write("tls.key", &made.signing_key.serialize_pem());
     cluster.apply(
@@ -293,7 +293,7 @@ spec:
 ",
     );
     let event = |reason: &str| {
-        eventually("the Ingress is told what it lacks", || {
+        eventually("the Ingress reports what is missing", || {
             let events = cluster.kubectl(&format!(
                 "get events --field-selector involvedObject.name=shop,reason={reason}"
             ));
@@ -329,7 +329,7 @@ spec:
     };
     let (secure, resolve) = url("https", HTTPS, "/");
     eventually(
-        "without its Secret a host has a certificate that nobody trusts",
+        "without its Secret, a host has an untrusted certificate",
         || {
             let ran = finish({
                 let mut command = Command::new("curl");
@@ -394,7 +394,7 @@ spec:
     );
     let (secure, resolve) = url("https", HTTPS, "/");
     let authority = cluster.directory().join("tls.crt");
-    let page = eventually("the Ingress speaks TLS with its certificate", || {
+    let page = eventually("the Ingress serves TLS with its certificate", || {
         let page = finish({
             let mut command = Command::new("curl");
             command.args([
@@ -421,7 +421,7 @@ spec:
     );
 }
 
-fn policies_close_what_they_do_not_open(cluster: &Embedded) {
+fn policies_deny_what_they_do_not_allow(cluster: &Embedded) {
     let address = format!("{}:{BALANCED}", cluster.ip());
     let asker = format!("{}:{ASKING}", cluster.ip());
     let fetched = || http_get(&asker, "/fetch?backend");
@@ -438,9 +438,9 @@ fn policies_close_what_they_do_not_open(cluster: &Embedded) {
         Err(page) if page.contains("ConnectionRefused") => Ok(()),
         other => Err(other),
     });
-    http_get(&address, "/").expect("the node itself is let in");
+    http_get(&address, "/").expect("traffic from the node is allowed");
     policy("[{from: [{podSelector: {matchLabels: {app: asker}}}], ports: [{port: http}]}]");
-    eventually("a pod is let in by the rule", fetched);
+    eventually("the rule allows a pod", fetched);
     let shown = cluster.kubectl("get networkpolicy");
     assert!(shown.contains("app=web"), "{shown}");
 }
@@ -480,7 +480,7 @@ fn the_health_check_node_port_fails_without_a_local_pod() {
     );
     cluster.scale("deployment/web", 0);
     eventually("it is unhealthy", || match http_get(&address, "/healthz") {
-        Err(answer) if answer.starts_with("HTTP/1.1 503") => Ok(()),
+        Err(response) if response.starts_with("HTTP/1.1 503") => Ok(()),
         other => Err(other),
     });
 }
@@ -491,14 +491,14 @@ fn a_port_forward_over_channels_carries_one_port_and_names_the_failure_of_anothe
     cluster.apply(&application(BALANCED, ASKING));
     cluster.until_ready("pod/asker");
     let path = "/api/v1/namespaces/default/pods/asker/portforward?ports=3000,9";
-    let said = cluster.http().websocket(
+    let output = cluster.http().websocket(
         path,
         "v4.channel.k8s.io",
         b"\0GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n",
     );
     // A message begins with its channel.
     assert!(
-        said.contains("\0HTTP/1.1 200") && said.contains("\x03error forwarding port 9 to pod"),
-        "{said:?}"
+        output.contains("\0HTTP/1.1 200") && output.contains("\x03error forwarding port 9 to pod"),
+        "{output:?}"
     );
 }

@@ -7,9 +7,9 @@ use crate::tests;
 
 tests! {
     a_command_runs_in_a_container_with_its_input_its_output_and_its_exit_code: [Kubectl],
-    who_is_attached_reads_what_the_container_writes: [Kubectl],
-    who_is_attached_writes_what_the_container_reads: [Kubectl],
-    a_pod_is_debugged_by_a_program_beside_its_own: [Kubectl],
+    an_attached_client_reads_the_containers_output: [Kubectl],
+    an_attached_client_writes_the_containers_input: [Kubectl],
+    a_pod_is_debugged_with_an_ephemeral_container: [Kubectl],
     files_are_copied_into_a_volume_and_out_of_it: [Kubectl],
     probes_and_hooks_may_be_commands: [Kubectl],
 }
@@ -122,25 +122,25 @@ fn a_command_runs_in_a_container_with_its_input_its_output_and_its_exit_code() {
 /// Uses SPDY, as kubectl did before 1.31.
 fn over_spdy(cluster: &User) {
     let environment = [("KUBECTL_REMOTE_COMMAND_WEBSOCKETS", "false")];
-    let said = cluster.run_with(
+    let output = cluster.run_with(
         &["exec", "-i", "web", "--", "cat"],
         &environment,
         Some("hello"),
     );
-    assert_eq!(said.ok(), "hello");
+    assert_eq!(output.ok(), "hello");
     let failed = cluster.run_with(&["exec", "web", "--", "fail"], &environment, None);
     assert_eq!(failed.code, Some(3), "{failed:?}");
 }
 
-fn who_is_attached_reads_what_the_container_writes() {
+fn an_attached_client_reads_the_containers_output() {
     let cluster = running();
     let mut attached = cluster.kubectl_command(&["attach", "web"]);
     let out = cluster.directory().join("attached");
     attached
-        .stdout(std::fs::File::create(&out).expect("a file is made"))
+        .stdout(std::fs::File::create(&out).expect("a file is created"))
         .stderr(std::process::Stdio::null());
     let mut attached = attached.spawn().expect("kubectl starts");
-    eventually("the output comes", || {
+    eventually("the output arrives", || {
         let text = std::fs::read_to_string(&out).unwrap_or_default();
         if text.contains("it stays\nit stays\n") {
             Ok(())
@@ -152,7 +152,7 @@ fn who_is_attached_reads_what_the_container_writes() {
     let _ = attached.wait();
 }
 
-fn who_is_attached_writes_what_the_container_reads() {
+fn an_attached_client_writes_the_containers_input() {
     let cluster = running();
     for (name, once) in [("once", true), ("open", false)] {
         let main = json!({"name": "main", "image": "example.com/program:1", "imagePullPolicy": "IfNotPresent",
@@ -169,14 +169,14 @@ fn who_is_attached_writes_what_the_container_reads() {
     let attached = cluster.run_with(&["attach", "-i", "once"], &[], Some("hello\n"));
     assert!(attached.ok().contains("hello"));
     cluster.wait(
-        "the program has ended",
+        "the program has exited",
         "/api/v1/namespaces/default/pods/once",
         |pod| pod["status"]["phase"] == "Succeeded",
     );
     // This container waits for the next client instead.
-    for (said, all) in [("one\n", "one\n"), ("two\n", "one\ntwo\n")] {
+    for (output, all) in [("one\n", "one\n"), ("two\n", "one\ntwo\n")] {
         cluster
-            .run_with(&["attach", "-i", "open"], &[], Some(said))
+            .run_with(&["attach", "-i", "open"], &[], Some(output))
             .ok();
         eventually("the program has read it", || {
             let log = cluster.kubectl("logs open");
@@ -189,13 +189,13 @@ fn who_is_attached_writes_what_the_container_reads() {
     );
 }
 
-fn a_pod_is_debugged_by_a_program_beside_its_own() {
+fn a_pod_is_debugged_with_an_ephemeral_container() {
     let cluster = running();
     cluster.kubectl(
         "debug web --image=example.com/program:1 --container=helper --target=web -- say hello",
     );
     let pod = cluster.wait(
-        "it has ended",
+        "it has exited",
         "/api/v1/namespaces/default/pods/web",
         |pod| {
             pod["status"]["ephemeralContainerStatuses"][0]["state"]["terminated"]["exitCode"] == 0
@@ -213,7 +213,8 @@ fn a_pod_is_debugged_by_a_program_beside_its_own() {
 
 fn files_are_copied_into_a_volume_and_out_of_it() {
     let cluster = running();
-    std::fs::create_dir_all(cluster.directory().join("site/css")).expect("a folder is made");
+    std::fs::create_dir_all(cluster.directory().join("site/css"))
+        .expect("cannot create a directory");
     let large = "0123456789".repeat(100_000);
     cluster.write("site/index.html", &large);
     cluster.write("site/css/a.css", "a {}");

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use crate::harness::{Cluster, Hosts, Ran, eventually, finish, program};
+use crate::harness::{Cluster, CommandOutput, Hosts, eventually, finish, program};
 use crate::tests;
 
 tests! {
@@ -31,7 +31,7 @@ struct Machines {
 }
 
 impl Machines {
-    fn run(&self, host: usize, line: &str) -> Ran {
+    fn run(&self, host: usize, line: &str) -> CommandOutput {
         let home = self.homes[host].directory();
         let mut shell = Command::new("unshare");
         shell
@@ -58,7 +58,7 @@ impl Drop for Machines {
 
 /// Returns whether the output matches the guide's, in which three dots stand for any text. A
 /// command may only fail if the guide shows a curl error.
-fn shows(ran: &Ran, expected: &str) -> bool {
+fn shows(ran: &CommandOutput, expected: &str) -> bool {
     let words = |text: &str| format!("^{}$", text.split_whitespace().collect::<String>());
     let fails = expected.contains("curl: (");
     let output = words(&[ran.stdout.as_str(), if fails { &ran.stderr } else { "" }].concat());
@@ -93,7 +93,7 @@ fn steps(block: &str) -> Vec<(usize, &str, String)> {
 fn follow(guide: &str) {
     let machines = Machines {
         hosts: Hosts::new(NAMES.len()),
-        homes: NAMES.map(|_| Cluster::elsewhere()),
+        homes: NAMES.map(|_| Cluster::not_started()),
     };
     (0..NAMES.len()).for_each(|host| machines.hosts.move_to(host, &format!("192.168.1.1{host}")));
     let mut token = String::new();

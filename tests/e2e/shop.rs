@@ -94,15 +94,15 @@ struct Shop(Child, String, tempfile::TempDir);
 impl Shop {
     fn open() -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_shop-under-test"));
-        let folder = tempfile::tempdir().expect("a folder is made");
+        let directory = tempfile::tempdir().expect("cannot create a directory");
         command
             .arg("127.0.0.1:0")
-            .env("TMPDIR", folder.path())
+            .env("TMPDIR", directory.path())
             .stdout(Stdio::piped());
         let mut shop = Self(
             command.spawn().expect("the shop starts"),
             String::new(),
-            folder,
+            directory,
         );
         let mut line = String::new();
         BufReader::new(shop.0.stdout.as_mut().expect("it is piped"))
@@ -118,17 +118,17 @@ impl Shop {
 
     /// Uploads a rule, and returns the name of its image.
     fn install(&self, name: &str, rule: &[u8]) -> String {
-        let answer = self.ask(&format!("PUT /rules/{name}"), rule);
-        let image = answer
+        let response = self.ask(&format!("PUT /rules/{name}"), rule);
+        let image = response
             .strip_prefix("200 ")
             .and_then(|rest| rest.strip_suffix(" answers"));
-        image.unwrap_or_else(|| panic!("{answer}")).to_owned()
+        image.unwrap_or_else(|| panic!("{response}")).to_owned()
     }
 
     /// Returns the code and body of a response, as in `200 text`.
     fn ask(&self, request: &str, body: &[u8]) -> String {
         let mut stream = TcpStream::connect(&self.1).expect("the shop listens");
-        let mut answer = String::new();
+        let mut response = String::new();
         let head = format!(
             "{request} HTTP/1.1\r\nHost: shop\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
             body.len()
@@ -137,14 +137,14 @@ impl Shop {
             .write_all(&[head.as_bytes(), body].concat())
             .expect("the shop reads");
         stream
-            .read_to_string(&mut answer)
+            .read_to_string(&mut response)
             .expect("the shop answers");
         format!(
             "{} {}",
-            &answer[9..12],
-            answer
+            &response[9..12],
+            response
                 .split_once("\r\n\r\n")
-                .expect("the head ends")
+                .expect("the response has a complete header")
                 .1
                 .trim()
         )
@@ -206,11 +206,11 @@ fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
     assert!(
         one.iter()
             .chain(&other)
-            .all(|answer| answer == of_rust || answer == of_python),
+            .all(|response| response == of_rust || response == of_python),
         "{one:?} {other:?}"
     );
     assert!(
-        one[0] == of_rust && broken[0].starts_with("502 the call exceeded its time of 2s"),
+        one[0] == of_rust && broken[0].starts_with("502 the call exceeded its time limit of 2s"),
         "{one:?} {broken:?}"
     );
     for _replica in 0..3 {

@@ -12,7 +12,7 @@ tests! {
 
 fn a_small_member_lowers_the_storage_limits_only_as_a_voter_and_is_named() {
     let desk = Cluster::up();
-    desk.import("sleeper:1", &Guest::new().sleep(300).for_ever().wat());
+    desk.import("sleeper:1", &Guest::new().sleep(300).forever().wat());
     desk.create_deployment("web", "sleeper:1");
     desk.until_ready("deployment/web");
     // A member with 512 MiB has room for namespaces of 16 MiB.
@@ -24,7 +24,7 @@ fn a_small_member_lowers_the_storage_limits_only_as_a_voter_and_is_named() {
     }
 
     let cgroup = MemoryCgroup::new(512 << 20).expect("the test needs cgroups");
-    let mut tiny = Cluster::elsewhere();
+    let mut tiny = Cluster::not_started();
     let address = desk.address();
     let token = token(&desk);
     let listen = format!("{}:0", tiny.ip());
@@ -61,16 +61,16 @@ fn a_small_member_lowers_the_storage_limits_only_as_a_voter_and_is_named() {
 
     desk.coracle(&["members", "promote", "tiny"]).ok();
     eventually("the refusal names the voter", || {
-        let answer = desk.http().json(
+        let response = desk.http().json(
             "POST",
             "/api/v1/namespaces/default/configmaps?dryRun=All",
             &json!({"metadata": {"name": "more"}}),
         );
-        let names_cause = answer.text.contains("512 MiB of memory of member tiny");
-        if names_cause && answer.text.contains("coracle settings --store-quota") {
+        let names_cause = response.text.contains("512 MiB of memory of member tiny");
+        if names_cause && response.text.contains("coracle settings --store-quota") {
             Ok(())
         } else {
-            Err(answer)
+            Err(response)
         }
     });
     desk.coracle(&["settings", "--store-quota", "100Mi"]).ok();

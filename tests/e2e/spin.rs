@@ -83,15 +83,15 @@ fn a_guest_of_spins_sdk_has_keys_and_variables_under_each_name_on_both_backends(
                 }
             },
         );
-        let answer = cluster.http().get(&format!("{path}:8080/proxy/"));
-        assert_eq!(answer.code, 200, "{}", cluster.logs(name));
+        let response = cluster.http().get(&format!("{path}:8080/proxy/"));
+        assert_eq!(response.code, 200, "{}", cluster.logs(name));
         expect![[r#"
             [b'a', None, True, ['a', 'b'], Ok(value=None), 'db']
             [b'a', False, ['a', 'd'], Error_NoSuchStore(), 'db', Error_Undefined(value="the container's environment has no SPIN_VARIABLE_ABSENT")]
             [1002, [('a', b'a'), ('k1', None)], -2, 'db', None, True]
             [None, b'', 65536, 255, 'Error_Other']
         "#]]
-        .assert_eq(&answer.text);
+        .assert_eq(&response.text);
     }
     assert_eq!(redis.ask(&["GET", "default/default/default/n"]), "-2\n");
     assert_eq!(cluster.coracle(&["kv", "get", "default", "n"]).ok(), "-2");
@@ -145,8 +145,8 @@ fn answers(cluster: &User, service: &str, paths: &[&str]) -> String {
             .ok_or(())
     });
     let line = |path: &&str| {
-        let answer = get(path);
-        format!("{path} {} {}", answer.code, answer.text)
+        let response = get(path);
+        format!("{path} {} {}", response.code, response.text)
             .trim_end()
             .to_owned()
             + "\n"
@@ -156,7 +156,7 @@ fn answers(cluster: &User, service: &str, paths: &[&str]) -> String {
 
 fn each_component_of_a_manifest_has_its_own_routes_files_variables_stores_and_hosts() {
     let cluster = Cluster::up();
-    std::fs::create_dir(cluster.path("web")).expect("a folder is made");
+    std::fs::create_dir(cluster.path("web")).expect("cannot create a directory");
     cluster.write("web/index.html", "page");
     cluster.write("spin.toml", MANIFEST);
     for (name, bytes) in [
@@ -223,7 +223,7 @@ fn each_component_of_a_manifest_has_its_own_routes_files_variables_stores_and_ho
         /users/7?get=localhost:8080/gone 200 ErrorCode::HttpRequestDenied
         /?connect=127.0.0.1:8080 200 Ok(())
         /users/7?connect=127.0.0.1:8080 200 Err(PermissionDenied)
-        /?trap 500 the guest ended without an answer
+        /?trap 500 the guest exited without a response
     "#]]
     .assert_eq(&answers(&cluster, "my-shop:8080", &paths));
     let log = cluster.logs("deployment/my-shop");

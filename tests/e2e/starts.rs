@@ -11,7 +11,7 @@ use crate::harness::{Cluster, Hosts, Options, eventually, program};
 use crate::tests;
 
 tests! {
-    a_member_outlives_a_failed_invitation: [Namespaces],
+    a_member_survives_a_failure_to_create_its_join_token: [Namespaces],
     a_service_prints_no_token: [Namespaces],
     a_cluster_that_began_on_loopback_names_its_new_address: [Namespaces],
     only_the_first_start_makes_a_join_token: [Namespaces],
@@ -60,7 +60,7 @@ fn node_address(hosts: &Hosts, cluster: &Cluster) -> String {
 
 fn a_cluster_that_began_on_loopback_names_its_new_address() {
     let hosts = Hosts::new(1);
-    let mut cluster = Cluster::elsewhere();
+    let mut cluster = Cluster::not_started();
     up_on(&hosts, &mut cluster, &[]);
     assert!(
         !cluster.output().contains("coracle join"),
@@ -71,20 +71,20 @@ fn a_cluster_that_began_on_loopback_names_its_new_address() {
     assert!(
         created
             .stderr
-            .contains("no other machine reaches this cluster yet"),
+            .contains("other machines cannot reach this cluster yet"),
         "{created:?}"
     );
     cluster.signal("INT");
     up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
-    let advice = "joins at 10.77.0.1:6443, with a token from `coracle token create`";
+    let advice = "can join at 10.77.0.1:6443 with a token from `coracle token create`";
     assert!(cluster.output().contains(advice), "{}", cluster.output());
     assert_eq!(hosts.run_on(0, &cluster, &["token", "create"]).stderr, "");
 }
 
 fn only_the_first_start_makes_a_join_token() {
     let hosts = Hosts::new(2);
-    let mut first = Cluster::elsewhere();
-    let mut second = Cluster::elsewhere();
+    let mut first = Cluster::not_started();
+    let mut second = Cluster::not_started();
     let restart = |cluster: &mut Cluster| {
         cluster.signal("INT");
         up_on(&hosts, cluster, &[]);
@@ -128,7 +128,7 @@ fn a_node_has_the_address_of_its_node_ports_wherever_the_cluster_listens() {
         ("10.77.0.1", "10.77.0.1"),
         ("0.0.0.0", "10.77.0.1"),
     ] {
-        let mut cluster = Cluster::elsewhere().in_memory();
+        let mut cluster = Cluster::not_started().in_memory();
         up_on(
             &hosts,
             &mut cluster,
@@ -172,7 +172,7 @@ fn a_node_does_not_take_the_address_of_a_bridge_of_containers() {
     ip("ip link add coracle0a2a0000 up type bridge");
     ip("ip addr add 10.42.0.129/25 dev coracle0a2a0000");
     for expected in ["10.77.0.1", "127.0.0.1"] {
-        let mut cluster = Cluster::elsewhere();
+        let mut cluster = Cluster::not_started();
         up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
         assert_eq!(node_address(&hosts, &cluster), expected);
         // The second machine is a laptop without a network.
@@ -181,7 +181,7 @@ fn a_node_does_not_take_the_address_of_a_bridge_of_containers() {
 }
 
 fn a_node_port_of_another_program_is_not_shown_as_the_address_of_a_service() {
-    let mut cluster = Cluster::elsewhere();
+    let mut cluster = Cluster::not_started();
     let other = TcpListener::bind((cluster.ip(), 30080)).expect("the address is this test's");
     cluster.write("service.yaml", SERVICE);
     let listen = format!("{}:0", cluster.ip());
@@ -207,7 +207,7 @@ fn a_node_port_of_another_program_is_not_shown_as_the_address_of_a_service() {
 }
 
 fn a_new_toleration_comes_with_a_note_about_the_pods_that_exist() {
-    const NOTE: &str = "pods that exist keep the toleration";
+    const NOTE: &str = "existing pods keep the toleration";
     let mut cluster = Cluster::with(&Options {
         arguments: &["--pod-toleration", "9s"],
         ..Options::default()
@@ -237,7 +237,7 @@ fn commands_find_a_cluster_by_its_data_directory_when_its_context_is_gone() {
         cluster.coracle(&["down"]).ok(),
         "Coracle has stopped on this machine.\n"
     );
-    assert!(cluster.ended().success());
+    assert!(cluster.wait_for_exit().success());
 }
 
 fn up_and_down_work_with_any_server_file_that_a_power_cut_leaves() {
@@ -259,7 +259,7 @@ fn up_and_down_work_with_any_server_file_that_a_power_cut_leaves() {
         cluster.coracle(&["down", "--data-dir", "data"]).ok(),
         "Coracle has stopped on this machine.\n"
     );
-    assert!(cluster.ended().success());
+    assert!(cluster.wait_for_exit().success());
 }
 
 fn a_second_cluster_prints_the_command_that_stops_it_and_a_bare_down_stops_neither() {
@@ -268,8 +268,8 @@ fn a_second_cluster_prints_the_command_that_stops_it_and_a_bare_down_stops_neith
         ..Options::default()
     });
     use_by_default(&main, &main);
-    let mut second = Cluster::elsewhere().in_memory();
-    std::os::unix::fs::symlink(main.kubeconfig(), second.kubeconfig()).expect("a link is made");
+    let mut second = Cluster::not_started().in_memory();
+    std::os::unix::fs::symlink(main.kubeconfig(), second.kubeconfig()).expect("a link is created");
     let listen = format!("{}:0", second.ip());
     second.begin(
         program(second.directory()),
@@ -279,11 +279,11 @@ fn a_second_cluster_prints_the_command_that_stops_it_and_a_bare_down_stops_neith
     assert!(
         main.coracle(&["down"])
             .fails()
-            .starts_with("error: 2 clusters run on this machine")
+            .starts_with("error: 2 clusters are running on this machine")
     );
     main.coracle(&command.split(' ').skip(1).collect::<Vec<_>>())
         .ok();
-    assert!(second.ended().success() && main.has_ended().is_none());
+    assert!(second.wait_for_exit().success() && main.has_exited().is_none());
 }
 
 fn stop_command(cluster: &Cluster) -> String {
@@ -299,7 +299,7 @@ fn stop_command(cluster: &Cluster) -> String {
 /// Starts `up` under its own `$KUBECONFIG`; an empty one means `~/.kube/config`. The shell drops
 /// the harness's `--kubeconfig` and `--data-dir`.
 fn up_in_a_shell(kubeconfig: &str, options: &str) -> Cluster {
-    let mut cluster = Cluster::elsewhere();
+    let mut cluster = Cluster::not_started();
     let mut shell = Command::new("sh");
     let script = format!(
         "exec \"$0\" up --unattended --nodes 0 --listen {}:0 {options}",
@@ -328,7 +328,7 @@ fn a_pasted_stop_command_does_not_depend_on_the_environment_of_the_start() {
         main.coracle(&command.split(' ').skip(1).collect::<Vec<_>>())
             .ok();
         assert!(
-            main.has_ended().is_none() && second.ended().success(),
+            main.has_exited().is_none() && second.wait_for_exit().success(),
             "{command}"
         );
     }
@@ -348,7 +348,12 @@ fn the_suggested_kubectl_command_quotes_its_kubeconfig() {
 
 fn a_data_directory_whose_path_is_not_utf_8_is_refused_before_it_is_made() {
     let mut cluster = up_in_a_shell("", r"--data-dir $(printf 'caf\351')");
-    assert_eq!(cluster.ended().code(), Some(1), "{}", cluster.output());
+    assert_eq!(
+        cluster.wait_for_exit().code(),
+        Some(1),
+        "{}",
+        cluster.output()
+    );
     assert!(
         !cluster
             .directory()
@@ -378,8 +383,8 @@ fn a_backup_is_not_restored_to_a_path_that_up_would_refuse() {
 
 fn down_does_not_stop_the_machine_of_a_copied_kubeconfig() {
     let hosts = Hosts::new(2);
-    let mut server = Cluster::elsewhere().in_memory();
-    let laptop = Cluster::elsewhere();
+    let mut server = Cluster::not_started().in_memory();
+    let laptop = Cluster::not_started();
     up_on(
         &hosts,
         &mut server,
@@ -394,10 +399,10 @@ fn down_does_not_stop_the_machine_of_a_copied_kubeconfig() {
         .run_on(1, &laptop, &["down", "--context", "coracle"])
         .fails();
     assert!(
-        named.contains("which no process of this machine serves"),
+        named.contains("which is not served from this machine"),
         "{named}"
     );
-    assert!(server.has_ended().is_none());
+    assert!(server.has_exited().is_none());
 }
 
 fn down_deletes_no_data_of_another_running_cluster() {
@@ -418,7 +423,7 @@ fn down_deletes_no_data_of_another_running_cluster() {
         .ok();
     assert_eq!(down, "Coracle has stopped on this machine.\n");
     kept.get("/api/v1/namespaces");
-    assert!(named.ended().success() && kept.data_dir().join("ca.crt").exists());
+    assert!(named.wait_for_exit().success() && kept.data_dir().join("ca.crt").exists());
 }
 
 fn down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped_one() {
@@ -448,7 +453,7 @@ fn down_leaves_the_default_cluster_alone_when_the_named_kubeconfig_has_a_stopped
         named.coracle(&["down", "--kubeconfig", "empty"]).ok(),
         "No cluster was running.\n"
     );
-    assert!(kept.has_ended().is_none() && kept.data_dir().join("ca.crt").exists());
+    assert!(kept.has_exited().is_none() && kept.data_dir().join("ca.crt").exists());
 }
 
 fn down_deletes_no_data_of_another_stopped_cluster() {
@@ -469,14 +474,14 @@ fn down_deletes_no_data_of_another_stopped_cluster() {
         ])
         .ok();
     assert_eq!(down, "Coracle has stopped on this machine.\n");
-    assert!(named.ended().success() && kept.data_dir().join("ca.crt").exists());
+    assert!(named.wait_for_exit().success() && kept.data_dir().join("ca.crt").exists());
 }
 
 /// Makes the data directory of `owner` the default one for the commands of `user`.
 fn use_by_default(user: &Cluster, owner: &Cluster) {
     let usual = user.path(".local/share");
-    std::fs::create_dir_all(&usual).expect("a folder is made");
-    std::os::unix::fs::symlink(owner.data_dir(), usual.join("coracle")).expect("a link is made");
+    std::fs::create_dir_all(&usual).expect("cannot create a directory");
+    std::os::unix::fs::symlink(owner.data_dir(), usual.join("coracle")).expect("a link is created");
 }
 
 fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {
@@ -490,11 +495,11 @@ fn a_pull_without_a_configuration_of_docker_warns_of_nothing() {
     assert!(!cluster.output().contains("docker"), "{}", cluster.output());
 }
 
-fn a_member_outlives_a_failed_invitation() {
+fn a_member_survives_a_failure_to_create_its_join_token() {
     let hosts = Hosts::new(1);
-    let mut cluster = Cluster::elsewhere();
+    let mut cluster = Cluster::not_started();
     std::fs::create_dir_all(cluster.data_dir().join("invitation.token"))
-        .expect("a folder takes the file's place");
+        .expect("a directory takes the file's place");
     up_on(&hosts, &mut cluster, &["--listen", "0.0.0.0:6443"]);
     assert!(
         cluster.output().contains("No join token was created"),
@@ -505,7 +510,7 @@ fn a_member_outlives_a_failed_invitation() {
 
 fn a_service_prints_no_token() {
     let hosts = Hosts::new(1);
-    let mut cluster = Cluster::elsewhere();
+    let mut cluster = Cluster::not_started();
     let program = hosts.on(0, &program(cluster.directory()));
     cluster.begin(program, &["up", "--unattended", "--listen", "0.0.0.0:6443"]);
     let output = eventually("the member is up", || {

@@ -11,12 +11,12 @@ use crate::tests;
 
 tests! {
     postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore: [Kubectl, Docker, Program("pg_ctlcluster")],
-    a_guest_finds_its_folder_again_until_the_claim_is_deleted: [],
+    a_guest_finds_its_directory_again_until_the_claim_is_deleted: [],
     the_files_of_a_deleted_claim_do_not_return_after_a_power_cut: [Root, Cgroups, Program("mkfs.ext4"), Python("fcntl")],
     a_guest_cannot_write_more_than_its_claim_holds_until_the_claim_grows: [],
     a_sub_path_that_leaves_its_volume_is_a_configuration_error: [],
     commands_name_the_claims_and_pods_that_they_put_at_risk: [Members(3)],
-    commands_that_end_volumes_in_memory_name_their_claims: [],
+    commands_that_destroy_in_memory_volumes_list_their_claims: [],
 }
 
 const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: data}, \
@@ -38,11 +38,11 @@ fn mounting(image: &str, read_only: bool) -> Value {
     })
 }
 
-fn folder(cluster: &Cluster) -> PathBuf {
+fn directory(cluster: &Cluster) -> PathBuf {
     let volumes = cluster.get("/api/v1/persistentvolumes");
     volumes["items"][0]["metadata"]["annotations"]["coracle.dev/folder"]
         .as_str()
-        .expect("the node made a folder")
+        .expect("the node created a directory")
         .into()
 }
 
@@ -53,7 +53,7 @@ fn until_event(cluster: &Cluster, sentence: &str) {
     });
 }
 
-fn a_guest_finds_its_folder_again_until_the_claim_is_deleted() {
+fn a_guest_finds_its_directory_again_until_the_claim_is_deleted() {
     let mut cluster = Cluster::up();
     cluster.import("coracle.test/marker:1", MARKER);
     cluster.apply(&format!("---\n{CLAIM}"));
@@ -70,7 +70,7 @@ fn a_guest_finds_its_folder_again_until_the_claim_is_deleted() {
             pod["status"]["containerStatuses"][0]["state"]["terminated"]["exitCode"].as_i64()
         };
         code(&cluster.wait(
-            "the guest has ended",
+            "the guest has exited",
             &format!("/api/v1/namespaces/default/pods/{name}"),
             |pod| code(pod).is_some(),
         ))
@@ -80,13 +80,13 @@ fn a_guest_finds_its_folder_again_until_the_claim_is_deleted() {
     start(&cluster, "writer", false);
     assert_eq!(exit_code(&cluster, "writer"), Some(0));
 
-    let folder = folder(&cluster);
+    let directory = directory(&cluster);
     cluster.signal("KILL");
-    fs::rename(&folder, cluster.path("aside")).unwrap();
+    fs::rename(&directory, cluster.path("aside")).unwrap();
     cluster.start(&[]);
     start(&cluster, "later", false);
     until_event(&cluster, "it is missing: move it to");
-    fs::rename(cluster.path("aside"), &folder).unwrap();
+    fs::rename(cluster.path("aside"), &directory).unwrap();
     assert_eq!(exit_code(&cluster, "later"), Some(EXISTS));
 
     cluster.delete("pods");
@@ -94,11 +94,11 @@ fn a_guest_finds_its_folder_again_until_the_claim_is_deleted() {
     cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| {
         list["items"][0].is_null()
     });
-    assert!(!folder.exists());
+    assert!(!directory.exists());
 }
 
 fn the_files_of_a_deleted_claim_do_not_return_after_a_power_cut() {
-    let mut cluster = Cluster::elsewhere();
+    let mut cluster = Cluster::not_started();
     let machine = Machine::new(cluster.directory()).unwrap();
     cluster.start(&["--name", "own", "--listen", &format!("{}:0", cluster.ip())]);
     cluster.wait("the node is ready", "/api/v1/nodes", |list| {
@@ -107,11 +107,11 @@ fn the_files_of_a_deleted_claim_do_not_return_after_a_power_cut() {
     cluster.apply(&format!("---\n{CLAIM}"));
     cluster.annotate("pvc/data", "volume.kubernetes.io/selected-node", "own");
     cluster.wait(
-        "the directory is there",
+        "the directory exists",
         "/api/v1/persistentvolumes",
         |list| list["items"][0]["metadata"]["annotations"]["coracle.dev/folder"].is_string(),
     );
-    let directory = folder(&cluster);
+    let directory = directory(&cluster);
     fs::File::create(directory.join("secret"))
         .unwrap()
         .sync_all()
@@ -139,7 +139,7 @@ fn marker_state(cluster: &Cluster, name: &str, sub_path: &str) -> Value {
     );
     let state = |pod: &Value| pod["status"]["containerStatuses"][0]["state"].clone();
     let pod = cluster.wait(
-        "the guest has ended or is refused",
+        "the guest has exited or is rejected",
         &format!("/api/v1/namespaces/default/pods/{name}"),
         |pod| {
             state(pod)["terminated"].is_object()
@@ -180,7 +180,7 @@ fn a_sub_path_that_leaves_its_volume_is_a_configuration_error() {
         marker_state(&cluster, "inside", "part")["terminated"]["exitCode"],
         0
     );
-    std::os::unix::fs::symlink("..", folder(&cluster).join("out")).unwrap();
+    std::os::unix::fs::symlink("..", directory(&cluster).join("out")).unwrap();
     let message = "subPath \"out\" is outside of its volume";
     let waiting = json!({"reason": "CreateContainerConfigError", "message": message});
     assert_eq!(marker_state(&cluster, "outside", "out")["waiting"], waiting);
@@ -199,10 +199,12 @@ fn claim_on(cluster: &Cluster, node: &str) -> PathBuf {
         "/api/v1/namespaces/default/pods/db",
         |pod| pod["spec"]["nodeName"] == node,
     );
-    cluster.wait("the folder is there", "/api/v1/persistentvolumes", |list| {
-        list["items"][0]["metadata"]["annotations"]["coracle.dev/folder"].is_string()
-    });
-    folder(cluster)
+    cluster.wait(
+        "the directory exists",
+        "/api/v1/persistentvolumes",
+        |list| list["items"][0]["metadata"]["annotations"]["coracle.dev/folder"].is_string(),
+    );
+    directory(cluster)
 }
 
 fn commands_name_the_claims_and_pods_that_they_put_at_risk() {
@@ -212,7 +214,7 @@ fn commands_name_the_claims_and_pods_that_they_put_at_risk() {
         &["--name", "third"],
     ]);
     let volume = format!("default/data ({})", claim_on(&first, "third").display());
-    third.tell("STOP");
+    third.send_signal("STOP");
     // A copy of a member's directory plays the survivor.
     first.signal("INT");
     let mut copy = std::process::Command::new("cp");
@@ -238,15 +240,15 @@ fn commands_name_the_claims_and_pods_that_they_put_at_risk() {
     let removed = first.coracle(&["members", "remove", "third"]);
     for warning in [
         "their pods cannot start:\n  default/data\n",
-        "Switch it off first:\n  default/db\n",
+        "Power it off first:\n  default/db\n",
     ] {
         assert!(
             removed.code == Some(0) && removed.stderr.contains(warning),
             "{removed:?}"
         );
     }
-    third.tell("CONT");
-    third.ended();
+    third.send_signal("CONT");
+    third.wait_for_exit();
     assert!(
         third
             .output()
@@ -270,7 +272,7 @@ fn commands_name_the_claims_and_pods_that_they_put_at_risk() {
     );
 }
 
-fn commands_that_end_volumes_in_memory_name_their_claims() {
+fn commands_that_destroy_in_memory_volumes_list_their_claims() {
     let cluster = Cluster::with(&Options {
         arguments: &["--members", "3"],
         memory: true,
@@ -342,7 +344,7 @@ fn postgresql_keeps_its_rows_over_a_kill_a_restart_a_drain_and_a_restore() {
     cluster.kubectl(&format!("uncordon {}", docker.node));
     add_row(&cluster);
 
-    let mut restored = Cluster::elsewhere();
+    let mut restored = Cluster::not_started();
     let backup = cluster.path("a.backup");
     cluster
         .coracle(&["snapshot", "save", backup.to_str().unwrap()])

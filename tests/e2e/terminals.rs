@@ -11,17 +11,17 @@ use crate::sessions::PROGRAM;
 use crate::tests;
 
 tests! {
-    a_pod_is_run_talked_to_and_ended_at_a_terminal: [Kubectl, Terminal],
-    a_pods_terminal_is_left_and_returned_to_and_ctrl_c_ends_its_program: [Kubectl, Terminal],
+    a_pod_runs_interactively_at_a_terminal: [Kubectl, Terminal],
+    a_pods_terminal_can_be_detached_and_reattached_and_ctrl_c_stops_it: [Kubectl, Terminal],
 }
 
 /// A user with kubectl at a terminal.
-struct Typist {
+struct TerminalUser {
     kubectl: Child,
     screen: PathBuf,
 }
 
-impl Typist {
+impl TerminalUser {
     fn new(cluster: &User, arguments: &str) -> Self {
         let screen = cluster.directory().join(format!(
             "screen-{}",
@@ -55,7 +55,7 @@ impl Typist {
     }
 
     #[track_caller]
-    fn sees(&self, words: &str) {
+    fn expect_text(&self, words: &str) {
         eventually("it is on the screen", || {
             let text =
                 String::from_utf8_lossy(&fs::read(&self.screen).unwrap_or_default()).into_owned();
@@ -67,17 +67,17 @@ impl Typist {
         });
     }
 
-    fn types(&mut self, keys: &str) {
+    fn type_keys(&mut self, keys: &str) {
         let keyboard = self.kubectl.stdin.as_mut().expect("it is piped");
         keyboard
             .write_all(keys.as_bytes())
             .and_then(|()| keyboard.flush())
-            .expect("the terminal takes it");
+            .expect("the terminal accepts the input");
     }
 
     #[track_caller]
     fn ends_with(mut self, code: i32) {
-        let status = eventually("kubectl ends", || {
+        let status = eventually("kubectl exits", || {
             self.kubectl
                 .try_wait()
                 .expect("a child can be waited for")
@@ -92,7 +92,7 @@ impl Typist {
     }
 }
 
-impl Drop for Typist {
+impl Drop for TerminalUser {
     fn drop(&mut self) {
         let _ = self.kubectl.kill();
         let _ = self.kubectl.wait();
@@ -105,16 +105,16 @@ fn cluster() -> Embedded {
     cluster
 }
 
-fn a_pod_is_run_talked_to_and_ended_at_a_terminal() {
+fn a_pod_runs_interactively_at_a_terminal() {
     let cluster = cluster();
-    let mut typist = Typist::new(
+    let mut typist = TerminalUser::new(
         &cluster,
         "run -it chat --image=example.com/program:1 --restart=Never --command -- cat",
     );
-    typist.sees("If you don't see a command prompt, try pressing enter.");
-    typist.types("helo\x7flo\r");
-    typist.sees("helo\x08 \x08lo\r\nhello\r\n");
-    typist.types("\x04");
+    typist.expect_text("If you don't see a command prompt, try pressing enter.");
+    typist.type_keys("helo\x7flo\r");
+    typist.expect_text("helo\x08 \x08lo\r\nhello\r\n");
+    typist.type_keys("\x04");
     typist.ends_with(0);
     let pod = cluster.get("/api/v1/namespaces/default/pods/chat");
     assert_eq!(
@@ -127,29 +127,29 @@ fn a_pod_is_run_talked_to_and_ended_at_a_terminal() {
     assert!(cluster.kubectl("logs chat").ends_with("lo\r\nhello\r\n"));
 }
 
-fn a_pods_terminal_is_left_and_returned_to_and_ctrl_c_ends_its_program() {
+fn a_pods_terminal_can_be_detached_and_reattached_and_ctrl_c_stops_it() {
     let cluster = cluster();
     cluster.kubectl(
         "run chat --stdin --tty --attach=false --image=example.com/program:1 --restart=Never --command -- cat",
     );
     cluster.kubectl("wait --for=condition=Ready pod/chat --timeout=60s");
-    let mut first = Typist::new(&cluster, "attach -it chat");
-    first.sees("If you don't see a command prompt, try pressing enter.");
-    first.types("one\r");
-    first.sees("one\r\none\r\n");
+    let mut first = TerminalUser::new(&cluster, "attach -it chat");
+    first.expect_text("If you don't see a command prompt, try pressing enter.");
+    first.type_keys("one\r");
+    first.expect_text("one\r\none\r\n");
     drop(first);
-    let mut second = Typist::new(&cluster, "attach -it pod/chat");
-    second.sees("If you don't see a command prompt, try pressing enter.");
-    let mut command = Typist::new(&cluster, "exec -it chat -- cat");
-    command.types("hi\r");
-    command.sees("hi\r\nhi\r\n");
-    command.types("\x03");
+    let mut second = TerminalUser::new(&cluster, "attach -it pod/chat");
+    second.expect_text("If you don't see a command prompt, try pressing enter.");
+    let mut command = TerminalUser::new(&cluster, "exec -it chat -- cat");
+    command.type_keys("hi\r");
+    command.expect_text("hi\r\nhi\r\n");
+    command.type_keys("\x03");
     command.ends_with(130);
-    second.types("two\r");
-    second.sees("two\r\ntwo\r\n");
-    second.types("\x03");
+    second.type_keys("two\r");
+    second.expect_text("two\r\ntwo\r\n");
+    second.type_keys("\x03");
     let pod = cluster.wait(
-        "its program has ended",
+        "its process has exited",
         "/api/v1/namespaces/default/pods/chat",
         |pod| pod["status"]["phase"] == "Failed",
     );

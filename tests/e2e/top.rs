@@ -9,8 +9,8 @@ tests! {
     a_resumed_watch_sees_the_leases_of_new_and_deleted_nodes: [Members(2)],
     any_member_serves_a_kubelets_metrics_of_any_node: [Kubectl, Members(3)],
     a_watch_on_any_member_sees_each_node_renew_its_lease: [Kubectl, Members(3)],
-    any_machine_tells_what_the_pods_and_nodes_of_all_use: [Kubectl, Members(3), Alone],
-    what_a_container_uses_is_told_like_what_webassembly_uses: [Kubectl, Docker, Alone],
+    any_machine_reports_the_usage_of_all_pods_and_nodes: [Kubectl, Members(3), Alone],
+    container_usage_is_reported_like_webassembly_usage: [Kubectl, Docker, Alone],
 }
 
 /// A program that does nothing but compute.
@@ -134,7 +134,7 @@ fn a_watch_on_any_member_sees_each_node_renew_its_lease() {
     }
 }
 
-fn any_machine_tells_what_the_pods_and_nodes_of_all_use() {
+fn any_machine_reports_the_usage_of_all_pods_and_nodes() {
     let members = three();
     members[1].import("spin:1", SPIN);
     let limits = json!({"limits": {"cpu": "300m", "memory": "32Mi"}});
@@ -148,7 +148,10 @@ fn any_machine_tells_what_the_pods_and_nodes_of_all_use() {
         assert!(memory <= 32, "it has one page: {memory} MiB");
         for node in ["first", "second", "third"] {
             let (cpu, memory) = eventually("the node is measured", || used(asked, "node", node));
-            assert!(cpu > 0 && memory > 0, "a node is the machine that it is on");
+            assert!(
+                cpu > 0 && memory > 0,
+                "a node reports the usage of its machine"
+            );
         }
     }
     let containers = members[0].kubectl("top pod spin --containers --no-headers");
@@ -163,7 +166,7 @@ fn any_machine_tells_what_the_pods_and_nodes_of_all_use() {
     );
 }
 
-fn what_a_container_uses_is_told_like_what_webassembly_uses() {
+fn container_usage_is_reported_like_webassembly_usage() {
     let docker = Docker::new();
     let arguments = [
         &["--name", &docker.node, "--docker", "/var/run/docker.sock"][..],

@@ -75,25 +75,25 @@ fn machines_of_two_versions_are_one_cluster_until_all_are_upgraded() {
             let lost: Vec<_> = answered.difference(&there).collect();
             assert!(
                 lost.is_empty(),
-                "of {} answered writes these are lost: {lost:?}",
+                "of {} acknowledged writes, these were lost: {lost:?}",
                 answered.len()
             );
         }
         if upgraded < 2 {
-            eventually("the new version says what it understands", || {
-                says(&members[0], upgraded, old + 1)
+            eventually("the new version reports its feature level", || {
+                reports_level(&members[0], upgraded, old + 1)
             });
             assert_eq!(
                 uses(&members[0]),
                 old,
-                "nothing new is used while an old version has to understand it"
+                "no new feature is used while an old version is a member"
             );
-            let told = members[2].coracle(&["members"]).ok();
+            let listing = members[2].coracle(&["members"]).ok();
             let line = format!(
                 "The cluster uses feature level {} only after these members are upgraded: ",
                 old + 1
             );
-            assert!(told.contains(&line), "{told}");
+            assert!(listing.contains(&line), "{listing}");
         }
     }
     members[0].wait("the Deployment is ready", DEPLOYMENT, ready);
@@ -106,7 +106,7 @@ fn machines_of_two_versions_are_one_cluster_until_all_are_upgraded() {
 
 fn three_of(earlier: &OsStr) -> [Cluster; 3] {
     let start = |name: &str, arguments: &[&str]| {
-        let mut member = Cluster::elsewhere();
+        let mut member = Cluster::not_started();
         let mut program = Command::new(earlier);
         program.env("HOME", member.directory());
         member.run_program(
@@ -143,7 +143,7 @@ fn the_data_directory_and_the_backup_of_each_release_start() {
         .iter()
         .flat_map(|release| [(release, false), (release, true)])
     {
-        let mut cluster = Cluster::elsewhere();
+        let mut cluster = Cluster::not_started();
         let mut tar = Command::new("tar");
         let archive = format!("{}/releases/{release}.tar.gz", env!("CARGO_MANIFEST_DIR"));
         tar.args([
@@ -185,11 +185,11 @@ fn the_data_directory_and_the_backup_of_each_release_start() {
             "kept"
         );
         eventually("the pod serves with its Secret", || {
-            let answer = cluster.read("service/web:3000/proxy/");
-            if answer.text.starts_with("Hello") {
+            let response = cluster.read("service/web:3000/proxy/");
+            if response.text.starts_with("Hello") {
                 Ok(())
             } else {
-                Err(answer)
+                Err(response)
             }
         });
         cluster.import("reader:1", &Guest::new().cat("note").wat());
@@ -207,7 +207,7 @@ fn the_data_directory_and_the_backup_of_each_release_start() {
 fn an_old_version_does_not_come_back(member: &mut Cluster, old: u64) {
     assert!(member.signal("INT").success(), "{}", member.output());
     start_as(member, old);
-    assert!(!member.ended().success());
+    assert!(!member.wait_for_exit().success());
     let line = format!(
         "the cluster is of feature level {}, and this version of Coracle knows {old}: start the member with a newer one",
         old + 1
@@ -230,7 +230,7 @@ fn uses(cluster: &User) -> u64 {
         .expect("a cluster has a feature level")
 }
 
-fn says(cluster: &User, member: usize, level: u64) -> Result<(), Value> {
+fn reports_level(cluster: &User, member: usize, level: u64) -> Result<(), Value> {
     let list = cluster.get(MEMBERS);
     if list["members"][member]["featureLevel"] == level {
         Ok(())

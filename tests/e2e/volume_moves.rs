@@ -11,7 +11,7 @@ use crate::tests;
 
 tests! {
     a_claim_moves_with_its_files_and_its_pod_follows: [Members(3)],
-    a_claim_moves_between_workers_and_a_full_member_and_ends_with_its_folder: [Members(3)],
+    a_claim_moves_between_workers_and_a_full_member_and_ends_with_its_directory: [Members(3)],
     a_move_that_loses_either_machine_loses_no_file: [Members(3)],
     a_backup_restores_one_claim_on_any_node_or_the_whole_cluster_with_its_files: [Members(3)],
     pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed: [],
@@ -50,13 +50,13 @@ fn fill(members: [Cluster; 3]) -> [Cluster; 3] {
     a.wait("the nodes are ready", "/api/v1/nodes", |list| {
         list.to_string().matches("KubeletReady").count() == 3
     });
-    a.import(IMAGE, &Guest::new().sleep(1000).for_ever().wat());
+    a.import(IMAGE, &Guest::new().sleep(1000).forever().wat());
     let labels = json!({"app": "db"});
     let spec = json!({"selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod_spec()}});
     let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"name": "db"}, "spec": spec});
     a.apply(&format!("---\n{CLAIM}\n---\n{set}"));
     until_runs(a, "c");
-    let top = folder(a);
+    let top = directory(a);
     fs::create_dir_all(top.join(deep())).unwrap();
     fs::write(top.join(deep()).join("large"), large()).unwrap();
     fs::write(top.join("note"), "monday").unwrap();
@@ -118,7 +118,7 @@ fn volume(cluster: &Cluster) -> Value {
     ))
 }
 
-fn folder(cluster: &Cluster) -> PathBuf {
+fn directory(cluster: &Cluster) -> PathBuf {
     volume(cluster)["metadata"]["annotations"]["coracle.dev/folder"]
         .as_str()
         .unwrap()
@@ -136,7 +136,7 @@ fn until_runs(cluster: &Cluster, node: &str) {
 
 fn a_claim_moves_with_its_files_and_its_pod_follows() {
     let [a, b, _c] = with_claim();
-    let old = folder(&a);
+    let old = directory(&a);
     a.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "bare"}, "spec": pod_spec()}).to_string());
     a.wait(
         "it has a node",
@@ -162,8 +162,8 @@ fn a_claim_moves_with_its_files_and_its_pod_follows() {
 
     a.coracle(&["volume", "move", "data", "--to", "b", "--force"])
         .ok();
-    assert!(folder(&a).starts_with(b.data_dir()) && !old.exists());
-    check_files(&folder(&a));
+    assert!(directory(&a).starts_with(b.data_dir()) && !old.exists());
+    check_files(&directory(&a));
     until_runs(&a, "b");
 
     let too_deep = format!(
@@ -173,7 +173,7 @@ fn a_claim_moves_with_its_files_and_its_pod_follows() {
     assert!(
         std::process::Command::new("sh")
             .args(["-c", &too_deep])
-            .current_dir(folder(&a))
+            .current_dir(directory(&a))
             .status()
             .unwrap()
             .success()
@@ -183,11 +183,11 @@ fn a_claim_moves_with_its_files_and_its_pod_follows() {
         failed.contains("stays on node b") && failed.contains("with paths of 3000 bytes"),
         "{failed}"
     );
-    check_files(&folder(&a));
+    check_files(&directory(&a));
     until_runs(&a, "b");
 }
 
-fn a_claim_moves_between_workers_and_a_full_member_and_ends_with_its_folder() {
+fn a_claim_moves_between_workers_and_a_full_member_and_ends_with_its_directory() {
     let a = Cluster::with(&Options {
         arguments: &["--name", "a"],
         ..Options::default()
@@ -195,13 +195,13 @@ fn a_claim_moves_between_workers_and_a_full_member_and_ends_with_its_folder() {
     let [b, c] = ["b", "c"].map(|name| crate::workers::worker(&a, name));
     let [a, b, c] = fill([a, b, c]);
     for (name, member) in [("b", &b), ("a", &a), ("c", &c)] {
-        let old = folder(&a);
+        let old = directory(&a);
         a.coracle(&["volume", "move", "data", "--to", name]).ok();
-        assert!(folder(&a).starts_with(member.data_dir()) && !old.exists());
-        check_files(&folder(&a));
+        assert!(directory(&a).starts_with(member.data_dir()) && !old.exists());
+        check_files(&directory(&a));
         until_runs(&a, name);
     }
-    let last = folder(&a);
+    let last = directory(&a);
     a.coracle(&["snapshot", "save", "a.backup"]).ok();
     a.delete("statefulset/db");
     a.delete("pvc/data");
@@ -214,7 +214,7 @@ fn a_claim_moves_between_workers_and_a_full_member_and_ends_with_its_folder() {
         "volume", "restore", "data", "--from", "a.backup", "--to", "b",
     ])
     .ok();
-    check_files(&folder(&a));
+    check_files(&directory(&a));
 }
 
 fn a_move_that_loses_either_machine_loses_no_file() {
@@ -223,20 +223,20 @@ fn a_move_that_loses_either_machine_loses_no_file() {
     // Write only the move request, as an interrupted command would.
     let order = |id: &str| {
         let order = json!({"id": id, "to": "b", "restores": false, "force": false});
-        eventually("the order is written", || {
+        eventually("the move is requested", || {
             let patch =
                 json!({"metadata": {"annotations": {"coracle.dev/move": order.to_string()}}});
-            let answer = a.request("PATCH", &format!("pv/{name}"), &patch);
-            if answer.code == 200 {
+            let response = a.request("PATCH", &format!("pv/{name}"), &patch);
+            if response.code == 200 {
                 Ok(())
             } else {
-                Err(answer)
+                Err(response)
             }
         });
     };
     let until_ended = || {
         a.wait(
-            "the order has ended",
+            "the move has finished",
             &format!("/api/v1/persistentvolumes/{name}"),
             |volume| {
                 let annotations = &volume["metadata"]["annotations"];
@@ -251,7 +251,7 @@ fn a_move_that_loses_either_machine_loses_no_file() {
     b.start(&[]);
 
     // The copy takes long enough to kill the member in the middle of it.
-    let old = folder(&a);
+    let old = directory(&a);
     fs::write(old.join("zeros"), vec![0; 256 << 20]).unwrap();
     let staged = b
         .data_dir()
@@ -279,10 +279,10 @@ fn a_move_that_loses_either_machine_loses_no_file() {
     assert_eq!(
         until_ended()["spec"]["csi"]["volumeAttributes"]["node"],
         "b",
-        "the restarted node goes on by itself"
+        "the restarted node resumes automatically"
     );
-    check_files(&folder(&a));
-    assert!(!old.exists() && fs::metadata(folder(&a).join("zeros")).unwrap().len() == 256 << 20);
+    check_files(&directory(&a));
+    assert!(!old.exists() && fs::metadata(directory(&a).join("zeros")).unwrap().len() == 256 << 20);
     until_runs(&a, "b");
 }
 
@@ -310,10 +310,10 @@ fn a_backup_restores_one_claim_on_any_node_or_the_whole_cluster_with_its_files()
             .contains("ends early")
     );
 
-    fs::write(folder(&a).join("note"), "tuesday").unwrap();
+    fs::write(directory(&a).join("note"), "tuesday").unwrap();
     a.coracle(&["volume", "restore", "data", "--from", "a.backup"])
         .ok();
-    check_files(&folder(&a));
+    check_files(&directory(&a));
     let notes = fs::read_dir(c.data_dir().join("volumes")).unwrap();
     let mut notes =
         notes.filter_map(|entry| fs::read_to_string(entry.unwrap().path().join("note")).ok());
@@ -348,8 +348,8 @@ fn a_backup_restores_one_claim_on_any_node_or_the_whole_cluster_with_its_files()
         "volume", "restore", "data", "--from", "a.backup", "--to", "b",
     ])
     .ok();
-    assert!(folder(&a).starts_with(b.data_dir()));
-    check_files(&folder(&a));
+    assert!(directory(&a).starts_with(b.data_dir()));
+    check_files(&directory(&a));
 
     a.delete("statefulset/db");
     a.delete("pods?gracePeriodSeconds=0");
@@ -358,9 +358,9 @@ fn a_backup_restores_one_claim_on_any_node_or_the_whole_cluster_with_its_files()
         "volume", "restore", "data", "--from", "a.backup", "--to", "a",
     ])
     .ok();
-    check_files(&folder(&a));
+    check_files(&directory(&a));
 
-    let mut new = Cluster::elsewhere();
+    let mut new = Cluster::not_started();
     a.coracle(&[
         "snapshot",
         "restore",
@@ -371,8 +371,8 @@ fn a_backup_restores_one_claim_on_any_node_or_the_whole_cluster_with_its_files()
     .ok();
     new.start(&["--name", "new", "--listen", &format!("{}:0", new.ip())]);
     until_runs(&new, "new");
-    assert!(folder(&new).starts_with(new.data_dir()));
-    check_files(&folder(&new));
+    assert!(directory(&new).starts_with(new.data_dir()));
+    check_files(&directory(&new));
 }
 
 fn pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed() {
@@ -380,7 +380,7 @@ fn pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed() {
         arguments: &["--name", "c"],
         ..Options::default()
     });
-    cluster.import(IMAGE, &Guest::new().exit_if_there("note", 0).exit(1).wat());
+    cluster.import(IMAGE, &Guest::new().exit_if_exists("note", 0).exit(1).wat());
     cluster.wait("the node is ready", "/api/v1/nodes", |list| {
         list.to_string().contains("KubeletReady")
     });
@@ -394,7 +394,7 @@ fn pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed() {
                 && volume["metadata"]["annotations"]["coracle.dev/folder"].is_string()
         },
     );
-    fs::write(folder(&cluster).join("note"), "monday").unwrap();
+    fs::write(directory(&cluster).join("note"), "monday").unwrap();
     cluster.coracle(&["snapshot", "save", "a.backup"]).ok();
     cluster.delete("pvc/data");
     cluster.wait("the volume is gone", "/api/v1/persistentvolumes", |list| {
@@ -423,7 +423,7 @@ fn pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed() {
     let failed = restore().fails();
     assert!(failed.contains("its pods wait"), "{failed}");
     for (name, _) in pods {
-        eventually("the pod says what it waits for", || {
+        eventually("the pod reports what it is waiting for", || {
             let events = cluster.events(&format!("involvedObject.name={name}"));
             if events.contains("waits for `coracle volume restore`") {
                 Ok(())
@@ -433,23 +433,23 @@ fn pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed() {
         });
     }
     for subject in ["pvc/data", "pod/scheduled", "pod/placed"] {
-        let why = cluster.coracle(&["why", subject]).ok();
+        let explanation = cluster.coracle(&["why", subject]).ok();
         assert!(
-            why.contains("coracle volume restore data --from BACKUP --to c"),
-            "{why}"
+            explanation.contains("coracle volume restore data --from BACKUP --to c"),
+            "{explanation}"
         );
     }
 
     fs::remove_file(obstacle).unwrap();
     restore().ok();
     for (name, _) in pods {
-        let has_ended = |pod: &Value| {
+        let has_exited = |pod: &Value| {
             pod["status"]["phase"] == "Succeeded" || pod["status"]["phase"] == "Failed"
         };
         let pod = cluster.wait(
-            "the pod has ended",
+            "the pod has terminated",
             &format!("/api/v1/namespaces/default/pods/{name}"),
-            has_ended,
+            has_exited,
         );
         assert_eq!(
             pod["status"]["phase"], "Succeeded",

@@ -3,11 +3,11 @@
 
 use std::process::Command;
 
-use crate::harness::{Cluster, Docker, Engine, Hosts, Ran, eventually, program};
+use crate::harness::{Cluster, CommandOutput, Docker, Engine, Hosts, eventually, program};
 use crate::tests;
 
 tests! {
-    without_the_privilege_a_helper_leads_containers_to_services_and_goes_with_its_process: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Program("setpriv")],
+    without_root_a_helper_routes_containers_to_services_and_exits_with_its_process: [Kubectl, Docker, OwnDocker, Namespaces, Program("nft"), Program("setpriv")],
 }
 
 const APPLICATION: &str = "
@@ -45,11 +45,11 @@ fn unprivileged(cluster: &Cluster) -> Command {
     command
 }
 
-fn without_the_privilege_a_helper_leads_containers_to_services_and_goes_with_its_process() {
+fn without_root_a_helper_routes_containers_to_services_and_exits_with_its_process() {
     let hosts = Hosts::new(1);
     let engine = Engine::new(Some(hosts.name(0)));
     let docker = Docker::at(&engine.host());
-    let mut cluster = Cluster::elsewhere();
+    let mut cluster = Cluster::not_started();
     let up = [
         "up",
         "--name",
@@ -101,7 +101,7 @@ fn without_the_privilege_a_helper_leads_containers_to_services_and_goes_with_its
     assert_eq!(helpers().lines().count(), 1);
 
     let is_clean = || {
-        let tables: Ran = hosts.exec(0, &["nft", "list", "tables"]);
+        let tables: CommandOutput = hosts.exec(0, &["nft", "list", "tables"]);
         let routes = hosts.exec(0, &["ip", "route", "show", "table", "main"]);
         let is_clean = !tables.stdout.contains("coracle")
             && !routes.stdout.contains("dev lo")
@@ -115,12 +115,12 @@ fn without_the_privilege_a_helper_leads_containers_to_services_and_goes_with_its
     assert!(is_clean().is_err());
     cluster.signal("KILL");
     eventually(
-        "nothing of the host's network is left behind a killed process",
+        "a killed process leaves no host network state behind",
         is_clean,
     );
 
     cluster.run_program(hosts.on(0, &unprivileged(&cluster)), &up);
-    eventually("the helper is there again", || {
+    eventually("the helper has restarted", || {
         if is_clean().is_err() {
             Ok(())
         } else {
@@ -128,5 +128,5 @@ fn without_the_privilege_a_helper_leads_containers_to_services_and_goes_with_its
         }
     });
     assert!(cluster.signal("INT").success());
-    eventually("nothing is left behind one that ends in order", is_clean);
+    eventually("a graceful shutdown leaves nothing behind", is_clean);
 }

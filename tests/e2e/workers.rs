@@ -9,12 +9,12 @@ use crate::harness::{
     Cluster, Guest, Http, Options, Token, eventually, http_get, machines, program, test_guest,
     unique,
 };
+use crate::revocation::{join_error, token_of};
 use crate::tests;
-use crate::theft::{refusal_of_join, token_of};
 
 tests! {
     a_pod_on_a_worker_has_its_objects_the_api_services_policies_and_keys: [Kubectl, WasmTargets, Members(3)],
-    a_worker_carries_on_through_lost_members_new_keys_and_its_own_restart: [Members(3)],
+    a_worker_survives_lost_members_new_keys_and_its_own_restart: [Members(3)],
     the_disk_of_a_worker_has_only_the_secrets_of_its_pods_and_opens_nothing_after_the_removal: [Members(3)],
     a_worker_refuses_what_needs_a_full_member: [Kubectl, Members(3)],
     a_removed_worker_cannot_join_again_with_its_token: [Members(2)],
@@ -86,7 +86,7 @@ fn run(member: &Cluster, node: &str, image: &str, words: &str) -> String {
         &name,
         &json!({"nodeName": node, "restartPolicy": "Never", "containers": containers}),
     );
-    member.wait("the pod ends", &format!("{PODS}/{name}"), |pod| {
+    member.wait("the pod terminates", &format!("{PODS}/{name}"), |pod| {
         pod["status"]["phase"] == "Succeeded"
     });
     eventually("its log is read", || {
@@ -116,7 +116,7 @@ fn start_operator(member: &Cluster) {
             .cat("token")
             .print(" end\n")
             .sleep(300)
-            .for_ever()
+            .forever()
             .wat(),
     );
     let containers =
@@ -131,16 +131,16 @@ fn start_operator(member: &Cluster) {
 fn valid_token(member: &Cluster) -> String {
     eventually("the pod has a valid token", || {
         let token = token_of(member, "operator").map_err(|ran| format!("{ran:?}"))?;
-        let answer = Http::new(&member.kubeconfig(), Token::Other(&token)).send(
+        let response = Http::new(&member.kubeconfig(), Token::Other(&token)).send(
             "GET",
             SECRET,
             "",
             Vec::new(),
         )?;
-        if answer.code == 200 {
+        if response.code == 200 {
             Ok(token)
         } else {
-            Err(answer.text)
+            Err(response.text)
         }
     })
 }
@@ -162,7 +162,7 @@ fn a_pod_on_a_worker_has_its_objects_the_api_services_policies_and_keys() {
             .cat("day")
             .print("\n")
             .sleep(300)
-            .for_ever()
+            .forever()
             .wat(),
     );
     let spec = json!({"nodeName": "shed", "automountServiceAccountToken": false,
@@ -195,13 +195,13 @@ fn a_pod_on_a_worker_has_its_objects_the_api_services_policies_and_keys() {
         run(&desk, "desk", "keys", "stock increment n 1"),
         "increment n 1 Ok(3)\n"
     );
-    let answer = run(
+    let response = run(
         &desk,
         "shed",
         "caller",
         &format!("https://kubernetes.default{SECRET}"),
     );
-    assert!(answer.starts_with("200"), "{answer}");
+    assert!(response.starts_with("200"), "{response}");
 
     for (node, port) in [("desk", "30080"), ("barn", "30081")] {
         desk.apply(&WEB.replace("NODE", node).replace("PORT", port));
@@ -238,7 +238,7 @@ fn a_pod_on_a_worker_has_its_objects_the_api_services_policies_and_keys() {
     });
 
     let idle = Guest::new()
-        .exit_if_there("started", 7)
+        .exit_if_exists("started", 7)
         .write("started", "")
         .sleep(600_000);
     desk.import("idle:1", &idle.wat());
@@ -258,7 +258,7 @@ fn a_pod_on_a_worker_has_its_objects_the_api_services_policies_and_keys() {
     desk.delete("pod/idle?gracePeriodSeconds=1");
 }
 
-fn a_worker_carries_on_through_lost_members_new_keys_and_its_own_restart() {
+fn a_worker_survives_lost_members_new_keys_and_its_own_restart() {
     let mut members = crate::machines::three();
     let mut shed = worker(&members[0], "shed");
     start_operator(&members[0]);
@@ -338,7 +338,7 @@ fn the_disk_of_a_worker_has_only_the_secrets_of_its_pods_and_opens_nothing_after
         "the thief reads the Secret of the pod"
     );
     let token = |machine: &Cluster| {
-        fs::read_to_string(machine.data_dir().join("admin.token")).expect("it is there")
+        fs::read_to_string(machine.data_dir().join("admin.token")).expect("it exists")
     };
     let keys: Vec<&str> = full
         .split("BEGIN PRIVATE KEY")
@@ -392,7 +392,7 @@ fn the_disk_of_a_worker_has_only_the_secrets_of_its_pods_and_opens_nothing_after
 fn a_worker_refuses_what_needs_a_full_member() {
     let desk = desk();
     let token = worker_token(&desk);
-    assert!(refusal_of_join(&desk, &token).contains("it admits only workers"));
+    assert!(join_error(&desk, &token).contains("it admits only workers"));
     let mut shed = desk.joined(&token, &["--name", "shed", "--worker"]);
     let until_role = |role| {
         eventually("the list has the role", || {
@@ -403,7 +403,7 @@ fn a_worker_refuses_what_needs_a_full_member() {
     };
     until_role("worker");
     assert!(desk.kubectl("get node shed").contains(" worker ") && !shed.kubeconfig().exists());
-    for (command, why) in [
+    for (command, reason) in [
         ("promote shed", "cannot vote"),
         ("transfer-leader shed", "cannot vote"),
         ("remove desk", "last member"),
@@ -416,7 +416,7 @@ fn a_worker_refuses_what_needs_a_full_member() {
                     .collect::<Vec<_>>(),
             )
             .fails();
-        assert!(refusal.contains(why), "{refusal}");
+        assert!(refusal.contains(reason), "{refusal}");
     }
     assert!(
         desk.coracle(&["kubeconfig", "--server", "shed"])
@@ -445,7 +445,7 @@ fn a_worker_refuses_what_needs_a_full_member() {
         );
     }
     shed.coracle(&["down", "--data-dir", "data"]).ok();
-    assert!(shed.ended().success());
+    assert!(shed.wait_for_exit().success());
     until_role("down");
     shed.coracle(&["keys", "rotate", "--data-dir", "data"]).ok();
     shed.start(&[]);
@@ -455,7 +455,7 @@ fn a_worker_refuses_what_needs_a_full_member() {
         shed.output()
     );
     desk.coracle(&["members", "remove", "shed"]).ok();
-    assert!(!shed.ended().success());
+    assert!(!shed.wait_for_exit().success());
 }
 
 fn a_removed_worker_cannot_join_again_with_its_token() {
@@ -469,11 +469,11 @@ fn a_removed_worker_cannot_join_again_with_its_token() {
     let arguments = ["--name", "shed", "--worker", "--nodes", "0"];
     let mut shed = desk.joined(&token, &arguments);
     let removed = desk.coracle(&["members", "remove", "shed"]);
-    assert!(!shed.ended().success());
+    assert!(!shed.wait_for_exit().success());
 
     // With an empty directory the machine has a new key, so only the token distinguishes it from a
     // stranger.
-    let mut again = Cluster::elsewhere();
+    let mut again = Cluster::not_started();
     let address = desk.address();
     let listen = format!("{}:0", again.ip());
     let join = [

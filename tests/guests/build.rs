@@ -87,6 +87,6 @@ fn source(metadata: &str, name: &str) -> PathBuf {
     let path = path.split_once('"').expect("a text ends").0;
     Path::new(path)
         .parent()
-        .expect("a manifest is in a folder")
+        .expect("a manifest is in a directory")
         .to_owned()
 }

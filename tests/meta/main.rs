@@ -3,10 +3,10 @@
 
 mod cycles;
 mod documents;
+mod layers;
 mod metadata;
 mod openapi;
 mod sources;
 mod targets;
 mod tidy;
 mod unsupported;
-mod walls;

@@ -33,7 +33,7 @@ fn every_dependency_comes_from_the_registry() {
 }
 
 #[test]
-fn no_dependency_is_one_that_was_decided_against() {
+fn no_dependency_is_banned() {
     for package in Metadata::read().packages.values() {
         assert!(
             !BANNED.contains(&package.name.as_str()),

@@ -16,8 +16,8 @@ const NO_RUST: &[&str] = &["console", "ignore", "json", "rust,ignore", "text", "
 /// Returns the sources of a target: every file below a library's root, or just the root file of a
 /// binary.
 fn sources(target: &Target) -> Vec<PathBuf> {
-    fn walk(folder: &Path, found: &mut Vec<PathBuf>) {
-        for entry in std::fs::read_dir(folder).expect("a folder can be read") {
+    fn walk(directory: &Path, found: &mut Vec<PathBuf>) {
+        for entry in std::fs::read_dir(directory).expect("a directory can be read") {
             let path = entry.expect("an entry can be read").path();
             if path.is_dir() {
                 walk(&path, found);
@@ -31,7 +31,7 @@ fn sources(target: &Target) -> Vec<PathBuf> {
     }
     let mut found = Vec::new();
     walk(
-        target.root.parent().expect("a file is in a folder"),
+        target.root.parent().expect("a file is in a directory"),
         &mut found,
     );
     found
@@ -75,7 +75,7 @@ fn every_dependency_is_used() {
 }
 
 #[test]
-fn what_is_built_without_tests_has_none() {
+fn targets_built_without_tests_have_none() {
     let metadata = Metadata::read();
     let targets = metadata.members().flat_map(|package| &package.targets);
     for target in

@@ -16,7 +16,7 @@ const FACADE_LINES_MAX: usize = 8_000;
 pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("the tests are a folder of the repository")
+        .expect("the tests are a directory of the repository")
 }
 
 /// Reads a file of the repository.
@@ -26,8 +26,8 @@ pub(crate) fn read(path: &str) -> String {
 
 /// Lists the files with this extension relative to the root, excluding build output.
 pub(crate) fn files(extension: &str) -> Vec<String> {
-    fn walk(folder: &Path, extension: &str, found: &mut Vec<PathBuf>) {
-        for entry in std::fs::read_dir(folder).expect("a folder can be read") {
+    fn walk(directory: &Path, extension: &str, found: &mut Vec<PathBuf>) {
+        for entry in std::fs::read_dir(directory).expect("a directory can be read") {
             let path = entry.expect("an entry can be read").path();
             let name = path
                 .file_name()
@@ -86,7 +86,7 @@ fn check_absent(paths: &[String], words: &[&str], why: &str) {
 }
 
 #[test]
-fn every_module_says_what_it_is() {
+fn every_module_has_a_doc_comment() {
     for path in files("rs")
         .iter()
         .filter(|path| !path.ends_with("tests.rs"))
@@ -137,7 +137,7 @@ fn the_facade_stays_small() {
 }
 
 #[test]
-fn a_module_lies_beside_its_folder() {
+fn no_module_uses_mod_rs() {
     for path in files("rs") {
         assert!(
             !path.ends_with("/mod.rs"),
@@ -147,12 +147,42 @@ fn a_module_lies_beside_its_folder() {
 }
 
 #[test]
-fn nothing_is_left_to_do_in_a_macro() {
+fn no_todo_macros_remain() {
     check_absent(
         &sources(),
         &["todo!(", "unimplemented!(", "dbg!("],
         "what is not there answers with an error",
     );
+}
+
+/// The code of the crates, without their tests.
+fn production_code() -> impl Iterator<Item = (String, String)> {
+    let is_production = |path: &String| path.starts_with("crates/") && !is_test(path);
+    sources().into_iter().filter(is_production).map(|path| {
+        let mut code = read(&path);
+        code.truncate(code.find("#[cfg(test)]\nmod tests").unwrap_or(code.len()));
+        (path, code)
+    })
+}
+
+#[test]
+fn errors_are_types_instead_of_strings() {
+    // This module is test support, and its errors are the messages of failed tests.
+    let is_exempt = |path: &str| path.starts_with("crates/disk/src/faults/");
+    for (path, code) in production_code().filter(|(path, _)| !is_exempt(path)) {
+        for line in code.lines() {
+            let returns_string = line.contains("-> Result<")
+                && [", String> {", ", String>;"]
+                    .iter()
+                    .any(|end| line.ends_with(end));
+            assert!(!returns_string, "{path}: {line}");
+        }
+    }
+}
+
+#[test]
+fn no_code_handles_poisoned_locks() {
+    check_absent(&sources(), &["PoisonError"], "use parking_lot");
 }
 
 #[test]
@@ -201,7 +231,7 @@ fn no_test_sleeps_in_real_time() {
 /// The files outside the `disk` crate that sync or rename files themselves, each with its reason.
 const OWN_WRITES: &[(&str, &str)] = &[
     ("crates/server/src/audit.rs", "rotates a log"),
-    ("crates/node-driver/src/volumes.rs", "syncs new folders"),
+    ("crates/node-driver/src/volumes.rs", "syncs new directories"),
     (
         "crates/images/src/registry/layer.rs",
         "learns of a full disk before it reads a download",
@@ -225,7 +255,7 @@ const OWN_WRITES: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn lasting_files_are_replaced_through_the_crate_that_is_tested_under_power_cuts() {
+fn durable_files_are_replaced_through_the_disk_crate() {
     let is_checked = |path: &String| {
         path.starts_with("crates/") && !path.starts_with("crates/disk/") && !is_test(path)
     };
@@ -253,7 +283,7 @@ fn lasting_files_are_replaced_through_the_crate_that_is_tested_under_power_cuts(
 }
 
 #[test]
-fn nothing_is_got_by_name() {
+fn accessors_have_no_get_prefix() {
     let own: Vec<String> = sources()
         .into_iter()
         .filter(|path| !path.contains("/sockets/wasi3/"))
@@ -266,7 +296,7 @@ fn nothing_is_got_by_name() {
 }
 
 #[test]
-fn no_file_names_a_place_on_somebodys_machine() {
+fn no_file_contains_a_machine_specific_path() {
     let mut paths = sources();
     for extension in ["md", "toml", "yaml", "json", "tsv", "txt", "wit"] {
         paths.extend(files(extension));
@@ -274,7 +304,7 @@ fn no_file_names_a_place_on_somebodys_machine() {
     check_absent(
         &paths,
         &["/root/", "/Users/", "C:\\"],
-        "paths are relative to the repository or to the user's folders",
+        "paths are relative to the repository or to the user's directories",
     );
 }
 
@@ -286,7 +316,7 @@ fn every_crate_takes_the_lints_of_the_workspace() {
     let is_member = |path: &String| {
         !["/guests/", "/programs/", "/fuzz/", "/shop/rules/"]
             .iter()
-            .any(|folder| path.contains(folder))
+            .any(|directory| path.contains(directory))
     };
     let members = files("toml")
         .into_iter()

@@ -4,7 +4,7 @@ use coracle_api::{Method, Request, UserInfo};
 use coracle_sim::{Script, TestCluster};
 use serde_json::{Value, json};
 
-use crate::storage::{apply, claim, delete, field, merge, says};
+use crate::storage::{apply, assert_has_event, claim, delete, field, merge};
 use crate::{hours, mins, ready_pods, secs};
 
 fn cluster(lines: &str) -> TestCluster {
@@ -62,7 +62,7 @@ fn evictions_follow_the_budget_as_it_changes() {
 }
 
 #[test]
-fn the_only_replica_stays_while_it_is_unready_unless_the_policy_lets_it_go() {
+fn the_only_replica_stays_while_unready_unless_the_policy_allows_eviction() {
     let mut c =
         cluster("deployment/web image=slow probe=1\npdb/b spec.selector={} spec.maxUnavailable=1");
     assert_eq!(
@@ -189,7 +189,7 @@ fn scopes_choose_the_pods_and_a_finished_pod_gives_its_share_back() {
 }
 
 #[test]
-fn a_replica_set_stops_at_the_quota_and_a_false_status_is_put_right() {
+fn a_replica_set_stops_at_the_quota_and_a_false_status_is_corrected() {
     let mut c = cluster(r#"quota/q spec.hard={"pods":20,"services.nodeports":0}"#);
     apply(&mut c, "rs/web replicas=40");
     assert_eq!(c.list("pods").len(), 20);
@@ -228,5 +228,5 @@ fn an_autoscaler_reaches_its_minimum_before_it_has_a_metric() {
     ));
     assert_eq!(ready_pods(&c), 3);
     c.advance(mins(1));
-    says(&c, "hpa/h", "FailedGetResourceMetric x1");
+    assert_has_event(&c, "hpa/h", "FailedGetResourceMetric x1");
 }

@@ -74,7 +74,7 @@ fn taking(c: &mut TestCluster, priority: u32, widgets: u32) -> Value {
 }
 
 #[test]
-fn a_resource_in_the_capacity_of_a_node_is_allocatable_until_it_goes() {
+fn a_resource_in_the_capacity_of_a_node_is_allocatable_until_it_is_removed() {
     let mut c = cluster();
     for amount in [json!("4"), json!("2"), Value::Null] {
         patch(
@@ -121,7 +121,7 @@ fn preemption_takes_only_the_pods_that_it_needs_and_each_of_them_once() {
 }
 
 #[test]
-fn a_pod_that_a_critical_pod_preempts_keeps_the_reason_after_its_end() {
+fn a_pod_that_a_critical_pod_preempts_keeps_the_reason_after_it_terminates() {
     let mut c = cluster();
     patch(
         &mut c,
@@ -199,7 +199,7 @@ fn the_scheduler_and_the_node_agree_on_the_host_ports_that_a_pod_takes() {
 }
 
 #[test]
-fn running_pods_that_own_each_other_go_when_one_is_deleted_in_the_foreground() {
+fn running_pods_that_own_each_other_are_collected_after_a_foreground_deletion() {
     let mut c = cluster();
     let circle = [("a", "c"), ("b", "a"), ("c", "b")];
     for (name, _) in circle {

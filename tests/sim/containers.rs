@@ -44,7 +44,7 @@ fn a_failing_container_backs_off_exponentially() {
     );
     c.check("pod/trap events", expect![[r#"
         Normal Scheduled x1 Successfully assigned default/trap to node-1
-        Warning BackOff x5 Back-off restarting failed container c in pod trap_default(UID); what it printed when it first failed: coracle logs trap -c c --instance first
+        Warning BackOff x5 Back-off restarting failed container c in pod trap_default(UID); for the logs of its first failure: coracle logs trap -c c --instance first
         Normal Created x7 Container created
         Normal Pulled x17 Container image "trap" already present on machine
         Normal Started x7 Container started
@@ -71,7 +71,7 @@ fn a_container_that_ran_for_ten_minutes_starts_over() {
 }
 
 #[test]
-fn an_image_that_cannot_be_had_is_tried_again_ever_later() {
+fn a_failing_image_pull_is_retried_with_backoff() {
     let mut c = cluster();
     c.apply("pod/web image=nowhere");
     c.advance(mins(12));
@@ -144,7 +144,7 @@ fn fixing_the_config_map_and_restarting_the_rollout_heals_a_crash_loop() {
 }
 
 #[test]
-fn a_container_that_does_not_end_when_asked_is_killed_when_its_grace_is_over() {
+fn a_container_that_ignores_the_stop_is_killed_after_its_grace_period() {
     let mut c = cluster();
     c.script(
         "stubborn",
@@ -169,7 +169,7 @@ fn a_container_that_does_not_end_when_asked_is_killed_when_its_grace_is_over() {
 }
 
 #[test]
-fn a_pod_that_may_not_restart_ends_as_it_ended() {
+fn a_pod_that_may_not_restart_keeps_its_final_state() {
     let mut c = cluster();
     c.script("done", Script::exits(secs(3), 0));
     c.apply(

@@ -6,7 +6,7 @@ use expect_test::expect;
 use crate::{ready_pods, secs};
 
 #[test]
-fn a_member_that_starts_again_changes_nothing_that_runs() {
+fn a_member_restart_changes_nothing_that_runs() {
     let mut c = TestCluster::members(1).nodes(1).seed(1).build();
     c.apply("deployment/web replicas=3 image=v1");
     c.run_until_converged();
@@ -19,7 +19,7 @@ fn a_member_that_starts_again_changes_nothing_that_runs() {
 }
 
 #[test]
-fn a_rollout_goes_on_where_it_was_when_the_member_died() {
+fn a_rollout_resumes_after_the_member_crashes() {
     let mut c = TestCluster::members(1).nodes(2).seed(1).build();
     c.apply("deployment/web replicas=4 image=v1");
     c.run_until_converged();
@@ -43,7 +43,7 @@ fn a_rollout_goes_on_where_it_was_when_the_member_died() {
 }
 
 #[test]
-fn snapshots_stand_for_the_log_before_them() {
+fn snapshots_replace_the_log_before_them() {
     let mut c = TestCluster::members(1)
         .nodes(1)
         .seed(1)

@@ -20,7 +20,7 @@ fn counts(c: &TestCluster) -> (usize, usize, usize) {
 }
 
 #[test]
-fn a_deployment_deleted_in_the_background_goes_first_and_its_dependents_follow() {
+fn background_deletion_removes_a_deployment_before_its_dependents() {
     let mut c = cluster();
     c.delete("deployment/web", Propagation::Background);
     assert_eq!(counts(&c).0, 0, "it is gone at once");
@@ -29,7 +29,7 @@ fn a_deployment_deleted_in_the_background_goes_first_and_its_dependents_follow()
 }
 
 #[test]
-fn a_deployment_deleted_in_the_foreground_goes_after_its_dependents() {
+fn foreground_deletion_removes_a_deployment_after_its_dependents() {
     let mut c = cluster();
     c.delete("deployment/web", Propagation::Foreground);
     c.run_until(|c| {
@@ -65,7 +65,7 @@ fn the_dependents_of_an_orphaning_deletion_stay_and_are_adopted_again() {
 }
 
 #[test]
-fn a_namespace_goes_with_everything_in_it() {
+fn deleting_a_namespace_deletes_everything_in_it() {
     let mut c = cluster();
     c.apply(
         "namespace/shop
@@ -98,7 +98,7 @@ fn a_namespace_goes_with_everything_in_it() {
 }
 
 #[test]
-fn dependents_of_what_never_was_are_collected() {
+fn dependents_of_a_nonexistent_owner_are_collected() {
     let mut c = cluster();
     c.apply(
         "apiVersion: v1

@@ -63,7 +63,7 @@ fn each_pod_is_counted_once_wherever_the_member_dies() {
 }
 
 #[test]
-fn a_failed_job_goes_with_its_pods_after_its_time_to_live() {
+fn a_failed_job_is_deleted_with_its_pods_after_its_ttl() {
     let spec = json!({
         "completionMode": "Indexed", "completions": 2, "parallelism": 2, "backoffLimitPerIndex": 1, "ttlSecondsAfterFinished": 5,
     });
@@ -177,7 +177,7 @@ fn a_job_adopts_its_orphaned_pod_and_releases_one_without_its_labels() {
 }
 
 #[test]
-fn a_clients_condition_stays_and_a_time_to_live_of_zero_still_shows_the_end() {
+fn a_clients_condition_stays_and_a_ttl_of_zero_still_shows_the_final_status() {
     let mut c = job(1, 0, json!({"ttlSecondsAfterFinished": 0}));
     let request = Request::new(
         Method::Patch,

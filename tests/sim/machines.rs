@@ -34,7 +34,7 @@ fn expect_pods_on(c: &mut TestCluster, nodes: &[&str]) {
 }
 
 #[test]
-fn a_worker_goes_on_with_another_member_and_gets_only_the_secrets_of_its_pods() {
+fn a_worker_fails_over_to_another_member_and_gets_only_the_secrets_of_its_pods() {
     let (mut c, worker) = cluster_with_a_worker();
     let first = c.upstream_of(worker).unwrap();
     c.cut_machines(worker, first);

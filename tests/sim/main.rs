@@ -6,7 +6,7 @@ mod budgets;
 mod conformance;
 mod containers;
 mod crashes;
-mod definitions;
+mod crds;
 mod deletion;
 mod determinism;
 mod jobs;

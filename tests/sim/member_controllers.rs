@@ -15,7 +15,7 @@ fn the_node_of_a_removed_member_is_deleted_although_all_members_crash_after_the_
     c.apply("node/member-4");
     c.run_until_members_agree();
 
-    c.ask(MemberId(1), leaving, Wants::Removed);
+    c.request_role(MemberId(1), leaving, Wants::Removed);
     c.run_until(|c| c.wanted(leaving) == Some(Wants::Removed));
     let running = c.running_members();
     for member in &running {

@@ -1,7 +1,7 @@
 //! The guarantees of a multi-member cluster, even when some members are down.
 
 use coracle_sim::Side::{All, One};
-use coracle_sim::{Class, MemberId, Outcome, Role, TestCluster, Wants, Weather, Who};
+use coracle_sim::{Class, MemberId, NetworkConditions, Outcome, Role, TestCluster, Wants, Who};
 
 use crate::{ready_pods, secs};
 
@@ -69,7 +69,7 @@ fn a_member_without_the_majority_answers_no_read() {
 }
 
 #[test]
-fn any_member_may_die_and_writes_go_on() {
+fn any_member_may_die_and_writes_continue() {
     let mut c = TestCluster::members(3).seed(3).build();
     for (value, member) in (1..).zip(c.member_ids()) {
         c.crash(member);
@@ -168,7 +168,7 @@ fn the_third_member_makes_voters_of_the_second_and_itself() {
 }
 
 #[test]
-fn a_removed_member_is_out_and_the_rest_goes_on() {
+fn a_removed_member_leaves_and_the_rest_continue() {
     let mut c = TestCluster::members(3).seed(7).build();
     let gone = c.who(Who::Follower);
     c.want(gone, Wants::Removed);
@@ -182,7 +182,7 @@ fn a_removed_member_is_out_and_the_rest_goes_on() {
 }
 
 #[test]
-fn a_learner_that_is_removed_while_it_is_away_hears_of_it_when_it_is_back() {
+fn a_learner_that_is_removed_while_down_finds_out_when_it_returns() {
     let mut c = TestCluster::members(3).seed(7).build();
     let gone = c.join(Wants::Auto);
     c.advance(secs(10));
@@ -198,16 +198,16 @@ fn a_learner_that_is_removed_while_it_is_away_hears_of_it_when_it_is_back() {
 }
 
 #[test]
-fn the_lead_is_handed_over_on_request() {
+fn leadership_is_transferred_on_request() {
     let mut c = TestCluster::members(3).seed(8).build();
-    let heir = c.who(Who::Follower);
-    c.transfer_lead(heir);
-    c.run_until(|c| c.leader_of(One(heir)).is_some());
+    let successor = c.who(Who::Follower);
+    c.transfer_lead(successor);
+    c.run_until(|c| c.leader_of(One(successor)).is_some());
     put(&mut c, "a", 1);
 }
 
 #[test]
-fn a_leader_that_stood_still_acknowledges_nothing_that_is_lost() {
+fn a_paused_leader_acknowledges_nothing_that_is_lost() {
     let mut c = TestCluster::members(3).seed(9).build();
     put(&mut c, "a", 1);
     let old = c.who(Who::Leader);
@@ -247,7 +247,7 @@ fn a_leader_whose_disk_hangs_is_replaced_and_refuses_what_it_cannot_write() {
 }
 
 #[test]
-fn a_leader_whose_clock_jumps_gives_up_its_lead() {
+fn a_leader_whose_clock_jumps_steps_down() {
     let mut c = TestCluster::members(3).seed(10).build();
     let old = c.who(Who::Leader);
     c.set_clock(old, secs(3600));
@@ -258,9 +258,9 @@ fn a_leader_whose_clock_jumps_gives_up_its_lead() {
 }
 
 #[test]
-fn messages_that_are_lost_doubled_and_late_cost_time_only() {
+fn lost_duplicated_and_delayed_messages_only_cost_time() {
     let mut c = TestCluster::members(3).seed(11).build();
-    c.weather(Weather {
+    c.set_network(NetworkConditions {
         loss: 100,
         duplicates: 200,
         delay: std::time::Duration::from_millis(40),
@@ -273,13 +273,13 @@ fn messages_that_are_lost_doubled_and_late_cost_time_only() {
         c.via(MemberId(1 + (value + 1) % 3)).read("a");
     }
     assert!(acknowledged > 20, "{acknowledged} of 40 were acknowledged");
-    c.weather(Weather::default());
+    c.set_network(NetworkConditions::default());
     c.run_until_members_agree();
     c.history().check_linearizable();
 }
 
 #[test]
-fn pods_go_on_when_the_member_of_their_node_dies() {
+fn pods_keep_running_when_the_member_of_their_node_dies() {
     let mut c = TestCluster::members(3).nodes(3).seed(12).build();
     c.apply("deployment/web replicas=3 image=v1");
     c.run_until(|c| ready_pods(c) == 3);
@@ -299,7 +299,7 @@ fn pods_go_on_when_the_member_of_their_node_dies() {
 fn equal_seeds_give_equal_runs_with_several_members() {
     let run = |seed| {
         let mut c = TestCluster::members(3).nodes(1).seed(seed).build();
-        c.weather(Weather {
+        c.set_network(NetworkConditions {
             loss: 20,
             duplicates: 20,
             delay: std::time::Duration::from_millis(10),

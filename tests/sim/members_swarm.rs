@@ -38,13 +38,13 @@ fn run(seeds: &[u64]) -> Totals {
                         report.operations >= swarm::OPERATIONS && report.faults >= swarm::FAULTS,
                         "{report}"
                     );
-                    let mut totals = totals.lock().expect("no run has failed");
+                    let mut totals = totals.lock().unwrap();
                     *totals = totals.plus(&report.totals);
                 }
             });
         }
     });
-    totals.into_inner().expect("no run has failed")
+    totals.into_inner().unwrap()
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn a_replica_set_may_grow_by_a_change_that_left_the_window_at_once() {
 
 #[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
-fn a_member_may_be_removed_before_it_has_heard_anything() {
+fn a_member_may_be_removed_before_it_has_received_anything() {
     run(&[7659]);
 }
 

@@ -10,7 +10,7 @@ use coracle_sim::swarm::Plan;
 /// Every mutation, with the first seed that exposes it.
 const CAUGHT: [(Mutation, u64); 31] = [
     (Mutation::SkippedFsync, 1),
-    (Mutation::WordBeforeFsync, 6),
+    (Mutation::AckBeforeFsync, 6),
     (Mutation::AnswerBeforeCommit, 1),
     (Mutation::AppliedTwice, 1),
     (Mutation::StaleRead, 1),
@@ -61,7 +61,7 @@ fn failure(seed: u64, mutation: Mutation) -> Option<String> {
 #[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 #[expect(clippy::print_stdout, reason = "a seed that moved is to be recorded")]
-fn whatever_is_deliberately_wrong_is_found_by_its_seed() {
+fn every_mutation_is_caught_by_its_seed() {
     for mutation in Mutation::ALL {
         let (_, recorded) = CAUGHT
             .iter()

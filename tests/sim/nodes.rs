@@ -110,7 +110,7 @@ fn a_pod_deleted_while_its_node_is_cut_off_is_stopped_when_it_is_back() {
 }
 
 #[test]
-fn an_agent_that_starts_again_takes_over_its_containers() {
+fn a_restarted_agent_adopts_its_containers() {
     let mut c = TestCluster::members(1).nodes(1).seed(1).build();
     c.apply("pod/web image=v1");
     c.advance(secs(10));
@@ -131,7 +131,7 @@ fn an_agent_that_starts_again_takes_over_its_containers() {
 }
 
 #[test]
-fn a_node_that_starts_again_starts_its_containers_again_and_counts_it() {
+fn a_restarted_node_restarts_its_containers_and_counts_it() {
     let mut c = TestCluster::members(1).nodes(1).seed(1).build();
     c.apply("pod/web image=v1");
     c.advance(secs(10));

@@ -6,7 +6,7 @@ use expect_test::expect;
 use crate::{mins, ready_pods, secs};
 
 #[test]
-fn a_pod_that_fits_nowhere_says_why_and_is_placed_as_soon_as_there_is_room() {
+fn an_unschedulable_pod_reports_why_and_is_scheduled_as_soon_as_there_is_room() {
     let mut c = TestCluster::members(1).nodes(2).seed(1).build();
     c.apply(
         "pod/a image=v1 cpu=3

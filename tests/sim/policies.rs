@@ -104,7 +104,7 @@ fn a_namespace_with_a_protected_object_loses_the_others_and_has_a_condition() {
 }
 
 #[test]
-fn a_pod_whose_binding_is_refused_says_so_and_is_bound_later() {
+fn a_pod_whose_binding_is_refused_reports_it_and_is_bound_later() {
     let mut c = refusing("CREATE", "", "pods/binding");
     c.apply("pod/keep");
     c.run_until(|c| {

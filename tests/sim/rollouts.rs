@@ -27,7 +27,7 @@ fn active_pods(c: &TestCluster) -> usize {
 }
 
 #[test]
-fn a_deployment_rolls_and_keeps_its_bounds_at_every_step() {
+fn a_deployment_rolls_within_its_limits_at_every_step() {
     for seed in 1..=5 {
         let mut c = cluster(seed);
         c.apply("deployment/web replicas=4 maxSurge=1 maxUnavailable=1 image=v1 probe=1");
@@ -72,7 +72,7 @@ fn rolled(mut c: TestCluster, script: Script, min_ready: u64) -> (usize, usize) 
         "deployment/web replicas=3 maxSurge=1 maxUnavailable=0 minReadySeconds={min_ready} image=v1"
     ));
     c.run_until_converged();
-    c.begin_promises();
+    c.begin_rollout_checks();
     c.apply("deployment/web image=bad");
     c.advance(mins(30));
     let of_image = |image: &str| {
@@ -85,7 +85,7 @@ fn rolled(mut c: TestCluster, script: Script, min_ready: u64) -> (usize, usize) 
 }
 
 #[test]
-fn a_rollout_to_containers_that_crash_or_flap_leaves_the_copies_that_work() {
+fn a_rollout_to_containers_that_crash_or_flap_keeps_the_working_replicas() {
     let crashes = || Script::exits(Duration::from_millis(20), 1);
     let flaps = || Script::exits(secs(5), 1);
     // No status update shows the moment at which such a container restarts.
@@ -110,7 +110,7 @@ fn a_rollout_to_containers_that_crash_or_flap_leaves_the_copies_that_work() {
 }
 
 #[test]
-fn a_node_that_calls_containers_ready_as_soon_as_they_start_is_found_by_the_promise_of_a_rollout() {
+fn the_rollout_invariant_catches_a_node_that_reports_readiness_too_early() {
     let wrong = TestCluster::members(1)
         .nodes(2)
         .seed(1)
@@ -123,13 +123,13 @@ fn a_node_that_calls_containers_ready_as_soon_as_they_start_is_found_by_the_prom
         .downcast::<String>()
         .unwrap();
     assert!(
-        failure.contains("rollout bounds: Deployment web has 3 pods, 2 of them available"),
+        failure.contains("rollout limits: Deployment web has 3 pods, 2 of them available"),
         "{failure}"
     );
 }
 
 #[test]
-fn a_rollout_to_an_image_that_cannot_be_had_stops_and_leaves_the_old_pods_serving() {
+fn a_rollout_to_an_unavailable_image_stalls_and_leaves_the_old_pods_serving() {
     let mut c = cluster(1);
     c.script("broken", Script::pull_error("no such image"));
     c.apply("deployment/web replicas=4 image=v1");
@@ -210,7 +210,7 @@ fn a_pod_counts_as_available_only_after_its_minimum_of_ready_seconds() {
 }
 
 #[test]
-fn scaling_down_and_up_again_ends_at_what_was_asked_last() {
+fn scaling_down_and_up_again_converges_on_the_last_count() {
     let mut c = cluster(1);
     c.apply("deployment/web replicas=6 image=v1");
     c.run_until_converged();

@@ -39,11 +39,11 @@ pub(crate) fn field(c: &TestCluster, object: &str, pointer: &str) -> Value {
 }
 
 #[track_caller]
-pub(crate) fn says(c: &TestCluster, object: &str, sentence: &str) {
+pub(crate) fn assert_has_event(c: &TestCluster, object: &str, sentence: &str) {
     let events = c.show(&format!("{object} events"));
     assert!(
         events.contains(sentence),
-        "{object} does not say {sentence:?}:\n{events}"
+        "{object} has no Event with {sentence:?}:\n{events}"
     );
 }
 
@@ -70,7 +70,7 @@ fn pod(name: &str, claim: &str, more: &str) -> String {
 fn a_claim_gets_a_volume_with_its_first_pod_grows_and_takes_the_volume_along() {
     let mut c = cluster();
     apply(&mut c, &claim("data", ""));
-    says(&c, "pvc/data", "WaitForFirstConsumer x1");
+    assert_has_event(&c, "pvc/data", "WaitForFirstConsumer x1");
     c.apply(&pod("db", "data", ""));
     c.run_until_within(secs(2), |c| ready_pods(c) == 1);
     assert!(
@@ -90,7 +90,7 @@ fn a_claim_gets_a_volume_with_its_first_pod_grows_and_takes_the_volume_along() {
 }
 
 #[test]
-fn replicas_that_keep_apart_get_one_volume_each_wherever_the_member_dies() {
+fn anti_affine_replicas_get_one_volume_each_wherever_the_member_dies() {
     let term = json!({"labelSelector": {}, "topologyKey": "kubernetes.io/hostname"});
     let apart = format!(
         "spec.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution=[{term}]"
@@ -115,7 +115,7 @@ fn replicas_that_keep_apart_get_one_volume_each_wherever_the_member_dies() {
 }
 
 #[test]
-fn a_pod_waits_for_the_node_of_its_volume_and_says_so() {
+fn a_pod_waits_for_the_node_of_its_volume_and_reports_it() {
     let mut c = cluster();
     apply(
         &mut c,
@@ -129,7 +129,7 @@ fn a_pod_waits_for_the_node_of_its_volume_and_says_so() {
     c.advance(mins(1));
     apply(&mut c, &pod("second", "data", ""));
     for pod in ["pod/first", "pod/second"] {
-        says(
+        assert_has_event(
             &c,
             pod,
             &format!("the volume of claim \"data\" is on node {node:?}, which is not ready"),
@@ -142,7 +142,7 @@ fn a_pod_waits_for_the_node_of_its_volume_and_says_so() {
 }
 
 #[test]
-fn events_say_why_a_claim_and_its_pod_wait() {
+fn events_explain_why_a_claim_and_its_pod_wait() {
     let mut c = cluster();
     c.apply("sc/cloud provisioner=disk.example.com volumeBindingMode=WaitForFirstConsumer");
     for (name, more, of_claim, of_pod) in [
@@ -167,11 +167,11 @@ fn events_say_why_a_claim_and_its_pod_wait() {
     ] {
         c.apply(&[claim(name, more), pod(name, name, "")].concat());
         c.advance(secs(10));
-        says(&c, &format!("pvc/{name}"), of_claim);
-        says(&c, &format!("pod/{name}"), of_pod);
+        assert_has_event(&c, &format!("pvc/{name}"), of_claim);
+        assert_has_event(&c, &format!("pod/{name}"), of_pod);
     }
     apply(&mut c, &pod("d", "late", ""));
-    says(&c, "pod/d", "persistentvolumeclaim \"late\" not found");
+    assert_has_event(&c, "pod/d", "persistentvolumeclaim \"late\" not found");
     assert!(
         c.list("pods")
             .iter()
@@ -271,7 +271,7 @@ fn a_pod_goes_to_an_existing_volume_and_only_its_node_may_read_that() {
         ]
         .concat(),
     );
-    says(
+    assert_has_event(
         &c,
         "pod/db",
         "2 node(s) didn't find available persistent volumes to bind",
@@ -298,7 +298,7 @@ fn a_pod_goes_to_an_existing_volume_and_only_its_node_may_read_that() {
 fn a_pod_with_a_node_starts_once_its_claim_is_bound() {
     let mut c = cluster();
     apply(&mut c, &pod("db", "data", "nodeName=node-2"));
-    says(&c, "pod/db", "FailedMount");
+    assert_has_event(&c, "pod/db", "FailedMount");
     let topology = json!([{"matchLabelExpressions": [{"key": "kubernetes.io/hostname", "values": ["node-2"]}]}]);
     c.apply(&format!(
         "sc/now provisioner=local.coracle.dev allowedTopologies={topology}"
@@ -323,7 +323,7 @@ fn a_claim_for_one_pod_serves_the_second_after_the_first() {
         ]
         .concat(),
     );
-    says(&c, "pod/b", "pod \"a\" uses it");
+    assert_has_event(&c, "pod/b", "pod \"a\" uses it");
     delete(&mut c, "pod/a");
     assert_eq!(field(&c, "pod/b", "/status/phase"), "Running");
 }
@@ -341,7 +341,7 @@ fn an_ephemeral_volume_lives_with_its_pod_and_never_takes_another_claim() {
             claim("b-v", "")
         ),
     );
-    says(&c, "pod/b", "was not created for this pod");
+    assert_has_event(&c, "pod/b", "was not created for this pod");
     assert_eq!((ready_pods(&c), c.list("pv").len()), (1, 1));
     delete(&mut c, "pod/a");
     assert_eq!((c.list("pvc").len(), c.list("pv").len()), (1, 0));

@@ -245,7 +245,7 @@ fn a_deleted_replication_controller_takes_the_pods_that_have_no_second_owner() {
 }
 
 #[test]
-fn running_pods_that_own_each_other_in_a_circle_all_go() {
+fn running_pods_in_an_ownership_cycle_are_all_deleted() {
     let mut c = cluster(1, "pod/a \n pod/b \n pod/c");
     for (pod, owner) in [("a", "b"), ("b", "c"), ("c", "a")] {
         let uid = at(&c, &format!("pod/{owner}"), "/metadata/uid");

@@ -23,7 +23,7 @@ use crate::{Report, Target};
 /// The environment variable that names the directory with the real binaries.
 const REAL: &str = "KUBEBUILDER_ASSETS";
 const ROUNDS: usize = 7;
-const PATIENCE: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 /// The intervals between health checks: a short one that shows the actual startup time, and the one
 /// that envtest uses.
 const PAUSES: [(&str, Duration); 2] = [
@@ -38,7 +38,7 @@ const PAUSES: [(&str, Duration); 2] = [
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
     let real = std::env::var_os(REAL).map(PathBuf::from);
     let real = real.with_context(|| {
-        format!("set {REAL} to the absolute path of a folder with etcd and kube-apiserver")
+        format!("set {REAL} to the absolute path of a directory with etcd and kube-apiserver")
     })?;
     let own = tempfile::tempdir()?;
     program::output(
@@ -74,13 +74,13 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
 }
 
 async fn start(assets: &Path, pause: Duration) -> anyhow::Result<Duration> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = rcgen::CertificateParams::new(["127.0.0.1".into()])?
         .self_signed(&key)?
         .pem();
-    std::fs::write(folder.path().join("apiserver.crt"), &certificate)?;
-    std::fs::write(folder.path().join("apiserver.key"), key.serialize_pem())?;
+    std::fs::write(directory.path().join("apiserver.crt"), &certificate)?;
+    std::fs::write(directory.path().join("apiserver.key"), key.serialize_pem())?;
     let store = free_address()?;
     let peers = free_address()?;
     let address = free_address()?;
@@ -93,7 +93,7 @@ async fn start(assets: &Path, pause: Duration) -> anyhow::Result<Duration> {
         let mut command = command();
         command
             .args(flags.split(' '))
-            .current_dir(folder.path())
+            .current_dir(directory.path())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
         anyhow::Ok(Process(command.spawn()?))
@@ -138,8 +138,8 @@ async fn until_healthy(
 ) -> anyhow::Result<()> {
     let began = Instant::now();
     while !is_ready().await {
-        ensure!(process.0.try_wait()?.is_none(), "it has ended");
-        ensure!(began.elapsed() < PATIENCE, "it does not become healthy");
+        ensure!(process.0.try_wait()?.is_none(), "it has exited");
+        ensure!(began.elapsed() < TIMEOUT, "it does not become healthy");
         tokio::time::sleep(pause).await;
     }
     Ok(())
@@ -151,6 +151,6 @@ async fn is_healthy(etcd: SocketAddr) -> std::io::Result<bool> {
     stream
         .write_all(b"GET /health HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
         .await?;
-    tokio::time::timeout(PATIENCE, stream.read_exact(&mut head)).await??;
+    tokio::time::timeout(TIMEOUT, stream.read_exact(&mut head)).await??;
     Ok(&head == b"HTTP/1.1 200")
 }

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use crate::load::Etcd;
 use crate::members::free_address;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The etcd members, which are killed on drop.
 pub(crate) struct Peer {
@@ -61,7 +61,7 @@ pub(crate) async fn three(directory: &Path) -> anyhow::Result<Peer> {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
-            .context("etcd cannot be started; Debian has it in etcd-server")?;
+            .context("cannot start etcd (Debian: etcd-server)")?;
         members.push(child);
     }
     let mut peer = Peer {
@@ -70,7 +70,7 @@ pub(crate) async fn three(directory: &Path) -> anyhow::Result<Peer> {
             address: addresses[0].0,
         },
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         for (clients, _) in &addresses {
             if let Ok(status) = status(*clients).await

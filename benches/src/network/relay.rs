@@ -2,7 +2,7 @@
 //! flight.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -69,14 +69,14 @@ impl Relay {
                 let account = Arc::clone(&noted);
                 let asks = Arc::clone(&waits);
                 tokio::spawn(pass(from_client, to_engine, move || {
-                    if !std::mem::replace(&mut *lock(&asks), true) {
-                        lock(&account).asked();
+                    if !std::mem::replace(&mut *asks.lock().unwrap(), true) {
+                        account.lock().unwrap().asked();
                     }
                 }));
                 let account = Arc::clone(&noted);
                 tokio::spawn(pass(from_engine, to_client, move || {
-                    if std::mem::take(&mut *lock(&waits)) {
-                        lock(&account).answered();
+                    if std::mem::take(&mut *waits.lock().unwrap()) {
+                        account.lock().unwrap().answered();
                     }
                 }));
             }
@@ -90,7 +90,7 @@ impl Relay {
 
     /// Returns the Engine's busy time and request count since the previous call.
     pub(crate) fn take_busy_time(&self) -> (Duration, u64) {
-        let mut account = lock(&self.account);
+        let mut account = self.account.lock().unwrap();
         let running = account
             .since
             .map_or(Duration::ZERO, |since| since.elapsed());
@@ -100,10 +100,6 @@ impl Relay {
             std::mem::take(&mut account.requests),
         )
     }
-}
-
-fn lock<T>(shared: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Copies bytes, and calls `came` after each read.

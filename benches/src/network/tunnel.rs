@@ -36,7 +36,7 @@ const PORT: u16 = 9000;
 const NODE_PORT: u16 = 30_081;
 const TRANSFER: u64 = 1 << 30;
 const ROUNDS: usize = 3;
-const PATIENCE: Duration = Duration::from_mins(5);
+const TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Each link's rate in `tc` syntax, and its display name.
 const LINKS: [(&str, &str); 2] = [("1gbit", "1 Gbit/s"), ("10gbit", "10 Gbit/s")];
@@ -58,10 +58,7 @@ pub fn send() -> anyhow::Result<()> {
 }
 
 /// The client's entry point.
-#[expect(
-    clippy::print_stdout,
-    reason = "its answer to the process that started it"
-)]
+#[expect(clippy::print_stdout, reason = "the reply to the parent process")]
 pub fn read(arguments: &[String]) -> anyhow::Result<()> {
     let from = arguments
         .first()
@@ -144,7 +141,7 @@ fn run(program: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let output = Command::new(program)
         .args(arguments)
         .output()
-        .with_context(|| format!("{program} cannot be started; Debian has it in iproute2"))?;
+        .with_context(|| format!("cannot start {program} (Debian: iproute2)"))?;
     ensure!(
         output.status.success(),
         "{program} {}: {}",
@@ -224,7 +221,7 @@ async fn over(
     let here = Member::start(
         &directory.join("here"),
         at(HERE)?,
-        Some(there.door().await?),
+        Some(there.join_credentials().await?),
         &second,
     )?;
     let result = async {
@@ -266,14 +263,14 @@ async fn over(
 
 async fn on_one_machine(report: &mut Report, directory: &Path) -> anyhow::Result<()> {
     let members = joined(&directory.join("tunnel"), &extras()).await?;
-    let result = beside_haproxy(report, &members[0].api(), directory).await;
+    let result = versus_haproxy(report, &members[0].api(), directory).await;
     let node = members[1].name.clone();
     drop(members);
     remove(&[&format!("label=coracle.dev/node={node}")])?;
     result
 }
 
-async fn beside_haproxy(report: &mut Report, api: &Api, directory: &Path) -> anyhow::Result<()> {
+async fn versus_haproxy(report: &mut Report, api: &Api, directory: &Path) -> anyhow::Result<()> {
     let direct = SocketAddr::new(source(api).await?, PORT);
     let mut ways = vec![direct, SocketAddr::from((Ipv4Addr::LOCALHOST, NODE_PORT))];
     let peers = haproxies(directory, direct);
@@ -303,7 +300,7 @@ async fn beside_haproxy(report: &mut Report, api: &Api, directory: &Path) -> any
     }
     // The tunnel runs three connections and a cipher on cores that the direct route has to itself.
     report.figure(
-        "  the tunnel beside the direct way",
+        "  the tunnel beside the direct route",
         rates[1] / rates[0],
         "",
         Target::AtLeast(0.5),
@@ -340,10 +337,10 @@ fn haproxies(directory: &Path, to: SocketAddr) -> anyhow::Result<([Proxy; 2], So
 
 /// Builds the sender's image.
 fn image() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
+    let directory = tempfile::tempdir()?;
     let copy = |from: &Path, to: &str| {
-        let to = folder.path().join(to.trim_start_matches('/'));
-        std::fs::create_dir_all(to.parent().context("it is in a folder")?)?;
+        let to = directory.path().join(to.trim_start_matches('/'));
+        std::fs::create_dir_all(to.parent().context("it is in a directory")?)?;
         std::fs::copy(from, to).with_context(|| format!("cannot copy {}", from.display()))
     };
     let program = std::env::current_exe()?;
@@ -359,7 +356,7 @@ fn image() -> anyhow::Result<()> {
     {
         copy(Path::new(library), library)?;
     }
-    import(folder.path(), IMAGE)
+    import(directory.path(), IMAGE)
 }
 
 /// Starts the sender in a pod with a node port, and returns the pod's address.
@@ -386,10 +383,10 @@ fn mebibytes(times: Vec<Duration>) -> f64 {
 }
 
 async fn read_all(from: SocketAddr) -> anyhow::Result<Duration> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let mut buffer = vec![0; 256 << 10];
     loop {
-        ensure!(Instant::now() < deadline, "nobody sends from {from}");
+        ensure!(Instant::now() < deadline, "no connection from {from}");
         let Ok(mut stream) = TcpStream::connect(from).await else {
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;

@@ -9,7 +9,7 @@ use coracle::api::{Method, Request, UserInfo};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::{Value, json};
 
-use super::fleet::{PATIENCE, cpu, until_quiet};
+use super::fleet::{TIMEOUT, cpu, until_quiet};
 use super::{GROUP_MAX, Size, progress};
 use crate::objects::{PODS, create_pods, get, pod, post, send, until_count};
 use crate::scheduling::{RESTED, SITE, make_node};
@@ -45,7 +45,7 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
     send(cluster, post(PODS, pod(pods - 1, &Value::Null))).await?;
     let last = format!("pod-{:05}", pods - 1);
     cluster
-        .wait_for(&format!("pod/{last}"), "PodScheduled=False", PATIENCE)
+        .wait_for(&format!("pod/{last}"), "PodScheduled=False", TIMEOUT)
         .await?;
     progress(&format!("{pods} pods wait"));
     tokio::time::sleep(RESTED).await;
@@ -63,10 +63,10 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
     .await?;
     while send(cluster, get(&format!("{PODS}/{last}"))).await?.value()["spec"]["nodeName"].is_null()
     {
-        ensure!(began.elapsed() < PATIENCE, "the last pod is not bound");
+        ensure!(began.elapsed() < TIMEOUT, "the last pod is not bound");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    until_count(cluster, PODS, ("fieldSelector", "spec.nodeName="), 0).await?;
+    until_count(cluster, PODS, Some("spec.nodeName="), 0).await?;
     let rate = pods as f64 / began.elapsed().as_secs_f64();
     report.figure(
         &format!("{pods} waiting pods bound to {nodes} nodes"),
@@ -75,7 +75,7 @@ pub(super) async fn measure(report: &mut Report, Size { nodes, pods }: Size) -> 
         Target::AtLeast(3000.0),
     );
     report.time(
-        "  processor time for each",
+        "  CPU time for each",
         cpu()?.saturating_sub(before).div_f64(pods as f64),
         Target::None,
     );

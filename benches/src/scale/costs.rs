@@ -23,7 +23,7 @@ pub(super) async fn fake(report: &mut Report, Size { nodes, pods }: Size) -> any
     let without_pods = resident()?;
     let each = cost(&mut fleet, pods, cpu).await?.div_f64(pods as f64);
     report.time(
-        &format!("processor time for each pod of a Deployment of {pods}, until Ready"),
+        &format!("CPU time for each pod of a Deployment of {pods}, until Ready"),
         each,
         Target::AtMost(1.0),
     );
@@ -106,7 +106,7 @@ pub(super) async fn growth(report: &mut Report, Size { nodes, pods }: Size) -> a
         figures.sort_by(f64::total_cmp);
         figures[STEPS / 2]
     };
-    let what = format!("processor time for {step} pods on {nodes} nodes, at the beginning");
+    let what = format!("CPU time for {step} pods on {nodes} nodes, at the beginning");
     report.figure(
         &what,
         median(|(first, _)| first.as_secs_f64() * 1e3),

@@ -16,9 +16,9 @@ pub(super) const IMAGE: &str = "example.com/app:1";
 pub(super) const NAME: &str = "fleet";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/fleet/deployments";
 /// How long the bench waits without any progress.
-pub(super) const PATIENCE: Duration = Duration::from_mins(2);
-const LOOK: Duration = Duration::from_millis(100);
-const TELL: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_mins(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct Fleet {
     pub(super) api: Api,
@@ -41,7 +41,7 @@ impl Fleet {
         let began = Instant::now();
         let cluster = builder
             .listen(([127, 0, 0, 1], 0).into())
-            .start_timeout(PATIENCE)
+            .start_timeout(TIMEOUT)
             .start()
             .await?;
         until_quiet().await?;
@@ -83,7 +83,7 @@ impl Fleet {
     /// Waits until the Deployment reports all pods as Ready.
     pub(super) async fn until_ready(&self) -> anyhow::Result<()> {
         let began = Instant::now();
-        let mut told = began;
+        let mut last_report = began;
         let mut advanced = began;
         let mut most = 0;
         let mut connection = self.api.connect().await?;
@@ -99,14 +99,14 @@ impl Fleet {
                 }
             }
             ensure!(
-                advanced.elapsed() < PATIENCE,
+                advanced.elapsed() < TIMEOUT,
                 "only {most} of {} pods become Ready",
                 self.pods
             );
-            if told.elapsed() >= TELL {
-                told = Instant::now();
+            if last_report.elapsed() >= REPORT_INTERVAL {
+                last_report = Instant::now();
                 let used = format!(
-                    "this process: {:.0} MB, {:.1?} of processor time",
+                    "this process: {:.0} MB, {:.1?} of CPU time",
                     resident()? / 1e6,
                     cpu()?
                 );
@@ -116,7 +116,7 @@ impl Fleet {
                     began.elapsed()
                 ));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -7,7 +7,7 @@ use coracle::Cluster;
 use coracle_api::cluster::fake_node;
 use serde_json::{Value, json};
 
-use super::fleet::{Fleet, NAME, PATIENCE, load, resident, until_quiet};
+use super::fleet::{Fleet, NAME, TIMEOUT, load, resident, until_quiet};
 use super::{Size, progress};
 use crate::client::{self, Reads, Version, Work};
 use crate::lists::TABLE;
@@ -64,7 +64,7 @@ async fn answers(report: &mut Report, cluster: &Cluster, probes: usize) -> anyho
         let began = Instant::now();
         send(cluster, post(PODS, pod(number, &Value::Null))).await?;
         cluster
-            .wait_for(&format!("pod/pod-{number:05}"), "PodScheduled", PATIENCE)
+            .wait_for(&format!("pod/pod-{number:05}"), "PodScheduled", TIMEOUT)
             .await?;
         times.push(began.elapsed());
     }
@@ -108,8 +108,11 @@ async fn death(report: &mut Report, cluster: &Cluster, fleet: &Fleet) -> anyhow:
     // The store has an index of this field. The Deployment reports the loss of the pods during the
     // toleration.
     let selector = format!("spec.nodeName={node},metadata.namespace!=default");
-    while count(cluster, ALL_PODS, ("fieldSelector", &selector)).await? > 0 {
-        ensure!(began.elapsed() < PATIENCE, "the pods of {node} do not go");
+    while count(cluster, ALL_PODS, Some(&selector)).await? > 0 {
+        ensure!(
+            began.elapsed() < TIMEOUT,
+            "the pods of {node} were not deleted"
+        );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     fleet.until_ready().await?;

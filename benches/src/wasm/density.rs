@@ -24,9 +24,9 @@ const IDLE: Duration = Duration::from_secs(20);
 const MEMORY_RELEASE: Duration = Duration::from_secs(5);
 /// The number of requests in flight.
 const CONCURRENCY: usize = 32;
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for a Deployment.
-const PATIENCE: Duration = Duration::from_mins(3);
+const TIMEOUT: Duration = Duration::from_mins(3);
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 const SLEEPS_IMAGE: &str = "example.com/sleeps:1";
 const HELLO_IMAGE: &str = "example.com/hello:1";
@@ -218,7 +218,7 @@ async fn scale(api: &Api, name: &str, replicas: usize) -> anyhow::Result<()> {
 }
 
 async fn until_ready(api: &Api, name: &str, replicas: usize) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let found = api
             .json("GET", &format!("{DEPLOYMENTS}/{name}"), &Value::Null)
@@ -228,12 +228,12 @@ async fn until_ready(api: &Api, name: &str, replicas: usize) -> anyhow::Result<(
             return Ok(());
         }
         if Instant::now() > deadline {
-            let why = not_ready(api, name).await?;
+            let reason = not_ready(api, name).await?;
             bail!(
-                "{ready} of {replicas} pods of {name} are Ready after {PATIENCE:?}; of one that is not: {why}"
+                "{ready} of {replicas} pods of {name} are Ready after {TIMEOUT:?}; of one that is not: {reason}"
             );
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -257,7 +257,7 @@ async fn not_ready(api: &Api, name: &str) -> anyhow::Result<Value> {
 
 /// Waits until a Deployment has no pods, not even terminating ones.
 async fn until_gone(api: &Api, name: &str) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let path = format!("/api/v1/namespaces/default/pods?labelSelector=app%3D{name}");
     loop {
         let pods = api.json("GET", &path, &Value::Null).await?;
@@ -268,7 +268,10 @@ async fn until_gone(api: &Api, name: &str) -> anyhow::Result<()> {
         {
             return Ok(());
         }
-        ensure!(Instant::now() < deadline, "the pods of {name} do not go");
-        tokio::time::sleep(LOOK).await;
+        ensure!(
+            Instant::now() < deadline,
+            "the pods of {name} were not deleted"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

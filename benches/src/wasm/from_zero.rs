@@ -70,7 +70,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     }
     let slowest = times.iter().copied().max().unwrap_or_default();
     report.time(
-        "first answer of a stopped Deployment, three members: median",
+        "first response of a stopped Deployment, three members: median",
         median(times),
         Target::AtMost(20.0),
     );
@@ -87,11 +87,11 @@ async fn call(port: u16) -> anyhow::Result<()> {
     stream
         .write_all(b"GET / HTTP/1.1\r\nHost: hello\r\nConnection: close\r\n\r\n")
         .await?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).await?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
     ensure!(
-        answer.starts_with("HTTP/1.1 200"),
-        "the first answer is {answer:?}"
+        response.starts_with("HTTP/1.1 200"),
+        "the first response is {response:?}"
     );
     Ok(())
 }

@@ -28,7 +28,7 @@ const TIMES_AS_LONG: f64 = 2.0;
 const AGAIN: [Duration; 2] = [Duration::from_secs(1), Duration::from_millis(100)];
 /// The client's real-time priority. Any value works, because no other thread has one.
 const FIRST: &str = "1";
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
 /// The harmless control case, which measures only the cost of creating pods so often.
@@ -147,9 +147,9 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
                 Program::Built(name, arguments) => (image(name), arguments),
             };
             let pod = pod(&format!("hostile-{number}-{index}"), &image, arguments);
-            crowd.spawn(again_and_again(api.clone(), pod, again));
+            crowd.spawn(repeatedly(api.clone(), pod, again));
         }
-        until_pods(&api, "GET", |pods| pods.iter().any(has_begun)).await?;
+        until_pods(&api, "GET", |pods| pods.iter().any(has_started)).await?;
         let beside = client(door)
             .await
             .with_context(|| format!("beside guests that {what}"))?;
@@ -167,7 +167,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         report.figure("    beside the idle node", times, "", target);
         ensure!(
             crowd.try_join_next().is_none(),
-            "the guests that {what} are no more"
+            "the guests that {what} are gone"
         );
         crowd.shutdown().await;
         // Delete repeatedly, because a request in flight may still create a pod.
@@ -194,7 +194,7 @@ fn pod(name: &str, image: &str, arguments: &[&str]) -> Value {
     })
 }
 
-fn has_begun(pod: &Value) -> bool {
+fn has_started(pod: &Value) -> bool {
     pod["status"]["phase"] != "Pending"
 }
 
@@ -205,7 +205,7 @@ fn has_begun(pod: &Value) -> bool {
 /// the kernel's next tick while another one spins.
 async fn client(door: SocketAddr) -> anyhow::Result<Duration> {
     let requests = move || {
-        go_first()?;
+        raise_priority()?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
@@ -214,15 +214,14 @@ async fn client(door: SocketAddr) -> anyhow::Result<Duration> {
     // Use a dedicated thread, so that the raised priority ends with it.
     let (done, measured) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || done.send(requests()));
-    let measured = tokio::time::timeout(PATIENCE, measured).await;
-    let measured = measured.with_context(|| {
-        format!("the service has not answered all requests within {PATIENCE:?}")
-    })?;
+    let measured = tokio::time::timeout(TIMEOUT, measured).await;
+    let measured = measured
+        .with_context(|| format!("the service has not answered all requests within {TIMEOUT:?}"))?;
     Ok(measured??.quantile(0.99))
 }
 
 /// Gives this thread real-time priority.
-fn go_first() -> anyhow::Result<()> {
+fn raise_priority() -> anyhow::Result<()> {
     let thread = std::fs::read_link("/proc/thread-self")?;
     let number = thread.file_name().context("a thread has a number")?;
     let output = Command::new("chrt")
@@ -232,14 +231,14 @@ fn go_first() -> anyhow::Result<()> {
         .context("chrt")?;
     ensure!(
         output.status.success(),
-        "the client cannot go first: this takes root: {}",
+        "cannot raise the client's priority (requires root): {}",
         output.stderr.escape_ascii()
     );
     Ok(())
 }
 
 /// Creates the pod, and recreates it after a delay each time it terminates.
-async fn again_and_again(api: Api, pod: Value, again: Duration) -> anyhow::Result<()> {
+async fn repeatedly(api: Api, pod: Value, again: Duration) -> anyhow::Result<()> {
     let name = pod["metadata"]["name"].as_str().context("it has a name")?;
     let mut client = api.connect().await?;
     let mut pods = api.watch(PODS, Some(name)).await?;
@@ -264,7 +263,7 @@ async fn until_pods(
     method: &str,
     holds: impl Fn(&[Value]) -> bool,
 ) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let pods = api
             .json(
@@ -278,7 +277,7 @@ async fn until_pods(
         }
         ensure!(
             Instant::now() < deadline,
-            "the hostile pods stay like this: {pods}"
+            "the hostile pods are stuck: {pods}"
         );
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -130,7 +130,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         }
     }
     for (what, _, used) in &ways {
-        let what = format!("requests to a service of WASI 0.3 for each processor second: {what}");
+        let what = format!("requests to a service of WASI 0.3 for each CPU second: {what}");
         report.figure(
             &what,
             (ROUNDS * REQUESTS) as f64 / used.as_secs_f64(),

@@ -38,7 +38,7 @@ pub(crate) const ENDS: &str = r#"(module (memory (export "memory") 1) (func (exp
 
 /// A message for a pod.
 #[derive(Debug)]
-enum Heard {
+enum Received {
     Event(RuntimeEvent),
     /// Output arrived at this time.
     Output(Instant),
@@ -46,13 +46,13 @@ enum Heard {
 
 /// Routes each message to its pod.
 #[derive(Debug)]
-struct Host(BTreeMap<Uid, UnboundedSender<Heard>>);
+struct Host(BTreeMap<Uid, UnboundedSender<Received>>);
 
 impl Host {
-    fn give(&self, pod: &Uid, heard: Heard) {
+    fn give(&self, pod: &Uid, received: Received) {
         if let Some(to) = self.0.get(pod) {
             // A finished pod no longer listens.
-            let _ = to.send(heard);
+            let _ = to.send(received);
         }
     }
 }
@@ -67,11 +67,11 @@ impl RuntimeHost for Host {
             | RuntimeEvent::ContainerRemoved { id } => id.pod.clone(),
             _ => return,
         };
-        self.give(&pod, Heard::Event(event));
+        self.give(&pod, Received::Event(event));
     }
 
     fn log(&self, container: &ContainerId, _stream: LogStream, _bytes: &[u8]) {
-        self.give(&container.pod, Heard::Output(Instant::now()));
+        self.give(&container.pod, Received::Output(Instant::now()));
     }
 
     fn connect(&self, _from: &Uid, to: Destination) -> Connecting {
@@ -97,7 +97,7 @@ struct Pod {
     runtime: Arc<WasmRuntime>,
     uid: Uid,
     image: &'static str,
-    heard: UnboundedReceiver<Heard>,
+    received: UnboundedReceiver<Received>,
     /// The number of containers created so far.
     containers: u32,
 }
@@ -109,22 +109,22 @@ async fn pods(directory: &std::path::Path, text: &str, count: usize) -> anyhow::
     let mut pods = Vec::new();
     for number in 0..count {
         let uid = Uid::from(&*format!("7d1f5f2e-0000-4000-8000-{number:012}"));
-        let (sender, heard) = unbounded_channel();
+        let (sender, received) = unbounded_channel();
         senders.insert(uid.clone(), sender);
-        pods.push((uid, heard));
+        pods.push((uid, received));
     }
     let mut options = WasmOptions::default();
     options.state_dir = Some(directory.to_owned());
     let runtime = WasmRuntime::new(options, Arc::new(Host(senders)))?;
     runtime.import(IMAGE, text.as_bytes())?;
     let mut made = Vec::new();
-    for (number, (uid, heard)) in (1..).zip(pods) {
+    for (number, (uid, received)) in (1..).zip(pods) {
         let address = IpAddr::V4(Ipv4Addr::new(10, 42, 0, number));
         let mut pod = Pod {
             runtime: Arc::clone(&runtime),
             uid,
             image: IMAGE,
-            heard,
+            received,
             containers: 0,
         };
         let sandbox = Sandbox::new(RuntimeKind::Wasm, pod.uid.clone(), address);
@@ -146,17 +146,17 @@ async fn pods(directory: &std::path::Path, text: &str, count: usize) -> anyhow::
 }
 
 impl Pod {
-    async fn hear(&mut self) -> anyhow::Result<Heard> {
-        self.heard.recv().await.context("the runtime is gone")
+    async fn receive(&mut self) -> anyhow::Result<Received> {
+        self.received.recv().await.context("the runtime is gone")
     }
 
     /// Waits for the first event that `says` accepts.
     async fn until<T>(&mut self, says: impl Fn(RuntimeEvent) -> Option<T>) -> anyhow::Result<T> {
         loop {
-            if let Heard::Event(event) = self.hear().await?
-                && let Some(said) = says(event)
+            if let Received::Event(event) = self.receive().await?
+                && let Some(output) = says(event)
             {
-                return Ok(said);
+                return Ok(output);
             }
         }
     }
@@ -185,18 +185,18 @@ impl Pod {
             .command(RuntimeCommand::StartContainer(id.clone()));
         let mut spoke = None;
         let exit = loop {
-            match self.hear().await? {
-                Heard::Output(at) => _ = spoke.get_or_insert(at),
-                Heard::Event(RuntimeEvent::ContainerStarted {
+            match self.receive().await? {
+                Received::Output(at) => _ = spoke.get_or_insert(at),
+                Received::Event(RuntimeEvent::ContainerStarted {
                     result: Err(error), ..
                 }) => {
                     return Err(anyhow!("{error:?}"));
                 }
-                Heard::Event(RuntimeEvent::ContainerExited { exit, .. }) => break exit,
-                Heard::Event(_) => {}
+                Received::Event(RuntimeEvent::ContainerExited { exit, .. }) => break exit,
+                Received::Event(_) => {}
             }
         };
-        ensure!(exit.code == 0, "a container ended so: {exit:?}");
+        ensure!(exit.code == 0, "a container exited with {exit:?}");
         self.runtime.command(RuntimeCommand::RemoveContainer(id));
         self.until(|event| matches!(event, RuntimeEvent::ContainerRemoved { .. }).then_some(()))
             .await?;
@@ -215,7 +215,7 @@ pub(super) async fn starts(report: &mut Report) -> anyhow::Result<()> {
         let (began, spoke) = pod.run().await?;
         times.push(
             spoke
-                .context("a guest said nothing")?
+                .context("a guest printed nothing")?
                 .saturating_duration_since(began),
         );
     }
@@ -247,7 +247,7 @@ pub(super) async fn short(report: &mut Report) -> anyhow::Result<()> {
         pod??;
     }
     let rate = f64::from(SHORT) / began.elapsed().as_secs_f64();
-    let what = format!("containers created, started, ended and removed, {AT_ONCE} at a time");
+    let what = format!("containers created, started, exited and removed, {AT_ONCE} at a time");
     report.figure(&what, rate, "/s", Target::AtLeast(2000.0));
     Ok(())
 }

@@ -29,14 +29,11 @@ const REQUESTS: usize = 20_000;
 const ROUNDS: usize = 3;
 /// One node port for each route that needs one.
 pub(crate) const NODE_PORTS: std::ops::Range<u16> = 30_082..30_092;
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 /// The native server, written as a typical Rust service. It prints its address and serves until its
 /// parent is gone.
-#[expect(
-    clippy::print_stdout,
-    reason = "its answer to the process that started it"
-)]
+#[expect(clippy::print_stdout, reason = "the reply to the parent process")]
 pub fn main() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -69,7 +66,7 @@ impl Server {
             .spawn()
             .context("cannot start the native server")?;
         let mut line = String::new();
-        BufReader::new(child.stdout.as_mut().context("it has an output")?).read_line(&mut line)?;
+        BufReader::new(child.stdout.as_mut().context("stdout is piped")?).read_line(&mut line)?;
         let address = line
             .trim()
             .parse()
@@ -82,7 +79,7 @@ impl Server {
     ///
     /// It runs at normal priority, as a node's guests do while they serve requests.
     fn wasmtime(module: &Path) -> anyhow::Result<Self> {
-        const MISSING: &str = "wasmtime cannot be started; `cargo install wasmtime-cli` has it";
+        const MISSING: &str = "cannot start wasmtime; run `cargo install wasmtime-cli`";
         Command::new("wasmtime")
             .arg("--version")
             .stdout(Stdio::null())
@@ -109,13 +106,13 @@ impl Drop for Server {
 }
 
 /// A route to a server, and its measurements.
-struct Way {
+struct Route {
     what: String,
     address: SocketAddr,
     measured: Vec<Measured>,
 }
 
-impl Way {
+impl Route {
     fn new(what: &str, address: SocketAddr) -> Self {
         Self {
             what: what.to_owned(),
@@ -153,16 +150,16 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
         Server::wasmtime(&guests.hello2),
         Server::wasmtime(&guests.hello3),
     ];
-    let mut ways = Vec::new();
+    let mut routes = Vec::new();
     for version in [2, 3] {
         let port = door()?;
         serve(&api, &format!("hello{version}"), &image(version), port).await?;
-        ways.push(Way::new(
+        routes.push(Route::new(
             &format!("a service of WASI 0.{version}"),
             at(port),
         ));
     }
-    let services = ways.len();
+    let services = routes.len();
     let mut others = vec![(
         "native".to_owned(),
         "a native server".to_owned(),
@@ -197,26 +194,31 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
             &[address.ip().to_string()],
         )
         .await?;
-        ways.push(Way::new(&what, address));
-        ways.push(Way::new(&format!("{what}, through a node port"), at(port)));
+        routes.push(Route::new(&what, address));
+        routes.push(Route::new(
+            &format!("{what}, through a node port"),
+            at(port),
+        ));
     }
 
-    for way in &ways {
-        until_answered(way.address)
+    for route in &routes {
+        until_answered(route.address)
             .await
-            .with_context(|| way.what.clone())?;
+            .with_context(|| route.what.clone())?;
     }
     for _ in 0..ROUNDS {
-        for way in &mut ways {
-            let took = requests_to(way.address, CONNECTIONS, REQUESTS, true).await;
-            way.measured.push(took.with_context(|| way.what.clone())?);
+        for route in &mut routes {
+            let took = requests_to(route.address, CONNECTIONS, REQUESTS, true).await;
+            route
+                .measured
+                .push(took.with_context(|| route.what.clone())?);
         }
     }
-    for way in &ways[..services] {
-        costs(report, &member, way).await?;
+    for route in &routes[..services] {
+        costs(report, &member, route).await?;
     }
     let mut rates = BTreeMap::new();
-    for Way { what, measured, .. } in ways {
+    for Route { what, measured, .. } in routes {
         let measured = middle(measured);
         report.figure(
             &format!("requests over {CONNECTIONS} connections: {what}"),
@@ -251,20 +253,20 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
 
 /// Measures the node's CPU time per request. A single connection shows the cost of waking threads,
 /// which many connections hide.
-async fn costs(report: &mut Report, member: &Member, way: &Way) -> anyhow::Result<()> {
+async fn costs(report: &mut Report, member: &Member, route: &Route) -> anyhow::Result<()> {
     for (connections, requests) in [(1, REQUESTS / 4), (CONNECTIONS, REQUESTS / 2)] {
         let before = member.cpu()?;
-        let measured = requests_to(way.address, connections, requests, true).await?;
+        let measured = requests_to(route.address, connections, requests, true).await?;
         let each = member.cpu()?.saturating_sub(before).as_secs_f64() / requests as f64;
         report.figure(
-            &format!("{}, {connections} at a time", way.what),
+            &format!("{}, {connections} at a time", route.what),
             measured.rate,
             "/s",
             Target::None,
         );
         report.time("  99 % within", measured.quantile(0.99), Target::None);
         report.figure(
-            "  the node's processor time for each",
+            "  the node's CPU time for each",
             each * 1e6,
             "us",
             Target::None,
@@ -317,14 +319,14 @@ pub(crate) async fn serve_pod(api: &Api, pod: &Value, port: u16) -> anyhow::Resu
 /// Waits for the first response. Earlier errors, such as those during compilation, are reported
 /// only if no response arrives.
 pub(crate) async fn until_answered(address: SocketAddr) -> anyhow::Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let asked = tokio::time::timeout(PATIENCE, requests_to(address, 1, 1, false)).await;
+        let asked = tokio::time::timeout(TIMEOUT, requests_to(address, 1, 1, false)).await;
         match asked {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(error)) if Instant::now() > deadline => return Err(error),
             Ok(Err(_)) => tokio::time::sleep(Duration::from_millis(20)).await,
-            Err(_) => bail!("{address} does not answer"),
+            Err(_) => bail!("{address} does not respond"),
         }
     }
 }

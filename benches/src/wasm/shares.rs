@@ -70,7 +70,7 @@ pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Res
     let hello = of("hello");
     let (spin, hello) = spin
         .zip(hello)
-        .with_context(|| format!("no figures of both pods: {used}"))?;
+        .with_context(|| format!("metrics are missing for a pod: {used}"))?;
     report.figure(
         "a guest that loops beside a service that is never idle: cores",
         spin / 1e3,

@@ -15,8 +15,8 @@ const RUNS: usize = 3_000;
 /// The number of requests in flight.
 const CONCURRENCY: usize = 64;
 /// The polling interval. Each poll scans all pods.
-const LOOK: Duration = Duration::from_millis(20);
-const PATIENCE: Duration = Duration::from_mins(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const TIMEOUT: Duration = Duration::from_mins(3);
 const IMAGE: &str = "example.com/ends:1";
 
 /// Measures the time from the first request until the last pod has Succeeded, with fsync.
@@ -34,7 +34,7 @@ pub(super) async fn measure(report: &mut Report) -> anyhow::Result<()> {
     run(&cluster, "run", RUNS).await?;
     let rate = RUNS as f64 / began.elapsed().as_secs_f64();
     let what =
-        format!("{RUNS} pods created, run to their end and Succeeded through the API, fsync");
+        format!("{RUNS} pods created, run to completion and Succeeded through the API, fsync");
     report.figure(&what, rate, "/s", Target::AtLeast(200.0));
     cluster.shutdown().await;
     Ok(())
@@ -52,13 +52,13 @@ async fn run(cluster: &Cluster, name: &str, pods: usize) -> anyhow::Result<()> {
         .buffer_unordered(CONCURRENCY)
         .try_for_each(|_| std::future::ready(Ok(())))
         .await?;
-    let deadline = Instant::now() + PATIENCE;
-    while count(cluster, PODS, ("fieldSelector", "status.phase!=Succeeded")).await? > 0 {
+    let deadline = Instant::now() + TIMEOUT;
+    while count(cluster, PODS, Some("status.phase!=Succeeded")).await? > 0 {
         ensure!(
             Instant::now() < deadline,
             "not all of {pods} pods have Succeeded"
         );
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }

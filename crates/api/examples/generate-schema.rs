@@ -8,7 +8,7 @@
 
 #![expect(
     clippy::disallowed_methods,
-    reason = "a program of its own: it reads the facts and writes the tables"
+    reason = "a standalone generator: it reads the facts and writes the tables"
 )]
 
 use std::cmp::Reverse;

@@ -23,20 +23,20 @@ use std::collections::BTreeMap;
 use coracle_base::Timestamp;
 use serde_json::Value;
 
-use self::kubectl::Handover;
+use self::kubectl::KubectlTakeover;
 use self::managed_fields::{
     Changes, Entry, Identity, Managed, compare_owned, reset_fields, synthetic, take_managed_fields,
     without_unowned,
 };
 use self::typed::{Spec, field_set};
 
-pub use check::Misfit;
+pub use check::SchemaMismatch;
 pub use field_set::FieldSet;
 pub use managed_fields::{
     Operation, UPDATE_ENTRIES_MAX, UpdateOptions, keep_times_if_unchanged, track_status,
     track_update, track_update_across,
 };
-pub use mutation::mutate;
+pub use mutation::{MutationError, mutate};
 pub use path::{PathElement, Scalar};
 pub use versions::Versions;
 
@@ -109,23 +109,23 @@ pub enum ApplyError {
     #[error("{}", conflict_message(.0))]
     Conflicts(Vec<Conflict>),
     /// 500 without a reason: the configuration does not fit the schema.
-    #[error("failed to create typed patch object ({object}): {}", misfit_message(.misfits))]
-    Misfits {
+    #[error("failed to create typed patch object ({object}): {}", mismatch_message(.mismatches))]
+    SchemaMismatches {
         /// The object, in the form `<namespace>/<name>; <kind>`.
         object: String,
         /// The mismatches with the schema.
-        misfits: Vec<Misfit>,
+        mismatches: Vec<SchemaMismatch>,
     },
     /// 500 without a reason: the live object's managed fields cannot be decoded.
     #[error("failed to decode managed fields: {0}")]
     Record(managed_fields::DecodeError),
 }
 
-fn misfit_message(misfits: &[Misfit]) -> String {
-    match misfits {
+fn mismatch_message(mismatches: &[SchemaMismatch]) -> String {
+    match mismatches {
         [one] => one.to_string(),
-        many => many.iter().fold("errors:".to_owned(), |text, misfit| {
-            format!("{text}\n  {misfit}")
+        many => many.iter().fold("errors:".to_owned(), |text, mismatch| {
+            format!("{text}\n  {mismatch}")
         }),
     }
 }
@@ -159,7 +159,9 @@ impl From<ApplyError> for Status {
         let message = error.to_string();
         match error {
             ApplyError::WrongType { .. } | ApplyError::ManagedFields => Self::bad_request(message),
-            ApplyError::Misfits { .. } | ApplyError::Record(_) => Self::failure(500, None, message),
+            ApplyError::SchemaMismatches { .. } | ApplyError::Record(_) => {
+                Self::failure(500, None, message)
+            }
             ApplyError::Conflicts(conflicts) => {
                 let causes = conflicts.iter().map(|conflict| Cause {
                     reason: "FieldManagerConflict".into(),
@@ -210,7 +212,7 @@ pub fn apply_across(
 ) -> Result<Value, ApplyError> {
     let shape = Shape::Object(type_id);
     let spec = Spec::of_type(&shape);
-    check_config(schema, type_id, config, (options.api_version, options.kind))?;
+    check_config(schema, type_id, config, options.api_version, options.kind)?;
     let mut base = live
         .cloned()
         .unwrap_or_else(|| Value::Object(serde_json::Map::new()));
@@ -229,14 +231,14 @@ pub fn apply_across(
             &options.update_of(BEFORE_FIRST_APPLY),
         );
     }
-    let handover = options
+    let takeover = options
         .replaces_kubectl
-        .then(|| Handover::new(schema, spec, config));
-    let config = handover
+        .then(|| KubectlTakeover::new(schema, spec, config));
+    let config = takeover
         .as_ref()
-        .map_or(config, |handover| &handover.config);
-    let excused = match &handover {
-        Some(handover) if live.is_some() => handover.take_over(&base, &mut managed, options),
+        .map_or(config, |takeover| &takeover.config);
+    let exempt = match &takeover {
+        Some(takeover) if live.is_some() => takeover.take_over(&base, &mut managed, options),
         _ => FieldSet::new(),
     };
     let apply = Apply {
@@ -248,38 +250,39 @@ pub fn apply_across(
         managed: &managed,
         options,
     };
-    let mut object = match apply.run(options.force, &excused, versions) {
+    let mut object = match apply.run(options.force, &exempt, versions) {
         Err(conflicts) => apply
             .retry_for_kubectl(conflicts, versions)
             .map_err(ApplyError::Conflicts)?,
         Ok(object) => object,
     };
-    if let Some(handover) = &handover {
-        handover.refresh_annotation(&mut object);
+    if let Some(takeover) = &takeover {
+        takeover.refresh_annotation(&mut object);
     } else if options.manager == last_applied::KUBECTL {
         last_applied::refresh(&mut object, config);
     }
     Ok(object)
 }
 
-/// Rejects a configuration that is invalid regardless of the live object. `expected` is the
-/// required `apiVersion` and kind.
+/// Rejects a configuration that is invalid regardless of the live object. It must have the given
+/// `apiVersion` and kind.
 pub fn check_config(
     schema: &Schema,
     type_id: TypeId,
     config: &Value,
-    expected: (&str, &str),
+    api_version: &str,
+    kind: &str,
 ) -> Result<(), ApplyError> {
     let text = |name: &str| config.get(name).and_then(Value::as_str).unwrap_or_default();
-    let kind = go_kind(text("apiVersion"), text("kind"));
-    if (text("apiVersion"), text("kind")) != expected {
-        return Err(ApplyError::WrongType { found: kind });
+    let found = go_kind(text("apiVersion"), text("kind"));
+    if text("apiVersion") != api_version || text("kind") != kind {
+        return Err(ApplyError::WrongType { found });
     }
     if managed_fields::managed_fields(config).is_some_and(Value::is_array) {
         return Err(ApplyError::ManagedFields);
     }
-    let misfits = check::check(schema, Spec::of_type(&Shape::Object(type_id)), config);
-    if misfits.is_empty() {
+    let mismatches = check::check(schema, Spec::of_type(&Shape::Object(type_id)), config);
+    if mismatches.is_empty() {
         return Ok(());
     }
     let metadata = |name: &str| {
@@ -288,8 +291,8 @@ pub fn check_config(
             .and_then(Value::as_str)
             .unwrap_or_default()
     };
-    let object = format!("{}/{}; {kind}", metadata("namespace"), metadata("name"));
-    Err(ApplyError::Misfits { object, misfits })
+    let object = format!("{}/{}; {found}", metadata("namespace"), metadata("name"));
+    Err(ApplyError::SchemaMismatches { object, mismatches })
 }
 
 /// Formats a kind as Go does, with an empty string before the slash for the core group.
@@ -322,11 +325,11 @@ struct Apply<'a> {
 }
 
 impl Apply<'_> {
-    /// Runs the apply. Fields in `excused` may change owner without a conflict.
+    /// Runs the apply. Fields in `exempt` may change owner without a conflict.
     fn run(
         &self,
         force: bool,
-        excused: &FieldSet,
+        exempt: &FieldSet,
         versions: &mut dyn Versions,
     ) -> Result<Value, Vec<Conflict>> {
         let options = self.options;
@@ -360,13 +363,14 @@ impl Apply<'_> {
             options.status_subresource,
         );
         let update = options.update_of(options.manager);
-        let elsewhere = managed.compare_elsewhere([self.base, &object], &update, versions);
+        let other_versions =
+            managed.compare_other_versions([self.base, &object], &update, versions);
         let changes = Changes {
             own: comparison,
-            elsewhere,
+            other_versions,
         };
         if !force {
-            let conflicts = conflicts(&managed, &changes, excused);
+            let conflicts = conflicts(&managed, &changes, exempt);
             if !conflicts.is_empty() {
                 return Err(conflicts);
             }
@@ -442,14 +446,14 @@ impl Apply<'_> {
 }
 
 /// Lists the changed fields that other managers own.
-fn conflicts(managed: &Managed, changes: &Changes, excused: &FieldSet) -> Vec<Conflict> {
+fn conflicts(managed: &Managed, changes: &Changes, exempt: &FieldSet) -> Vec<Conflict> {
     let mut conflicts = Vec::new();
     let mut bytes = 0;
     for (identity, entry) in &managed.entries {
         entry
             .fields
             .intersection(&changes.of(entry).changed)
-            .difference(excused)
+            .difference(exempt)
             .visit(&mut Vec::new(), &mut |path| {
                 if bytes < LISTED_BYTES_MAX {
                     let conflict = Conflict {

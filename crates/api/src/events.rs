@@ -15,19 +15,19 @@ use crate::resources::kind_of;
 use crate::{ObjectKey, Uid};
 
 /// The size of each cache of events, groups of similar events, and sources, as in client-go.
-const REMEMBERED_MAX: usize = 4096;
+const CACHE_ENTRIES_MAX: usize = 4096;
 /// The number of distinct messages with one reason that are recorded individually within
-/// [`SIMILAR_WITHIN`].
+/// [`AGGREGATION_WINDOW`].
 const SIMILAR_MAX: usize = 10;
 /// A group of similar events is reset after this long without a new event.
-const SIMILAR_WITHIN: Duration = Duration::from_mins(10);
+const AGGREGATION_WINDOW: Duration = Duration::from_mins(10);
 /// The number of events that one source may record about one object in a burst.
 const BURST: u32 = 25;
 /// After a burst, one more event is allowed every five minutes.
 const REFILL_MILLIS: u64 = 300_000;
 /// An Event that was last written this long ago is created again instead of patched. Events expire
 /// after an hour, so it may no longer exist.
-const COUNTED_WITHIN: Duration = Duration::from_mins(55);
+const PATCH_WINDOW: Duration = Duration::from_mins(55);
 /// The message prefix of a combined event.
 const COMBINED: &str = "(combined from similar events): ";
 
@@ -116,26 +116,26 @@ type Group = (Source, Option<String>, EventType, &'static str);
 type Identity = (Group, Option<String>);
 
 #[derive(Debug)]
-struct Similar {
+struct SimilarEvents {
     messages: BTreeSet<String>,
     last: Timestamp,
 }
 
 #[derive(Debug)]
-struct Written {
+struct WrittenEvent {
     name: String,
     count: u64,
     last: Timestamp,
 }
 
-type Tokens = TokenBucket<BURST, REFILL_MILLIS>;
+type RateLimiter = TokenBucket<BURST, REFILL_MILLIS>;
 
 /// Turns occurrences into Event writes. Its state has a limited size and can safely be lost.
 #[derive(Debug, Default)]
 pub struct EventRecorder {
-    similar: Recent<Group, Similar>,
-    written: Recent<Identity, Written>,
-    tokens: Recent<Source, Tokens>,
+    similar: LruCache<Group, SimilarEvents>,
+    written: LruCache<Identity, WrittenEvent>,
+    tokens: LruCache<Source, RateLimiter>,
     /// The number in the most recent name. It always increases, so that sorting by name gives
     /// chronological order.
     last_number: u64,
@@ -164,7 +164,7 @@ impl EventRecorder {
             record.event_type,
             record.reason,
         );
-        let combined = self.is_one_too_many(&group, &record.message, now.wall);
+        let combined = self.should_aggregate(&group, &record.message, now.wall);
         let message = if combined {
             format!("{COMBINED}{}", record.message)
         } else {
@@ -176,7 +176,7 @@ impl EventRecorder {
         }
         let namespace = namespace_of(record).to_owned();
         if let Some(written) = self.written.get(&identity)
-            && now.wall.saturating_since(written.last) < COUNTED_WITHIN
+            && now.wall.saturating_since(written.last) < PATCH_WINDOW
         {
             written.count += 1;
             written.last = now.wall;
@@ -191,7 +191,7 @@ impl EventRecorder {
         let object = event_object(component, host, record, &name, &message, now.wall);
         self.written.insert(
             identity,
-            Written {
+            WrittenEvent {
                 name,
                 count: 1,
                 last: now.wall,
@@ -206,19 +206,19 @@ impl EventRecorder {
         self.written.retain(|written| written.name != name);
     }
 
-    fn is_one_too_many(&mut self, group: &Group, message: &str, now: Timestamp) -> bool {
+    fn should_aggregate(&mut self, group: &Group, message: &str, now: Timestamp) -> bool {
         let Some(similar) = self.similar.get(group) else {
             let messages = BTreeSet::from([message.to_owned()]);
             self.similar.insert(
                 group.clone(),
-                Similar {
+                SimilarEvents {
                     messages,
                     last: now,
                 },
             );
             return false;
         };
-        if now.saturating_since(similar.last) > SIMILAR_WITHIN {
+        if now.saturating_since(similar.last) > AGGREGATION_WINDOW {
             similar.messages.clear();
         }
         similar.last = now;
@@ -245,7 +245,7 @@ impl EventRecorder {
         if let Some(tokens) = self.tokens.get(&source) {
             return tokens.take(now);
         }
-        let mut tokens = Tokens::default();
+        let mut tokens = RateLimiter::default();
         tokens.take(now);
         self.tokens.insert(source, tokens);
         true
@@ -305,15 +305,15 @@ fn event_object(
     })
 }
 
-/// An LRU cache with at most [`REMEMBERED_MAX`] entries.
+/// An LRU cache with at most [`CACHE_ENTRIES_MAX`] entries.
 #[derive(Debug)]
-struct Recent<K, V> {
+struct LruCache<K, V> {
     entries: BTreeMap<K, (u64, V)>,
     by_use: BTreeMap<u64, K>,
     uses: u64,
 }
 
-impl<K, V> Default for Recent<K, V> {
+impl<K, V> Default for LruCache<K, V> {
     fn default() -> Self {
         Self {
             entries: BTreeMap::new(),
@@ -323,7 +323,7 @@ impl<K, V> Default for Recent<K, V> {
     }
 }
 
-impl<K: Ord + Clone, V> Recent<K, V> {
+impl<K: Ord + Clone, V> LruCache<K, V> {
     fn get(&mut self, key: &K) -> Option<&mut V> {
         let (used, value) = self.entries.get_mut(key)?;
         let key = self.by_use.remove(used)?;
@@ -339,7 +339,7 @@ impl<K: Ord + Clone, V> Recent<K, V> {
             self.by_use.remove(&used);
         }
         self.by_use.insert(self.uses, key);
-        if self.entries.len() > REMEMBERED_MAX
+        if self.entries.len() > CACHE_ENTRIES_MAX
             && let Some((_, oldest)) = self.by_use.pop_first()
         {
             self.entries.remove(&oldest);

@@ -248,7 +248,7 @@ impl Revision {
 
     /// Appends the revision to `out` in decimal.
     pub fn write(self, out: &mut Vec<u8>) {
-        write!(out, "{self}").expect("a number is written to memory");
+        write!(out, "{self}").expect("writing to memory cannot fail");
     }
 }
 

@@ -343,13 +343,13 @@ mod tests {
     }
 
     #[test]
-    fn a_generated_name_may_start_with_what_ends_in_a_dash() {
+    fn a_generate_name_prefix_may_end_in_a_dash() {
         assert!(NameRule::Subdomain.check("web-", Prefix::Yes).is_empty());
         assert!(!NameRule::Subdomain.check("web-", Prefix::No).is_empty());
     }
 
     #[test]
-    fn every_rule_says_what_it_wants() {
+    fn every_rule_has_a_descriptive_message() {
         let first = |wrong: Vec<String>| wrong.first().cloned().unwrap_or_default();
         assert_eq!(first(dns_label("a.b")), "must not contain dots");
         assert!(

@@ -214,7 +214,7 @@ impl Object {
     /// Parses the object into a value with `metadata.resourceVersion`. It also has `kind` and
     /// `apiVersion` if `gvk` is given.
     pub fn value(&self, gvk: Option<&Gvk>) -> Value {
-        let mut value: Value = parse(&self.body).unwrap_or_else(|_| self.stand_in());
+        let mut value: Value = parse(&self.body).unwrap_or_else(|_| self.metadata_only());
         value["metadata"]["resourceVersion"] = Value::String(self.revision.to_string());
         if let (Some(gvk), Some(map)) = (gvk, value.as_object_mut()) {
             map.insert("kind".into(), Value::String(gvk.kind.to_string()));
@@ -228,7 +228,7 @@ impl Object {
     pub fn fields(&self, fields: Fields) -> Value {
         fields
             .read_with(&self.body, self.parts())
-            .unwrap_or_else(|_| self.stand_in())
+            .unwrap_or_else(|_| self.metadata_only())
     }
 
     /// The top-level fields of [`Self::body`].
@@ -242,7 +242,7 @@ impl Object {
 
     /// Returns only the metadata, as a fallback for a body that the parser rejects. This lets a
     /// client still delete the object.
-    fn stand_in(&self) -> Value {
+    fn metadata_only(&self) -> Value {
         self.metadata.value(&self.key)
     }
 
@@ -259,7 +259,7 @@ impl Object {
 
 /// Returns an upper bound on the depth of a nonempty body. Every opening bracket counts, except
 /// that all `{}` together count once.
-fn depth_bound(body: &[u8]) -> usize {
+fn depth_upper_bound(body: &[u8]) -> usize {
     // The count keeps no state between bytes so that the compiler can vectorize it. Chunks of 128
     // bytes keep each partial sum within a `u8`.
     let opens = |(&byte, &next): (&u8, &u8)| {
@@ -283,7 +283,7 @@ fn read_body(
         ));
     }
     // The cheap estimate settles most bodies, so the exact scan is rarely needed.
-    if depth_bound(body) > READ_DEPTH_MAX && depth(body) > READ_DEPTH_MAX {
+    if depth_upper_bound(body) > READ_DEPTH_MAX && depth(body) > READ_DEPTH_MAX {
         return Err(serde_json::Error::custom(format!(
             "the body nests more than {READ_DEPTH_MAX} levels"
         )));

@@ -53,8 +53,8 @@ pub fn document(
         .filter(|one| one.gvk.group_version == *group_version)
     {
         paths::add(registry, resource, &mut paths, &mut kinds);
-        if let Some(definition) = registry.definition(&resource.group_resource) {
-            custom::add(definition, resource, descriptions, &mut schemas);
+        if let Some(crd) = registry.crd(&resource.group_resource) {
+            custom::add(crd, resource, descriptions, &mut schemas);
         }
     }
     schemas.append(&mut schemas::reachable(
@@ -66,7 +66,7 @@ pub fn document(
         json!({"openapi": "3.0.0", "info": {"title": "Kubernetes", "version": server_version}});
     document["paths"] = paths.into();
     document["components"]["schemas"] = schemas.into();
-    serde_json::to_vec(&document).expect("a JSON value is written to memory")
+    serde_json::to_vec(&document).expect("writing to memory cannot fail")
 }
 
 /// Returns a document's SHA-512 hash in uppercase hexadecimal. It serves as the `ETag` and is part
@@ -87,7 +87,7 @@ pub fn index(hashes: &BTreeMap<String, String>) -> Vec<u8> {
             )
         })
         .collect();
-    serde_json::to_vec(&json!({ "paths": paths })).expect("a JSON value is written to memory")
+    serde_json::to_vec(&json!({ "paths": paths })).expect("writing to memory cannot fail")
 }
 
 /// The types that a document's paths refer to, and the kinds of those that have one.

@@ -151,10 +151,10 @@ pub fn decode(body: &[u8]) -> Result<Value, PatchError> {
 }
 
 /// The error of Go's decoder for a body of the wrong JSON type.
-fn unexpected(value: &Value, wanted: &str) -> PatchError {
+fn unexpected(value: &Value, expected: &str) -> PatchError {
     let found = go_kind(value);
     PatchError::Malformed {
-        reason: format!("json: cannot unmarshal {found} into Go value of type {wanted}"),
+        reason: format!("json: cannot unmarshal {found} into Go value of type {expected}"),
     }
 }
 

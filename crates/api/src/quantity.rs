@@ -201,12 +201,12 @@ impl FromStr for Quantity {
             .find(|c: char| !c.is_ascii_digit() && c != '.')
             .unwrap_or(rest.len());
         let (digits, suffix) = rest.split_at(end);
-        let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
-        if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
+        let (integer, fraction) = digits.split_once('.').unwrap_or((digits, ""));
+        if (integer.is_empty() && fraction.is_empty()) || fraction.contains('.') {
             return Err(ParseQuantityError);
         }
         let scale = Scale::of(suffix).ok_or(ParseQuantityError)?;
-        let mantissa = format!("{whole}{fraction}");
+        let mantissa = format!("{integer}{fraction}");
         let mantissa: i128 = mantissa.trim_start_matches('0').parse().or_else(
             |error: std::num::ParseIntError| {
                 if *error.kind() == std::num::IntErrorKind::Empty {
@@ -277,13 +277,13 @@ impl Scale {
         let shift = (self.exponent + 9).saturating_sub(decimals);
         // Long multiplication of the digits below a billionth. Multiplying the whole mantissa first
         // could overflow although the result is small.
-        let mut whole = mantissa;
+        let mut integer = mantissa;
         let mut carry = 0;
         for _ in shift..0 {
-            carry = div_ceil(carry + whole % 10 * self.multiplier, 10);
-            whole /= 10;
+            carry = div_ceil(carry + integer % 10 * self.multiplier, 10);
+            integer /= 10;
         }
-        whole
+        integer
             .saturating_mul(10_i128.saturating_pow(shift.max(0).unsigned_abs()))
             .saturating_mul(self.multiplier)
             .saturating_add(carry)

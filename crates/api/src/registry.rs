@@ -13,13 +13,13 @@ use crate::schema::{Schema, TypeId};
 use crate::{GroupResource, GroupVersion, Gvk, Object};
 
 mod autoscaler_view;
-mod definition;
+mod crd;
 mod event_view;
 mod table;
 #[cfg(test)]
 mod tests;
 
-pub use self::definition::{DefinedVersion, Definition, version_priority};
+pub use self::crd::{Crd, CrdVersion, version_priority};
 
 /// The rows of all published resources, served or not.
 const PUBLISHED: &str = concat!(
@@ -116,7 +116,7 @@ pub struct Registry {
     schema: Arc<Schema>,
     tables: Arc<Tables>,
     /// Sorted by group and plural.
-    definitions: Arc<Vec<Arc<Definition>>>,
+    crds: Arc<Vec<Arc<Crd>>>,
 }
 
 #[derive(Debug)]
@@ -160,32 +160,32 @@ impl Registry {
                 by_group_resource,
                 by_gvk,
             }),
-            definitions: Arc::default(),
+            crds: Arc::default(),
         }
     }
 
     /// Adds or replaces the CRD called `name`, or removes it if `object` is `None`.
-    pub fn define(&mut self, name: &str, object: Option<&Arc<Object>>) {
-        let place = definition::group_and_plural(name);
-        let found = self.position(place);
-        let definition = object.and_then(|object| self.read(object));
-        let definitions = Arc::make_mut(&mut self.definitions);
-        definitions.splice(found.map_or_else(|at| at..at, |at| at..at + 1), definition);
+    pub fn set_crd(&mut self, name: &str, object: Option<&Arc<Object>>) {
+        let (group, plural) = crd::group_and_plural(name);
+        let found = self.position(group, plural);
+        let crd = object.and_then(|object| self.read(object));
+        let crds = Arc::make_mut(&mut self.crds);
+        crds.splice(found.map_or_else(|at| at..at, |at| at..at + 1), crd);
     }
 
     /// Replaces all CRDs. An unchanged CRD keeps its compiled form.
-    pub fn define_all(&mut self, objects: &mut dyn Iterator<Item = &Arc<Object>>) {
-        let mut definitions: Vec<_> = objects.filter_map(|object| self.read(object)).collect();
-        definitions.sort_by(|a, b| a.place().cmp(&b.place()));
-        self.definitions = Arc::new(definitions);
+    pub fn replace_crds(&mut self, objects: &mut dyn Iterator<Item = &Arc<Object>>) {
+        let mut crds: Vec<_> = objects.filter_map(|object| self.read(object)).collect();
+        crds.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
+        self.crds = Arc::new(crds);
     }
 
-    fn read(&self, object: &Arc<Object>) -> Option<Arc<Definition>> {
+    fn read(&self, object: &Arc<Object>) -> Option<Arc<Crd>> {
         let name = &object.key().name;
-        match self.definition_named(name) {
+        match self.crd_named(name) {
             Some(known) if Arc::ptr_eq(&known.object, object) => Some(Arc::clone(known)),
-            _ if self.is_reserved(definition::group_and_plural(name).0) => None,
-            _ => Some(Arc::new(Definition::of(object))),
+            _ if self.is_reserved(crd::group_and_plural(name).0) => None,
+            _ => Some(Arc::new(Crd::of(object))),
         }
     }
 
@@ -201,33 +201,31 @@ impl Registry {
     }
 
     /// Whether a CustomResourceDefinition may have this group.
-    pub fn may_define(&self, group: &str) -> bool {
+    pub fn is_valid_crd_group(&self, group: &str) -> bool {
         group.contains('.') && !self.is_reserved(group)
     }
 
-    fn position(&self, place: (&str, &str)) -> Result<usize, usize> {
-        self.definitions
-            .binary_search_by(|definition| definition.place().cmp(&place))
+    fn position(&self, group: &str, plural: &str) -> Result<usize, usize> {
+        self.crds
+            .binary_search_by(|crd| crd.sort_key().cmp(&(group, plural)))
     }
 
     /// Returns the CRD of a custom resource, whether or not it is established.
-    pub fn definition(&self, resource: &GroupResource) -> Option<&Arc<Definition>> {
-        self.definitions
-            .get(self.position((&resource.group, &resource.resource)).ok()?)
+    pub fn crd(&self, resource: &GroupResource) -> Option<&Arc<Crd>> {
+        self.crds
+            .get(self.position(&resource.group, &resource.resource).ok()?)
     }
 
     /// Looks up a CRD by a name such as `widgets.example.com`.
-    pub fn definition_named(&self, name: &str) -> Option<&Arc<Definition>> {
-        self.definitions
-            .get(self.position(definition::group_and_plural(name)).ok()?)
+    pub fn crd_named(&self, name: &str) -> Option<&Arc<Crd>> {
+        let (group, plural) = crd::group_and_plural(name);
+        self.crds.get(self.position(group, plural).ok()?)
     }
 
     /// Returns the CRDs of a group, sorted by plural.
-    pub fn definitions_of(&self, group: &str) -> &[Arc<Definition>] {
-        let rest = &self.definitions[self
-            .definitions
-            .partition_point(|definition| definition.place().0 < group)..];
-        &rest[..rest.partition_point(|definition| definition.place().0 == group)]
+    pub fn crds_of(&self, group: &str) -> &[Arc<Crd>] {
+        let rest = &self.crds[self.crds.partition_point(|crd| crd.sort_key().0 < group)..];
+        &rest[..rest.partition_point(|crd| crd.sort_key().0 == group)]
     }
 
     /// Returns a copy that uses the schema table of one custom resource, for handling a request on
@@ -247,11 +245,10 @@ impl Registry {
 
     /// Every resource, in discovery order.
     pub fn resources(&self) -> impl Iterator<Item = &Resource> {
-        self.tables.resources.iter().chain(
-            self.definitions
-                .iter()
-                .flat_map(|definition| definition.served()),
-        )
+        self.tables
+            .resources
+            .iter()
+            .chain(self.crds.iter().flat_map(|crd| crd.served()))
     }
 
     /// The resources of one group in all its versions.
@@ -261,11 +258,7 @@ impl Registry {
             .resources
             .iter()
             .filter(move |resource| resource.gvk.group_version.group == group);
-        builtin.chain(
-            self.definitions_of(group)
-                .iter()
-                .flat_map(|definition| definition.served()),
-        )
+        builtin.chain(self.crds_of(group).iter().flat_map(|crd| crd.served()))
     }
 
     /// Every served version of the resource that is stored under this group and plural.
@@ -275,11 +268,7 @@ impl Registry {
             .resources
             .iter()
             .filter(move |resource| resource.group_resource == *stored);
-        builtin.chain(
-            self.definition(stored)
-                .into_iter()
-                .flat_map(|definition| definition.served()),
-        )
+        builtin.chain(self.crd(stored).into_iter().flat_map(|crd| crd.served()))
     }
 
     /// The served groups in discovery order. The core group is the empty string.
@@ -318,9 +307,8 @@ impl Registry {
             order(path_of(resource), (group, version, plural))
         })
         .or_else(|| {
-            let definition = &self.definitions[self.position((group, plural)).ok()?];
-            definition
-                .served()
+            let crd = &self.crds[self.position(group, plural).ok()?];
+            crd.served()
                 .find(|resource| resource.gvk.group_version.version == version)
         })
     }
@@ -330,7 +318,7 @@ impl Registry {
         self.first(&self.tables.by_group_resource, |resource| {
             resource.group_resource.cmp(group_resource)
         })
-        .or_else(|| self.definition(group_resource)?.storage())
+        .or_else(|| self.crd(group_resource)?.storage())
     }
 
     /// Looks up a resource by group, version and kind.
@@ -366,9 +354,9 @@ impl Registry {
         })?;
         // A CRD lists its versions in any order, so pick the preferred one.
         let versions = self
-            .definition(&found.group_resource)
+            .crd(&found.group_resource)
             .into_iter()
-            .flat_map(|definition| definition.served());
+            .flat_map(|crd| crd.served());
         versions
             .min_by_key(|resource| version_priority(&resource.gvk.group_version.version))
             .or(Some(found))
@@ -376,7 +364,7 @@ impl Registry {
 
     /// Explains to a client why a request for a Kubernetes plural or kind found nothing. Returns
     /// `None` for other names.
-    pub fn why_unserved(&self, name: &str) -> Option<String> {
+    pub fn unserved_reason(&self, name: &str) -> Option<String> {
         let served = self
             .tables
             .resources
@@ -404,17 +392,20 @@ impl Registry {
     }
 }
 
+/// A group, a version, and a plural or kind.
+type SortKey<'a> = (&'a str, &'a str, &'a str);
+
 /// Compares like a tuple, but skips `memcmp` for the empty core group.
-fn order(left: (&str, &str, &str), right: (&str, &str, &str)) -> Ordering {
+fn order(left: SortKey<'_>, right: SortKey<'_>) -> Ordering {
     crate::key::compare(left.0, right.0).then_with(|| (left.1, left.2).cmp(&(right.1, right.2)))
 }
 
-fn path_of(resource: &Resource) -> (&str, &str, &str) {
+fn path_of(resource: &Resource) -> SortKey<'_> {
     let GroupVersion { group, version } = &resource.gvk.group_version;
     (group, version, &resource.group_resource.resource)
 }
 
-fn kind_of(resource: &Resource) -> (&str, &str, &str) {
+fn kind_of(resource: &Resource) -> SortKey<'_> {
     let GroupVersion { group, version } = &resource.gvk.group_version;
     (group, version, &resource.gvk.kind)
 }

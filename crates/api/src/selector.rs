@@ -251,25 +251,37 @@ impl FieldSelector {
     }
 }
 
-/// Validates a label key, which has the form `[prefix/]name`. The error describes the first
-/// problem.
-pub fn check_label_key(key: &str) -> Result<(), String> {
+/// The first problem with a label key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LabelKeyError {
+    #[error("prefix part {}", crate::name::subdomain_rule())]
+    InvalidPrefix,
+    #[error("name part must be non-empty")]
+    EmptyName,
+    #[error("name part must be no more than 63 bytes")]
+    NameTooLong,
+    #[error("name part {}", crate::name::qualified_rule())]
+    InvalidName,
+}
+
+/// Validates a label key, which has the form `[prefix/]name`.
+pub fn check_label_key(key: &str) -> Result<(), LabelKeyError> {
     let (prefix, name) = key
         .split_once('/')
         .map_or((None, key), |(prefix, name)| (Some(prefix), name));
     if prefix
         .is_some_and(|prefix| prefix.is_empty() || prefix.len() > 253 || !is_dns_subdomain(prefix))
     {
-        return Err(format!("prefix part {}", crate::name::subdomain_rule()));
+        return Err(LabelKeyError::InvalidPrefix);
     }
     if name.is_empty() {
-        return Err("name part must be non-empty".into());
+        return Err(LabelKeyError::EmptyName);
     }
     if name.len() > 63 {
-        return Err("name part must be no more than 63 bytes".into());
+        return Err(LabelKeyError::NameTooLong);
     }
     if !is_label_text(name) {
-        return Err(format!("name part {}", crate::name::qualified_rule()));
+        return Err(LabelKeyError::InvalidName);
     }
     Ok(())
 }

@@ -212,19 +212,19 @@ impl Status {
     }
 
     /// 409: `Operation cannot be fulfilled on <resource> "<name>": <why>`.
-    pub fn conflict(resource: &GroupResource, name: &str, why: impl fmt::Display) -> Self {
-        let message = format!("Operation cannot be fulfilled on {resource} {name:?}: {why}");
+    pub fn conflict(resource: &GroupResource, name: &str, reason: impl fmt::Display) -> Self {
+        let message = format!("Operation cannot be fulfilled on {resource} {name:?}: {reason}");
         Self::failure(409, Some(Reason::Conflict), message).about(resource, name)
     }
 
     /// 409 for a stale `resourceVersion`.
     pub fn modified(resource: &GroupResource, name: &str) -> Self {
-        let why = "the object has been modified; please apply your changes to the latest version and try again";
-        Self::conflict(resource, name, why)
+        let message = "the object has been modified; please apply your changes to the latest version and try again";
+        Self::conflict(resource, name, message)
     }
 
     /// 403: `<resource> "<name>" is forbidden: <why>`.
-    pub fn forbidden(resource: &GroupResource, name: &str, why: impl fmt::Display) -> Self {
+    pub fn forbidden(resource: &GroupResource, name: &str, message: impl fmt::Display) -> Self {
         let subject = if name.is_empty() {
             resource.to_string()
         } else {
@@ -233,7 +233,7 @@ impl Status {
         Self::failure(
             403,
             Some(Reason::Forbidden),
-            format!("{subject} is forbidden: {why}"),
+            format!("{subject} is forbidden: {message}"),
         )
         .about(resource, name)
     }
@@ -244,10 +244,10 @@ impl Status {
     }
 
     /// 500: `Internal error occurred: <why>`.
-    pub fn internal(why: impl fmt::Display) -> Self {
-        let message = format!("Internal error occurred: {why}");
+    pub fn internal(reason: impl fmt::Display) -> Self {
+        let message = format!("Internal error occurred: {reason}");
         let cause = Cause {
-            message: why.to_string(),
+            message: reason.to_string(),
             ..Cause::default()
         };
         Self::failure(500, Some(Reason::InternalError), message).with_details(StatusDetails {
@@ -321,7 +321,7 @@ impl Status {
             metadata: serde_json::Map::new(),
             status: self,
         };
-        serde_json::to_vec(&wire).expect("a status is written to memory")
+        serde_json::to_vec(&wire).expect("writing to memory cannot fail")
     }
 }
 

@@ -20,10 +20,10 @@ use crate::{Fields, LabelSelector, Object, ObjectKey, Quantity};
 pub const LOCAL_DRIVER: &str = "local.coracle.dev";
 /// On a local volume, both the annotation with the directory's absolute path and the finalizer that
 /// keeps the volume until the directory is deleted.
-pub const FOLDER: &str = "coracle.dev/folder";
+pub const DIRECTORY: &str = "coracle.dev/folder";
 /// The `status.reason` of a local volume whose node cannot create, find or remove its directory.
 /// `status.message` has the details.
-pub const FOLDER_FAILED: &str = "FolderFailed";
+pub const DIRECTORY_FAILED: &str = "FolderFailed";
 /// The annotation that holds a local volume's pending [`Move`] as JSON. No pod starts with the
 /// volume while it is set. Removing it cancels the move.
 pub const MOVE: &str = "coracle.dev/move";
@@ -149,10 +149,10 @@ impl StorageClass<'_> {
 
     /// Whether `allowedTopologies` admits a node with these labels.
     pub fn allows(self, labels: &BTreeMap<String, String>) -> bool {
-        let holds = |wanted: TopologySelectorLabelRequirement<'_>| {
+        let holds = |requested: TopologySelectorLabelRequirement<'_>| {
             labels
-                .get(wanted.key())
-                .is_some_and(|label| wanted.values().any(|value| value == label))
+                .get(requested.key())
+                .is_some_and(|label| requested.values().any(|value| value == label))
         };
         let mut terms = self.allowed_topologies();
         terms.is_empty() || terms.any(|term| term.match_label_expressions().all(holds))
@@ -204,7 +204,7 @@ impl<'a> PersistentVolume<'a> {
 
     /// Explains why no pod may start with the volume right now. The message completes a sentence
     /// whose subject is the volume or its claim.
-    pub fn why_unavailable(self) -> Option<String> {
+    pub fn unavailable_reason(self) -> Option<String> {
         if let Some(order) = self.pending_move() {
             return Some(format!("is being moved to node {:?}", order.to));
         }
@@ -226,16 +226,16 @@ impl<'a> PersistentVolume<'a> {
     /// Returns Kubernetes' message if the volume cannot serve a claim. The claim's selector is
     /// checked separately, by [`offers`].
     pub fn mismatch(self, claim: PersistentVolumeClaim<'_>) -> Option<&'static str> {
-        let wanted = claim.spec();
+        let requested = claim.spec();
         let offered = self.spec();
         let differ = |one: Option<&str>, other: Option<&str>| {
             one.unwrap_or_default() != other.unwrap_or_default()
         };
         let attributes_differ = differ(
-            wanted.volume_attributes_class_name(),
+            requested.volume_attributes_class_name(),
             offered.volume_attributes_class_name(),
         );
-        let lacks_mode = wanted
+        let lacks_mode = requested
             .access_modes()
             .any(|mode| offered.access_modes().all(|own| own != mode));
         let reasons = [
@@ -256,14 +256,14 @@ impl<'a> PersistentVolume<'a> {
                 "volumeAttributesClassName does not match",
             ),
             (
-                differ(wanted.volume_mode(), offered.volume_mode()),
+                differ(requested.volume_mode(), offered.volume_mode()),
                 "incompatible volumeMode",
             ),
             (lacks_mode, "incompatible accessMode"),
         ];
         reasons
             .into_iter()
-            .find_map(|(holds, why)| holds.then_some(why))
+            .find_map(|(holds, message)| holds.then_some(message))
     }
 
     /// The merge patch that reserves the volume for a claim.
@@ -319,6 +319,6 @@ pub fn offers(
 
 /// Returns the message for a pod whose local volume is unreachable. `state` completes the phrase
 /// "which is".
-pub fn away(claim: &str, node: &str, state: &str) -> String {
+pub fn unreachable_volume_message(claim: &str, node: &str, state: &str) -> String {
     format!("the volume of claim {claim:?} is on node {node:?}, which is {state}")
 }

@@ -65,10 +65,10 @@ const VALIDATORS: &[(GroupResource, Validator)] = &[
 /// but webhooks do not.
 fn is_configured(context: &Context<'_>, resource: &GroupResource) -> bool {
     context.view.count(resource, None) > 0
-        && !(context.path.group == GROUP && is_of_webhooks(&resource.resource))
+        && !(context.path.group == GROUP && is_webhook_configuration(&resource.resource))
 }
 
-fn is_of_webhooks(plural: &str) -> bool {
+fn is_webhook_configuration(plural: &str) -> bool {
     plural.ends_with("webhookconfigurations")
 }
 
@@ -78,7 +78,7 @@ fn is_exempt(context: &Context<'_>) -> bool {
     let user = &context.request.user;
     // The name alone grants no exemption: the user must also be in `system:masters`.
     let is_own = (user.name == SERVER || user.name.starts_with(MEMBERS)) && user.is_master();
-    is_own || (context.path.group == GROUP && !is_of_webhooks(&context.path.resource))
+    is_own || (context.path.group == GROUP && !is_webhook_configuration(&context.path.resource))
 }
 
 /// Whether any step may change the objects of this request.
@@ -232,10 +232,11 @@ const ANNOTATION_BYTES_MAX: usize = 32 << 10;
 
 /// Adds a warning to the response unless it is a duplicate, truncating it to the remaining space.
 pub(crate) fn warn(context: &mut Context<'_>, text: &str) {
-    let room = WARNINGS_BYTES_MAX.saturating_sub(context.warnings.iter().map(String::len).sum());
+    let remaining =
+        WARNINGS_BYTES_MAX.saturating_sub(context.warnings.iter().map(String::len).sum());
     let is_new = !context.warnings.iter().any(|known| known == text);
-    let text = &text[..text.floor_char_boundary(room)];
-    if is_new && !text.is_empty() && context.warnings.len() < crate::answer::WARNINGS_MAX {
+    let text = &text[..text.floor_char_boundary(remaining)];
+    if is_new && !text.is_empty() && context.warnings.len() < crate::response::WARNINGS_MAX {
         context.warnings.push(text.to_owned());
     }
 }

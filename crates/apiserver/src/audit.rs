@@ -17,7 +17,7 @@ use crate::options::ServerOptions;
 use crate::request::Verb;
 use crate::request::path::{self, Target};
 use crate::route::resource_attributes;
-pub use policy::{Level, Policy, Stage};
+pub use policy::{Level, Policy, PolicyError, RuleError, Stage};
 
 /// The maximum length of a recorded user agent (Kubernetes' `maxUserAgentLength`).
 const USER_AGENT_MAX: usize = 1024;
@@ -39,7 +39,7 @@ pub struct Arrival {
 
 /// The result of a request, or the head of a streamed response.
 #[derive(Clone, Debug)]
-pub enum Answered {
+pub enum AuditedResponse {
     /// A status code and, if it is recorded, the response object.
     Code(u16, Option<Value>),
     Failed(Status),
@@ -105,7 +105,7 @@ impl Record {
     }
 
     /// Whether the response object should be recorded.
-    pub fn keeps_answers(&self) -> bool {
+    pub fn logs_response_bodies(&self) -> bool {
         self.recorded.level >= Level::RequestResponse && self.event.contains_key("objectRef")
     }
 
@@ -136,7 +136,8 @@ impl Record {
         {
             self.refer_to(&object);
             if self.recorded.level >= Level::Request {
-                self.event.insert("requestObject".into(), self.kept(object));
+                self.event
+                    .insert("requestObject".into(), self.logged(object));
             }
         }
     }
@@ -181,18 +182,20 @@ impl Record {
     pub fn line(
         &mut self,
         stage: Stage,
-        answered: Option<Answered>,
+        response: Option<AuditedResponse>,
         now: Timestamp,
     ) -> Option<String> {
         // The result is stored even if this stage is omitted, because a later stage may need it.
-        if let Some(answered) = answered {
-            let (status, object) = match answered {
-                Answered::Code(code, object) => (json!({ "metadata": {}, "code": code }), object),
-                Answered::Failed(status) => (response_status(&status), None),
+        if let Some(response) = response {
+            let (status, object) = match response {
+                AuditedResponse::Code(code, object) => {
+                    (json!({ "metadata": {}, "code": code }), object)
+                }
+                AuditedResponse::Failed(status) => (response_status(&status), None),
             };
             self.event.insert("responseStatus".into(), status);
-            if let Some(object) = object.filter(|_| self.keeps_answers()) {
-                let object = self.kept(object);
+            if let Some(object) = object.filter(|_| self.logs_response_bodies()) {
+                let object = self.logged(object);
                 self.event.insert("responseObject".into(), object);
             }
         }
@@ -220,7 +223,7 @@ impl Record {
     }
 
     /// Prepares an object for the log, removing its managed fields if the policy says so.
-    fn kept(&self, mut object: Value) -> Value {
+    fn logged(&self, mut object: Value) -> Value {
         if self.recorded.omits_managed_fields {
             omit_managed_fields(&mut object);
         }
@@ -273,8 +276,8 @@ fn decide(access: Access<'_>, request: &Request) -> Decision {
             )
         }
         Target::Resource(path) => match Verb::of(request, &path) {
-            Some(verb) => resource_attributes(request, &path, verb, |asked| {
-                access.decide(&request.user, asked)
+            Some(verb) => resource_attributes(request, &path, verb, |attributes| {
+                access.decide(&request.user, attributes)
             }),
             None => Decision::default(),
         },
@@ -311,14 +314,14 @@ fn user(user: &UserInfo) -> Value {
 
 /// Reduces a failure to the fields that `responseStatus` records.
 fn response_status(status: &Status) -> Value {
-    let whole: Value = serde_json::from_slice(&status.to_json()).unwrap_or_default();
-    let mut kept = Map::from_iter([("metadata".to_owned(), json!({}))]);
+    let full_status: Value = serde_json::from_slice(&status.to_json()).unwrap_or_default();
+    let mut logged = Map::from_iter([("metadata".to_owned(), json!({}))]);
     for field in ["status", "message", "reason", "details", "code"] {
-        if let Some(value) = whole.get(field) {
-            kept.insert(field.to_owned(), value.clone());
+        if let Some(value) = full_status.get(field) {
+            logged.insert(field.to_owned(), value.clone());
         }
     }
-    Value::Object(kept)
+    Value::Object(logged)
 }
 
 fn shortened(agent: &str) -> String {

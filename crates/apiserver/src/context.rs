@@ -11,13 +11,13 @@ use coracle_kinds::strategy::StrategyContext;
 use coracle_store::View;
 
 use crate::admission::matching::Target;
-use crate::answer::Presenter;
 use crate::derived::node_lease::Heartbeats;
 use crate::extension::custom::Custom;
 use crate::extension::webhook::Calls;
 use crate::options::ServerOptions;
 use crate::request::ResourcePath;
 use crate::request::negotiate::Encoding;
+use crate::response::Presenter;
 
 /// The audit annotations of a request, by key.
 pub(crate) type Annotations = Vec<(std::borrow::Cow<'static, str>, String)>;
@@ -134,7 +134,7 @@ impl<'a> Context<'a> {
         let of = &self.resource.group_resource;
         let name = self.path.name.as_str();
         // The namespace is left empty, so that only ClusterRoleBindings apply.
-        let asked = ResourceAttributes {
+        let attributes = ResourceAttributes {
             group: &of.group,
             resource: &of.resource,
             subresource,
@@ -144,7 +144,7 @@ impl<'a> Context<'a> {
         let access = self.options.access(self.view);
         let mut questions = verbs
             .iter()
-            .map(|verb| Attributes::Resource(ResourceAttributes { verb, ..asked }));
+            .map(|verb| Attributes::Resource(ResourceAttributes { verb, ..attributes }));
         questions.any(|question| access.decide(&self.request.user, &question).allowed)
     }
 

@@ -1,5 +1,5 @@
-//! Objects that the server derives for GET and LIST. It stores none of them, so they cost no write
-//! and appear in no watch.
+//! Objects that the server derives for GET and LIST. They are not stored, so they require no writes
+//! and do not appear in watches.
 
 pub(crate) mod metrics;
 pub(crate) mod node_lease;

@@ -6,15 +6,15 @@ pub(crate) mod openapi;
 
 use coracle_api::{Method, Registry, Request, Response, Status};
 
-use crate::answer::value_response;
 use crate::options::ServerOptions;
 use crate::request::negotiate::{Encoding, clauses, not_acceptable, pretty};
+use crate::response::value_response;
 
 /// The content type of the aggregated form.
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 
 /// Serves a discovery path, or returns 404 for any other path.
-pub(crate) fn answer(
+pub(crate) fn respond(
     options: &ServerOptions,
     registry: &Registry,
     request: &Request,

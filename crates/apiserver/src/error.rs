@@ -15,7 +15,7 @@ pub(crate) fn invalid(resource: &Resource, name: &str, causes: Vec<Cause>) -> St
 }
 
 /// 409: the uid in a precondition does not match the object's.
-pub(crate) fn uid_mismatch(key: &ObjectKey, asked: &str, have: &str) -> Status {
+pub(crate) fn uid_mismatch(key: &ObjectKey, requested: &str, have: &str) -> Status {
     let resource = &key.resource;
     let path = if resource.group.is_empty() {
         resource.resource.to_string()
@@ -34,12 +34,12 @@ pub(crate) fn uid_mismatch(key: &ObjectKey, asked: &str, have: &str) -> Status {
     } else {
         format!("{}/", key.namespace)
     };
-    let why = format!(
+    let message = format!(
         "StorageError: invalid object, Code: 4, Key: /registry/{path}/{scope}{}, ResourceVersion: 0, \
-         AdditionalErrorMsg: Precondition failed: UID in precondition: {asked}, UID in object meta: {have}",
+         AdditionalErrorMsg: Precondition failed: UID in precondition: {requested}, UID in object meta: {have}",
         key.name
     );
-    Status::conflict(resource, &key.name, why)
+    Status::conflict(resource, &key.name, message)
 }
 
 fn is_builtin(resource: &GroupResource) -> bool {
@@ -52,10 +52,10 @@ pub(crate) fn namespace_terminating(
     name: &str,
     namespace: &str,
 ) -> Status {
-    let why = format!(
+    let detail = format!(
         "unable to create new content in namespace {namespace} because it is being terminated"
     );
-    let mut status = Status::forbidden(resource, name, why);
+    let mut status = Status::forbidden(resource, name, detail);
     if let Some(details) = &mut status.details {
         details.causes.push(Cause {
             reason: "NamespaceTerminating".into(),
@@ -67,8 +67,8 @@ pub(crate) fn namespace_terminating(
 }
 
 /// 504: the requested revision is in the future.
-pub(crate) fn too_large(asked: u64, current: u64) -> Status {
-    let message = format!("Timeout: Too large resource version: {asked}, current: {current}");
+pub(crate) fn too_large(requested: u64, current: u64) -> Status {
+    let message = format!("Timeout: Too large resource version: {requested}, current: {current}");
     let cause = Cause {
         reason: "ResourceVersionTooLarge".into(),
         message: "Too large resource version".into(),
@@ -88,7 +88,7 @@ pub(crate) fn expired(error: &coracle_store::Expired) -> Status {
 }
 
 /// 501: the feature is not supported.
-pub(crate) fn not_here(what: &str) -> Status {
+pub(crate) fn not_implemented(what: &str) -> Status {
     Status::failure(
         501,
         None,
@@ -111,8 +111,8 @@ pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) ->
             budget_busy(&budget.name)
         }
         Refused::Modified(_) => Status::modified(group_resource, &key.name),
-        Refused::Terminating(definition) if definition.resource == CUSTOM_RESOURCE_DEFINITIONS => {
-            definition_terminating(group_resource, &key.name)
+        Refused::Terminating(crd) if crd.resource == CUSTOM_RESOURCE_DEFINITIONS => {
+            crd_terminating(group_resource, &key.name)
         }
         Refused::Terminating(namespace) => {
             namespace_terminating(group_resource, &key.name, &namespace.name)
@@ -131,7 +131,7 @@ pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) ->
         Refused::Term { .. } => Status::failure(
             503,
             Some(Reason::ServiceUnavailable),
-            "the leader changed while the request was being carried out; please try again",
+            "the leader changed while the request was being processed; please try again",
         ),
     }
 }
@@ -143,10 +143,10 @@ pub(crate) fn budget_busy(budget: &str) -> Status {
 }
 
 /// 429: a disruption budget does not allow an eviction.
-pub(crate) fn budget_violation(budget: &str, why: &str, retry_after_seconds: i32) -> Status {
+pub(crate) fn budget_violation(budget: &str, detail: &str, retry_after_seconds: i32) -> Status {
     let cause = Cause {
         reason: "DisruptionBudget".into(),
-        message: format!("The disruption budget {budget} {why}"),
+        message: format!("The disruption budget {budget} {detail}"),
         field: String::new(),
     };
     Status::failure(
@@ -162,7 +162,7 @@ pub(crate) fn budget_violation(budget: &str, why: &str, retry_after_seconds: i32
 }
 
 /// 403: the CRD is being deleted.
-pub(crate) fn definition_terminating(resource: &GroupResource, name: &str) -> Status {
+pub(crate) fn crd_terminating(resource: &GroupResource, name: &str) -> Status {
     Status::forbidden(
         resource,
         name,

@@ -5,17 +5,17 @@ use std::fmt::Write as _;
 use coracle_api::{Method, Registry, Request, Response, Status};
 use serde_json::{Value, json};
 
-use crate::answer::value_response;
 use crate::options::ServerOptions;
 use crate::request::negotiate::{Encoding, pretty};
 use crate::request::options::flag;
+use crate::response::value_response;
 
 /// The health checks. They always pass, because a server that can respond has already loaded its
 /// state.
 const CHECKS: [&str; 2] = ["ping", "state"];
 
 /// Serves one of these paths. Returns `None` for any other path.
-pub(crate) fn answer(
+pub(crate) fn respond(
     options: &ServerOptions,
     registry: &Registry,
     request: &Request,

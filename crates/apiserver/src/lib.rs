@@ -11,21 +11,21 @@
 //! deadline passes.
 
 mod admission;
-mod answer;
 pub mod audit;
 pub mod auth;
-mod bounds;
 mod context;
 mod derived;
 mod discovery;
 mod error;
 pub mod extension;
 mod health;
+mod limits;
 mod machine;
 mod managed_fields;
 mod options;
 mod proposal;
 mod request;
+mod response;
 mod route;
 mod step;
 pub mod store_quota;
@@ -38,23 +38,25 @@ mod watcher;
 pub mod rbac {
     pub use coracle_kinds::authorize::{Authorizer, PolicyRule, node_rules, uncovered};
 
-    pub use crate::auth::component_access::{check_call, check_imports, check_key_values};
+    pub use crate::auth::component_access::{
+        ImportError, check_call, check_imports, check_key_values,
+    };
     pub use crate::route::{check_path, check_request};
 }
 
 pub use admission::index::AdmissionIndex;
-pub use answer::listing::Listing;
 pub use coracle_kinds::builtin::request_der;
 pub use coracle_kinds::client_config::ClientConfig;
-pub use coracle_kinds::strategy::{Components, Ranges, X509Parser};
+pub use coracle_kinds::strategy::{Components, Ranges, X509Error, X509Parser};
 pub use derived::metrics::{ContainerRates, NodeUsage, Rates};
 pub use derived::node_lease::Heartbeats;
 pub use discovery::openapi::OpenApi;
 pub use extension::callout::Callout;
-pub use extension::webhook::{WebhookCall, WebhookOutcome, WebhookScript};
+pub use extension::webhook::{WebhookCall, WebhookError, WebhookOutcome, WebhookScript};
 pub use machine::{Next, Proposed, RequestMachine, Resume};
 pub use options::ServerOptions;
 pub use request::info::RequestInfo;
 pub use request::labels::RequestLabels;
+pub use response::listing::Listing;
 pub use tunnel::{LogOptions, SessionStreams, TunnelSpec};
 pub use watcher::{WatchPoll, Watcher};

@@ -17,18 +17,18 @@ use coracle_store::{Applied, Refused, Transaction, View};
 
 use self::collection::Collection;
 use self::retries::Retries;
-use crate::answer::ListMeta;
-use crate::answer::listing::Listing;
 use crate::context::{Annotations, Routed, Run};
 use crate::derived::node_lease::Heartbeats;
-use crate::extension::callout::{Asked, Callout};
+use crate::extension::callout::{Callout, PendingCallout};
 use crate::extension::webhook::{Calls, WebhookOutcome};
 use crate::options::ServerOptions;
 use crate::proposal::{Finish, Proposal};
+use crate::response::ListMeta;
+use crate::response::listing::Listing;
 use crate::step::Step;
 use crate::tunnel::TunnelSpec;
 use crate::watcher::Watcher;
-use crate::{answer, error, route};
+use crate::{error, response, route};
 
 /// How long after its first wait a request may still start another. Kubernetes waits about as long
 /// for the `default` ServiceAccount.
@@ -53,7 +53,7 @@ pub enum Resume {
     /// The result of a callout.
     Called(Result<serde_json::Value, Status>),
     /// The result of each call in [`Callout::Webhooks`], in order.
-    Answered(Vec<WebhookOutcome>),
+    WebhooksCalled(Vec<WebhookOutcome>),
 }
 
 /// The outcome of one of several transactions.
@@ -77,8 +77,8 @@ pub enum Next {
     /// Propose these transactions separately, never as one, and resume with
     /// [`Resume::CompletedAll`] when all have an outcome.
     ProposeAll(Vec<Transaction>),
-    /// Carry out the callout. Resume with [`Resume::Called`], or with [`Resume::Answered`] after
-    /// webhooks.
+    /// Execute the callout. Resume with [`Resume::Called`], or with [`Resume::WebhooksCalled`]
+    /// after webhooks.
     Call(Callout),
     /// Stream a watch.
     Watch(Box<Watcher>),
@@ -115,7 +115,7 @@ enum Stage {
     /// A transaction is in flight.
     Proposed(Box<Pending>),
     /// A callout is in flight.
-    Asked(Box<Asked>),
+    AwaitingCallout(Box<PendingCallout>),
     /// Webhooks are being called.
     Calling(Box<Replay>),
     /// A round of a collection's deletions is in flight.
@@ -203,11 +203,11 @@ impl RequestMachine {
                 self.refused(view, now, *pending, refused)
             }
             (Stage::Proposed(_), Resume::Failed(status)) => self.respond(Response::from(status)),
-            (Stage::Asked(asked), Resume::Called(outcome)) => {
-                self.respond(asked.answer(outcome, view, now))
+            (Stage::AwaitingCallout(callout), Resume::Called(outcome)) => {
+                self.respond(callout.respond(outcome, view, now))
             }
-            (Stage::Calling(replay), Resume::Answered(outcomes)) => {
-                self.calls.answered(outcomes);
+            (Stage::Calling(replay), Resume::WebhooksCalled(outcomes)) => {
+                self.calls.on_responses(outcomes);
                 // Replay with the saved view and time rather than the current ones, so that the
                 // verb makes the same calls again.
                 match replay.collection {
@@ -292,7 +292,7 @@ impl RequestMachine {
 
     fn call(&mut self, replay: Replay) -> Next {
         self.stage = Stage::Calling(Box::new(replay));
-        Next::Call(Callout::Webhooks(self.calls.wanted()))
+        Next::Call(Callout::Webhooks(self.calls.pending()))
     }
 
     fn take(&mut self, view: &View, now: Now, step: Step, routed: Option<Routed>) -> Next {
@@ -301,8 +301,8 @@ impl RequestMachine {
             (Step::List(meta, objects), Some(routed)) => self.list(routed, now, meta, objects),
             (Step::Watch(watcher), _) => Next::Watch(watcher),
             (Step::Tunnel(tunnel), _) => Next::Tunnel(tunnel),
-            (Step::Call(callout, asked), _) => {
-                self.stage = Stage::Asked(asked);
+            (Step::Call(callout, pending), _) => {
+                self.stage = Stage::AwaitingCallout(pending);
                 Next::Call(callout)
             }
             (Step::WaitFor(revision), _) => {
@@ -327,11 +327,11 @@ impl RequestMachine {
         meta: ListMeta,
         objects: Vec<Arc<Object>>,
     ) -> Next {
-        if !answer::is_written_late(routed.encoding, &objects) {
+        if !response::is_streamed(routed.encoding, &objects) {
             let response = routed.presenter(now).list(&meta, &objects);
             return self.respond(response);
         }
-        let head = self.finished(answer::head(routed.encoding));
+        let head = self.finished(response::head(routed.encoding));
         Next::List(Box::new(Listing::new(head, routed, now, meta, objects)))
     }
 
@@ -360,7 +360,7 @@ impl RequestMachine {
         } = pending;
         let presenter = routed.presenter(now);
         let response = match finish {
-            Finish::Answer(response) => response,
+            Finish::Respond(response) => response,
             Finish::Removed(value) => {
                 let object = Object::new(
                     key,
@@ -444,13 +444,13 @@ impl RequestMachine {
             let path = &self.request.path;
             let user = &self.request.user.name;
             let body = response.bytes();
-            tracing::warn!(?method, path, user, answer = %String::from_utf8_lossy(&body), "a request failed");
+            tracing::warn!(?method, path, user, response = %String::from_utf8_lossy(&body), "a request failed");
         } else {
-            tracing::debug!(method = ?self.request.method, path = self.request.path, status = response.status, "answered");
+            tracing::debug!(method = ?self.request.method, path = self.request.path, status = response.status, "responded");
         }
         // A `Status` is serialized without content negotiation, so it is indented here.
         if failed && crate::request::negotiate::pretty(&self.request) && is_json(&response) {
-            response = answer::indented(response);
+            response = response::indented(response);
         }
         if !response
             .headers
@@ -466,7 +466,7 @@ impl RequestMachine {
             .take()
             .into_iter()
             .chain(self.warnings.drain(..));
-        answer::add_warnings(&mut response, warnings);
+        response::add_warnings(&mut response, warnings);
         response.annotations.append(&mut self.annotations);
         response
     }

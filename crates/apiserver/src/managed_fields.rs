@@ -90,14 +90,14 @@ pub(crate) fn track(
         }
     }
     if context.path.subresource == "scale" {
-        forget_times(value);
+        clear_times(value);
     }
     Ok(())
 }
 
 /// Removes the time from `/scale` entries. Kubernetes loses it when converting between a Scale and
 /// its object.
-pub(crate) fn forget_times(value: &mut Value) {
+pub(crate) fn clear_times(value: &mut Value) {
     let Some(entries) = value
         .pointer_mut("/metadata/managedFields")
         .and_then(Value::as_array_mut)
@@ -137,12 +137,12 @@ impl<'a, 'b> Converter<'a, 'b> {
         api_version: &str,
     ) -> Option<(Arc<Schema>, TypeId, Vec<Value>)> {
         let registry = self.context.registry;
-        let asked = self.context.resource;
+        let requested = self.context.resource;
         let resource_of = |api_version: &str| {
             let (group, version) = api_version.split_once('/')?;
             registry
-                .by_gvk(group, version, &asked.gvk.kind)
-                .filter(|found| found.group_resource == asked.group_resource)
+                .by_gvk(group, version, &requested.gvk.kind)
+                .filter(|found| found.group_resource == requested.group_resource)
         };
         let target = resource_of(api_version)?;
         let mut objects: Vec<Value> = objects.iter().copied().cloned().collect();
@@ -152,7 +152,7 @@ impl<'a, 'b> Converter<'a, 'b> {
         {
             // Pruning may have removed the spec, and the views skip an object without one.
             default(object, "spec", json!({}));
-            let source = resource_of(text(object, "apiVersion")).unwrap_or(asked);
+            let source = resource_of(text(object, "apiVersion")).unwrap_or(requested);
             source.to_stored(object);
             target.from_stored(object);
             object["apiVersion"] = api_version.into();
@@ -175,7 +175,7 @@ impl Versions for Converter<'_, '_> {
             .custom
             .filter(|custom| self.outcome.is_ok() && custom.webhook().is_some())?;
         let version = api_version
-            .strip_prefix(&*custom.definition.group_resource.group)?
+            .strip_prefix(&*custom.crd.group_resource.group)?
             .strip_prefix('/')?;
         let target = custom.in_version(version)?;
         let mut objects: Vec<Value> = objects.iter().copied().cloned().collect();
@@ -203,7 +203,8 @@ pub(crate) fn track_unstored(
     registry: &Registry,
     gvk: &Gvk,
     subresource: &str,
-    (manager, time): (&str, Timestamp),
+    manager: &str,
+    time: Timestamp,
     value: &mut Value,
 ) -> Result<(), Status> {
     object_mut(value, "metadata");

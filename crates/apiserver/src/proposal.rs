@@ -10,7 +10,7 @@ use coracle_kinds::rules::Rules;
 use coracle_store::{Precondition, Transaction, Write};
 use serde_json::Value;
 
-use crate::answer::Shape;
+use crate::response::Shape;
 
 /// The maximum size of a stored body, in bytes of JSON. It equals the request limit, so a client
 /// can send back any object. Without it, patches could grow an object indefinitely.
@@ -38,7 +38,7 @@ pub(crate) enum Finish {
     /// The last state of a deleted object, at the revision of its deletion.
     Removed(Box<Value>),
     /// A response that is known before the write.
-    Answer(Response),
+    Respond(Response),
 }
 
 /// A transaction, and how to finish its request.

@@ -18,7 +18,7 @@ use crate::extension::custom::Custom;
 use crate::extension::{aggregator, custom};
 use crate::options::ServerOptions;
 use crate::request::Verb;
-use crate::request::negotiate::{Encoding, Shown, negotiate};
+use crate::request::negotiate::{Encoding, ResponseShape, negotiate};
 use crate::request::path::{self, ResourcePath, Target};
 use crate::step::Step;
 use crate::{discovery, health, store_quota, subresource, verb};
@@ -59,7 +59,7 @@ pub(crate) fn run(run: &mut Run<'_>) -> Result<(Step, Option<Routed>), Status> {
             let path = run.request.path.as_str();
             let access = run.options.access(run.view);
             access.check(&run.request.user, &Attributes::Path { verb, path })?;
-            if let Some(tunnel) = aggregator::pass_on(run.view, run.request)? {
+            if let Some(tunnel) = aggregator::proxy_target(run.view, run.request)? {
                 return Ok((Step::Tunnel(tunnel), None));
             }
             Ok((Step::Respond(without_resource(run)?), None))
@@ -69,16 +69,16 @@ pub(crate) fn run(run: &mut Run<'_>) -> Result<(Step, Option<Routed>), Status> {
 }
 
 fn without_resource(run: &Run<'_>) -> Result<Response, Status> {
-    if let Some(response) = health::answer(run.options, run.registry, run.request) {
+    if let Some(response) = health::respond(run.options, run.registry, run.request) {
         return response;
     }
-    if let Some(response) = openid::answer(run.options, run.view, run.request) {
+    if let Some(response) = openid::respond(run.options, run.view, run.request) {
         return response;
     }
     if run.request.path.starts_with("/openapi/") {
-        return openapi::answer(run.options, run.view, run.request);
+        return openapi::respond(run.options, run.view, run.request);
     }
-    let own = |request: &Request| discovery::answer(run.options, run.registry, request);
+    let own = |request: &Request| discovery::respond(run.options, run.registry, request);
     aggregator::merged(&run.options.documents, run.view, run.request, &own)
 }
 
@@ -94,11 +94,11 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
         &path,
         verb,
     )?;
-    if let Some(tunnel) = aggregator::pass_on(run.view, run.request)? {
+    if let Some(tunnel) = aggregator::proxy_target(run.view, run.request)? {
         return Ok((Step::Tunnel(tunnel), None));
     }
-    if let Some(answer) = review::answer(run, &path, verb) {
-        return Ok((answer?, None));
+    if let Some(step) = review::respond(run, &path, verb) {
+        return Ok((step?, None));
     }
     let resource = match run
         .registry
@@ -119,10 +119,12 @@ fn resource(run: &mut Run<'_>, path: ResourcePath) -> Result<(Step, Option<Route
         return Err(Status::method_not_allowed());
     }
     let shown = match verb {
-        Verb::List | Verb::DeleteCollection => Shown::List,
-        _ if matches!(path.subresource.as_str(), "binding" | "eviction" | "token") => Shown::Plain,
-        _ if path.group.is_empty() && path.resource == "bindings" => Shown::Plain,
-        _ => Shown::Object,
+        Verb::List | Verb::DeleteCollection => ResponseShape::List,
+        _ if matches!(path.subresource.as_str(), "binding" | "eviction" | "token") => {
+            ResponseShape::Plain
+        }
+        _ if path.group.is_empty() && path.resource == "bindings" => ResponseShape::Plain,
+        _ => ResponseShape::Object,
     };
     // A byte stream is not an API object, so its `Accept` header must not cause a 406.
     let encoding = if subresource::is_stream(&path.subresource) {
@@ -215,13 +217,13 @@ fn authorize(
         // A stream into a pod can change it, but a WebSocket is opened with GET. So `create` is
         // required as well.
         match attributes {
-            Attributes::Resource(asked)
+            Attributes::Resource(requested)
                 if verb == Verb::Get
-                    && matches!(asked.subresource, "exec" | "attach" | "portforward") =>
+                    && matches!(requested.subresource, "exec" | "attach" | "portforward") =>
             {
                 let create = ResourceAttributes {
                     verb: "create",
-                    ..*asked
+                    ..*requested
                 };
                 access.check(user, &Attributes::Resource(create))
             }
@@ -232,7 +234,7 @@ fn authorize(
 
 fn on_object(context: &mut Context<'_>, verb: Verb) -> Result<Step, Status> {
     if context.resource.group_resource.group == METRICS_GROUP {
-        return metrics::ask(context, verb);
+        return metrics::request_usage(context, verb);
     }
     match verb {
         Verb::Get => verb::get::get(context),

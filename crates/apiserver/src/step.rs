@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use coracle_api::{Object, ObjectKey, Response, Revision};
 
-use crate::answer::ListMeta;
-use crate::extension::callout::{Asked, Callout};
+use crate::extension::callout::{Callout, PendingCallout};
 use crate::proposal::Proposal;
+use crate::response::ListMeta;
 use crate::tunnel::TunnelSpec;
 use crate::watcher::Watcher;
 
@@ -22,7 +22,7 @@ pub(crate) enum Step {
     /// Respond with a list.
     List(ListMeta, Vec<Arc<Object>>),
     /// Have the driver carry out a callout, then respond.
-    Call(Callout, Box<Asked>),
+    Call(Callout, Box<PendingCallout>),
     /// Stream a watch.
     Watch(Box<Watcher>),
     /// Connect the client to a byte stream.

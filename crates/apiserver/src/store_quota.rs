@@ -125,7 +125,7 @@ pub fn per_namespace(options: &ServerOptions, store_quota: u64) -> u64 {
 
 /// Returns the part of a rejection that names the member whose memory determines the quota. Returns
 /// `None` if the quota is set explicitly or no voter is recorded.
-fn cause(view: &View) -> Option<String> {
+fn quota_origin(view: &View) -> Option<String> {
     let record = Record::of(view).filter(|_| view.settings().store_quota_bytes == 0)?;
     let Voter { name, memory } = record.smallest_voter()?;
     Some(format!(
@@ -134,29 +134,56 @@ fn cause(view: &View) -> Option<String> {
     ))
 }
 
+/// A write does not fit into a quota. `origin` is empty, or says which member's memory determines
+/// the quota.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QuotaExceeded {
+    #[error(
+        "exceeded quota: the cluster stores {used} bytes and is limited to {quota}{origin}; \
+         {RAISE_OR_DELETE}"
+    )]
+    Store {
+        used: usize,
+        quota: u64,
+        origin: String,
+    },
+    #[error(
+        "exceeded quota: the namespace {namespace} stores {used} bytes and is limited to \
+         {quota}{origin}; {hint} in it"
+    )]
+    Namespace {
+        namespace: String,
+        used: usize,
+        quota: u64,
+        origin: String,
+        hint: &'static str,
+    },
+}
+
 /// Checks that the store and a namespace have room for a write. The namespace of a cluster-scoped
 /// object is empty.
 ///
 /// # Errors
 ///
-/// Returns a message that names the exceeded quota and the remedy.
+/// The error names the exceeded quota and the remedy.
 pub fn check(
     options: &ServerOptions,
     view: &View,
     namespace: &str,
     priority: Priority,
-) -> Result<(), String> {
+) -> Result<(), QuotaExceeded> {
     let is_full = |used: usize, quota: u64| {
         used as u64 >= quota.saturating_add(quota / RESERVE_PARTS * priority as u64)
     };
     let used = view.size(None);
     let quota = of(options, view);
     if is_full(used, quota) {
-        let cause = cause(view).unwrap_or_default();
-        return Err(format!(
-            "exceeded quota: the cluster stores {used} bytes and is limited to {quota}{cause}; \
-             {RAISE_OR_DELETE}"
-        ));
+        let origin = quota_origin(view).unwrap_or_default();
+        return Err(QuotaExceeded::Store {
+            used,
+            quota,
+            origin,
+        });
     }
     let shares = 1 + view.count(&NODES, None) / NODES_PER_SHARE;
     let share = per_namespace(options, quota);
@@ -164,16 +191,21 @@ pub fn check(
     let quota = share.saturating_mul(shares as u64);
     if !namespace.is_empty() && is_full(used, quota) {
         let follows_store = share < options.max_namespace_bytes as u64;
-        let cause = cause(view).filter(|_| follows_store).unwrap_or_default();
-        let remedy = if follows_store {
+        let origin = quota_origin(view)
+            .filter(|_| follows_store)
+            .unwrap_or_default();
+        let hint = if follows_store {
             RAISE_OR_DELETE
         } else {
             "delete objects"
         };
-        return Err(format!(
-            "exceeded quota: the namespace {namespace} stores {used} bytes and is limited to {quota}{cause}; \
-             {remedy} in it"
-        ));
+        return Err(QuotaExceeded::Namespace {
+            namespace: namespace.to_owned(),
+            used,
+            quota,
+            origin,
+            hint,
+        });
     }
     Ok(())
 }
@@ -192,13 +224,13 @@ pub(crate) fn admit(
     let Some(priority) = priority(context, key, old.is_none()) else {
         return Ok(());
     };
-    let Err(why) = check(context.options, context.view, &key.namespace, priority) else {
+    let Err(error) = check(context.options, context.view, &key.namespace, priority) else {
         return Ok(());
     };
     // Even a full store must accept writes that do not grow the object, such as the removal of a
     // finalizer.
     let does_not_grow = |old: usize| {
-        let Ok(applied) = context.view.try_out(transaction) else {
+        let Ok(applied) = context.view.try_apply(transaction) else {
             return false;
         };
         applied
@@ -214,7 +246,7 @@ pub(crate) fn admit(
     Err(Status::forbidden(
         &context.resource.published(),
         &key.name,
-        why,
+        error,
     ))
 }
 

@@ -54,7 +54,7 @@ pub(crate) fn run(context: &mut Context<'_>, verb: Verb) -> Result<Step, Status>
         ("proxy", _) => tunnel::proxy(context),
         ("exec" | "attach", _) => tunnel::session(context),
         ("token", Verb::Create) => token::create(context),
-        _ => Err(error::not_here(&format!(
+        _ => Err(error::not_implemented(&format!(
             "subresource {subresource:?} of {}",
             context.resource.group_resource
         ))),

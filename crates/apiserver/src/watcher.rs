@@ -19,13 +19,13 @@ use coracle_kinds::rules::Rules;
 use coracle_store::{Change, View};
 
 use self::custom::Converter;
-use crate::answer::Presenter;
 use crate::context::Context;
 use crate::derived::node_lease::{self, Heartbeats};
 use crate::extension::webhook::Calls;
 use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
-use crate::{answer, error};
+use crate::response::Presenter;
+use crate::{error, response};
 
 /// The maximum number of events in one poll. A slow client's backlog is sent in slices, so that no
 /// poll takes long.
@@ -134,7 +134,7 @@ impl Watcher {
                 watcher.initial = Some(taken.cloned().collect());
             }
         }
-        if node_lease::are_among(
+        if node_lease::selects_node_leases(
             &watcher.resource.group_resource,
             watcher.namespace.as_deref(),
         ) {
@@ -251,7 +251,7 @@ impl Watcher {
         headers.extend(
             self.warnings
                 .iter()
-                .map(|warning| ("warning", answer::warning(warning))),
+                .map(|warning| ("warning", response::warning(warning))),
         );
         headers
     }

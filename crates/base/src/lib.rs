@@ -14,7 +14,7 @@ pub mod wire;
 
 pub use backoff::Backoff;
 pub use delay_queue::DelayQueue;
-pub use panic::caught;
+pub use panic::{Panic, caught};
 pub use rng::Rng;
 pub use time::{Instant, Now, ParseTimestampError, Timestamp, human_duration};
 pub use token_bucket::TokenBucket;

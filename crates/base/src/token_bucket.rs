@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_gains_whole_tokens_up_to_its_burst() {
+    fn a_bucket_refills_up_to_its_burst() {
         let mut bucket = TokenBucket::<3, 100>::default();
         for (millis, tokens) in [(0, 3), (99, 0), (250, 2), (300, 1), (9_000, 3)] {
             let now = Instant::ZERO + Duration::from_millis(millis);

@@ -5,8 +5,8 @@
 //! part of its format. Changing that order requires a new format version. Each format has a test
 //! that pins its bytes.
 //!
-//! Decoding is safe for untrusted input. Corrupt bytes produce a [`Damage`] and never a panic, and
-//! a length that exceeds the input does not cause an allocation.
+//! Decoding is safe for untrusted input. Corrupt bytes produce a [`WireError`] and never a panic,
+//! and a length that exceeds the input does not cause an allocation.
 
 use std::borrow::Cow;
 
@@ -19,15 +19,15 @@ const ENCODABLE: &str = "the value has a known length";
 /// An error from decoding corrupt or unsupported bytes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Damage(pub Cow<'static, str>);
+pub struct WireError(pub Cow<'static, str>);
 
-impl From<&'static str> for Damage {
+impl From<&'static str> for WireError {
     fn from(text: &'static str) -> Self {
         Self(text.into())
     }
 }
 
-impl From<String> for Damage {
+impl From<String> for WireError {
     fn from(text: String) -> Self {
         Self(text.into())
     }
@@ -54,7 +54,7 @@ pub fn append(bytes: &mut Vec<u8>, value: &impl Serialize) {
 /// # Errors
 ///
 /// Fails if the bytes are truncated, are malformed, or continue after the value.
-pub fn decode<'a, T: Deserialize<'a>>(mut bytes: &'a [u8]) -> Result<T, Damage> {
+pub fn decode<'a, T: Deserialize<'a>>(mut bytes: &'a [u8]) -> Result<T, WireError> {
     let value = take(&mut bytes)?;
     if bytes.is_empty() {
         Ok(value)
@@ -68,9 +68,9 @@ pub fn decode<'a, T: Deserialize<'a>>(mut bytes: &'a [u8]) -> Result<T, Damage> 
 /// # Errors
 ///
 /// Fails if the bytes are truncated or malformed.
-pub fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, Damage> {
+pub fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, WireError> {
     let (value, rest) = postcard::take_from_bytes(bytes).map_err(|error| match error {
-        postcard::Error::DeserializeUnexpectedEnd => Damage::from("it ends early"),
+        postcard::Error::DeserializeUnexpectedEnd => WireError::from("it ends early"),
         postcard::Error::SerdeDeCustom => "it has a value that this version does not know".into(),
         other => format!("it is malformed ({other})").into(),
     })?;
@@ -83,7 +83,7 @@ pub fn take<'a, T: Deserialize<'a>>(bytes: &mut &'a [u8]) -> Result<T, Damage> {
 /// # Errors
 ///
 /// Fails if the version is missing or is not `known`.
-pub fn strip_version(known: u8, mut bytes: &[u8]) -> Result<&[u8], Damage> {
+pub fn strip_version(known: u8, mut bytes: &[u8]) -> Result<&[u8], WireError> {
     let version: u8 = take(&mut bytes)?;
     if version == known {
         Ok(bytes)
@@ -117,9 +117,9 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_the_input_does_not_back_is_refused() {
+    fn a_length_beyond_the_input_is_rejected() {
         let length = encode(&usize::MAX);
-        let early = Some(Damage::from("it ends early"));
+        let early = Some(WireError::from("it ends early"));
         assert_eq!(decode::<String>(&length).err(), early);
         assert_eq!(decode::<Vec<u64>>(&length).err(), early);
         assert_eq!(decode::<BTreeMap<String, String>>(&length).err(), early);

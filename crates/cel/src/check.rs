@@ -80,7 +80,7 @@ struct Checker<'e> {
     issues: Vec<Issue>,
     /// Elements of literals whose types must match after inference, as position, expected type and
     /// actual type.
-    alike: Vec<(usize, Type, Type)>,
+    homogeneous: Vec<(usize, Type, Type)>,
     /// The error from the first constant that could not be evaluated.
     bad_constant: Option<String>,
     /// The total weight of the constant patterns compiled so far.
@@ -96,13 +96,13 @@ pub(crate) fn compile(env: &Env, source: &str) -> Result<Program, CompileError> 
         locals: Vec::new(),
         used: vec![false; env.inputs.len()],
         issues: Vec::new(),
-        alike: Vec::new(),
+        homogeneous: Vec::new(),
         bad_constant: None,
         pattern_weight: 0,
     };
     let checked = checker.check(&expr);
     if checker.issues.is_empty() {
-        checker.check_alike();
+        checker.check_homogeneous();
     }
     let result = checker.inference.finish(&checked.of);
     // Once inference has given up, other type errors may be spurious, so this message replaces

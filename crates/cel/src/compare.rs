@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use crate::library::amounts::order_of_versions;
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome};
 use crate::types::Kind;
-use crate::value::{List, Val, deeper};
+use crate::value::{List, Val, child_depth};
 
 /// Compares two scalars. Numbers of different types are comparable.
 fn partial_order(a: Val<'_>, b: Val<'_>) -> Option<Ordering> {
@@ -63,11 +63,15 @@ fn equal_at<'a>(m: &Meter<'a>, a: Val<'a>, b: Val<'a>, depth: usize) -> Outcome<
         | (Val::Type(a), Val::Type(b))
         | (Val::Format(a), Val::Format(b)) => a == b,
         (Val::Null, Val::Null) | (Val::Optional(None), Val::Optional(None)) => true,
-        (Val::Optional(Some(a)), Val::Optional(Some(b))) => equal_at(m, *a, *b, deeper(depth)?)?,
-        (Val::List(a), Val::List(b)) => a.len() == b.len() && equal_lists(m, a, b, deeper(depth)?)?,
+        (Val::Optional(Some(a)), Val::Optional(Some(b))) => {
+            equal_at(m, *a, *b, child_depth(depth)?)?
+        }
+        (Val::List(a), Val::List(b)) => {
+            a.len() == b.len() && equal_lists(m, a, b, child_depth(depth)?)?
+        }
         (Val::Map(a), Val::Map(b)) if a.len() == b.len() && a.object_name() == b.object_name() => {
             for (a, b) in a.entries(m)?.into_iter().zip(b.entries(m)?) {
-                if !equal(m, a.0, b.0)? || !equal_at(m, a.1, b.1, deeper(depth)?)? {
+                if !equal(m, a.0, b.0)? || !equal_at(m, a.1, b.1, child_depth(depth)?)? {
                     return Ok(false);
                 }
             }
@@ -152,17 +156,17 @@ pub(crate) fn concatenate<'a>(m: &Meter<'a>, a: List<'a>, b: List<'a>) -> Outcom
             None => items.push(item?),
         }
     }
-    Ok(Val::List(List::Built(m.keep_slice(&items)?, a.declared())))
+    Ok(Val::List(List::Built(m.alloc_slice(&items)?, a.declared())))
 }
 
-/// The position of the first item that equals `wanted`.
+/// The position of the first item that equals `target`.
 pub(crate) fn position<'a>(
     m: &Meter<'a>,
     items: &mut dyn Iterator<Item = Outcome<'a>>,
-    wanted: Val<'a>,
+    target: Val<'a>,
 ) -> Outcome<'a, Option<usize>> {
     for (index, item) in items.enumerate() {
-        if equal(m, item?, wanted)? {
+        if equal(m, item?, target)? {
             return Ok(Some(index));
         }
     }

@@ -65,7 +65,7 @@ impl<'a> Scope<'_, 'a> {
     }
 }
 
-fn truth(outcome: Outcome<'_>) -> Outcome<'_, bool> {
+fn to_bool(outcome: Outcome<'_>) -> Outcome<'_, bool> {
     match outcome? {
         Val::Bool(value) => Ok(value),
         _ => Err(NO_OVERLOAD),
@@ -81,7 +81,7 @@ fn decide<'a>(
 ) -> Outcome<'a> {
     let mut failure = None;
     for index in 0..count {
-        match truth(term(index)) {
+        match to_bool(term(index)) {
             Ok(value) if value == deciding => return Ok(Val::Bool(deciding)),
             Ok(_) => {}
             // A later term cannot override an exceeded limit.
@@ -160,7 +160,7 @@ impl<'a> Activation<'a> {
                 self.run(&terms[index], scope)
             }),
             Node::Conditional(parts) => self.run(
-                &parts[if truth(self.run(&parts[0], scope))? {
+                &parts[if to_bool(self.run(&parts[0], scope))? {
                     1
                 } else {
                     2
@@ -173,11 +173,11 @@ impl<'a> Activation<'a> {
                 value @ Val::Optional(_) => Ok(value),
                 _ => Err(NO_OVERLOAD),
             },
-            Node::OneOf(wanted, items) => {
+            Node::OneOf(target, items) => {
                 let found = position(
                     m,
                     &mut items.iter().map(|item| self.run(item, scope)),
-                    self.run(wanted, scope)?,
+                    self.run(target, scope)?,
                 );
                 found.map(|found| Val::Bool(found.is_some()))
             }
@@ -357,7 +357,7 @@ impl<'a> Activation<'a> {
                 key
             });
             if let Some(filter) = &of.filter
-                && !truth(self.run(filter, &scope))?
+                && !to_bool(self.run(filter, &scope))?
             {
                 return Ok(None);
             }

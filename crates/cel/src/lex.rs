@@ -100,30 +100,30 @@ fn number(bytes: &[u8]) -> (Class, usize) {
             .take_while(|byte| byte.is_ascii_digit())
             .count()
     };
-    let whole = |end: usize| match bytes.get(end) {
+    let integer_token = |end: usize| match bytes.get(end) {
         Some(b'u' | b'U') => (Class::Uint, end + 1),
         _ => (Class::Int, end),
     };
     if matches!(bytes, [b'0', b'x', digit, ..] if digit.is_ascii_hexdigit()) {
-        return whole(
+        return integer_token(
             2 + bytes[2..]
                 .iter()
                 .take_while(|byte| byte.is_ascii_hexdigit())
                 .count(),
         );
     }
-    let whole_end = digits(0);
-    let end = if matches!(bytes[whole_end..], [b'.', b'0'..=b'9', ..]) {
-        digits(whole_end + 1)
+    let integer_end = digits(0);
+    let end = if matches!(bytes[integer_end..], [b'.', b'0'..=b'9', ..]) {
+        digits(integer_end + 1)
     } else {
-        whole_end
+        integer_end
     };
     match bytes[end..] {
         [b'e' | b'E', b'0'..=b'9', ..] | [b'e' | b'E', b'+' | b'-', b'0'..=b'9', ..] => {
             (Class::Double, digits(end + 2))
         }
-        _ if end > whole_end => (Class::Double, end),
-        _ => whole(end),
+        _ if end > integer_end => (Class::Double, end),
+        _ => integer_token(end),
     }
 }
 

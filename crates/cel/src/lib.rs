@@ -33,7 +33,7 @@ pub use error::{CompileError, Error};
 pub use eval::{Activation, Arena};
 pub use library::formats::{is_base64, is_duration, is_uri};
 pub use parse::is_identifier;
-pub use pattern::Pattern;
+pub use pattern::{Pattern, PatternError};
 pub use types::Type;
 
 /// The maximum cost of one evaluation.
@@ -49,7 +49,7 @@ pub struct Env {
     inputs: Arc<[Declaration]>,
     /// The fields of `variables`, or `None` if that name is not declared.
     composed: Option<Composed>,
-    has_initialisers: bool,
+    has_initializers: bool,
     has_bind: bool,
     defers_costly_patterns: bool,
 }
@@ -102,9 +102,9 @@ impl Env {
     /// Allows `Object{..}`, `JSONPatch{..}` and `jsonpatch.escapeKey`, for the mutations of a
     /// policy.
     #[must_use]
-    pub fn with_initialisers(self) -> Self {
+    pub fn with_initializers(self) -> Self {
         Self {
-            has_initialisers: true,
+            has_initializers: true,
             ..self
         }
     }

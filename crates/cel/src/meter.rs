@@ -101,28 +101,28 @@ impl<'a> Meter<'a> {
         self.work(bytes / BYTES_PER_STEP)
     }
 
-    pub(crate) fn keep<T: Copy>(&self, value: T) -> Outcome<'a, &'a T> {
+    pub(crate) fn alloc<T: Copy>(&self, value: T) -> Outcome<'a, &'a T> {
         self.reserve(size_of::<T>())?;
         Ok(self.arena.alloc(value))
     }
 
-    pub(crate) fn keep_slice<T: Copy>(&self, values: &[T]) -> Outcome<'a, &'a [T]> {
+    pub(crate) fn alloc_slice<T: Copy>(&self, values: &[T]) -> Outcome<'a, &'a [T]> {
         self.reserve(size_of_val(values))?;
         Ok(self.arena.alloc_slice_copy(values))
     }
 
-    pub(crate) fn keep_str(&self, text: &str) -> Outcome<'a, &'a str> {
+    pub(crate) fn alloc_str(&self, text: &str) -> Outcome<'a, &'a str> {
         self.reserve(text.len())?;
         Ok(self.arena.alloc_str(text))
     }
 
     pub(crate) fn string(&self, text: &str) -> Outcome<'a> {
-        self.keep_str(text).map(Val::Str)
+        self.alloc_str(text).map(Val::Str)
     }
 
     pub(crate) fn list(&self, items: &[Val<'a>]) -> Outcome<'a> {
         Ok(Val::List(List::Built(
-            self.keep_slice(items)?,
+            self.alloc_slice(items)?,
             Type::UNTYPED,
         )))
     }
@@ -142,12 +142,12 @@ impl<'a> Meter<'a> {
 
     pub(crate) fn optional(&self, value: Option<Val<'a>>) -> Outcome<'a> {
         Ok(Val::Optional(
-            value.map(|value| self.keep(value)).transpose()?,
+            value.map(|value| self.alloc(value)).transpose()?,
         ))
     }
 
     pub(crate) fn fault(&self, message: fmt::Arguments<'_>) -> Fault<'a> {
-        self.keep_str(&message.to_string())
+        self.alloc_str(&message.to_string())
             .map_or(Fault::Limit, Fault::Failed)
     }
 }

@@ -419,7 +419,7 @@ impl<'s> Parser<'s> {
         };
         let Token { class, text, .. } = self.peek(0);
         let digits = text.trim_end_matches(['u', 'U']);
-        let whole = || {
+        let magnitude = || {
             digits
                 .strip_prefix("0x")
                 .map_or_else(|| digits.parse(), |hex| u64::from_str_radix(hex, 16))
@@ -433,9 +433,9 @@ impl<'s> Parser<'s> {
         let literal = match (class, *text) {
             (Class::String(value), _) => Literal::String(value.as_str().into()),
             (Class::Bytes(value), _) => Literal::Bytes(value.as_slice().into()),
-            (Class::Uint, _) => number(whole().map(Val::Uint), "uint")?,
+            (Class::Uint, _) => number(magnitude().map(Val::Uint), "uint")?,
             (Class::Int, _) => {
-                let value = whole()
+                let value = magnitude()
                     .and_then(|value| i64::try_from(i128::from(value) * i128::from(sign)).ok());
                 number(value.map(Val::Int), "int")?
             }

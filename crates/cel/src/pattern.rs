@@ -21,6 +21,14 @@ const COUNT_MAX: u32 = 1000;
 /// recursive.
 const DEPTH_MAX: u32 = 64;
 
+/// An invalid regular expression, with Go's message.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("error parsing regexp: {reason}: `{pattern}`")]
+pub struct PatternError {
+    reason: &'static str,
+    pattern: String,
+}
+
 /// A valid regular expression. It is compiled on the first search, so an unused pattern only stores
 /// its source.
 #[derive(Debug)]
@@ -34,10 +42,12 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    /// Validates a pattern. The error has the form ``error parsing regexp: missing closing ): `(a`
-    /// ``.
-    pub fn new(source: &str) -> Result<Self, String> {
-        let error = |reason: &str| format!("error parsing regexp: {reason}: `{source}`");
+    /// Validates a pattern.
+    pub fn new(source: &str) -> Result<Self, PatternError> {
+        let error = |reason: &'static str| PatternError {
+            reason,
+            pattern: source.to_owned(),
+        };
         // Parsing can itself be expensive, so estimate the weight from the source first.
         if source.len() > LENGTH_MAX || weight_of_text(source) > WEIGHT_MAX {
             return Err(error("expression too large"));

@@ -84,12 +84,12 @@ fn operators_macros_and_conversions_follow_the_language_definition() {
 }
 
 #[test]
-fn the_libraries_of_kubernetes_are_there() {
+fn the_kubernetes_libraries_are_available() {
     check(LIBRARIES);
 }
 
 #[test]
-fn a_mistake_is_reported_in_the_words_of_kubernetes() {
+fn error_messages_match_kubernetes() {
     let error = Env::admission()
         .compile("true &&\n request.nope")
         .unwrap_err()
@@ -141,7 +141,7 @@ fn a_schema_gives_names_formats_and_the_equality_of_lists() {
 }
 
 #[test]
-fn the_estimate_follows_the_bounds_and_the_budget_pays_the_actual_cost() {
+fn the_estimate_uses_size_limits_and_the_budget_is_charged_the_actual_cost() {
     let compile = |schema: Value| {
         env(&schema)
             .compile("self.all(x, x.contains('a'))")
@@ -174,7 +174,7 @@ fn the_estimate_follows_the_bounds_and_the_budget_pays_the_actual_cost() {
 }
 
 #[test]
-fn a_pattern_means_what_it_means_in_go() {
+fn patterns_have_go_semantics() {
     for (pattern, matching, other) in [
         (r"^\d\w$", "1a", "١é"),
         (r"^[\w-.]+$", "a-.", "/"),
@@ -277,7 +277,7 @@ fn bind_names_a_value_only_where_the_environment_allows_it() {
 }
 
 #[test]
-fn no_beginning_of_an_expression_panics() {
+fn no_prefix_of_an_expression_panics() {
     for line in LANGUAGE.lines().chain(LIBRARIES.lines()) {
         for (end, _) in line.char_indices().step_by(3) {
             let _ = (
@@ -294,6 +294,7 @@ fn a_pattern_cannot_hide_its_flags() {
         assert!(
             Pattern::new(source)
                 .unwrap_err()
+                .to_string()
                 .contains("missing argument"),
             "{source}"
         );

@@ -66,7 +66,7 @@ pub(crate) enum Map<'a> {
 }
 
 /// Returns the depth of a value's children, or fails if that exceeds the limit.
-pub(crate) fn deeper(depth: usize) -> Outcome<'static, usize> {
+pub(crate) fn child_depth(depth: usize) -> Outcome<'static, usize> {
     if depth < DEPTH_MAX {
         Ok(depth + 1)
     } else {
@@ -100,7 +100,7 @@ impl<'a> Val<'a> {
         match (json, &of.kind) {
             (Value::String(text), Kind::Bytes) => {
                 match STANDARD.decode(text).or_else(|_| URL_SAFE.decode(text)) {
-                    Ok(bytes) => m.keep_slice(&bytes).map(Self::Bytes),
+                    Ok(bytes) => m.alloc_slice(&bytes).map(Self::Bytes),
                     Err(_) => Err(fault!(m, "Invalid byte formatted string {text}")),
                 }
             }
@@ -184,11 +184,11 @@ impl<'a> Val<'a> {
             Self::Uint(value) => value.into(),
             Self::Double(value) if value.is_finite() => value.into(),
             Self::Bytes(bytes) => STANDARD.encode(bytes).into(),
-            Self::Optional(Some(value)) => value.to_json(m, path, deeper(depth)?)?,
+            Self::Optional(Some(value)) => value.to_json(m, path, child_depth(depth)?)?,
             Self::List(list) => {
                 let items = list
                     .iter(m)
-                    .map(|item| item?.to_json(m, path, deeper(depth)?));
+                    .map(|item| item?.to_json(m, path, child_depth(depth)?));
                 Value::Array(items.collect::<Result<_, _>>()?)
             }
             Self::Map(map) => {
@@ -214,7 +214,7 @@ impl<'a> Val<'a> {
                     let below = name.map(|name| format!("{name}.{key}"));
                     object.insert(
                         key.to_owned(),
-                        value.to_json(m, below.as_deref().or(path), deeper(depth)?)?,
+                        value.to_json(m, below.as_deref().or(path), child_depth(depth)?)?,
                     );
                 }
                 Value::Object(object)
@@ -280,7 +280,7 @@ impl<'a> Map<'a> {
         entries.reverse();
         sort_by_first(&mut entries);
         entries.dedup_by(|a, b| order_of_keys(a.0, b.0) == Ordering::Equal);
-        Ok(Self::Built(m.keep_slice(&entries)?, of))
+        Ok(Self::Built(m.alloc_slice(&entries)?, of))
     }
 
     pub(crate) fn len(self) -> usize {

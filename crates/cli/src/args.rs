@@ -63,7 +63,7 @@ pub(crate) enum Command {
     /// Explain why a pod, workload, Service, claim or node is unhealthy
     Why(Why),
     /// Print the client and cluster versions
-    Version(Which),
+    Version(ClusterSelector),
     /// Print the completion script for a shell
     ///
     /// For bash, add `source <(coracle completion bash)` to ~/.bashrc; zsh works the same way. For
@@ -75,9 +75,9 @@ pub(crate) enum Command {
     /// Write the man pages to a directory
     Man {
         /// The output directory, such as ~/.local/share/man/man1
-        folder: PathBuf,
+        directory: PathBuf,
     },
-    /// Print the names that complete a command line
+    /// Print completion candidates for a command line
     #[command(hide = true)]
     Names { words: Vec<String> },
     /// Import, list, push and remove images
@@ -119,8 +119,8 @@ pub(crate) enum Command {
 
 /// The options that select a cluster.
 #[derive(Clone, Debug, Default, ClapArgs)]
-#[command(next_help_heading = "Which cluster")]
-pub(crate) struct Which {
+#[command(next_help_heading = "Cluster selection")]
+pub(crate) struct ClusterSelector {
     /// Select the cluster by its data directory instead of the kubeconfig context `coracle`
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
@@ -147,15 +147,15 @@ pub(crate) struct Up {
     pub(crate) name: Option<String>,
     /// Detect a failed leader within 0.35 s instead of 1.2 s. On a wired network, set this on all
     /// members
-    #[arg(long, help_heading = "Whole cluster")]
+    #[arg(long, help_heading = "Cluster-wide")]
     pub(crate) lan: bool,
     /// The feature level that this binary supports.
-    #[arg(skip = coracle::program::FEATURE_LEVEL)]
+    #[arg(skip = coracle::cli::FEATURE_LEVEL)]
     pub(crate) feature_level: u32,
     /// Keep the state in memory only; it is lost when the cluster stops
     #[arg(long, conflicts_with = "data_dir")]
     pub(crate) memory: bool,
-    /// 1 runs a node on this machine; 0 runs only the API server and the controllers
+    /// Set to 1 to run a node on this machine, or 0 to run only the API server and the controllers
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Node")]
     pub(crate) nodes: usize,
     /// The maximum number of pods on the node, like the kubelet's `maxPods`
@@ -171,25 +171,25 @@ pub(crate) struct Up {
         long,
         value_name = "N",
         default_value_t = 1,
-        help_heading = "Whole cluster"
+        help_heading = "Cluster-wide"
     )]
     pub(crate) members: u64,
     /// How long a node may be unresponsive before it is considered lost, from 2s to 1h. Defaults to
     /// 50s in a new cluster
-    #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Whole cluster")]
+    #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Cluster-wide")]
     pub(crate) node_grace: Option<u64>,
     /// How long pods stay bound to a lost node, up to 1d. Defaults to 300s in a new cluster
-    #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Whole cluster")]
+    #[arg(long, value_name = "TIME", value_parser = seconds, help_heading = "Cluster-wide")]
     pub(crate) pod_toleration: Option<u64>,
     /// Reject new `externalIPs` on Services, even from administrators
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = "Whole cluster")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", help_heading = "Cluster-wide")]
     pub(crate) deny_service_external_ips: Option<bool>,
     /// The default Pod Security level for namespaces: privileged, baseline or restricted
-    #[arg(long, value_name = "LEVEL", help_heading = "Whole cluster")]
+    #[arg(long, value_name = "LEVEL", help_heading = "Cluster-wide")]
     pub(crate) pod_security: Option<coracle::PodSecurityLevel>,
     /// The maximum total size of stored objects, such as 2Gi. `auto` is one eighth of the smallest
     /// voter's memory
-    #[arg(long, value_name = "SIZE", value_parser = quota, help_heading = "Whole cluster")]
+    #[arg(long, value_name = "SIZE", value_parser = quota, help_heading = "Cluster-wide")]
     pub(crate) store_quota: Option<u64>,
     /// Let administrators inject faults into client requests and watches through
     /// /coracle/v1/faults. For testing only
@@ -207,7 +207,7 @@ pub(crate) struct Up {
         help_heading = "Node"
     )]
     pub(crate) docker: Docker,
-    /// A file in the format of k3s' registries.yaml that configures mirrors, plain HTTP and CAs
+    /// A file in the format of k3s's registries.yaml that configures mirrors, plain HTTP and CAs
     #[arg(long, value_name = "FILE", help_heading = "Node")]
     pub(crate) registries: Option<PathBuf>,
     #[command(flatten)]
@@ -215,11 +215,36 @@ pub(crate) struct Up {
     #[command(flatten)]
     pub(crate) audit: Audit,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 /// Explains why containers do not run on macOS and Windows, and what to do instead.
-pub(crate) const NO_CONTAINERS: &str = "Containers need a member on Linux, beside its Docker Engine: instead of Docker Desktop, run one inside WSL 2, Lima or Colima.";
+pub(crate) const NO_CONTAINERS: &str = "Containers need a member on Linux, next to its Docker Engine. Instead of using Docker Desktop, run one inside WSL 2, Lima or Colima.";
+
+/// An option's value that cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ParseError {
+    #[error("{}", NO_CONTAINERS)]
+    NoContainers,
+    #[error("expected `auto`, `off`, or the absolute path of a socket")]
+    Docker,
+    #[error("expected a CIDR range such as 10.64.0.0/12")]
+    Range,
+    #[error("{0:?} is neither ADDR:PORT nor off")]
+    Ingress(String),
+    #[error("expected a size such as 512Mi or 2Gi")]
+    Size,
+    #[error("expected a number followed by s, m, h or d, such as 24h")]
+    Duration,
+    #[error("expected `auto` or a size such as 512Mi")]
+    Quota,
+    #[error("expected NAME=VALUE")]
+    Variable,
+    #[error(
+        "expected 6443 or localhost:6443 for this machine only, 0.0.0.0:6443 for the network, or IP:PORT"
+    )]
+    Listen,
+}
 
 /// Where containers run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -233,16 +258,16 @@ pub(crate) enum Docker {
 }
 
 impl std::str::FromStr for Docker {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         match text {
             "auto" => Ok(Self::Auto),
             "off" => Ok(Self::Off),
-            _ if !cfg!(target_os = "linux") => Err(NO_CONTAINERS.into()),
+            _ if !cfg!(target_os = "linux") => Err(ParseError::NoContainers),
             path => match path.strip_prefix("unix://").unwrap_or(path) {
                 path if path.starts_with('/') => Ok(Self::At(path.into())),
-                _ => Err("expected `auto`, `off`, or the absolute path of a socket".into()),
+                _ => Err(ParseError::Docker),
             },
         }
     }
@@ -291,24 +316,27 @@ pub(crate) struct Network {
     pub(crate) tls_san: Vec<String>,
 }
 
-fn range(text: &str) -> Result<(Ipv4Addr, u8), String> {
+fn range(text: &str) -> Result<(Ipv4Addr, u8), ParseError> {
     let parts = text
         .split_once('/')
         .and_then(|(network, prefix)| network.parse().ok().zip(prefix.parse().ok()));
-    parts.ok_or_else(|| "a range looks like 10.64.0.0/12".to_owned())
+    parts.ok_or(ParseError::Range)
 }
 
 impl Network {
-    /// Parses the value of `--ingress-http` or `--ingress-https`. An empty value selects `usual`,
+    /// Parses the value of `--ingress-http` or `--ingress-https`. An empty value selects `default`,
     /// and `off` returns `None`.
-    pub(crate) fn ingress(said: &str, usual: SocketAddr) -> Result<Option<SocketAddr>, String> {
-        match said {
-            "" => Ok(Some(usual)),
+    pub(crate) fn ingress(
+        value: &str,
+        default: SocketAddr,
+    ) -> Result<Option<SocketAddr>, ParseError> {
+        match value {
+            "" => Ok(Some(default)),
             "off" => Ok(None),
             address => address
                 .parse()
                 .map(Some)
-                .map_err(|_| format!("{address:?} is neither ADDR:PORT nor off")),
+                .map_err(|_| ParseError::Ingress(address.to_owned())),
         }
     }
 }
@@ -380,9 +408,9 @@ pub(crate) struct Join {
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
     /// Detect a failed leader within 0.35 s instead of 1.2 s. Set this if the other members use it
-    #[arg(long, help_heading = "Whole cluster")]
+    #[arg(long, help_heading = "Cluster-wide")]
     pub(crate) lan: bool,
-    /// 1 runs a node on this machine; 0 runs none
+    /// Set to 1 to run a node on this machine, or 0 to run no node
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Node")]
     pub(crate) nodes: usize,
     /// The maximum number of pods on the node, like the kubelet's `maxPods`
@@ -402,7 +430,7 @@ pub(crate) struct Join {
         help_heading = "Node"
     )]
     pub(crate) docker: Docker,
-    /// A file in the format of k3s' registries.yaml that configures mirrors, plain HTTP and CAs
+    /// A file in the format of k3s's registries.yaml that configures mirrors, plain HTTP and CAs
     #[arg(long, value_name = "FILE", help_heading = "Node")]
     pub(crate) registries: Option<PathBuf>,
     #[command(flatten)]
@@ -410,7 +438,7 @@ pub(crate) struct Join {
     #[command(flatten)]
     pub(crate) audit: Audit,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, ClapArgs)]
@@ -436,13 +464,13 @@ pub(crate) enum TokenCommand {
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
         #[command(flatten)]
-        which: Which,
+        selector: ClusterSelector,
     },
     /// List the tokens, without their secrets
     #[command(alias = "ls")]
     List {
         #[command(flatten)]
-        which: Which,
+        selector: ClusterSelector,
     },
     /// Revoke a token. Members that already joined with it are not affected
     #[command(alias = "delete")]
@@ -450,7 +478,7 @@ pub(crate) enum TokenCommand {
         /// The token or its ID
         token: String,
         #[command(flatten)]
-        which: Which,
+        selector: ClusterSelector,
     },
 }
 
@@ -468,16 +496,16 @@ pub(crate) struct Pressure {
 }
 
 /// Parses a quantity such as `512Mi` into bytes.
-fn bytes(text: &str) -> Result<u64, String> {
+fn bytes(text: &str) -> Result<u64, ParseError> {
     let bytes = text
         .parse::<coracle::api::Quantity>()
         .ok()
         .and_then(|size| u64::try_from(size.units()).ok());
-    bytes.ok_or_else(|| "a size is a quantity such as 512Mi or 2Gi".into())
+    bytes.ok_or(ParseError::Size)
 }
 
 /// Parses a number followed by s, m, h or d into seconds.
-fn seconds(text: &str) -> Result<u64, String> {
+fn seconds(text: &str) -> Result<u64, ParseError> {
     let (number, factor) = match text.char_indices().last() {
         Some((at, 's')) => (&text[..at], 1),
         Some((at, 'm')) => (&text[..at], 60),
@@ -489,11 +517,11 @@ fn seconds(text: &str) -> Result<u64, String> {
         .parse::<u64>()
         .ok()
         .and_then(|number| number.checked_mul(factor));
-    seconds.ok_or_else(|| "a time is a number and s, m, h or d, as in 24h".into())
+    seconds.ok_or(ParseError::Duration)
 }
 
 /// Parses the store quota into bytes. Returns 0 for `auto`.
-fn quota(text: &str) -> Result<u64, String> {
+fn quota(text: &str) -> Result<u64, ParseError> {
     if text == "auto" {
         return Ok(0);
     }
@@ -502,9 +530,7 @@ fn quota(text: &str) -> Result<u64, String> {
         .ok()
         .and_then(|size| u64::try_from(size.units()).ok());
     // Zero is reserved for `auto`.
-    bytes
-        .filter(|bytes| *bytes > 0)
-        .ok_or_else(|| "a size is `auto` or a quantity, as in 512Mi".into())
+    bytes.filter(|bytes| *bytes > 0).ok_or(ParseError::Quota)
 }
 
 #[derive(Debug, ClapArgs)]
@@ -531,7 +557,7 @@ pub(crate) struct Settings {
     #[arg(long, value_name = "SIZE", value_parser = quota)]
     pub(crate) store_quota: Option<u64>,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, ClapArgs)]
@@ -543,7 +569,7 @@ pub(crate) struct Kubeconfig {
     #[arg(long)]
     pub(crate) print: bool,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, ClapArgs)]
@@ -559,11 +585,11 @@ pub(crate) struct Down {
         long,
         value_name = "NAME",
         conflicts_with = "data_dir",
-        help_heading = "Which cluster"
+        help_heading = "Cluster selection"
     )]
     pub(crate) context: Option<String>,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, ClapArgs)]
@@ -582,7 +608,7 @@ pub(crate) enum ImageCommand {
         /// The .wasm or .wat file, the spin.toml, or the archive
         file: PathBuf,
         #[command(flatten)]
-        which: Which,
+        selector: ClusterSelector,
     },
     /// Push a WebAssembly file to a registry as an artifact that Wasm runtimes can pull. Does not
     /// need a running cluster
@@ -591,7 +617,7 @@ pub(crate) enum ImageCommand {
         name: String,
         /// The .wasm or .wat file
         file: PathBuf,
-        /// A file in the format of k3s' registries.yaml. Credentials come from Docker's
+        /// A file in the format of k3s's registries.yaml. Credentials come from Docker's
         /// configuration
         #[arg(long, value_name = "FILE")]
         registries: Option<PathBuf>,
@@ -601,13 +627,13 @@ pub(crate) enum ImageCommand {
         /// The image's name
         name: String,
         #[command(flatten)]
-        which: Which,
+        selector: ClusterSelector,
     },
     /// List the images
     #[command(alias = "list")]
     Ls {
         #[command(flatten)]
-        which: Which,
+        selector: ClusterSelector,
     },
     /// Remove an image
     #[command(alias = "remove")]
@@ -615,7 +641,7 @@ pub(crate) enum ImageCommand {
         /// The image's name
         name: String,
         #[command(flatten)]
-        which: Which,
+        selector: ClusterSelector,
     },
 }
 
@@ -625,7 +651,7 @@ pub(crate) struct Members {
     #[command(subcommand)]
     pub(crate) command: Option<MembersCommand>,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, Subcommand)]
@@ -654,7 +680,7 @@ pub(crate) struct OneMember {
     /// The member's ID or name
     pub(crate) member: String,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, ClapArgs)]
@@ -672,7 +698,7 @@ pub(crate) enum UserCommand {
         /// The user name, exactly as it appears in the certificates
         name: String,
         #[command(flatten)]
-        which: Which,
+        selector: ClusterSelector,
     },
 }
 
@@ -694,7 +720,7 @@ pub(crate) struct UserAdd {
     #[arg(short, long, value_name = "FILE")]
     pub(crate) output: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, ClapArgs)]
@@ -715,7 +741,7 @@ pub(crate) enum KeysCommand {
         #[arg(short = 'y', long, help_heading = None::<&str>)]
         yes: bool,
         #[command(flatten)]
-        which: Which,
+        selector: ClusterSelector,
     },
     /// Encrypt the data of a stopped cluster with a new key
     Rotate {
@@ -738,7 +764,7 @@ pub(crate) enum SnapshotCommand {
     /// The backup contains every object, including Secrets, and the cluster's own keys. It is
     /// encrypted with a passphrase or, by default, with the cluster's data key, which `up` keeps in
     /// the configuration directory (`coracle/keys`). You need that key or passphrase to restore it.
-    /// Keep a copy of the key separately from the backup.
+    /// Keep a copy of the key, and store it separately from the backup.
     ///
     /// The backup also contains imported images and the files of local volumes. If any of them is
     /// missing, the command fails but keeps the file.
@@ -752,7 +778,7 @@ pub(crate) enum SnapshotCommand {
         #[arg(long)]
         state_only: bool,
         #[command(flatten)]
-        which: Which,
+        selector: ClusterSelector,
     },
     /// Verify a backup and summarize its contents
     Inspect {
@@ -800,7 +826,7 @@ pub(crate) struct Recover {
     /// Do not ask for confirmation
     #[arg(short = 'y', long)]
     pub(crate) yes: bool,
-    /// The survivor's data directory
+    /// The surviving member's data directory
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// The surviving member, if several share the directory. Defaults to the one with the newest
@@ -819,8 +845,8 @@ pub(crate) struct Logs {
     /// The namespace
     #[arg(short, long, default_value = "default")]
     pub(crate) namespace: String,
-    /// Show an earlier instance of the container: `first` is the first that failed, and 1 to 5
-    /// count back from the last that terminated
+    /// Show an earlier instance of the container: `first` is the first one that failed, and 1 to 5
+    /// count back from the most recently terminated one
     #[arg(long, value_name = "first|1..5")]
     pub(crate) instance: Option<String>,
     /// Keep printing new lines
@@ -833,5 +859,5 @@ pub(crate) struct Logs {
     #[arg(long)]
     pub(crate) tail: Option<u64>,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }

@@ -12,11 +12,11 @@ use anyhow::{Context as _, Result, bail};
 use coracle_os::{private, process};
 
 use crate::manifest::fingerprint;
-use crate::terminal::{interrupted, say};
+use crate::terminal::{interrupted, print_line};
 use crate::{connection, full_disk, server_file};
 
 /// The start of the line that tells the foreground process to exit.
-const DETACHED: &str = "Coracle runs in the background;";
+const DETACHED: &str = "Coracle is running in the background;";
 /// The `owner` prefix of an in-memory cluster.
 pub(crate) const IN_MEMORY: &str = "/memory";
 /// How often the output file is polled during startup.
@@ -39,7 +39,7 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
         )
     };
     let mut command =
-        Command::new(std::env::current_exe().context("cannot find this program's file")?);
+        Command::new(std::env::current_exe().context("cannot find the coracle binary")?);
     command
         .args(arguments)
         .arg("--unattended")
@@ -53,7 +53,7 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
     let mut stop = std::pin::pin!(interrupted());
     loop {
         // Check for exit before reading, so that the child's last lines are not missed.
-        let ended = child.try_wait()?;
+        let exited = child.try_wait()?;
         // A partial line stays in `line`, and a later read completes it.
         while let Some(reader) = &mut reader
             && reader.read_line(&mut line)? > 0
@@ -62,19 +62,19 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
             let text = line.trim_end();
             match text.strip_prefix("error: ") {
                 Some(error) => failure = Some(error.to_owned()),
-                None => say(text),
+                None => print_line(text),
             }
             if text.starts_with(DETACHED) {
-                say(&format!("Its output goes to {}.", path.display()));
+                print_line(&format!("Its output goes to {}.", path.display()));
                 return Ok(());
             }
             line.clear();
         }
-        match ended {
+        match exited {
             Some(status) if status.success() => return Ok(()),
             Some(status) => {
                 bail!(failure.unwrap_or_else(|| format!(
-                    "the process ended with {status}; see {}",
+                    "the process exited with {status}; see {}",
                     path.display()
                 )))
             }
@@ -86,8 +86,8 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
             && (owner.starts_with(IN_MEMORY)
                 || server_file::read(owner).is_some_and(|server| server.pid == child.id()))
         {
-            say(&format!(
-                "Coracle runs in process {}. Its output is lost while the disk of {} is full.",
+            print_line(&format!(
+                "Coracle is running as process {}. Its output is lost while the disk of {} is full.",
                 child.id(),
                 path.display()
             ));
@@ -95,7 +95,7 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
         }
         if tokio::time::timeout(INTERVAL, stop.as_mut()).await.is_ok() {
             bail!(
-                "the start continues in process {}; its output is in {}",
+                "startup continues in process {}; its output is in {}",
                 child.id(),
                 path.display()
             );
@@ -105,19 +105,19 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
 
 /// Tells the foreground process to exit. `down` is the command that stops this cluster.
 pub(crate) fn release_terminal(down: &str) {
-    say(&format!("{DETACHED} `{down}` stops it."));
+    print_line(&format!("{DETACHED} `{down}` stops it."));
 }
 
 /// Returns the directory for the output of all background clusters. That output contains join
 /// tokens.
-pub(crate) fn output_folder() -> Result<PathBuf> {
+pub(crate) fn output_directory() -> Result<PathBuf> {
     Ok(connection::default_data_dir()?.with_file_name("coracle-logs"))
 }
 
 /// Returns the path of a cluster's output file. It is outside the data directory, which exists only
 /// after a successful start.
 pub(crate) fn output_path(owner: &Path) -> Result<PathBuf> {
-    Ok(output_folder()?
+    Ok(output_directory()?
         .join(fingerprint(std::path::absolute(owner)?.as_os_str().as_encoded_bytes()) + ".log"))
 }
 
@@ -126,7 +126,7 @@ pub(crate) fn output_path(owner: &Path) -> Result<PathBuf> {
 pub(crate) fn open(path: &Path) -> std::io::Result<(File, BufReader<File>)> {
     path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     // Truncate now, or the member would do so after the reader has moved to the end.
-    bound(path);
+    truncate_if_too_large(path);
     let output = private::open(OpenOptions::new().append(true), path)?;
     let mut reader = BufReader::new(File::open(path)?);
     reader.seek(SeekFrom::End(0))?;
@@ -140,7 +140,7 @@ pub(crate) async fn run(owner: &Path, member: impl Future<Output = Result<()>>) 
     loop {
         // Check the size before starting too, because a service may fail on every start.
         if let Ok(path) = output_path(owner) {
-            bound(&path);
+            truncate_if_too_large(&path);
         }
         if let Ok(result) = tokio::time::timeout(SIZE_INTERVAL, member.as_mut()).await {
             return result;
@@ -150,7 +150,7 @@ pub(crate) async fn run(owner: &Path, member: impl Future<Output = Result<()>>) 
 
 /// Truncates an output file that is too large. It reopens the file, because Windows cannot truncate
 /// through an append handle.
-fn bound(path: &Path) {
+fn truncate_if_too_large(path: &Path) {
     if path
         .metadata()
         .is_ok_and(|file| file.len() > OUTPUT_BYTES_MAX)

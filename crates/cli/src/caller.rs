@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn who_called_sudo_is_the_user_unless_root_has_a_session() {
+    fn the_sudo_caller_is_the_user_except_in_a_root_session() {
         assert_eq!(
             caller_of(0, "1000", "/usr/local/bin/coracle up --data-dir /srv/bash"),
             Some(1000)

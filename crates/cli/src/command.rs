@@ -42,17 +42,17 @@ pub(crate) async fn run(args: Args) -> Result<()> {
             let owner = if up.memory {
                 Some(format!("{}/{:?}", background::IN_MEMORY, up.listen).into())
             } else {
-                up.which.data_dir.clone()
+                up.selector.data_dir.clone()
             };
             member(up.background, owner, Stdio::null(), Box::pin(up::run(up))).await
         }
-        Command::Apply(asked) => apply::apply(asked).await,
+        Command::Apply(options) => apply::apply(options).await,
         Command::Delete(files) => apply::delete(files).await,
-        Command::Credentials(asked) => credentials::run(asked).await,
+        Command::Credentials(options) => credentials::run(options).await,
         Command::Down(down) => down::run(down).await,
         Command::Dashboard(dashboard) => dashboard::run(dashboard).await,
-        Command::Envtest(asked) => envtest::make_folder(&asked),
-        Command::StandIn(asked) => envtest::stand_in(asked).await,
+        Command::Envtest(options) => envtest::make_directory(&options),
+        Command::StandIn(options) => envtest::stand_in(options).await,
         Command::Image(image) => image::run(image.command).await,
         Command::Join(join) => {
             // With `--detach`, the background process reads the token, so it needs our stdin.
@@ -63,7 +63,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
             };
             member(
                 join.background,
-                join.which.data_dir.clone(),
+                join.selector.data_dir.clone(),
                 input,
                 Box::pin(join::run(join)),
             )
@@ -75,14 +75,14 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::Logs(logs) => logs::run(logs).await,
         Command::Members(members) => members::run(members).await,
         Command::Recover(recover) => recover::run(&recover),
-        Command::Run(asked) => run::run(asked).await,
+        Command::Run(options) => run::run(options).await,
         Command::Service(service) => service::run(service).await,
         Command::Status(status) => status::run(status).await,
-        Command::Version(which) => status::version(&which).await,
+        Command::Version(selector) => status::version(&selector).await,
         Command::Call(call) => call::run(call).await,
         Command::Why(why) => why::run(why).await,
         Command::Completion { shell } => completion::script(shell),
-        Command::Man { folder } => completion::man(&folder),
+        Command::Man { directory } => completion::man(&directory),
         Command::Names { words } => completion::names(&words).await,
         Command::Settings(settings) => settings::run(settings).await,
         Command::Snapshot(snapshot) => snapshot::run(snapshot.command).await,
@@ -90,7 +90,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::Token(token) => token::run(token.command).await,
         Command::User(user) => user::run(user.command).await,
         #[cfg(target_os = "linux")]
-        Command::HostNetworkHelper => coracle::program::help_host_network()
+        Command::HostNetworkHelper => coracle::cli::help_host_network()
             .await
             .context("the network helper failed"),
     }
@@ -113,7 +113,7 @@ async fn member(
     }
     // This is the background process, started by `--detach` or by a service manager.
     if how.detach {
-        coracle_os::process::leave_terminal().context("cannot leave the terminal's session")?;
+        coracle_os::process::leave_terminal().context("cannot detach from the terminal")?;
     }
     background::run(&owner, member).await
 }

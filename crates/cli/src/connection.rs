@@ -11,8 +11,8 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use coracle::Cluster;
-use coracle::program::InProcessClient;
-use coracle_outbound::{Alpn, Authorities, TlsClient, Trust};
+use coracle::cli::InProcessClient;
+use coracle_outbound::{Alpn, CaCertificates, TlsClient, Trust};
 use coracle_routes::table::Explain;
 use coracle_routes::types::ExplainParameters;
 use coracle_routes::{Operation, Payload};
@@ -21,7 +21,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, request};
 use http_body_util::BodyExt as _;
 use serde_json::Value;
 
-use crate::args::Which;
+use crate::args::ClusterSelector;
 use crate::kubeconfig::{self, Entry};
 use crate::terminal::note;
 use crate::{caller, server_file};
@@ -60,10 +60,10 @@ pub(crate) fn default_data_dir() -> Result<PathBuf> {
             ".local/share"
         })
     });
-    let folder = of_root
+    let directory = of_root
         .or_else(dirs::data_local_dir)
-        .context("this user has no data directory; name one with --data-dir")?;
-    Ok(folder.join("coracle"))
+        .context("this user has no data directory; specify one with --data-dir")?;
+    Ok(directory.join("coracle"))
 }
 
 /// Rejects a data directory whose path is not UTF-8, because the kubeconfig and volumes store that
@@ -73,7 +73,7 @@ pub(crate) fn check_data_dir(directory: &Path) -> Result<()> {
         && directory.to_str().is_none()
     {
         bail!(
-            "the path {} is not UTF-8; name another directory with --data-dir",
+            "the path {} is not UTF-8; choose another directory with --data-dir",
             directory.display()
         );
     }
@@ -117,24 +117,24 @@ pub(crate) fn entry_of(data_dir: &Path) -> Result<Option<Entry>> {
 }
 
 /// Connects to the cluster that a command's options select.
-pub(crate) async fn connect(which: &Which) -> Result<Connection> {
-    Connection::to(&entry(which).await?)
+pub(crate) async fn connect(selector: &ClusterSelector) -> Result<Connection> {
+    Connection::to(&entry(selector).await?)
 }
 
 /// Returns the connection details of a command's cluster. An explicit data directory or kubeconfig
 /// takes precedence, followed by the default kubeconfig's context. If that cluster does not
 /// respond, falls back to the default data directory.
-pub(crate) async fn entry(which: &Which) -> Result<Entry> {
-    if let Some(entry) = known_entry(which).await? {
+pub(crate) async fn entry(selector: &ClusterSelector) -> Result<Entry> {
+    if let Some(entry) = known_entry(selector).await? {
         return Ok(entry);
     }
-    if let Some(data_dir) = &which.data_dir {
+    if let Some(data_dir) = &selector.data_dir {
         bail!(
-            "no cluster runs on {}; start it with `coracle up --data-dir`",
+            "no cluster is running in {}; start it with `coracle up --data-dir`",
             data_dir.display()
         );
     }
-    let path = kubeconfig::path(which.kubeconfig.as_deref())?;
+    let path = kubeconfig::path(selector.kubeconfig.as_deref())?;
     bail!(
         "{} has no context {:?}; start a cluster with `coracle up`",
         path.display(),
@@ -144,31 +144,31 @@ pub(crate) async fn entry(which: &Which) -> Result<Entry> {
 
 /// Like [`entry`], but returns `None` if the files name no cluster. A corrupt file is still an
 /// error.
-pub(crate) async fn known_entry(which: &Which) -> Result<Option<Entry>> {
-    if let Some(data_dir) = &which.data_dir {
+pub(crate) async fn known_entry(selector: &ClusterSelector) -> Result<Option<Entry>> {
+    if let Some(data_dir) = &selector.data_dir {
         return entry_of(data_dir);
     }
-    let path = kubeconfig::path(which.kubeconfig.as_deref())?;
+    let path = kubeconfig::path(selector.kubeconfig.as_deref())?;
     let context = kubeconfig::find(&path)?.into_iter().next();
     // The context may be missing or stale while a cluster runs in the default data directory.
-    if which.kubeconfig.is_none()
+    if selector.kubeconfig.is_none()
         && let Ok(data_dir) = default_data_dir()
         && let Some(here) = entry_of(&data_dir)?
     {
         let is_other = context
             .as_ref()
             .is_none_or(|(_, entry)| !entry.is_same(&here));
-        let answers = match &context {
+        let responds = match &context {
             Some((_, entry)) if is_other => Connection::to(entry)?.is_alive().await,
             _ => false,
         };
-        if is_other && !answers && Connection::to(&here)?.is_alive().await {
-            let why = match &context {
-                Some((name, _)) => format!("the context {name:?} does not answer"),
-                None => format!("{} has no context of Coracle", path.display()),
+        if is_other && !responds && Connection::to(&here)?.is_alive().await {
+            let explanation = match &context {
+                Some((name, _)) => format!("the context {name:?} is not responding"),
+                None => format!("{} has no Coracle context", path.display()),
             };
             note(&format!(
-                "{why}: using the cluster of {}, at {}",
+                "{explanation}: using the cluster in {}, at {}",
                 data_dir.display(),
                 here.server
             ));
@@ -180,7 +180,7 @@ pub(crate) async fn known_entry(which: &Which) -> Result<Option<Entry>> {
 
 impl Connection {
     /// Creates an in-process client.
-    pub(crate) fn inside(cluster: &Cluster) -> Self {
+    pub(crate) fn in_process(cluster: &Cluster) -> Self {
         Self {
             transports: Arc::new([Transport::InProcess(InProcessClient::new(cluster))]),
             servers: Vec::new(),
@@ -269,7 +269,7 @@ impl Connection {
         body: &RequestOf<O>,
     ) -> Result<Response<Bytes>> {
         let request = request_for(operation, parameters, body)?;
-        collect(self.ask(request).await?).await
+        collect(self.dispatch(request).await?).await
     }
 
     /// Like [`Self::call`], but streams the response's body to `take`.
@@ -287,7 +287,7 @@ impl Connection {
 
     /// Sends a request to the member that responded last. Tries another member only if connecting
     /// fails, because then nothing was sent.
-    async fn ask(&self, request: Request<Bytes>) -> Result<Response<Body>> {
+    async fn dispatch(&self, request: Request<Bytes>) -> Result<Response<Body>> {
         let first = self.last.load(Ordering::Relaxed);
         let mut failed = None;
         for offset in 0..self.transports.len() {
@@ -312,18 +312,18 @@ impl Connection {
 
     /// Returns whether the process responds, even if it is not ready.
     pub(crate) async fn is_alive(&self) -> bool {
-        let asked = self.send(Method::GET, "/livez", None, Vec::new());
+        let request = self.send(Method::GET, "/livez", None, Vec::new());
         matches!(
-            tokio::time::timeout(Duration::from_secs(2), asked).await,
+            tokio::time::timeout(Duration::from_secs(2), request).await,
             Ok(Ok((200, _)))
         )
     }
 
     /// Returns whether the member responds and reports that it is ready.
     pub(crate) async fn is_ready(&self) -> bool {
-        let asked = self.send(Method::GET, "/readyz", None, Vec::new());
+        let request = self.send(Method::GET, "/readyz", None, Vec::new());
         matches!(
-            tokio::time::timeout(Duration::from_secs(2), asked).await,
+            tokio::time::timeout(Duration::from_secs(2), request).await,
             Ok(Ok((200, _)))
         )
     }
@@ -340,7 +340,7 @@ impl Connection {
         if let Some(content_type) = content_type {
             head = head.header(CONTENT_TYPE, content_type);
         }
-        let response = collect(self.ask(finish(head, body.into())?).await?).await?;
+        let response = collect(self.dispatch(finish(head, body.into())?).await?).await?;
         Ok((response.status().as_u16(), response.into_body().into()))
     }
 
@@ -359,7 +359,7 @@ impl Connection {
             body.to_string().into_bytes()
         };
         let (code, body) = self.send(method, path, Some(content_type), body).await?;
-        Ok((code, answer(code, &body)?))
+        Ok((code, parse_json(code, &body)?))
     }
 
     /// Fetches an object or a list.
@@ -385,7 +385,7 @@ impl Connection {
         request: Request<Bytes>,
         mut take: impl FnMut(&[u8]) -> Result<bool>,
     ) -> Result<()> {
-        let response = self.ask(request).await?;
+        let response = self.dispatch(request).await?;
         if response.status() != 200 {
             return check(&collect(response).await?);
         }
@@ -410,18 +410,18 @@ pub(crate) fn host_of(server: &str) -> &str {
 
 /// Returns the endpoint of one member, with the administrator's credentials.
 fn endpoint(server: &str, entry: &Entry) -> Result<Endpoint> {
-    let mut authorities = Vec::new();
+    let mut cas = Vec::new();
     // An entry without a CA trusts no server, but may name one that speaks plain HTTP.
     if !entry.ca_certificate.is_empty() {
-        let ca = Authorities::of_pem(entry.ca_certificate.as_bytes()).map_err(|_| {
+        let ca = CaCertificates::from_pem(entry.ca_certificate.as_bytes()).map_err(|_| {
             anyhow!("the cluster's certificate is damaged; `coracle up` writes the context again")
         })?;
-        authorities.push(ca);
+        cas.push(ca);
     }
     Ok(Endpoint {
         url: server.to_owned(),
         tls: TlsClient {
-            trust: Trust::Authorities(authorities),
+            trust: Trust::CaCertificates(cas),
             identity: None,
             alpn: Alpn::None,
         },
@@ -433,7 +433,7 @@ fn endpoint(server: &str, entry: &Entry) -> Result<Endpoint> {
 /// The `Authorization` header for a token.
 pub(crate) fn bearer(token: &str) -> Result<HeaderValue> {
     let mut value = HeaderValue::try_from(format!("Bearer {token}"))
-        .context("the token has a character that no HTTP header may have")?;
+        .context("the token contains a character that is not valid in an HTTP header")?;
     value.set_sensitive(true);
     Ok(value)
 }
@@ -469,7 +469,7 @@ async fn collect(response: Response<Body>) -> Result<Response<Bytes>> {
 }
 
 fn incomplete(error: Box<dyn std::error::Error + Send + Sync>) -> anyhow::Error {
-    anyhow::Error::from_boxed(error).context("the server's answer is incomplete")
+    anyhow::Error::from_boxed(error).context("the server's response is incomplete")
 }
 
 /// Turns a failed response into the message of its Status.
@@ -477,24 +477,24 @@ pub(crate) fn check(response: &Response<Bytes>) -> Result<()> {
     if response.status().is_success() {
         return Ok(());
     }
-    answer(response.status().as_u16(), response.body()).map(drop)
+    parse_json(response.status().as_u16(), response.body()).map(drop)
 }
 
 /// Decodes an operation's response, or returns the failure's message as an error.
 pub(crate) fn decode<O: Operation>(response: Response<Bytes>) -> Result<ResponseOf<O>> {
     check(&response)?;
-    O::Response::decode(response.into_body()).context("cannot read the server's answer")
+    O::Response::decode(response.into_body()).context("cannot read the server's response")
 }
 
 /// Parses a JSON response, or returns the failure's message as an error.
-pub(crate) fn answer(code: u16, body: &[u8]) -> Result<Value> {
+pub(crate) fn parse_json(code: u16, body: &[u8]) -> Result<Value> {
     let value: Value = serde_json::from_slice(body).unwrap_or(Value::Null);
     if (200..300).contains(&code) {
         return Ok(value);
     }
     match value["message"].as_str() {
         Some(message) => bail!("{message}"),
-        None => bail!("the server answered {code}"),
+        None => bail!("the server returned status {code}"),
     }
 }
 

@@ -12,12 +12,12 @@ use crate::args::Args;
 const GROUPS: [(&str, &[&str]); 6] = [
     ("Start and stop", &["up", "down", "service"]),
     (
-        "Programs",
+        "Workloads",
         &["run", "apply", "delete", "image", "call", "kv"],
     ),
-    ("Look", &["status", "why", "logs", "dashboard"]),
+    ("Inspect", &["status", "why", "logs", "dashboard"]),
     (
-        "Several machines",
+        "Multiple machines",
         &["join", "token", "members", "settings"],
     ),
     (
@@ -32,7 +32,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "keys",
         ],
     ),
-    ("More", &[]),
+    ("Other", &[]),
 ];
 
 /// How many examples appear in the main help. Every example also appears in its own command's help.
@@ -42,11 +42,11 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("run hello.wasm", "Serve a WebAssembly program"),
     ("status", "Show the cluster's status"),
     ("why deployment/hello", "Explain a failure"),
-    ("up -f manifests/", "Start a cluster and apply a folder"),
+    ("up -f manifests/", "Start a cluster and apply a directory"),
     ("up --listen 0.0.0.0:6443", "Let other machines join"),
     (
         "up --memory --listen 7443",
-        "Start a second cluster that keeps nothing",
+        "Start a second cluster in memory",
     ),
     (
         "down --delete-data",
@@ -54,7 +54,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ),
     (
         "service install --listen 0.0.0.0:6443",
-        "Start this member with the machine",
+        "Start this member at boot",
     ),
     (
         "run nginx --port 80 --replicas 3",
@@ -65,15 +65,12 @@ const EXAMPLES: &[(&str, &str)] = &[
         "apply -f shop.yaml --wait",
         "Apply a file, and wait until its objects are ready",
     ),
-    ("delete -f shop.yaml", "Delete the objects of a file"),
+    ("delete -f shop.yaml", "Delete the objects in a file"),
     (
         "credentials --service-account shop/deployer",
-        "Print a token with one account's rights",
+        "Print a token for one ServiceAccount",
     ),
-    (
-        "image import hello:1 hello.wasm",
-        "Give the cluster an image",
-    ),
+    ("image import hello:1 hello.wasm", "Import an image"),
     (
         "call service/pricing 'quote(\"A7\",3)'",
         "Call a function of a component",
@@ -85,7 +82,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ),
     (
         "why svc/web -n shop",
-        "Find out why a Service does not answer",
+        "Find out why a Service is not responding",
     ),
     (
         "logs web --instance first",
@@ -95,7 +92,10 @@ const EXAMPLES: &[(&str, &str)] = &[
         "join 192.168.1.10:6443 --token TOKEN -d",
         "Join, and run in the background",
     ),
-    ("token create --ttl 10m --uses 1", "Invite one machine"),
+    (
+        "token create --ttl 10m --uses 1",
+        "Create a token for one machine",
+    ),
     ("members remove kitchen", "Remove a lost machine"),
     (
         "settings --node-grace 10s --pod-toleration 20s",
@@ -107,11 +107,11 @@ const EXAMPLES: &[(&str, &str)] = &[
     ),
     ("user add jane --group developers", "Write jane.kubeconfig"),
     ("user add joe --namespace shop", "Give joe a namespace"),
-    ("user revoke jane", "End jane's certificates"),
+    ("user revoke jane", "Revoke jane's certificates"),
     ("keys replace", "Lock out a lost machine after its removal"),
     (
         "envtest bin/coracle",
-        "Make the folder for an operator's Go tests",
+        "Create the directory for an operator's Go tests",
     ),
     (
         "envtest bin/coracle --controllers --fake-nodes 2",

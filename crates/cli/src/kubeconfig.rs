@@ -66,7 +66,7 @@ impl Owner {
     }
 
     /// Returns whether the cluster is running, or `None` for another user's directory.
-    fn runs(&self) -> Option<bool> {
+    fn is_running(&self) -> Option<bool> {
         match self {
             Self::DataDir(directory) => server_file::is_held(directory).ok(),
             Self::Process(pid) => Some(is_running(*pid)),
@@ -140,18 +140,18 @@ pub(crate) struct Context {
 
 impl Context {
     /// Whether a process of this machine wrote the context, since the last boot.
-    pub(crate) fn is_from_here(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         self.process
             .as_ref()
             .is_some_and(|process| process.host == host())
     }
 
     /// Returns how to reach the process that wrote the context, if it is still running here.
-    pub(crate) fn running_here(&self) -> Option<Entry> {
+    pub(crate) fn local_entry(&self) -> Option<Entry> {
         let process = self
             .process
             .as_ref()
-            .filter(|process| self.is_from_here() && is_running(process.pid))?;
+            .filter(|process| self.is_local() && is_running(process.pid))?;
         Some(Entry {
             server: process.servers.first()?.clone(),
             servers: process.servers.clone(),
@@ -170,7 +170,7 @@ pub(crate) fn path(named: Option<&Path>) -> Result<PathBuf> {
     {
         Some(path) => Ok(path),
         None => Ok(caller::home()
-            .context("this user has no home directory; name a file with --kubeconfig")?
+            .context("this user has no home directory; specify a file with --kubeconfig")?
             .join(".kube/config")),
     }
 }
@@ -218,7 +218,7 @@ pub(crate) struct Written {
 fn cluster_of(entry: &Entry) -> Value {
     let ca = base64(entry.ca_certificate.as_bytes());
     let mut cluster = json!({"server": entry.server, "certificate-authority-data": ca});
-    if is_here(&entry.server) {
+    if is_loopback(&entry.server) {
         // Over loopback, compression costs more time than it saves.
         cluster["disable-compression"] = true.into();
     }
@@ -230,10 +230,14 @@ fn cluster_of(entry: &Entry) -> Value {
 
 /// Returns a kubeconfig that contains only this cluster.
 pub(crate) fn text_of(entry: &Entry) -> String {
-    yaml::to_string(&alone(entry, CONTEXT, &json!({"token": entry.token})))
+    yaml::to_string(&standalone_config(
+        entry,
+        CONTEXT,
+        &json!({"token": entry.token}),
+    ))
 }
 
-fn alone(entry: &Entry, name: &str, user: &Value) -> Value {
+fn standalone_config(entry: &Entry, name: &str, user: &Value) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Config", "current-context": CONTEXT,
         "clusters": [{"name": CONTEXT, "cluster": cluster_of(entry)}],
@@ -249,7 +253,7 @@ fn alone(entry: &Entry, name: &str, user: &Value) -> Value {
 /// also locks the directory, which the OS unlocks when the process exits.
 struct Lock {
     file: PathBuf,
-    _folder: Option<fs::File>,
+    _directory: Option<fs::File>,
 }
 
 impl Lock {
@@ -258,22 +262,22 @@ impl Lock {
 
     fn take(path: &Path) -> Result<Self> {
         let what = || format!("cannot lock {}", path.display());
-        let folder = path
+        let directory = path
             .parent()
-            .filter(|folder| !folder.as_os_str().is_empty())
+            .filter(|directory| !directory.as_os_str().is_empty())
             .unwrap_or(Path::new("."));
-        make_folder(folder).with_context(what)?;
-        let folder = fs::File::open(folder).ok();
+        make_directory(directory).with_context(what)?;
+        let directory = fs::File::open(directory).ok();
         let file = path.with_added_extension("lock");
         for _ in 0..LOCK_TRIES {
-            let has_folder = folder
+            let has_directory = directory
                 .as_ref()
-                .is_some_and(|folder| folder.try_lock().is_ok());
-            match Self::make(&file, has_folder) {
+                .is_some_and(|directory| directory.try_lock().is_ok());
+            match Self::make(&file, has_directory) {
                 Ok(()) => {
                     return Ok(Self {
                         file,
-                        _folder: folder,
+                        _directory: directory,
                     });
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
@@ -283,7 +287,7 @@ impl Lock {
             }
         }
         bail!(
-            "{} is locked by another program; if none runs, delete {}",
+            "{} is locked by another program; if none is running, delete {}",
             path.display(),
             file.display()
         )
@@ -291,12 +295,13 @@ impl Lock {
 
     /// Creates the lock file. Only the holder of the directory lock creates a marked file, so if
     /// the holder finds one, its creator is dead and the file can be taken over.
-    fn make(file: &Path, has_folder: bool) -> std::io::Result<()> {
-        if has_folder && fs::read_link(file).is_ok_and(|target| target == Path::new(Self::MARK)) {
+    fn make(file: &Path, has_directory: bool) -> std::io::Result<()> {
+        if has_directory && fs::read_link(file).is_ok_and(|target| target == Path::new(Self::MARK))
+        {
             return Ok(());
         }
         #[cfg(unix)]
-        if has_folder && std::os::unix::fs::symlink(Self::MARK, file).is_ok() {
+        if has_directory && std::os::unix::fs::symlink(Self::MARK, file).is_ok() {
             return Ok(());
         }
         fs::File::create_new(file).map(drop)
@@ -325,7 +330,7 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
     };
     let is_idle = |name: &str| {
         owner_of(&config, name)
-            .is_some_and(|owner| !owner.runs().unwrap_or_else(|| !is_displaced(name)))
+            .is_some_and(|owner| !owner.is_running().unwrap_or_else(|| !is_displaced(name)))
     };
     let mut replaced = replaced_by(&config, &context);
     if current != context && (current.is_empty() || is_idle(&current)) {
@@ -346,7 +351,8 @@ pub(crate) fn write(path: &Path, entry: &Entry, owner: &Owner) -> Result<Written
         &mut config,
         &context,
         entry,
-        (Some(owner), Some(&process)),
+        Some(owner),
+        Some(&process),
         replaced.as_deref(),
     )?;
     save(path, &config)?;
@@ -366,7 +372,8 @@ pub(crate) fn update(path: &Path, context: &str, entry: &Entry) -> Result<()> {
         &mut config,
         context,
         entry,
-        (owner.as_ref(), process.as_ref()),
+        owner.as_ref(),
+        process.as_ref(),
         replaced.as_deref(),
     )?;
     if text(&config, "current-context").is_empty() {
@@ -379,7 +386,8 @@ fn put_entry(
     config: &mut Map<String, Value>,
     context: &str,
     entry: &Entry,
-    (owner, process): (Option<&Owner>, Option<&Process>),
+    owner: Option<&Owner>,
+    process: Option<&Process>,
     replaced: Option<&str>,
 ) -> Result<()> {
     let mut cluster = cluster_of(entry);
@@ -390,7 +398,7 @@ fn put_entry(
     let owner = owner
         .map(serde_json::to_value)
         .transpose()
-        .context("a kubeconfig cannot name the data directory")?;
+        .context("cannot record the data directory in the kubeconfig")?;
     extensions.extend(owner.map(|owner| json!({"name": OWNER, "extension": owner})));
     extensions.extend(process.map(|process| json!({"name": PROCESS, "extension": process})));
     extensions.extend(
@@ -430,15 +438,15 @@ fn name_for(config: &Map<String, Value>, entry: &Entry, owner: &Owner) -> Result
     let mut candidates =
         candidates.chain((2..NAMES_MAX).map(|number| format!("{CONTEXT}-{label}-{number}")));
     let is_free = |name: &String| {
-        let (Some(other), owner) = (entry_in(config, name), owner_of(config, name)) else {
+        let Some(other) = entry_in(config, name) else {
             return !names.contains(&name.as_str());
         };
         // A name can be reused if its cluster is gone for good, or if it already leads to this one.
-        owner.is_some_and(|owner| !owner.exists()) || other.is_same(entry)
+        owner_of(config, name).is_some_and(|owner| !owner.exists()) || other.is_same(entry)
     };
     candidates
         .find(is_free)
-        .context("the kubeconfig has too many contexts of Coracle: delete some")
+        .context("the kubeconfig has too many Coracle contexts; delete some")
 }
 
 /// Returns the owner recorded in a context's cluster.
@@ -497,7 +505,7 @@ fn text<'a>(config: &'a Map<String, Value>, field: &str) -> &'a str {
 }
 
 /// Whether a server is on this machine.
-pub(crate) fn is_here(server: &str) -> bool {
+pub(crate) fn is_loopback(server: &str) -> bool {
     let address = server
         .strip_prefix("https://")
         .and_then(|address| address.parse::<std::net::SocketAddr>().ok());
@@ -513,7 +521,7 @@ pub(crate) fn write_new(
     user: &Value,
     namespace: Option<&str>,
 ) -> Result<()> {
-    let mut config = alone(entry, name, user);
+    let mut config = standalone_config(entry, name, user);
     if let Some(namespace) = namespace {
         config["contexts"][0]["context"]["namespace"] = namespace.into();
     }
@@ -587,7 +595,7 @@ pub(crate) fn context_of(path: &Path, entry: &Entry) -> Result<String> {
     }
     if contexts.iter().any(|(name, _)| name == CONTEXT) {
         bail!(
-            "the context {CONTEXT:?} in {} is another cluster's: name another file with --kubeconfig",
+            "the context {CONTEXT:?} in {} belongs to another cluster; choose another file with --kubeconfig",
             path.display()
         );
     }
@@ -622,7 +630,7 @@ fn read(path: &Path) -> Result<Map<String, Value>> {
     };
     let mut documents = yaml::parse_documents(&bytes).with_context(|| {
         format!(
-            "repair the file, or name another with --kubeconfig: {} is not a kubeconfig",
+            "repair the file, or choose another with --kubeconfig: {} is not a kubeconfig",
             path.display()
         )
     })?;
@@ -637,7 +645,7 @@ fn read(path: &Path) -> Result<Map<String, Value>> {
         }
         Value::Object(config) => Ok(config),
         _ => bail!(
-            "repair the file, or name another with --kubeconfig: {} is not a kubeconfig",
+            "repair the file, or choose another with --kubeconfig: {} is not a kubeconfig",
             path.display()
         ),
     }
@@ -676,7 +684,7 @@ fn save(path: &Path, config: &Map<String, Value>) -> Result<()> {
 /// Returns the owner and group of a path if this process is root. Files that root creates in a
 /// user's home are handed over to that user.
 #[cfg(unix)]
-fn heir(of: &Path) -> Option<(Option<u32>, Option<u32>)> {
+fn inherited_owner(of: &Path) -> Option<(Option<u32>, Option<u32>)> {
     use std::os::unix::fs::MetadataExt as _;
 
     let of = if of.as_os_str().is_empty() {
@@ -691,14 +699,14 @@ fn heir(of: &Path) -> Option<(Option<u32>, Option<u32>)> {
 }
 
 /// Creates a directory and its parents. Each new directory gets the owner of its parent.
-fn make_folder(folder: &Path) -> std::io::Result<()> {
+fn make_directory(directory: &Path) -> std::io::Result<()> {
     let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
-    let missing: Vec<&Path> = folder.ancestors().take_while(is_missing).collect();
-    fs::create_dir_all(folder)?;
+    let missing: Vec<&Path> = directory.ancestors().take_while(is_missing).collect();
+    fs::create_dir_all(directory)?;
     #[cfg(unix)]
-    for made in missing.into_iter().rev() {
-        if let Some((user, group)) = made.parent().and_then(heir) {
-            std::os::unix::fs::lchown(made, user, group)?;
+    for created in missing.into_iter().rev() {
+        if let Some((user, group)) = created.parent().and_then(inherited_owner) {
+            std::os::unix::fs::lchown(created, user, group)?;
         }
     }
     #[cfg(not(unix))]
@@ -710,17 +718,19 @@ fn make_folder(folder: &Path) -> std::io::Result<()> {
 /// new one gets its directory's owner.
 pub(crate) fn write_private(path: &Path, text: &str) -> Result<()> {
     let what = || format!("cannot write {}", path.display());
-    if let Some(folder) = path
+    if let Some(directory) = path
         .parent()
-        .filter(|folder| !folder.as_os_str().is_empty())
+        .filter(|directory| !directory.as_os_str().is_empty())
     {
-        make_folder(folder).with_context(what)?;
+        make_directory(directory).with_context(what)?;
     }
     // Preserve a symlink by replacing its target.
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let mut new = NewFile::begin(&target).with_context(what)?;
     #[cfg(unix)]
-    if let Some((user, group)) = heir(&target).or_else(|| heir(target.parent()?)) {
+    if let Some((user, group)) =
+        inherited_owner(&target).or_else(|| inherited_owner(target.parent()?))
+    {
         std::os::unix::fs::fchown(new.file(), user, group).with_context(what)?;
     }
     new.file()
@@ -738,257 +748,4 @@ fn from_base64(text: &str) -> Option<String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::server_file::ServerLock;
-
-    fn entry() -> Entry {
-        let servers = vec![
-            "https://127.0.0.1:6443".into(),
-            "https://127.0.0.1:7443".into(),
-        ];
-        Entry {
-            server: "https://127.0.0.1:6443".into(),
-            ca_certificate: "CA".into(),
-            token: "t".into(),
-            servers,
-        }
-    }
-
-    fn current(path: &Path) -> String {
-        text(&read(path).unwrap(), "current-context").to_owned()
-    }
-
-    /// Creates a cluster with a data directory, either running or stopped.
-    fn kept(folder: &Path, name: &str, runs: bool) -> Owner {
-        let directory = folder.join(name);
-        fs::create_dir_all(&directory).unwrap();
-        if runs {
-            // Leak the lock, so that it stays held like a running member's.
-            std::mem::forget(
-                ServerLock::take(&directory, &["https://127.0.0.1:6443".into()]).unwrap(),
-            );
-        }
-        Owner::new(Some(&directory))
-    }
-
-    fn other() -> Entry {
-        Entry {
-            token: "other".into(),
-            ..entry()
-        }
-    }
-
-    #[test]
-    fn a_new_kubeconfig_has_coracle_as_its_current_context() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("sub/config");
-        let written = write(&path, &entry(), &kept(folder.path(), "coracle", true)).unwrap();
-        assert_eq!(
-            written,
-            Written {
-                context: CONTEXT.into(),
-                current: None
-            }
-        );
-        assert_eq!(find(&path).unwrap(), [(CONTEXT.into(), entry())]);
-        let config = read(&path).unwrap();
-        assert_eq!(config["current-context"], CONTEXT);
-        assert_eq!(
-            config["clusters"][0]["cluster"]["disable-compression"],
-            true
-        );
-        #[cfg(unix)]
-        {
-            use std::os::unix::fs::PermissionsExt as _;
-            assert_eq!(
-                fs::metadata(&path).unwrap().permissions().mode() & 0o777,
-                0o600
-            );
-        }
-    }
-
-    #[cfg(unix)]
-    #[test]
-    fn what_root_writes_in_a_users_home_is_the_users() {
-        use std::os::unix::fs::{MetadataExt as _, chown};
-
-        if !rustix::process::geteuid().is_root() {
-            return; // only root can give files away
-        }
-        let folder = tempfile::tempdir().unwrap();
-        let home = folder.path().join("home");
-        let own = folder.path().join("own");
-        fs::create_dir(&home).unwrap();
-        chown(&home, Some(4321), Some(4322)).unwrap();
-        let owner = |path: &Path| {
-            fs::metadata(path)
-                .map(|found| (found.uid(), found.gid()))
-                .unwrap()
-        };
-        let path = home.join(".kube/config");
-        for _ in 0..2 {
-            write(&path, &entry(), &kept(folder.path(), "coracle", true)).unwrap();
-            assert_eq!(
-                (owner(&home.join(".kube")), owner(&path)),
-                ((4321, 4322), (4321, 4322))
-            );
-        }
-        write_private(&own, "before").unwrap();
-        assert_eq!(owner(&own), owner(folder.path()));
-        chown(&own, Some(4321), None).unwrap();
-        write_private(&own, "after").unwrap();
-        assert_eq!(owner(&own).0, 4321, "a file keeps its owner wherever it is");
-    }
-
-    #[test]
-    fn a_link_in_the_place_of_an_unfinished_file_is_not_written_to() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config");
-        let other = folder.path().join("other");
-        fs::write(&other, "of somebody else").unwrap();
-        #[cfg(unix)]
-        std::os::unix::fs::symlink(&other, folder.path().join("config.coracle-unfinished"))
-            .unwrap();
-        write_private(&path, "text").unwrap();
-        assert_eq!(fs::read_to_string(&other).unwrap(), "of somebody else");
-        assert_eq!(fs::read_to_string(&path).unwrap(), "text");
-    }
-
-    #[test]
-    fn what_else_is_in_a_kubeconfig_stays() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config");
-        let other = "apiVersion: v1\nkind: Config\ncurrent-context: work\nclusters:\n- name: work\n  cluster: {server: https://work}\n\
-            contexts:\n- name: work\n  context: {cluster: work, user: me}\nusers:\n- name: me\n  user: {token: secret}\n";
-        fs::write(&path, other).unwrap();
-        let owner = kept(folder.path(), "coracle", true);
-        assert_eq!(
-            write(&path, &entry(), &owner).unwrap().current,
-            Some("work".into())
-        );
-        write(&path, &entry(), &owner).unwrap();
-        let config = read(&path).unwrap();
-        assert_eq!(config["clusters"].as_array().unwrap().len(), 2);
-        remove(&path, CONTEXT).unwrap();
-        let config = read(&path).unwrap();
-        assert_eq!(
-            config["clusters"],
-            json!([{"name": "work", "cluster": {"server": "https://work"}}])
-        );
-        assert_eq!(config["current-context"], "work");
-    }
-
-    #[test]
-    fn a_second_cluster_leaves_the_context_of_a_running_one_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config");
-        write(&path, &entry(), &kept(folder.path(), "coracle", true)).unwrap();
-        let second = write(&path, &other(), &Owner::new(None)).unwrap();
-        assert_eq!(
-            second,
-            Written {
-                context: "coracle-memory".into(),
-                current: Some(CONTEXT.into())
-            }
-        );
-        assert_eq!(find(&path).unwrap()[0], (CONTEXT.into(), entry()));
-        let third = write(&path, &other(), &kept(folder.path(), "lab", true)).unwrap();
-        assert_eq!(third.context, "coracle-lab");
-        remove(&path, "coracle-memory").unwrap();
-        assert_eq!(
-            (current(&path).as_str(), find(&path).unwrap().len()),
-            (CONTEXT, 2)
-        );
-    }
-
-    #[test]
-    fn a_temporary_cluster_gives_back_the_current_context_that_it_replaced() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config");
-        write(&path, &entry(), &kept(folder.path(), "coracle", false)).unwrap();
-        let temporary = write(&path, &other(), &Owner::new(None)).unwrap();
-        assert_eq!(
-            temporary,
-            Written {
-                context: "coracle-memory".into(),
-                current: None
-            }
-        );
-        update(&path, "coracle-memory", &other()).unwrap();
-        remove(&path, "coracle-memory").unwrap();
-        assert_eq!(current(&path), CONTEXT);
-    }
-
-    #[test]
-    fn processes_that_change_a_kubeconfig_at_once_lose_nothing_of_each_other() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config");
-        std::thread::scope(|scope| {
-            for number in 0..8 {
-                let folder = folder.path();
-                let path = &path;
-                scope.spawn(move || {
-                    let entry = Entry {
-                        token: number.to_string(),
-                        ..entry()
-                    };
-                    let written =
-                        write(path, &entry, &kept(folder, &format!("lab{number}"), true)).unwrap();
-                    if number % 2 == 1 {
-                        remove(path, &written.context).unwrap();
-                    }
-                });
-            }
-        });
-        assert_eq!(find(&path).unwrap().len(), 4);
-        assert!(!folder.path().join("config.lock").exists());
-    }
-
-    #[test]
-    fn a_context_whose_cluster_is_gone_for_good_is_taken_over() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config");
-        let gone = kept(folder.path(), "gone", false);
-        write(&path, &entry(), &gone).unwrap();
-        fs::remove_dir_all(folder.path().join("gone")).unwrap();
-        assert_eq!(
-            write(&path, &other(), &Owner::new(None)).unwrap().context,
-            CONTEXT
-        );
-    }
-
-    #[test]
-    fn a_context_that_a_user_copied_from_another_machine_stays() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config");
-        fs::write(&path, super::text_of(&entry())).unwrap();
-        let own = write(&path, &other(), &kept(folder.path(), "coracle", true)).unwrap();
-        assert_eq!(
-            own,
-            Written {
-                context: "coracle-data".into(),
-                current: Some(CONTEXT.into())
-            }
-        );
-    }
-
-    #[cfg(unix)]
-    #[test]
-    fn the_lock_of_a_killed_process_is_taken_over_and_that_of_kubectl_is_not() {
-        let folder = tempfile::tempdir().unwrap();
-        let [path, lock, aside] =
-            ["config", "config.lock", "aside"].map(|name| folder.path().join(name));
-        let held = Lock::take(&path).unwrap();
-        assert!(
-            fs::File::create_new(&lock).is_err(),
-            "kubectl sees the lock"
-        );
-        fs::rename(&lock, &aside).unwrap();
-        drop(held);
-        fs::rename(&aside, &lock).unwrap();
-        write(&path, &entry(), &Owner::new(None)).unwrap();
-        fs::File::create_new(&lock).unwrap();
-        assert!(Lock::make(&lock, true).is_err());
-    }
-}
+mod tests;

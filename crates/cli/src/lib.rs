@@ -35,11 +35,11 @@ pub const BUILTIN_IMAGES: &[(&str, &[u8])] = &[
 
 /// Runs the CLI with the process's arguments.
 pub fn run() -> ExitCode {
-    run_at(coracle::program::FEATURE_LEVEL)
+    run_at(coracle::cli::FEATURE_LEVEL)
 }
 
 /// Like [`run`], but acts as a version with the given feature level (see
-/// [`coracle::program::FEATURE_LEVEL`]). Upgrade tests use this.
+/// [`coracle::cli::FEATURE_LEVEL`]). Upgrade tests use this.
 pub fn run_at(feature_level: u32) -> ExitCode {
     let mut args = match help::command()
         .try_get_matches()
@@ -56,7 +56,7 @@ pub fn run_at(feature_level: u32) -> ExitCode {
         up.feature_level = feature_level;
     }
     terminal::log(args.log_format);
-    allow_all_files();
+    raise_open_file_limit();
     let mut threads = match args.command {
         #[cfg(target_os = "linux")]
         args::Command::HostNetworkHelper => tokio::runtime::Builder::new_current_thread(),
@@ -78,7 +78,7 @@ pub fn run_at(feature_level: u32) -> ExitCode {
 /// Raises the open-file limit to the hard limit. Client connections and guests' files share it, and
 /// the soft limit only suits programs that use `select`.
 #[cfg(unix)]
-fn allow_all_files() {
+fn raise_open_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
@@ -89,13 +89,13 @@ fn allow_all_files() {
             limit.current = getrlimit(Resource::Nofile).current.max(Some(10_240));
         }
         if let Err(error) = setrlimit(Resource::Nofile, limit) {
-            tracing::warn!(%error, "cannot raise the limit of open files");
+            tracing::warn!(%error, "cannot raise the open file limit");
         }
     }
 }
 
 #[cfg(not(unix))]
-fn allow_all_files() {}
+fn raise_open_file_limit() {}
 
 /// Prints the failure and its cause on one line.
 fn fail(error: &anyhow::Error) -> ExitCode {

@@ -4,13 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
-use coracle::program::{self, Report, Verb};
+use coracle::cli::{self, Report, Verb};
 use coracle::{Applied, ApplyOptions, Manifest};
 use coracle_routes::table::{Apply, Delete};
 use sha2::{Digest as _, Sha256};
 
 use crate::connection::{self, Connection};
-use crate::terminal::say;
+use crate::terminal::print_line;
 
 /// The objects and images read from the manifests.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<Manifests> {
         let more = if path == Path::new("-") {
             let mut bytes = Vec::new();
             std::io::copy(&mut std::io::stdin(), &mut bytes)
-                .context("cannot read the standard input")?;
+                .context("cannot read standard input")?;
             Manifest::parse(bytes)?
         } else {
             Manifest::read(path)?
@@ -39,11 +39,11 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<Manifests> {
         }
     }
     // Report unusable objects before a cluster starts.
-    program::check_kinds(&manifests.objects)?;
+    cli::check_kinds(&manifests.objects)?;
     Ok(manifests)
 }
 
-fn read_images(folder: &Path, path: &Path, manifests: &mut Manifests) -> Result<()> {
+fn read_images(directory: &Path, path: &Path, manifests: &mut Manifests) -> Result<()> {
     let text =
         fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     for (number, line) in text.lines().enumerate() {
@@ -57,7 +57,7 @@ fn read_images(folder: &Path, path: &Path, manifests: &mut Manifests) -> Result<
         };
         manifests
             .images
-            .push(((*name).to_owned(), folder.join(file)));
+            .push(((*name).to_owned(), directory.join(file)));
     }
     Ok(())
 }
@@ -69,7 +69,7 @@ pub(crate) async fn send(
     manifest: &Manifest,
     options: &ApplyOptions,
 ) -> Result<Vec<Applied>> {
-    let (parameters, body) = program::request(manifest, options);
+    let (parameters, body) = cli::request(manifest, options);
     let response = match verb {
         Verb::Apply => connection.call_unchecked(Apply, &parameters, &body).await?,
         Verb::Delete => {
@@ -82,15 +82,15 @@ pub(crate) async fn send(
     // A failed request also returns a report, unless the server rejected it as a whole.
     let Ok(mut report) = serde_json::from_slice::<Report>(response.body()) else {
         connection::check(&response)?;
-        bail!("the server's answer is not a list of objects");
+        bail!("the server's response is not a list of objects");
     };
     if code == 404 && report.objects.is_empty() {
         bail!(
-            "the cluster runs an older Coracle, which takes no whole manifest; restart it, or use kubectl"
+            "the cluster runs an older Coracle, which cannot apply whole manifests; restart it, or use kubectl"
         );
     }
-    program::relocate(&mut report, manifest);
-    report.lines().for_each(|line| say(&line));
+    cli::relocate(&mut report, manifest);
+    report.lines().for_each(|line| print_line(&line));
     if code != 200 {
         bail!(report.message);
     }
@@ -107,9 +107,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_is_read_in_the_order_of_names_with_its_images() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+    fn a_directory_is_read_in_the_order_of_names_with_its_images() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = |name: &str, text: &str| fs::write(directory.path().join(name), text).unwrap();
         let object =
             |name: &str| format!("{{kind: Secret, apiVersion: v1, metadata: {{name: {name}}}}}");
         file(
@@ -122,18 +122,18 @@ mod tests {
         );
         file("notes.txt", "kind: [");
         file("images.txt", "# guests\nweb:1 web.wasm\n");
-        let manifests = read(&[folder.path().to_owned()]).unwrap();
+        let manifests = read(&[directory.path().to_owned()]).unwrap();
         assert_eq!(
             format!("{:?}", manifests.objects),
             r#"["Secret/a1", "Secret/a2", "Secret/b", "Secret/c"]"#
         );
         assert_eq!(
             manifests.images,
-            [("web:1".into(), folder.path().join("web.wasm"))]
+            [("web:1".into(), directory.path().join("web.wasm"))]
         );
         file("images.txt", "web:1\n");
         assert!(
-            read(&[folder.path().to_owned()])
+            read(&[directory.path().to_owned()])
                 .unwrap_err()
                 .to_string()
                 .ends_with("line 1 is not NAME FILE")
@@ -141,10 +141,10 @@ mod tests {
     }
 
     #[test]
-    fn what_can_have_no_place_in_a_cluster_is_refused_with_its_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("bad.yaml");
-        for (text, why) in [
+    fn an_invalid_object_is_rejected_with_its_location() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("bad.yaml");
+        for (text, reason) in [
             (
                 "kind: Secret\napiVersion: v1\n",
                 "column 1: the object has no metadata.name",
@@ -158,7 +158,7 @@ mod tests {
             let error = read(std::slice::from_ref(&path)).unwrap_err();
             assert_eq!(
                 format!("{error:#}"),
-                format!("{}, document 1, line 1, {why}", path.display())
+                format!("{}, document 1, line 1, {reason}", path.display())
             );
         }
     }

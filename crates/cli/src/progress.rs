@@ -11,12 +11,12 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::Value;
 
 use crate::connection::Connection;
-use crate::terminal::{is_lively, say};
+use crate::terminal::{print_line, supports_color};
 
 /// The polling interval.
 const INTERVAL: Duration = Duration::from_millis(200);
 /// How long `up` waits without progress before it stops waiting and tells the user.
-const PATIENCE: Duration = Duration::from_mins(1);
+const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Waits until every Deployment and Pod among the objects is ready, or nothing has changed for a
 /// minute.
@@ -36,7 +36,7 @@ pub(crate) async fn until_ready(
     if watched.is_empty() {
         return Ok(());
     }
-    let bar = is_lively().then(spinner);
+    let bar = supports_color().then(spinner);
     let mut stop = std::pin::pin!(stop);
     let mut last = BTreeMap::new();
     let mut changed = tokio::time::Instant::now();
@@ -53,15 +53,15 @@ pub(crate) async fn until_ready(
             show(bar.as_ref(), &states, &last);
             last = states;
         }
-        if ready || changed.elapsed() > PATIENCE {
+        if ready || changed.elapsed() > STALL_TIMEOUT {
             if let Some(bar) = &bar {
                 bar.finish_and_clear();
                 for (title, text) in &last {
-                    say(&format!("{title}: {text}"));
+                    print_line(&format!("{title}: {text}"));
                 }
             }
             if !ready {
-                say("Not everything is ready yet; `coracle status` says why.");
+                print_line("Not everything is ready yet; `coracle status` says why.");
             }
             return Ok(());
         }
@@ -98,7 +98,7 @@ fn show(
         .iter()
         .filter(|(title, text)| last.get(*title) != Some(text))
     {
-        say(&format!("{title}: {text}"));
+        print_line(&format!("{title}: {text}"));
     }
 }
 
@@ -114,7 +114,7 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
         .get(&resource.path(object.namespace.as_deref().unwrap_or_default(), name))
         .await?;
     let title = format!("{}/{name}", object.kind.to_lowercase());
-    let ready = coracle::program::is_ready(&resource.group_resource, &now);
+    let ready = coracle::cli::is_ready(&resource.group_resource, &now);
     if object.kind == "Pod" {
         let serves = coracle::api::typed::Pod(&now).is_ready();
         let text = if serves {
@@ -125,13 +125,13 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
         return Ok(State { title, text, ready });
     }
     let number = |value: &Value| value.as_i64().unwrap_or(0);
-    let wanted = number(&now["spec"]["replicas"]);
+    let desired = number(&now["spec"]["replicas"]);
     let available = number(&now["status"]["availableReplicas"]);
-    let mut text = format!("{available}/{wanted} ready");
+    let mut text = format!("{available}/{desired} ready");
     if !ready {
         let pods = pods_of(connection, &now).await?;
-        let mut why = waiting(&pods);
-        if why.is_empty()
+        let mut detail = waiting(&pods);
+        if detail.is_empty()
             && pods
                 .iter()
                 .any(|pod| pod["metadata"]["deletionTimestamp"].is_string())
@@ -139,14 +139,14 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
             // No container is waiting, so the rollout may be blocked on an old pod.
             let [kind, namespace] = [&now["kind"], &now["metadata"]["namespace"]]
                 .map(|text| text.as_str().unwrap_or_default());
-            why = connection
+            detail = connection
                 .why(kind, namespace, name)
                 .await
                 .map(|found| found.cause)
                 .unwrap_or_default();
         }
-        if !why.is_empty() {
-            text = format!("{text} ({why})");
+        if !detail.is_empty() {
+            text = format!("{text} ({detail})");
         }
     }
     Ok(State { title, text, ready })

@@ -18,7 +18,7 @@ use crate::kubeconfig::Entry;
 use crate::terminal::note;
 
 /// How long a process may take to stop. Its node alone may take 75 seconds to remove containers.
-const END_WAIT: Duration = Duration::from_mins(2);
+const EXIT_TIMEOUT: Duration = Duration::from_mins(2);
 /// The time after which a command reports a slow stop.
 pub(crate) const SLOW_STOP: Duration = Duration::from_secs(15);
 
@@ -100,8 +100,8 @@ pub(crate) fn read(data_dir: &Path) -> Option<ServerFile> {
 /// Waits while a process holds the directory but does not respond, because a stopping member closes
 /// its API before it removes its containers.
 pub(crate) async fn running(data_dir: &Path) -> Result<Option<(Entry, Connection)>> {
-    let began = Instant::now();
-    let mut told = false;
+    let start_time = Instant::now();
+    let mut is_reported = false;
     while let (Some(ServerFile { pid, .. }), Some(entry)) =
         (read(data_dir), connection::entry_of(data_dir)?)
     {
@@ -109,15 +109,15 @@ pub(crate) async fn running(data_dir: &Path) -> Result<Option<(Entry, Connection
         if connection.is_alive().await {
             return Ok(Some((entry, connection)));
         }
-        if began.elapsed() > END_WAIT {
+        if start_time.elapsed() > EXIT_TIMEOUT {
             bail!(
-                "process {pid} does not answer and still uses {}; end it, and try again",
+                "process {pid} is not responding and is still using {}; kill it and try again",
                 data_dir.display()
             );
         }
-        if began.elapsed() > SLOW_STOP && !std::mem::replace(&mut told, true) {
+        if start_time.elapsed() > SLOW_STOP && !std::mem::replace(&mut is_reported, true) {
             note(&format!(
-                "Waiting for process {pid}, which does not answer."
+                "Waiting for process {pid}, which is not responding."
             ));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -130,16 +130,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_counts_while_its_process_locks_it_and_damage_is_overwritten() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(path(folder.path()), [0; 700]).unwrap();
-        assert!(read(folder.path()).is_none());
-        let lock = ServerLock::take(folder.path(), &["https://127.0.0.1:6443".into()]).unwrap();
+    fn the_file_is_valid_while_locked_and_corruption_is_overwritten() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(path(directory.path()), [0; 700]).unwrap();
+        assert!(read(directory.path()).is_none());
+        let lock = ServerLock::take(directory.path(), &["https://127.0.0.1:6443".into()]).unwrap();
         assert_eq!(
-            read(folder.path()).unwrap().server,
+            read(directory.path()).unwrap().server,
             "https://127.0.0.1:6443"
         );
         drop(lock);
-        assert!(read(folder.path()).is_none() && !is_held(folder.path()).unwrap());
+        assert!(read(directory.path()).is_none() && !is_held(directory.path()).unwrap());
     }
 }

@@ -8,7 +8,7 @@ use tracing_subscriber::EnvFilter;
 use crate::args::{LogFormat, Output};
 
 /// Prints a line to stdout. Unlike `println!`, it ignores write errors instead of panicking.
-pub(crate) fn say(line: &str) {
+pub(crate) fn print_line(line: &str) {
     let mut out = std::io::stdout().lock();
     let _ = writeln!(out, "{line}");
 }
@@ -16,7 +16,7 @@ pub(crate) fn say(line: &str) {
 /// Prints a table to stdout. The first row is the header.
 pub(crate) fn table<const N: usize>(rows: &[[String; N]]) {
     for (index, line) in columns(rows).into_iter().enumerate() {
-        say(&if index == 0 {
+        print_line(&if index == 0 {
             paint(Tone::Strong, &line)
         } else {
             line
@@ -44,7 +44,7 @@ pub(crate) fn columns<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
 }
 
 /// Prints documents to stdout in a machine-readable format.
-pub(crate) fn data(output: Output, documents: &[serde_json::Value]) {
+pub(crate) fn print_documents(output: Output, documents: &[serde_json::Value]) {
     let text = match output {
         Output::Json => documents
             .iter()
@@ -57,7 +57,7 @@ pub(crate) fn data(output: Output, documents: &[serde_json::Value]) {
             .collect::<Vec<_>>()
             .join("---\n"),
     };
-    say(text.trim_end());
+    print_line(text.trim_end());
 }
 
 /// The meaning of a color. The text must convey the same meaning without it.
@@ -72,7 +72,7 @@ pub(crate) enum Tone {
 /// Colors a string on a terminal, and leaves it unchanged otherwise.
 pub(crate) fn paint(tone: Tone, text: &str) -> String {
     let style = match tone {
-        _ if !is_lively() => Style::new(),
+        _ if !supports_color() => Style::new(),
         Tone::Strong => Style::new().bold(),
         Tone::Good => AnsiColor::Green.on_default(),
         Tone::Warning => AnsiColor::Yellow.on_default(),
@@ -122,7 +122,7 @@ pub(crate) fn error(line: &str) {
 }
 
 /// Returns whether to use spinners and colors, which requires a terminal and no NO_COLOR.
-pub(crate) fn is_lively() -> bool {
+pub(crate) fn supports_color() -> bool {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     std::io::stdout().is_terminal()
         && std::io::stderr().is_terminal()
@@ -132,7 +132,7 @@ pub(crate) fn is_lively() -> bool {
 }
 
 /// Asks a yes-or-no question. Without a terminal, the answer is no.
-pub(crate) fn ask(question: &str) -> bool {
+pub(crate) fn confirm(question: &str) -> bool {
     if !std::io::stdin().is_terminal() {
         return false;
     }
@@ -154,13 +154,13 @@ pub(crate) fn log(format: LogFormat) {
     // tracing would report a failed write with `eprintln!`, which panics if the output's disk is
     // full.
     let builder = builder.log_internal_errors(false);
-    let lively = is_lively();
+    let use_color = supports_color();
     // A second call, as in tests, finds a subscriber already installed. That is fine.
     let _ = match format {
-        LogFormat::Text => builder.with_ansi(lively).try_init(),
+        LogFormat::Text => builder.with_ansi(use_color).try_init(),
         LogFormat::Json => builder.json().try_init(),
     };
-    std::panic::set_hook(Box::new(|defect| {
-        tracing::error!("a defect: {}", defect.to_string().replace('\n', " "));
+    std::panic::set_hook(Box::new(|panic| {
+        tracing::error!("panic: {}", panic.to_string().replace('\n', " "));
     }));
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_api::json::items;
-use coracle_api::registry::Definition;
+use coracle_api::registry::Crd;
 use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
 use coracle_api::typed::ObjectMeta;
 use coracle_api::{Fields, Object, ObjectKey};
@@ -37,8 +37,8 @@ impl Controller for CrdNamingController {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::of(CUSTOM_RESOURCE_DEFINITIONS, |_, definition| {
-            let group = definition
+        vec![Watch::of(CUSTOM_RESOURCE_DEFINITIONS, |_, crd| {
+            let group = crd
                 .key()
                 .name
                 .split_once('.')
@@ -49,20 +49,20 @@ impl Controller for CrdNamingController {
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
         let registry = context.view.registry();
-        let group = registry.definitions_of(&key.name);
+        let group = registry.crds_of(&key.name);
         let mut taken = None;
-        let open = group.iter().filter(|definition| !is_up_to_date(definition));
+        let open = group.iter().filter(|crd| !is_up_to_date(crd));
         let open = context
             .refusals
-            .pick(open, usize::MAX, |definition| definition.object.key());
-        let actions = open.into_iter().filter_map(|definition| {
+            .pick(open, usize::MAX, |crd| crd.object.key());
+        let actions = open.into_iter().filter_map(|crd| {
             let all = || {
                 group
                     .iter()
                     .flat_map(|other| names_in(&other.status["acceptedNames"]))
                     .collect()
             };
-            accept(definition, taken.get_or_insert_with(all), context.now.wall)
+            accept(crd, taken.get_or_insert_with(all), context.now.wall)
         });
         let rest = REST * (group.len() / 100) as u32;
         Outcome {
@@ -101,32 +101,26 @@ fn names_in(names: &Value) -> impl Iterator<Item = Name<'_>> {
 
 const APPROVAL: &str = "KubernetesAPIApprovalPolicyConformant";
 
-fn is_up_to_date(definition: &Definition) -> bool {
-    let recorded = || condition(items(&definition.status, "conditions"), APPROVAL).message();
-    definition.is_accepted()
-        && approval(definition).is_none_or(|(.., message)| recorded() == message)
+fn is_up_to_date(crd: &Crd) -> bool {
+    let recorded = || condition(items(&crd.status, "conditions"), APPROVAL).message();
+    crd.is_accepted() && approval(crd).is_none_or(|(.., message)| recorded() == message)
 }
 
 /// Returns the status, reason and message of the approval condition, which the Kubernetes project's
 /// own API groups require.
-fn approval(definition: &Definition) -> Option<(&'static str, &'static str, String)> {
-    const ANNOTATION: Fields = Fields::Only(&[(
-        "annotations",
-        Fields::Only(&[(Definition::APPROVAL, Fields::All)]),
-    )]);
-    if !Definition::needs_approval(&definition.group_resource.group) {
+fn approval(crd: &Crd) -> Option<(&'static str, &'static str, String)> {
+    const ANNOTATION: Fields =
+        Fields::Only(&[("annotations", Fields::Only(&[(Crd::APPROVAL, Fields::All)]))]);
+    if !Crd::needs_approval(&crd.group_resource.group) {
         return None;
     }
-    let metadata = ANNOTATION.read(definition.object.metadata_json()).ok()?;
+    let metadata = ANNOTATION.read(crd.object.metadata_json()).ok()?;
     Some(
-        match ObjectMeta(&metadata)
-            .annotations()
-            .get(Definition::APPROVAL)?
-        {
-            why if why.starts_with("unapproved") => (
+        match ObjectMeta(&metadata).annotations().get(Crd::APPROVAL)? {
+            message if message.starts_with("unapproved") => (
                 "False",
                 "UnapprovedAnnotation",
-                format!("not approved: {why:?}"),
+                format!("not approved: {message:?}"),
             ),
             url => ("True", "ApprovedAnnotation", format!("approved in {url}")),
         },
@@ -135,28 +129,24 @@ fn approval(definition: &Definition) -> Option<(&'static str, &'static str, Stri
 
 /// Accepts each of a CRD's names that is free. A name that the CRD gives up stays taken until the
 /// next reconcile.
-fn accept<'a>(
-    definition: &'a Definition,
-    taken: &mut BTreeSet<Name<'a>>,
-    now: Timestamp,
-) -> Option<Action> {
-    let wanted = &definition.names;
-    let before = &definition.status["acceptedNames"];
+fn accept<'a>(crd: &'a Crd, taken: &mut BTreeSet<Name<'a>>, now: Timestamp) -> Option<Action> {
+    let desired = &crd.names;
+    let before = &crd.status["acceptedNames"];
     let mut own: BTreeSet<Name<'_>> = names_in(before).collect();
-    let mut accepted = json!({"categories": wanted["categories"]});
+    let mut accepted = json!({"categories": desired["categories"]});
     let mut conflict = None;
     for (field, reason) in NAMES {
         if let Some((_, name)) =
-            names_at(wanted, field).find(|name| taken.contains(name) && !own.contains(name))
+            names_at(desired, field).find(|name| taken.contains(name) && !own.contains(name))
         {
             conflict = Some((reason, format!("{name:?} is already in use")));
         } else {
-            accepted[field] = wanted[field].clone();
-            own.extend(names_at(wanted, field));
+            accepted[field] = desired[field].clone();
+            own.extend(names_at(desired, field));
         }
     }
     taken.extend(own);
-    let mut conditions = items(&definition.status, "conditions").to_vec();
+    let mut conditions = items(&crd.status, "conditions").to_vec();
     let mut set = |name, status, reason, message: &str| {
         set_condition(&mut conditions, name, status, reason, message, now);
     };
@@ -164,7 +154,7 @@ fn accept<'a>(
         set("NamesAccepted", "False", reason, &message);
         // A later conflict does not revoke `Established`: the CRD keeps the names that it already
         // had.
-        if !definition.has_condition("Established") {
+        if !crd.has_condition("Established") {
             set(
                 "Established",
                 "False",
@@ -174,7 +164,7 @@ fn accept<'a>(
         }
     } else {
         set("NamesAccepted", "True", "NoConflicts", "no conflicts found");
-        if definition.waits_for_ca_bundle() {
+        if crd.waits_for_ca_bundle() {
             set(
                 "Established",
                 "False",
@@ -190,7 +180,7 @@ fn accept<'a>(
             );
         }
     }
-    if let Some((status, reason, message)) = approval(definition) {
+    if let Some((status, reason, message)) = approval(crd) {
         set(APPROVAL, status, reason, &message);
     }
     let renamed = accepted
@@ -198,9 +188,9 @@ fn accept<'a>(
         .into_iter()
         .flatten()
         .any(|(field, name)| before[field] != *name);
-    (renamed || conditions != items(&definition.status, "conditions")).then(|| {
+    (renamed || conditions != items(&crd.status, "conditions")).then(|| {
         let status = json!({"status": {"acceptedNames": accepted, "conditions": conditions}});
-        patch(&definition.object, Some("status"), status)
+        patch(&crd.object, Some("status"), status)
     })
 }
 
@@ -216,7 +206,7 @@ impl Controller for CrdFinalizer {
     fn watches(&self) -> Vec<Watch> {
         vec![
             Watch::own(CUSTOM_RESOURCE_DEFINITIONS),
-            Watch::every(terminating_definition_of),
+            Watch::every(terminating_crd_of),
         ]
     }
 
@@ -229,26 +219,23 @@ impl Controller for CrdFinalizer {
         } = context;
         let Some(object) = view
             .object(key)
-            .filter(|object| is_held_by(object, Definition::FINALIZER))
+            .filter(|object| is_held_by(object, Crd::FINALIZER))
         else {
             return Outcome::default();
         };
         let registry = view.registry();
-        if let Some(definition) = registry.definition_named(&key.name) {
-            let remain =
-                definition.storage().is_some() && view.count(&definition.group_resource, None) > 0;
-            let all = view
-                .list(&definition.group_resource, None)
-                .take_while(|_| remain);
-            let standing = all.filter(|object| !object.is_terminating());
-            let batch = refusals.pick(standing, ACTIONS_MAX, |object| object.key());
+        if let Some(crd) = registry.crd_named(&key.name) {
+            let remain = crd.storage().is_some() && view.count(&crd.group_resource, None) > 0;
+            let all = view.list(&crd.group_resource, None).take_while(|_| remain);
+            let not_terminating = all.filter(|object| !object.is_terminating());
+            let batch = refusals.pick(not_terminating, ACTIONS_MAX, |object| object.key());
             // A batch includes rejected objects only when no others are left, and not always the
             // same ones. So search the whole list, to keep the message stable.
             let is_refused = batch
                 .iter()
                 .any(|object| refusals.message(object.key()).is_some());
             let all = view
-                .list(&definition.group_resource, None)
+                .list(&crd.group_resource, None)
                 .take_while(|_| is_refused);
             let refusal = all
                 .map(|object| object.key())
@@ -259,10 +246,10 @@ impl Controller for CrdFinalizer {
                     "InstanceDeletionCompleted",
                     "removed all instances".into(),
                 ),
-                Some(why) => (
+                Some(detail) => (
                     "True",
                     "InstanceDeletionFailed",
-                    format!("could not issue all deletes: {why}"),
+                    format!("could not issue all deletes: {detail}"),
                 ),
                 None => (
                     "True",
@@ -270,7 +257,7 @@ impl Controller for CrdFinalizer {
                     "CustomResource deletion is in progress".into(),
                 ),
             };
-            let mut conditions = items(&definition.status, "conditions").to_vec();
+            let mut conditions = items(&crd.status, "conditions").to_vec();
             set_condition(
                 &mut conditions,
                 "Terminating",
@@ -279,9 +266,9 @@ impl Controller for CrdFinalizer {
                 &message,
                 now.wall,
             );
-            let is_news = conditions != items(&definition.status, "conditions");
-            if is_news || remain {
-                let status = is_news.then(|| {
+            let has_changed = conditions != items(&crd.status, "conditions");
+            if has_changed || remain {
+                let status = has_changed.then(|| {
                     patch(
                         object,
                         Some("status"),
@@ -296,22 +283,22 @@ impl Controller for CrdFinalizer {
                     .into();
             }
         }
-        let kept: Vec<_> = object
+        let retained: Vec<_> = object
             .metadata()
             .finalizers
             .iter()
-            .filter(|name| *name != Definition::FINALIZER)
+            .filter(|name| *name != Crd::FINALIZER)
             .collect();
         vec![patch(
             object,
             None,
-            json!({"metadata": {"finalizers": kept}}),
+            json!({"metadata": {"finalizers": retained}}),
         )]
         .into()
     }
 }
 
-fn terminating_definition_of(view: &View, object: &Object) -> Vec<ObjectKey> {
+fn terminating_crd_of(view: &View, object: &Object) -> Vec<ObjectKey> {
     let resource = &object.key().resource;
     // Every custom group contains a dot, so changes to pods and workloads need no lookup.
     if !resource.group.contains('.') {
@@ -319,10 +306,10 @@ fn terminating_definition_of(view: &View, object: &Object) -> Vec<ObjectKey> {
     }
     let registry = view.registry();
     let terminating = registry
-        .definition(resource)
-        .filter(|definition| is_held_by(&definition.object, Definition::FINALIZER));
+        .crd(resource)
+        .filter(|crd| is_held_by(&crd.object, Crd::FINALIZER));
     terminating
-        .map(|definition| definition.object.key().clone())
+        .map(|crd| crd.object.key().clone())
         .into_iter()
         .collect()
 }

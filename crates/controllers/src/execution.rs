@@ -77,13 +77,13 @@ impl Execution {
             if step.action.is_none() || awaited.any(|other| !self.steps[*other].is_finished) {
                 continue;
             }
-            let may_go = step
+            let prerequisites_succeeded = step
                 .prerequisites
                 .iter()
                 .all(|other| self.steps[*other].result == Some(Ok(())));
             let step = &mut self.steps[index];
             let action = step.action.take();
-            if may_go {
+            if prerequisites_succeeded {
                 return action.map(|action| (index, action));
             }
             // A prerequisite failed, so the action is dropped. Its dependents come later in the
@@ -95,7 +95,7 @@ impl Execution {
 
     /// Records the result of the action at `index`. Deleting an object that no longer exists counts
     /// as a success.
-    pub fn answered(&mut self, index: usize, result: Result<(), Status>) {
+    pub fn record_result(&mut self, index: usize, result: Result<(), Status>) {
         let step = &mut self.steps[index];
         let is_gone =
             step.verb == Verb::Delete && result.as_ref().is_err_and(|status| status.code == 404);
@@ -149,13 +149,13 @@ mod tests {
             after("cm/free", "cm/not-written"),
         ]);
         assert_eq!(ready(&mut execution), [0, 4, 6]);
-        execution.answered(4, Err(Status::failure(404, None, "gone")));
+        execution.record_result(4, Err(Status::failure(404, None, "gone")));
         assert_eq!(ready(&mut execution), [5]);
-        execution.answered(0, Err(Status::failure(403, None, "no")));
+        execution.record_result(0, Err(Status::failure(403, None, "no")));
         assert_eq!(ready(&mut execution), [3]);
         for index in [3, 5, 6] {
             assert!(!execution.is_finished());
-            execution.answered(index, Ok(()));
+            execution.record_result(index, Ok(()));
         }
         assert!(execution.is_finished());
         assert_eq!(execution.into_results()[1..3], [None, None]);

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use coracle_api::resources::EVENTS;
 use coracle_api::{GroupResource, Object, ObjectKey, Response};
-use coracle_base::{Backoff, Instant, Now, caught};
+use coracle_base::{Backoff, Instant, Now, Panic, caught};
 use coracle_store::{Change, Sweep, View};
 
 use crate::controller::OnUpdate;
@@ -79,7 +79,7 @@ pub struct Manager {
     next_id: u64,
     /// The objects on which a watch panicked, each with the watch's index in `watches`. They are
     /// passed to the watch again later.
-    unheard: Queue,
+    undelivered: Queue,
     /// Events about panics and rejections, which are sent with the next work. No key waits for
     /// them.
     faults: Vec<Work>,
@@ -112,7 +112,7 @@ impl Manager {
             refusals: BTreeMap::new(),
             unreported: Vec::new(),
             next_id: 0,
-            unheard: Queue::default(),
+            undelivered: Queue::default(),
             faults: Vec::new(),
             now: Instant::ZERO,
         }
@@ -136,12 +136,12 @@ impl Manager {
 
     /// Queues every object, as a new leader must. [`Self::next`] visits them one slice at a time.
     pub fn resync(&mut self, view: &View) {
-        let wanted = |resource: &GroupResource| {
+        let is_watched = |resource: &GroupResource| {
             self.watches
                 .iter()
                 .any(|(_, watch)| watch.on.includes(resource))
         };
-        self.sweep = Sweep::of(view.resources().into_iter().filter(wanted));
+        self.sweep = Sweep::of(view.resources().into_iter().filter(is_watched));
     }
 
     /// Whether [`Self::next`] has slices of a resync left.
@@ -178,9 +178,10 @@ impl Manager {
         for object in self.sweep.next(view, OBJECTS_PER_SLICE) {
             self.wake(view, object);
         }
-        self.ask_again(view, budget);
+        self.retry_watches(view, budget);
         for (slot, failure) in std::mem::take(&mut self.unreported) {
-            self.report(view, &slot, &failure);
+            let (index, key) = &slot;
+            self.report(view, *index, key, &failure);
         }
         let mut works = Vec::new();
         for _ in 0..budget {
@@ -200,7 +201,7 @@ impl Manager {
 
     /// Records the response to the action at `index` of `id`. Only responses to reads are passed to
     /// the controller.
-    pub fn answered(&mut self, id: WorkId, index: usize, response: &Response) {
+    pub fn on_response(&mut self, id: WorkId, index: usize, response: &Response) {
         if let Some(InFlight { slot, attempts, .. }) = self.in_flight.get(&id)
             && matches!(attempts.get(index), Some((Verb::Get, _)))
         {
@@ -254,11 +255,11 @@ impl Manager {
         }
         // One Event stands for all rejections with the same verb and resource.
         let mut kinds = BTreeSet::new();
-        let news = failures
+        let new_failures = failures
             .iter()
-            .filter(|one| one.is_lasting() && kinds.insert((one.verb, &one.target.resource)));
+            .filter(|one| one.is_persistent() && kinds.insert((one.verb, &one.target.resource)));
         self.unreported
-            .extend(news.map(|failure| (slot.clone(), failure.clone())));
+            .extend(new_failures.map(|failure| (slot.clone(), failure.clone())));
         // Retry soon if the key changed or an object was newly rejected. That object comes last
         // next time, which may make room for another.
         if self
@@ -278,7 +279,7 @@ impl Manager {
         if self.is_resyncing() || !self.faults.is_empty() || !self.unreported.is_empty() {
             return Some(Instant::ZERO);
         }
-        [self.queue.next_wakeup(), self.unheard.next_wakeup()]
+        [self.queue.next_wakeup(), self.undelivered.next_wakeup()]
             .into_iter()
             .flatten()
             .min()
@@ -312,7 +313,7 @@ impl Manager {
     /// Queues the keys that the watches return for an object.
     fn wake(&mut self, view: &View, object: &Object) {
         for &at in &*self.watches_of(&object.key().resource) {
-            self.ask(view, at, object);
+            self.notify_watch(view, at, object);
         }
     }
 
@@ -327,14 +328,14 @@ impl Manager {
                 OnUpdate::New => false,
             };
             if needs_old {
-                self.ask(view, at, old);
+                self.notify_watch(view, at, old);
             }
-            self.ask(view, at, new);
+            self.notify_watch(view, at, new);
         }
     }
 
     /// Asks one watch for an object's keys. Returns false if the watch panicked.
-    fn ask(&mut self, view: &View, at: usize, object: &Object) -> bool {
+    fn notify_watch(&mut self, view: &View, at: usize, object: &Object) -> bool {
         let (index, watch) = &self.watches[at];
         match caught(|| (watch.keys)(view, object)) {
             Ok(keys) => {
@@ -346,8 +347,9 @@ impl Manager {
             Err(panic) => {
                 let index = *index;
                 let key = object.key().clone();
-                self.say_panicked(view, index, &key, &panic);
-                self.unheard.add_after_failure((at, key), BACKOFF, self.now);
+                self.report_panic(view, index, &key, &panic);
+                self.undelivered
+                    .add_after_failure((at, key), BACKOFF, self.now);
                 false
             }
         }
@@ -355,31 +357,31 @@ impl Manager {
 
     /// Retries the watches that panicked on an object, since the object or the view may have
     /// changed.
-    fn ask_again(&mut self, view: &View, budget: usize) {
+    fn retry_watches(&mut self, view: &View, budget: usize) {
         for _ in 0..budget {
-            let Some((at, key)) = self.unheard.pop(self.now) else {
+            let Some((at, key)) = self.undelivered.pop(self.now) else {
                 return;
             };
             if view
                 .object(&key)
-                .is_none_or(|object| self.ask(view, at, object))
+                .is_none_or(|object| self.notify_watch(view, at, object))
             {
-                self.unheard.forget_failures(&(at, key));
+                self.undelivered.forget_failures(&(at, key));
             }
         }
     }
 
     /// Reports a panic in the log and with an Event on the object. The panic message may quote
     /// other objects, so it appears only in the log.
-    fn say_panicked(&mut self, view: &View, index: usize, key: &ObjectKey, panic: &str) {
+    fn report_panic(&mut self, view: &View, index: usize, key: &ObjectKey, panic: &Panic) {
         let name = self.controllers[index].name();
-        tracing::error!(controller = name, %key, panic, "a controller panicked on an object, and will try again");
+        tracing::error!(controller = name, %key, %panic, "a controller panicked on an object, and will try again");
         let Some(object) = view.object(key) else {
             return;
         };
         let message = format!(
             "{name} panicked on this object because of a bug, and will try again. \
-             The log of the cluster's leader says more"
+             See the leader's log for details"
         );
 
         let id = self.new_id();
@@ -391,8 +393,8 @@ impl Manager {
     }
 
     /// Reports a rejection with an Event on the reconciled object, or else in the log.
-    fn report(&mut self, view: &View, (index, key): &Slot, failure: &Failure) {
-        let controller = &self.controllers[*index];
+    fn report(&mut self, view: &View, index: usize, key: &ObjectKey, failure: &Failure) {
+        let controller = &self.controllers[index];
         let name = controller.name();
         // Never report on an Event. One that cannot be deleted would keep producing new Events.
         let object = view.object(key).filter(|_| key.resource != EVENTS);
@@ -408,9 +410,9 @@ impl Manager {
             // Conflicts are routine, and not worth a log line.
             Ok(None) if failure.status.code == 409 => {}
             Ok(None) => {
-                tracing::warn!(controller = name, %key, why = failure.describe().1, "the API server refused a write");
+                tracing::warn!(controller = name, %key, reason = failure.describe().1, "the API server rejected a write");
             }
-            Err(panic) => self.say_panicked(view, *index, key, &panic),
+            Err(panic) => self.report_panic(view, index, key, &panic),
         }
     }
 
@@ -435,7 +437,7 @@ impl Manager {
             Ok(outcome) => outcome,
             Err(panic) => {
                 controller.forget(&slot.1);
-                self.say_panicked(view, slot.0, &slot.1, &panic);
+                self.report_panic(view, slot.0, &slot.1, &panic);
                 self.queue.add_after_failure(slot, BACKOFF, now.mono);
                 return None;
             }

@@ -35,10 +35,10 @@ const LATE: Duration = Duration::from_secs(2);
 /// The interval between node evictions (0.1 nodes per second). A large cluster with more than half
 /// of its nodes unhealthy uses the longer interval (0.01).
 const EVICTION_INTERVAL: Duration = Duration::from_secs(10);
-const EVICTION_INTERVAL_ILL: Duration = Duration::from_secs(100);
+const EVICTION_INTERVAL_UNHEALTHY: Duration = Duration::from_secs(100);
 /// A cluster is unhealthy if more than two nodes, and at least this percentage of all nodes, are
 /// not ready. A small unhealthy cluster evicts nothing.
-const ILL_PERCENT: usize = 55;
+const UNHEALTHY_PERCENT: usize = 55;
 const SMALL_CLUSTER: usize = 50;
 /// The maximum number of pods marked not ready at once. With one Event each, they fit within the
 /// manager's limit.
@@ -68,7 +68,7 @@ const FIELDS: Fields = Fields::Only(&[
 #[derive(Debug, Default)]
 pub(crate) struct NodeLifecycleController {
     /// The time of each node's last heartbeat, or of its first appearance.
-    heard: BTreeMap<String, Instant>,
+    last_heartbeat: BTreeMap<String, Instant>,
     /// Each node's Ready condition at the last reconcile.
     ready: BTreeMap<String, String>,
     /// The revision at which each node was ready and needed no action.
@@ -80,7 +80,7 @@ pub(crate) struct NodeLifecycleController {
     /// When each node should next be checked for missed heartbeats.
     due: BTreeMap<Arc<str>, Instant>,
     /// The nodes that are not ready or are unreachable, as of `cursor`.
-    ill: BTreeSet<Arc<str>>,
+    unhealthy: BTreeSet<Arc<str>>,
     cursor: Cursor,
 }
 
@@ -99,13 +99,15 @@ impl Controller for NodeLifecycleController {
 
     fn heartbeat(&mut self, node: &str, now: Now) {
         // Record only known nodes, so that unknown senders cannot fill up memory.
-        if let Some(heard) = self.heard.get_mut(node) {
-            *heard = now.mono;
+        if let Some(last_heartbeat) = self.last_heartbeat.get_mut(node) {
+            *last_heartbeat = now.mono;
         }
     }
 
     fn clock_jumped(&mut self, now: Now) {
-        self.heard.values_mut().for_each(|heard| *heard = now.mono);
+        self.last_heartbeat
+            .values_mut()
+            .for_each(|last_heartbeat| *last_heartbeat = now.mono);
         self.next_eviction = self.next_eviction.max(now.mono + EVICTION_INTERVAL);
     }
 
@@ -136,14 +138,14 @@ impl Controller for NodeLifecycleController {
         }
         let ready = node.ready().status();
         let before = self.ready.insert(name.to_owned(), ready.to_owned());
-        let heard = self
-            .heard
+        let last_heartbeat = self
+            .last_heartbeat
             .entry(name.to_owned())
             .or_insert(context.now.mono);
         if before.is_some_and(|before| before != ready) && ready != "Unknown" {
             // Only the node itself sets `Ready` to true or false, so this change counts as a
             // heartbeat.
-            *heard = context.now.mono;
+            *last_heartbeat = context.now.mono;
         }
         let never_reported = !node.ready().exists();
         let grace = if never_reported {
@@ -155,17 +157,17 @@ impl Controller for NodeLifecycleController {
             .due
             .remove(name)
             .is_some_and(|due| context.now.mono > due + LATE);
-        let deadline = *heard + grace;
+        let deadline = *last_heartbeat + grace;
         if deadline > context.now.mono {
             self.due.insert(Arc::clone(&key.name), deadline);
         } else if is_late {
             // Give the node time for one more heartbeat. The next check has no entry in `due` and
             // so cannot be late, which means that a busy leader still detects dead nodes.
-            *heard = *heard
+            *last_heartbeat = *last_heartbeat
                 + context.now.mono.saturating_since(deadline)
                 + context.view.settings().heartbeat_interval();
         }
-        let silence = context.now.mono.saturating_since(*heard);
+        let silence = context.now.mono.saturating_since(*last_heartbeat);
         if silence >= grace
             && let Some(action) = mark_unknown(context, object, &value, never_reported)
         {
@@ -202,7 +204,7 @@ impl Controller for NodeLifecycleController {
 
     fn forget(&mut self, key: &ObjectKey) {
         let name: &str = &key.name;
-        self.heard.remove(name);
+        self.last_heartbeat.remove(name);
         self.due.remove(name);
         self.ready.remove(name);
         self.healthy.remove(name);
@@ -272,22 +274,22 @@ impl NodeLifecycleController {
     /// Such a node does not need to be decoded.
     fn healthy_until(&self, context: Context<'_>, node: &Object) -> Option<Instant> {
         let name: &str = &node.key().name;
-        let heard = self
-            .heard
+        let last_heartbeat = self
+            .last_heartbeat
             .get(name)
             .filter(|_| self.healthy.get(name) == Some(&node.revision()))?;
-        let deadline = *heard + context.view.settings().node_grace();
+        let deadline = *last_heartbeat + context.view.settings().node_grace();
         (deadline > context.now.mono).then_some(deadline)
     }
 
     /// Counts the nodes that are not ready or are unreachable, reading only those that changed
     /// since the last count.
-    fn count_ill(&mut self, view: &View) -> usize {
+    fn count_unhealthy(&mut self, view: &View) -> usize {
         let changes = self.cursor.advance(view, &NODES);
         let nodes: Vec<&Arc<Object>> = if let Some(changes) = &changes {
             changes.iter().filter_map(Change::object).collect()
         } else {
-            self.ill.clear();
+            self.unhealthy.clear();
             view.list(&NODES, None).collect()
         };
         for node in nodes {
@@ -296,12 +298,12 @@ impl NodeLifecycleController {
                 .typed::<NodeHealth>(key)
                 .is_some_and(|health| matches!(health.ready.as_str(), "False" | "Unknown"))
             {
-                self.ill.insert(Arc::clone(&key.name));
+                self.unhealthy.insert(Arc::clone(&key.name));
             } else {
-                self.ill.remove(&key.name);
+                self.unhealthy.remove(&key.name);
             }
         }
-        self.ill.len()
+        self.unhealthy.len()
     }
 
     /// Returns whether pods may be evicted from this node now and, if not, when to check again.
@@ -314,9 +316,9 @@ impl NodeLifecycleController {
             return (true, None);
         }
         let total = context.view.count(&NODES, None);
-        let ill = self.count_ill(context.view);
-        let mostly_ill = ill > 2 && ill * 100 >= ILL_PERCENT * total;
-        if ill == total || (mostly_ill && total <= SMALL_CLUSTER) {
+        let unhealthy = self.count_unhealthy(context.view);
+        let mostly_unhealthy = unhealthy > 2 && unhealthy * 100 >= UNHEALTHY_PERCENT * total;
+        if unhealthy == total || (mostly_unhealthy && total <= SMALL_CLUSTER) {
             // If all or most nodes are down, the fault is probably on the leader's side, so leave
             // the pods where they are.
             return (false, Some(EVICTION_INTERVAL));
@@ -326,8 +328,8 @@ impl NodeLifecycleController {
             return (false, Some(self.next_eviction.saturating_since(now)));
         }
         self.next_eviction = now
-            + if mostly_ill {
-                EVICTION_INTERVAL_ILL
+            + if mostly_unhealthy {
+                EVICTION_INTERVAL_UNHEALTHY
             } else {
                 EVICTION_INTERVAL
             };
@@ -368,19 +370,19 @@ fn old_labels(node: &Object) -> Option<Value> {
 fn taints(context: Context<'_>, node: Node<'_>, evict: bool) -> Option<Value> {
     // A node keeps the taint that it registered with until it first reports its status.
     node.ready().present()?;
-    let mut wanted: Vec<(&str, &str)> = Vec::new();
+    let mut desired: Vec<(&str, &str)> = Vec::new();
     if let Some(key) = silence_taint(node) {
-        wanted.push((key, "NoSchedule"));
+        desired.push((key, "NoSchedule"));
         if evict {
-            wanted.push((key, "NoExecute"));
+            desired.push((key, "NoExecute"));
         }
     }
     let pressures = PRESSURES
         .iter()
         .filter(|(pressure, _)| node.status().conditions().of_type(pressure).is_true());
-    wanted.extend(pressures.map(|(_, key)| (*key, "NoSchedule")));
+    desired.extend(pressures.map(|(_, key)| (*key, "NoSchedule")));
     if node.spec().unschedulable() {
-        wanted.push((UNSCHEDULABLE, "NoSchedule"));
+        desired.push((UNSCHEDULABLE, "NoSchedule"));
     }
     let ours = |key: &str, effect: &str| match key {
         NOT_READY | UNREACHABLE => matches!(effect, "NoSchedule" | "NoExecute"),
@@ -390,14 +392,14 @@ fn taints(context: Context<'_>, node: Node<'_>, evict: bool) -> Option<Value> {
         }
     };
     let stays =
-        |Taint { key, effect, .. }| !ours(&key, &effect) || wanted.contains(&(&key, &effect));
+        |Taint { key, effect, .. }| !ours(&key, &effect) || desired.contains(&(&key, &effect));
     let before = node.spec().taints().json();
     let mut after: Vec<Value> = before
         .iter()
         .filter(|taint| stays(Taint::from_json(taint)))
         .cloned()
         .collect();
-    for (key, effect) in wanted {
+    for (key, effect) in desired {
         if !has_taint(node, key, effect) {
             after.push(
                 json!({"key": key, "effect": effect, "timeAdded": context.now.wall.rfc3339()}),

@@ -63,12 +63,12 @@ pub(crate) fn owner_references(
     keep: impl Fn(&OwnerReference) -> bool,
     more: Option<Value>,
 ) -> Value {
-    let kept = object
+    let retained = object
         .metadata()
         .owner_references
         .iter()
         .filter(|reference| keep(reference));
-    let values = kept
+    let values = retained
         .filter_map(|reference| serde_json::to_value(reference).ok())
         .map(|mut value| {
             if let Some(map) = value.as_object_mut() {
@@ -173,16 +173,16 @@ pub(crate) fn patch(object: &Object, subresource: Option<&'static str>, mut body
     }
 }
 
-/// Builds a patch that sets the `wanted` status fields, where null means absent. Returns `None` if
+/// Builds a patch that sets the `desired` status fields, where null means absent. Returns `None` if
 /// they already have those values.
-pub(crate) fn patch_status(object: &Object, value: &Value, wanted: Value) -> Option<Action> {
+pub(crate) fn patch_status(object: &Object, value: &Value, desired: Value) -> Option<Action> {
     let status = &value["status"];
-    let Value::Object(wanted) = wanted else {
+    let Value::Object(desired) = desired else {
         return None;
     };
-    let changed: Map<String, Value> = wanted
+    let changed: Map<String, Value> = desired
         .into_iter()
-        .filter(|(key, wanted)| status[key.as_str()] != *wanted)
+        .filter(|(key, desired)| status[key.as_str()] != *desired)
         .collect();
     (!changed.is_empty()).then(|| patch(object, Some("status"), json!({ "status": changed })))
 }

@@ -213,11 +213,11 @@ impl PodEntry {
 
     /// Whether the pod has neither terminated nor been deleted.
     pub(crate) fn is_active(&self) -> bool {
-        !self.is_going() && !self.pod.is_terminal()
+        !self.is_terminating() && !self.pod.is_terminal()
     }
 
     /// Whether the pod is being deleted.
-    pub(crate) fn is_going(&self) -> bool {
+    pub(crate) fn is_terminating(&self) -> bool {
         self.object.is_terminating()
     }
 
@@ -235,7 +235,7 @@ mod tests {
     use crate::testing::key_of;
 
     #[test]
-    fn a_pod_reads_the_same_in_parts_as_whole() {
+    fn a_pod_reads_the_same_in_parts_as_in_full() {
         for volume in [
             json!({}),
             json!({"metadata": {}, "spec": {"nodeName": "other"}}),

@@ -67,10 +67,10 @@ impl PodIndex {
         }
     }
 
-    /// Continues a rebuild with at most `room` pods. `view` must be the one that the index last
-    /// followed.
-    pub(crate) fn load(&mut self, view: &View, room: usize) {
-        for pod in self.unread.next(view, room) {
+    /// Continues a rebuild with at most `remaining` pods. `view` must be the one that the index
+    /// last followed.
+    pub(crate) fn load(&mut self, view: &View, remaining: usize) {
+        for pod in self.unread.next(view, remaining) {
             self.put(pod);
         }
     }
@@ -289,7 +289,7 @@ impl Cohort {
         if entry.pod.is_terminal() {
             return;
         }
-        if entry.is_going() {
+        if entry.is_terminating() {
             return step(&mut self.terminating);
         }
         step(&mut self.active);

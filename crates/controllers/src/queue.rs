@@ -36,7 +36,7 @@ pub struct Queue {
 /// One controller's share of the slots that are due.
 #[derive(Debug, Default)]
 struct Share {
-    in_line: usize,
+    in_queue: usize,
     backlog: VecDeque<Slot>,
     adds: u64,
     retries: u64,
@@ -61,8 +61,8 @@ impl Queue {
         } else if self.queued.insert(slot.clone()) {
             let share = self.shares.entry(slot.0).or_default();
             share.adds += 1;
-            if share.in_line < SHARE_MAX {
-                share.in_line += 1;
+            if share.in_queue < SHARE_MAX {
+                share.in_queue += 1;
                 self.ready.push_back(slot);
             } else {
                 share.backlog.push_back(slot);
@@ -113,7 +113,7 @@ impl Queue {
         // The controller's next slot joins the back of the queue, so controllers take turns.
         match share.backlog.pop_front() {
             Some(next) => self.ready.push_back(next),
-            None => share.in_line -= 1,
+            None => share.in_queue -= 1,
         }
         // The reconcile will request the delayed wake-up again if it still needs it.
         self.delayed.remove(&slot);
@@ -137,7 +137,7 @@ impl Queue {
     /// Returns the statistics of the controller with this index.
     pub fn statistics(&self, controller: usize) -> QueueStatistics {
         let Some(Share {
-            in_line,
+            in_queue,
             backlog,
             adds,
             retries,
@@ -146,7 +146,7 @@ impl Queue {
             return QueueStatistics::default();
         };
         QueueStatistics {
-            depth: in_line + backlog.len(),
+            depth: in_queue + backlog.len(),
             adds: *adds,
             retries: *retries,
         }

@@ -31,7 +31,7 @@ pub struct Failure {
 impl Failure {
     /// Whether the rejection is persistent enough to deserve an Event. A conflict, a lost leader or
     /// a terminating namespace is not.
-    pub fn is_lasting(&self) -> bool {
+    pub fn is_persistent(&self) -> bool {
         let mut causes = self
             .status
             .details
@@ -51,11 +51,14 @@ impl Failure {
             _ => ("FailedUpdate", "updating"),
         };
         let ObjectKey { resource, name, .. } = &self.target;
-        let why = &self.status.message;
+        let message = &self.status.message;
         if self.changes_pod_count() {
-            return (reason, format!("Error {doing}: {why}"));
+            return (reason, format!("Error {doing}: {message}"));
         }
-        (reason, format!("Error {doing} {resource} {name:?}: {why}"))
+        (
+            reason,
+            format!("Error {doing} {resource} {name:?}: {message}"),
+        )
     }
 
     /// Whether the action creates or deletes a pod.
@@ -130,8 +133,8 @@ impl Refusals {
             }
         }
         refused.sort_by_key(|(round, _)| *round);
-        let room = most - picked.len();
-        picked.extend(refused.into_iter().take(room).map(|(_, item)| item));
+        let remaining = most - picked.len();
+        picked.extend(refused.into_iter().take(remaining).map(|(_, item)| item));
         picked
     }
 
@@ -171,7 +174,7 @@ impl Refusals {
         // A rejected creation leaves no stored object to track.
         for Failure { target, status, .. } in failures
             .iter()
-            .filter(|one| one.verb != Verb::Create && one.is_lasting())
+            .filter(|one| one.verb != Verb::Create && one.is_persistent())
         {
             let known = self
                 .objects

@@ -18,7 +18,7 @@ const AUTHENTICATION: &str = "extension-apiserver-authentication";
 const SYSTEM: &str = "kube-system";
 const DESCRIPTION: &str = "kubernetes.io/description";
 /// The ConfigMap's description, as in Kubernetes.
-const ABOUT: &str = "Contains a CA bundle that can be used to verify the kube-apiserver when using internal endpoints such as \
+const DESCRIPTION_TEXT: &str = "Contains a CA bundle that can be used to verify the kube-apiserver when using internal endpoints such as \
     the internal service IP or kubernetes.default.svc. No other usage is guaranteed across distributions of Kubernetes clusters.";
 
 /// Ensures that every namespace has the `default` ServiceAccount.
@@ -124,7 +124,7 @@ fn authentication(view: &View, keys: &Value) -> Option<Action> {
     let differs = data
         .as_object()?
         .iter()
-        .any(|(name, wanted)| stored["data"][name] != *wanted);
+        .any(|(name, desired)| stored["data"][name] != *desired);
     differs.then(|| patch(&object, None, json!({"data": data})))
 }
 
@@ -136,30 +136,30 @@ fn root_ca(view: &View, key: &ObjectKey, certificate: &str) -> Option<Action> {
         let object = json!({
             "kind": "ConfigMap",
             "apiVersion": "v1",
-            "metadata": {"name": ROOT_CA, "namespace": &*key.name, "annotations": {DESCRIPTION: ABOUT}},
+            "metadata": {"name": ROOT_CA, "namespace": &*key.name, "annotations": {DESCRIPTION: DESCRIPTION_TEXT}},
             "data": data,
         });
         return Some(Action::Create { key: map, object });
     };
     let stored = ConfigMap(&value);
     if *stored.data().json() == data
-        && stored.metadata().annotations().get(DESCRIPTION) == Some(ABOUT)
+        && stored.metadata().annotations().get(DESCRIPTION) == Some(DESCRIPTION_TEXT)
     {
         return None;
     }
     // Remove any keys that other writers added.
-    let mut wanted = data;
+    let mut desired = data;
     for (name, _) in stored
         .data()
         .entries()
         .filter(|(name, _)| *name != "ca.crt")
     {
-        wanted[name] = Value::Null;
+        desired[name] = Value::Null;
     }
     Some(patch(
         &object,
         None,
-        json!({"metadata": {"annotations": {DESCRIPTION: ABOUT}}, "data": wanted}),
+        json!({"metadata": {"annotations": {DESCRIPTION: DESCRIPTION_TEXT}}, "data": desired}),
     ))
 }
 

@@ -360,7 +360,7 @@ impl World {
     pub(crate) fn execute(&mut self, actions: Vec<Action>) -> Vec<ActionResult> {
         let mut execution = Execution::new(actions);
         while let Some((index, action)) = execution.next_ready() {
-            execution.answered(index, self.act(&action));
+            execution.record_result(index, self.act(&action));
         }
         assert!(execution.is_finished());
         execution.into_results()
@@ -412,10 +412,10 @@ impl World {
                     }
                     Patch::Strategic(_) => panic!("no controller sends a strategic merge patch"),
                 };
-                let asked = patch["metadata"]["resourceVersion"]
+                let requested = patch["metadata"]["resourceVersion"]
                     .as_str()
                     .and_then(Revision::parse);
-                if asked.is_some_and(|asked| asked != object.revision()) {
+                if requested.is_some_and(|requested| requested != object.revision()) {
                     return Err(Status::conflict(
                         &key.resource,
                         &key.name,
@@ -426,15 +426,15 @@ impl World {
                     // A status patch may also write annotations. A null status is left out, because
                     // it would remove the status.
                     Some("status") => {
-                        let mut kept =
+                        let mut retained =
                             json!({"metadata": {"annotations": patch["metadata"]["annotations"]}});
-                        if kept["metadata"]["annotations"].is_null() {
-                            kept = json!({});
+                        if retained["metadata"]["annotations"].is_null() {
+                            retained = json!({});
                         }
                         if !patch["status"].is_null() {
-                            kept["status"] = patch["status"].clone();
+                            retained["status"] = patch["status"].clone();
                         }
-                        kept
+                        retained
                     }
                     _ => patch.clone(),
                 };
@@ -711,7 +711,7 @@ impl Harness {
         let results = self.world.execute(work.actions);
         for (index, result) in results.iter().enumerate() {
             let refusal = result.clone().and_then(Result::err);
-            self.manager.answered(
+            self.manager.on_response(
                 work.id,
                 index,
                 &refusal.map_or_else(|| Response::json(200, b"{}".as_slice()), Response::from),

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::history::{History, Revision, template_hash};
 pub(crate) use self::hold::Hold;
-pub(crate) use self::rank::first_to_go;
+pub(crate) use self::rank::pods_to_delete;
 use crate::manager::ACTIONS_MAX;
 use crate::object::{
     controller_key, controller_reference, delete, finalizers, from_template, notice,
@@ -148,7 +148,7 @@ impl Owner<'_> {
             pods.extend(
                 orphans
                     .into_iter()
-                    .filter(|entry| !entry.is_going() && may_adopt(entry)),
+                    .filter(|entry| !entry.is_terminating() && may_adopt(entry)),
             );
         }
         pods.sort_by(|a, b| a.object.key().name.cmp(&b.object.key().name));
@@ -180,7 +180,7 @@ impl Owner<'_> {
     /// Builds a pod from the template. The controller generates the name itself, so that the Event
     /// can name the pod.
     pub(crate) fn new_pod(&self, generate_name: &str, rng: &mut Rng) -> (ObjectKey, Value) {
-        let key = self.draw_key(generate_name, rng);
+        let key = self.generate_key(generate_name, rng);
         let pod = self.pod_of(
             Workload(self.value).spec().template().json(),
             generate_name,
@@ -203,7 +203,7 @@ impl Owner<'_> {
             "",
         );
         let mut drawn = BTreeSet::new();
-        std::iter::repeat_with(move || self.draw_key(&generate_name, rng))
+        std::iter::repeat_with(move || self.generate_key(&generate_name, rng))
             .filter(move |key| view.object(key).is_none() && drawn.insert(key.name.clone()))
             .map(move |key| {
                 let mut pod = model.clone();
@@ -212,7 +212,7 @@ impl Owner<'_> {
             })
     }
 
-    fn draw_key(&self, generate_name: &str, rng: &mut Rng) -> ObjectKey {
+    fn generate_key(&self, generate_name: &str, rng: &mut Rng) -> ObjectKey {
         let prefix: String = generate_name.chars().take(PREFIX_MAX).collect();
         ObjectKey::new(
             PODS,
@@ -247,7 +247,7 @@ impl Owner<'_> {
     }
 
     /// Returns the Event message for a created or deleted pod. `verb` is `Create` or `Delete`.
-    fn did(&self, verb: &str, pod: &ObjectKey) -> String {
+    fn event_message(&self, verb: &str, pod: &ObjectKey) -> String {
         if self.gvk == STATEFUL_SET {
             return format!(
                 "{} Pod {} in StatefulSet {} successful",
@@ -299,7 +299,7 @@ impl Batches {
     }
 
     /// Restarts the slow start, so that the next batch has one pod.
-    pub(crate) fn start_over(&mut self) {
+    pub(crate) fn reset(&mut self) {
         self.size = 0;
     }
 
@@ -319,14 +319,14 @@ impl Batches {
             .filter(|failure| failure.verb == Verb::Create)
         {
             self.created.remove(&failure.target);
-            self.start_over();
+            self.reset();
         }
         for pod in std::mem::take(&mut self.created) {
             if view.object(&pod).is_some() {
                 actions.push(notice(
                     workload.object,
                     "SuccessfulCreate",
-                    workload.did("Create", &pod),
+                    workload.event_message("Create", &pod),
                 ));
             }
         }
@@ -335,7 +335,7 @@ impl Batches {
                 actions.push(notice(
                     workload.object,
                     "SuccessfulDelete",
-                    workload.did("Delete", &pod),
+                    workload.event_message("Delete", &pod),
                 ));
             }
         }

@@ -27,16 +27,26 @@ mod functions;
 /// ```
 /// # #[tokio::main]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use std::time::Duration;
 /// # use coracle::Cluster;
 /// let cluster = Cluster::builder().nodes(0).fake_nodes(3).start().await?;
-/// cluster.wait_for("node/fake-2", coracle::Condition::Ready, std::time::Duration::from_mins(1)).await?;
+/// cluster
+///     .wait_for("node/fake-2", coracle::Condition::Ready, Duration::from_mins(1))
+///     .await?;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct ClusterBuilder {
     pub(crate) config: ClusterConfig,
     /// The manifests passed to [`Self::crd`], or the reason why one could not be serialized.
-    definitions: Vec<Result<String, String>>,
+    crds: Vec<Result<String, CrdError>>,
+}
+
+/// A CRD that cannot be serialized.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("a CustomResourceDefinition cannot be serialized as JSON: {cause}")]
+struct CrdError {
+    cause: Arc<serde_json::Error>,
 }
 
 impl ClusterBuilder {
@@ -51,7 +61,11 @@ impl ClusterBuilder {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .members(3)
+    ///     .start()
+    ///     .await?;
     /// assert_eq!(cluster.members(), [1, 2, 3]);
     /// # Ok(()) }
     /// ```
@@ -77,13 +91,17 @@ impl ClusterBuilder {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::Cluster;
     /// # let temporary = tempfile::tempdir()?;
-    /// # let folder = temporary.path();
-    /// # let (address, token) = ("127.0.0.1:1", "no token");
+    /// # let directory = temporary.path();
+    /// # let address = "127.0.0.1:1";
+    /// # let token = "no token";
     /// // `coracle token create` on a member prints a token.
-    /// let builder = Cluster::builder().data_dir(folder).listen("127.0.0.1:0".parse()?).join(address, token);
+    /// let builder = Cluster::builder()
+    ///     .data_dir(directory)
+    ///     .listen("127.0.0.1:0".parse()?)
+    ///     .join(address, token);
     /// match builder.start().await {
     ///     Ok(cluster) => cluster.stopped().await,
-    ///     Err(error) => eprintln!("this machine is no member: {error}"),
+    ///     Err(error) => eprintln!("cannot join the cluster: {error}"),
     /// }
     /// # Ok(()) }
     /// ```
@@ -202,10 +220,26 @@ impl ClusterBuilder {
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
     /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).fake_nodes(2).start().await?;
-    /// cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {containers: [{name: c, image: web}]}}").await?;
-    /// cluster.wait_for("pod/web", "phase=Running", std::time::Duration::from_mins(1)).await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .fake_nodes(2)
+    ///     .start()
+    ///     .await?;
+    ///
+    /// let pod = "
+    /// apiVersion: v1
+    /// kind: Pod
+    /// metadata:
+    ///   name: web
+    /// spec:
+    ///   containers:
+    ///     - name: c
+    ///       image: web
+    /// ";
+    /// cluster.apply(pod).await?;
+    /// cluster.wait_for("pod/web", "phase=Running", Duration::from_mins(1)).await?;
     /// # Ok(()) }
     /// ```
     #[must_use]
@@ -220,11 +254,31 @@ impl ClusterBuilder {
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
     /// # use coracle::{Cluster, ClusterClock};
     /// let script = coracle::Script::pull_error("no such host");
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).fake_nodes(1).script("web", script).start().await?;
-    /// cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {containers: [{name: c, image: web}]}}").await?;
-    /// let error = cluster.wait_for("pod/web", "Ready", std::time::Duration::from_mins(1)).await.unwrap_err();
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .fake_nodes(1)
+    ///     .script("web", script)
+    ///     .start()
+    ///     .await?;
+    ///
+    /// let pod = "
+    /// apiVersion: v1
+    /// kind: Pod
+    /// metadata:
+    ///   name: web
+    /// spec:
+    ///   containers:
+    ///     - name: c
+    ///       image: web
+    /// ";
+    /// cluster.apply(pod).await?;
+    /// let error = cluster
+    ///     .wait_for("pod/web", "Ready", Duration::from_mins(1))
+    ///     .await
+    ///     .unwrap_err();
     /// assert!(error.to_string().contains("no such host"));
     /// # Ok(()) }
     /// ```
@@ -243,11 +297,38 @@ impl ClusterBuilder {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
     /// let script = coracle::WebhookScript::deny("not today");
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).webhook("gate.example.com", script).start().await?;
-    /// cluster.apply("{apiVersion: admissionregistration.k8s.io/v1, kind: ValidatingWebhookConfiguration, metadata: {name: gate},
-    ///     webhooks: [{name: gate.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {url: 'https://gate'},
-    ///     rules: [{operations: [CREATE], apiGroups: [''], apiVersions: [v1], resources: [secrets]}]}]}").await?;
-    /// let error = cluster.apply("{apiVersion: v1, kind: Secret, metadata: {name: keys}}").await.unwrap_err();
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .webhook("gate.example.com", script)
+    ///     .start()
+    ///     .await?;
+    ///
+    /// let configuration = "
+    /// apiVersion: admissionregistration.k8s.io/v1
+    /// kind: ValidatingWebhookConfiguration
+    /// metadata:
+    ///   name: gate
+    /// webhooks:
+    ///   - name: gate.example.com
+    ///     sideEffects: None
+    ///     admissionReviewVersions: [v1]
+    ///     clientConfig:
+    ///       url: https://gate
+    ///     rules:
+    ///       - operations: [CREATE]
+    ///         apiGroups: ['']
+    ///         apiVersions: [v1]
+    ///         resources: [secrets]
+    /// ";
+    /// cluster.apply(configuration).await?;
+    ///
+    /// let secret = "
+    /// apiVersion: v1
+    /// kind: Secret
+    /// metadata:
+    ///   name: keys
+    /// ";
+    /// let error = cluster.apply(secret).await.unwrap_err();
     /// assert!(error.to_string().contains("not today"));
     /// # Ok(()) }
     /// ```
@@ -263,16 +344,34 @@ impl ClusterBuilder {
     /// ```
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
     /// # use coracle::Cluster;
     /// # let temporary = tempfile::tempdir()?;
-    /// # let folder = temporary.path();
-    /// let cluster = Cluster::builder().nodes(0).data_dir(folder).start().await?;
-    /// cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: notes}}").await?;
+    /// # let directory = temporary.path();
+    /// let cluster = Cluster::builder()
+    ///     .nodes(0)
+    ///     .data_dir(directory)
+    ///     .start()
+    ///     .await?;
+    ///
+    /// let config_map = "
+    /// apiVersion: v1
+    /// kind: ConfigMap
+    /// metadata:
+    ///   name: notes
+    /// ";
+    /// cluster.apply(config_map).await?;
     /// cluster.shutdown().await;
     ///
-    /// let again = Cluster::builder().nodes(0).data_dir(folder).start().await?;
-    /// again.wait_for("configmap/notes", coracle::Condition::Exists, std::time::Duration::ZERO).await?;
-    /// # again.shutdown().await;
+    /// let restarted = Cluster::builder()
+    ///     .nodes(0)
+    ///     .data_dir(directory)
+    ///     .start()
+    ///     .await?;
+    /// restarted
+    ///     .wait_for("configmap/notes", coracle::Condition::Exists, Duration::ZERO)
+    ///     .await?;
+    /// # restarted.shutdown().await;
     /// # Ok(()) }
     /// ```
     #[must_use]
@@ -313,10 +412,17 @@ impl ClusterBuilder {
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::Cluster;
-    /// let cluster = Cluster::builder().nodes(0).listen("127.0.0.1:0".parse()?).start().await?;
-    /// // A client needs these three.
-    /// let (address, authority, token) = (cluster.address().unwrap(), cluster.ca_certificate(), cluster.token());
-    /// assert!(address.port() > 0 && authority.contains("CERTIFICATE") && !token.is_empty());
+    /// let cluster = Cluster::builder()
+    ///     .nodes(0)
+    ///     .listen("127.0.0.1:0".parse()?)
+    ///     .start()
+    ///     .await?;
+    ///
+    /// // A client needs the address, the CA certificate and a token.
+    /// let address = cluster.address().unwrap();
+    /// assert!(address.port() > 0);
+    /// assert!(cluster.ca_certificate().contains("CERTIFICATE"));
+    /// assert!(!cluster.token().is_empty());
     /// # Ok(()) }
     /// ```
     #[must_use]
@@ -342,8 +448,19 @@ impl ClusterBuilder {
     /// # use coracle::{Cluster, ClusterClock};
     /// let mut uids = Vec::new();
     /// for _ in 0..2 {
-    ///     let cluster = Cluster::builder().clock(ClusterClock::Virtual).seed(7).start().await?;
-    ///     let applied = cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: notes}}").await?;
+    ///     let cluster = Cluster::builder()
+    ///         .clock(ClusterClock::Virtual)
+    ///         .seed(7)
+    ///         .start()
+    ///         .await?;
+    ///
+    ///     let config_map = "
+    /// apiVersion: v1
+    /// kind: ConfigMap
+    /// metadata:
+    ///   name: notes
+    /// ";
+    ///     let applied = cluster.apply(config_map).await?;
     ///     uids.push(applied[0].object["metadata"]["uid"].clone());
     ///     cluster.shutdown().await;
     /// }
@@ -379,23 +496,49 @@ impl ClusterBuilder {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
-    /// let boats = "{apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: boats.example.com},
-    ///     spec: {group: example.com, scope: Namespaced, names: {plural: boats, kind: Boat},
-    ///            versions: [{name: v1, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]}}";
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).crd(boats).start().await?;
-    /// cluster.apply("{apiVersion: example.com/v1, kind: Boat, metadata: {name: ark}}").await?;
+    /// let boats = "
+    /// apiVersion: apiextensions.k8s.io/v1
+    /// kind: CustomResourceDefinition
+    /// metadata:
+    ///   name: boats.example.com
+    /// spec:
+    ///   group: example.com
+    ///   scope: Namespaced
+    ///   names:
+    ///     plural: boats
+    ///     kind: Boat
+    ///   versions:
+    ///     - name: v1
+    ///       served: true
+    ///       storage: true
+    ///       schema:
+    ///         openAPIV3Schema:
+    ///           type: object
+    /// ";
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .crd(boats)
+    ///     .start()
+    ///     .await?;
+    ///
+    /// let boat = "
+    /// apiVersion: example.com/v1
+    /// kind: Boat
+    /// metadata:
+    ///   name: ark
+    /// ";
+    /// cluster.apply(boat).await?;
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn crd(mut self, definition: impl serde::Serialize) -> Self {
-        self.definitions
-            .push(match serde_json::to_value(definition) {
-                Ok(serde_json::Value::String(yaml)) => Ok(yaml),
-                Ok(value) => Ok(value.to_string()),
-                Err(error) => Err(format!(
-                    "a CustomResourceDefinition cannot be serialized as JSON: {error}"
-                )),
-            });
+    pub fn crd(mut self, crd: impl serde::Serialize) -> Self {
+        self.crds.push(match serde_json::to_value(crd) {
+            Ok(serde_json::Value::String(yaml)) => Ok(yaml),
+            Ok(value) => Ok(value.to_string()),
+            Err(error) => Err(CrdError {
+                cause: Arc::new(error),
+            }),
+        });
         self
     }
 
@@ -407,12 +550,32 @@ impl ClusterBuilder {
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
     /// # use coracle::{Cluster, ClusterClock};
     /// # #[cfg(feature = "wasm")] {
-    /// let program: &[u8] = br#"(module (func (export "_start")))"#; // or include_bytes!("once.wasm")
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).image("once", program).start().await?;
-    /// cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: once}, spec: {restartPolicy: Never, containers: [{name: c, image: once}]}}").await?;
-    /// cluster.wait_for("pod/once", coracle::Condition::Complete, std::time::Duration::from_mins(1)).await?;
+    /// // A real program would use `include_bytes!("once.wasm")`.
+    /// let module: &[u8] = br#"(module (func (export "_start")))"#;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .image("once", module)
+    ///     .start()
+    ///     .await?;
+    ///
+    /// let pod = "
+    /// apiVersion: v1
+    /// kind: Pod
+    /// metadata:
+    ///   name: once
+    /// spec:
+    ///   restartPolicy: Never
+    ///   containers:
+    ///     - name: c
+    ///       image: once
+    /// ";
+    /// cluster.apply(pod).await?;
+    /// cluster
+    ///     .wait_for("pod/once", coracle::Condition::Complete, Duration::from_mins(1))
+    ///     .await?;
     /// # }
     /// # Ok(()) }
     /// ```
@@ -597,9 +760,12 @@ impl ClusterBuilder {
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::Cluster;
+    /// // An even number of members is invalid.
     /// let error = Cluster::builder().members(2).start().await.unwrap_err();
     /// assert_eq!(error.kind(), coracle::ErrorKind::Invalid);
-    /// Cluster::builder().members(3).nodes(0).start().await?.shutdown().await;
+    ///
+    /// let cluster = Cluster::builder().members(3).nodes(0).start().await?;
+    /// cluster.shutdown().await;
     /// # Ok(()) }
     /// ```
     ///
@@ -609,8 +775,9 @@ impl ClusterBuilder {
     /// or too new, or the runtime cannot start. Also fails if an [image](Self::image) is not
     /// WebAssembly, or the API server rejects a CRD passed to [`Self::crd`].
     pub async fn start(mut self) -> Result<Cluster, Error> {
-        let manifests: Result<Vec<String>, String> = self.definitions.drain(..).collect();
-        let manifests = manifests.map_err(|why| Error::new(crate::ErrorKind::Invalid, why))?;
+        let manifests: Result<Vec<String>, CrdError> = self.crds.drain(..).collect();
+        let manifests =
+            manifests.map_err(|error| Error::new(crate::ErrorKind::Invalid, error.to_string()))?;
         let cluster = Cluster::new(Arc::new(start::start(self.config).await?));
         for manifest in manifests {
             if let Err(error) = cluster.apply(&manifest).await {

@@ -17,7 +17,7 @@ use coracle_base::Timestamp;
 use coracle_engine::Input;
 use coracle_member::member_set::MemberSet;
 use coracle_raft::MemberId;
-use coracle_replica::supervisor::Order;
+use coracle_replica::supervisor::MemberCommand;
 use coracle_server::http::HttpServer;
 
 use crate::{ClusterBuilder, ClusterResult, Error, ErrorKind};
@@ -33,10 +33,28 @@ const LEAD_WAIT: Duration = Duration::from_secs(10);
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use std::time::Duration;
 /// # use coracle::{Cluster, ClusterClock};
-/// let cluster = Cluster::builder().clock(ClusterClock::Virtual).fake_nodes(1).start().await?;
-/// cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {containers: [{name: c, image: web}]}}").await?;
-/// cluster.wait_for("pod/web", coracle::Condition::Ready, std::time::Duration::from_mins(1)).await?;
+/// let cluster = Cluster::builder()
+///     .clock(ClusterClock::Virtual)
+///     .fake_nodes(1)
+///     .start()
+///     .await?;
+///
+/// let pod = "
+/// apiVersion: v1
+/// kind: Pod
+/// metadata:
+///   name: web
+/// spec:
+///   containers:
+///     - name: c
+///       image: web
+/// ";
+/// cluster.apply(pod).await?;
+/// cluster
+///     .wait_for("pod/web", coracle::Condition::Ready, Duration::from_mins(1))
+///     .await?;
 /// cluster.shutdown().await;
 /// # Ok(()) }
 /// ```
@@ -74,7 +92,7 @@ impl Cluster {
 
     /// Returns whether other machines can join. That requires a data directory, a listener, and a
     /// single member in this process.
-    pub(crate) fn can_grow(&self) -> bool {
+    pub(crate) fn accepts_joins(&self) -> bool {
         self.members.process.peers.network().is_some()
     }
 
@@ -89,7 +107,11 @@ impl Cluster {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .members(3)
+    ///     .start()
+    ///     .await?;
     /// cluster.member(3).stop().await;
     /// assert!(!cluster.member(3).is_running());
     /// # Ok(()) }
@@ -115,7 +137,11 @@ impl Cluster {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .members(3)
+    ///     .start()
+    ///     .await?;
     /// cluster.member(2).lead().await?;
     /// assert_eq!(cluster.leader(), Some(2));
     /// # Ok(()) }
@@ -160,7 +186,7 @@ impl Cluster {
             .process
             .keyring
             .identity()
-            .authority
+            .ca
             .certificate
             .clone()
     }
@@ -171,11 +197,12 @@ impl Cluster {
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
     /// # use coracle::{Cluster, ClusterClock};
     /// # let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await?;
-    /// let began = cluster.now();
-    /// tokio::time::sleep(std::time::Duration::from_mins(5)).await;
-    /// assert_eq!(cluster.now().duration_since(began)?.as_secs(), 300);
+    /// let start = cluster.now();
+    /// tokio::time::sleep(Duration::from_mins(5)).await;
+    /// assert_eq!(cluster.now().duration_since(start)?.as_secs(), 300);
     /// # Ok(()) }
     /// ```
     pub fn now(&self) -> SystemTime {
@@ -199,7 +226,9 @@ impl Cluster {
     /// # let cluster = Cluster::builder().clock(ClusterClock::Virtual).start().await?;
     /// use coracle::api::{Method, Request, UserInfo};
     ///
-    /// let response = cluster.request(Request::new(Method::Get, "/api/v1/namespaces/default", UserInfo::default())).await;
+    /// let path = "/api/v1/namespaces/default";
+    /// let request = Request::new(Method::Get, path, UserInfo::default());
+    /// let response = cluster.request(request).await;
     /// assert_eq!(response.value()["status"]["phase"], "Active");
     /// # Ok(()) }
     /// ```
@@ -213,12 +242,31 @@ impl Cluster {
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
     /// # use coracle::{Cluster, ClusterClock};
     /// # #[cfg(feature = "wasm")] {
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).nodes(1).start().await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .nodes(1)
+    ///     .start()
+    ///     .await?;
     /// cluster.add_image("once", br#"(module (func (export "_start")))"#)?;
-    /// cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: once}, spec: {restartPolicy: Never, containers: [{name: c, image: once}]}}").await?;
-    /// cluster.wait_for("pod/once", coracle::Condition::Complete, std::time::Duration::from_mins(1)).await?;
+    ///
+    /// let pod = "
+    /// apiVersion: v1
+    /// kind: Pod
+    /// metadata:
+    ///   name: once
+    /// spec:
+    ///   restartPolicy: Never
+    ///   containers:
+    ///     - name: c
+    ///       image: once
+    /// ";
+    /// cluster.apply(pod).await?;
+    /// cluster
+    ///     .wait_for("pod/once", coracle::Condition::Complete, Duration::from_mins(1))
+    ///     .await?;
     /// # }
     /// # Ok(()) }
     /// ```
@@ -256,7 +304,7 @@ impl Cluster {
         let client = coracle_node_driver::component::ComponentClient::new(target, move || {
             servers.best().reach()
         });
-        client.map_err(|why| Error::new(ErrorKind::Invalid, why))
+        client.map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))
     }
 
     /// Creates a single-use token for [`ClusterBuilder::join`] that expires after `ttl`. The member
@@ -265,11 +313,29 @@ impl Cluster {
     /// ```
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # let folders = [tempfile::tempdir()?, tempfile::tempdir()?];
-    /// let machine = |at: usize| coracle::Cluster::builder().nodes(0).data_dir(folders[at].path()).listen(([127, 0, 0, 1], 0).into());
-    /// let first = machine(0).name("first").start().await?;
-    /// let token = first.join_token(std::time::Duration::from_mins(10)).await?;
-    /// let second = machine(1).name("second").join(first.address().unwrap().to_string(), token).start().await?;
+    /// # use std::time::Duration;
+    /// # use coracle::Cluster;
+    /// # let first_dir = tempfile::tempdir()?;
+    /// # let second_dir = tempfile::tempdir()?;
+    /// let first = Cluster::builder()
+    ///     .name("first")
+    ///     .nodes(0)
+    ///     .data_dir(first_dir.path())
+    ///     .listen("127.0.0.1:0".parse()?)
+    ///     .start()
+    ///     .await?;
+    /// let address = first.address().unwrap().to_string();
+    /// let token = first.join_token(Duration::from_mins(10)).await?;
+    ///
+    /// // This part usually runs on another machine.
+    /// let second = Cluster::builder()
+    ///     .name("second")
+    ///     .nodes(0)
+    ///     .data_dir(second_dir.path())
+    ///     .listen("127.0.0.1:0".parse()?)
+    ///     .join(address, token)
+    ///     .start()
+    ///     .await?;
     /// # second.shutdown().await;
     /// # first.shutdown().await;
     /// # Ok(()) }
@@ -280,7 +346,7 @@ impl Cluster {
     /// Fails if the cluster is in memory, does not listen, or has several members in this process,
     /// or if `ttl` is less than a second.
     pub async fn join_token(&self, ttl: Duration) -> ClusterResult<String> {
-        self.invite(ttl, false).await
+        self.create_join_token(ttl, false).await
     }
 
     /// Like [`Self::join_token`], but the machine may only join as a
@@ -290,15 +356,15 @@ impl Cluster {
     ///
     /// Fails in the same cases as [`Self::join_token`].
     pub async fn worker_token(&self, ttl: Duration) -> ClusterResult<String> {
-        self.invite(ttl, true).await
+        self.create_join_token(ttl, true).await
     }
 
-    async fn invite(&self, ttl: Duration, worker: bool) -> ClusterResult<String> {
+    async fn create_join_token(&self, ttl: Duration, worker: bool) -> ClusterResult<String> {
         let request = coracle_routes::types::TokenRequest {
             ttl_seconds: Some(ttl.as_secs()),
             uses: Some(1),
             worker,
-            description: Some("made by the host program".into()),
+            description: Some("created by the host program".into()),
         };
         Ok(self.server().join_token(None, &request).await?.token)
     }
@@ -318,13 +384,21 @@ impl Cluster {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::Cluster;
     /// # let temporary = tempfile::tempdir()?;
-    /// # let folder = temporary.path();
-    /// let (file, restored) = (folder.join("monday.backup"), folder.join("restored"));
+    /// # let directory = temporary.path();
+    /// let file = directory.join("monday.backup");
+    /// let passphrase = "correct horse battery";
     /// let cluster = Cluster::builder().nodes(0).start().await?;
-    /// cluster.save_backup(&file, Some("correct horse battery")).await?;
+    /// cluster.save_backup(&file, Some(passphrase)).await?;
     ///
-    /// coracle::restore_backup(&file, &coracle::BackupKey::Passphrase("correct horse battery".into()), &restored, None)?;
-    /// let copy = Cluster::builder().nodes(0).data_dir(restored).start().await?;
+    /// // Restore the backup into a new data directory, and start a cluster there.
+    /// let key = coracle::BackupKey::Passphrase(passphrase.into());
+    /// let restored = directory.join("restored");
+    /// coracle::restore_backup(&file, &key, &restored, None)?;
+    /// let copy = Cluster::builder()
+    ///     .nodes(0)
+    ///     .data_dir(restored)
+    ///     .start()
+    ///     .await?;
     /// assert_eq!(copy.token(), cluster.token());
     /// # copy.shutdown().await;
     /// # Ok(()) }
@@ -335,7 +409,7 @@ impl Cluster {
     /// Fails if the file exists or cannot be written, if the cluster is in memory and no passphrase
     /// is given, or if the cluster has no leader.
     pub async fn save_backup(&self, file: &Path, passphrase: Option<&str>) -> ClusterResult<()> {
-        let mut pieces = self
+        let mut chunks = self
             .server()
             .save(passphrase.map(str::to_owned), true)
             .await
@@ -343,10 +417,10 @@ impl Cluster {
         let path = file.to_owned();
         let handle = tokio::runtime::Handle::current();
         // The writer blocks, so it runs on a blocking thread and pulls from the async stream there.
-        let pieces =
-            std::iter::from_fn(move || handle.block_on(futures_util::StreamExt::next(&mut pieces)));
+        let chunks =
+            std::iter::from_fn(move || handle.block_on(futures_util::StreamExt::next(&mut chunks)));
         let written =
-            tokio::task::spawn_blocking(move || coracle_disk::write_backup(&path, pieces));
+            tokio::task::spawn_blocking(move || coracle_disk::write_backup(&path, chunks));
         let written = written.await;
         let written = written.map_err(|source| {
             Error::new(ErrorKind::Stopped, "the backup was not written").because(source)
@@ -362,7 +436,11 @@ impl Cluster {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .members(3)
+    ///     .start()
+    ///     .await?;
     /// assert_eq!(cluster.member_health().items.len(), 3);
     /// # Ok(()) }
     /// ```
@@ -385,7 +463,10 @@ impl Cluster {
     /// let cluster = Cluster::builder().nodes(0).start().await?;
     /// # let interrupted = async {};
     /// tokio::select! {
-    ///     () = cluster.stopped() => eprintln!("{}", cluster.failure().unwrap_or("a client has stopped the cluster")),
+    ///     () = cluster.stopped() => match cluster.failure() {
+    ///         Some(failure) => eprintln!("the cluster failed: {failure}"),
+    ///         None => eprintln!("a client stopped the cluster"),
+    ///     },
     ///     () = interrupted => {}
     /// }
     /// cluster.shutdown().await;
@@ -397,18 +478,18 @@ impl Cluster {
 
     /// Stops and starts members at the request of clients (`coracle members stop`). Never returns.
     /// The cluster rejects such requests unless a task is running this function.
-    pub(crate) async fn take_orders(&self) {
+    pub(crate) async fn handle_member_commands(&self) {
         let mut orders = self.members.process.orders.1.lock().await;
         while let Some(order) = orders.recv().await {
             let (id, done) = match order {
-                Order::Stop(id) => {
+                MemberCommand::Stop(id) => {
                     self.member(id.0).stop().await;
                     (id, Ok(()))
                 }
-                Order::Start(id) => (id, self.member(id.0).start().await),
+                MemberCommand::Start(id) => (id, self.member(id.0).start().await),
             };
             if let Err(error) = done {
-                tracing::error!(member = id.0, %error, "a member does not start");
+                tracing::error!(member = id.0, %error, "cannot start a member");
             }
         }
     }
@@ -424,10 +505,16 @@ impl Cluster {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::Cluster;
     /// # let temporary = tempfile::tempdir()?;
-    /// # let folder = temporary.path();
-    /// let cluster = Cluster::builder().nodes(0).data_dir(folder).start().await?;
+    /// # let directory = temporary.path();
+    /// let cluster = Cluster::builder()
+    ///     .nodes(0)
+    ///     .data_dir(directory)
+    ///     .start()
+    ///     .await?;
     /// cluster.shutdown().await;
-    /// coracle::rotate_keys(folder)?; // the directory is free now
+    ///
+    /// // The directory is no longer in use.
+    /// coracle::rotate_keys(directory)?;
     /// # Ok(()) }
     /// ```
     pub async fn shutdown(self) {
@@ -466,10 +553,22 @@ pub struct MemberStatus {
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # use coracle::{Cluster, ClusterClock};
-/// let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await?;
+/// let cluster = Cluster::builder()
+///     .clock(ClusterClock::Virtual)
+///     .members(3)
+///     .start()
+///     .await?;
 /// cluster.member(3).kill();
 /// cluster.member(1).lead().await?;
-/// cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: notes}}").await?; // two of three are a majority
+///
+/// // Two of three members are a majority, so writes still succeed.
+/// let config_map = "
+/// apiVersion: v1
+/// kind: ConfigMap
+/// metadata:
+///   name: notes
+/// ";
+/// cluster.apply(config_map).await?;
 /// cluster.member(3).start().await?;
 /// # Ok(()) }
 /// ```
@@ -514,10 +613,15 @@ impl ClusterMember<'_> {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await?;
     /// use coracle::api::{Method, Request, UserInfo};
     ///
-    /// let response = cluster.member(2).request(Request::new(Method::Get, "/api/v1/pods", UserInfo::default())).await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .members(3)
+    ///     .start()
+    ///     .await?;
+    /// let request = Request::new(Method::Get, "/api/v1/pods", UserInfo::default());
+    /// let response = cluster.member(2).request(request).await?;
     /// assert_eq!(response.status, 200);
     /// # Ok(()) }
     /// ```
@@ -556,7 +660,11 @@ impl ClusterMember<'_> {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .members(3)
+    ///     .start()
+    ///     .await?;
     /// cluster.member(3).lead().await?;
     /// assert!(cluster.member(3).is_leader());
     /// # Ok(()) }
@@ -575,7 +683,7 @@ impl ClusterMember<'_> {
             loop {
                 server
                     .replica
-                    .brain
+                    .control_loop
                     .send(Input::TransferLead(self.id))
                     .await;
                 if let Ok(led) =
@@ -602,11 +710,16 @@ impl ClusterMember<'_> {
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
     /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .members(3)
+    ///     .start()
+    ///     .await?;
     /// let old = cluster.leader().unwrap();
     /// cluster.member(old).kill();
-    /// tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+    /// tokio::time::sleep(Duration::from_secs(10)).await;
     /// assert!(cluster.leader().is_some_and(|new| new != old));
     /// # Ok(()) }
     /// ```
@@ -627,7 +740,11 @@ impl ClusterMember<'_> {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .members(3)
+    ///     .start()
+    ///     .await?;
     /// let member = cluster.member(2);
     /// member.stop().await;
     /// member.start().await?;

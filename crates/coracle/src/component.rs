@@ -9,6 +9,7 @@
 //!
 //! use coracle::Cluster;
 //! use coracle::component::{Caller, HasCaller, Interface};
+//! use coracle::wasmtime::component::Val;
 //!
 //! coracle::wasmtime::component::bindgen!({
 //!     inline: "package acme:shop@1.0.0;
@@ -27,34 +28,66 @@
 //!     }
 //! }
 //!
-//! // Any language's component will do. This one returns 100 less the stock.
+//! // A component in any language works. This one returns 100 minus the stock.
 //! const RULE: &[u8] = br#"(component
 //!     (import "acme:shop/stock@1.0.0" (instance $stock (export "count" (func (result u32)))))
 //!     (core func $count (canon lower (func $stock "count")))
-//!     (core module $m (import "" "count" (func (result i32))) (func (export "f") (result i32) (i32.sub (i32.const 100) (call 0))))
-//!     (core instance $i (instantiate $m (with "" (instance (export "count" (func $count))))))
+//!     (core module $m
+//!         (import "" "count" (func (result i32)))
+//!         (func (export "f") (result i32) (i32.sub (i32.const 100) (call 0))))
+//!     (core instance $i
+//!         (instantiate $m (with "" (instance (export "count" (func $count))))))
 //!     (func (export "price") (result u32) (canon lift (core func $i "f"))))"#;
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let add_to_linker = acme::shop::stock::add_to_linker::<_, HasCaller<Stock>>;
-//!     let stock = Interface::new(["acme:shop/stock@1.0.0"], add_to_linker, |_container| Stock(7));
-//!     let cluster = Cluster::builder().interface(stock.unrestricted()).image("rule", RULE).start().await?;
-//!     cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: rule}, spec: {containers: [{name: c, image: rule}]}}").await?;
+//!     let stock = Interface::new(["acme:shop/stock@1.0.0"], add_to_linker, |_| Stock(7));
+//!     let cluster = Cluster::builder()
+//!         .interface(stock.unrestricted())
+//!         .image("rule", RULE)
+//!         .start()
+//!         .await?;
+//!
+//!     let pod = "
+//! apiVersion: v1
+//! kind: Pod
+//! metadata:
+//!   name: rule
+//! spec:
+//!   containers:
+//!     - name: c
+//!       image: rule
+//! ";
+//!     cluster.apply(pod).await?;
 //!     cluster.wait_for("pod/rule", "Ready", Duration::from_secs(60)).await?;
 //!
 //!     let rule = cluster.component("pod/rule")?;
-//!     let price = rule.call(async |mut store, instance| Rule::new(&mut store, &instance)?.call_price(&mut store).await);
-//!     assert_eq!(price.await?, 93);
-//!     assert_eq!(rule.call_dynamic("price", vec![]).await?, Some(coracle::wasmtime::component::Val::U32(93)));
-//!     assert_eq!(rule.call_wave("price()").await?.as_deref(), Some("93"));
+//!
+//!     // Call the component through the generated bindings.
+//!     let price = rule
+//!         .call(async |mut store, instance| {
+//!             let bindings = Rule::new(&mut store, &instance)?;
+//!             bindings.call_price(&mut store).await
+//!         })
+//!         .await?;
+//!     assert_eq!(price, 93);
+//!
+//!     // Without bindings, pass dynamic values.
+//!     let price = rule.call_dynamic("price", vec![]).await?;
+//!     assert_eq!(price, Some(Val::U32(93)));
+//!
+//!     // Or write the call as text, in the WAVE notation.
+//!     let price = rule.call_wave("price()").await?;
+//!     assert_eq!(price.as_deref(), Some("93"));
+//!
 //!     cluster.shutdown().await;
 //!     Ok(())
 //! }
 //! ```
 
 pub use coracle_node_driver::component::ComponentClient;
-pub use coracle_runtime::{KeyValueAnswer, KeyValueAnswering, KeyValueCall, KeyValueError};
+pub use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueFuture, KeyValueResponse};
 pub use coracle_runtime_wasm::{
     Application, ApplicationFormat, ApplicationSource, CallError, CallErrorKind, CallStore, Caller,
     Component, ContainerHandle, Getter, Guest, HasCaller, Interface, Route, Router, SocketUse,

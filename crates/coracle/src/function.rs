@@ -28,8 +28,23 @@
 //!
 //! #[tokio::main(flavor = "current_thread", start_paused = true)]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let cluster = Cluster::builder().clock(ClusterClock::Virtual).function("echo", echo).start().await?;
-//!     cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: echo}, spec: {containers: [{name: c, image: echo}]}}").await?;
+//!     let cluster = Cluster::builder()
+//!         .clock(ClusterClock::Virtual)
+//!         .function("echo", echo)
+//!         .start()
+//!         .await?;
+//!
+//!     let pod = "
+//! apiVersion: v1
+//! kind: Pod
+//! metadata:
+//!   name: echo
+//! spec:
+//!   containers:
+//!     - name: c
+//!       image: echo
+//! ";
+//!     cluster.apply(pod).await?;
 //!     cluster.wait_for("pod/echo", "Ready", Duration::from_secs(10)).await?;
 //!
 //!     let mut connection = cluster.connect("echo.default.pod", 7).await?;

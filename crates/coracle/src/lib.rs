@@ -8,9 +8,21 @@
 //! # async fn main() -> Result<(), coracle::Error> {
 //! use std::time::Duration;
 //!
-//! let cluster = coracle::Cluster::builder().start().await?; // in memory, one node, no socket
-//! cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: hello}, data: {who: world}}").await?;
-//! cluster.wait_for("node/coracle", coracle::Condition::Ready, Duration::from_mins(1)).await?;
+//! // By default, the cluster is in memory, has one node and opens no socket.
+//! let cluster = coracle::Cluster::builder().start().await?;
+//!
+//! let config_map = "
+//! apiVersion: v1
+//! kind: ConfigMap
+//! metadata:
+//!   name: hello
+//! data:
+//!   who: world
+//! ";
+//! cluster.apply(config_map).await?;
+//! cluster
+//!     .wait_for("node/coracle", coracle::Condition::Ready, Duration::from_mins(1))
+//!     .await?;
 //! cluster.shutdown().await;
 //! # Ok(())
 //! # }
@@ -28,9 +40,26 @@
 //!     use coracle::{Cluster, ClusterClock};
 //!
 //!     let trap = br#"(module (func (export "_start") unreachable))"#;
-//!     let cluster = Cluster::builder().clock(ClusterClock::Virtual).image("trap", trap.as_slice()).start().await?;
-//!     cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: trap}, spec: {containers: [{name: c, image: trap}]}}").await?;
-//!     tokio::time::sleep(Duration::from_mins(6)).await; // it was restarted after 0, 10, 20, 40, 80 and 160 seconds
+//!     let cluster = Cluster::builder()
+//!         .clock(ClusterClock::Virtual)
+//!         .image("trap", trap.as_slice())
+//!         .start()
+//!         .await?;
+//!
+//!     let pod = "
+//! apiVersion: v1
+//! kind: Pod
+//! metadata:
+//!   name: trap
+//! spec:
+//!   containers:
+//!     - name: c
+//!       image: trap
+//! ";
+//!     cluster.apply(pod).await?;
+//!
+//!     // The container restarts after 0, 10, 20, 40, 80 and 160 virtual seconds.
+//!     tokio::time::sleep(Duration::from_mins(6)).await;
 //!     cluster.shutdown().await;
 //!     Ok(())
 //! }
@@ -52,7 +81,7 @@
 //! | `daemon` | serves clients and other machines: the HTTPS listener, joining, mDNS discovery, node ports, Ingresses, the DNS server and the dashboard |
 //! | `docker` | runs pods on Docker Engine, on Linux; includes `wasm`, `registry` and `daemon` |
 //! | `redis` | keeps the guests' keys on a Valkey or Redis server; includes `wasm` |
-//! | `client` | provides an in-process `kube::Client`, and `Search`, which finds the bugs of a controller |
+//! | `client` | provides an in-process `kube::Client`, and `Search`, which finds bugs in a controller |
 //!
 //! Without `daemon`, [`ClusterBuilder::start`] rejects every option that would open a socket.
 //! Without `registry`, a pod whose image must be pulled waits in `ErrImagePull`. Both errors name
@@ -66,12 +95,12 @@ compile_error!(
 );
 
 mod builder;
+#[doc(hidden)]
+pub mod cli;
 mod cluster;
 #[cfg(feature = "wasm")]
 pub mod component;
 pub mod function;
-#[doc(hidden)]
-pub mod program;
 #[cfg(feature = "client")]
 mod search;
 
@@ -115,11 +144,17 @@ pub use coracle_runtime_function::HttpClient;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # use coracle::Cluster;
 /// # let temporary = tempfile::tempdir()?;
-/// # let folder = temporary.path();
-/// let file = folder.join("monday.backup");
-/// let cluster = Cluster::builder().nodes(0).data_dir(folder.join("data")).start().await?;
+/// # let directory = temporary.path();
+/// let file = directory.join("monday.backup");
+/// let cluster = Cluster::builder()
+///     .nodes(0)
+///     .data_dir(directory.join("data"))
+///     .start()
+///     .await?;
 /// cluster.save_backup(&file, None).await?;
-/// coracle::inspect_backup(&file, &coracle::BackupKey::Found)?; // the data directory's own key
+///
+/// // `Found` uses the data directory's own key.
+/// coracle::inspect_backup(&file, &coracle::BackupKey::Found)?;
 /// # cluster.shutdown().await;
 /// # Ok(()) }
 /// ```
@@ -131,8 +166,23 @@ pub use coracle_disk::BackupKey;
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # use coracle::{Cluster, ClusterClock};
-/// let cluster = Cluster::builder().clock(ClusterClock::Virtual).pod_security(coracle::PodSecurityLevel::Restricted).start().await?;
-/// let error = cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {containers: [{name: c, image: web}]}}").await.unwrap_err();
+/// let cluster = Cluster::builder()
+///     .clock(ClusterClock::Virtual)
+///     .pod_security(coracle::PodSecurityLevel::Restricted)
+///     .start()
+///     .await?;
+///
+/// let pod = "
+/// apiVersion: v1
+/// kind: Pod
+/// metadata:
+///   name: web
+/// spec:
+///   containers:
+///     - name: c
+///       image: web
+/// ";
+/// let error = cluster.apply(pod).await.unwrap_err();
 /// assert!(error.to_string().contains("violates PodSecurity"));
 /// # Ok(()) }
 /// ```
@@ -143,11 +193,29 @@ pub use coracle_api::cluster::settings::PodSecurityLevel;
 /// ```
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use std::time::Duration;
 /// # use coracle::{Cluster, ClusterClock};
-/// let script = coracle::Script::exits(std::time::Duration::from_secs(5), 3);
-/// let cluster = Cluster::builder().clock(ClusterClock::Virtual).fake_nodes(1).script("once", script).start().await?;
-/// cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: once}, spec: {restartPolicy: Never, containers: [{name: c, image: once}]}}").await?;
-/// cluster.wait_for("pod/once", "phase=Failed", std::time::Duration::from_mins(1)).await?;
+/// let script = coracle::Script::exits(Duration::from_secs(5), 3);
+/// let cluster = Cluster::builder()
+///     .clock(ClusterClock::Virtual)
+///     .fake_nodes(1)
+///     .script("once", script)
+///     .start()
+///     .await?;
+///
+/// let pod = "
+/// apiVersion: v1
+/// kind: Pod
+/// metadata:
+///   name: once
+/// spec:
+///   restartPolicy: Never
+///   containers:
+///     - name: c
+///       image: once
+/// ";
+/// cluster.apply(pod).await?;
+/// cluster.wait_for("pod/once", "phase=Failed", Duration::from_mins(1)).await?;
 /// # Ok(()) }
 /// ```
 pub use coracle_node::fake::Script;
@@ -155,22 +223,35 @@ pub use coracle_node::fake::Script;
 /// The thresholds at which a node reports pressure and evicts pods.
 ///
 /// ```
-/// let thresholds: coracle::EvictionThresholds = "memory.available<200Mi,nodefs.available<5%".parse()?;
+/// let text = "memory.available<200Mi,nodefs.available<5%";
+/// let thresholds: coracle::EvictionThresholds = text.parse()?;
 /// # #[cfg(feature = "wasm")]
 /// let builder = coracle::Cluster::builder().eviction_hard(thresholds);
-/// # Ok::<(), String>(())
+/// # Ok::<(), coracle::ParseThresholdsError>(())
 /// ```
 pub use coracle_node::EvictionThresholds;
+
+pub use coracle_node::ParseThresholdsError;
 
 /// The scripted responses of a webhook in a test.
 ///
 /// ```
+/// # use std::time::Duration;
 /// use serde_json::json;
 ///
-/// let labels = coracle::WebhookScript::patch(|_request| json!([{"op": "add", "path": "/metadata/labels", "value": {"seen": "yes"}}]));
-/// let builder = coracle::Cluster::builder().webhook("label.example.com", labels.after(std::time::Duration::from_secs(2)));
+/// // Add a label to each object.
+/// let script = coracle::WebhookScript::patch(|_request| {
+///     json!([{"op": "add", "path": "/metadata/labels", "value": {"seen": "yes"}}])
+/// });
+///
+/// // Respond only after two seconds.
+/// let script = script.after(Duration::from_secs(2));
+/// let builder = coracle::Cluster::builder().webhook("label.example.com", script);
 /// ```
 pub use coracle_apiserver::WebhookScript;
+
+/// A [`WebhookScript::http`] returns this to simulate a call that gets no response.
+pub use coracle_apiserver::WebhookError;
 
 /// Request and object types, for programs that talk to the cluster without a client library.
 pub use coracle_api as api;

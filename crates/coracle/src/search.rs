@@ -2,8 +2,8 @@
 
 use std::fmt;
 use std::panic::resume_unwind;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coracle_server::fault::Subject;
@@ -14,6 +14,7 @@ use coracle_testing::plans;
 use coracle_testing::report::{REPLAY, plan_text, report};
 use coracle_testing::run::{Invariant, Run, Scenario, Step, StepResult, Verdict};
 use futures_util::FutureExt as _;
+use parking_lot::Mutex;
 
 use crate::{Cluster, ClusterBuilder, ClusterClock, Error, Fault, IntoManifest, Manifest};
 
@@ -39,17 +40,34 @@ const STACK_BYTES: usize = 8 << 20;
 ///
 /// /// Gives each team's namespace a Secret, but drops errors.
 /// async fn controller(client: kube::Client) {
-///     let teams = watcher(Api::<Namespace>::all(client.clone()), watcher::Config::default().labels("team"));
-///     let mut teams = teams.default_backoff().applied_objects().boxed();
+///     let namespaces = Api::<Namespace>::all(client.clone());
+///     let config = watcher::Config::default().labels("team");
+///     let mut teams = watcher(namespaces, config)
+///         .default_backoff()
+///         .applied_objects()
+///         .boxed();
+///
 ///     while let Some(team) = teams.next().await {
-///         let (Ok(team), mut key) = (team, Secret::default()) else { continue };
+///         let Ok(team) = team else { continue };
+///         let mut key = Secret::default();
 ///         key.metadata.name = Some("key".into());
-///         let _ = Api::namespaced(client.clone(), &team.name_any()).create(&Default::default(), &key).await;
+///         let secrets = Api::<Secret>::namespaced(client.clone(), &team.name_any());
+///
+///         // This is the bug: a failed write is never retried.
+///         let _ = secrets.create(&Default::default(), &key).await;
 ///     }
 /// }
 ///
+/// let team = "
+/// apiVersion: v1
+/// kind: Namespace
+/// metadata:
+///   name: red
+///   labels:
+///     team: red
+/// ";
 /// let failure = coracle::Search::new(coracle::Cluster::builder(), controller)
-///     .apply("{apiVersion: v1, kind: Namespace, metadata: {name: red, labels: {team: red}}}")
+///     .apply(team)
 ///     .run()
 ///     .unwrap_err();
 /// assert_eq!(failure.problems(), ["Secret red/key is missing"]);
@@ -73,6 +91,15 @@ impl fmt::Debug for Search {
             .field("steps", &steps)
             .finish_non_exhaustive()
     }
+}
+
+/// The fault-free runs that another run is compared with.
+#[derive(Clone, Copy)]
+struct Baseline<'a> {
+    /// The run with the expected states.
+    expected: &'a Run,
+    /// The run whose writes a report compares against.
+    fault_free: Option<&'a Run>,
 }
 
 /// Statistics of a search that found no bug.
@@ -100,7 +127,7 @@ impl fmt::Display for SearchSummary {
         } = self;
         write!(
             f,
-            "no bug in {runs} runs with faults at {writes} writes and {events} events; {void} runs were void"
+            "no bug in {runs} runs with faults at {writes} writes and {events} events; {void} runs were inconclusive"
         )
     }
 }
@@ -123,11 +150,11 @@ impl SearchFailure {
         &self.problems
     }
 
-    fn invalid(why: impl fmt::Display) -> Self {
+    fn invalid(reason: impl fmt::Display) -> Self {
         Self {
             plan: Vec::new(),
             problems: Vec::new(),
-            report: format!("the search cannot run: {why}"),
+            report: format!("the search cannot run: {reason}"),
         }
     }
 }
@@ -246,7 +273,9 @@ impl Search {
     /// ```
     /// # use k8s_openapi::api::core::v1::Secret;
     /// # let search = coracle::Search::new(coracle::Cluster::builder(), |_| std::future::pending::<()>());
-    /// let search = search.invariant("there is at most one key", |objects| objects.list::<Secret>().len() <= 1);
+    /// let search = search.invariant("there is at most one key", |objects| {
+    ///     objects.list::<Secret>().len() <= 1
+    /// });
     /// ```
     pub fn invariant(
         self,
@@ -313,9 +342,9 @@ impl Search {
         self
     }
 
-    /// Tries only the faults that `keeps` accepts, for example to skip a known bug.
-    pub fn filter(mut self, keeps: impl Fn(&Fault) -> bool + Send + Sync + 'static) -> Self {
-        self.filter = Box::new(keeps);
+    /// Tries only the faults that `predicate` accepts, for example to skip a known bug.
+    pub fn filter(mut self, predicate: impl Fn(&Fault) -> bool + Send + Sync + 'static) -> Self {
+        self.filter = Box::new(predicate);
         self
     }
 
@@ -339,7 +368,7 @@ impl Search {
         }
         if tokio::runtime::Handle::try_current().is_ok() {
             return Err(SearchFailure::invalid(
-                "it makes its own runtimes, so use #[test] instead of #[tokio::test]",
+                "it creates its own runtimes, so use #[test] instead of #[tokio::test]",
             ));
         }
         let replay = self
@@ -350,7 +379,9 @@ impl Search {
             .map(|plan| serde_json::from_str::<Vec<Fault>>(&plan))
             .transpose();
         let replay = replay.map_err(|error| {
-            SearchFailure::invalid(format!("the plan to replay is no list of faults: {error}"))
+            SearchFailure::invalid(format!(
+                "the plan to replay is not a list of faults: {error}"
+            ))
         })?;
 
         let seed = self.seed;
@@ -376,10 +407,18 @@ impl Search {
             .learn(&expected.states, &other.states);
         // This fault-free run uses the same short waits as the runs with faults, so that requests
         // have the same numbers in both.
-        let usual = self.attempt(seed, &[], Some((&expected, None)))?;
+        let baseline = Baseline {
+            expected: &expected,
+            fault_free: None,
+        };
+        let fault_free = self.attempt(seed, &[], Some(baseline))?;
+        let baseline = Baseline {
+            fault_free: Some(&fault_free),
+            ..baseline
+        };
 
         let count = |is: fn(&Subject) -> bool| {
-            plans::exchanges(&usual.journal)
+            plans::exchanges(&fault_free.journal)
                 .filter(|(_, one)| is(&one.subject))
                 .count()
         };
@@ -399,7 +438,7 @@ impl Search {
                 .map(|fault| fault.checked(&registry))
                 .collect();
             let plan = plan.map_err(SearchFailure::invalid)?;
-            let run = self.attempt(seed, &plan, Some((&expected, Some(&usual))))?;
+            let run = self.attempt(seed, &plan, Some(baseline))?;
             if run.happened.len() < plan.len() {
                 return Err(SearchFailure::invalid(format!(
                     "a fault of {} never happens; search again without the plan",
@@ -412,12 +451,12 @@ impl Search {
                 ..summary
             });
         }
-        let mut singles = plans::singles(&usual.journal, &other.journal, usual.step);
+        let mut singles = plans::singles(&fault_free.journal, &other.journal, fault_free.step);
         singles.retain(&self.filter);
         // All single faults are tried first, so neither half of a failing pair fails on its own.
         let pairs = plans::pairs(&singles, self.pairs, seed);
         let plans = singles.iter().map(|fault| vec![fault.clone()]).chain(pairs);
-        let [runs, void] = self.attempt_all(seed, plans, (&expected, Some(&usual)))?;
+        let [runs, void] = self.attempt_all(seed, plans, baseline)?;
         Ok(SearchSummary {
             runs,
             void,
@@ -431,19 +470,14 @@ impl Search {
         &self,
         seed: u64,
         plans: impl Iterator<Item = Vec<Fault>> + Send,
-        earlier: (&Run, Option<&Run>),
+        baseline: Baseline<'_>,
     ) -> Result<[usize; 2], SearchFailure> {
         let plans = Mutex::new(Some(plans.enumerate()));
         let runs = AtomicUsize::new(0);
         let void = AtomicUsize::new(0);
-        let plans = || {
-            plans
-                .lock()
-                .expect("nothing panics while it holds the lock")
-        };
         let work = || loop {
-            let (index, plan) = plans().as_mut()?.next()?;
-            match self.attempt(seed, &plan, Some(earlier)) {
+            let (index, plan) = plans.lock().as_mut()?.next()?;
+            match self.attempt(seed, &plan, Some(baseline)) {
                 Ok(run) => {
                     let is_void = run.happened.is_empty() || matches!(run.verdict, Verdict::Void);
                     runs.fetch_add(1, Ordering::Relaxed);
@@ -452,7 +486,7 @@ impl Search {
                 Err(failure) => {
                     // Stop handing out plans. Runs in progress still finish, and one of them may be
                     // earlier.
-                    *plans() = None;
+                    *plans.lock() = None;
                     return Some((index, failure));
                 }
             }
@@ -483,15 +517,14 @@ impl Search {
         )
     }
 
-    /// Performs one run. `earlier` holds the run with the expected states, and the run whose writes
-    /// a report compares against.
+    /// Performs one run, and compares it with the baseline if there is one.
     fn attempt(
         &self,
         seed: u64,
         plan: &[Fault],
-        earlier: Option<(&Run, Option<&Run>)>,
+        baseline: Option<Baseline<'_>>,
     ) -> Result<Run, SearchFailure> {
-        let expected = earlier.map(|(expected, _)| &expected.states[..]);
+        let expected = baseline.map(|baseline| &baseline.expected.states[..]);
         let run = self
             .scenario
             .run(seed, plan, expected)
@@ -504,7 +537,7 @@ impl Search {
                 &self.scenario.steps,
                 &run,
                 problems,
-                earlier.and_then(|(_, usual)| usual),
+                baseline.and_then(|baseline| baseline.fault_free),
             ),
             problems: problems
                 .iter()

@@ -46,23 +46,22 @@ impl Authenticator {
             return Ok((UserInfo::admin(ADMIN), Some(credential)));
         }
         trust.check_keys()?;
-        let why = match trust.identity.token_key.verify(token) {
+        let reason = match trust.identity.token_key.verify(token) {
             Some(claims) => {
-                match service_account::user_of(&claims, view, now, (&self.issuer, &[&self.issuer]))
-                {
+                match service_account::user_of(&claims, view, now, &self.issuer, &[&self.issuer]) {
                     Ok((user, _)) => {
                         return Ok((
                             user,
                             Some(Credential::new(&*trust.identity, Holder::ServiceAccount)),
                         ));
                     }
-                    Err(why) => why,
+                    Err(error) => error.to_string(),
                 }
             }
             None => "the token is unknown".into(),
         };
         // The reason is only logged, so an unauthenticated client learns nothing about the token.
-        tracing::debug!(%why, "a bearer token was refused");
+        tracing::debug!(%reason, "a bearer token was refused");
         Err(Status::failure(
             401,
             Some(Reason::Unauthorized),
@@ -123,12 +122,12 @@ mod tests {
         assert_eq!(user(Some("Bearer wrong")).unwrap_err().code, 401);
         assert_eq!(user(None).unwrap().name, "system:anonymous");
         let claims = json!({"iss": ISSUER, "exp": 1, "nbf": 0, "aud": [ISSUER]});
-        for (key, why) in [
+        for (key, reason) in [
             (&other.token_key, "another's key"),
             (&own.token_key, "it names no account that there is"),
         ] {
             let header = format!("Bearer {}", key.sign(&claims).unwrap());
-            assert_eq!(user(Some(&header)).unwrap_err().code, 401, "{why}");
+            assert_eq!(user(Some(&header)).unwrap_err().code, 401, "{reason}");
         }
     }
 }

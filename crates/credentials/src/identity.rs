@@ -15,7 +15,7 @@ use coracle_engine::credentials::{Keys, NextKeys};
 use coracle_replica::{Error, ErrorKind};
 use serde::{Deserialize, Serialize};
 
-use crate::tls::{Authority, LINKS_MAX, ca_hash, random_token};
+use crate::tls::{CertificateAuthority, LINKS_MAX, ca_hash, random_token};
 use crate::tokens::TokenKey;
 
 /// The CA certificate for the API server and its users. Its key is stored separately, in the file
@@ -48,13 +48,13 @@ const PEERS: &str = "coracle-peer-ca";
 /// A cluster's CAs and keys, together with this member's admin token.
 pub struct Identity {
     /// Signs the certificates of the API server and its users.
-    pub authority: Authority,
+    pub ca: CertificateAuthority,
     /// Signs only member certificates, so a user's certificate cannot open a peer connection.
     ///
     /// Key rotation never replaces this CA, because a member that was offline during a rotation
     /// must still be able to connect. The member list pins each member's key, so members reject a
     /// certificate for any other key.
-    pub peer_authority: Authority,
+    pub peer_ca: CertificateAuthority,
     /// This member's token for the user `admin`.
     pub token: String,
     pub token_key: Arc<TokenKey>,
@@ -75,8 +75,10 @@ pub struct Identity {
 pub struct Replacement {
     /// The number of replacements, this one included.
     pub(crate) generation: u64,
-    authority: Authority,
-    front_proxy_authority: Authority,
+    #[serde(rename = "authority")]
+    ca: CertificateAuthority,
+    #[serde(rename = "frontProxyAuthority")]
+    front_proxy_ca: CertificateAuthority,
     /// The signing key for ServiceAccount tokens, in PEM format.
     token_key: String,
     /// The cluster's [`Identity::short_name`]. It survives rotations because containers carry it.
@@ -90,14 +92,14 @@ impl Replacement {
     /// The parts that the cluster publishes.
     fn public_keys(&self) -> Result<PublicKeys, Error> {
         Ok(PublicKeys {
-            authority: self.authority.certificate.clone(),
-            front_proxy_authority: self.front_proxy_authority.certificate.clone(),
+            ca: self.ca.certificate.clone(),
+            front_proxy_ca: self.front_proxy_ca.certificate.clone(),
             token_keys: TokenKey::read(&self.token_key)?.public_set().to_string(),
         })
     }
 
     /// Loads the replacement from a data directory, if there is one.
-    fn kept_in(directory: &DataDirectory) -> Option<Self> {
+    fn load(directory: &DataDirectory) -> Option<Self> {
         serde_json::from_slice(&directory.read(MARK).ok()??).ok()
     }
 }
@@ -119,13 +121,13 @@ impl Keys for Identity {
     }
 
     fn ca_hash(&self) -> Option<String> {
-        ca_hash(&self.authority.certificate)
+        ca_hash(&self.ca.certificate)
     }
 
     fn replaced_by(&self, replacement: Replacement) -> Result<Self, Error> {
         Ok(Self {
-            authority: replacement.authority.clone(),
-            peer_authority: self.peer_authority.clone(),
+            ca: replacement.ca.clone(),
+            peer_ca: self.peer_ca.clone(),
             token: random_token()?,
             token_key: Arc::new(TokenKey::read(&replacement.token_key)?),
             pod_range: self.pod_range,
@@ -169,8 +171,8 @@ impl Identity {
             None => TokenKey::read(&TokenKey::generate()?)?,
         });
         Ok(Self {
-            authority: Authority::generate(CLUSTER)?,
-            peer_authority: Authority::generate(PEERS)?,
+            ca: CertificateAuthority::generate(CLUSTER)?,
+            peer_ca: CertificateAuthority::generate(PEERS)?,
             token: random_token()?,
             token_key,
             pod_range,
@@ -180,12 +182,10 @@ impl Identity {
 
     /// Returns the front proxy's CA. It never signs user certificates, so no user can pose as the
     /// front proxy.
-    pub fn front_proxy_authority(&self) -> &Authority {
+    pub fn front_proxy_ca(&self) -> &CertificateAuthority {
         self.replacement
             .as_ref()
-            .map_or(&self.peer_authority, |replacement| {
-                &replacement.front_proxy_authority
-            })
+            .map_or(&self.peer_ca, |replacement| &replacement.front_proxy_ca)
     }
 
     /// Generates the keys for the next rotation.
@@ -197,13 +197,11 @@ impl Identity {
             .flat_map(|replacement| &replacement.former);
         let replacement = Replacement {
             generation,
-            authority: self
-                .authority
-                .successor(&format!("{CLUSTER}-{generation}"))?,
-            front_proxy_authority: Authority::generate(&format!("{FRONT_PROXY}-{generation}"))?,
+            ca: self.ca.successor(&format!("{CLUSTER}-{generation}"))?,
+            front_proxy_ca: CertificateAuthority::generate(&format!("{FRONT_PROXY}-{generation}"))?,
             token_key: TokenKey::generate()?,
             short_name: self.short_name(),
-            former: std::iter::once(&self.authority.certificate)
+            former: std::iter::once(&self.ca.certificate)
                 .chain(former)
                 .take(LINKS_MAX)
                 .cloned()
@@ -219,7 +217,7 @@ impl Identity {
     ///
     /// The token is written first, so the old token is never valid with the new keys. If the member
     /// crashes before writing the keys, it finds the replacement in its log again. If it crashes
-    /// afterward, [`Self::kept_in`] writes the certificate.
+    /// afterward, [`Self::load_or_create`] writes the certificate.
     pub(crate) fn save(&self, directory: &DataDirectory) -> Result<(), Error> {
         [TOKEN, MARK, TOKEN_KEY, CERTIFICATE]
             .into_iter()
@@ -234,13 +232,13 @@ impl Identity {
         if let Some(replacement) = &self.replacement {
             return replacement.short_name.clone();
         }
-        let digest = Sha256::digest(self.authority.certificate.as_bytes());
+        let digest = Sha256::digest(self.ca.certificate.as_bytes());
         hex::encode(&digest[..4])
     }
 
     /// Returns the certificates of a data directory's CA and its most recent predecessors.
     pub fn certificates_of(directory: &DataDirectory) -> impl Iterator<Item = String> {
-        let former = Replacement::kept_in(directory)
+        let former = Replacement::load(directory)
             .into_iter()
             .flat_map(|replacement| replacement.former);
         read(directory, CERTIFICATE).into_iter().chain(former)
@@ -249,14 +247,15 @@ impl Identity {
     /// Loads or creates the identity of a data directory. Private keys are sealed. The certificate
     /// and the admin token are stored in plain text, because the same user's other programs read
     /// them. `pod_range` applies only to a new identity.
-    pub fn kept_in(
+    pub fn load_or_create(
         directory: &DataDirectory,
         pod_range: Option<(Ipv4Addr, u8)>,
     ) -> Result<Self, Error> {
         if directory.life() == Life::New {
-            write_range(directory, pod_range.map(range_text).as_deref())?;
+            let text = pod_range.map(|(network, prefix)| range_text(network, prefix));
+            write_range(directory, text.as_deref())?;
         }
-        let peer_authority = authority(directory, (PEER_CERTIFICATE, PEER_KEY), PEERS)?;
+        let peer_ca = load_or_create_ca(directory, PEER_CERTIFICATE, PEER_KEY, PEERS)?;
         let path = directory.path().join(TOKEN);
         if !path.exists() {
             directory.write_plain(TOKEN, random_token()?.as_bytes())?;
@@ -270,16 +269,16 @@ impl Identity {
             return Err(Error::new(ErrorKind::Corrupt, message));
         }
         let pod_range = read_range(directory)?;
-        if let Some(replacement) = Replacement::kept_in(directory) {
-            let authority = replacement.authority.clone();
+        if let Some(replacement) = Replacement::load(directory) {
+            let ca = replacement.ca.clone();
             let token_key = TokenKey::read(&replacement.token_key)?.into();
             // A crash during `save` can leave the old certificate next to the new keys.
-            if !read(directory, CERTIFICATE).is_ok_and(|found| found == authority.certificate) {
-                write(directory, CERTIFICATE, &authority.certificate)?;
+            if !read(directory, CERTIFICATE).is_ok_and(|found| found == ca.certificate) {
+                write(directory, CERTIFICATE, &ca.certificate)?;
             }
             return Ok(Self {
-                authority,
-                peer_authority,
+                ca,
+                peer_ca,
                 token,
                 token_key,
                 pod_range,
@@ -287,13 +286,13 @@ impl Identity {
             });
         }
         let token_key = Arc::new(TokenKey::read(
-            &directory.kept_from_birth(TOKEN_KEY, TokenKey::generate)?,
+            &directory.read_or_initialize(TOKEN_KEY, TokenKey::generate)?,
         )?);
         // The CA's key is written last, because it marks the directory as a cluster's.
-        let authority = authority(directory, (CERTIFICATE, MARK), CLUSTER)?;
+        let ca = load_or_create_ca(directory, CERTIFICATE, MARK, CLUSTER)?;
         Ok(Self {
-            authority,
-            peer_authority,
+            ca,
+            peer_ca,
             token,
             token_key,
             pod_range,
@@ -306,12 +305,12 @@ impl Identity {
             return serde_json::json!(replacement).to_string();
         }
         let text: &str = match name {
-            PEER_CERTIFICATE => &self.peer_authority.certificate,
-            PEER_KEY => &self.peer_authority.key,
-            CERTIFICATE => &self.authority.certificate,
+            PEER_CERTIFICATE => &self.peer_ca.certificate,
+            PEER_KEY => &self.peer_ca.key,
+            CERTIFICATE => &self.ca.certificate,
             TOKEN => &self.token,
             TOKEN_KEY => self.token_key.pem(),
-            _ => &self.authority.key,
+            _ => &self.ca.key,
         };
         text.to_owned()
     }
@@ -320,7 +319,7 @@ impl Identity {
     pub fn files(&self) -> IdentityFiles {
         let range = self
             .pod_range
-            .map(|range| (POD_RANGE.to_owned(), range_text(range)));
+            .map(|(network, prefix)| (POD_RANGE.to_owned(), range_text(network, prefix)));
         FILES
             .into_iter()
             .map(|name| (name.to_owned(), self.text(name)))
@@ -382,24 +381,25 @@ pub fn certificate_in(files: &[(String, String)]) -> Option<&str> {
 
 /// Loads or creates a CA in a data directory. The certificate is stored in plain text and the key
 /// is sealed.
-fn authority(
+fn load_or_create_ca(
     directory: &DataDirectory,
-    (certificate, key): (&str, &str),
+    certificate: &str,
+    key: &str,
     name: &str,
-) -> Result<Authority, Error> {
+) -> Result<CertificateAuthority, Error> {
     let mut fresh = None;
-    let key = directory.kept_from_birth(key, || {
-        let authority = Authority::generate(name)?;
+    let key = directory.read_or_initialize(key, || {
+        let ca = CertificateAuthority::generate(name)?;
         // The key is written last, so its presence implies the certificate's.
-        directory.write_plain(certificate, authority.certificate.as_bytes())?;
-        let key = authority.key.clone();
-        fresh = Some(authority);
+        directory.write_plain(certificate, ca.certificate.as_bytes())?;
+        let key = ca.key.clone();
+        fresh = Some(ca);
         Ok::<_, Error>(key)
     })?;
-    if let Some(authority) = fresh {
-        return Ok(authority);
+    if let Some(ca) = fresh {
+        return Ok(ca);
     }
-    let authority = Authority {
+    let ca = CertificateAuthority {
         certificate: read(directory, certificate)?,
         key,
         links: Vec::new(),
@@ -411,13 +411,13 @@ fn authority(
             path.display()
         )
     };
-    authority.check().map_err(|source| {
+    ca.check().map_err(|source| {
         Error::new(ErrorKind::Corrupt, damaged()).because(Remedy::PutBack.after(source))
     })?;
-    Ok(authority)
+    Ok(ca)
 }
 
-fn range_text((network, prefix): (Ipv4Addr, u8)) -> String {
+fn range_text(network: Ipv4Addr, prefix: u8) -> String {
     format!("{network}/{prefix}")
 }
 
@@ -471,19 +471,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_save_that_ends_after_any_file_leaves_a_usable_identity_without_the_old_token() {
+    fn an_interrupted_save_leaves_a_usable_identity_without_the_old_token() {
         let order = [TOKEN, MARK, TOKEN_KEY, CERTIFICATE];
         for written in 1..=order.len() {
-            let folder = tempfile::tempdir().unwrap();
-            let directory = DataDirectory::open(folder.path(), None).unwrap();
-            let old = Identity::kept_in(&directory, None).unwrap();
+            let temp_dir = tempfile::tempdir().unwrap();
+            let directory = DataDirectory::open(temp_dir.path(), None).unwrap();
+            let old = Identity::load_or_create(&directory, None).unwrap();
             let new = old
                 .replaced_by(old.next_keys().unwrap().replacement)
                 .unwrap();
             for name in &order[..written] {
                 write(&directory, name, &new.text(name)).unwrap();
             }
-            let found = Identity::kept_in(&directory, None).unwrap();
+            let found = Identity::load_or_create(&directory, None).unwrap();
             let expected = if written > 1 { &new } else { &old };
             assert_eq!(
                 (found.token_key.pem(), &found.token),
@@ -491,7 +491,7 @@ mod tests {
             );
             assert_eq!(
                 read(&directory, CERTIFICATE).unwrap(),
-                expected.authority.certificate
+                expected.ca.certificate
             );
             assert_eq!(found.short_name(), old.short_name());
         }

@@ -6,7 +6,7 @@
 
 mod publisher;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use coracle_api::Status;
 use coracle_disk::DataDirectory;
@@ -14,6 +14,7 @@ pub use coracle_engine::credentials::{Credential, Holder};
 use coracle_engine::credentials::{Keys as _, revoked};
 use coracle_replica::Error;
 use coracle_store::View;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub use self::publisher::TokenPublisher;
@@ -89,10 +90,10 @@ impl Keyring {
         // Opt out of tokio's cooperative budget. Otherwise a busy request could exhaust it and keep
         // running without this future noticing the revocation.
         tokio::task::coop::unconstrained(async move {
-            let ended = trust
+            let changed = trust
                 .wait_for(|trust| trust.check(&credential).is_err())
                 .await;
-            ended
+            changed
                 .ok()
                 .and_then(|trust| trust.check(&credential).err())
                 .unwrap_or_else(revoked)
@@ -104,9 +105,7 @@ impl Keyring {
         let Some(saved) = &self.saved else {
             return Ok(());
         };
-        let mut saved = saved
-            .lock()
-            .expect("nothing panics while it holds the lock");
+        let mut saved = saved.lock();
         let identity = self.identity();
         if saved.1 < identity.generation() {
             identity.save(&saved.0)?;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use coracle_api::Revision;
-use coracle_apiserver::X509Parser;
-use coracle_engine::member_controller::{Issue, Requested, Signer, TokenSecrets};
+use coracle_apiserver::{X509Error, X509Parser};
+use coracle_engine::member_controller::{DriverError, Issue, Requested, Signer, TokenSecrets};
 use coracle_replica::reconciler::Reconciler;
 use coracle_replica::replica::Replica;
 use futures_util::stream;
@@ -17,30 +17,43 @@ use serde_json::Value;
 use x509_parser::prelude::{FromDer as _, GeneralName, ParsedExtension, X509CertificationRequest};
 
 use crate::keyring::Keyring;
-use crate::tls::{Authority, CERTIFICATE_DAYS};
+use crate::tls::{CERTIFICATE_DAYS, CertificateAuthority};
+
+/// Why a certificate or a request for one is rejected, or cannot be signed.
+#[derive(Debug, thiserror::Error)]
+enum SignerError {
+    #[error("x509: {0}")]
+    Syntax(x509_parser::nom::Err<x509_parser::error::X509Error>),
+    #[error("x509: {0}")]
+    Signature(x509_parser::error::X509Error),
+    #[error(transparent)]
+    Sign(coracle_replica::Error),
+}
 
 /// The parser that the API server uses for validation.
 pub const PARSER: X509Parser = X509Parser {
-    request_names: |der, group| Ok(organizations(&parse(der)?).contains(&group)),
+    csr_has_organization: |der, group| {
+        let request = parse(der).map_err(X509Error::new)?;
+        Ok(organizations(&request).contains(&group))
+    },
     check_certificate: |der| {
         x509_parser::parse_x509_certificate(der)
             .map(drop)
-            .map_err(|error| format!("x509: {error}"))
+            .map_err(|error| X509Error::new(SignerError::Syntax(error)))
     },
 };
 
 /// Signs CertificateSigningRequests until the member stops.
 pub async fn run(reconciler: Reconciler, keyring: Arc<Keyring>, replica: Arc<Replica>) {
-    let sign = |asked: Issue| {
-        issue(
-            &keyring.identity().authority,
-            replica.view().revision(),
-            &asked,
-        )
+    let sign = |request: Issue| {
+        issue(&keyring.identity().ca, replica.view().revision(), &request).map_err(DriverError::new)
+    };
+    let signer = Signer {
+        parse: |der| requested(der).map_err(DriverError::new),
     };
     reconciler
-        .run(Signer { parse: requested }, stream::empty(), |asked| {
-            std::future::ready(sign(asked))
+        .run(signer, stream::empty(), |request| {
+            std::future::ready(sign(request))
         })
         .await;
 }
@@ -51,7 +64,7 @@ pub async fn fill_secrets(reconciler: Reconciler, keyring: Arc<Keyring>) {
         let identity = keyring.identity();
         let token = identity.token_key.sign(&claims).ok()?;
         let data = [
-            ("ca.crt", &identity.authority.certificate),
+            ("ca.crt", &identity.ca.certificate),
             ("namespace", &namespace),
             ("token", &token),
         ];
@@ -62,29 +75,29 @@ pub async fn fill_secrets(reconciler: Reconciler, keyring: Arc<Keyring>) {
         )
     };
     reconciler
-        .run(TokenSecrets, stream::empty(), |asked| {
-            std::future::ready(data(asked))
+        .run(TokenSecrets, stream::empty(), |request| {
+            std::future::ready(data(request))
         })
         .await;
 }
 
 fn issue(
-    authority: &Authority,
+    ca: &CertificateAuthority,
     revision: Revision,
     Issue {
         request,
         usages,
         seconds,
     }: &Issue,
-) -> Result<String, String> {
+) -> Result<String, SignerError> {
     let validity = time::Duration::seconds(*seconds).min(time::Duration::days(CERTIFICATE_DAYS));
     let usages: Vec<&str> = usages.iter().map(String::as_str).collect();
-    let pem = certificate::issue(authority, &parse(request)?, &usages, validity, revision)
-        .map_err(|error| error.to_string())?;
+    let pem = certificate::issue(ca, &parse(request)?, &usages, validity, revision)
+        .map_err(SignerError::Sign)?;
     Ok(BASE64_STANDARD.encode(pem))
 }
 
-fn requested(der: &[u8]) -> Result<Requested, String> {
+fn requested(der: &[u8]) -> Result<Requested, SignerError> {
     let request = parse(der)?;
     let user = request
         .certification_request_info
@@ -105,13 +118,10 @@ fn requested(der: &[u8]) -> Result<Requested, String> {
     })
 }
 
-fn parse(der: &[u8]) -> Result<X509CertificationRequest<'_>, String> {
-    let (_, request) =
-        X509CertificationRequest::from_der(der).map_err(|error| format!("x509: {error}"))?;
+fn parse(der: &[u8]) -> Result<X509CertificationRequest<'_>, SignerError> {
+    let (_, request) = X509CertificationRequest::from_der(der).map_err(SignerError::Syntax)?;
     // The signature proves that the requester holds the private key.
-    request
-        .verify_signature()
-        .map_err(|error| format!("x509: {error}"))?;
+    request.verify_signature().map_err(SignerError::Signature)?;
     Ok(request)
 }
 

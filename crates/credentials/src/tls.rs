@@ -3,13 +3,14 @@
 //! Keys come from the operating system's randomness, never from the seeded generator.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::{Revision, UserInfo};
 use coracle_base::Timestamp;
 pub use coracle_outbound::provider;
 use coracle_replica::Error;
+use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -48,12 +49,10 @@ const CLOCK_MIN: i64 = 1_796_083_200;
 pub(crate) const LINKS_MAX: usize = 4;
 /// The length of a user certificate's serial number: the byte 1, a revision, and random bytes.
 const SERIAL_BYTES: usize = 18;
-/// The `expect` message for locking a mutex.
-const UNBROKEN: &str = "nothing panics while it holds the lock";
 
 /// A certificate authority: its certificate and its private key, both PEM.
 #[derive(Clone, Deserialize, Serialize)]
-pub struct Authority {
+pub struct CertificateAuthority {
     pub certificate: String,
     pub key: String,
     /// This CA cross-signed by its predecessor, followed by the predecessor's own links, in PEM
@@ -62,17 +61,17 @@ pub struct Authority {
     pub(crate) links: Vec<String>,
 }
 
-impl std::fmt::Debug for Authority {
+impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Authority").finish_non_exhaustive()
     }
 }
 
-impl Authority {
+impl CertificateAuthority {
     /// Generates a CA that is valid for ten years from now.
     pub fn generate(common_name: &str) -> Result<Self, Error> {
         let key = new_key()?;
-        let certificate = authority_params(common_name)
+        let certificate = ca_params(common_name)
             .self_signed(&key)
             .map_err(Error::certificate)?;
         Ok(Self {
@@ -95,7 +94,7 @@ impl Authority {
     pub(crate) fn successor(&self, common_name: &str) -> Result<Self, Error> {
         let new = Self::generate(common_name)?;
         let key = KeyPair::from_pem(&new.key).map_err(Error::certificate)?;
-        let link = authority_params(common_name)
+        let link = ca_params(common_name)
             .signed_by(&key, &self.issuer()?)
             .map_err(Error::certificate)?;
         let links = std::iter::once(link.pem())
@@ -129,7 +128,8 @@ impl Authority {
     pub fn sign_user(
         &self,
         request: &str,
-        (user, group): (&str, Option<&str>),
+        user: &str,
+        group: Option<&str>,
         days: i64,
         revision: Revision,
     ) -> Result<UserCertificate, Error> {
@@ -173,7 +173,7 @@ impl Authority {
     }
 
     /// Like [`Self::sign`], but for a key pair that the caller holds.
-    pub fn sign_own(
+    pub fn sign_key_pair(
         &self,
         key: &KeyPair,
         params: CertificateParams,
@@ -182,7 +182,7 @@ impl Authority {
         certified(&self.sign(key, params, days)?, key)
     }
 
-    /// A root store that trusts only this authority.
+    /// A root store that trusts only this CA.
     pub fn roots(&self) -> Result<Arc<RootCertStore>, Error> {
         let mut roots = RootCertStore::empty();
         let certificate = CertificateDer::from_pem_slice(self.certificate.as_bytes())
@@ -211,7 +211,7 @@ pub fn certified(certificate: &str, key: &KeyPair) -> Result<CertifiedKey, Error
     CertifiedKey::from_der(chain, private, &provider()).map_err(|e| Error::tls(&e))
 }
 
-fn authority_params(common_name: &str) -> CertificateParams {
+fn ca_params(common_name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = name(common_name, None);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -227,26 +227,30 @@ fn authority_params(common_name: &str) -> CertificateParams {
 /// An API server's serving certificate. It is reissued before it expires, and when the machine's
 /// addresses or the CA change.
 #[derive(Debug)]
-pub struct ServerCertificate(Mutex<Shown>);
+pub struct ServerCertificate(Mutex<Served>);
 
 #[derive(Debug)]
-struct Shown {
-    authority: Authority,
+struct Served {
+    ca: CertificateAuthority,
     names: Vec<SanType>,
     addresses: Vec<IpAddr>,
     certificate: Arc<CertifiedKey>,
     config: Arc<rustls::ServerConfig>,
 }
 
-impl Shown {
-    fn new(authority: Authority, names: &[SanType], addresses: &[IpAddr]) -> Result<Self, Error> {
-        let certificate = Arc::new(server_certificate(&authority, names, addresses)?);
+impl Served {
+    fn new(
+        ca: CertificateAuthority,
+        names: &[SanType],
+        addresses: &[IpAddr],
+    ) -> Result<Self, Error> {
+        let certificate = Arc::new(server_certificate(&ca, names, addresses)?);
         let config = server_config(
-            authority.roots()?,
+            ca.roots()?,
             Arc::new(SingleCertAndKey::from(Arc::clone(&certificate))),
         )?;
         Ok(Self {
-            authority,
+            ca,
             names: names.to_vec(),
             addresses: addresses.to_vec(),
             certificate,
@@ -259,40 +263,40 @@ impl ServerCertificate {
     /// Issues a certificate for the standard API server names, the additional `names`, and the
     /// machine's current addresses.
     pub fn new(
-        authority: Authority,
+        ca: CertificateAuthority,
         names: &[SanType],
         addresses: &[IpAddr],
     ) -> Result<Arc<Self>, Error> {
-        Ok(Arc::new(Self(Mutex::new(Shown::new(
-            authority, names, addresses,
+        Ok(Arc::new(Self(Mutex::new(Served::new(
+            ca, names, addresses,
         )?))))
     }
 
     /// Returns when the current certificate expires.
     pub fn expires(&self) -> Option<Timestamp> {
-        end_of(self.0.lock().expect(UNBROKEN).certificate.cert.first()?)
+        end_of(self.0.lock().certificate.cert.first()?)
     }
 
     /// Returns whether it is time to call [`Self::renew`].
     pub fn is_due(&self, now: Timestamp) -> bool {
-        is_due(&self.0.lock().expect(UNBROKEN).certificate, now)
+        is_due(&self.0.lock().certificate, now)
     }
 
     /// Issues a new certificate and serves it from now on.
     pub fn renew(&self, addresses: &[IpAddr]) -> Result<(), Error> {
-        let mut shown = self.0.lock().expect(UNBROKEN);
-        *shown = Shown::new(shown.authority.clone(), &shown.names, addresses)?;
+        let mut served = self.0.lock();
+        *served = Served::new(served.ca.clone(), &served.names, addresses)?;
         Ok(())
     }
 
     /// Returns the API server's TLS configuration, reissuing the certificate if the CA has changed.
     /// Clients may present a certificate signed by this CA, but do not have to.
-    pub fn config(&self, authority: &Authority) -> Result<Arc<rustls::ServerConfig>, Error> {
-        let mut shown = self.0.lock().expect(UNBROKEN);
-        if shown.authority.certificate != authority.certificate {
-            *shown = Shown::new(authority.clone(), &shown.names, &shown.addresses)?;
+    pub fn config(&self, ca: &CertificateAuthority) -> Result<Arc<rustls::ServerConfig>, Error> {
+        let mut served = self.0.lock();
+        if served.ca.certificate != ca.certificate {
+            *served = Served::new(ca.clone(), &served.names, &served.addresses)?;
         }
-        Ok(Arc::clone(&shown.config))
+        Ok(Arc::clone(&served.config))
     }
 }
 
@@ -300,7 +304,7 @@ impl ServerCertificate {
 /// of the CAs in `clients`, but do not have to.
 pub fn server_config(
     clients: Arc<RootCertStore>,
-    shown: Arc<dyn ResolvesServerCert>,
+    served: Arc<dyn ResolvesServerCert>,
 ) -> Result<Arc<rustls::ServerConfig>, Error> {
     let verifier = WebPkiClientVerifier::builder_with_provider(clients, provider())
         .allow_unauthenticated()
@@ -310,7 +314,7 @@ pub fn server_config(
         .with_safe_default_protocol_versions()
         .map_err(|e| Error::tls(&e))?
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(shown);
+        .with_cert_resolver(served);
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
@@ -377,7 +381,7 @@ pub fn alternative_name(text: &str) -> Option<SanType> {
 }
 
 fn server_certificate(
-    authority: &Authority,
+    ca: &CertificateAuthority,
     names: &[SanType],
     addresses: &[IpAddr],
 ) -> Result<CertifiedKey, Error> {
@@ -398,8 +402,8 @@ fn server_certificate(
             params.subject_alt_names.push(name.clone());
         }
     }
-    let mut signed = authority.sign_own(&key, params, CERTIFICATE_DAYS)?;
-    for link in &authority.links {
+    let mut signed = ca.sign_key_pair(&key, params, CERTIFICATE_DAYS)?;
+    for link in &ca.links {
         signed
             .cert
             .push(CertificateDer::from_pem_slice(link.as_bytes()).map_err(|e| Error::tls(&e))?);
@@ -579,31 +583,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keys_are_exchanged_by_the_curve_that_costs_least() {
+    async fn key_exchange_uses_the_cheapest_curve() {
         let groups: Vec<_> = provider()
             .kx_groups
             .iter()
             .map(|group| group.name())
             .collect();
         assert_eq!((groups.len(), groups[0]), (3, NamedGroup::X25519));
-        let authority = Authority::generate("coracle-ca").unwrap();
+        let ca = CertificateAuthority::generate("coracle-ca").unwrap();
         let client = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .unwrap();
         let client = client
-            .with_root_certificates(authority.roots().unwrap())
+            .with_root_certificates(ca.roots().unwrap())
             .with_no_client_auth();
-        let server = ServerCertificate::new(authority.clone(), &[], &[])
+        let server = ServerCertificate::new(ca.clone(), &[], &[])
             .unwrap()
-            .config(&authority)
+            .config(&ca)
             .unwrap();
         let agreed = handshake(Arc::new(client), "localhost".try_into().unwrap(), server).await;
         assert_eq!(agreed, (NamedGroup::X25519, HandshakeKind::Full));
     }
 
     #[tokio::test]
-    async fn a_client_that_trusts_one_of_the_last_authorities_still_verifies_the_server() {
-        let mut authorities = vec![Authority::generate("ca-0").unwrap()];
+    async fn a_client_that_trusts_a_recent_ca_still_verifies_the_server() {
+        let mut authorities = vec![CertificateAuthority::generate("ca-0").unwrap()];
         for number in 0..=LINKS_MAX {
             authorities.push(
                 authorities[number]
@@ -631,7 +635,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_for_a_thousand_years_ends_at_the_last_timestamp() {
+    fn a_certificate_for_a_thousand_years_expires_at_the_last_timestamp() {
         let mut params = CertificateParams::default();
         (params.not_before, params.not_after) = validity(365_000);
         let certificate = params.self_signed(&new_key().unwrap()).unwrap();
@@ -644,15 +648,18 @@ mod tests {
     #[test]
     fn every_key_is_of_the_curve_that_signatures_are_checked_for() {
         assert!(new_key().unwrap().is_compatible(&PKCS_ECDSA_P256_SHA256));
-        Authority::generate("coracle-ca").unwrap().check().unwrap();
+        CertificateAuthority::generate("coracle-ca")
+            .unwrap()
+            .check()
+            .unwrap();
     }
 
     #[test]
-    fn a_users_certificate_says_what_was_asked_for_and_nothing_of_the_request() {
-        let authority = Authority::generate("coracle-ca").unwrap();
+    fn a_user_certificate_has_the_given_subject_and_ignores_the_one_in_the_request() {
+        let ca = CertificateAuthority::generate("coracle-ca").unwrap();
         let request = CertificateRequest::generate().unwrap();
-        let signed = authority
-            .sign_user(&request.text, ("jane", Some("team")), 30, Revision(7))
+        let signed = ca
+            .sign_user(&request.text, "jane", Some("team"), 30, Revision(7))
             .unwrap();
         let der = CertificateDer::from_pem_slice(signed.certificate.as_bytes()).unwrap();
         let user = user_of(&der).unwrap();
@@ -661,8 +668,7 @@ mod tests {
             ("jane", vec!["team".into(), "system:authenticated".into()])
         );
         assert!(
-            authority
-                .sign_user("no request", ("jane", None), 30, Revision(7))
+            ca.sign_user("no request", "jane", None, 30, Revision(7))
                 .is_err()
         );
         assert_eq!(signed_at(&der), Revision(7));
@@ -685,8 +691,12 @@ mod tests {
 
     #[test]
     fn a_servers_certificate_is_due_after_a_month_of_the_wall_clock() {
-        let certificate =
-            ServerCertificate::new(Authority::generate("coracle-ca").unwrap(), &[], &[]).unwrap();
+        let certificate = ServerCertificate::new(
+            CertificateAuthority::generate("coracle-ca").unwrap(),
+            &[],
+            &[],
+        )
+        .unwrap();
         let after = |days: u64| {
             coracle_replica::clock::Clock::system().now().wall + Duration::from_hours(24 * days)
         };

@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_token_and_one_without_a_signature_are_none() {
+    fn tampered_and_unsigned_tokens_are_rejected() {
         let key = key();
         let token = key.sign(&json!({"sub": "a"})).unwrap();
         let (signed, signature) = token.rsplit_once('.').unwrap();

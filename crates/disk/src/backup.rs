@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use coracle_base::Timestamp;
-use coracle_base::wire::{self, Damage};
+use coracle_base::wire::{self, WireError};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -109,7 +109,8 @@ impl BackupSource {
     pub fn save(
         &self,
         state: Bytes,
-        (index, term): (u64, u64),
+        index: u64,
+        term: u64,
         cluster: String,
         saved_at: Timestamp,
         passphrase: Option<&str>,
@@ -135,7 +136,7 @@ impl BackupSource {
             ),
             (None, None) => {
                 let message =
-                    "a cluster in memory has no key to seal a backup with: give a passphrase";
+                    "a cluster in memory has no key to encrypt a backup with: give a passphrase";
                 return Err(Error::new(ErrorKind::Invalid, message));
             }
         };
@@ -267,7 +268,7 @@ impl BackupHead {
     }
 
     /// Splits a file into its decoded header, the header's raw bytes, and the rest.
-    fn decode(file: &[u8]) -> Result<(Self, &[u8], &[u8]), Damage> {
+    fn decode(file: &[u8]) -> Result<(Self, &[u8], &[u8]), WireError> {
         let bounded = &file[..file.len().min(HEAD_BYTES_MAX)];
         let mut input = bounded
             .strip_prefix(MAGIC)
@@ -296,10 +297,10 @@ impl BackupHead {
                 Ok(Sealer::of_passphrase(passphrase, salt))
             }
             (Protection::Passphrase(_), _) => {
-                invalid("the backup is sealed with a passphrase: give it".into())
+                invalid("the backup is encrypted with a passphrase: give it".into())
             }
             (Protection::KeyFile(path), BackupKey::Passphrase(_)) => invalid(format!(
-                "the backup is sealed with the cluster's keys, not a passphrase: they were in {path}"
+                "the backup is encrypted with the cluster's keys, not a passphrase: they were in {path}"
             )),
             (Protection::KeyFile(_), BackupKey::File(file)) => {
                 Sealer::open_file(&Machine, file, false)
@@ -308,7 +309,7 @@ impl BackupHead {
                 let file = PathBuf::from(path);
                 if !file.exists() {
                     return invalid(format!(
-                        "the backup is sealed with the cluster's keys, which were in {path}: name a copy of that file"
+                        "the backup is encrypted with the cluster's keys, which were in {path}: name a copy of that file"
                     ));
                 }
                 Sealer::open_file(&Machine, &file, false)
@@ -335,7 +336,7 @@ pub(crate) fn write_backup_on(
     mut pieces: impl Iterator<Item = io::Result<Bytes>>,
 ) -> Result<(), Error> {
     let failed = |source| Error::file("write", file, source);
-    if files.is_there(file) {
+    if files.exists(file) {
         return Err(Error::new(
             ErrorKind::Invalid,
             format!("{} already exists", file.display()),
@@ -386,7 +387,7 @@ pub fn read_backup(
 #[derive(Debug, thiserror::Error)]
 enum Unreadable {
     #[error("{0}")]
-    Damage(#[from] Damage),
+    Decode(#[from] WireError),
     #[error("{0}")]
     Disk(io::Error),
     #[error("it ends early: piece {0} is missing or incomplete")]
@@ -462,8 +463,8 @@ impl BackupSections {
         if self.failure.is_none() {
             self.failure = self.open_piece().err().map(|error| error.to_string());
         }
-        self.failure.clone().map_or(Ok(()), |why| {
-            Err(io::Error::new(io::ErrorKind::InvalidData, why))
+        self.failure.clone().map_or(Ok(()), |reason| {
+            Err(io::Error::new(io::ErrorKind::InvalidData, reason))
         })
     }
 
@@ -480,7 +481,7 @@ impl BackupSections {
         // The length is not authenticated yet, so check it before allocating.
         if length > PIECE_BYTES + PIECE_OVERHEAD {
             return Err(
-                Damage::from(format!("piece {number} has the invalid length {length}")).into(),
+                WireError::from(format!("piece {number} has the invalid length {length}")).into(),
             );
         }
         let mut sealed = vec![0; length];

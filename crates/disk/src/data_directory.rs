@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use coracle_raft::MemberId;
 
-use crate::files::{self, Files, folder_of, machine, make_folders};
+use crate::files::{self, Files, create_directories, directory_of, machine};
 use crate::seal::{Sealer, random};
 use crate::wal::snapshot_file;
 use crate::{Error, ErrorKind, Remedy, durable};
@@ -17,17 +17,17 @@ use crate::{Error, ErrorKind, Remedy, durable};
 mod whole;
 
 #[cfg(test)]
-pub(crate) use whole::create_whole_on;
+pub(crate) use whole::create_atomically_on;
 #[cfg(test)]
 pub(crate) use whole::delete_data_on;
 #[cfg(test)]
 pub(crate) use whole::rotate_keys_on;
-pub use whole::{check_vacant, create_whole, delete_data, lock_members, rotate_keys};
+pub use whole::{check_vacant, create_atomically, delete_data, lock_members, rotate_keys};
 
 /// The file that records the path of the key file.
 const POINTER: &str = "key-file";
 /// The name of the key file when it is stored inside the data directory.
-const BESIDE: &str = "data.key";
+const LOCAL_KEY_FILE: &str = "data.key";
 /// The file whose presence marks a directory as a cluster's data directory.
 pub const MARK: &str = "ca.key";
 
@@ -72,8 +72,8 @@ impl DataDirectory {
         path: &Path,
         key_directory: Option<&Path>,
     ) -> Result<Self, Error> {
-        make_folders(&*files, path).map_err(|source| Error::file("create", path, source))?;
-        let is_new = !files.is_there(&path.join(MARK));
+        create_directories(&*files, path).map_err(|source| Error::file("create", path, source))?;
+        let is_new = !files.exists(&path.join(MARK));
         let key_file = match key_file(&*files, path)? {
             Some(file) => file,
             None if !is_new => {
@@ -86,7 +86,7 @@ impl DataDirectory {
             None => {
                 let file = match key_directory {
                     Some(directory) => directory.join(format!("{}.key", random_name()?)),
-                    None => PathBuf::from(BESIDE),
+                    None => PathBuf::from(LOCAL_KEY_FILE),
                 };
                 let pointer = path.join(POINTER);
                 durable::replace(&*files, &pointer, file.to_string_lossy().as_bytes())
@@ -98,10 +98,10 @@ impl DataDirectory {
         let sealer = Sealer::open_file(&*files, &key_file, is_new)?;
         // A killed process may have left directory entries that are not durable yet. Sync them,
         // because this process's writes depend on them.
-        for folder in [path, folder_of(&key_file)] {
+        for dir in [path, directory_of(&key_file)] {
             files
-                .sync_folder(folder)
-                .map_err(|source| Error::file("write", folder, source))?;
+                .sync_directory(dir)
+                .map_err(|source| Error::file("write", dir, source))?;
         }
         for above in path
             .ancestors()
@@ -110,7 +110,7 @@ impl DataDirectory {
         {
             // Best effort: not every file system supports this, and the ancestor has probably been
             // durable for a long time.
-            let _ = files.sync_folder(above);
+            let _ = files.sync_directory(above);
         }
         Ok(Self {
             files,
@@ -122,7 +122,7 @@ impl DataDirectory {
 
     /// Returns a subdirectory that uses the same keys.
     #[must_use]
-    pub fn folder(&self, name: &str) -> Self {
+    pub fn directory(&self, name: &str) -> Self {
         Self {
             path: self.path.join(name),
             ..self.clone()
@@ -138,7 +138,7 @@ impl DataDirectory {
         }
         Self {
             is_shared: true,
-            ..self.folder(&format!("member-{}", id.0))
+            ..self.directory(&format!("member-{}", id.0))
         }
     }
 
@@ -152,7 +152,7 @@ impl DataDirectory {
     }
 
     pub fn life(&self) -> Life {
-        if self.files.is_there(&self.path.join(MARK)) {
+        if self.files.exists(&self.path.join(MARK)) {
             Life::Known
         } else {
             Life::New
@@ -212,16 +212,16 @@ impl DataDirectory {
             .map_err(|source| Error::file("write", &path, source))
     }
 
-    /// Reads an encrypted text file that every cluster has. In a new directory, `make` generates
+    /// Reads an encrypted text file that every cluster has. In a new directory, `generate` creates
     /// the file. In any other, a missing file is an error.
-    pub fn kept_from_birth<E: From<Error>>(
+    pub fn read_or_initialize<E: From<Error>>(
         &self,
         file: &str,
-        make: impl FnOnce() -> Result<String, E>,
+        generate: impl FnOnce() -> Result<String, E>,
     ) -> Result<String, E> {
         let life = self.life();
-        self.kept(file, || match life {
-            Life::New => make(),
+        self.read_or_create(file, || match life {
+            Life::New => generate(),
             Life::Known => {
                 let message = format!(
                     "{} is missing: put it back from its copy",
@@ -232,11 +232,11 @@ impl DataDirectory {
         })
     }
 
-    /// Reads an encrypted text file, generating it with `make` if it does not exist.
-    pub fn kept<E: From<Error>>(
+    /// Reads an encrypted text file, creating it with `generate` if it does not exist.
+    pub fn read_or_create<E: From<Error>>(
         &self,
         file: &str,
-        make: impl FnOnce() -> Result<String, E>,
+        generate: impl FnOnce() -> Result<String, E>,
     ) -> Result<String, E> {
         if let Some(bytes) = self
             .read(file)
@@ -249,9 +249,9 @@ impl DataDirectory {
                 )
             };
             return String::from_utf8(bytes)
-                .map_err(|why| damaged(why).advise(Remedy::PutBack).into());
+                .map_err(|cause| damaged(cause).advise(Remedy::PutBack).into());
         }
-        let new = make()?;
+        let new = generate()?;
         self.write(file, new.as_bytes())
             .map_err(|source| Error::file("write", &self.path.join(file), source))?;
         Ok(new)
@@ -267,8 +267,8 @@ fn key_file(files: &dyn Files, directory: &Path) -> Result<Option<PathBuf>, Erro
 }
 
 /// Returns whether a directory contains a member's log.
-pub fn has_log(folder: &Path) -> bool {
-    machine().is_there(&folder.join(LOG))
+pub fn has_log(directory: &Path) -> bool {
+    machine().exists(&directory.join(LOG))
 }
 
 /// Generates a unique name for a key file.
@@ -285,17 +285,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_again_with_the_keys_and_not_without() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("data");
-        let keys = folder.path().join("keys");
+    fn files_are_readable_only_with_the_keys() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let data = temp_dir.path().join("data");
+        let keys = temp_dir.path().join("keys");
         let directory = DataDirectory::open(&data, Some(&keys)).unwrap();
         directory.write(MARK, b"secret").unwrap();
         let bytes = fs::read(data.join(MARK)).unwrap();
         assert!(!bytes.windows(6).any(|window| window == b"secret"));
         let again = DataDirectory::open(&data, None).unwrap();
         assert_eq!(again.read(MARK).unwrap().unwrap(), b"secret");
-        fs::rename(&keys, folder.path().join("elsewhere")).unwrap();
+        fs::rename(&keys, temp_dir.path().join("elsewhere")).unwrap();
         let error = DataDirectory::open(&data, Some(&keys)).unwrap_err();
         assert!(
             error
@@ -306,23 +306,23 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_another_place_is_not_taken_for_this_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let directory = DataDirectory::open(folder.path(), None).unwrap();
+    fn a_renamed_file_does_not_decrypt() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = DataDirectory::open(temp_dir.path(), None).unwrap();
         directory.write("a", b"text").unwrap();
-        fs::rename(folder.path().join("a"), folder.path().join("b")).unwrap();
+        fs::rename(temp_dir.path().join("a"), temp_dir.path().join("b")).unwrap();
         let error = directory.read("b").unwrap_err();
         assert_eq!(
             error.to_string(),
-            format!("cannot open {}", folder.path().join("b").display())
+            format!("cannot open {}", temp_dir.path().join("b").display())
         );
     }
 
     #[test]
     fn deleting_the_data_deletes_its_keys_and_nothing_else() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("data");
-        let keys = folder.path().join("keys");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let data = temp_dir.path().join("data");
+        let keys = temp_dir.path().join("keys");
         let directory = DataDirectory::open(&data, Some(&keys)).unwrap();
         let error = delete_data(&data).unwrap_err();
         assert!(

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use crate::files::{Access, File, Files, Machine, create, folder_of, make_folders};
+use crate::files::{Access, File, Files, Machine, create, create_directories, directory_of};
 
 /// Replaces a file, or creates it along with its parent directories. Only the current user may read
 /// the file. It is durable when the call returns.
@@ -21,7 +21,7 @@ pub fn write_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Like [`write_file`], but on the given file system.
 pub(crate) fn replace(files: &dyn Files, path: &Path, bytes: &[u8]) -> io::Result<()> {
-    make_folders(files, folder_of(path))?;
+    create_directories(files, directory_of(path))?;
     replace_with(files, path, |file| file.write_all(bytes))
 }
 
@@ -55,7 +55,7 @@ impl NewFile {
     ///
     /// Fails if the directory cannot be written.
     pub fn begin(path: &Path) -> io::Result<Self> {
-        make_folders(&Machine, folder_of(path))?;
+        create_directories(&Machine, directory_of(path))?;
         let name = Unfinished::of(&Machine, path);
         Ok(Self {
             file: create(&name.temporary)?,
@@ -85,7 +85,7 @@ impl NewFile {
 ///
 /// Fails if the disk is faulty or full, or if `to` is a non-empty directory.
 pub fn move_into_place(from: &Path, to: &Path) -> io::Result<()> {
-    make_folders(&Machine, folder_of(to))?;
+    create_directories(&Machine, directory_of(to))?;
     if from.is_dir() {
         coracle_os::disk::sync_tree(from)?;
         return rename(&Machine, from, to);
@@ -113,7 +113,7 @@ pub fn remove_durably(path: &Path) -> io::Result<()> {
         other => other,
     };
     ignore_missing(fs::remove_file(path))?;
-    ignore_missing(Machine.sync_folder(folder_of(path)))
+    ignore_missing(Machine.sync_directory(directory_of(path)))
 }
 
 /// The temporary name of the file that will replace `path`. It is always the same, so leftovers of
@@ -171,7 +171,7 @@ fn sync_and_rename(
 
 fn rename(files: &dyn Files, from: &Path, to: &Path) -> io::Result<()> {
     files.rename(from, to)?;
-    files.sync_folder(folder_of(to))
+    files.sync_directory(directory_of(to))
 }
 
 #[cfg(test)]
@@ -182,8 +182,8 @@ mod tests {
 
     #[test]
     fn a_new_file_that_is_dropped_leaves_the_old_one_and_nothing_else() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("sub/file");
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("sub/file");
         write_file(&path, b"old").unwrap();
         for finishes in [false, true] {
             let mut new = NewFile::begin(&path).unwrap();
@@ -197,7 +197,10 @@ mod tests {
                 fs::read(&path).unwrap(),
                 if finishes { b"new" } else { b"old" }
             );
-            assert_eq!(fs::read_dir(folder.path().join("sub")).unwrap().count(), 1);
+            assert_eq!(
+                fs::read_dir(directory.path().join("sub")).unwrap().count(),
+                1
+            );
         }
     }
 }

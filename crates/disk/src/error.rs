@@ -95,7 +95,7 @@ const EIO: i32 = 5;
 impl fmt::Display for Advised {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let advice = match self.0.kind() {
-            _ if crate::files::is_full(&self.0) => "make room on that disk, then start again",
+            _ if crate::files::is_full(&self.0) => "free up space on that disk, then start again",
             io::ErrorKind::ReadOnlyFilesystem => {
                 "the system's log (dmesg) says why; make that disk writable, then start again"
             }

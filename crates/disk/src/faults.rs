@@ -6,18 +6,18 @@
 
 mod bytes;
 mod directory;
-mod forgetful;
+mod faulty_disk;
 mod member;
 mod names;
 mod power;
 
-pub(crate) use forgetful::{Fault, Forgetful};
+pub(crate) use faulty_disk::{Fault, FaultyDisk};
 pub(crate) use member::{HOME, ID, KEYS};
 
 /// Returns the seeds to try. `CORACLE_DISK_SEEDS` overrides the default count.
 fn seeds(default: u64) -> std::ops::Range<u64> {
-    let asked = std::env::var("CORACLE_DISK_SEEDS").ok();
-    0..asked.map_or(default, |seeds| {
+    let requested = std::env::var("CORACLE_DISK_SEEDS").ok();
+    0..requested.map_or(default, |seeds| {
         seeds.parse().expect("CORACLE_DISK_SEEDS is a number")
     })
 }

@@ -1,6 +1,6 @@
 //! This crate's file system abstraction. Tests implement it with a disk that loses data.
 //!
-//! A directory entry is durable after [`Files::sync_folder`], and a file's contents are durable
+//! A directory entry is durable after [`Files::sync_directory`], and a file's contents are durable
 //! after [`File::sync`]. POSIX guarantees nothing more.
 
 use std::fmt::Debug;
@@ -32,17 +32,17 @@ pub(crate) trait Files: Debug + Send + Sync {
     /// Locks a file, creating it if necessary. Returns `None` if another process holds the lock.
     fn lock(&self, path: &Path) -> io::Result<Option<Lock>>;
     /// Returns whether a file or directory exists.
-    fn is_there(&self, path: &Path) -> bool;
+    fn exists(&self, path: &Path) -> bool;
     /// Lists the names in a directory.
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>>;
+    fn list(&self, directory: &Path) -> io::Result<Vec<String>>;
     /// Creates a directory that only the current user may access.
-    fn make_folder(&self, path: &Path) -> io::Result<()>;
+    fn create_directory(&self, path: &Path) -> io::Result<()>;
     /// Renames a file or directory, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     /// Removes a file, or a directory with all its contents.
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Makes a directory's entries durable.
-    fn sync_folder(&self, folder: &Path) -> io::Result<()>;
+    fn sync_directory(&self, directory: &Path) -> io::Result<()>;
 }
 
 /// An open file.
@@ -89,17 +89,17 @@ impl Files for Machine {
         }
     }
 
-    fn is_there(&self, path: &Path) -> bool {
+    fn exists(&self, path: &Path) -> bool {
         path.exists()
     }
 
-    fn list(&self, folder: &Path) -> io::Result<Vec<String>> {
+    fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
         // Skip names that are not UTF-8. Coracle never creates such files.
-        let names = fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name().into_string().ok()));
+        let names = fs::read_dir(directory)?.map(|entry| Ok(entry?.file_name().into_string().ok()));
         names.filter_map(io::Result::transpose).collect()
     }
 
-    fn make_folder(&self, path: &Path) -> io::Result<()> {
+    fn create_directory(&self, path: &Path) -> io::Result<()> {
         private::create_dir(path)
     }
 
@@ -115,8 +115,8 @@ impl Files for Machine {
         }
     }
 
-    fn sync_folder(&self, folder: &Path) -> io::Result<()> {
-        disk::sync_folder(folder)
+    fn sync_directory(&self, directory: &Path) -> io::Result<()> {
+        disk::sync_directory(directory)
     }
 }
 
@@ -180,23 +180,23 @@ pub(crate) fn read(files: &dyn Files, path: &Path) -> io::Result<Option<Vec<u8>>
 }
 
 /// Durably creates a directory and any missing parents.
-pub(crate) fn make_folders(files: &dyn Files, path: &Path) -> io::Result<()> {
-    if path.as_os_str().is_empty() || files.is_there(path) {
+pub(crate) fn create_directories(files: &dyn Files, path: &Path) -> io::Result<()> {
+    if path.as_os_str().is_empty() || files.exists(path) {
         return Ok(());
     }
-    let above = folder_of(path);
-    make_folders(files, above)?;
-    match files.make_folder(path) {
+    let above = directory_of(path);
+    create_directories(files, above)?;
+    match files.create_directory(path) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
-        made => made?,
+        result => result?,
     }
-    files.sync_folder(above)
+    files.sync_directory(above)
 }
 
 /// Returns the parent directory, which is `.` for a bare file name.
-pub(crate) fn folder_of(path: &Path) -> &Path {
+pub(crate) fn directory_of(path: &Path) -> &Path {
     match path.parent() {
-        Some(folder) if !folder.as_os_str().is_empty() => folder,
+        Some(directory) if !directory.as_os_str().is_empty() => directory,
         _ => Path::new("."),
     }
 }

@@ -6,12 +6,12 @@
 
 mod backup;
 mod data_directory;
+pub mod directories;
 mod durable;
 mod error;
 #[cfg(test)]
 mod faults;
 mod files;
-pub mod folders;
 mod memory_disk;
 mod seal;
 mod wal;
@@ -21,7 +21,7 @@ pub use backup::{
     write_backup,
 };
 pub use data_directory::{
-    DataDirectory, Life, MARK, check_vacant, create_whole, delete_data, has_log, lock_members,
+    DataDirectory, Life, MARK, check_vacant, create_atomically, delete_data, has_log, lock_members,
     rotate_keys,
 };
 pub use durable::{NewFile, move_into_place, remove_durably, write_file};
@@ -29,6 +29,6 @@ pub use error::{Error, ErrorKind, Remedy};
 pub use memory_disk::MemoryDisk;
 pub use seal::Sealer;
 pub use wal::{
-    Event, Found, LogFile, LogLock, Opened, Saving, Snapshots, Timed, Wal, begin_anew, lock, open,
-    prepare,
+    Event, Found, LogFile, LogLock, Opened, Saving, Snapshots, Timed, Wal, lock, open, prepare,
+    reset_to_snapshot,
 };

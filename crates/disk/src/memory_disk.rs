@@ -2,21 +2,21 @@
 //! member, but not of the process.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use coracle_raft::WalBatch;
+use parking_lot::Mutex;
 
 use crate::Found;
 
 /// A stand-in for a disk.
 #[derive(Debug, Default)]
 pub struct MemoryDisk {
-    kept: Mutex<Kept>,
+    stored: Mutex<Stored>,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Stored {
     written: bool,
     log: coracle_raft::Restored,
     /// Snapshots by last included index: the one that the log references, and any newer ones.
@@ -26,40 +26,37 @@ struct Kept {
 impl MemoryDisk {
     /// Writes a batch, which counts as durable immediately.
     pub fn write(&self, batch: WalBatch) {
-        let mut kept = self.lock();
-        kept.written = true;
-        kept.log.write(batch);
-        let named = kept.log.snapshot.mark.index;
-        kept.snapshots.retain(|index, _| *index >= named);
+        let mut stored = self.stored.lock();
+        stored.written = true;
+        stored.log.write(batch);
+        let named = stored.log.snapshot.mark.index;
+        stored.snapshots.retain(|index, _| *index >= named);
     }
 
     /// Stores a snapshot. It takes effect once the log references it.
     pub fn save(&self, index: u64, state: Bytes) {
-        self.lock().snapshots.insert(index, state);
+        self.stored.lock().snapshots.insert(index, state);
     }
 
     /// Returns the snapshot at `index`, unless a newer one has replaced it.
     pub fn snapshot(&self, index: u64) -> Option<Bytes> {
-        self.lock().snapshots.get(&index).cloned()
+        self.stored.lock().snapshots.get(&index).cloned()
     }
 
     /// Returns the state to restart from, or `None` if nothing was ever written.
     pub fn found(&self) -> Option<Found> {
-        let kept = self.lock();
-        if !kept.written {
+        let stored = self.stored.lock();
+        if !stored.written {
             return None;
         }
-        let state = kept.snapshots.get(&kept.log.snapshot.mark.index).cloned();
+        let state = stored
+            .snapshots
+            .get(&stored.log.snapshot.mark.index)
+            .cloned();
         Some(Found {
             state,
-            raft: kept.log.clone(),
+            raft: stored.log.clone(),
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.kept
-            .lock()
-            .expect("nothing panics while it holds the lock")
     }
 }
 
@@ -70,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_snapshot_that_the_log_names_stays_until_it_names_another() {
+    fn a_snapshot_stays_while_the_log_references_it() {
         let disk = MemoryDisk::default();
         let name = |index| {
             let pointer = SnapshotPointer {

@@ -246,7 +246,7 @@ pub(crate) fn random(bytes: &mut [u8]) -> Result<(), Error> {
     let none = |_| {
         Error::new(
             ErrorKind::Randomness,
-            "the operating system gives no randomness",
+            "the operating system provides no random numbers",
         )
     };
     SystemRandom::new().fill(bytes).map_err(none)
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_anywhere_and_a_missing_end_are_noticed() {
+    fn bit_flips_and_truncation_are_detected() {
         let (_directory, sealer) = sealer();
         let sealed = sealer.seal("snapshot", b"state");
         for index in 0..sealed.len() {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_or_foreign_key_file_is_said_in_a_line() {
+    fn a_missing_or_foreign_key_file_is_reported_in_one_line() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("data.key");
         let missing = Sealer::open_file(&Machine, &path, false).unwrap_err();

@@ -20,7 +20,7 @@ use coracle_raft::{
 
 use crate::data_directory::{DataDirectory, Life, MARK};
 use crate::error::Advised;
-use crate::files::{Files, UNFINISHED, folder_of, make_folders};
+use crate::files::{Files, UNFINISHED, create_directories, directory_of};
 use crate::{Error, ErrorKind, Remedy};
 
 mod file;
@@ -33,9 +33,9 @@ pub use file::{LogFile, LogLock};
 pub(crate) const SNAPSHOTS: &str = "snapshots";
 /// The maximum number of batches in one commit.
 const BATCHES_PER_COMMIT: usize = 256;
-/// A commit that takes this long is logged, at most once per `LINE_EVERY`.
+/// A commit that takes this long is logged, at most once per `SLOW_LOG_INTERVAL`.
 const SLOW_COMMIT: Duration = Duration::from_millis(100);
-const LINE_EVERY: Duration = Duration::from_secs(1);
+const SLOW_LOG_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the log checks for free space while the disk is full.
 const SPACE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -147,7 +147,7 @@ pub struct Opened {
 }
 
 impl Wal {
-    /// Starts the threads, which report durability to the driver. `told` and `timed` run on those
+    /// Starts the threads, which report durability to the driver. `on_event` and `timed` run on those
     /// threads, so a slow callback stalls them.
     ///
     /// # Errors
@@ -156,21 +156,21 @@ impl Wal {
     pub fn start(
         directory: DataDirectory,
         mut log: LogFile,
-        told: impl Fn(Event) + Clone + Send + 'static,
+        on_event: impl Fn(Event) + Clone + Send + 'static,
         timed: impl Fn(Timed) + Clone + Send + 'static,
     ) -> Result<Self, Error> {
         let (batches, to_write) = channel();
         let (snapshots, to_save) = channel();
         let writer = directory.clone();
         let saver = directory.clone();
-        let saved = told.clone();
-        let ended = told.clone();
-        let also_ended = told.clone();
+        let saved = on_event.clone();
+        let on_writer_exit = on_event.clone();
+        let on_saver_exit = on_event.clone();
         let also_timed = timed.clone();
-        let writer = thread("coracle-wal", ended, move || {
-            run(&writer, &mut log, &to_write, &timed, &told);
+        let writer = thread("coracle-wal", on_writer_exit, move || {
+            run(&writer, &mut log, &to_write, &timed, &on_event);
         })?;
-        let saver = thread("coracle-snapshots", also_ended, move || {
+        let saver = thread("coracle-snapshots", on_saver_exit, move || {
             save(&saver, &to_save, &also_timed, &saved);
         })?;
         Ok(Self {
@@ -214,13 +214,13 @@ impl Wal {
 /// would wait forever for a dead thread while looking healthy.
 fn thread(
     name: &'static str,
-    told: impl Fn(Event) + Send + 'static,
+    on_event: impl Fn(Event) + Send + 'static,
     work: impl FnOnce() + Send + 'static,
 ) -> Result<JoinHandle<()>, Error> {
     let watched = move || {
         if catch_unwind(AssertUnwindSafe(work)).is_err() {
-            told(Event::Failed(format!(
-                "a defect ended the thread {name}: its first lines in the log say where"
+            on_event(Event::Failed(format!(
+                "the thread {name} panicked; the log has the location"
             )));
         }
     };
@@ -242,7 +242,7 @@ fn thread(
 pub fn lock(directory: &DataDirectory) -> Result<LogFile, Error> {
     let files = directory.files();
     let path = directory.log_path();
-    make_folders(&**files, folder_of(&path))
+    create_directories(&**files, directory_of(&path))
         .map_err(|source| Error::file("open", &path, source))?;
     Ok(LogFile::new(files, &path, lock_at(&**files, &path)?))
 }
@@ -251,7 +251,10 @@ pub fn lock(directory: &DataDirectory) -> Result<LogFile, Error> {
 pub(crate) fn lock_at(files: &dyn Files, path: &Path) -> Result<LogLock, Error> {
     let locked = LogLock::take(files, path).map_err(|source| Error::file("open", path, source))?;
     locked.ok_or_else(|| {
-        let message = format!("{} is in use by another process", folder_of(path).display());
+        let message = format!(
+            "{} is in use by another process",
+            directory_of(path).display()
+        );
         Error::new(ErrorKind::Unusable, message)
     })
 }
@@ -289,7 +292,7 @@ pub(crate) fn reseal(directory: &DataDirectory, log: &mut LogFile) -> Result<(),
         return Ok(());
     };
     log.reseal(directory.sealer(), contents).map_err(|source| {
-        let message = format!("cannot seal {} anew", directory.log_path().display());
+        let message = format!("cannot re-encrypt {}", directory.log_path().display());
         Error::new(ErrorKind::Unusable, message).because(source)
     })
 }
@@ -303,7 +306,7 @@ pub(crate) fn reseal(directory: &DataDirectory, log: &mut LogFile) -> Result<(),
 /// written.
 pub fn prepare(directory: &DataDirectory, member: MemberId, life: Life) -> Result<(), Error> {
     let path = directory.log_path();
-    if life == Life::Known && !directory.files().is_there(&path) {
+    if life == Life::Known && !directory.files().exists(&path) {
         let message = format!("{} is missing", path.display());
         return Err(Error::new(ErrorKind::Corrupt, message).advise(directory.remedy_for_log()));
     }
@@ -345,7 +348,7 @@ pub fn prepare(directory: &DataDirectory, member: MemberId, life: Life) -> Resul
 /// # Errors
 ///
 /// Fails if the snapshot or the log cannot be written.
-pub fn begin_anew(
+pub fn reset_to_snapshot(
     directory: &DataDirectory,
     log: &mut LogFile,
     pointer: SnapshotPointer,
@@ -394,15 +397,15 @@ pub fn open(directory: &DataDirectory, member: Option<MemberId>) -> Result<Opene
             found: None,
         });
     };
-    if let (Some(asked), Some(found)) = (member, head.member)
-        && asked != found
+    if let (Some(expected), Some(found)) = (member, head.member)
+        && expected != found
     {
         let message = format!(
             "is the log of member {}, not of member {}: directories were mixed up",
-            found.0, asked.0
+            found.0, expected.0
         );
         return Err(
-            corrupt(message).because(io::Error::other("move each folder back to its member"))
+            corrupt(message).because(io::Error::other("move each directory back to its member"))
         );
     }
     let member = head.member;
@@ -414,9 +417,9 @@ pub fn open(directory: &DataDirectory, member: Option<MemberId>) -> Result<Opene
             found: None,
         });
     }
-    raft.check().map_err(|why| {
+    raft.check().map_err(|cause| {
         corrupt("is damaged".into())
-            .because(why)
+            .because(cause)
             .advise(directory.remedy_for_log())
     })?;
     let state = match raft.snapshot.mark.index {
@@ -444,21 +447,21 @@ pub(crate) fn run(
     log: &mut LogFile,
     queue: &Receiver<(PersistId, WalBatch)>,
     timed: &impl Fn(Timed),
-    told: &impl Fn(Event),
+    on_event: &impl Fn(Event),
 ) {
     let mut writer = Writer {
         directory,
         log,
         timed,
-        told,
+        on_event,
         reserve: 100,
-        next_line: Instant::now(),
+        next_warning: Instant::now(),
     };
     if let Err(error) = writer.write_all(queue) {
         // After a failed write no later batch may be reported as durable, so the thread exits.
-        let why = Advised(error);
-        told(Event::Failed(format!(
-            "{} cannot be written: {why}",
+        let cause = Advised(error);
+        on_event(Event::Failed(format!(
+            "{} cannot be written: {cause}",
             directory.log_path().display()
         )));
     }
@@ -469,10 +472,10 @@ struct Writer<'a> {
     directory: &'a DataDirectory,
     log: &'a mut LogFile,
     timed: &'a dyn Fn(Timed),
-    told: &'a dyn Fn(Event),
+    on_event: &'a dyn Fn(Event),
     /// The percentage last reported with [`Event::Reserve`].
     reserve: u8,
-    next_line: Instant,
+    next_warning: Instant,
 }
 
 impl Writer<'_> {
@@ -533,9 +536,9 @@ impl Writer<'_> {
         // batch.
         let reserve = self.log.replenish()?;
         self.report(reserve);
-        (self.told)(Event::Persisted(last));
-        if took >= SLOW_COMMIT && began + took >= self.next_line {
-            self.next_line = began + took + LINE_EVERY;
+        (self.on_event)(Event::Persisted(last));
+        if took >= SLOW_COMMIT && began + took >= self.next_warning {
+            self.next_warning = began + took + SLOW_LOG_INTERVAL;
             let bytes: usize = batches.iter().map(WalBatch::size).sum();
             let compacts = batches
                 .iter()
@@ -559,7 +562,7 @@ impl Writer<'_> {
         let path = self.directory.path().display();
         match (before, reserve) {
             (_, 0) => {
-                tracing::error!(%path, "the disk is full and the log's reserve is used up; make room on that disk");
+                tracing::error!(%path, "the disk is full and the log's reserve is used up; free up space on that disk");
             }
             (100, _) => {
                 tracing::warn!(%path, "the disk is full, so the member refuses most writes; deletions work");
@@ -569,7 +572,7 @@ impl Writer<'_> {
             }
             _ => {}
         }
-        (self.told)(Event::Reserve(reserve));
+        (self.on_event)(Event::Reserve(reserve));
     }
 }
 
@@ -577,13 +580,13 @@ pub(crate) fn save(
     directory: &DataDirectory,
     queue: &Receiver<Saving>,
     timed: &impl Fn(Timed),
-    told: &impl Fn(Event),
+    on_event: &impl Fn(Event),
 ) {
     while let Ok(Saving { index, term, state }) = queue.recv() {
         let began = Instant::now();
         let written = directory.write(&snapshot_file(index), &state());
         timed(Timed::Snapshot(began.elapsed()));
-        told(match written {
+        on_event(match written {
             Ok(()) => Event::SnapshotSaved { index, term },
             Err(error) => {
                 tracing::error!(%error, "a snapshot cannot be saved; the log grows until the next try");
@@ -607,17 +610,17 @@ fn snapshot_name(index: u64) -> String {
 /// Removes the snapshots, finished or not, whose names match. The durable log must no longer
 /// reference them, because a member whose snapshot is missing cannot start.
 fn remove_snapshots(directory: &DataDirectory, is_left_behind: impl Fn(&str) -> bool) {
-    let folder = directory.path().join(SNAPSHOTS);
-    let names = match directory.files().list(&folder) {
+    let snapshots_dir = directory.path().join(SNAPSHOTS);
+    let names = match directory.files().list(&snapshots_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return,
         listed => listed,
     };
     let removed = names.and_then(|names| {
-        let mut left_behind = names.iter().filter(|name| is_left_behind(name));
-        left_behind.try_for_each(|name| directory.files().remove(&folder.join(name)))
+        let mut obsolete = names.iter().filter(|name| is_left_behind(name));
+        obsolete.try_for_each(|name| directory.files().remove(&snapshots_dir.join(name)))
     });
     if let Err(error) = removed {
-        tracing::warn!(%error, "an old snapshot cannot be removed, and takes room until the next try");
+        tracing::warn!(%error, "an old snapshot cannot be removed, and uses space until the next attempt");
     }
 }
 

@@ -27,7 +27,7 @@ const DNS_PREFIX_MAX: u8 = 27;
 
 /// The actions that create the missing objects, in dependency order.
 pub(crate) fn missing(view: &View, options: &ServerOptions) -> Vec<Action> {
-    let mut objects = wanted(options);
+    let mut objects = desired(options);
     if options.components.controllers {
         objects.extend([dns(view, options)].into_iter().chain(local_class(view)));
     } else {
@@ -39,10 +39,10 @@ pub(crate) fn missing(view: &View, options: &ServerOptions) -> Vec<Action> {
         .into_iter()
         .filter(|(key, _)| view.object(key).is_none());
     let creations = missing.map(|(key, object)| Action::Create { key, object });
-    creations.chain(roles::wanted(view)).collect()
+    creations.chain(roles::desired(view)).collect()
 }
 
-fn wanted(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
+fn desired(options: &ServerOptions) -> Vec<(ObjectKey, Value)> {
     let mut objects = Vec::new();
     let mut add = |resource: GroupResource, namespace: &str, object: Value| {
         let name = object["metadata"]["name"].as_str().unwrap_or_default();
@@ -269,13 +269,13 @@ mod tests {
             advertise: advertise.into(),
             ..ServerOptions::default()
         };
-        let objects = wanted(&options).into_iter();
+        let objects = desired(&options).into_iter();
         let found = objects.filter(|(key, _)| [ENDPOINTS, ENDPOINT_SLICES].contains(&key.resource));
         found.map(|(_, object)| object).collect()
     }
 
     #[test]
-    fn the_endpoint_of_the_api_is_its_services_own_address_whatever_the_members_have() {
+    fn the_api_endpoint_is_the_service_address_regardless_of_member_addresses() {
         let [endpoints, slice] = endpoints_of("127.0.0.1:16443").try_into().unwrap();
         assert_eq!(
             endpoints["subsets"][0]["addresses"],

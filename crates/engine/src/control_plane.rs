@@ -109,7 +109,7 @@ pub struct ControlPlane {
     autopilot: Autopilot,
     quorum: QuorumMonitor,
     /// When the autopilot runs next.
-    next_look: Instant,
+    next_autopilot_check: Instant,
     /// The revision of the member list that the Raft group matched at the last check, if the group
     /// has no learners.
     fulfilled: Option<Revision>,
@@ -118,13 +118,13 @@ pub struct ControlPlane {
     /// Whether the view has every write acknowledged before this start, and whether a read to
     /// confirm that is in flight.
     current: bool,
-    asking: bool,
+    is_read_pending: bool,
     /// When this member last heard from a peer, or last asked whether it is still in the group.
-    heard: Instant,
+    last_contact: Instant,
     /// Whether this member was in the group at the last check.
-    belonged: bool,
+    was_in_group: bool,
     /// A snapshot received from a peer, held only during the step that installs it.
-    coming: Option<Box<Store>>,
+    incoming_snapshot: Option<Box<Store>>,
     last_time: Timestamp,
     /// The index and term of the last applied entry.
     applied: (u64, u64),
@@ -157,8 +157,8 @@ impl ControlPlane {
         let log_bytes = behind.map(|entry| entry.data.len()).sum();
         let known = log
             .as_ref()
-            .map(|log| log.snapshot.membership.suffrage(options.raft.id));
-        let belonged = known.is_some_and(|suffrage| suffrage != raft::Suffrage::Outside);
+            .map(|log| log.snapshot.membership.kind_of(options.raft.id));
+        let was_in_group = known.is_some_and(|kind| kind != raft::MemberKind::Outside);
         let store = store.unwrap_or_else(|| Store::new(options.store.clone()));
         let view = store.view();
         let last_time = view.time();
@@ -173,21 +173,21 @@ impl ControlPlane {
             leading: None,
             next_action: 0,
             pending: Queue::default(),
-            reserve: Reserve::WHOLE,
+            reserve: Reserve::INTACT,
             batches: BTreeMap::new(),
             next_batch: 0,
             forwards,
             accepted: Accepted::default(),
             autopilot: Autopilot::default(),
             quorum: QuorumMonitor::default(),
-            next_look: Instant::ZERO,
+            next_autopilot_check: Instant::ZERO,
             fulfilled: None,
             stepped: now.mono,
             current: false,
-            asking: false,
-            heard: now.mono,
-            belonged,
-            coming: None,
+            is_read_pending: false,
+            last_contact: now.mono,
+            was_in_group,
+            incoming_snapshot: None,
             last_time,
             applied: saved,
             saved: saved.0,
@@ -285,7 +285,9 @@ impl ControlPlane {
     /// Returns when the next step is due if no other input arrives.
     pub fn next_wakeup(&self) -> Option<Instant> {
         let leader = self.leader.as_ref().and_then(Leader::next_wakeup);
-        let look = self.has_to_look().then_some(self.next_look);
+        let autopilot = self
+            .needs_autopilot_check()
+            .then_some(self.next_autopilot_check);
         // A hanging disk must fail the waiting transactions, even when Raft needs no timer.
         let hangs = if self.pending.is_empty() {
             None
@@ -302,7 +304,7 @@ impl ControlPlane {
         [
             self.raft.next_wakeup(),
             leader,
-            look,
+            autopilot,
             self.removal.next_wakeup(),
             hangs,
             checks,
@@ -317,7 +319,7 @@ impl ControlPlane {
     fn next_check(&self) -> Option<Instant> {
         let is_waiting = !self.pending.is_empty() || !self.forwards.is_empty();
         let waiting = is_waiting.then(|| self.stepped + self.options.raft.heartbeat);
-        [waiting, self.next_look_at_levels()]
+        [waiting, self.next_level_check()]
             .into_iter()
             .flatten()
             .min()
@@ -325,7 +327,7 @@ impl ControlPlane {
 
     /// Whether the autopilot may have work. In a quiescent group without learners, that requires a
     /// change to the member list.
-    fn has_to_look(&self) -> bool {
+    fn needs_autopilot_check(&self) -> bool {
         let rests =
             || self.raft.is_quiescent() && self.fulfilled == Some(self.view.last_change(&MEMBERS));
         self.leader.is_some() && self.has_list() && !rests()
@@ -342,15 +344,15 @@ impl ControlPlane {
         if self.raft.next_wakeup().is_some_and(|due| due <= now.mono) {
             self.step_raft(now, raft::Input::Tick, &mut out);
         }
-        if !self.current && !std::mem::replace(&mut self.asking, true) {
+        if !self.current && !std::mem::replace(&mut self.is_read_pending, true) {
             self.step_raft(now, raft::Input::ReadIndex(OWN_READ), &mut out);
         }
-        self.look_at_rows(now, &mut out);
+        self.check_rows(now, &mut out);
         self.propose(now, &mut out);
         self.lead(now, is_tick, &mut out);
-        self.look(now, &mut out);
-        self.ask_around(now, &mut out);
-        self.look_at_levels(now, &mut out);
+        self.run_autopilot(now, &mut out);
+        self.probe_peers(now, &mut out);
+        self.check_levels(now, &mut out);
         self.snapshot(now, &mut out);
         let links = self.quorum.step(
             now.mono,
@@ -367,7 +369,7 @@ impl ControlPlane {
     pub(crate) fn take(&mut self, now: Now, input: Input, out: &mut Vec<Output>) {
         match input {
             Input::Tick => self.step_raft(now, raft::Input::Tick, out),
-            Input::Peer(from, message) => self.hear(now, from, message, out),
+            Input::Peer(from, message) => self.receive(now, from, message, out),
             Input::Unreachable(member) => {
                 self.step_raft(now, raft::Input::Unreachable(member), out);
             }
@@ -378,11 +380,11 @@ impl ControlPlane {
                 message,
                 store,
             } => {
-                self.coming = Some(store);
+                self.incoming_snapshot = Some(store);
                 self.step_raft(now, raft::Input::Snapshot(from, message), out);
                 // If Raft did not install the snapshot, it was stale or from another term. Discard
                 // it.
-                self.coming = None;
+                self.incoming_snapshot = None;
             }
             Input::SnapshotSent(to, complete) => {
                 self.step_raft(now, raft::Input::SnapshotSent(to, complete), out);
@@ -391,9 +393,9 @@ impl ControlPlane {
             Input::Reserve(percent) => self.note_reserve(now, Reserve(percent), out),
             Input::Submit(id, transaction) => self.submit(now, id, transaction, out),
             Input::Read(id) => self.step_raft(now, raft::Input::ReadIndex(id), out),
-            Input::Answered(id, response) => {
+            Input::Responded(id, response) => {
                 if let Some(leader) = &mut self.leader {
-                    leader.answered(id, &response, now);
+                    leader.responded(id, &response, now);
                 }
             }
             Input::Heartbeat(node) => self.own_heartbeat(now, vec![node], out),
@@ -437,17 +439,17 @@ impl ControlPlane {
     }
 
     /// Handles a message from another member.
-    fn hear(
+    fn receive(
         &mut self,
         now: Now,
         from: raft::MemberId,
         message: PeerMessage,
         out: &mut Vec<Output>,
     ) {
-        self.heard = now.mono;
+        self.last_contact = now.mono;
         // Tell a removed member about its removal, but never in reply to `Removed`, which could
         // loop forever.
-        if self.membership().suffrage(from) == raft::Suffrage::Outside
+        if self.membership().kind_of(from) == raft::MemberKind::Outside
             && MemberRecord::find(&self.view, from)
                 .is_some_and(|record| record.wants == Wants::Removed)
             && message != PeerMessage::Removed
@@ -467,7 +469,7 @@ impl ControlPlane {
                 boot,
                 transactions,
             } => {
-                self.forwarded(now, (from, boot), term, transactions, out);
+                self.forwarded(now, from, boot, term, transactions, out);
             }
             PeerMessage::Forwarded {
                 boot,
@@ -550,7 +552,7 @@ impl ControlPlane {
                 index,
                 proposal,
                 data,
-            } => self.apply(now, (term, index), proposal, &data, out),
+            } => self.apply(now, term, index, proposal, &data, out),
             raft::Output::Membership {
                 term,
                 index,
@@ -559,13 +561,15 @@ impl ControlPlane {
             } => {
                 self.applied = (index, term);
                 self.forwards.applied(index, term, &[]);
-                self.next_look = now.mono;
+                self.next_autopilot_check = now.mono;
                 self.fulfilled = None;
-                self.belongs(membership, out);
+                self.group_changed(membership, out);
             }
             raft::Output::Dropped(id) => self.dropped(id, &ProposalOutcome::NotLeader, out),
             raft::Output::Unknown(id) => self.dropped(id, &ProposalOutcome::Unknown, out),
-            raft::Output::Refused(_, why) => tracing::warn!(%why, "the members are not changed"),
+            raft::Output::Refused(_, cause) => {
+                tracing::warn!(%cause, "the membership change was rejected");
+            }
             raft::Output::Leading(term) => {
                 self.leading = Some(term);
                 self.accepted.begin(term);
@@ -573,7 +577,7 @@ impl ControlPlane {
             raft::Output::Following => self.follow(out),
             raft::Output::Leader(leader) => out.push(Output::Leader(leader)),
             raft::Output::Readable(OWN_READ) => self.current = true,
-            raft::Output::Unreadable(OWN_READ) => self.asking = false,
+            raft::Output::Unreadable(OWN_READ) => self.is_read_pending = false,
             raft::Output::Readable(id) => {
                 // A client's read can overtake a retried startup read. It proves the same thing,
                 // and must not get the empty view.
@@ -581,7 +585,7 @@ impl ControlPlane {
                 out.push(Output::Readable(id));
             }
             raft::Output::Unreadable(id) => out.push(Output::Unreadable(id)),
-            other => unreachable!("consensus wants something new: {other:?}"),
+            other => unreachable!("unexpected Raft output: {other:?}"),
         }
     }
 
@@ -594,7 +598,7 @@ impl ControlPlane {
         if let Some(leader) = self.leader.take() {
             self.next_action = leader.next_action();
         }
-        self.give_back(out);
+        self.return_forwarded(out);
     }
 
     /// Replaces the store with a snapshot from another member.
@@ -605,7 +609,7 @@ impl ControlPlane {
         out: &mut Vec<Output>,
     ) {
         let store = self
-            .coming
+            .incoming_snapshot
             .take()
             .expect("a snapshot is installed in the step that brings its state");
         self.store = *store;
@@ -616,14 +620,14 @@ impl ControlPlane {
         self.log_bytes = 0;
         self.forwards.installed(mark.index);
         out.push(Output::Installed(mark));
-        self.belongs(membership, out);
+        self.group_changed(membership, out);
     }
 
     /// Handles a change of the group, which may exclude this member.
-    fn belongs(&mut self, membership: raft::Membership, out: &mut Vec<Output>) {
-        let belongs = membership.suffrage(self.options.raft.id) != raft::Suffrage::Outside;
+    fn group_changed(&mut self, membership: raft::Membership, out: &mut Vec<Output>) {
+        let belongs = membership.kind_of(self.options.raft.id) != raft::MemberKind::Outside;
         out.push(Output::Membership(membership));
-        if std::mem::replace(&mut self.belonged, belongs) && !belongs {
+        if std::mem::replace(&mut self.was_in_group, belongs) && !belongs {
             out.push(Output::Removed);
         }
     }
@@ -631,7 +635,8 @@ impl ControlPlane {
     fn apply(
         &mut self,
         now: Now,
-        (term, index): (u64, u64),
+        term: u64,
+        index: u64,
         proposal: Option<raft::ProposalId>,
         data: &Bytes,
         out: &mut Vec<Output>,
@@ -673,11 +678,11 @@ impl ControlPlane {
             &self.options.server,
             &mut self.rng,
         ));
-        let member = (self.options.raft.id, Arc::clone(&self.options.server));
         let leader = Leader::new(
             manager,
             &self.view,
-            member,
+            self.options.raft.id,
+            Arc::clone(&self.options.server),
             self.rng.fork(),
             self.next_action,
             now,
@@ -729,13 +734,13 @@ impl ControlPlane {
     /// After a silence, asks the voters whether this member is still in the group. A voter learns
     /// that by standing for election. A learner that was removed while away would never get another
     /// message.
-    fn ask_around(&mut self, now: Now, out: &mut Vec<Output>) {
-        if now.mono.saturating_since(self.heard) < SILENCE_MAX
-            || self.membership().suffrage(self.options.raft.id) != raft::Suffrage::Learner
+    fn probe_peers(&mut self, now: Now, out: &mut Vec<Output>) {
+        if now.mono.saturating_since(self.last_contact) < SILENCE_MAX
+            || self.membership().kind_of(self.options.raft.id) != raft::MemberKind::Learner
         {
             return;
         }
-        self.heard = now.mono;
+        self.last_contact = now.mono;
         for to in self.membership().voters.clone() {
             let message = PeerMessage::Heartbeat { nodes: Vec::new() };
             out.push(Output::Send {
@@ -747,11 +752,11 @@ impl ControlPlane {
     }
 
     /// Makes the Raft group match the member list, one step at a time.
-    fn look(&mut self, now: Now, out: &mut Vec<Output>) {
-        if now.mono < self.next_look || !self.has_to_look() {
+    fn run_autopilot(&mut self, now: Now, out: &mut Vec<Output>) {
+        if now.mono < self.next_autopilot_check || !self.needs_autopilot_check() {
             return;
         }
-        self.next_look = now.mono + autopilot::LOOK_EVERY;
+        self.next_autopilot_check = now.mono + autopilot::CHECK_INTERVAL;
         if let Some(pruning) = MemberRecord::prune(&self.view, self.membership()) {
             self.take(now, Input::Submit(OWN_PROPOSAL, pruning), out);
         }
@@ -764,7 +769,9 @@ impl ControlPlane {
             silent_max,
             ..self.options.autopilot
         };
-        let step = self.autopilot.look(now.mono, &options, &records, &status);
+        let step = self
+            .autopilot
+            .next_step(now.mono, &options, &records, &status);
         let is_fulfilled = step.is_none()
             && status.membership.learners.is_empty()
             && !status.membership.is_joint();

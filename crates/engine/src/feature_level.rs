@@ -21,7 +21,7 @@ use crate::{Input, Output, ProposalId};
 pub const FEATURE_LEVEL: u32 = 1;
 /// How often a member proposes its level until the record has it, and how often the leader checks
 /// the others'.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The id of a member's own proposals, which no client waits for.
 pub(crate) const OWN_PROPOSAL: ProposalId = ProposalId(u64::MAX);
 
@@ -32,15 +32,15 @@ pub(crate) struct Levels {
     level: u32,
     /// The revision of the record at the last check.
     seen: Option<Revision>,
-    next_look: coracle_base::Instant,
+    next_check: coracle_base::Instant,
     /// The inputs of the last check that found the record up to date.
-    agreed: Option<LookInputs>,
+    agreed: Option<LevelCheckInputs>,
     /// The voters at that check.
     agreed_voters: Vec<MemberId>,
 }
 
 /// The revisions of the record and of the member list, and whether this member leads.
-type LookInputs = (Revision, Revision, bool);
+type LevelCheckInputs = (Revision, Revision, bool);
 
 impl ControlPlane {
     /// The level that every member of the cluster understands: members must write nothing newer.
@@ -54,7 +54,7 @@ impl ControlPlane {
 
     /// Checks whether the cluster's level exceeds this binary's, and updates the cluster record if
     /// it is out of date.
-    pub(crate) fn look_at_levels(&mut self, now: Now, out: &mut Vec<Output>) {
+    pub(crate) fn check_levels(&mut self, now: Now, out: &mut Vec<Output>) {
         let changed = self.view().last_change(&CLUSTERS);
         if self.levels.seen != Some(changed) {
             self.levels.seen = Some(changed);
@@ -67,15 +67,15 @@ impl ControlPlane {
             }
         }
         // A stale view does no harm: its proposal fails the precondition.
-        if now.mono < self.levels.next_look || self.next_look_at_levels().is_none() {
+        if now.mono < self.levels.next_check || self.next_level_check().is_none() {
             return;
         }
-        self.levels.next_look = now.mono + LOOK_EVERY;
+        self.levels.next_check = now.mono + CHECK_INTERVAL;
         if let Some(record) = self.wanted_record() {
             let transaction = record.update(self.view());
             self.take(now, Input::Submit(OWN_PROPOSAL, transaction), out);
         } else {
-            self.levels.agreed = Some(self.look_inputs());
+            self.levels.agreed = Some(self.level_check_inputs());
             let voters = self.membership().voters.clone();
             self.levels.agreed_voters = voters;
         }
@@ -83,13 +83,13 @@ impl ControlPlane {
 
     /// Returns when to check the record next, or `None` if nothing has changed since it was last up
     /// to date.
-    pub(crate) fn next_look_at_levels(&self) -> Option<coracle_base::Instant> {
-        let is_agreed = self.levels.agreed == Some(self.look_inputs())
+    pub(crate) fn next_level_check(&self) -> Option<coracle_base::Instant> {
+        let is_agreed = self.levels.agreed == Some(self.level_check_inputs())
             && self.levels.agreed_voters == self.membership().voters;
-        (self.has_list() && !is_agreed).then_some(self.levels.next_look)
+        (self.has_list() && !is_agreed).then_some(self.levels.next_check)
     }
 
-    fn look_inputs(&self) -> LookInputs {
+    fn level_check_inputs(&self) -> LevelCheckInputs {
         (
             self.view().last_change(&CLUSTERS),
             self.view().last_change(&MEMBERS),

@@ -16,7 +16,7 @@ use crate::{ProposalId, ProposalOutcome};
 /// The maximum number of forwarded transactions in flight.
 pub(crate) const WAITING_MAX: usize = 16_384;
 /// How long a member waits for the leader's receipt, which comes within a round trip or never.
-const WORD_WAIT: Duration = Duration::from_secs(10);
+const RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of applied entries whose results are kept for transactions with an unknown log
 /// position. An entry may arrive before the leader's receipt.
 const RECENT_MAX: usize = 1024;
@@ -72,7 +72,7 @@ impl Forwards {
         self.waiting.is_empty()
     }
 
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.waiting.len() < WAITING_MAX
     }
 
@@ -161,9 +161,9 @@ impl Forwards {
             self.recent.clear();
             return;
         }
-        let mut ended = Vec::new();
+        let mut finished = Vec::new();
         for (number, waiting) in &self.waiting {
-            let became = match waiting.place {
+            let resolution = match waiting.place {
                 Some((place, position)) if place == index => {
                     outcome(waiting.term, position, term, outcomes)
                 }
@@ -173,10 +173,10 @@ impl Forwards {
                 None if waiting.term < term => ProposalOutcome::Unknown,
                 _ => continue,
             };
-            ended.push((*number, became));
+            finished.push((*number, resolution));
         }
-        for (number, became) in ended {
-            self.finish(number, became);
+        for (number, resolution) in finished {
+            self.finish(number, resolution);
         }
         if self.waiting.values().any(|waiting| waiting.place.is_none()) {
             self.recent.push_back((index, term, outcomes.to_vec()));
@@ -210,7 +210,7 @@ impl Forwards {
         let old = self
             .waiting
             .iter()
-            .take_while(|(_, waiting)| now.saturating_since(waiting.since) > WORD_WAIT);
+            .take_while(|(_, waiting)| now.saturating_since(waiting.since) > RECEIPT_TIMEOUT);
         let expired: Vec<u64> = old
             .filter(|(_, waiting)| waiting.place.is_none())
             .map(|(number, _)| *number)

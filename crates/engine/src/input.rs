@@ -69,7 +69,7 @@ pub enum Input {
     /// A transaction that a request handler prepared. A follower forwards it to the leader.
     Submit(ProposalId, Transaction),
     /// The response to a request from [`crate::Output::Prepare`].
-    Answered(ActionId, Response),
+    Responded(ActionId, Response),
     /// A node's agent is alive. A follower forwards this to the leader.
     Heartbeat(String),
     /// The monotonic and the wall clock drifted apart by more than [`crate::CLOCK_DRIFT_MAX`] since

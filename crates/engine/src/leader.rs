@@ -52,20 +52,20 @@ const ACTIONS_IN_FLIGHT_MAX: usize = 2048;
 /// How long the leader waits for a response. The driver completes every request sooner: a proposal
 /// takes at most 30 s, and conflicts allow five more proposals and 30 s of overtaken runs. After
 /// this time, the request's task must have died.
-const ANSWER_MAX: Duration = Duration::from_mins(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// The burst size and refill interval for the controllers' Normal Events of one reason. The
 /// recorder itself only limits Events per object. Similarly, client-go drops Events beyond a queue
 /// of 1,000, which drains at 20 requests per second.
-const NOTICES_MAX: u32 = 1000;
-const NOTICE_MILLIS: u64 = 50;
+const NORMAL_EVENTS_MAX: u32 = 1000;
+const NORMAL_EVENT_MILLIS: u64 = 50;
 
-/// The source of a flight's actions.
+/// The source of a batch's actions.
 #[derive(Debug)]
 enum Origin {
     Controller(WorkId),
     Scheduler(Box<Scheduled>),
-    /// Holds the objects to create after this flight. A cluster counts as started once its Services
+    /// Holds the objects to create after this batch. A cluster counts as started once its Services
     /// exist, so the order matters.
     Bootstrap(VecDeque<Action>),
     /// No component waits for the result.
@@ -82,9 +82,9 @@ struct Scheduled {
     events: Vec<(SchedulerEvent, Revision)>,
 }
 
-/// A flight: a group of actions from one origin that is being executed.
+/// A group of actions from one origin that is being executed.
 #[derive(Debug)]
-struct Flight {
+struct ActionBatch {
     origin: Origin,
     user: &'static str,
     execution: Execution,
@@ -97,7 +97,7 @@ struct Flight {
 #[derive(Debug)]
 enum Awaited {
     Action {
-        flight: u64,
+        batch: u64,
         index: usize,
     },
     /// An update to the count of an Event, which may have been deleted.
@@ -112,7 +112,7 @@ pub(crate) struct Leader {
     scheduler: Scheduler,
     recorder: EventRecorder,
     /// The allowance of Normal Events for each reason.
-    notices: BTreeMap<&'static str, TokenBucket<NOTICES_MAX, NOTICE_MILLIS>>,
+    normal_events: BTreeMap<&'static str, TokenBucket<NORMAL_EVENTS_MAX, NORMAL_EVENT_MILLIS>>,
     series: SeriesRecorder,
     /// The reporting instance of the scheduler's Events: the scheduler and its member.
     instance: String,
@@ -121,12 +121,12 @@ pub(crate) struct Leader {
     /// The revision of the view that `registry` comes from.
     registry_at: Revision,
     options: Arc<ServerOptions>,
-    flights: BTreeMap<u64, Flight>,
+    batches: BTreeMap<u64, ActionBatch>,
     /// The requests in flight and their deadlines. IDs increase, so the oldest comes first.
     awaited: BTreeMap<ActionId, (Instant, Awaited)>,
     /// The scheduler's decisions that the API server rejected, until the next step reports them.
     refused: Vec<(Decision, Failure)>,
-    next_flight: u64,
+    next_batch: u64,
     next_action: u64,
     /// There may be more to do than the last step's budget allowed.
     more: bool,
@@ -141,7 +141,8 @@ impl Leader {
     pub(crate) fn new(
         manager: Manager,
         view: &View,
-        (member, options): (MemberId, Arc<ServerOptions>),
+        member: MemberId,
+        options: Arc<ServerOptions>,
         rng: Rng,
         first_action: u64,
         now: Now,
@@ -150,17 +151,17 @@ impl Leader {
             manager,
             scheduler: Scheduler::new(),
             recorder: EventRecorder::default(),
-            notices: BTreeMap::new(),
+            normal_events: BTreeMap::new(),
             series: SeriesRecorder::default(),
             instance: format!("{SCHEDULER}-{}", member.0),
             rng,
             registry: view.registry(),
             registry_at: view.revision(),
             options,
-            flights: BTreeMap::new(),
+            batches: BTreeMap::new(),
             awaited: BTreeMap::new(),
             refused: Vec::new(),
-            next_flight: 0,
+            next_batch: 0,
             next_action: first_action,
             more: true,
             inputs_first: 0,
@@ -204,17 +205,17 @@ impl Leader {
     }
 
     /// Handles the response to a request.
-    pub(crate) fn answered(&mut self, id: ActionId, response: &Response, now: Now) {
+    pub(crate) fn responded(&mut self, id: ActionId, response: &Response, now: Now) {
         match self.awaited.remove(&id).map(|(_, awaited)| awaited) {
-            Some(Awaited::Action { flight, index }) => {
+            Some(Awaited::Action { batch, index }) => {
                 let result = response.failure().map_or(Ok(()), Err);
-                if let Some(flying) = self.flights.get_mut(&flight) {
-                    flying.execution.answered(index, result);
-                    if let Origin::Controller(work) = flying.origin {
-                        self.manager.answered(work, index, response);
+                if let Some(pending) = self.batches.get_mut(&batch) {
+                    pending.execution.record_result(index, result);
+                    if let Origin::Controller(work) = pending.origin {
+                        self.manager.on_response(work, index, response);
                     }
                 }
-                self.advance(flight, now);
+                self.advance(batch, now);
             }
             Some(Awaited::EventCount(name)) if !response.is_success() => {
                 // Forget the Event, so that its next occurrence creates a new one.
@@ -233,13 +234,10 @@ impl Leader {
             .filter(|(_, (until, _))| *until <= now.mono)
         {
             let id = *id;
-            tracing::error!(
-                id = id.0,
-                "a request of the control plane was never answered"
-            );
+            tracing::error!(id = id.0, "a control plane request got no response");
             let status =
                 Status::failure(504, Some(Reason::Timeout), "the request was never answered");
-            self.answered(id, &status.into(), now);
+            self.responded(id, &status.into(), now);
         }
     }
 
@@ -258,7 +256,7 @@ impl Leader {
             let works = self.manager.next(view, now, RECONCILES_PER_STEP);
             self.more |= works.len() == RECONCILES_PER_STEP;
             for work in works {
-                self.launch(
+                self.start_batch(
                     Origin::Controller(work.id),
                     work.controller,
                     work.actions,
@@ -374,7 +372,7 @@ impl Leader {
             attempts,
             events,
         };
-        self.launch(
+        self.start_batch(
             Origin::Scheduler(Box::new(scheduled)),
             SCHEDULER,
             actions,
@@ -391,7 +389,7 @@ impl Leader {
         let patch = decision
             .error_patch(view, &event.message, now)
             .map(|patch| status(decision.pod(), patch));
-        self.launch(Origin::Nobody, SCHEDULER, Vec::from_iter(patch), now);
+        self.start_batch(Origin::Nobody, SCHEDULER, Vec::from_iter(patch), now);
         self.record_series(&event, pod.revision(), now, now);
     }
 
@@ -405,15 +403,15 @@ impl Leader {
             .take_while(|action| action.target().resource == resource)
             .count();
         let actions = missing.drain(..count).collect();
-        self.launch(Origin::Bootstrap(missing), SERVER, actions, now);
+        self.start_batch(Origin::Bootstrap(missing), SERVER, actions, now);
     }
 
-    fn launch(&mut self, origin: Origin, user: &'static str, actions: Vec<Action>, now: Now) {
-        let id = self.next_flight;
-        self.next_flight += 1;
-        self.flights.insert(
+    fn start_batch(&mut self, origin: Origin, user: &'static str, actions: Vec<Action>, now: Now) {
+        let id = self.next_batch;
+        self.next_batch += 1;
+        self.batches.insert(
             id,
-            Flight {
+            ActionBatch {
                 origin,
                 user,
                 execution: Execution::new(actions),
@@ -423,20 +421,20 @@ impl Leader {
         self.advance(id, now);
     }
 
-    /// Sends the actions that are ready, and ends the flight once all have finished.
+    /// Sends the actions that are ready, and finishes the batch once all have finished.
     fn advance(&mut self, id: u64, now: Now) {
-        while let Some(flight) = self.flights.get_mut(&id) {
-            let Some((index, action)) = flight.execution.next_ready() else {
-                if flight.execution.is_finished() {
-                    self.land(id, now);
+        while let Some(batch) = self.batches.get_mut(&id) {
+            let Some((index, action)) = batch.execution.next_ready() else {
+                if batch.execution.is_finished() {
+                    self.finish_batch(id, now);
                 }
                 return;
             };
-            let user = flight.user;
-            let decided = flight.begun;
+            let user = batch.user;
+            let decided = batch.begun;
             // Events are best effort, so other actions never wait for them.
             if let Action::Event(record) = &action {
-                flight.execution.answered(index, Ok(()));
+                batch.execution.record_result(index, Ok(()));
                 self.record(user, record, decided, now);
                 continue;
             }
@@ -447,8 +445,8 @@ impl Leader {
             };
             let target = action.target().clone();
             match action::request(&self.registry, account, manager_of(user), action) {
-                Some(request) => self.request(Awaited::Action { flight: id, index }, request, now),
-                None => flight.execution.answered(
+                Some(request) => self.request(Awaited::Action { batch: id, index }, request, now),
+                None => batch.execution.record_result(
                     index,
                     Err(Status::not_found(&target.resource, &target.name)),
                 ),
@@ -463,17 +461,20 @@ impl Leader {
         decided: Now,
         now: Now,
     ) {
-        let reporter = (SCHEDULER, self.instance.as_str());
-        if let Some(write) = self
-            .series
-            .record(reporter, event, revision, decided, &mut self.rng)
-        {
+        if let Some(write) = self.series.record(
+            SCHEDULER,
+            &self.instance,
+            event,
+            revision,
+            decided,
+            &mut self.rng,
+        ) {
             self.write_event(SCHEDULER, write, now);
         }
     }
 
     fn record(&mut self, component: &str, record: &EventRecord, decided: Now, now: Now) {
-        let tokens = self.notices.entry(record.reason).or_default();
+        let tokens = self.normal_events.entry(record.reason).or_default();
         if record.event_type == EventType::Normal && !tokens.has_token(now.mono) {
             return;
         }
@@ -522,23 +523,24 @@ impl Leader {
     fn request(&mut self, awaited: Awaited, request: Request, now: Now) {
         let id = ActionId(self.next_action);
         self.next_action += 1;
-        self.awaited.insert(id, (now.mono + ANSWER_MAX, awaited));
+        self.awaited
+            .insert(id, (now.mono + RESPONSE_TIMEOUT, awaited));
         self.out.push((id, request));
     }
 
-    fn land(&mut self, id: u64, now: Now) {
-        let Some(flight) = self.flights.remove(&id) else {
+    fn finish_batch(&mut self, id: u64, now: Now) {
+        let Some(batch) = self.batches.remove(&id) else {
             return;
         };
-        let results = flight.execution.into_results();
-        match flight.origin {
+        let results = batch.execution.into_results();
+        match batch.origin {
             Origin::Controller(work) => self.manager.finished(now, work, results),
             Origin::Scheduler(scheduled) => {
-                self.land_decision(*scheduled, results, flight.begun, now);
+                self.finish_decision(*scheduled, results, batch.begun, now);
             }
             Origin::Bootstrap(missing) => {
                 for status in results.into_iter().flatten().filter_map(Result::err) {
-                    tracing::warn!(%status, "an object that every cluster has cannot be made");
+                    tracing::warn!(%status, "cannot create a default object");
                 }
                 self.bootstrap(missing, now);
             }
@@ -546,7 +548,7 @@ impl Leader {
         }
     }
 
-    fn land_decision(
+    fn finish_decision(
         &mut self,
         scheduled: Scheduled,
         results: Vec<ActionResult>,
@@ -580,7 +582,7 @@ impl Leader {
                 self.record_series(&event, revision, decided, now);
             }
         }
-        if let Some(failure) = failures.into_iter().rfind(Failure::is_lasting) {
+        if let Some(failure) = failures.into_iter().rfind(Failure::is_persistent) {
             self.refused.push((decision, failure));
             self.more = true;
         }

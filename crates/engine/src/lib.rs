@@ -46,6 +46,6 @@ pub use peer::{PEER_MESSAGE_BYTES_MAX, PeerMessage};
 pub use quorum::QuorumLoss;
 pub use readiness::{Published, Readiness, has_state};
 pub use request::{
-    Answer, Interrupted, Proposal, RequestHandler, Requester, Step, Wait, Waited, unavailable,
+    Interrupted, Proposal, Reply, RequestHandler, Requester, Step, Wait, Waited, unavailable,
 };
 pub use statistics::{Counts, Statistics};

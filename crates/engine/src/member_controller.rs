@@ -12,9 +12,10 @@ mod removed_nodes;
 mod scale_from_zero;
 mod signer;
 mod token_secrets;
-mod volume_folders;
+mod volume_directories;
 mod volume_moves;
 
+use std::fmt;
 use std::time::Duration;
 
 use coracle_api::resources::NODES;
@@ -29,8 +30,8 @@ use serde_json::{Value, json};
 pub use self::aggregator::{Availability, SweepCall, Sweeper};
 pub(crate) use self::image_copies::write_image;
 pub use self::image_copies::{
-    ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, LocalImage, NodeImage, Occasion,
-    ReconcileImage, RemoveImage, Resume, StoreAnswer, StoreCall, listed_image,
+    ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, LocalImage, NodeImage,
+    ReconcileImage, RemoveImage, Resume, StoreCall, StoreResult, Trigger, listed_image,
 };
 pub use self::manager::{Input, Job, MemberManager, Output};
 pub use self::misplaced_pods::MisplacedPods;
@@ -38,7 +39,7 @@ pub use self::removed_nodes::RemovedNodes;
 pub use self::scale_from_zero::{ScaleFromZero, StartEnded};
 pub use self::signer::{Issue, Requested, Signer};
 pub use self::token_secrets::TokenSecrets;
-pub use self::volume_folders::{FolderCall, Found, VolumeFolders};
+pub use self::volume_directories::{DirectoryCall, Found, VolumeDirectories};
 pub use self::volume_moves::{MoveCall, VolumeMoves};
 
 use crate::{MemberRecord, Wants};
@@ -105,6 +106,25 @@ fn deletion_of(pod: &Object, user: &str) -> Request {
         .json(json!({"preconditions": {"uid": pod.metadata().uid}}))
 }
 
+/// Why the driver could not perform an operation for a controller.
+///
+/// Each driver has its own error types, which this crate doesn't know. A controller only copies the
+/// message into a status or a log.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct DriverError {
+    message: String,
+}
+
+impl DriverError {
+    /// Keeps the message of a driver's own error.
+    pub fn new(error: impl fmt::Display) -> Self {
+        Self {
+            message: error.to_string(),
+        }
+    }
+}
+
 /// The inputs of each step.
 #[derive(Clone, Copy, Debug)]
 pub struct Context<'a> {
@@ -123,7 +143,7 @@ pub trait MemberController: Sized + Send + 'static {
     /// The I/O that the controller asks the driver for, other than API requests.
     type Call: Send;
     /// The result of a call.
-    type Answer: Send;
+    type CallResult: Send;
 
     /// The watches that trigger a reconcile.
     fn watches() -> Vec<Watch>;
@@ -158,7 +178,7 @@ pub struct Step<C: MemberController>(Next<C>);
 
 enum Next<C: MemberController> {
     Request(Box<Request>, Then<C, Response>),
-    Call(C::Call, Then<C, C::Answer>),
+    Call(C::Call, Then<C, C::CallResult>),
     End(Requeue),
 }
 
@@ -172,7 +192,7 @@ impl<C: MemberController> Step<C> {
 
     fn call(
         call: C::Call,
-        then: impl FnOnce(&mut C, Context<'_>, C::Answer) -> Self + Send + 'static,
+        then: impl FnOnce(&mut C, Context<'_>, C::CallResult) -> Self + Send + 'static,
     ) -> Self {
         Self(Next::Call(call, Box::new(then)))
     }

@@ -5,9 +5,9 @@ pub mod admission;
 pub(crate) mod autopilot;
 pub mod join_token;
 pub(crate) mod members;
+mod peer_table;
 pub mod removed_node;
 pub mod role_change;
-mod roster;
 pub(crate) mod small_members;
 
-pub use roster::{Rejection, Roster, Verdict, Welcome};
+pub use peer_table::{HandshakeResponse, PeerTable, Rejection, Verdict};

@@ -36,7 +36,7 @@ pub use adoption::FAKE_CAPACITY;
 const TURNS_MAX: usize = 64;
 /// The maximum number of rounds of immediate events from a fake runtime before its agent gets a
 /// tick.
-const ANSWERS_MAX: usize = 16;
+const RESPONSES_MAX: usize = 16;
 /// The maximum number of runtime events kept for nodes that have not joined yet.
 const EARLY_MAX: usize = 64;
 
@@ -59,7 +59,7 @@ pub enum NodeSetInput {
     /// An input for one agent: from its runtime, its disk or its machine.
     Agent(Arc<str>, Input),
     /// The response to [`NodeSetOutput::Request`].
-    Answer(Arc<str>, NodeRequest, Response),
+    Response(Arc<str>, NodeRequest, Response),
     /// Kills a container without its agent's knowledge, for tests. Ignored if the set lacks that
     /// node.
     Kill(Arc<str>, ContainerId),
@@ -68,7 +68,7 @@ pub enum NodeSetInput {
 /// An output of [`NodeSet::step`], for one node.
 #[derive(Debug)]
 pub enum NodeSetOutput {
-    /// Send this to the API server, and reply with [`NodeSetInput::Answer`] even if it fails.
+    /// Send this to the API server, and reply with [`NodeSetInput::Response`] even if it fails.
     Request(NodeRequest, Request),
     /// A command for the node's real runtime.
     Runtime(RuntimeCommand),
@@ -224,13 +224,13 @@ impl NodeSet {
                 self.early.push((node, input));
             }
             NodeSetInput::Agent(node, _) => {
-                tracing::debug!(%node, "an input for an unknown node is dropped");
+                tracing::debug!(%node, "dropped an input for an unknown node");
             }
-            NodeSetInput::Answer(node, NodeRequest(Requester::Agent(id)), response) => {
+            NodeSetInput::Response(node, NodeRequest(Requester::Agent(id)), response) => {
                 self.adoption.requests = self.adoption.requests.saturating_sub(1);
-                self.step_agent(&node, Input::Answer(id, response));
+                self.step_agent(&node, Input::Response(id, response));
             }
-            NodeSetInput::Answer(node, NodeRequest(Requester::Event(event)), response) => {
+            NodeSetInput::Response(node, NodeRequest(Requester::Event(event)), response) => {
                 self.event_written(&node, &event, &response);
             }
             NodeSetInput::Kill(node, container) => self.kill(node, container),
@@ -280,7 +280,7 @@ impl NodeSet {
         match self.nodes.get_mut(&name).map(|node| &mut node.fake) {
             Some(Some(fake)) => {
                 fake.command(&command, self.now);
-                self.tell_due(&name);
+                self.deliver_due(&name);
             }
             Some(None) => self.out.push((name, NodeSetOutput::Runtime(command))),
             None => {}
@@ -291,7 +291,7 @@ impl NodeSet {
     fn list(&mut self, name: &Arc<str>, view: &View) {
         self.step_agent(name, Input::Listing);
         for event in self.feed.add(view, name) {
-            self.tell(name, event, view);
+            self.deliver(name, event, view);
         }
         self.out.push((Arc::clone(name), NodeSetOutput::Listed));
         self.step_agent(name, Input::Synced);
@@ -302,8 +302,8 @@ impl NodeSet {
         self.find_fake_nodes(view);
         self.read_settings(view);
         self.read_incarnation(view);
-        let (news, anew) = self.feed.poll(view);
-        let relisted: Vec<String> = if anew {
+        let (updates, is_relisted) = self.feed.poll(view);
+        let relisted: Vec<String> = if is_relisted {
             self.feed.nodes().cloned().collect()
         } else {
             Vec::new()
@@ -311,9 +311,9 @@ impl NodeSet {
         for node in &relisted {
             self.step_agent(node, Input::Listing);
         }
-        for (node, event) in news {
-            if !self.holds_back(&node, &event, anew) {
-                self.tell(&node, event, view);
+        for (node, event) in updates {
+            if !self.holds_back(&node, &event, is_relisted) {
+                self.deliver(&node, event, view);
             }
         }
         for node in &relisted {
@@ -356,7 +356,7 @@ impl NodeSet {
         }
     }
 
-    fn tell(&mut self, name: &str, event: WatchEvent, view: &View) {
+    fn deliver(&mut self, name: &str, event: WatchEvent, view: &View) {
         let (WatchEvent::Added(object)
         | WatchEvent::Modified(object)
         | WatchEvent::Deleted(object)) = &event
@@ -369,7 +369,7 @@ impl NodeSet {
         let resource = object.key().resource.clone();
         match &mut node.fake {
             Some(_) if resource == NODES && adoption::has_lost_mark(object, view) => {
-                return self.dismiss(name);
+                return self.remove_fake_node(name);
             }
             Some(fake) if resource == PODS => fake.pod_changed(object, self.now),
             None if resource == PODS => {
@@ -402,8 +402,8 @@ impl NodeSet {
             if let Some(node) = self.nodes.get_mut(&name) {
                 node.due = None;
             }
-            for _ in 0..ANSWERS_MAX {
-                if !self.tell_due(&name) {
+            for _ in 0..RESPONSES_MAX {
+                if !self.deliver_due(&name) {
                     break;
                 }
             }
@@ -412,7 +412,7 @@ impl NodeSet {
     }
 
     /// Passes the due events of a fake runtime to its agent. Returns whether there were any.
-    fn tell_due(&mut self, name: &str) -> bool {
+    fn deliver_due(&mut self, name: &str) -> bool {
         let Some(fake) = self.nodes.get_mut(name).and_then(|node| node.fake.as_mut()) else {
             return false;
         };
@@ -462,7 +462,7 @@ impl NodeSet {
                     }
                     continue;
                 }
-                (other, _) => unreachable!("an agent wants something new: {other:?}"),
+                (other, _) => unreachable!("unexpected agent output: {other:?}"),
             };
             self.out.push((Arc::clone(&node.name), output));
         }

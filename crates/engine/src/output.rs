@@ -75,7 +75,7 @@ pub enum Output {
     /// A proposal's outcome, which the view already reflects.
     Outcome(ProposalId, ProposalOutcome),
     /// Run this request through the API server, with `term` in every resulting transaction, and
-    /// then send [`crate::Input::Answered`].
+    /// then send [`crate::Input::Responded`].
     Prepare {
         /// The ID to return with the response.
         id: ActionId,

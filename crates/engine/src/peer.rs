@@ -2,7 +2,7 @@
 //!
 //! Messages are plain data. The connection identifies the sender, so no message names it.
 
-use coracle_base::wire::{self, Damage};
+use coracle_base::wire::{self, WireError};
 use coracle_raft::{MemberId, Message};
 use coracle_store::Transaction;
 use serde::{Deserialize, Serialize};
@@ -72,9 +72,11 @@ impl PeerMessage {
     /// # Errors
     ///
     /// Fails if the bytes are corrupt, have another version, or exceed this module's limits.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         if bytes.len() > PEER_MESSAGE_BYTES_MAX {
-            return Err(format!("{} bytes are more than a message may have", bytes.len()).into());
+            return Err(
+                format!("a message of {} bytes exceeds the size limit", bytes.len()).into(),
+            );
         }
         let message = wire::decode(wire::strip_version(FORMAT, bytes)?)?;
         let (length, most) = match &message {
@@ -90,7 +92,7 @@ impl PeerMessage {
             Self::Raft(_) | Self::TransferLead(_) | Self::Removed => return Ok(message),
         };
         if length > most {
-            return Err(format!("a list has {length} elements, not at most {most}").into());
+            return Err(format!("a list has {length} elements, but the limit is {most}").into());
         }
         Ok(message)
     }
@@ -136,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_read_as_it_was_written() {
+    fn a_message_round_trips() {
         for message in messages() {
             assert_eq!(PeerMessage::decode(&message.encode()), Ok(message));
         }
@@ -174,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_beyond_its_bounds_is_refused() {
+    fn a_message_beyond_the_limits_is_rejected() {
         let long = PeerMessage::Heartbeat {
             nodes: vec!["n".repeat(254)],
         };

@@ -43,7 +43,7 @@ impl fmt::Display for QuorumLoss {
         };
         write!(
             f,
-            "no majority of the members is there: {} {verb} not answer",
+            "no majority of the members is reachable: {} {verb} not answer",
             self.missing.join(", ")
         )
     }

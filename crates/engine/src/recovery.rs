@@ -76,7 +76,7 @@ pub fn last_entry(log: &coracle_raft::Restored) -> SnapshotMark {
 ///
 /// # Errors
 ///
-/// When an entry of the log cannot be decoded.
+/// Fails if an entry of the log cannot be decoded.
 pub fn recover(
     id: MemberId,
     data: Restored,
@@ -143,7 +143,7 @@ impl NewCluster {
         survivor: &MemberRecord,
         incarnation: &str,
     ) -> Self {
-        found_anew(&mut store, mark.term, survivor, incarnation);
+        start_incarnation(&mut store, mark.term, survivor, incarnation);
         let membership = Membership::of_voters(&[survivor.id]);
         Self {
             store,
@@ -196,7 +196,7 @@ fn mark_unlisted_nodes(view: &View) -> Transaction {
 ///
 /// All earlier revisions count as compacted, so clients list again. An empty member list stays
 /// empty.
-fn found_anew(store: &mut Store, term: u64, survivor: &MemberRecord, incarnation: &str) {
+fn start_incarnation(store: &mut Store, term: u64, survivor: &MemberRecord, incarnation: &str) {
     let view = store.view();
     let mut transactions = Vec::new();
     if !MemberRecord::all(&view).is_empty() {
@@ -263,7 +263,7 @@ mod tests {
             wants: Wants::Voter,
             ..record(2, Wants::Auto)
         };
-        found_anew(&mut store, 9, &survivor, "second life");
+        start_incarnation(&mut store, 9, &survivor, "second life");
         let view = store.view();
         assert_eq!(
             MemberRecord::all(&view),
@@ -278,24 +278,24 @@ mod tests {
     }
 
     #[test]
-    fn the_revision_jumps_and_what_was_before_is_forgotten() {
+    fn the_revision_jumps_and_earlier_revisions_are_compacted() {
         let mut store = with_members(&[record(1, Wants::Voter)]);
         let before = store.view().revision();
-        found_anew(&mut store, 2, &record(1, Wants::Voter), "a");
+        start_incarnation(&mut store, 2, &record(1, Wants::Voter), "a");
         let view = store.view();
         assert!(view.revision() > Revision(before.0 + REVISION_JUMP));
         view.at(before).unwrap_err();
         view.changes_after(&MEMBERS, before).unwrap_err();
         assert_eq!(view.changes_after(&MEMBERS, view.revision()).unwrap(), []);
         // Recover a second time, and check that no revision is reused.
-        found_anew(&mut store, 3, &record(1, Wants::Voter), "b");
+        start_incarnation(&mut store, 3, &record(1, Wants::Voter), "b");
         assert!(store.view().revision() > Revision(view.revision().0 + REVISION_JUMP));
     }
 
     #[test]
     fn a_cluster_without_a_list_of_members_gets_none() {
         let mut store = with_members(&[]);
-        found_anew(&mut store, 1, &record(1, Wants::Voter), "a");
+        start_incarnation(&mut store, 1, &record(1, Wants::Voter), "a");
         assert_eq!(MemberRecord::all(&store.view()), []);
     }
 }

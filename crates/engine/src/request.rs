@@ -32,7 +32,7 @@ const REVISION_WAIT: Duration = Duration::from_secs(3);
 
 /// The API server's final result for a request.
 #[derive(Debug)]
-pub enum Answer {
+pub enum Reply {
     /// A complete response.
     Response(Response),
     /// A large list, written as it is sent.
@@ -43,7 +43,7 @@ pub enum Answer {
     Tunnel(TunnelSpec),
 }
 
-impl Answer {
+impl Reply {
     /// Converts the result for a caller that cannot handle streams. A stream becomes a 400.
     pub fn into_response(self) -> Response {
         match self {
@@ -60,7 +60,7 @@ impl Answer {
 #[derive(Debug)]
 pub enum Step {
     /// The request has finished.
-    Done(Answer),
+    Done(Reply),
     /// Wait for the member, and resume the handler with the result.
     Wait(Wait),
     /// Make an external call, and resume the handler with [`Waited::Called`] or
@@ -108,7 +108,8 @@ impl RequestHandler {
     /// Starts a request. `rng` provides UIDs and generated names.
     pub fn start(
         member: &impl KeyHolder,
-        (options, heartbeats): (&Arc<ServerOptions>, &Heartbeats),
+        options: &Arc<ServerOptions>,
+        heartbeats: &Heartbeats,
         now: Now,
         request: Request,
         requester: Requester,
@@ -120,7 +121,7 @@ impl RequestHandler {
         } else {
             Barrier::of(&request, options, member)
         };
-        let accepts_stale = barrier == Barrier::First && is_read_by_person(&request);
+        let accepts_stale = barrier == Barrier::First && is_interactive_read(&request);
         let again = (barrier == Barrier::UnlessProposed).then(|| request.clone());
         let new = |request| {
             RequestMachine::new(Arc::clone(options), request, rng.clone())
@@ -175,7 +176,7 @@ impl RequestHandler {
         };
         let trust = member.trust();
         if let Err(status) = trust.check(credential) {
-            return Step::Done(Answer::Response(status.into()));
+            return Step::Done(Reply::Response(status.into()));
         }
         for transaction in transactions {
             transaction.preconditions.push(trust.no_newer_revocation());
@@ -190,9 +191,9 @@ impl RequestHandler {
         }
         let resume = match waited {
             Waited::Read(Ok(())) => Resume::Start,
-            Waited::Read(Err(why)) => {
-                let refusal = || Answer::Response(why.read_status().into());
-                return Step::Done(self.answer_from_last(member, now).unwrap_or_else(refusal));
+            Waited::Read(Err(cause)) => {
+                let refusal = || Reply::Response(cause.read_status().into());
+                return Step::Done(self.serve_stale(member, now).unwrap_or_else(refusal));
             }
             Waited::Submitted(_) => {
                 panic!("a request without a proposal was resumed with an outcome")
@@ -210,7 +211,7 @@ impl RequestHandler {
             Waited::Revision { reached: true } => Resume::Reached,
             Waited::Revision { reached: false } => Resume::NotReached,
             Waited::Called(result) => Resume::Called(result),
-            Waited::Webhooks(outcomes) => Resume::Answered(outcomes),
+            Waited::Webhooks(outcomes) => Resume::WebhooksCalled(outcomes),
         };
         self.advance(member, now, resume)
     }
@@ -223,10 +224,10 @@ impl RequestHandler {
 
     fn follow(&mut self, member: &impl Published, now: Now, next: Next) -> Step {
         match next {
-            Next::Respond(response) => Step::Done(Answer::Response(response)),
-            Next::List(listing) => Step::Done(Answer::List(listing)),
-            Next::Watch(watcher) => Step::Done(Answer::Watch(watcher)),
-            Next::Tunnel(tunnel) => Step::Done(Answer::Tunnel(tunnel)),
+            Next::Respond(response) => Step::Done(Reply::Response(response)),
+            Next::List(listing) => Step::Done(Reply::List(listing)),
+            Next::Watch(watcher) => Step::Done(Reply::Watch(watcher)),
+            Next::Tunnel(tunnel) => Step::Done(Reply::Tunnel(tunnel)),
             Next::Call(callout) => Step::Call(callout),
             Next::WaitFor(revision) => Step::Wait(Wait::Revision {
                 revision,
@@ -238,7 +239,7 @@ impl RequestHandler {
                     && let Err(status) =
                         removed_node::guard_registration(&member.view(), id, &mut transaction)
                 {
-                    return Step::Done(Answer::Response(status.into()));
+                    return Step::Done(Reply::Response(status.into()));
                 }
                 let (proposal, step) = Proposal::retrying(member, now.mono, transaction);
                 self.proposal = Some(proposal);
@@ -278,7 +279,7 @@ impl RequestHandler {
 
     /// Answers a person's read from the last known state, with a warning. Returns `None` for any
     /// other request, or one that needs more than the state.
-    fn answer_from_last(&mut self, member: &impl Published, now: Now) -> Option<Answer> {
+    fn serve_stale(&mut self, member: &impl Published, now: Now) -> Option<Reply> {
         let loss = member.quorum_loss().filter(|_| self.accepts_stale)?;
         self.machine
             .warn(format!("this is the last known state: {loss}"));
@@ -286,11 +287,11 @@ impl RequestHandler {
             .machine
             .advance(&member.last_view(), now, Resume::Start)
         {
-            Next::Respond(response) => Some(Answer::Response(response)),
-            Next::List(listing) => Some(Answer::List(listing)),
+            Next::Respond(response) => Some(Reply::Response(response)),
+            Next::List(listing) => Some(Reply::List(listing)),
             // Only logs are allowed. Exec is not a read, although newer clients request it with
             // GET.
-            Next::Tunnel(log @ TunnelSpec::Log { .. }) => Some(Answer::Tunnel(log)),
+            Next::Tunnel(log @ TunnelSpec::Log { .. }) => Some(Reply::Tunnel(log)),
             _ => None,
         }
     }
@@ -298,7 +299,7 @@ impl RequestHandler {
 
 /// Whether a request is a read by a person. A controller must not act on stale state, but a person
 /// gets a warning.
-fn is_read_by_person(request: &Request) -> bool {
+fn is_interactive_read(request: &Request) -> bool {
     let agent = request.user_agent.as_deref().unwrap_or_default();
     let by_hand = agent.starts_with("kubectl") || agent.starts_with("coracle/");
     let in_namespace = request

@@ -20,11 +20,11 @@ const ESSENTIAL_PERCENT: u8 = 50;
 pub(crate) struct Reserve(pub(crate) u8);
 
 impl Reserve {
-    pub(crate) const WHOLE: Self = Self(100);
+    pub(crate) const INTACT: Self = Self(100);
 
     /// Whether a transaction may enter the log.
     pub(crate) fn admits(self, view: &View, transaction: &Transaction) -> bool {
-        if self == Self::WHOLE {
+        if self == Self::INTACT {
             return true;
         }
         let mut has_essential = false;
@@ -115,7 +115,7 @@ mod tests {
         }
     }
 
-    fn going(finalizers: &[&str]) -> Value {
+    fn terminating(finalizers: &[&str]) -> Value {
         json!({"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": finalizers})
     }
 
@@ -125,8 +125,8 @@ mod tests {
         let mut store = Store::new(StoreOptions::default());
         let writes = vec![
             map("kept", json!({}), 1),
-            map("going", going(&["a/b", "c/d"]), 1),
-            put(PODS, "going", going(&[]), 1),
+            map("going", terminating(&["a/b", "c/d"]), 1),
+            put(PODS, "going", terminating(&[]), 1),
             put(JOBS, "job", json!({}), 1),
         ];
         let transactions = vec![Transaction {
@@ -162,27 +162,27 @@ mod tests {
             ),
             (
                 "the start of a deletion",
-                vec![map("kept", going(&["a/b"]), LARGE)],
+                vec![map("kept", terminating(&["a/b"]), LARGE)],
                 0,
             ),
             (
                 "the removal of a finalizer",
-                vec![map("going", going(&["a/b"]), LARGE)],
+                vec![map("going", terminating(&["a/b"]), LARGE)],
                 0,
             ),
             (
                 "another change of a terminating object",
-                vec![map("going", going(&["a/b", "c/d"]), LARGE)],
+                vec![map("going", terminating(&["a/b", "c/d"]), LARGE)],
                 100,
             ),
             (
                 "the status of a terminating pod",
-                vec![put_status(PODS, "going", going(&[]))],
+                vec![put_status(PODS, "going", terminating(&[]))],
                 0,
             ),
             (
                 "another change of a terminating pod",
-                vec![put(PODS, "going", going(&[]), LARGE)],
+                vec![put(PODS, "going", terminating(&[]), LARGE)],
                 100,
             ),
             (

@@ -22,8 +22,7 @@ impl ChangeSettings {
     /// Reads a JSON object with the settings to change.
     ///
     /// # Errors
-    ///
-    /// 400 for any other JSON, and for a name that is not a setting.
+    /// Fails with 400 for any other JSON, or if a name is not a setting.
     pub fn parse(json: &[u8]) -> Result<Self, Status> {
         let changes =
             serde_json::from_slice(json).map_err(|error| Status::bad_request(error.to_string()))?;
@@ -42,7 +41,7 @@ impl ChangeSettings {
 impl<M> Update<M> for ChangeSettings {
     type Output = ClusterSettings;
     type Call = Infallible;
-    type Answer = Infallible;
+    type CallResult = Infallible;
 
     // Unchanged settings need no write, but only a current view can tell that they are unchanged.
     const POLICY: Policy = Policy {
@@ -63,7 +62,9 @@ impl<M> Update<M> for ChangeSettings {
         }
         let settings: ClusterSettings = serde_json::from_value(merged)
             .map_err(|error| Status::bad_request(error.to_string()))?;
-        settings.check().map_err(Status::bad_request)?;
+        settings
+            .check()
+            .map_err(|error| Status::bad_request(error.to_string()))?;
         if settings == view.settings() && !are_unreadable(view) {
             return Ok(Decision::Done(settings));
         }

@@ -33,7 +33,7 @@ pub trait Update<M> {
     /// [`std::convert::Infallible`].
     type Call;
     /// The result of a call.
-    type Answer;
+    type CallResult;
 
     /// How the handler reads, proposes and retries.
     const POLICY: Policy;
@@ -57,12 +57,12 @@ pub trait Update<M> {
 
     /// Called when the store has rejected a transaction. Return an output to finish the update, or
     /// `None` to retry.
-    fn refused(&mut self, _why: Refused) -> Option<Self::Output> {
+    fn refused(&mut self, _cause: Refused) -> Option<Self::Output> {
         None
     }
 
     /// Called with the result of a [`Decision::Call`].
-    fn answered(&mut self, _answer: Self::Answer) {}
+    fn call_finished(&mut self, _result: Self::CallResult) {}
 }
 
 /// The inputs of one decision.
@@ -156,7 +156,7 @@ pub enum UpdateStep<T, C> {
     Wait(Wait),
     /// Sleep until this time, and resume with [`UpdateInput::Slept`].
     Sleep(Instant),
-    /// Do the update's IO, and resume with [`UpdateInput::Answered`].
+    /// Do the update's IO, and resume with [`UpdateInput::CallFinished`].
     Call(C),
 }
 
@@ -168,7 +168,7 @@ pub enum UpdateInput<A> {
     /// [`UpdateStep::Sleep`] has elapsed.
     Slept,
     /// The result of [`UpdateStep::Call`]. An error fails the update.
-    Answered(Result<A, Status>),
+    CallFinished(Result<A, Status>),
 }
 
 /// The state machine that runs one update.
@@ -217,20 +217,25 @@ impl<M: Published, U: Update<M>> UpdateHandler<M, U> {
     ///
     /// After [`UpdateStep::Done`], or with a result that the last step did not ask for. Both are
     /// bugs in the driver.
-    pub fn resume(&mut self, member: &M, now: Now, input: UpdateInput<U::Answer>) -> StepOf<M, U> {
+    pub fn resume(
+        &mut self,
+        member: &M,
+        now: Now,
+        input: UpdateInput<U::CallResult>,
+    ) -> StepOf<M, U> {
         match (std::mem::replace(&mut self.stage, Stage::Idle), input) {
             (Stage::Barrier, UpdateInput::Waited(Waited::Read(Ok(())))) => {
                 self.is_current = true;
                 self.attempt(member, now)
             }
-            (Stage::Barrier, UpdateInput::Waited(Waited::Read(Err(why)))) => {
-                UpdateStep::Done(Err(why.read_status()))
+            (Stage::Barrier, UpdateInput::Waited(Waited::Read(Err(cause)))) => {
+                UpdateStep::Done(Err(cause.read_status()))
             }
-            (Stage::Call, UpdateInput::Answered(Ok(answer))) => {
-                self.update.answered(answer);
+            (Stage::Call, UpdateInput::CallFinished(Ok(call_result))) => {
+                self.update.call_finished(call_result);
                 self.decide(member, now)
             }
-            (Stage::Call, UpdateInput::Answered(Err(status))) => UpdateStep::Done(Err(status)),
+            (Stage::Call, UpdateInput::CallFinished(Err(status))) => UpdateStep::Done(Err(status)),
             (Stage::Throttle(transaction, output), UpdateInput::Slept) => {
                 self.propose(member, now, transaction, output)
             }
@@ -342,7 +347,7 @@ impl<M: Published, U: Update<M>> UpdateHandler<M, U> {
                 self.update.prepared();
                 self.retry(member, now)
             }
-            (Ok(Err(why)), _) => match self.update.refused(why) {
+            (Ok(Err(cause)), _) => match self.update.refused(cause) {
                 Some(output) => UpdateStep::Done(Ok(output)),
                 None => self.back_off(member, now),
             },

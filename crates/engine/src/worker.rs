@@ -137,16 +137,16 @@ fn items_of(view: &View) -> Vec<Item> {
 }
 
 /// Computes the changes that a batch makes to a worker's view, for
-/// [`coracle_store::Store::mirror`]. `is_whole` is set for a stream's first batch.
+/// [`coracle_store::Store::mirror`]. `is_complete` is set for a stream's first batch.
 pub fn changes_of(
     view: &View,
     items: Vec<Item>,
-    is_whole: bool,
+    is_complete: bool,
 ) -> Vec<(ObjectKey, Option<Arc<Object>>)> {
     let mut gone = std::collections::BTreeSet::new();
     let mut new = Vec::new();
     // A whole batch replaces the view, so any object that it does not list is deleted.
-    for resource in view.resources().iter().filter(|_| is_whole) {
+    for resource in view.resources().iter().filter(|_| is_complete) {
         gone.extend(view.list(resource, None).map(|object| object.key().clone()));
     }
     for item in items {

@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_body_wakes_who_has_waited_for_it() {
+    fn the_end_of_a_body_wakes_the_waiting_task() {
         let woken = Arc::<Woken>::default();
         let waker = Waker::from(Arc::clone(&woken));
         let mut cx = Context::from_waker(&waker);

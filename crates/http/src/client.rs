@@ -48,7 +48,7 @@ pub fn http1(stream: Stream) -> BoxFuture<'static, hyper::Result<(Http1Sender, C
 ///
 /// # Errors
 ///
-/// When the connection preface cannot be sent.
+/// Fails if the connection preface cannot be sent.
 pub fn http2(stream: Stream) -> BoxFuture<'static, hyper::Result<(Http2Sender, Connection)>> {
     http2_with(Http2Builder::new(TokioExecutor::new()), stream)
 }
@@ -71,7 +71,7 @@ pub fn http2_with(
 ///
 /// # Errors
 ///
-/// When the connection breaks, or the server does not speak HTTP.
+/// Fails if the connection breaks, or the server does not speak HTTP.
 pub fn send_once(
     stream: Stream,
     request: Request<BoxBody>,

@@ -41,7 +41,7 @@ pub enum Error {
         /// The name as given.
         name: String,
         /// The reason, worded as Docker does.
-        reason: &'static str,
+        reason: coracle_runtime::ImageNameError,
     },
     /// The bytes are not WebAssembly.
     #[error("image {name:?} is {NOT_WEBASSEMBLY}: {reason}")]
@@ -49,7 +49,7 @@ pub enum Error {
         /// The name as given.
         name: String,
         /// The detected file type, or the location of a syntax error in the text format.
-        reason: String,
+        reason: WasmError,
     },
     /// The WebAssembly image in an archive cannot be unpacked.
     #[error("cannot import image {name:?}: {reason}")]
@@ -57,7 +57,7 @@ pub enum Error {
         /// The name as given.
         name: String,
         /// The problem, as a sentence that starts with "it".
-        reason: String,
+        reason: UnpackError,
     },
     /// A container's command does not name a program in its image.
     #[error("image {name:?}: the command {command:?} {reason}")]
@@ -100,4 +100,52 @@ impl Error {
             source,
         }
     }
+}
+
+/// Why bytes are not a WebAssembly module or component.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum WasmError {
+    #[error("the file is empty")]
+    Empty,
+    #[error("the file ends in its header")]
+    TruncatedHeader,
+    #[error("it begins with neither the magic bytes \"\\0asm\" nor the text of a module")]
+    UnknownFormat,
+    #[error("{0}")]
+    Text(wat::Error),
+    #[error("it is malformed: {0}")]
+    Malformed(wasmparser::BinaryReaderError),
+}
+
+/// Why the layers of an image could not be unpacked.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum UnpackError {
+    #[error("its files cannot be unpacked: {0}")]
+    Io(io::Error),
+    #[error("its blob {digest} is missing or damaged")]
+    DamagedBlob { digest: String },
+    #[error("its digest {digest:?} is not of SHA-256")]
+    UnsupportedDigest { digest: String },
+    #[error("it has no file {name:?}, which its entry point names")]
+    EntrypointNotFound { name: String },
+    #[error("it has no entry point and no .wasm file")]
+    NoEntrypoint,
+    #[error("its program {0}")]
+    Program(ProgramError),
+    #[error("its files and hard links may have at most {limit} bytes")]
+    TooLarge { limit: u64 },
+}
+
+/// Why a file of an image cannot be run. The message follows the name of the file.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ProgramError {
+    #[error("cannot be read: {0}")]
+    Unreadable(io::Error),
+    #[error("does not begin as a WebAssembly module or component does")]
+    NotWasm,
+    #[error("has {size} bytes, and may have at most {limit}")]
+    TooLarge { size: u64, limit: usize },
 }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::digest::{digest, digest_of_tree};
+use crate::error::{ProgramError, UnpackError};
 use crate::registry::unpack::BYTES_MAX;
 use crate::registry::{Described, OciDescriptor};
 
@@ -102,11 +103,10 @@ impl Unpacked {
         layers: &[OciDescriptor],
         config: &mut ImageConfig,
         application: Option<Described>,
-    ) -> Result<(Self, NamedTempFile), String> {
-        let failed = |error: io::Error| format!("its files cannot be unpacked: {error}");
+    ) -> Result<(Self, NamedTempFile), UnpackError> {
         let top = tree.path();
         // Confine symlinks before opening anything, so that no path below can leave the tree.
-        let found = confine_links(top).map_err(failed)?;
+        let found = confine_links(top).map_err(UnpackError::Io)?;
         let program = if let Some(Described {
             description,
             program,
@@ -117,22 +117,19 @@ impl Unpacked {
                 digest: description.digest,
             });
             content_name(&program)
-                .ok_or_else(|| format!("its digest {program:?} is not of SHA-256"))?
+                .ok_or(UnpackError::UnsupportedDigest { digest: program })?
                 .into()
         } else if let Some(name) = config.entrypoint.first().or(config.cmd.first()) {
             let program = find(top, name, &config.working_dir, &config.env, |path| {
                 top.join(path).is_file()
             });
-            program
-                .ok_or_else(|| format!("it has no file {name:?}, which its entry point names"))?
+            program.ok_or_else(|| UnpackError::EntrypointNotFound { name: name.clone() })?
         } else {
             let mut programs = found
                 .iter()
                 .map(|(path, _)| path)
                 .filter(|path| has_wasm_extension(path));
-            let first = programs
-                .next()
-                .ok_or("it has no entry point and no .wasm file")?;
+            let first = programs.next().ok_or(UnpackError::NoEntrypoint)?;
             config.entrypoint.extend(
                 programs
                     .next()
@@ -141,22 +138,22 @@ impl Unpacked {
             );
             first.clone()
         };
-        let mut from =
-            open_program(&top.join(&program)).map_err(|why| format!("its program {why}"))?;
-        let mut file = NamedTempFile::new_in(top.parent().unwrap_or(top)).map_err(failed)?;
-        io::copy(&mut from, file.as_file_mut()).map_err(failed)?;
+        let mut from = open_program(&top.join(&program)).map_err(UnpackError::Program)?;
+        let mut file =
+            NamedTempFile::new_in(top.parent().unwrap_or(top)).map_err(UnpackError::Io)?;
+        io::copy(&mut from, file.as_file_mut()).map_err(UnpackError::Io)?;
         // Each container gets a copy of the tree. Most images contain only their program, which the
         // container does not need a copy of.
         let size = if found.len() == 1 && config.application.is_none() {
-            fs::remove_file(top.join(&program)).map_err(failed)?;
+            fs::remove_file(top.join(&program)).map_err(UnpackError::Io)?;
             0
         } else {
             copied_size(&found)?
         };
         // Hash the whole descriptors, because a layer's annotation can determine its file name.
-        let named = serde_json::to_vec(layers).map_err(|error| failed(error.into()))?;
+        let named = serde_json::to_vec(layers).map_err(|error| UnpackError::Io(error.into()))?;
         let id = digest(&named).replace(':', "-");
-        let checksum = Some(digest_of_tree(top).map_err(failed)?);
+        let checksum = Some(digest_of_tree(top).map_err(UnpackError::Io)?);
         let files = ImageFiles {
             id,
             size,
@@ -176,13 +173,13 @@ impl Unpacked {
 
 /// Returns the size of a container's copy of these files. A hard link takes no space in a layer,
 /// but the copy contains the file once per link.
-fn copied_size(files: &[(PathBuf, u64)]) -> Result<u64, String> {
+fn copied_size(files: &[(PathBuf, u64)]) -> Result<u64, UnpackError> {
     let size = files
         .iter()
         .fold(0_u64, |sum, (_, size)| sum.saturating_add(*size));
     (size <= BYTES_MAX)
         .then_some(size)
-        .ok_or_else(|| format!("its files and hard links may have at most {BYTES_MAX} bytes"))
+        .ok_or(UnpackError::TooLarge { limit: BYTES_MAX })
 }
 
 pub(crate) fn has_wasm_extension(path: &Path) -> bool {
@@ -191,17 +188,18 @@ pub(crate) fn has_wasm_extension(path: &Path) -> bool {
 }
 
 /// Opens a module or component. The error completes a sentence whose subject is the file.
-pub(crate) fn open_program(path: &Path) -> Result<File, String> {
-    let open = || File::open(path).map_err(|error| format!("cannot be read: {error}"));
+pub(crate) fn open_program(path: &Path) -> Result<File, ProgramError> {
+    let open = || File::open(path).map_err(ProgramError::Unreadable);
     let mut file = open()?;
     let mut head = [0; 8];
     if file.read_exact(&mut head).is_err() || !head.starts_with(b"\0asm") {
-        return Err("does not begin as a WebAssembly module or component does".to_owned());
+        return Err(ProgramError::NotWasm);
     }
     match file.metadata().map_or(0, |found| found.len()) {
-        size if size > IMAGE_SIZE_MAX as u64 => Err(format!(
-            "has {size} bytes, and may have at most {IMAGE_SIZE_MAX}"
-        )),
+        size if size > IMAGE_SIZE_MAX as u64 => Err(ProgramError::TooLarge {
+            size,
+            limit: IMAGE_SIZE_MAX,
+        }),
         // Reopen the file so that the caller reads it from the start.
         _ => open(),
     }
@@ -221,12 +219,12 @@ pub(crate) fn find(
         .rev()
         .find_map(|variable| variable.strip_prefix("PATH="))
         .filter(|_| !name.contains('/'));
-    let folders = search
+    let directories = search
         .into_iter()
         .flat_map(|search| search.split(':'))
         .chain([working_dir, "/"]);
-    folders
-        .filter_map(|folder| resolve(top, &Path::new(folder).join(name)))
+    directories
+        .filter_map(|directory| resolve(top, &Path::new(directory).join(name)))
         .find(|path| exists(path))
 }
 
@@ -234,10 +232,13 @@ pub(crate) fn find(
 /// need not exist. Returns `None` if there are too many symlinks or the platform forbids a name.
 fn resolve(top: &Path, path: &Path) -> Option<PathBuf> {
     let names = |path: &Path| -> Vec<OsString> {
-        let kept = path
+        let components = path
             .components()
             .filter(|part| matches!(part, Component::Normal(_) | Component::ParentDir));
-        kept.rev().map(|part| part.as_os_str().to_owned()).collect()
+        components
+            .rev()
+            .map(|part| part.as_os_str().to_owned())
+            .collect()
     };
     let mut left = names(path);
     let mut here = PathBuf::new();
@@ -267,26 +268,26 @@ fn resolve(top: &Path, path: &Path) -> Option<PathBuf> {
 /// cannot be resolved. Returns everything except directories, with sizes.
 fn confine_links(top: &Path) -> io::Result<Vec<(PathBuf, u64)>> {
     let mut found = Vec::new();
-    let mut folders = vec![PathBuf::new()];
-    while let Some(folder) = folders.pop() {
+    let mut directories = vec![PathBuf::new()];
+    while let Some(directory) = directories.pop() {
         // Collect the entries first, because the loop modifies the directory.
-        for entry in fs::read_dir(top.join(&folder))?.collect::<io::Result<Vec<_>>>()? {
-            let path = folder.join(entry.file_name());
+        for entry in fs::read_dir(top.join(&directory))?.collect::<io::Result<Vec<_>>>()? {
+            let path = directory.join(entry.file_name());
             let metadata = entry.metadata()?;
             if metadata.is_dir() {
-                folders.push(path);
+                directories.push(path);
                 continue;
             }
             if metadata.is_symlink() {
                 let end = resolve(top, &path);
                 fs::remove_file(entry.path())?;
                 let Some(end) = end else { continue };
-                let shared = folder
+                let shared = directory
                     .iter()
                     .zip(&end)
                     .take_while(|(one, other)| one == other)
                     .count();
-                let up = folder.iter().skip(shared).map(|_| "..".as_ref());
+                let up = directory.iter().skip(shared).map(|_| "..".as_ref());
                 let target: PathBuf = std::iter::once(".".as_ref())
                     .chain(up)
                     .chain(end.iter().skip(shared))
@@ -330,10 +331,10 @@ mod tests {
             link(target.as_ref(), &tree.path().join(path)).unwrap();
         }
         confine_links(tree.path()).unwrap();
-        for (path, _, wanted) in links {
+        for (path, _, expected) in links {
             assert_eq!(
                 fs::read_link(tree.path().join(path)).ok(),
-                wanted.map(PathBuf::from),
+                expected.map(PathBuf::from),
                 "{path}"
             );
         }
@@ -342,7 +343,7 @@ mod tests {
     #[test]
     fn each_hard_link_counts_towards_the_size_of_an_image() {
         let links = |count| copied_size(&vec![(PathBuf::new(), 1 << 30); count]);
-        assert!(links(4) == Ok(BYTES_MAX) && links(5).is_err());
+        assert!(matches!(links(4), Ok(BYTES_MAX)) && links(5).is_err());
     }
 
     #[test]
@@ -358,7 +359,7 @@ mod tests {
                 |path| all.contains(&path),
             )
         };
-        for (name, wanted) in [
+        for (name, expected) in [
             ("a", "bin/a"),
             ("./a", "app/a"),
             ("b", "app/b"),
@@ -366,7 +367,7 @@ mod tests {
             ("c", "c"),
             ("../../b", "b"),
         ] {
-            assert_eq!(found(name), Some(wanted.into()), "{name}");
+            assert_eq!(found(name), Some(expected.into()), "{name}");
         }
         assert_eq!(found("/a"), None);
     }

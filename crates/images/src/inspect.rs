@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use wasmparser::{Parser, Payload};
 
+use crate::error::WasmError;
 use crate::store::Image;
 
 /// The result of an inspection. Names are sorted.
@@ -56,16 +57,15 @@ impl Inspection {
 /// # Errors
 ///
 /// Returns a message that says where the binary is malformed.
-pub fn inspect(binary: &[u8]) -> Result<Inspection, String> {
+pub fn inspect(binary: &[u8]) -> Result<Inspection, WasmError> {
     let mut exports = BTreeSet::new();
     let mut imports = BTreeSet::new();
     let mut component = false;
     let mut depth = 0_u32;
-    let failed = |error: wasmparser::BinaryReaderError| format!("it is malformed: {error}");
     // The parser also descends into nested modules and components. `depth` filters out their
     // imports and exports.
     for payload in Parser::new(0).parse_all(binary) {
-        match payload.map_err(failed)? {
+        match payload.map_err(WasmError::Malformed)? {
             Payload::Version { encoding, .. } if depth == 0 => {
                 component = encoding == wasmparser::Encoding::Component;
             }
@@ -73,23 +73,23 @@ pub fn inspect(binary: &[u8]) -> Result<Inspection, String> {
             Payload::End(_) => depth = depth.saturating_sub(1),
             Payload::ImportSection(section) if depth == 0 => {
                 for import in section.into_imports() {
-                    let import = import.map_err(failed)?;
+                    let import = import.map_err(WasmError::Malformed)?;
                     imports.insert(format!("{}.{}", import.module, import.name));
                 }
             }
             Payload::ExportSection(section) if depth == 0 => {
                 for export in section {
-                    exports.insert(export.map_err(failed)?.name.to_owned());
+                    exports.insert(export.map_err(WasmError::Malformed)?.name.to_owned());
                 }
             }
             Payload::ComponentImportSection(section) if depth == 0 => {
                 for import in section {
-                    imports.insert(import.map_err(failed)?.name.name.to_owned());
+                    imports.insert(import.map_err(WasmError::Malformed)?.name.name.to_owned());
                 }
             }
             Payload::ComponentExportSection(section) if depth == 0 => {
                 for export in section {
-                    exports.insert(export.map_err(failed)?.name.name.to_owned());
+                    exports.insert(export.map_err(WasmError::Malformed)?.name.name.to_owned());
                 }
             }
             _ => {}
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_module_tells_its_functions_and_its_imports() {
+    fn lists_the_exports_and_imports_of_a_module() {
         let found = of(
             r#"(module (import "wasi_snapshot_preview1" "proc_exit" (func (param i32))) (func (export "_start")))"#,
         );
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_component_tells_its_interfaces_and_not_those_of_what_is_inside() {
+    fn lists_only_the_top_level_interfaces_of_a_component() {
         let found = of(r#"(component
                 (import "wasi:cli/environment@0.2.0" (instance))
                 (core module (func (export "inner")))
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_is_malformed() {
+    fn a_truncated_binary_is_malformed() {
         let binary = wat::parse_str("(module (func (export \"_start\")))").unwrap();
         assert!(inspect(&binary[..binary.len() - 3]).is_err());
     }

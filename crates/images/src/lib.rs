@@ -26,7 +26,7 @@ mod inspect;
 mod registry;
 mod store;
 
-pub use error::Error;
+pub use error::{Error, ProgramError, UnpackError, WasmError};
 pub use files::{Description, IMAGE_SIZE_MAX, ImageConfig, ImageFiles, Unpacked, content_name};
 pub use inspect::{ImageDetails, Inspection, inspect};
 pub use registry::{

@@ -18,16 +18,16 @@ mod manifest;
 #[cfg(feature = "registry")]
 mod push;
 #[cfg(feature = "registry")]
+mod session;
+#[cfg(feature = "registry")]
 mod token;
 pub(crate) mod unpack;
-#[cfg(feature = "registry")]
-mod visitor;
 mod zstd;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_outbound::{Alpn, Authorities, CertifiedKey, Reach, TlsClient, Trust};
+use coracle_outbound::{AddressScope, Alpn, CaCertificates, CertifiedKey, TlsClient, Trust};
 use coracle_runtime::{Login, repository_of};
 use regex::Regex;
 
@@ -74,7 +74,7 @@ pub struct HostSettings {
     /// The credentials to try after those of the pod.
     pub login: Option<Login>,
     /// CAs to trust in addition to the system's.
-    pub authorities: Option<Arc<Authorities>>,
+    pub authorities: Option<Arc<CaCertificates>>,
     /// The client certificate.
     pub identity: Option<Arc<CertifiedKey>>,
     /// Whether to accept any server certificate.
@@ -190,11 +190,11 @@ impl Registries {
     }
 
     /// Returns the addresses that a pull from this host may connect to.
-    fn reach(&self, endpoint: &Endpoint) -> Reach {
+    fn reach(&self, endpoint: &Endpoint) -> AddressScope {
         if self.is_listed(endpoint) {
-            Reach::Administrator
+            AddressScope::Administrator
         } else {
-            Reach::TenantOrLoopback
+            AddressScope::TenantOrLoopback
         }
     }
 
@@ -203,11 +203,11 @@ impl Registries {
         let trust = if settings.skip_verify {
             Trust::Any
         } else {
-            Trust::Authorities(
+            Trust::CaCertificates(
                 settings
                     .authorities
                     .into_iter()
-                    .chain([Authorities::of_machine()])
+                    .chain([CaCertificates::from_system()])
                     .collect(),
             )
         };
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_on_this_machine_with_tls_settings_of_its_own_is_asked_by_https() {
+    fn a_local_registry_with_its_own_tls_settings_uses_https() {
         let mut registries = Registries::default();
         let unverified = HostSettings {
             skip_verify: true,
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_is_asked_by_https_and_one_on_this_machine_by_http() {
+    fn remote_registries_use_https_and_local_ones_http() {
         let registries = Registries::default();
         assert_eq!(
             places(&registries, "web"),
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_of_the_same_name_says_how_the_registry_itself_is_reached() {
+    fn an_endpoint_of_the_same_name_configures_the_registry_itself() {
         let mut registries = Registries::default();
         let mirror = Mirror {
             endpoints: vec![endpoint(true, "r:5000")],
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pods_users_come_before_the_hosts_own_and_nobody_last() {
+    fn logins_are_tried_in_the_order_pod_host_anonymous() {
         let login = |name: &str| Login {
             username: name.into(),
             password: "p".into(),
@@ -405,11 +405,11 @@ mod tests {
         let tenants = endpoint(false, "tenant.example.com");
         assert!(matches!(registries.tls(&tenants).trust, Trust::Any));
         assert_eq!(registries.users(&tenants, &[]), [None]);
-        assert_eq!(registries.reach(&tenants), Reach::TenantOrLoopback);
+        assert_eq!(registries.reach(&tenants), AddressScope::TenantOrLoopback);
         assert_eq!(registries.users(&mirror, &[]), [Some(login), None]);
         assert!(matches!(
             registries.tls(&endpoint(false, "docker.io")).trust,
-            Trust::Authorities(_)
+            Trust::CaCertificates(_)
         ));
     }
 

@@ -5,19 +5,20 @@ mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fmt, fs};
 
 use bytes::Bytes;
 use coracle_base::Timestamp;
 use coracle_runtime::{canonical_image_name, image_id};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
 
 use self::verify::read_checked;
 use crate::digest::{digest, digest_of};
-use crate::error::Error;
+use crate::error::{Error, WasmError};
 use crate::files::{IMAGE_SIZE_MAX, ImageConfig, ImageFiles};
 use crate::inspect::{ImageDetails, inspect};
 use crate::registry::{Archive, Contents, Fetched};
@@ -121,7 +122,7 @@ impl ImageStore {
         let mut inner = Inner::default();
         if let Some(dir) = &dir {
             let blobs = dir.join("blobs");
-            coracle_disk::folders::create_private_dir(&blobs)
+            coracle_disk::directories::create_private_dir(&blobs)
                 .map_err(Error::io("create", &blobs))?;
             let path = dir.join("index.json");
             match fs::read(&path) {
@@ -203,13 +204,13 @@ impl ImageStore {
             archive,
         };
         // Everything above ran without the lock, so parsing and hashing do not block other callers.
-        let mut inner = self.lock();
-        self.make_room(&mut inner, &key)?;
+        let mut inner = self.inner.lock();
+        self.evict_if_full(&mut inner, &key)?;
         image.files = files
             .map(|files| self.take_files(&mut inner, files))
             .transpose()?;
         let binary = Bytes::from(binary);
-        *self.arriving() = Some((image.digest.clone(), binary.clone()));
+        *self.arriving.lock() = Some((image.digest.clone(), binary.clone()));
         on_readable(&image);
         // Write the blobs before the index, so that a crash never leaves a name without contents.
         let stored = self
@@ -220,8 +221,8 @@ impl ImageStore {
                     .iter()
                     .try_for_each(|archive| self.put(&mut inner, archive, bytes))
             })
-            .and_then(|()| self.point(&mut inner, key, image.clone()));
-        *self.arriving() = None;
+            .and_then(|()| self.insert_entry(&mut inner, key, image.clone()));
+        *self.arriving.lock() = None;
         if stored.is_err() {
             // No name points to these contents, so nothing else would ever remove them or the code
             // compiled from them.
@@ -253,15 +254,20 @@ impl ImageStore {
     /// # Errors
     ///
     /// Fails on a disk error, or if the store is full of imported images.
-    pub fn keep(&self, name: &str, canonical: &str, fetched: Fetched) -> Result<Image, Error> {
+    pub fn insert_fetched(
+        &self,
+        name: &str,
+        canonical: &str,
+        fetched: Fetched,
+    ) -> Result<Image, Error> {
         let Fetched {
             manifest,
             config,
             contents,
             files,
         } = fetched;
-        let mut inner = self.lock();
-        self.make_room(&mut inner, canonical)?;
+        let mut inner = self.inner.lock();
+        self.evict_if_full(&mut inner, canonical)?;
         let (digest, size) = match contents {
             Contents::Known(digest) => {
                 let size = self.size_of(&inner, &digest)?;
@@ -293,7 +299,7 @@ impl ImageStore {
             files,
             archive: None,
         };
-        self.point(&mut inner, canonical.to_owned(), image.clone())
+        self.insert_entry(&mut inner, canonical.to_owned(), image.clone())
             .inspect_err(|_| self.collect(&mut inner, &image))?;
         Ok(image)
     }
@@ -323,7 +329,7 @@ impl ImageStore {
 
     /// Makes room for one more name. Only pulled images are evicted, oldest first, because they can
     /// be pulled again.
-    fn make_room(&self, inner: &mut Inner, key: &str) -> Result<(), Error> {
+    fn evict_if_full(&self, inner: &mut Inner, key: &str) -> Result<(), Error> {
         if inner.index.len() < IMAGES_MAX || inner.index.contains_key(key) {
             return Ok(());
         }
@@ -337,11 +343,11 @@ impl ImageStore {
         let Some(oldest) = oldest else {
             return Err(Error::Full { limit: IMAGES_MAX });
         };
-        self.unpoint(inner, &oldest).map(drop)
+        self.remove_entry(inner, &oldest).map(drop)
     }
 
     /// Points a name at an image.
-    fn point(&self, inner: &mut Inner, key: String, image: Image) -> Result<(), Error> {
+    fn insert_entry(&self, inner: &mut Inner, key: String, image: Image) -> Result<(), Error> {
         let replaced = inner.index.insert(key.clone(), image);
         if let Err(error) = self.write_index(&inner.index) {
             // Roll back, so that the index in memory matches the one on disk.
@@ -356,7 +362,7 @@ impl ImageStore {
     }
 
     /// Removes a name, along with its contents unless another name refers to them.
-    fn unpoint(&self, inner: &mut Inner, key: &str) -> Result<Option<Image>, Error> {
+    fn remove_entry(&self, inner: &mut Inner, key: &str) -> Result<Option<Image>, Error> {
         let Some(removed) = inner.index.remove(key) else {
             return Ok(None);
         };
@@ -371,7 +377,7 @@ impl ImageStore {
 
     /// Returns all imported and pulled images, ordered by canonical name.
     pub fn list(&self) -> Vec<Image> {
-        self.lock().index.values().cloned().collect()
+        self.inner.lock().index.values().cloned().collect()
     }
 
     /// Removes a name, along with its contents unless another name refers to them. Returns `false`
@@ -381,12 +387,13 @@ impl ImageStore {
             name: name.to_owned(),
             reason,
         })?;
-        Ok(self.unpoint(&mut self.lock(), &key)?.is_some())
+        Ok(self.remove_entry(&mut self.inner.lock(), &key)?.is_some())
     }
 
     /// Returns the imported and pulled images with their canonical names.
     pub fn named(&self) -> Vec<(String, Image)> {
-        self.lock()
+        self.inner
+            .lock()
             .index
             .iter()
             .map(|(name, image)| (name.clone(), image.clone()))
@@ -397,6 +404,7 @@ impl ImageStore {
     pub(crate) fn of_manifest(&self, manifest: &str) -> Option<Image> {
         // The lock must be released before `verify`, which takes it again.
         let found = self
+            .inner
             .lock()
             .index
             .values()
@@ -407,13 +415,18 @@ impl ImageStore {
 
     /// Returns whether the store has the contents with this digest.
     pub fn has(&self, digest: &str) -> bool {
-        self.lock().index.values().any(|image| image.holds(digest))
+        self.inner
+            .lock()
+            .index
+            .values()
+            .any(|image| image.holds(digest))
     }
 
     /// Returns whether `digest` is the intact main program of some image, so that other images can
     /// share it.
     pub(crate) fn has_own(&self, digest: &str) -> bool {
         let is_stored = self
+            .inner
             .lock()
             .index
             .values()
@@ -423,7 +436,7 @@ impl ImageStore {
 
     /// Like [`Self::has`], but also considers the built-in images that have been requested.
     pub fn knows(&self, digest: &str) -> bool {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         inner
             .index
             .values()
@@ -463,7 +476,7 @@ impl ImageStore {
 
     /// Looks up a canonical name. Imported and pulled images take precedence over built-in ones.
     pub fn find(&self, canonical: &str) -> Option<Image> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if let Some(image) = inner.index.get(canonical) {
             return Some(image.clone());
         }
@@ -501,7 +514,8 @@ impl ImageStore {
     /// Fails if the contents are missing or damaged, or on a disk error.
     pub fn contents(&self, digest: &str) -> Result<Bytes, Error> {
         if let Some((_, bytes)) = self
-            .arriving()
+            .arriving
+            .lock()
             .as_ref()
             .filter(|(arriving, _)| arriving == digest)
         {
@@ -509,7 +523,7 @@ impl ImageStore {
             // stays resident when another thread frees it.
             return Ok(Bytes::copy_from_slice(bytes));
         }
-        if let Some(bytes) = self.lock().blobs.get(digest) {
+        if let Some(bytes) = self.inner.lock().blobs.get(digest) {
             return Ok(Bytes::from_owner(Arc::clone(bytes)));
         }
         // Several files may hold the same program, and any intact copy will do.
@@ -525,14 +539,6 @@ impl ImageStore {
         self.forget_checks();
         Err(failure
             .unwrap_or_else(|| Error::io("read", digest)(std::io::ErrorKind::NotFound.into())))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn arriving(&self) -> MutexGuard<'_, Option<(String, Bytes)>> {
-        self.arriving.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn blob_path(&self, digest: &str) -> Option<PathBuf> {
@@ -609,25 +615,23 @@ pub fn check(name: &str, bytes: &[u8]) -> Result<(), Error> {
 }
 
 /// Converts the text format to binary. A binary is returned unchanged after a check of its header.
-pub(crate) fn to_binary(bytes: &[u8]) -> Result<Vec<u8>, String> {
+pub(crate) fn to_binary(bytes: &[u8]) -> Result<Vec<u8>, WasmError> {
     if bytes.is_empty() {
-        return Err("the file is empty".to_owned());
+        return Err(WasmError::Empty);
     }
     if bytes.starts_with(b"\0asm") {
         return if bytes.len() >= 8 {
             Ok(bytes.to_vec())
         } else {
-            Err("the file ends in its header".to_owned())
+            Err(WasmError::TruncatedHeader)
         };
     }
     // The text format starts with `(module` or `(component`, after whitespace and comments.
     match std::str::from_utf8(bytes) {
         Ok(text) if matches!(text.trim_start().as_bytes().first(), Some(b'(' | b';')) => {
-            wat::parse_str(text).map_err(|error| error.to_string())
+            wat::parse_str(text).map_err(WasmError::Text)
         }
-        _ => Err(
-            "it begins with neither the magic bytes \"\\0asm\" nor the text of a module".to_owned(),
-        ),
+        _ => Err(WasmError::UnknownFormat),
     }
 }
 
@@ -672,7 +676,7 @@ mod tests {
         fs::remove_dir(dir.path().join("blobs")).unwrap();
         fs::write(
             dir.path().join("blobs"),
-            "a file in the place of the folder",
+            "a file in the place of the directory",
         )
         .unwrap();
         let mut seen = None;
@@ -731,16 +735,16 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_image_that_was_fetched_makes_room_and_an_imported_one_never() {
+    fn the_oldest_pulled_image_is_evicted_but_never_an_imported_one() {
         let store = ImageStore::open(None, None).unwrap();
         for number in 0..IMAGES_MAX - 1 {
             store.import(&format!("own:{number}"), MODULE).unwrap();
         }
         store
-            .keep("a", "r/a:1", fetched("sha256:0a", b"\0asm\x01\0\0\0"))
+            .insert_fetched("a", "r/a:1", fetched("sha256:0a", b"\0asm\x01\0\0\0"))
             .unwrap();
         store
-            .keep("b", "r/b:1", fetched("sha256:0b", b"\0asm\x01\0\0\0"))
+            .insert_fetched("b", "r/b:1", fetched("sha256:0b", b"\0asm\x01\0\0\0"))
             .unwrap();
         let fetched = store
             .named()
@@ -755,7 +759,7 @@ mod tests {
     }
 
     #[test]
-    fn images_in_a_folder_are_there_after_reopening_and_gone_after_removal() {
+    fn images_in_a_directory_are_there_after_reopening_and_gone_after_removal() {
         let dir = tempfile::tempdir().unwrap();
         let store = ImageStore::open(Some(dir.path().into()), None).unwrap();
         let image = store.import("web:v1", MODULE).unwrap();

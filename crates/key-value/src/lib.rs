@@ -22,7 +22,7 @@ use coracle_api::resources::{KEY_VALUES, NAMESPACES, PODS, SERVICE_ACCOUNTS};
 use coracle_api::{Attributes, Object, ObjectKey, Uid, canonical_json};
 use coracle_apiserver::ServerOptions;
 use coracle_apiserver::store_quota::{self, Priority};
-use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_store::{DeferredOp, Precondition, Transaction, View, Write};
 use serde_json::json;
 
@@ -43,7 +43,7 @@ pub const BATCH_KEYS_MAX: usize = 1000;
 /// The maximum total size of the values that one call writes, in bytes.
 pub const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The maximum total size of the values that one call returns, in bytes.
-pub const ANSWER_BYTES_MAX: usize = 8 << 20;
+pub const RESPONSE_BYTES_MAX: usize = 8 << 20;
 /// The number of keys per page of a listing.
 pub const PAGE_KEYS: usize = 1000;
 /// The maximum length of a bucket name.
@@ -71,13 +71,13 @@ pub struct Rows {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Prepared {
     /// The call needs no write. The result is valid if the view is recent enough.
-    Answer(KeyValueAnswer),
+    Response(KeyValueResponse),
     /// The call needs a write.
     Write {
         /// After a conflict, the caller prepares the call again.
         transaction: Transaction,
         /// The result to return once the write is committed.
-        answer: KeyValueAnswer,
+        response: KeyValueResponse,
         /// How much this write adds to the account's rows.
         growth: Rows,
     },
@@ -198,7 +198,8 @@ impl Bucket {
             } else {
                 Priority::Growth
             };
-            store_quota::check(options, view, &self.namespace, priority).map_err(other)?;
+            store_quota::check(options, view, &self.namespace, priority)
+                .map_err(|error| other(error.to_string()))?;
         }
         Ok(prepared)
     }
@@ -211,9 +212,9 @@ impl Bucket {
     ) -> Result<Prepared, KeyValueError> {
         check(call, VALUE_BYTES_MAX)?;
         match call {
-            KeyValueCall::Open => Ok(Prepared::Answer(KeyValueAnswer::Done)),
-            KeyValueCall::Get(keys) => self.values(view, keys).map(Prepared::Answer),
-            KeyValueCall::Keys { after } => Ok(Prepared::Answer(self.keys(view, *after))),
+            KeyValueCall::Open => Ok(Prepared::Response(KeyValueResponse::Done)),
+            KeyValueCall::Get(keys) => self.values(view, keys).map(Prepared::Response),
+            KeyValueCall::Keys { after } => Ok(Prepared::Response(self.keys(view, *after))),
             KeyValueCall::Set(pairs) => self.set(view, pairs, reserved),
             KeyValueCall::Delete(keys) => {
                 // The map removes duplicates, so the transaction writes each row only once.
@@ -227,7 +228,7 @@ impl Bucket {
                 };
                 Ok(Prepared::Write {
                     transaction,
-                    answer: KeyValueAnswer::Done,
+                    response: KeyValueResponse::Done,
                     growth: Rows::default(),
                 })
             }
@@ -239,20 +240,20 @@ impl Bucket {
             } => {
                 let (found, precondition) = self.read(view, key)?;
                 if found != *expected {
-                    return Ok(Prepared::Answer(KeyValueAnswer::Values(vec![found])));
+                    return Ok(Prepared::Response(KeyValueResponse::Values(vec![found])));
                 }
                 self.write(
                     view,
                     vec![precondition],
                     vec![self.put(key, value)],
-                    KeyValueAnswer::Done,
+                    KeyValueResponse::Done,
                     reserved,
                 )
             }
         }
     }
 
-    fn values(&self, view: &View, keys: &[String]) -> Result<KeyValueAnswer, KeyValueError> {
+    fn values(&self, view: &View, keys: &[String]) -> Result<KeyValueResponse, KeyValueError> {
         let mut values = Vec::with_capacity(keys.len());
         let mut bytes = 0;
         for key in keys {
@@ -261,19 +262,19 @@ impl Bucket {
                 .map(|row| value_of(row))
                 .transpose()?;
             bytes += value.as_ref().map_or(0, Bytes::len);
-            if bytes > ANSWER_BYTES_MAX {
+            if bytes > RESPONSE_BYTES_MAX {
                 return Err(other(format!(
-                    "the values are more than {ANSWER_BYTES_MAX} bytes together"
+                    "the values are more than {RESPONSE_BYTES_MAX} bytes together"
                 )));
             }
             values.push(value);
         }
-        Ok(KeyValueAnswer::Values(values))
+        Ok(KeyValueResponse::Values(values))
     }
 
     /// Returns a page of keys in hash order, so that writes between two pages do not shift the
     /// cursor.
-    fn keys(&self, view: &View, after: Option<u64>) -> KeyValueAnswer {
+    fn keys(&self, view: &View, after: Option<u64>) -> KeyValueResponse {
         let prefix = format!("{}/{}/", self.account, self.name);
         let rows = below(view, &self.namespace, &prefix).map(|row| &row.key().name[prefix.len()..]);
         let mut keys: Vec<(u64, &str)> = rows.map(|key| (hash(key), key)).collect();
@@ -286,7 +287,7 @@ impl Bucket {
         let page = keys
             .into_iter()
             .take_while(|(hash, _)| next.is_none_or(|next| *hash <= next));
-        KeyValueAnswer::Keys {
+        KeyValueResponse::Keys {
             keys: page.map(|(_, key)| key.to_owned()).collect(),
             next,
         }
@@ -307,7 +308,7 @@ impl Bucket {
             .into_iter()
             .map(|(key, value)| self.put(key, value))
             .collect();
-        self.write(view, Vec::new(), writes, KeyValueAnswer::Done, reserved)
+        self.write(view, Vec::new(), writes, KeyValueResponse::Done, reserved)
     }
 
     /// Returns a key's value and a precondition that the value is unchanged.
@@ -344,7 +345,7 @@ impl Bucket {
             view,
             vec![precondition],
             vec![put],
-            KeyValueAnswer::Number(after),
+            KeyValueResponse::Number(after),
             reserved,
         )
     }
@@ -366,7 +367,7 @@ impl Bucket {
         view: &View,
         preconditions: Vec<Precondition>,
         writes: Vec<Write>,
-        answer: KeyValueAnswer,
+        response: KeyValueResponse,
         reserved: Rows,
     ) -> Result<Prepared, KeyValueError> {
         let growth = self.growth(view, &writes, reserved)?;
@@ -384,7 +385,7 @@ impl Bucket {
         };
         Ok(Prepared::Write {
             transaction,
-            answer,
+            response,
             growth,
         })
     }
@@ -416,12 +417,12 @@ impl Bucket {
         let owner = format!("ServiceAccount {}/{}", self.namespace, self.account);
         if growth.count > 0 && all.count > ACCOUNT_KEYS_MAX {
             return Err(other(format!(
-                "{owner} has as many keys as it may: {ACCOUNT_KEYS_MAX}"
+                "{owner} has reached its limit of keys: {ACCOUNT_KEYS_MAX}"
             )));
         }
         if growth.bytes > 0 && all.bytes > ACCOUNT_BYTES_MAX {
             return Err(other(format!(
-                "{owner} stores as much as it may: {ACCOUNT_BYTES_MAX} bytes"
+                "{owner} has reached its storage limit: {ACCOUNT_BYTES_MAX} bytes"
             )));
         }
         Ok(growth)
@@ -488,7 +489,7 @@ pub fn check(call: &KeyValueCall, value_bytes_max: usize) -> Result<(), KeyValue
 /// Returns the error for incrementing a value that is not a number.
 pub fn no_number(key: &str) -> KeyValueError {
     other(format!(
-        "the value of {key:?} is no number that could be incremented"
+        "the value of {key:?} is not a number that can be incremented"
     ))
 }
 
@@ -507,7 +508,7 @@ fn is_plain_char(c: char) -> bool {
 
 /// Returns the rows in a namespace whose names start with `prefix`.
 fn below<'a>(view: &'a View, namespace: &str, prefix: &str) -> impl Iterator<Item = &'a Object> {
-    let rows = view.list_after(&KEY_VALUES, Some(namespace), (namespace, prefix));
+    let rows = view.list_after(&KEY_VALUES, Some(namespace), namespace, prefix);
     let prefix = prefix.to_owned();
     rows.map(|row| &**row)
         .take_while(move |row| row.key().name.starts_with(&prefix))
@@ -523,7 +524,7 @@ fn value_of(row: &Object) -> Result<Bytes, KeyValueError> {
 fn check_batch(keys: usize, bytes: usize) -> Result<(), KeyValueError> {
     if keys > BATCH_KEYS_MAX {
         return Err(other(format!(
-            "a call is about at most {BATCH_KEYS_MAX} keys, not {keys}"
+            "a call takes at most {BATCH_KEYS_MAX} keys, not {keys}"
         )));
     }
     if bytes > BATCH_BYTES_MAX {

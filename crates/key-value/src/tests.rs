@@ -79,21 +79,21 @@ impl World {
     }
 
     /// Prepares a call and applies its write.
-    fn call(&mut self, call: &KeyValueCall) -> Result<KeyValueAnswer, KeyValueError> {
+    fn call(&mut self, call: &KeyValueCall) -> Result<KeyValueResponse, KeyValueError> {
         match self.prepare(call)? {
-            Prepared::Answer(answer) => Ok(answer),
+            Prepared::Response(response) => Ok(response),
             Prepared::Write {
                 transaction,
-                answer,
+                response,
                 ..
             } => {
                 self.apply(transaction).unwrap();
-                Ok(answer)
+                Ok(response)
             }
         }
     }
 
-    fn set(&mut self, key: &str, value: &[u8]) -> Result<KeyValueAnswer, KeyValueError> {
+    fn set(&mut self, key: &str, value: &[u8]) -> Result<KeyValueResponse, KeyValueError> {
         self.call(&KeyValueCall::Set(vec![(
             key.to_owned(),
             Bytes::copy_from_slice(value),
@@ -101,7 +101,7 @@ impl World {
     }
 
     fn get(&mut self, key: &str) -> Option<Bytes> {
-        let Ok(KeyValueAnswer::Values(mut values)) =
+        let Ok(KeyValueResponse::Values(mut values)) =
             self.call(&KeyValueCall::Get(vec![key.to_owned()]))
         else {
             panic!("values are answered")
@@ -109,7 +109,7 @@ impl World {
         values.pop().unwrap()
     }
 
-    fn increment(&mut self, key: &str, delta: i64) -> Result<KeyValueAnswer, KeyValueError> {
+    fn increment(&mut self, key: &str, delta: i64) -> Result<KeyValueResponse, KeyValueError> {
         self.call(&KeyValueCall::Increment {
             key: key.to_owned(),
             delta,
@@ -122,7 +122,8 @@ impl World {
         let mut after = None;
         let mut pages = 0;
         loop {
-            let Ok(KeyValueAnswer::Keys { keys, next }) = self.call(&KeyValueCall::Keys { after })
+            let Ok(KeyValueResponse::Keys { keys, next }) =
+                self.call(&KeyValueCall::Keys { after })
             else {
                 panic!("keys are answered")
             };
@@ -142,7 +143,7 @@ fn large(bytes: usize) -> Vec<u8> {
 }
 
 #[track_caller]
-fn said(result: Result<KeyValueAnswer, KeyValueError>) -> String {
+fn error_message(result: Result<KeyValueResponse, KeyValueError>) -> String {
     result.unwrap_err().to_string()
 }
 
@@ -151,13 +152,13 @@ fn rows_count_towards_the_quota_of_their_namespace() {
     let mut world = World::new();
     world.options.max_namespace_bytes = VALUE_BYTES_MAX;
     world.set("large", &large(VALUE_BYTES_MAX)).unwrap();
-    assert!(said(world.set("next", b"v")).contains("exceeded quota: the namespace shop"));
+    assert!(error_message(world.set("next", b"v")).contains("exceeded quota: the namespace shop"));
     world.set("large", b"smaller").unwrap();
     world.set("next", b"v").unwrap();
 }
 
 #[test]
-fn what_is_set_is_read_whatever_its_bytes_and_its_key() {
+fn any_key_and_value_round_trip() {
     let mut world = World::new();
     assert_eq!(world.get("a/b c"), None);
     world.set("a/b c", &[0, 255, b'"']).unwrap();
@@ -178,7 +179,7 @@ fn what_is_set_is_read_whatever_its_bytes_and_its_key() {
 }
 
 #[test]
-fn a_batch_is_written_as_a_whole_and_of_a_key_twice_the_last_counts() {
+fn a_batch_is_atomic_and_the_last_duplicate_key_wins() {
     let mut world = World::new();
     let pairs = [("a", "1"), ("b", "2"), ("a", "3")]
         .map(|(key, value)| (key.to_owned(), Bytes::from(value)));
@@ -190,7 +191,7 @@ fn a_batch_is_written_as_a_whole_and_of_a_key_twice_the_last_counts() {
     let values = world.call(&KeyValueCall::Get(vec!["b".into(), "c".into(), "a".into()]));
     assert_eq!(
         values,
-        Ok(KeyValueAnswer::Values(vec![
+        Ok(KeyValueResponse::Values(vec![
             Some("2".into()),
             None,
             Some("3".into())
@@ -199,10 +200,10 @@ fn a_batch_is_written_as_a_whole_and_of_a_key_twice_the_last_counts() {
 }
 
 #[test]
-fn an_increment_leans_on_what_it_has_read() {
+fn an_increment_is_conditional_on_the_value_it_read() {
     let mut world = World::new();
-    assert_eq!(world.increment("n", 5), Ok(KeyValueAnswer::Number(5)));
-    assert_eq!(world.increment("n", 2), Ok(KeyValueAnswer::Number(7)));
+    assert_eq!(world.increment("n", 5), Ok(KeyValueResponse::Number(5)));
+    assert_eq!(world.increment("n", 2), Ok(KeyValueResponse::Number(7)));
     assert_eq!(world.get("n"), Some("7".into()));
     let prepared = world.prepare(&KeyValueCall::Increment {
         key: "n".into(),
@@ -213,13 +214,13 @@ fn an_increment_leans_on_what_it_has_read() {
     };
     world.increment("n", 1).unwrap();
     assert!(
-        world.apply(transaction).unwrap_err().moved_on(),
+        world.apply(transaction).unwrap_err().is_conflict(),
         "another one came first"
     );
     world.set("n", b"many").unwrap();
-    assert!(said(world.increment("n", 1)).contains("is no number"));
+    assert!(error_message(world.increment("n", 1)).contains("is not a number"));
     world.set("n", u64::MAX.to_string().as_bytes()).unwrap();
-    assert!(said(world.increment("n", 1)).contains("overflow"));
+    assert!(error_message(world.increment("n", 1)).contains("overflow"));
 }
 
 #[test]
@@ -229,7 +230,7 @@ fn buckets_and_accounts_do_not_see_each_other() {
     let view = world.store.view();
     let other = world.bucket("stock2").unwrap();
     let get = KeyValueCall::Get(vec!["a".into()]);
-    let nothing = Ok(Prepared::Answer(KeyValueAnswer::Values(vec![None])));
+    let nothing = Ok(Prepared::Response(KeyValueResponse::Values(vec![None])));
     assert_eq!(
         other.prepare(&world.options, &view, &get, Rows::default()),
         nothing
@@ -249,7 +250,7 @@ fn buckets_and_accounts_do_not_see_each_other() {
 }
 
 #[test]
-fn a_bucket_has_a_plain_name_and_a_pod_that_is_there() {
+fn a_bucket_needs_a_plain_name_and_an_existing_pod() {
     let mut world = World::new();
     for name in ["a/b", "ä", &"x".repeat(64)] {
         assert_eq!(
@@ -274,23 +275,27 @@ fn a_bucket_has_a_plain_name_and_a_pod_that_is_there() {
 }
 
 #[test]
-fn keys_and_values_have_their_bounds() {
+fn keys_and_values_have_size_limits() {
     let mut world = World::new();
-    assert!(said(world.set("", b"")).contains("1 to 256 bytes"));
-    assert!(said(world.set(&"k".repeat(KEY_BYTES_MAX + 1), b"")).contains("not 257"));
+    assert!(error_message(world.set("", b"")).contains("1 to 256 bytes"));
+    assert!(error_message(world.set(&"k".repeat(KEY_BYTES_MAX + 1), b"")).contains("not 257"));
     world
         .set(&"k".repeat(KEY_BYTES_MAX), &large(VALUE_BYTES_MAX))
         .unwrap();
-    assert!(said(world.set("v", &large(VALUE_BYTES_MAX + 1))).contains("not 65537"));
+    assert!(error_message(world.set("v", &large(VALUE_BYTES_MAX + 1))).contains("not 65537"));
     let many: Vec<String> = (0..=BATCH_KEYS_MAX).map(|key| key.to_string()).collect();
-    assert!(said(world.call(&KeyValueCall::Get(many.clone()))).contains("at most 1000 keys"));
-    assert!(said(world.call(&KeyValueCall::Delete(many))).contains("at most 1000 keys"));
+    assert!(
+        error_message(world.call(&KeyValueCall::Get(many.clone()))).contains("at most 1000 keys")
+    );
+    assert!(error_message(world.call(&KeyValueCall::Delete(many))).contains("at most 1000 keys"));
     let pairs = (0..17).map(|key| (key.to_string(), large(VALUE_BYTES_MAX).into()));
-    assert!(said(world.call(&KeyValueCall::Set(pairs.collect()))).contains("1048576 bytes"));
+    assert!(
+        error_message(world.call(&KeyValueCall::Set(pairs.collect()))).contains("1048576 bytes")
+    );
 }
 
 #[test]
-fn an_account_has_so_many_keys_and_no_more() {
+fn an_account_has_a_key_limit() {
     let mut world = World::new();
     let pairs = |from: usize, to: usize| {
         (from..to)
@@ -309,8 +314,8 @@ fn an_account_has_so_many_keys_and_no_more() {
         .call(&KeyValueCall::Set(pairs(4000, ACCOUNT_KEYS_MAX)))
         .unwrap();
     assert!(
-        said(world.set("one more", b"v"))
-            .contains("ServiceAccount shop/till has as many keys as it may: 4096")
+        error_message(world.set("one more", b"v"))
+            .contains("ServiceAccount shop/till has reached its limit of keys: 4096")
     );
     world.set("7", b"w").unwrap();
     let (keys, pages) = world.keys();
@@ -320,7 +325,7 @@ fn an_account_has_so_many_keys_and_no_more() {
 }
 
 #[test]
-fn an_account_stores_so_many_bytes_and_what_is_under_way_counts() {
+fn an_account_has_a_byte_limit_that_counts_writes_in_flight() {
     let mut world = World::new();
     let mut stored = 0;
     while world
@@ -330,7 +335,10 @@ fn an_account_stores_so_many_bytes_and_what_is_under_way_counts() {
         stored += 1;
     }
     assert_eq!(stored, 95, "64 KiB take four thirds of that in base64");
-    assert!(said(world.set("x", &large(VALUE_BYTES_MAX))).contains("stores as much as it may"));
+    assert!(
+        error_message(world.set("x", &large(VALUE_BYTES_MAX)))
+            .contains("has reached its storage limit")
+    );
     let set = KeyValueCall::Set(vec![("small".into(), "v".into())]);
     let reserved = Rows {
         count: 0,
@@ -352,7 +360,7 @@ fn an_account_stores_so_many_bytes_and_what_is_under_way_counts() {
 }
 
 #[test]
-fn nothing_is_written_into_a_namespace_that_goes() {
+fn nothing_is_written_into_a_terminating_namespace() {
     let mut world = World::new();
     let set = KeyValueCall::Set(vec![("a".into(), "1".into())]);
     let Ok(Prepared::Write { transaction, .. }) = world.prepare(&set) else {
@@ -388,19 +396,19 @@ fn a_swap_writes_only_over_the_value_that_it_expects() {
     };
     assert_eq!(
         world.call(&swap(Some(""), "a")),
-        Ok(KeyValueAnswer::Values(vec![None]))
+        Ok(KeyValueResponse::Values(vec![None]))
     );
-    assert_eq!(world.call(&swap(None, "a")), Ok(KeyValueAnswer::Done));
+    assert_eq!(world.call(&swap(None, "a")), Ok(KeyValueResponse::Done));
     assert_eq!(
         world.call(&swap(None, "b")),
-        Ok(KeyValueAnswer::Values(vec![Some("a".into())]))
+        Ok(KeyValueResponse::Values(vec![Some("a".into())]))
     );
     let Ok(Prepared::Write { transaction, .. }) = world.prepare(&swap(Some("a"), "b")) else {
         panic!("it is a write")
     };
     world.set("k", b"c").unwrap();
     assert!(
-        world.apply(transaction).unwrap_err().moved_on(),
+        world.apply(transaction).unwrap_err().is_conflict(),
         "another one came first"
     );
 }

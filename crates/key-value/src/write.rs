@@ -1,11 +1,11 @@
-//! A call that writes, from its first attempt to its answer.
+//! A call that writes, from its first attempt to its response.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
 use coracle_api::{Reason, Status};
 use coracle_engine::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission, Update};
-use coracle_runtime::{KeyValueAnswer, KeyValueError};
+use coracle_runtime::{KeyValueError, KeyValueResponse};
 use coracle_store::{Refused, Transaction, View};
 
 use crate::Prepared;
@@ -23,14 +23,14 @@ pub trait Writer {
     fn charge(&mut self, bytes: usize) -> Duration;
 }
 
-/// The update that carries out a writing call. Its output is what the guest gets.
+/// The update that executes a write. Its output is what the guest gets.
 #[derive(Debug)]
 pub struct WriteKeys<W>(pub W);
 
 impl<M, W: Writer> Update<M> for WriteKeys<W> {
-    type Output = Result<KeyValueAnswer, KeyValueError>;
+    type Output = Result<KeyValueResponse, KeyValueError>;
     type Call = Infallible;
-    type Answer = Infallible;
+    type CallResult = Infallible;
 
     const POLICY: Policy = Policy {
         attempts: ATTEMPTS,
@@ -46,16 +46,16 @@ impl<M, W: Writer> Update<M> for WriteKeys<W> {
         Ok(match self.0.prepare(attempt.view) {
             Ok(Prepared::Write {
                 transaction,
-                answer,
+                response,
                 ..
             }) => Decision::Commit {
                 transaction,
-                output: Ok(answer),
+                output: Ok(response),
             },
             // The view may be stale. Preconditions catch that for a write, but any other result
             // must come from a current view.
             _ if !attempt.is_current => Decision::CatchUp,
-            Ok(Prepared::Answer(answer)) => Decision::Done(Ok(answer)),
+            Ok(Prepared::Response(response)) => Decision::Done(Ok(response)),
             Err(error) => Decision::Done(Err(error)),
         })
     }
@@ -69,12 +69,12 @@ impl<M, W: Writer> Update<M> for WriteKeys<W> {
         self.0.charge(transaction.size())
     }
 
-    fn refused(&mut self, why: Refused) -> Option<Self::Output> {
-        let error = match why {
-            _ if why.moved_on() => return None,
+    fn refused(&mut self, cause: Refused) -> Option<Self::Output> {
+        let error = match cause {
+            _ if cause.is_conflict() => return None,
             // The namespace is being deleted with all its keys.
             Refused::Terminating(_) => KeyValueError::AccessDenied,
-            _ => KeyValueError::Other(format!("the write was refused: {why}")),
+            _ => KeyValueError::Other(format!("the write was refused: {cause}")),
         };
         Some(Err(error))
     }

@@ -114,11 +114,12 @@ impl Access<'_> {
                         reason: String::new(),
                     };
                 }
-                Err(why) => reasons.extend(Some(why).filter(|why| !why.is_empty())),
+                Err(node::Denial::NoOpinion) => {}
+                Err(denial) => reasons.push(denial.to_string()),
             }
         }
         let namespace = match attributes {
-            Attributes::Resource(asked) => asked.namespace,
+            Attributes::Resource(request) => request.namespace,
             Attributes::Path { .. } => "",
         };
         let mut errors = Vec::new();
@@ -128,11 +129,11 @@ impl Access<'_> {
                 Ok(rules) if rules.iter().any(|rule| rule.allows(attributes)) => {
                     return Decision {
                         allowed: true,
-                        reason: format!("RBAC: allowed by {}", grant.through),
+                        reason: format!("RBAC: allowed by {}", grant.description),
                     };
                 }
                 Ok(_) => {}
-                Err(error) => errors.push(error.clone()),
+                Err(error) => errors.push(error.to_string()),
             }
         }
         errors.dedup();
@@ -153,7 +154,7 @@ impl Access<'_> {
         }
         // These restrictions apply to a node even if a role allowed the request.
         match (node::name_of(user), attributes) {
-            (Some(node), Attributes::Resource(asked)) => node::restrict(self.view, node, asked),
+            (Some(node), Attributes::Resource(request)) => node::restrict(self.view, node, request),
             _ => Ok(()),
         }
     }
@@ -166,7 +167,7 @@ impl Access<'_> {
         for grant in self.index().grants(user, namespace) {
             match &grant.rules {
                 Ok(granted) => rules.extend(granted.iter().cloned()),
-                Err(error) => errors.push(error.clone()),
+                Err(error) => errors.push(error.to_string()),
             }
         }
         // Masters bypass RBAC, so report their full access even if no binding grants it.
@@ -205,7 +206,7 @@ fn forbidden(user: &UserInfo, attributes: &Attributes<'_>, reason: &str) -> Stat
             Status::failure(403, Some(coracle_api::Reason::Forbidden), message)
                 .with_details(StatusDetails::default())
         }
-        Attributes::Resource(asked) => {
+        Attributes::Resource(request) => {
             let ResourceAttributes {
                 verb,
                 group,
@@ -214,7 +215,7 @@ fn forbidden(user: &UserInfo, attributes: &Attributes<'_>, reason: &str) -> Stat
                 namespace,
                 name,
                 ..
-            } = *asked;
+            } = *request;
             let full = if subresource.is_empty() {
                 resource.to_owned()
             } else {
@@ -226,10 +227,10 @@ fn forbidden(user: &UserInfo, attributes: &Attributes<'_>, reason: &str) -> Stat
                 format!("in the namespace {namespace:?}")
             };
             let user = &user.name;
-            let why = format!(
+            let detail = format!(
                 "User {user:?} cannot {verb} resource {full:?} in API group {group:?} {place}{because}"
             );
-            Status::forbidden(&asked.group_resource(), name, why)
+            Status::forbidden(&request.group_resource(), name, detail)
         }
     }
 }

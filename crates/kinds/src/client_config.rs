@@ -66,10 +66,21 @@ struct Url<'a> {
     fragment: &'a str,
 }
 
+/// An invalid URL, with Go's message.
+#[derive(Debug, thiserror::Error)]
+enum UrlError {
+    #[error("net/url: invalid control character in URL")]
+    ControlCharacter,
+    #[error("invalid port \":{0}\" after host")]
+    InvalidPort(String),
+    #[error("invalid character {0:?} in host name")]
+    InvalidHostCharacter(String),
+}
+
 impl<'a> Url<'a> {
-    fn parse(url: &'a str) -> Result<Self, String> {
+    fn parse(url: &'a str) -> Result<Self, UrlError> {
         if url.contains(|c: char| c.is_ascii_control()) {
-            return Err("net/url: invalid control character in URL".into());
+            return Err(UrlError::ControlCharacter);
         }
         let (url, fragment) = url.split_once('#').unwrap_or((url, ""));
         let (url, query) = url.split_once('?').unwrap_or((url, ""));
@@ -88,11 +99,11 @@ impl<'a> Url<'a> {
             (host, port) => (
                 host,
                 port.parse()
-                    .map_err(|_| format!("invalid port \":{port}\" after host"))?,
+                    .map_err(|_| UrlError::InvalidPort(port.to_owned()))?,
             ),
         };
-        if let Some(wrong) = host.matches([' ', '\\', '^', '`', '{', '|', '}']).next() {
-            return Err(format!("invalid character {wrong:?} in host name"));
+        if let Some(invalid) = host.matches([' ', '\\', '^', '`', '{', '|', '}']).next() {
+            return Err(UrlError::InvalidHostCharacter(invalid.to_owned()));
         }
         Ok(Self {
             scheme,
@@ -128,10 +139,10 @@ pub(crate) fn check_client_config(config: &Value, path: &FieldPath, causes: &mut
 fn check_url(text: &str, path: &FieldPath, causes: &mut Causes) {
     let url = match Url::parse(text) {
         Ok(url) => url,
-        Err(why) => {
+        Err(error) => {
             return causes.required(
                 path,
-                &format!("url must be a valid URL: parse {text:?}: {why}{URL_FORMAT}"),
+                &format!("url must be a valid URL: parse {text:?}: {error}{URL_FORMAT}"),
             );
         }
     };
@@ -159,11 +170,11 @@ fn check_service(service: &Value, path: &FieldPath, causes: &mut Causes) {
     causes.text(service, path, "name").required();
     causes.text(service, path, "namespace").required();
     let port = service["port"].as_i64().unwrap_or(0);
-    for why in port_number(port) {
+    for detail in port_number(port) {
         causes.invalid(
             &path.child("port"),
             port,
-            format!("port is not valid: {why}"),
+            format!("port is not valid: {detail}"),
         );
     }
     let stated = text(service, "path");
@@ -186,7 +197,7 @@ fn check_service(service: &Value, path: &FieldPath, causes: &mut Causes) {
             "" => vec![format!("segment[{index}] may not be empty")],
             _ => dns_subdomain(segment)
                 .iter()
-                .map(|why| format!("segment[{index}]: {why}"))
+                .map(|detail| format!("segment[{index}]: {detail}"))
                 .collect(),
         });
     // Report only a few causes, because each one repeats the whole path.

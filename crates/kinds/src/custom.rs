@@ -171,9 +171,9 @@ impl Strategy for CustomStrategy {
                 .iter()
                 .any(|cause| BLOCKING.contains(&cause.reason.as_str()))
         {
-            let why = "some validation rules were not checked because the object was invalid; \
+            let detail = "some validation rules were not checked because the object was invalid; \
                        correct the existing errors to complete validation";
-            causes.push(invalid_cause("<nil>", &Value::Null, why));
+            causes.push(invalid_cause("<nil>", &Value::Null, detail));
         } else {
             causes.extend(rule::evaluate(&self.root, object, old, &mut {
                 coracle_cel::BUDGET

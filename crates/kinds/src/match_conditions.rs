@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use coracle_api::aggregate;
 use coracle_api::json::text;
-use coracle_cel::{Admission, Env, MATCH_CONDITIONS_BUDGET, Program};
+use coracle_cel::{Admission, CompileError, Env, MATCH_CONDITIONS_BUDGET, Program};
 use serde_json::Value;
 
 use crate::validation::field::{Causes, FieldPath};
@@ -13,17 +13,51 @@ use crate::validation::name::qualified_name;
 /// Kubernetes' limit on the number of conditions in one webhook or policy.
 const CONDITIONS_MAX: usize = 64;
 
+/// The reason why an expression is not a valid condition.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ExpressionError {
+    #[error(transparent)]
+    Compile(#[from] CompileError),
+    #[error("must evaluate to bool but got {type_name}")]
+    NotBool { type_name: String },
+}
+
+/// The reason why one condition has no result.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConditionError {
+    #[error("compilation error: {0}")]
+    Compilation(ExpressionError),
+    #[error("expression '{expression}' resulted in error: {cause}")]
+    Evaluation {
+        expression: String,
+        cause: coracle_cel::Error,
+    },
+}
+
+/// The reason why a list of conditions has no result.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MatchError {
+    #[error("{}", coracle_cel::Error::OutOfBudget)]
+    OutOfBudget,
+    #[error("{}", aggregate_errors(.0))]
+    Failed(Vec<ConditionError>),
+}
+
+fn aggregate_errors(errors: &[ConditionError]) -> String {
+    let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
+    aggregate(&messages)
+}
+
 /// Compiled conditions, each with its source.
 #[derive(Debug)]
-pub struct Conditions(Vec<(String, Result<Program, String>)>);
+pub struct Conditions(Vec<(String, Result<Program, ExpressionError>)>);
 
-fn compile(env: &Env, source: &str) -> Result<Program, String> {
-    let program = env.compile(source).map_err(|error| error.to_string())?;
+fn compile(env: &Env, source: &str) -> Result<Program, ExpressionError> {
+    let program = env.compile(source)?;
     if !program.result_type().is_bool() {
-        return Err(format!(
-            "must evaluate to bool but got {}",
-            program.result_type()
-        ));
+        return Err(ExpressionError::NotBool {
+            type_name: program.result_type().to_string(),
+        });
     }
     Ok(program)
 }
@@ -56,8 +90,8 @@ impl Conditions {
             let at = path.index(index).child("expression");
             if source.is_empty() {
                 causes.required(&at, "");
-            } else if let Err(why) = compile(env, source) {
-                causes.invalid(&at, source, why);
+            } else if let Err(error) = compile(env, source) {
+                causes.invalid(&at, source, error.to_string());
             }
             let name = text(condition, "name");
             let at = path.index(index).child("name");
@@ -77,13 +111,17 @@ impl Conditions {
     ///
     /// # Errors
     ///
-    /// Returns the expressions' errors as one message. The failure policy decides their effect.
-    pub fn hold(&self, variables: &Admission<'_>) -> Result<bool, String> {
-        self.hold_within(variables, &mut { MATCH_CONDITIONS_BUDGET })
+    /// Returns the errors of all expressions that failed. The failure policy decides their effect.
+    pub fn evaluate(&self, variables: &Admission<'_>) -> Result<bool, MatchError> {
+        self.evaluate_with_budget(variables, &mut { MATCH_CONDITIONS_BUDGET })
     }
 
-    /// Like [`Self::hold`], but subtracts the cost from `budget`.
-    pub fn hold_within(&self, variables: &Admission<'_>, budget: &mut u64) -> Result<bool, String> {
+    /// Like [`Self::evaluate`], but subtracts the cost from `budget`.
+    pub fn evaluate_with_budget(
+        &self,
+        variables: &Admission<'_>,
+        budget: &mut u64,
+    ) -> Result<bool, MatchError> {
         let inputs = variables.inputs();
         let mut errors = Vec::new();
         for (source, program) in &self.0 {
@@ -93,17 +131,18 @@ impl Conditions {
             {
                 Ok(Ok(Value::Bool(false))) => return Ok(false),
                 Ok(Ok(_)) => {}
-                Ok(Err(error @ coracle_cel::Error::OutOfBudget)) => return Err(error.to_string()),
-                Ok(Err(error)) => {
-                    errors.push(format!("expression '{source}' resulted in error: {error}"));
-                }
-                Err(why) => errors.push(format!("compilation error: {why}")),
+                Ok(Err(coracle_cel::Error::OutOfBudget)) => return Err(MatchError::OutOfBudget),
+                Ok(Err(cause)) => errors.push(ConditionError::Evaluation {
+                    expression: source.clone(),
+                    cause,
+                }),
+                Err(error) => errors.push(ConditionError::Compilation(error.clone())),
             }
         }
         if errors.is_empty() {
             Ok(true)
         } else {
-            Err(aggregate(&errors))
+            Err(MatchError::Failed(errors))
         }
     }
 }

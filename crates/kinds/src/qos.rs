@@ -17,10 +17,10 @@ pub(crate) fn class_of(spec: &Value) -> &'static str {
     let mut requests = Amounts::new();
     let mut limits = Amounts::new();
     let mut all_limited = true;
-    let whole = &spec["resources"];
+    let pod_level = &spec["resources"];
     // Pod-level resources take precedence over those of the containers.
-    let lists: Vec<&Value> = if has_any(whole) {
-        vec![whole]
+    let lists: Vec<&Value> = if has_any(pod_level) {
+        vec![pod_level]
     } else {
         ["containers", "initContainers"]
             .iter()

@@ -327,13 +327,13 @@ impl Rules {
 
     /// The attributes whose names begin with `prefix`.
     pub fn attributes_under(&self, object: &Value, prefix: &str) -> Attributes {
-        let is_wanted = |name: &str| prefix.is_empty() || name.starts_with(prefix);
+        let has_prefix = |name: &str| prefix.is_empty() || name.starts_with(prefix);
         let mut attributes = self.strategy.attributes(object);
-        attributes.retain(|name, _| is_wanted(name));
+        attributes.retain(|name, _| has_prefix(name));
         for field in self
             .selectable
             .iter()
-            .filter(|field| is_wanted(&field.name))
+            .filter(|field| has_prefix(&field.name))
         {
             // A value that the strategy computed takes precedence over the one at the field's path.
             attributes.entry(field.name.to_string()).or_insert_with(|| {

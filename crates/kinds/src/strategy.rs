@@ -60,15 +60,27 @@ impl Default for Components {
     }
 }
 
+/// An error from the driver's X.509 library.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct X509Error(Box<dyn std::error::Error + Send + Sync>);
+
+impl X509Error {
+    /// Wraps the driver's error, keeping its message.
+    pub fn new(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
+        Self(error.into())
+    }
+}
+
 /// Pure functions that parse DER. The driver supplies them, because the library that implements
 /// them links in a source of randomness.
 #[derive(Clone, Copy, Debug)]
 pub struct X509Parser {
     /// Verifies the signature of a certificate request, and returns whether its subject names this
     /// organization.
-    pub request_names: fn(&[u8], &str) -> Result<bool, String>,
+    pub csr_has_organization: fn(&[u8], &str) -> Result<bool, X509Error>,
     /// Checks that the bytes are a certificate.
-    pub check_certificate: fn(&[u8]) -> Result<(), String>,
+    pub check_certificate: fn(&[u8]) -> Result<(), X509Error>,
 }
 
 /// The inputs of a strategy.

@@ -12,14 +12,14 @@ use crate::rules::Rules;
 use crate::strategy::{Ranges, StrategyContext};
 
 /// A cluster state to prepare writes against.
-pub(crate) struct World {
+pub(crate) struct TestCluster {
     store: Store,
     rng: Rng,
     request: Request,
     pub(crate) warnings: Vec<String>,
 }
 
-impl World {
+impl TestCluster {
     pub(crate) fn new() -> Self {
         Self {
             store: Store::new(StoreOptions::default()),
@@ -160,6 +160,6 @@ pub(crate) fn cells(rules: &Rules, object: &Value) -> Value {
         .read(object.to_string().as_bytes())
         .unwrap();
     let row = rules.row(&object, now());
-    assert_eq!(row.cells.len(), rules.columns.len(), "one cell a column");
+    assert_eq!(row.cells.len(), rules.columns.len(), "one cell per column");
     row.cells.into()
 }

@@ -19,7 +19,7 @@ use super::Entry;
 use super::caller::Caller;
 use super::item::{Action, Item};
 use super::options::ApplyOptions;
-use super::refusal::mistake;
+use super::refusal::invalid_field;
 use super::report::ApplyOutcome;
 
 /// The label that holds the set's ID on a member.
@@ -82,7 +82,8 @@ impl ApplySet {
     ) -> Result<Self, Status> {
         let mut parent = Parent::named(&caller.view().registry(), reference, namespace)?;
         let id = parent.id();
-        let refuse = |why: String| Status::bad_request(format!("the parent {reference:?} {why}"));
+        let refuse =
+            |reason: String| Status::bad_request(format!("the parent {reference:?} {reason}"));
         let stored = match caller.find(&parent.path()).await? {
             Some(object) => {
                 text(&object["metadata"], "uid").clone_into(&mut parent.uid);
@@ -120,7 +121,10 @@ impl ApplySet {
             let message = format!(
                 "the object has the label {PART_OF}, which only pruning may set; remove it"
             );
-            return Err(mistake(&format!("metadata.labels.{PART_OF}"), message));
+            return Err(invalid_field(
+                &format!("metadata.labels.{PART_OF}"),
+                message,
+            ));
         }
         json::set(labels, PART_OF, self.id.as_str());
         Ok(())
@@ -140,7 +144,7 @@ impl ApplySet {
         self.widened.add(&self.parent, entry, namespace);
         // A new parent cannot be created before its namespace. The next write of the parent records
         // that Namespace too.
-        let is_too_early = self.stored.is_none() && self.parent.lives_in(entry);
+        let is_too_early = self.stored.is_none() && self.parent.is_in_namespace(entry);
         if is_too_early || self.stored.as_ref() == Some(&self.widened) {
             return Ok(());
         }
@@ -166,7 +170,9 @@ impl ApplySet {
             return Ok(());
         }
         let query = if options.dry_run {
-            let has_namespace = items.iter().any(|item| self.parent.lives_in(item.entry));
+            let has_namespace = items
+                .iter()
+                .any(|item| self.parent.is_in_namespace(item.entry));
             format!("&dryRun=All&{ASSUME_NAMESPACE}={has_namespace}")
         } else {
             String::new()
@@ -220,14 +226,8 @@ impl Parent {
                 "{name:?} cannot be the name of an ApplySet's parent"
             )));
         }
-        let may_be_parent = |resource: &&Resource| match registry
-            .definition(&resource.group_resource)
-        {
-            Some(definition) => definition
-                .object
-                .metadata()
-                .labels
-                .contains_key(IS_PARENT_TYPE),
+        let may_be_parent = |resource: &&Resource| match registry.crd(&resource.group_resource) {
+            Some(crd) => crd.object.metadata().labels.contains_key(IS_PARENT_TYPE),
             None => resource.group_resource == SECRETS || resource.group_resource == CONFIG_MAPS,
         };
         let Some(resource) = registry.by_name(kind).filter(may_be_parent) else {
@@ -271,7 +271,7 @@ impl Parent {
     }
 
     /// Returns whether `entry` is the Namespace that contains this parent.
-    pub(super) fn lives_in(&self, entry: &Entry) -> bool {
+    pub(super) fn is_in_namespace(&self, entry: &Entry) -> bool {
         entry.is_namespace() && entry.name == self.namespace
     }
 }
@@ -279,7 +279,7 @@ impl Parent {
 /// Why an existing object cannot serve as the parent.
 #[derive(Debug, thiserror::Error)]
 enum ParentError {
-    #[error("exists and is no ApplySet: it lacks the annotation {0}")]
+    #[error("exists and is not an ApplySet: it lacks the annotation {0}")]
     Missing(&'static str),
     #[error("belongs to the tool {0:?}")]
     Tool(String),

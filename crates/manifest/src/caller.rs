@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tower::ServiceExt as _;
 
 /// The maximum size of a response, in bytes. An aggregated server could otherwise send any amount.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of attempts while the response is a 429 with `Retry-After`.
 const TRIES_MAX: u32 = 5;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -41,7 +41,7 @@ pub struct Caller {
 }
 
 /// A successful response.
-pub(crate) struct Answer {
+pub(crate) struct CallResponse {
     pub(crate) code: u16,
     pub(crate) value: Value,
     pub(crate) warnings: Vec<String>,
@@ -63,7 +63,7 @@ impl Caller {
         path: &str,
         query: &str,
         body: Bytes,
-    ) -> Result<Answer, Status> {
+    ) -> Result<CallResponse, Status> {
         let mut headers = self.headers.clone();
         if !body.is_empty() {
             let media = if method == http::Method::PATCH {
@@ -86,7 +86,7 @@ impl Caller {
         query: &str,
         headers: http::HeaderMap,
         body: Bytes,
-    ) -> Result<Answer, Status> {
+    ) -> Result<CallResponse, Status> {
         let separator = if query.is_empty() { "" } else { "?" };
         let uri = format!("{}{separator}{query}", percent::encode(path, "-._~/:"));
         let mut tries = 1;
@@ -108,7 +108,7 @@ impl Caller {
             tries += 1;
             tokio::time::sleep(RETRY_PAUSE).await;
         };
-        let bytes = axum::body::to_bytes(body, ANSWER_BYTES_MAX)
+        let bytes = axum::body::to_bytes(body, RESPONSE_BYTES_MAX)
             .await
             .map_err(Status::internal)?;
         let response = Response::json(head.status.as_u16(), bytes);
@@ -129,7 +129,7 @@ impl Caller {
                 serde_json::from_str(text.trim_start_matches("299 - "))
                     .unwrap_or_else(|_| text.into_owned())
             });
-        Ok(Answer {
+        Ok(CallResponse {
             code: response.status,
             value: response.value(),
             warnings: warnings.collect(),
@@ -139,7 +139,7 @@ impl Caller {
     pub(crate) async fn get(&self, path: &str, query: &str) -> Result<Value, Status> {
         self.send(http::Method::GET, path, query, Bytes::new())
             .await
-            .map(|answer| answer.value)
+            .map(|response| response.value)
     }
 
     /// Fetches the object or document at a path. Returns `None` on a 404.
@@ -159,7 +159,7 @@ impl Caller {
         );
         self.exchange(http::Method::GET, path, query, headers, Bytes::new())
             .await
-            .map(|answer| answer.value)
+            .map(|response| response.value)
     }
 
     /// Returns the cause that `coracle why` would print, or `None` if the kind is unsupported or

@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::Entry;
 use super::item::Item;
-use super::refusal::Obstacle;
+use super::refusal::FailureKind;
 use super::report::ApplyOutcome;
 
 /// The kinds that grant permissions.
@@ -41,7 +41,7 @@ pub(super) struct Changes {
     kinds: BTreeSet<String>,
     new_namespaces: BTreeSet<String>,
     /// The groups and kinds of the changed CRDs.
-    definitions: BTreeSet<(String, String)>,
+    crds: BTreeSet<(String, String)>,
     /// The node ports and addresses that Services release.
     released: BTreeSet<String>,
 }
@@ -64,7 +64,7 @@ impl Changes {
         // A rejected namespace or CRD counts too, so that its objects do not all report the same
         // mistake.
         if item.applied.outcome != ApplyOutcome::Unchanged {
-            self.definitions.extend(item.entry.defines.clone());
+            self.crds.extend(item.entry.defines.clone());
             if item.entry.is_namespace() && item.applied.outcome != ApplyOutcome::Configured {
                 self.new_namespaces.insert(item.entry.name.clone());
             }
@@ -85,24 +85,27 @@ impl Changes {
 
     /// Returns whether a dry run's rejection of an item is inconclusive, because the manifest
     /// changes something that the rejecting stage read.
-    pub(super) fn excuse(&self, item: &Item<'_>) -> bool {
+    pub(super) fn may_resolve(&self, item: &Item<'_>) -> bool {
         let entry = item.entry;
         let changes_crd = self
-            .definitions
+            .crds
             .contains(&(entry.version.group.to_string(), entry.kind.clone()));
-        match item.obstacle {
-            None | Some(Obstacle::Mistake | Obstacle::Permission | Obstacle::Unavailable) => false,
+        match item.failure_kind {
+            None
+            | Some(
+                FailureKind::InvalidManifest | FailureKind::Permission | FailureKind::Unavailable,
+            ) => false,
             Some(_) if changes_crd => true,
-            Some(Obstacle::Admission) => [PERMISSIONS, MUTATORS, READ_BY_ADMISSION]
+            Some(FailureKind::Admission) => [PERMISSIONS, MUTATORS, READ_BY_ADMISSION]
                 .iter()
                 .any(|kinds| self.has(kinds)),
-            Some(Obstacle::Invalid) => {
+            Some(FailureKind::Invalid) => {
                 is_service(entry)
                     && entry
                         .value()
                         .is_ok_and(|service| !allocations(&service).is_disjoint(&self.released))
             }
-            Some(Obstacle::Schema | Obstacle::Unserved | Obstacle::State) => false,
+            Some(FailureKind::Schema | FailureKind::Unserved | FailureKind::State) => false,
         }
     }
 
@@ -111,14 +114,18 @@ impl Changes {
     ///
     /// A webhook may read any object, and any workload may be the operator that installs a kind.
     /// Admission errors and unserved kinds therefore never block the manifest.
-    pub(super) fn are_held_back_by(&self, item: &Item<'_>) -> bool {
-        let is_incurable = match item.obstacle {
-            None | Some(Obstacle::Admission | Obstacle::Unserved | Obstacle::State) => false,
-            Some(Obstacle::Invalid) => !self.has(MUTATORS),
-            Some(Obstacle::Permission) => !self.has(PERMISSIONS),
-            Some(Obstacle::Mistake | Obstacle::Schema | Obstacle::Unavailable) => true,
+    pub(super) fn are_blocked_by(&self, item: &Item<'_>) -> bool {
+        let is_permanent = match item.failure_kind {
+            None | Some(FailureKind::Admission | FailureKind::Unserved | FailureKind::State) => {
+                false
+            }
+            Some(FailureKind::Invalid) => !self.has(MUTATORS),
+            Some(FailureKind::Permission) => !self.has(PERMISSIONS),
+            Some(FailureKind::InvalidManifest | FailureKind::Schema | FailureKind::Unavailable) => {
+                true
+            }
         };
-        is_incurable && !self.excuse(item)
+        is_permanent && !self.may_resolve(item)
     }
 
     fn has(&self, kinds: &[&str]) -> bool {

@@ -119,6 +119,34 @@ pub enum Progress {
     Failed(String),
 }
 
+/// The reason why no object of a kind can meet a [`Condition`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConditionError {
+    #[error("the kind {kind} is never {condition}; wait for {alternatives}")]
+    Unsupported {
+        kind: String,
+        condition: String,
+        alternatives: &'static str,
+    },
+    #[error("status.{field} of the kind {kind} is never {value:?}; it is one of {}", .allowed.join(", "))]
+    UnknownValue {
+        kind: String,
+        field: String,
+        value: String,
+        allowed: Vec<String>,
+    },
+    #[error("status.{field} of the kind {kind} needs a value of its type, as in readyReplicas=3")]
+    WrongType { kind: String, field: String },
+    #[error("the condition {name} is True, False or Unknown")]
+    InvalidStatus { name: String },
+    #[error("the kind {kind} has no condition or status field {name:?}; it has: {known}")]
+    UnknownName {
+        kind: String,
+        name: String,
+        known: String,
+    },
+}
+
 impl From<bool> for Progress {
     fn from(is_met: bool) -> Self {
         if is_met { Self::Met } else { Self::Pending }
@@ -142,12 +170,12 @@ impl Condition {
         registry: &Registry,
         resource: &Resource,
         object: &Value,
-    ) -> Result<(), String> {
+    ) -> Result<(), ConditionError> {
         let kind = &*resource.gvk.kind;
         let builtin = builtin_kind(&resource.group_resource);
         let fits = match self {
             Self::Exists | Self::Deleted | Self::When(_) => true,
-            Self::Status(wanted) => return check_status(wanted, registry, resource, object),
+            Self::Status(expected) => return check_status(expected, registry, resource, object),
             Self::RolledOut => WORKLOADS.contains(&&*builtin),
             _ if builtin.is_empty() => {
                 return check_status(&self.to_string(), registry, resource, object);
@@ -155,7 +183,7 @@ impl Condition {
             Self::Complete => matches!(kind, "Job" | "Pod"),
             Self::Ready => kind == "Service" || readiness(kind, &Value::Null).is_some(),
         };
-        let others = if kind == "Job" {
+        let alternatives = if kind == "Job" {
             "Complete, Exists or Deleted"
         } else {
             "Exists, Deleted or a part of its status"
@@ -163,9 +191,11 @@ impl Condition {
         if fits {
             Ok(())
         } else {
-            Err(format!(
-                "the kind {kind} is never {self}; wait for {others}"
-            ))
+            Err(ConditionError::Unsupported {
+                kind: kind.to_owned(),
+                condition: self.to_string(),
+                alternatives,
+            })
         }
     }
 
@@ -181,15 +211,15 @@ impl Condition {
                 readiness(&kind, object).unwrap_or_else(|| has(object, "Ready").into())
             }
             Self::Complete => completion(&kind, object),
-            Self::Status(wanted) => {
+            Self::Status(expected) => {
                 // Built-in kinds omit counts of zero, so a missing field satisfies `=0`.
                 let is_zero = |field| {
                     !kind.is_empty()
                         && object["status"].is_object()
                         && object["status"][field].is_null()
                 };
-                (has(object, wanted)
-                    || wanted.strip_suffix("=0").is_some_and(is_zero) && is_current(object))
+                (has(object, expected)
+                    || expected.strip_suffix("=0").is_some_and(is_zero) && is_current(object))
                 .into()
             }
             Self::When(test) => test(object).map_or_else(
@@ -259,8 +289,8 @@ pub fn of_applied(resource: &GroupResource, object: &Value) -> Progress {
         "" => has(object, "Ready").into(),
         _ => readiness(&kind, object).unwrap_or(Progress::Met),
     };
-    match rest(&kind, object) {
-        Some(why) if progress == Progress::Pending => Progress::AtRest(why),
+    match idle_reason(&kind, object) {
+        Some(reason) if progress == Progress::Pending => Progress::AtRest(reason),
         _ => progress,
     }
 }
@@ -271,7 +301,7 @@ pub(crate) fn of_deleted(resource: &GroupResource, object: &Value) -> Progress {
 }
 
 /// Returns the reason why an object's own `spec` keeps it from making progress.
-fn rest(kind: &str, object: &Value) -> Option<&'static str> {
+fn idle_reason(kind: &str, object: &Value) -> Option<&'static str> {
     match kind {
         "Job" if Job(object).spec().suspend() == Some(true) => Some("the Job is suspended"),
         "Job" if Job(object).spec().parallelism() == Some(0) => {
@@ -325,7 +355,7 @@ fn builtin_kind(resource: &GroupResource) -> std::borrow::Cow<'static, str> {
 
 /// Returns an object's readiness, or `None` if its kind has no such notion.
 fn readiness(kind: &str, object: &Value) -> Option<Progress> {
-    let wanted = match kind {
+    let expected = match kind {
         "Pod" => return Some(end_of_pod(object).unwrap_or_else(|| has(object, "Ready").into())),
         "Node" | "ServiceCIDR" => "Ready",
         "PersistentVolumeClaim" => "phase=Bound",
@@ -343,7 +373,7 @@ fn readiness(kind: &str, object: &Value) -> Option<Progress> {
         }
         _ => return Some(Progress::Pending),
     };
-    Some(has(object, wanted).into())
+    Some(has(object, expected).into())
 }
 
 fn completion(kind: &str, object: &Value) -> Progress {
@@ -364,7 +394,7 @@ fn end_of_pod(pod: &Value) -> Option<Progress> {
         .any(|owner| owner["kind"] == "StatefulSet");
     let stays = !returns && pod["metadata"]["deletionTimestamp"].is_null();
     (stays && matches!(phase, "Succeeded" | "Failed"))
-        .then(|| Progress::Failed(format!("The pod has ended in the phase {phase}.")))
+        .then(|| Progress::Failed(format!("The pod has terminated in the phase {phase}.")))
 }
 
 fn has_endpoint(view: &View, key: &ObjectKey, service: &Value) -> bool {
@@ -395,7 +425,7 @@ fn is_current(object: &Value) -> bool {
 /// Returns whether an object has a condition (`Available`, `Available=False`) or a status field
 /// with a given value (`phase=Running`).
 fn has(object: &Value, condition: &str) -> bool {
-    let (name, wanted) = condition.split_once('=').unwrap_or((condition, "True"));
+    let (name, expected) = condition.split_once('=').unwrap_or((condition, "True"));
     let status = &object["status"];
     let generation = json::number(&object["metadata"], "generation");
     let is_it = |condition: &Value| {
@@ -403,13 +433,13 @@ fn has(object: &Value, condition: &str) -> bool {
             .as_i64()
             .is_none_or(|observed| observed >= generation);
         condition["type"] == name
-            && condition["status"] == wanted
+            && condition["status"] == expected
             && (is_current || status["observedGeneration"].is_i64())
     };
     let is_field = match &status[name] {
-        Value::String(text) => text == wanted,
+        Value::String(text) => text == expected,
         Value::Null => false,
-        other => serde_json::from_str::<Value>(wanted).is_ok_and(|wanted| wanted == *other),
+        other => serde_json::from_str::<Value>(expected).is_ok_and(|expected| expected == *other),
     };
     is_current(object) && (is_field || items(status, "conditions").iter().any(is_it))
 }
@@ -425,7 +455,7 @@ struct Field {
 
 /// Returns the fields of a kind's status, or `None` if it can have arbitrary fields.
 fn status_fields(registry: &Registry, resource: &Resource) -> Option<Vec<Field>> {
-    let Some(definition) = registry.definition(&resource.group_resource) else {
+    let Some(crd) = registry.crd(&resource.group_resource) else {
         let schema = registry.schema();
         let status = schema
             .get(resource.type_id)
@@ -445,8 +475,8 @@ fn status_fields(registry: &Registry, resource: &Resource) -> Option<Vec<Field>>
         });
         return Some(fields.collect());
     };
-    let definition = definition.object.value(None);
-    let versions = items(&definition["spec"], "versions");
+    let crd = crd.object.value(None);
+    let versions = items(&crd["spec"], "versions");
     let root =
         &versions.iter().find(|version| version["storage"] == true)?["schema"]["openAPIV3Schema"];
     let status = &root["properties"]["status"];
@@ -465,12 +495,12 @@ fn status_fields(registry: &Registry, resource: &Resource) -> Option<Vec<Field>>
 }
 
 fn check_status(
-    wanted: &str,
+    expected: &str,
     registry: &Registry,
     resource: &Resource,
     object: &Value,
-) -> Result<(), String> {
-    let (name, value) = wanted.split_once('=').unwrap_or((wanted, "True"));
+) -> Result<(), ConditionError> {
+    let (name, value) = expected.split_once('=').unwrap_or((expected, "True"));
     let kind = &*resource.gvk.kind;
     let Some(fields) = status_fields(registry, resource) else {
         return Ok(());
@@ -480,15 +510,18 @@ fn check_status(
     }) = fields.iter().find(|field| field.name == name)
     {
         if !values.is_empty() && !values.iter().any(|known| known == value) {
-            return Err(format!(
-                "status.{name} of the kind {kind} is never {value:?}; it is one of {}",
-                values.join(", ")
-            ));
+            return Err(ConditionError::UnknownValue {
+                kind: kind.to_owned(),
+                field: name.to_owned(),
+                value: value.to_owned(),
+                allowed: values.clone(),
+            });
         }
-        if !wanted.contains('=') || *is_json && serde_json::from_str::<Value>(value).is_err() {
-            return Err(format!(
-                "status.{name} of the kind {kind} needs a value of its type, as in readyReplicas=3"
-            ));
+        if !expected.contains('=') || *is_json && serde_json::from_str::<Value>(value).is_err() {
+            return Err(ConditionError::WrongType {
+                kind: kind.to_owned(),
+                field: name.to_owned(),
+            });
         }
         return Ok(());
     }
@@ -512,7 +545,9 @@ fn check_status(
         let is_status = matches!(value, "True" | "False" | "Unknown");
         return is_status
             .then_some(())
-            .ok_or_else(|| format!("the condition {name} is True, False or Unknown"));
+            .ok_or_else(|| ConditionError::InvalidStatus {
+                name: name.to_owned(),
+            });
     }
     let fields = fields
         .iter()
@@ -528,7 +563,9 @@ fn check_status(
     } else {
         known.join(", ")
     };
-    Err(format!(
-        "the kind {kind} has no condition or status field {name:?}; it has: {known}"
-    ))
+    Err(ConditionError::UnknownName {
+        kind: kind.to_owned(),
+        name: name.to_owned(),
+        known,
+    })
 }

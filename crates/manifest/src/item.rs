@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::Entry;
 use super::options::ApplyOptions;
-use super::refusal::{Obstacle, Refusal};
+use super::refusal::{FailureKind, Refusal};
 use super::report::{Applied, ApplyOutcome, one_line};
 
 /// What to do with one object.
@@ -29,7 +29,7 @@ pub(super) struct Item<'a> {
     /// `None` without a successful request, and for an object of an aggregated server.
     pub(super) written: Option<Written>,
     /// Why the last attempt failed.
-    pub(super) obstacle: Option<Obstacle>,
+    pub(super) failure_kind: Option<FailureKind>,
 }
 
 /// An object in the store after its request.
@@ -88,7 +88,7 @@ impl<'a> Item<'a> {
             applied,
             existed: false,
             written: None,
-            obstacle: None,
+            failure_kind: None,
         }
     }
 
@@ -101,17 +101,17 @@ impl<'a> Item<'a> {
         self.applied.outcome = ApplyOutcome::Refused;
         self.applied.location = self.entry.locate(&refusal.status);
         self.applied.status = Some(refusal.status);
-        self.obstacle = Some(refusal.obstacle);
+        self.failure_kind = Some(refusal.failure_kind);
     }
 
     /// Turns a dry run's rejection into a warning, and sets the outcome that the real write will
     /// likely have.
-    pub(super) fn excuse(&mut self) {
+    pub(super) fn defer_failure(&mut self) {
         let Some(status) = self.applied.status.take() else {
             return;
         };
-        match self.obstacle.take() {
-            Some(Obstacle::Unserved) => {
+        match self.failure_kind.take() {
+            Some(FailureKind::Unserved) => {
                 self.warn("not checked, because its CRD is not installed yet");
             }
             _ => self.warn(&format!(
@@ -133,7 +133,7 @@ impl<'a> Item<'a> {
     }
 
     pub(super) fn is_refused(&self) -> bool {
-        self.obstacle.is_some()
+        self.failure_kind.is_some()
     }
 
     /// Returns whether the request changed the object, or would have if it were not a dry run.

@@ -304,8 +304,8 @@ impl Origin {
 
 impl Entry {
     fn new(object: &Value, origin: Option<Origin>) -> Result<Self, Error> {
-        let refuse = |field: &str, why: String| {
-            invalid(why).at(origin.as_ref().map(|origin| origin.locate(field)))
+        let refuse = |field: &str, reason: String| {
+            invalid(reason).at(origin.as_ref().map(|origin| origin.locate(field)))
         };
         if !object.is_object() {
             return Err(refuse(
@@ -325,12 +325,12 @@ impl Entry {
             Value::String(_) | Value::Null => Ok(String::new()),
             _ => Err(refuse(
                 field,
-                format!("{field} must be a text; put it in quotes"),
+                format!("{field} must be a string; put it in quotes"),
             )),
         };
         // These become path segments, and must not be able to address another resource.
         let segment = |field: &str, text: &str| match path_segment_name(text).first() {
-            Some(why) => Err(refuse(field, format!("{field} {text:?} {why}"))),
+            Some(reason) => Err(refuse(field, format!("{field} {text:?} {reason}"))),
             None => Ok(()),
         };
         let version = read("apiVersion", true)?;
@@ -400,14 +400,14 @@ impl Entry {
     /// Returns the error for an object whose kind the cluster does not serve.
     pub fn unserved(&self, registry: &Registry) -> Status {
         let Self { version, kind, .. } = self;
-        let advice = if registry.may_define(&version.group) {
+        let advice = if registry.is_valid_crd_group(&version.group) {
             "install its CustomResourceDefinition first".to_owned()
         } else {
             registry
-                .why_unserved(kind)
+                .unserved_reason(kind)
                 .unwrap_or_else(|| format!("Coracle does not serve {kind}"))
         };
-        refusal::mistake(
+        refusal::invalid_field(
             "kind",
             format!("no matches for kind {kind:?} in version \"{version}\"; {advice}"),
         )

@@ -36,6 +36,29 @@ pub struct ApplyOptions {
     pub(crate) apply_set: Option<String>,
 }
 
+/// The reason why [`ApplyOptions`], or the query that they come from, are invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OptionsError {
+    #[error("{0:?} cannot be the name of a namespace")]
+    InvalidNamespace(String),
+    #[error("a dry run writes nothing to wait for")]
+    WaitWithDryRun,
+    #[error("a deletion takes no field manager and has no conflicts to force")]
+    FieldManagerWithDelete,
+    #[error("a deletion does not prune")]
+    PruneWithDelete,
+    #[error("prune=true and applySet=NAME need each other")]
+    IncompletePrune,
+    #[error("{name} is true or false, not {value:?}")]
+    NotABoolean { name: String, value: String },
+    #[error("wait is a time of at most an hour, such as 90s or 5m")]
+    InvalidWait,
+    #[error(
+        "{0:?} is not an option; the options are: namespace, dryRun, fieldManager, force, prune, applySet, wait"
+    )]
+    UnknownOption(String),
+}
+
 impl ApplyOptions {
     /// Returns the default options.
     pub fn new() -> Self {
@@ -119,55 +142,64 @@ impl ApplyOptions {
     }
 
     /// Rejects options that would have no effect or that no object could satisfy.
-    pub(crate) fn check(&self, is_delete: bool) -> Result<(), String> {
+    pub(crate) fn check(&self, is_delete: bool) -> Result<(), OptionsError> {
         if let Some(namespace) = self
             .namespace
             .as_ref()
             .filter(|namespace| !dns_label(namespace).is_empty())
         {
-            return Err(format!("{namespace:?} cannot be the name of a namespace"));
+            return Err(OptionsError::InvalidNamespace(namespace.clone()));
         }
         if self.dry_run && self.wait.is_some() {
-            return Err("a dry run writes nothing to wait for".into());
+            return Err(OptionsError::WaitWithDryRun);
         }
         if is_delete && (self.force || self.field_manager.is_some()) {
-            return Err("a deletion takes no field manager and has no conflicts to force".into());
+            return Err(OptionsError::FieldManagerWithDelete);
         }
         if is_delete && self.apply_set.is_some() {
-            return Err("a deletion does not prune".into());
+            return Err(OptionsError::PruneWithDelete);
         }
         Ok(())
     }
 
     /// Parses query parameters. An unknown name is an error, because ignoring a misspelled `dryRun`
     /// would cause a real write.
-    pub(crate) fn from_query(pairs: Vec<(String, String)>) -> Result<Self, String> {
+    pub(crate) fn from_query(pairs: Vec<(String, String)>) -> Result<Self, OptionsError> {
         // As in kubectl, a client must both ask for pruning and name the set.
         let prunes = pairs
             .iter()
             .rfind(|(name, _)| name == "prune")
             .is_some_and(|(_, value)| value != "false");
         if prunes != pairs.iter().any(|(name, _)| name == "applySet") {
-            return Err("prune=true and applySet=NAME need each other".into());
+            return Err(OptionsError::IncompletePrune);
         }
-        pairs.into_iter().try_fold(Self::new(), |options, (name, value)| match (name.as_str(), value.as_str()) {
-            ("namespace", _) => Ok(options.namespace(value)),
-            ("applySet", _) => Ok(options.prune(value)),
-            ("prune", "" | "true" | "false") => Ok(options),
-            ("fieldManager", _) => Ok(options.field_manager(value)),
-            ("force", "" | "true" | "false") => Ok(options.force(value != "false")),
-            ("dryRun", "" | "true" | "false" | "All") => Ok(options.dry_run(value != "false")),
-            ("force" | "dryRun" | "prune", _) => Err(format!("{name} is true or false, not {value:?}")),
-            ("wait", _) => {
-                let count = |unit| value.strip_suffix(unit)?.parse::<u32>().ok().map(u64::from);
-                let time = count('s').map(Duration::from_secs).or_else(|| count('m').map(Duration::from_mins));
-                let time = time.filter(|time| *time <= WAIT_MAX);
-                Ok(options.wait(time.ok_or("wait is a time of at most an hour, such as 90s or 5m")?))
-            }
-            _ => Err(format!(
-                "{name:?} is no option; these are: namespace, dryRun, fieldManager, force, prune, applySet, wait"
-            )),
-        })
+        pairs
+            .into_iter()
+            .try_fold(Self::new(), |options, (name, value)| {
+                match (name.as_str(), value.as_str()) {
+                    ("namespace", _) => Ok(options.namespace(value)),
+                    ("applySet", _) => Ok(options.prune(value)),
+                    ("prune", "" | "true" | "false") => Ok(options),
+                    ("fieldManager", _) => Ok(options.field_manager(value)),
+                    ("force", "" | "true" | "false") => Ok(options.force(value != "false")),
+                    ("dryRun", "" | "true" | "false" | "All") => {
+                        Ok(options.dry_run(value != "false"))
+                    }
+                    ("force" | "dryRun" | "prune", _) => {
+                        Err(OptionsError::NotABoolean { name, value })
+                    }
+                    ("wait", _) => {
+                        let count =
+                            |unit| value.strip_suffix(unit)?.parse::<u32>().ok().map(u64::from);
+                        let time = count('s')
+                            .map(Duration::from_secs)
+                            .or_else(|| count('m').map(Duration::from_mins));
+                        let time = time.filter(|time| *time <= WAIT_MAX);
+                        Ok(options.wait(time.ok_or(OptionsError::InvalidWait)?))
+                    }
+                    _ => Err(OptionsError::UnknownOption(name)),
+                }
+            })
     }
 
     /// The parameters that [`Self::from_query`] reads.

@@ -14,11 +14,11 @@ use serde_json::{Value, json};
 
 use super::Entry;
 use super::apply_set::ApplySet;
-use super::caller::{Answer, Caller, Interrupted};
+use super::caller::{CallResponse, Caller, Interrupted};
 use super::changes::Changes;
 use super::item::{Action, Identity, Item, Written};
 use super::options::{ApplyOptions, DEFAULT_MANAGER};
-use super::refusal::{Obstacle, Refusal, mistake};
+use super::refusal::{FailureKind, Refusal, invalid_field};
 use super::report::{ApplyOutcome, FAILURES_MAX};
 use super::served::{Discovery, Served};
 
@@ -76,21 +76,23 @@ impl<'a> Pass<'a> {
     pub(super) async fn check(mut self, items: &mut [Item<'_>]) -> Changes {
         self.is_check = true;
         let possible = Changes::at_most(items);
-        let mut incurable = 0;
+        let mut permanent_failures = 0;
         for item in &mut *items {
             self.attempt(item).await;
-            if self.changes.are_held_back_by(item) && possible.are_held_back_by(item) {
-                incurable += 1;
+            if self.changes.are_blocked_by(item) && possible.are_blocked_by(item) {
+                permanent_failures += 1;
             }
-            if incurable == FAILURES_MAX || item.obstacle == Some(Obstacle::Unavailable) {
+            if permanent_failures == FAILURES_MAX
+                || item.failure_kind == Some(FailureKind::Unavailable)
+            {
                 break;
             }
         }
         // Excuse rejections only now, because the object that resolves one may come later in the
         // manifest.
         for item in items {
-            if self.changes.excuse(item) {
-                item.excuse();
+            if self.changes.may_resolve(item) {
+                item.defer_failure();
             }
         }
         self.changes
@@ -105,7 +107,7 @@ impl<'a> Pass<'a> {
         for _ in 0..ROUNDS_MAX {
             for (index, item) in items.iter_mut().enumerate() {
                 let may_pass =
-                    item.obstacle.is_some_and(Obstacle::is_worth_a_retry) && !superseded[index];
+                    item.failure_kind.is_some_and(FailureKind::is_retryable) && !superseded[index];
                 // A retry can only succeed if something has changed since the last attempt.
                 if attempted[index]
                     .is_some_and(|changes| !may_pass || changes == self.changes.count)
@@ -114,7 +116,7 @@ impl<'a> Pass<'a> {
                 }
                 attempted[index] = Some(self.changes.count);
                 self.attempt(item).await;
-                if item.obstacle == Some(Obstacle::Unavailable) {
+                if item.failure_kind == Some(FailureKind::Unavailable) {
                     return;
                 }
             }
@@ -155,12 +157,12 @@ impl<'a> Pass<'a> {
         };
         item.applied.namespace.clone_from(&namespace);
         let earlier = self.caller.view().revision();
-        let answer = match item.action {
+        let response = match item.action {
             Action::Apply => self.apply(item, &served).await,
             Action::Delete | Action::Prune { .. } => self.delete(item, &served).await,
         };
-        let answer = match answer {
-            Ok(answer) => answer,
+        let response = match response {
+            Ok(response) => response,
             // A webhook can also reject with a 404, which does not mean that the object is absent.
             Err(status)
                 if status.code == 404
@@ -173,19 +175,19 @@ impl<'a> Pass<'a> {
             Err(status) if served.stored.is_none() => return Err(Refusal::of_aggregated(status)),
             Err(status) => return Err(status.into()),
         };
-        for warning in answer.warnings.iter().take(WARNINGS_MAX - self.warnings) {
+        for warning in response.warnings.iter().take(WARNINGS_MAX - self.warnings) {
             item.warn(warning);
             self.warnings += 1;
         }
 
-        let metadata = &answer.value["metadata"];
+        let metadata = &response.value["metadata"];
         // An unchanged object keeps its old revision.
         let revision = Revision::parse(text(metadata, "resourceVersion"))
             .map_or(earlier, |own| own.max(earlier));
         // A deletion may return a Status instead of the object.
         let uid = metadata["uid"]
             .as_str()
-            .unwrap_or_else(|| text(&answer.value["details"], "uid"))
+            .unwrap_or_else(|| text(&response.value["details"], "uid"))
             .to_owned();
         let key = served
             .stored
@@ -195,7 +197,7 @@ impl<'a> Pass<'a> {
             return Ok(());
         }
         if self.keeps_objects {
-            item.applied.object = answer.value;
+            item.applied.object = response.value;
         }
         if entry.defines.is_some() && !self.is_check {
             self.until_established(&entry.name, revision).await?;
@@ -207,7 +209,7 @@ impl<'a> Pass<'a> {
     fn without_resource(&self, item: &mut Item<'_>) -> Result<(), Refusal> {
         let entry = item.entry;
         let registry = self.caller.view().registry();
-        let may_be_added = registry.may_define(&entry.version.group);
+        let may_be_added = registry.is_valid_crd_group(&entry.version.group);
         let has_other_version = registry
             .resources_of(&entry.version.group)
             .any(|other| *other.gvk.kind == *entry.kind);
@@ -217,14 +219,14 @@ impl<'a> Pass<'a> {
             return Ok(());
         }
         // Only an apply can add the missing version.
-        let is_curable = may_be_added && item.action == Action::Apply;
-        let obstacle = if is_curable {
-            Obstacle::Unserved
+        let is_recoverable = may_be_added && item.action == Action::Apply;
+        let failure_kind = if is_recoverable {
+            FailureKind::Unserved
         } else {
-            Obstacle::Mistake
+            FailureKind::InvalidManifest
         };
         Err(Refusal {
-            obstacle,
+            failure_kind,
             status: entry.unserved(&registry),
         })
     }
@@ -234,11 +236,11 @@ impl<'a> Pass<'a> {
         // An ApplySet may have recorded other namespaces.
         let is_from_manifest = !matches!(item.action, Action::Prune { .. });
         match self.options.namespace.as_deref() {
-            Some(asked) if asked != stated && is_from_manifest => {
+            Some(requested) if requested != stated && is_from_manifest => {
                 let message = format!(
-                    "the object's namespace {stated:?} is not the namespace {asked:?} of the call"
+                    "the object's namespace {stated:?} is not the namespace {requested:?} of the call"
                 );
-                Err(mistake("metadata.namespace", message))
+                Err(invalid_field("metadata.namespace", message))
             }
             _ => Ok(stated.to_owned()),
         }
@@ -250,7 +252,7 @@ impl<'a> Pass<'a> {
         format!("{REPORT_STAGE}=true{dry_run}")
     }
 
-    async fn delete(&self, item: &mut Item<'_>, served: &Served) -> Result<Answer, Status> {
+    async fn delete(&self, item: &mut Item<'_>, served: &Served) -> Result<CallResponse, Status> {
         let mut options = json!({"propagationPolicy": "Background"});
         // Put `dryRun` in the body too, because an aggregated server ignores query options when
         // there is a body.
@@ -273,7 +275,11 @@ impl<'a> Pass<'a> {
             .await
     }
 
-    async fn apply(&mut self, item: &mut Item<'_>, served: &Served) -> Result<Answer, Status> {
+    async fn apply(
+        &mut self,
+        item: &mut Item<'_>,
+        served: &Served,
+    ) -> Result<CallResponse, Status> {
         let entry = item.entry;
         let namespace = item.applied.namespace.clone();
         let path = served.path(namespace.as_deref(), &entry.name);
@@ -309,23 +315,23 @@ impl<'a> Pass<'a> {
         {
             query.push(format!("{ASSUME_NAMESPACE}=true"));
         }
-        let answer = self
+        let response = self
             .caller
             .send(Method::PATCH, &path, &query.join("&"), body)
             .await?;
 
         if let Some(before) = &before {
-            self.changes.note_update(entry, before, &answer.value);
+            self.changes.note_update(entry, before, &response.value);
         }
         item.applied.outcome = match before.map(content) {
-            _ if answer.code == 201 => ApplyOutcome::Created,
-            Some(before) if before == content(answer.value.clone()) => ApplyOutcome::Unchanged,
+            _ if response.code == 201 => ApplyOutcome::Created,
+            Some(before) if before == content(response.value.clone()) => ApplyOutcome::Unchanged,
             _ => ApplyOutcome::Configured,
         };
-        if !answer.value["metadata"]["deletionTimestamp"].is_null() {
+        if !response.value["metadata"]["deletionTimestamp"].is_null() {
             item.warn("the object is being deleted; apply it again when it is gone");
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Builds the body of an apply request. `found` is the result of a GET of the object.
@@ -351,11 +357,11 @@ impl<'a> Pass<'a> {
     async fn until_established(&self, name: &str, revision: Revision) -> Result<(), Refusal> {
         let decided = |view: &View| {
             let registry = (view.revision() >= revision).then(|| view.registry())?;
-            let definition = registry.definition_named(name)?;
-            let conflict = definition.conflict().map(str::to_owned);
-            (conflict.is_some() || definition.is_accepted()).then_some(conflict)
+            let crd = registry.crd_named(name)?;
+            let conflict = crd.conflict().map(str::to_owned);
+            (conflict.is_some() || crd.is_accepted()).then_some(conflict)
         };
-        let (code, why) = match self.caller.until(NAMES_WAIT, decided).await {
+        let (code, cause) = match self.caller.until(NAMES_WAIT, decided).await {
             Ok(None) => return Ok(()),
             Ok(Some(conflict)) => (409, conflict),
             Err(Interrupted::Timeout) => (
@@ -365,11 +371,11 @@ impl<'a> Pass<'a> {
             Err(Interrupted::Stopped) => (503, "the member has stopped".into()),
         };
         let message =
-            format!("CustomResourceDefinition {name:?} is stored, but is not established: {why}");
+            format!("CustomResourceDefinition {name:?} is stored, but is not established: {cause}");
         Err(Status {
             code,
             reason: None,
-            ..mistake("spec.names", message)
+            ..invalid_field("spec.names", message)
         }
         .into())
     }

@@ -42,14 +42,14 @@ struct Leftover {
 struct Search<'a> {
     caller: &'a Caller,
     set: &'a ApplySet,
-    kept: Kept<'a>,
+    retained: Retained<'a>,
     requests: usize,
     found: Leftovers,
 }
 
 /// The objects of the manifest.
 #[derive(Default)]
-struct Kept<'a> {
+struct Retained<'a> {
     identities: BTreeSet<Identity<'a>>,
     /// Objects are also matched by UID, because an Event is served in two API groups.
     uids: BTreeSet<&'a str>,
@@ -66,11 +66,11 @@ impl Leftovers {
         set: &ApplySet,
         applied: &[Item<'_>],
     ) -> Result<Self, Status> {
-        let kept = Kept::new(&set.parent, applied);
+        let retained = Retained::new(&set.parent, applied);
         let mut search = Search {
             caller,
             set,
-            kept,
+            retained,
             requests: 0,
             found: Self::default(),
         };
@@ -112,9 +112,9 @@ impl Leftovers {
     pub(super) fn spared(&self, first: usize, options: &ApplyOptions) -> Vec<Item<'_>> {
         let mut items = Vec::new();
         for (member, index) in self.members.iter().zip(first..) {
-            if let Some(why) = member.spared {
+            if let Some(reason) = member.spared {
                 let mut item = member.item(index, options);
-                item.warn(&format!("not pruned, because {why}"));
+                item.warn(&format!("not pruned, because {reason}"));
                 items.push(item);
             }
         }
@@ -194,13 +194,13 @@ impl Search<'_> {
             json!({"apiVersion": served.version.to_string(), "kind": kind, "metadata": names});
         let entry = Entry::new(&object, None).map_err(Status::internal)?;
         let uid = text(metadata, "uid");
-        let is_kept = self.kept.uids.contains(uid)
+        let is_retained = self.retained.uids.contains(uid)
             || self
-                .kept
+                .retained
                 .identities
                 .contains(&Identity::new(&entry, &entry.namespace));
-        if !is_kept && !self.found.is_full() {
-            let spared = self.reason_to_spare(&entry, member);
+        if !is_retained && !self.found.is_full() {
+            let spared = self.reason_to_keep(&entry, member);
             self.found.members.push(Leftover {
                 entry,
                 uid: uid.to_owned(),
@@ -212,17 +212,17 @@ impl Search<'_> {
 
     /// Returns why a member must not be pruned. kubectl would delete these members, in some cases
     /// along with the objects that it has just applied.
-    fn reason_to_spare(&self, entry: &Entry, member: &Value) -> Option<&'static str> {
+    fn reason_to_keep(&self, entry: &Entry, member: &Value) -> Option<&'static str> {
         let parent = &self.set.parent;
         let metadata = AnyObject(member).metadata();
         let mut owners = metadata.owner_references();
         if metadata.uid() == parent.uid {
             Some("it is the parent of the ApplySet")
-        } else if entry.is_namespace() && self.kept.namespaces.contains(entry.name.as_str()) {
+        } else if entry.is_namespace() && self.retained.namespaces.contains(entry.name.as_str()) {
             Some("the ApplySet has objects in this namespace")
         } else if entry.defines.is_some()
             && self
-                .kept
+                .retained
                 .needs_crd(&self.caller.view().registry(), &entry.name)
         {
             Some("the ApplySet has objects of this CRD")
@@ -237,35 +237,38 @@ impl Search<'_> {
     }
 }
 
-impl<'a> Kept<'a> {
+impl<'a> Retained<'a> {
     fn new(parent: &'a Parent, applied: &'a [Item<'_>]) -> Self {
-        let mut kept = Self::default();
+        let mut retained = Self::default();
         let gvk = &parent.resource.gvk;
-        kept.namespaces.insert(&parent.namespace);
-        kept.kinds.insert((&*gvk.group_version.group, &*gvk.kind));
+        retained.namespaces.insert(&parent.namespace);
+        retained
+            .kinds
+            .insert((&*gvk.group_version.group, &*gvk.kind));
         for item in applied {
             let identity = Identity::new(
                 item.entry,
                 item.applied.namespace.as_deref().unwrap_or_default(),
             );
-            kept.identities.insert(identity);
-            kept.namespaces.insert(identity.namespace);
-            kept.kinds.insert((identity.group, identity.kind));
-            kept.uids
+            retained.identities.insert(identity);
+            retained.namespaces.insert(identity.namespace);
+            retained.kinds.insert((identity.group, identity.kind));
+            retained
+                .uids
                 .extend(item.written.as_ref().map(|written| written.uid.as_str()));
         }
-        kept
+        retained
     }
 
     fn needs_crd(&self, registry: &Registry, name: &str) -> bool {
-        let Some(definition) = registry.definition_named(name) else {
+        let Some(crd) = registry.crd_named(name) else {
             return false;
         };
-        let group = &*definition.group_resource.group;
-        let kind = text(&definition.names, "kind");
+        let group = &*crd.group_resource.group;
+        let kind = text(&crd.names, "kind");
         self.kinds
             .iter()
-            .any(|kept| kept.0 == group && kept.1 == kind)
+            .any(|retained| retained.0 == group && retained.1 == kind)
     }
 }
 

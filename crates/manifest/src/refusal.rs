@@ -9,10 +9,10 @@ use super::report::one_line;
 
 /// The reason why an object was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Obstacle {
+pub(super) enum FailureKind {
     /// An error that only the user can fix, such as a malformed object, a kind that cannot exist,
     /// or a field owned by another manager.
-    Mistake,
+    InvalidManifest,
     /// The object does not fit the schema of its kind.
     Schema,
     /// The object fails validation after defaulting and mutation.
@@ -32,11 +32,11 @@ pub(super) enum Obstacle {
 
 /// A failed request for one object.
 pub(super) struct Refusal {
-    pub(super) obstacle: Obstacle,
+    pub(super) failure_kind: FailureKind,
     pub(super) status: Status,
 }
 
-impl Obstacle {
+impl FailureKind {
     fn of(status: &Status) -> Self {
         match Stage::of(status) {
             Some(Stage::Authorization) => return Self::Permission,
@@ -55,20 +55,20 @@ impl Obstacle {
             422 => Self::Invalid,
             401 | 429 | 503 | 504 => Self::Unavailable,
             500.. => Self::State,
-            _ => Self::Mistake,
+            _ => Self::InvalidManifest,
         }
     }
 
     /// Whether the same request may succeed after other objects have changed.
-    pub(super) fn is_worth_a_retry(self) -> bool {
-        !matches!(self, Self::Mistake | Self::Unavailable)
+    pub(super) fn is_retryable(self) -> bool {
+        !matches!(self, Self::InvalidManifest | Self::Unavailable)
     }
 }
 
 impl From<Status> for Refusal {
     fn from(status: Status) -> Self {
         Self {
-            obstacle: Obstacle::of(&status),
+            failure_kind: FailureKind::of(&status),
             status,
         }
     }
@@ -78,12 +78,15 @@ impl Refusal {
     /// Classifies an error from an aggregated server. If that server is down, the cluster still
     /// accepts the objects that would repair it.
     pub(super) fn of_aggregated(status: Status) -> Self {
-        match Obstacle::of(&status) {
-            Obstacle::Unavailable => Self {
-                obstacle: Obstacle::State,
+        match FailureKind::of(&status) {
+            FailureKind::Unavailable => Self {
+                failure_kind: FailureKind::State,
                 status,
             },
-            obstacle => Self { obstacle, status },
+            failure_kind => Self {
+                failure_kind,
+                status,
+            },
         }
     }
 
@@ -95,7 +98,7 @@ impl Refusal {
 }
 
 /// A 400 about one field.
-pub(super) fn mistake(field: &str, message: String) -> Status {
+pub(super) fn invalid_field(field: &str, message: String) -> Status {
     let causes = vec![Cause {
         field: field.into(),
         ..Cause::default()

@@ -132,11 +132,11 @@ impl fmt::Display for Applied {
                 .iter()
                 .try_for_each(|location| write!(f, ": {location}"))?;
             write!(f, ": {}", one_line(&status.message))
-        } else if let Some(why) = &self.unready {
+        } else if let Some(reason) = &self.unready {
             let is_deleted = matches!(self.outcome, ApplyOutcome::Deleted | ApplyOutcome::Pruned);
             write!(
                 f,
-                ", but not {}: {why}",
+                ", but not {}: {reason}",
                 if is_deleted { "gone" } else { "ready" }
             )
         } else if self.dry_run {

@@ -11,7 +11,7 @@ use super::run::{Run, Verb};
 
 /// Parses the options in a query.
 pub fn options(query: Vec<(String, String)>) -> Result<ApplyOptions, Status> {
-    ApplyOptions::from_query(query).map_err(Status::bad_request)
+    ApplyOptions::from_query(query).map_err(|error| Status::bad_request(error.to_string()))
 }
 
 /// Parses a request body. The error is the report to respond with.
@@ -54,7 +54,7 @@ pub async fn run(
     }
     .report(manifest)
     .await
-    .unwrap_or_else(bad_request)
+    .unwrap_or_else(|error| bad_request(error.to_string()))
 }
 
 fn bad_request(message: String) -> Report {

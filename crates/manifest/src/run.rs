@@ -4,10 +4,10 @@
 use super::apply_set::ApplySet;
 use super::caller::Caller;
 use super::item::{self, Action, Item};
-use super::options::ApplyOptions;
+use super::options::{ApplyOptions, OptionsError};
 use super::pass::Pass;
 use super::prune::Leftovers;
-use super::refusal::Obstacle;
+use super::refusal::FailureKind;
 use super::report::Report;
 use super::{Manifest, wait};
 
@@ -34,6 +34,15 @@ pub struct Run<'a> {
     pub keeps_objects: bool,
 }
 
+/// The reason why a run cannot start.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RunError {
+    #[error(transparent)]
+    Options(#[from] OptionsError),
+    #[error("the manifest has no objects")]
+    EmptyManifest,
+}
+
 /// The last phase that a call's objects reached.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reached {
@@ -44,10 +53,10 @@ enum Reached {
 impl Run<'_> {
     /// Runs all phases. Returns an error only for invalid options or an empty manifest, and reports
     /// all other failures in the `Report`.
-    pub async fn report(&self, manifest: &Manifest) -> Result<Report, String> {
+    pub async fn report(&self, manifest: &Manifest) -> Result<Report, RunError> {
         self.options.check(self.verb == Verb::Delete)?;
         if manifest.is_empty() {
-            return Err("the manifest has no objects".into());
+            return Err(RunError::EmptyManifest);
         }
         let mut set = None;
         if let Some(parent) = &self.options.apply_set {
@@ -94,16 +103,16 @@ impl Run<'_> {
             }
             // If nothing would change, the writes would only run into the same rejections.
             let stops = |item: &Item<'_>| {
-                changes.are_held_back_by(item) || item.is_refused() && changes.count == 0
+                changes.are_blocked_by(item) || item.is_refused() && changes.count == 0
             };
-            let is_held_back = items.iter().any(stops);
+            let is_blocked = items.iter().any(stops);
             // Discard the dry run's results. Keep its rejections only if the call ends here.
             for item in &mut *items {
-                if !(is_held_back && item.is_refused()) {
+                if !(is_blocked && item.is_refused()) {
                     item.reset(self.options);
                 }
             }
-            if is_held_back {
+            if is_blocked {
                 return Reached::Check;
             }
         }
@@ -174,21 +183,25 @@ fn refusals(items: &[Item<'_>], reached: Reached) -> Option<Report> {
     let first = refused.first()?;
     // Kubernetes returns 500 for an object that does not fit its schema, but this is a client
     // error.
-    let code = if first.obstacle == Some(Obstacle::Schema) {
+    let code = if first.failure_kind == Some(FailureKind::Schema) {
         422
     } else {
         first.applied.status.as_ref()?.code
     };
-    let has = |obstacle| refused.iter().any(|item| item.obstacle == Some(obstacle));
+    let has = |failure_kind| {
+        refused
+            .iter()
+            .any(|item| item.failure_kind == Some(failure_kind))
+    };
     // A CRD whose names are taken is stored even though it counts as rejected.
     let may_be_written =
-        has(Obstacle::Unavailable) || refused.iter().any(|item| item.written.is_some());
+        has(FailureKind::Unavailable) || refused.iter().any(|item| item.written.is_some());
     let changed = items.iter().filter(|item| item.is_changed()).count();
     let stay = if reached == Reached::Check || changed == 0 && !may_be_written {
         "nothing was changed".to_owned()
     } else if changed == 0 {
         "no other object was changed".to_owned()
-    } else if has(Obstacle::Admission) || has(Obstacle::Unserved) {
+    } else if has(FailureKind::Admission) || has(FailureKind::Unserved) {
         format!(
             "the changes to {changed} stay; if they start a webhook or an operator, try again when it runs"
         )

@@ -19,16 +19,16 @@ use super::report::{FAILURES_MAX, Report, one_line};
 use crate::condition::{self, Progress};
 
 /// An object that is not ready or gone yet.
-struct Awaited {
+struct PendingObject {
     /// The object's index among the items.
     position: usize,
     key: ObjectKey,
     /// The UID of a deleted object, or `None` for an applied one.
     deleted: Option<String>,
     /// The store's revision at the write, and later at the most recent check.
-    looked_at: Revision,
+    checked_at: Revision,
     /// The object revision from which `progress` was computed.
-    judged: Option<Revision>,
+    evaluated: Option<Revision>,
     progress: Progress,
 }
 
@@ -39,12 +39,12 @@ pub(super) async fn until_settled(
     items: &mut [Item<'_>],
     timeout: Duration,
 ) -> Report {
-    let mut open: Vec<Awaited> = items
+    let mut open: Vec<PendingObject> = items
         .iter()
         .enumerate()
-        .filter_map(|(at, item)| Awaited::new(at, item))
+        .filter_map(|(at, item)| PendingObject::new(at, item))
         .collect();
-    let ended = caller
+    let outcome = caller
         .until(timeout, |view| has_ended(view, &mut open).then_some(()))
         .await;
     let view = caller.view();
@@ -54,23 +54,23 @@ pub(super) async fn until_settled(
     for awaited in &open {
         let item = &mut items[awaited.position];
         let failure = match &awaited.progress {
-            Progress::Failed(why) => Some(why.clone()),
+            Progress::Failed(reason) => Some(reason.clone()),
             _ => None,
         };
-        if let Some(why) = awaited.rest(&view, &mut claims) {
-            item.warn(&format!("not waited for, because {why}"));
-        } else if failure.is_some() || ended.is_err() {
+        if let Some(reason) = awaited.idle_reason(&view, &mut claims) {
+            item.warn(&format!("not waited for, because {reason}"));
+        } else if failure.is_some() || outcome.is_err() {
             let object = view.object(&awaited.key);
             let explains = unready < FAILURES_MAX && object.is_some();
-            let why = if explains {
+            let reason = if explains {
                 caller.why(&awaited.key).await
             } else {
                 None
             };
-            let why = why
+            let reason = reason
                 .or(failure)
                 .unwrap_or_else(|| condition::describe(object.map(|it| it.value(None)).as_ref()));
-            item.applied.unready = Some(one_line(&why));
+            item.applied.unready = Some(one_line(&reason));
             unready += 1;
             if awaited.deleted.is_none() {
                 goal = "ready";
@@ -78,7 +78,7 @@ pub(super) async fn until_settled(
         }
     }
     let share = format!("{unready} of {} objects", items.len());
-    match ended {
+    match outcome {
         _ if unready == 0 => Report::new(200, String::new()),
         Ok(()) => Report::new(
             Report::FAILED,
@@ -99,9 +99,9 @@ pub(super) async fn until_settled(
 }
 
 /// Drops the objects that are done from `open`, and returns whether the wait is over.
-fn has_ended(view: &View, open: &mut Vec<Awaited>) -> bool {
+fn has_ended(view: &View, open: &mut Vec<PendingObject>) -> bool {
     open.retain_mut(|awaited| {
-        awaited.look(view);
+        awaited.evaluate(view);
         awaited.progress != Progress::Met
     });
     if open
@@ -120,23 +120,23 @@ fn has_ended(view: &View, open: &mut Vec<Awaited>) -> bool {
     }
     let mut claims = Claims::default();
     open.iter()
-        .all(|awaited| awaited.rest(view, &mut claims).is_some())
+        .all(|awaited| awaited.idle_reason(view, &mut claims).is_some())
 }
 
-impl Awaited {
+impl PendingObject {
     fn new(position: usize, item: &Item<'_>) -> Option<Self> {
         let written = item.written.as_ref()?;
         Some(Self {
             position,
             key: written.key.clone(),
             deleted: (item.action != Action::Apply).then(|| written.uid.clone()),
-            looked_at: written.revision,
-            judged: None,
+            checked_at: written.revision,
+            evaluated: None,
             progress: Progress::Pending,
         })
     }
 
-    fn look(&mut self, view: &View) {
+    fn evaluate(&mut self, view: &View) {
         let object = view.object(&self.key);
         if let Some(deleted) = &self.deleted {
             let uid = object.and_then(|object| object.metadata().uid.as_ref());
@@ -146,13 +146,13 @@ impl Awaited {
             return;
         }
         // A view from before the write would show the old object.
-        if view.revision() < self.looked_at {
+        if view.revision() < self.checked_at {
             return;
         }
         match object {
-            Some(object) if self.judged == Some(object.revision()) => {}
+            Some(object) if self.evaluated == Some(object.revision()) => {}
             Some(object) => {
-                self.judged = Some(object.revision());
+                self.evaluated = Some(object.revision());
                 self.progress = condition::of_applied(&self.key.resource, &object.value(None));
             }
             None => {
@@ -160,7 +160,7 @@ impl Awaited {
                 self.progress = self.end_before_deletion(view).unwrap_or_else(deleted);
             }
         }
-        self.looked_at = view.revision();
+        self.checked_at = view.revision();
     }
 
     /// Returns how a Job or pod finished before it was deleted. With `ttlSecondsAfterFinished: 0`,
@@ -170,7 +170,7 @@ impl Awaited {
         if *resource != JOBS && *resource != PODS {
             return None;
         }
-        let changes = view.changes_after(resource, self.looked_at).ok()?;
+        let changes = view.changes_after(resource, self.checked_at).ok()?;
         let deletions = changes.into_iter().filter(|change| change.new.is_none());
         let last = deletions
             .filter_map(|change| change.old)
@@ -184,9 +184,9 @@ impl Awaited {
     }
 
     /// Returns the reason why the object is at rest, if it is.
-    fn rest(&self, view: &View, claims: &mut Claims) -> Option<&'static str> {
+    fn idle_reason(&self, view: &View, claims: &mut Claims) -> Option<&'static str> {
         match self.progress {
-            Progress::AtRest(why) => Some(why),
+            Progress::AtRest(reason) => Some(reason),
             Progress::Pending
                 if self.is_applied_claim() && claims.waits_for_a_pod(view, &self.key) =>
             {

@@ -130,6 +130,57 @@ pub(crate) fn needs_daemon(method: &str) -> Error {
     Error::new(ErrorKind::Invalid, message)
 }
 
+/// The reason why a [`ClusterConfig`] is invalid.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConfigError {
+    #[error("the cluster keeps its pod range {network}/{prefix}: start without another")]
+    PodRangeChanged { network: Ipv4Addr, prefix: u8 },
+    #[error("the pod range {network}/{prefix} {problem}")]
+    InvalidPodRange {
+        network: Ipv4Addr,
+        prefix: u8,
+        problem: PodRangeProblem,
+    },
+    #[error(
+        "{0:?} cannot be the name of a Service: at most 63 lower case letters, digits and '-', starting with a letter"
+    )]
+    InvalidServiceName(String),
+    #[error("the function {image:?} needs an image name: {cause}")]
+    InvalidFunctionName {
+        image: String,
+        cause: Box<dyn std::error::Error + Send + Sync>,
+    },
+    #[error("{0:?} names both a function and a WebAssembly image")]
+    AmbiguousImage(String),
+    #[error("the function {0:?} needs a real node: leave out `nodes(0)`")]
+    FunctionWithoutNode(String),
+    #[error("a host has at most {FUNCTIONS_MAX} functions and services")]
+    TooManyFunctions,
+    #[error(
+        "{requested} fake nodes do not fit: the addresses of their pods suffice for {limit} nodes"
+    )]
+    TooManyFakeNodes { requested: usize, limit: usize },
+}
+
+impl From<ConfigError> for Error {
+    fn from(error: ConfigError) -> Self {
+        Self::new(ErrorKind::Invalid, error.to_string())
+    }
+}
+
+/// What makes a pod range unusable.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PodRangeProblem {
+    #[error("needs a prefix of 8 to 20 bits")]
+    PrefixLength,
+    #[error("does not start at its first address")]
+    Unaligned,
+    #[error("has reserved addresses")]
+    Reserved,
+    #[error("overlaps the range of Services")]
+    OverlapsServices,
+}
+
 impl ClusterConfig {
     /// Rejects options that need a feature missing from this build.
     pub(crate) fn check_features(&self) -> Result<(), Error> {
@@ -214,23 +265,27 @@ impl ClusterConfig {
     }
 
     /// Adopts the cluster's stored pod range, and fails if a different one was requested.
-    pub(crate) fn follow_pod_range(&mut self, kept: Option<(Ipv4Addr, u8)>) -> Result<(), String> {
-        let asked = std::mem::replace(&mut self.pod_range, kept);
+    pub(crate) fn follow_pod_range(
+        &mut self,
+        stored: Option<(Ipv4Addr, u8)>,
+    ) -> Result<(), ConfigError> {
+        let requested = std::mem::replace(&mut self.pod_range, stored);
         let Ranges {
             pod_network,
             pod_prefix,
             ..
         } = self.server_defaults().ranges;
-        if asked.is_some_and(|asked| asked != (pod_network, pod_prefix)) {
-            return Err(format!(
-                "the cluster keeps its pod range {pod_network}/{pod_prefix}: start without another"
-            ));
+        if requested.is_some_and(|requested| requested != (pod_network, pod_prefix)) {
+            return Err(ConfigError::PodRangeChanged {
+                network: pod_network,
+                prefix: pod_prefix,
+            });
         }
         self.check_pod_range()
     }
 
     /// Rejects an unusable pod range.
-    pub(crate) fn check_pod_range(&self) -> Result<(), String> {
+    pub(crate) fn check_pod_range(&self) -> Result<(), ConfigError> {
         let Some((network, prefix)) = self.pod_range else {
             return Ok(());
         };
@@ -238,18 +293,22 @@ impl ClusterConfig {
         let usual = ServerOptions::default();
         // Two CIDR ranges overlap exactly when they agree on all bits of the shorter prefix.
         let common_bits = (first ^ u32::from(usual.ranges.service_network)).leading_zeros();
-        let why = if !(8..=20).contains(&prefix) {
-            "needs a prefix of 8 to 20 bits"
+        let problem = if !(8..=20).contains(&prefix) {
+            PodRangeProblem::PrefixLength
         } else if first << prefix != 0 {
-            "does not start at its first address"
+            PodRangeProblem::Unaligned
         } else if matches!(network.octets()[0], 0 | 127 | 224..) {
-            "has reserved addresses"
+            PodRangeProblem::Reserved
         } else if common_bits >= u32::from(prefix.min(usual.ranges.service_prefix)) {
-            "overlaps the range of Services"
+            PodRangeProblem::OverlapsServices
         } else {
             return Ok(());
         };
-        Err(format!("the pod range {network}/{prefix} {why}"))
+        Err(ConfigError::InvalidPodRange {
+            network,
+            prefix,
+            problem,
+        })
     }
 
     /// The capacity of a real node, with `usual` as the default.
@@ -263,39 +322,34 @@ impl ClusterConfig {
 
     /// Returns the functions by canonical image name. The error identifies a function or Service
     /// that the node could not run.
-    pub(crate) fn checked_functions(&self) -> Result<BTreeMap<String, Function>, String> {
+    pub(crate) fn checked_functions(&self) -> Result<BTreeMap<String, Function>, ConfigError> {
         let is_valid = |name: &str| {
             coracle_api::selector::is_dns_label(name) && name.starts_with(char::is_alphabetic)
         };
         if let Some(name) = self.services.iter().find(|name| !is_valid(name)) {
-            return Err(format!(
-                "{name:?} cannot be the name of a Service: at most 63 lower case letters, digits and '-', from a letter on"
-            ));
+            return Err(ConfigError::InvalidServiceName(name.clone()));
         }
         let mut functions = BTreeMap::new();
         for (image, function) in &self.functions {
-            let name = canonical_image_name(image)
-                .map_err(|why| format!("the function {image:?} needs an image name: {why}"))?;
+            let name =
+                canonical_image_name(image).map_err(|cause| ConfigError::InvalidFunctionName {
+                    image: image.clone(),
+                    cause: cause.into(),
+                })?;
             if self
                 .images
                 .iter()
                 .any(|other| canonical_image_name(&other.name).as_ref() == Ok(&name))
             {
-                return Err(format!(
-                    "{image:?} names both a function and a WebAssembly image"
-                ));
+                return Err(ConfigError::AmbiguousImage(image.clone()));
             }
             if self.nodes == Some(0) {
-                return Err(format!(
-                    "the function {image:?} needs a real node: leave out `nodes(0)`"
-                ));
+                return Err(ConfigError::FunctionWithoutNode(image.clone()));
             }
             functions.insert(name, function.clone());
         }
         if functions.len() > FUNCTIONS_MAX {
-            return Err(format!(
-                "a host has at most {FUNCTIONS_MAX} functions and services"
-            ));
+            return Err(ConfigError::TooManyFunctions);
         }
         Ok(functions)
     }

@@ -65,12 +65,12 @@ pub(crate) struct ControlLoop {
     /// The time of the last step, used to detect the wall clock and the monotonic clock drifting
     /// apart.
     pub(crate) last_step: Now,
-    pub(crate) waits: Waits,
+    pub(crate) waits: PendingRequests,
 }
 
 /// The requests and messages that are waiting for an output of the control plane.
 #[derive(Debug, Default)]
-pub(crate) struct Waits {
+pub(crate) struct PendingRequests {
     proposals: BTreeMap<ProposalId, oneshot::Sender<ProposalOutcome>>,
     next_proposal: u64,
     reads: BTreeMap<ReadId, oneshot::Sender<Result<(), Interrupted>>>,
@@ -182,7 +182,7 @@ impl ControlLoop {
                 return;
             }
             Message::Call(..) => unreachable!("only a worker calls a full member"),
-            Message::Failed(why) => return self.supervisor.fail(why),
+            Message::Failed(reason) => return self.supervisor.fail(reason),
             Message::Input(input) => input,
         };
         match &input {
@@ -223,7 +223,7 @@ impl ControlLoop {
             // Publish first, so that a client that receives an outcome can read its own write.
             self.publish();
             for output in outputs {
-                self.carry_out(output);
+                self.execute(output);
             }
             inputs.append(&mut self.waits.next);
             // The clock can also jump during a step.
@@ -235,7 +235,7 @@ impl ControlLoop {
         let revisions = self.plane.view().revision().0.saturating_sub(before.0);
         self.waits
             .slow_log
-            .stepped(self.id, (now.mono, self.last_step.mono), name, revisions);
+            .stepped(self.id, now.mono, self.last_step.mono, name, revisions);
     }
 
     /// Publishes the new view before any client learns that its write succeeded.
@@ -260,7 +260,7 @@ impl ControlLoop {
         self.publisher.publish(&self.api.replica, &self.plane);
     }
 
-    fn carry_out(&mut self, output: Output) {
+    fn execute(&mut self, output: Output) {
         match output {
             Output::Persist(id, batch) => match &self.disk {
                 Disk::File(wal) => wal.write(id, batch),
@@ -275,19 +275,19 @@ impl ControlLoop {
                     let _ = reply.send(outcome);
                 }
             }
-            Output::Readable(id) => self.answer_read(id, Ok(())),
-            Output::Unreadable(id) => self.answer_read(id, Err(Interrupted::TimedOut)),
+            Output::Readable(id) => self.complete_read(id, Ok(())),
+            Output::Unreadable(id) => self.complete_read(id, Err(Interrupted::TimedOut)),
             Output::CheckLinks(members) => {
                 if let Some(network) = self.peers.network() {
                     let down = members.into_iter().filter(|member| !network.reaches(*member));
-                    self.waits.next.push(Input::LinksDown(down.map(|member| (member, network.roster.name(member))).collect()));
+                    self.waits.next.push(Input::LinksDown(down.map(|member| (member, network.peer_table.name(member))).collect()));
                 }
             }
             Output::Prepare { id, term, request } => {
                 let api = Arc::clone(&self.api);
                 self.requests.spawn(async move {
                     let response = api.respond_in_term(request, term).await;
-                    api.replica.brain.send(Input::Answered(id, response)).await;
+                    api.replica.control_loop.send(Input::Responded(id, response)).await;
                 });
             }
             Output::SaveSnapshot { index, term, view } => self.save_snapshot(index, term, view),
@@ -315,7 +315,7 @@ impl ControlLoop {
         }
     }
 
-    fn answer_read(&mut self, id: ReadId, readable: Result<(), Interrupted>) {
+    fn complete_read(&mut self, id: ReadId, readable: Result<(), Interrupted>) {
         if let Some(reply) = self.waits.reads.remove(&id) {
             let _ = reply.send(readable);
         }
@@ -371,14 +371,16 @@ impl ControlLoop {
             }),
             Disk::Memory(disk) => {
                 let disk = Arc::clone(disk);
-                let brain = self.api.replica.brain.clone();
+                let control_loop = self.api.replica.control_loop.clone();
                 self.requests.spawn(async move {
                     let encoded = tokio::task::spawn_blocking(move || {
                         disk.save(index, view.snapshot().into());
                     })
                     .await;
                     if encoded.is_ok() {
-                        brain.send(Input::SnapshotSaved { index, term }).await;
+                        control_loop
+                            .send(Input::SnapshotSaved { index, term })
+                            .await;
                     }
                 });
             }
@@ -396,7 +398,7 @@ impl ControlLoop {
         };
         let from = self.id;
         let peers = Arc::clone(&self.peers);
-        let brain = self.api.replica.brain.clone();
+        let control_loop = self.api.replica.control_loop.clone();
         self.requests.spawn(async move {
             let state = tokio::task::spawn_blocking(move || source.read(mark.index))
                 .await
@@ -415,10 +417,12 @@ impl ControlLoop {
                     )
                     .await
             } else {
-                brain.send(Input::SnapshotUnreadable(mark.index)).await;
+                control_loop
+                    .send(Input::SnapshotUnreadable(mark.index))
+                    .await;
                 false
             };
-            brain.send(Input::SnapshotSent(to, sent)).await;
+            control_loop.send(Input::SnapshotSent(to, sent)).await;
         });
     }
 
@@ -436,17 +440,17 @@ impl ControlLoop {
             Disk::None => return,
         };
         let options = self.store.clone();
-        let brain = self.api.replica.brain.clone();
+        let control_loop = self.api.replica.control_loop.clone();
         self.requests.spawn(async move {
             let read = tokio::task::spawn_blocking(move || {
                 // Decode first, so that a corrupt snapshot is never stored.
-                let store = Store::restore(options, &state).map_err(|error| error.to_string())?;
+                let store = Store::restore(options, &state).map_err(std::io::Error::other)?;
                 target.write(mark.index, state)?;
-                Ok::<_, String>(Box::new(store))
+                Ok::<_, std::io::Error>(Box::new(store))
             });
             match read.await {
                 Ok(Ok(store)) => {
-                    if brain
+                    if control_loop
                         .send(Input::SnapshotReceived {
                             from,
                             message,
@@ -482,15 +486,13 @@ impl Source {
         }
     }
 
-    fn write(&self, index: u64, state: Bytes) -> Result<(), String> {
+    fn write(&self, index: u64, state: Bytes) -> std::io::Result<()> {
         match self {
             Self::Memory(disk) => {
                 disk.save(index, state);
                 Ok(())
             }
-            Self::File(snapshots) => snapshots
-                .write(index, &state)
-                .map_err(|error| error.to_string()),
+            Self::File(snapshots) => snapshots.write(index, &state),
         }
     }
 }

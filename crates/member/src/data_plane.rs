@@ -1,7 +1,7 @@
 //! Connects a member to its data plane (`coracle-network`) and starts its parts.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use coracle_api::annotations::scale_to_zero::COMPONENT;
@@ -10,7 +10,7 @@ use coracle_apiserver::ServerOptions;
 use coracle_base::{Now, Rng};
 use coracle_engine::member_controller::{ScaleFromZero, StartEnded};
 use coracle_network::dialer::PodPort;
-use coracle_network::{Api, DataPlane, Pods, Range, Reporter, Responding, Unanswered};
+use coracle_network::{Api, CallFailure, DataPlane, Pods, Range, Reporter, ResponseFuture};
 use coracle_node_driver::node::Nodes;
 use coracle_peers::Peers;
 use coracle_replica::Error;
@@ -21,6 +21,7 @@ use coracle_runtime::{Connecting, Runtime};
 use coracle_server::api_server::ApiServer;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
 
 use crate::member::{Member, Process};
 
@@ -29,12 +30,12 @@ mod edge;
 
 /// Routes to pods, through the nodes in this process or the members on other machines.
 #[derive(Debug)]
-pub(crate) struct Ways {
+pub(crate) struct PodRoutes {
     pub(crate) nodes: Arc<Nodes>,
     pub(crate) peers: Arc<Peers>,
 }
 
-impl Pods for Ways {
+impl Pods for PodRoutes {
     fn runtime(&self, node: &str) -> Option<Arc<dyn Runtime>> {
         self.nodes.runtime(node)
     }
@@ -47,16 +48,16 @@ impl Pods for Ways {
         self.nodes.address_of(pod)
     }
 
-    fn is_elsewhere(&self, node: &str) -> bool {
-        self.peers.elsewhere(node).is_some()
+    fn is_remote(&self, node: &str) -> bool {
+        self.peers.remote_member(node).is_some()
     }
 
-    fn is_silent(&self, node: &str) -> bool {
-        self.peers.is_silent(node)
+    fn is_unresponsive(&self, node: &str) -> bool {
+        self.peers.is_unresponsive(node)
     }
 
     fn dial(&self, to: &PodPort) -> Option<Connecting> {
-        let (network, member) = self.peers.elsewhere(&to.node)?;
+        let (network, member) = self.peers.remote_member(&to.node)?;
         let to = to.clone();
         Some(Box::pin(async move { network.dial(member, &to).await }))
     }
@@ -70,8 +71,8 @@ impl Pods for Ways {
         &self,
         node: &str,
         request: Bytes,
-    ) -> Option<BoxFuture<'static, Result<Bytes, Unanswered>>> {
-        let (network, member) = self.peers.elsewhere(node)?;
+    ) -> Option<BoxFuture<'static, Result<Bytes, CallFailure>>> {
+        let (network, member) = self.peers.remote_member(node)?;
         Some(Box::pin(async move {
             network.call(member, "/call", request).await
         }))
@@ -92,10 +93,7 @@ impl Api for WeakApi {
     }
 
     fn fork_rng(&self) -> Rng {
-        self.rng
-            .lock()
-            .expect("nothing panics while it draws")
-            .fork()
+        self.rng.lock().fork()
     }
 
     fn member_addresses(&self) -> Vec<SocketAddr> {
@@ -111,7 +109,7 @@ impl Api for WeakApi {
             .collect()
     }
 
-    fn respond(&self, request: Request) -> Responding {
+    fn respond(&self, request: Request) -> ResponseFuture {
         let api = self.api.upgrade();
         Box::pin(async move {
             match api {
@@ -168,7 +166,7 @@ async fn scale_from_zero(reconciler: Reconciler, plane: Arc<DataPlane>) {
     let scaler = &plane.scaler;
     let reporter = &tokio::sync::Mutex::new(Reporter::new(&plane, COMPONENT));
     let end = |StartEnded { key, event }| async move {
-        scaler.end_start(&key);
+        scaler.finish_scale_up(&key);
         if let Some(event) = event {
             reporter.lock().await.report(&event).await;
         }
@@ -176,13 +174,13 @@ async fn scale_from_zero(reconciler: Reconciler, plane: Arc<DataPlane>) {
     reconciler
         .run(
             ScaleFromZero::default(),
-            stream::repeat(()).then(|()| scaler.next_to_start()),
+            stream::repeat(()).then(|()| scaler.next_scale_up()),
             end,
         )
         .await;
 }
 
-/// Runs the privileged helper for [`coracle::program::ProgramOptions::host_network_helper`]. It
+/// Runs the privileged helper for [`coracle::cli::CliOptions::host_network_helper`]. It
 /// reads commands from standard input and applies them to the host's network until the input is
 /// closed.
 ///
@@ -197,5 +195,5 @@ pub async fn help_host_network() -> std::io::Result<()> {
     let output = std::fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
     let input = tokio::fs::File::from_std(input);
     let output = tokio::fs::File::from_std(output);
-    coracle_network::host_network::help(input, output).await
+    coracle_network::host_network::run_helper(input, output).await
 }

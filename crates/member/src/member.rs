@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_apiserver::{Heartbeats, OpenApi, ServerOptions};
@@ -16,7 +16,7 @@ use coracle_credentials::keyring::Keyring;
 use coracle_disk::{BackupSource, DataDirectory, LogLock, MemoryDisk, Wal};
 use coracle_engine::{AutopilotOptions, ControlPlane, ControlPlaneOptions, Priority};
 use coracle_network::DataPlane;
-use coracle_network::dialer::{Addresses, Turns};
+use coracle_network::dialer::{Addresses, Balancer};
 #[cfg(feature = "daemon")]
 use coracle_network::dns::Upstream;
 #[cfg(all(feature = "daemon", target_os = "linux"))]
@@ -27,7 +27,7 @@ use coracle_network::traffic::Traffic;
 use coracle_node_driver::images::Images;
 use coracle_node_driver::key_values::KeyValues;
 use coracle_node_driver::logs::LogStore;
-use coracle_node_driver::node::{News, NodeLoop, Nodes};
+use coracle_node_driver::node::{NodeLoop, NodeMessage, Nodes};
 use coracle_peers::credentials::{Credentials, member_key};
 use coracle_peers::presence::advertised;
 use coracle_peers::presence::monitor::Presence;
@@ -41,7 +41,7 @@ use coracle_replica::member_file::{MemberFile, WorkerCertificates};
 use coracle_replica::metrics::Metrics;
 use coracle_replica::reconciler::Reconciler;
 use coracle_replica::replica::Replica;
-use coracle_replica::supervisor::{Order, Supervisor, watched};
+use coracle_replica::supervisor::{MemberCommand, Supervisor, watched};
 use coracle_replica::{Error, ErrorKind};
 use coracle_server::admit::Gate;
 use coracle_server::api_server::ApiServer;
@@ -49,11 +49,12 @@ use coracle_server::audit::AuditLog;
 use coracle_server::extensions::Extensions;
 use coracle_server::fault::injector::Injector;
 use coracle_server::http::fair::PriorityLevels;
-use coracle_server::http::listen::Doors;
+use coracle_server::http::listen::Endpoints;
 use coracle_server::http::{self, Access, HttpServer};
 use coracle_server::member_health::Origin;
 use coracle_store::StoreOptions;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
@@ -61,8 +62,8 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{ClusterClock, ClusterConfig, needs_daemon};
-use crate::control_loop::{ControlLoop, Disk, Waits};
-use crate::data_plane::{self, Ways, WeakApi};
+use crate::control_loop::{ControlLoop, Disk, PendingRequests};
+use crate::data_plane::{self, PodRoutes, WeakApi};
 use crate::{restart, start};
 
 /// The log size, in bytes, at which a sole in-memory member drops its applied entries.
@@ -106,8 +107,8 @@ pub struct Process {
     pub(crate) failure: Arc<OnceLock<String>>,
     /// The queue of commands to stop and start this process's members.
     pub orders: (
-        mpsc::Sender<Order>,
-        tokio::sync::Mutex<mpsc::Receiver<Order>>,
+        mpsc::Sender<MemberCommand>,
+        tokio::sync::Mutex<mpsc::Receiver<MemberCommand>>,
     ),
 }
 
@@ -125,8 +126,8 @@ pub struct Member {
     /// Whether the member is the leader.
     pub(crate) leads: watch::Receiver<bool>,
     /// The event queue of the node loop, once the loop is running.
-    pub(crate) nodes: Option<mpsc::UnboundedSender<News>>,
-    brain: JoinHandle<()>,
+    pub(crate) nodes: Option<mpsc::UnboundedSender<NodeMessage>>,
+    control_loop: JoinHandle<()>,
     tasks: Vec<Task>,
     /// The lock on the log, or `None` if the state is in memory.
     lock: Option<LogLock>,
@@ -168,7 +169,7 @@ impl Process {
         let key = member_key(directory)?;
         let credentials = match &member_file.worker {
             Some(certificates) => Credentials::of_worker(member_file.id, certificates, key)?,
-            None => Credentials::new(member_file.id, &self.keyring.identity().peer_authority, key)?,
+            None => Credentials::new(member_file.id, &self.keyring.identity().peer_ca, key)?,
         };
         let incoming = Incoming::new(directory.clone());
         let network = Network::new(
@@ -178,9 +179,11 @@ impl Process {
             incoming,
             self.shutdown.clone(),
         );
-        network.roster.update(member_file.members.clone());
+        network.peer_table.update(member_file.members.clone());
         for (member, address) in &member_file.forwarded {
-            network.roster.heard(MemberId(*member), address.clone());
+            network
+                .peer_table
+                .add_hint(MemberId(*member), address.clone());
         }
         self.peers.connect(network);
         Ok(())
@@ -189,15 +192,14 @@ impl Process {
     /// Returns the address of a member's node, where its node ports are open. Returns `None` if the
     /// member has no socket or its machine has no network.
     pub(crate) fn node_address(&self, id: MemberId) -> Option<IpAddr> {
-        let listening = *self
-            .addresses
-            .read()
-            .expect("nothing panics while it holds the lock")
-            .get(&id)?;
-        let told = coracle_peers::presence::told_of(listening)
+        let listening = *self.addresses.read().get(&id)?;
+        let advertised = coracle_peers::presence::advertised_for(listening)
             .into_iter()
             .next()?;
-        told.parse().ok().map(|address: SocketAddr| address.ip())
+        advertised
+            .parse()
+            .ok()
+            .map(|address: SocketAddr| address.ip())
     }
 
     /// Returns the name of a member, which is also the name of its node.
@@ -262,18 +264,12 @@ impl Process {
         if self.is_single() {
             return None;
         }
-        let mut disks = self
-            .disks
-            .lock()
-            .expect("nothing panics while it holds the lock");
+        let mut disks = self.disks.lock();
         Some(Arc::clone(disks.entry(id).or_default()))
     }
 
     fn rng(&self) -> Rng {
-        self.rng
-            .lock()
-            .expect("nothing panics while it draws")
-            .fork()
+        self.rng.lock().fork()
     }
 
     fn api_server(
@@ -302,7 +298,7 @@ impl Process {
                 pod_range,
                 service_range,
                 api_address: options.advertise.parse().ok(),
-                pods: Arc::new(Ways {
+                pods: Arc::new(PodRoutes {
                     nodes: Arc::clone(&self.nodes),
                     peers: Arc::clone(&self.peers),
                 }),
@@ -311,7 +307,7 @@ impl Process {
                     clock: self.clock.clone(),
                     rng: Arc::clone(&rng),
                 }),
-                turns: Turns::default(),
+                balancer: Balancer::default(),
                 addresses: Addresses::default(),
                 traffic: Arc::clone(&self.traffic),
                 scaler: Scaler::default(),
@@ -360,7 +356,7 @@ impl Process {
             },
             access: Access {
                 sessions: http::dashboard::Sessions::default(),
-                stands_in: self.settings.stand_in.is_some(),
+                is_envtest: self.settings.stand_in.is_some(),
                 requests: PriorityLevels::new(&self.settings.limits),
                 image_uploads: Semaphore::new(http::IMAGE_UPLOADS_MAX),
                 audit: self.audit.clone(),
@@ -387,9 +383,9 @@ impl Process {
     fn server_options(&self, address: Option<SocketAddr>) -> ServerOptions {
         let identity = self.keyring.identity();
         let mut options = ServerOptions {
-            ca_certificate: identity.authority.certificate.clone(),
+            ca_certificate: identity.ca.certificate.clone(),
             x509: Some(coracle_credentials::signer::PARSER),
-            front_proxy_ca_certificate: identity.front_proxy_authority().certificate.clone(),
+            front_proxy_ca_certificate: identity.front_proxy_ca().certificate.clone(),
             token_keys: identity.token_key.public_set().to_string(),
             advertise: address.map_or_else(String::new, |address| advertised(address).to_string()),
             openapi: Arc::new(
@@ -434,19 +430,19 @@ impl Member {
             feature_level: process.settings.level(),
         };
         let store = plane_options.store.clone();
-        let (brain, inputs) = Inbox::open();
+        let (control_loop, inputs) = Inbox::open();
         let mut lock = None;
         let metrics = Arc::new(Metrics::default());
         let (disk, restored) = match (process.directory_of(id), process.disk_of(id)) {
             (Some(directory), _) => {
                 let opened = restart::open(&directory, Some(id), &store)?;
                 lock = Some(opened.log.lock());
-                let brain = brain.clone();
-                let told = move |event: coracle_disk::Event| brain.blocking_send(event);
+                let control_loop = control_loop.clone();
+                let on_event = move |event: coracle_disk::Event| control_loop.blocking_send(event);
                 let metrics = Arc::clone(&metrics);
                 let timed = move |timed| metrics.disk(timed);
                 (
-                    Disk::File(Wal::start(directory, opened.log, told, timed)?),
+                    Disk::File(Wal::start(directory, opened.log, on_event, timed)?),
                     opened.restored,
                 )
             }
@@ -465,7 +461,7 @@ impl Member {
         let plane = ControlPlane::new(process.clock.now(), plane_options, restored);
         let (replica, publisher) = Replica::new(
             process.clock.clone(),
-            brain.clone(),
+            control_loop.clone(),
             process.shutdown.child_token(),
         );
         let api = process.api_server(id, Arc::new(replica), options, rng);
@@ -474,8 +470,8 @@ impl Member {
         // one.
         process
             .peers
-            .join(id, brain.queue(Priority::Ordinary).clone());
-        let brain = ControlLoop {
+            .join(id, control_loop.queue(Priority::Ordinary).clone());
+        let control_loop = ControlLoop {
             id,
             plane,
             clock: process.clock.clone(),
@@ -488,9 +484,9 @@ impl Member {
             supervisor: Arc::clone(&server.supervisor),
             requests: Handle::current(),
             last_step: process.clock.now(),
-            waits: Waits::default(),
+            waits: PendingRequests::default(),
         };
-        let brain = spawn_brain(brain, process.settings.clock)?;
+        let control_loop = spawn_control_loop(control_loop, process.settings.clock)?;
         let leads = api.replica.leads.clone();
         let node_address = watch::Sender::new(None);
         Ok(Self {
@@ -500,7 +496,7 @@ impl Member {
             node_address,
             leads,
             nodes: None,
-            brain,
+            control_loop,
             tasks: Vec::new(),
             lock,
         })
@@ -550,10 +546,10 @@ impl Member {
             interfaces: Vec::new(),
             reached: watch::Sender::default(),
         };
-        let brain = coracle_network::task::spawn(watched(
+        let control_loop = coracle_network::task::spawn(watched(
             "the worker",
             worker.run(inbox, publisher),
-            move |why| supervisor.fail(why),
+            move |reason| supervisor.fail(reason),
         ));
         let leads = api.replica.leads.clone();
         let node_address = watch::Sender::new(None);
@@ -564,7 +560,7 @@ impl Member {
             node_address,
             leads,
             nodes: None,
-            brain,
+            control_loop,
             tasks: Vec::new(),
             lock,
         })
@@ -603,8 +599,9 @@ impl Member {
 
     fn watch(&mut self, name: &'static str, task: BoxFuture<'static, ()>, wait: Duration) {
         let supervisor = Arc::clone(&self.server.supervisor);
-        let handle =
-            coracle_network::task::spawn(watched(name, task, move |why| supervisor.fail(why)));
+        let handle = coracle_network::task::spawn(watched(name, task, move |reason| {
+            supervisor.fail(reason);
+        }));
         self.tasks.push(Task { name, handle, wait });
     }
 
@@ -622,13 +619,13 @@ impl Member {
         let identity = process.keyring.identity();
         let member_file = process.directory.clone().zip(process.member_file.clone());
         let presence = Presence::new(
-            identity.authority.clone(),
+            identity.ca.clone(),
             process.peers.network().cloned(),
             member_file,
             self.id,
             address,
             server.api.options.ranges.service_network,
-            &coracle_peers::presence::further_names(
+            &coracle_peers::presence::extra_names(
                 &process.name_of(self.id),
                 &process.settings.tls_sans,
             ),
@@ -641,14 +638,14 @@ impl Member {
             .settings
             .stand_in
             .as_ref()
-            .map(|stand_in| stand_in.tls(&identity.authority))
+            .map(|stand_in| stand_in.tls(&identity.ca))
             .transpose()?;
-        let doors = Doors {
+        let endpoints = Endpoints {
             certificate: Arc::clone(&presence.certificate),
             stand_in,
             network: process.peers.network().cloned(),
         };
-        if let Some(network) = &doors.network {
+        if let Some(network) = &endpoints.network {
             network.serve(Arc::<HttpServer>::downgrade(&server));
             let named = process
                 .settings
@@ -659,34 +656,34 @@ impl Member {
                 .worker()
                 .map_or_else(|| identity.short_name(), |it| it.short_name.clone());
             let searching = search::search(Arc::clone(network), cluster, address, named);
-            self.spawn("the search for other members", searching);
+            self.spawn("member discovery", searching);
         }
         self.spawn(
-            "the API's socket",
-            http::listen::serve(Arc::clone(&server), listener, doors),
+            "the API listener",
+            http::listen::serve(Arc::clone(&server), listener, endpoints),
         );
         self.spawn(
-            "the watch over this machine's addresses",
-            presence.keep(Arc::clone(&self.api.replica), self.node_address.clone()),
+            "the address monitor",
+            presence.run(Arc::clone(&self.api.replica), self.node_address.clone()),
         );
         Ok(())
     }
 
     /// Disconnects the member from its peers at once.
-    pub(crate) fn cut(&self, process: &Process) {
+    pub(crate) fn disconnect(&self, process: &Process) {
         process.peers.leave(self.id);
         self.server.replica.shutdown.cancel();
     }
 
     /// Stops the member and waits until everything is written.
     pub async fn stop(self, process: &Process) {
-        self.cut(process);
-        let brain = Task {
-            name: "the brain",
-            handle: self.brain,
+        self.disconnect(process);
+        let control_loop = Task {
+            name: "the control loop",
+            handle: self.control_loop,
             wait: SHUTDOWN_WAIT,
         };
-        for Task { name, handle, wait } in self.tasks.into_iter().chain([brain]) {
+        for Task { name, handle, wait } in self.tasks.into_iter().chain([control_loop]) {
             if tokio::time::timeout(wait, handle).await.is_err() {
                 tracing::warn!(
                     member = self.id.0,
@@ -699,29 +696,36 @@ impl Member {
 }
 
 /// Runs the control loop on its own thread, or on the caller's runtime under virtual time.
-fn spawn_brain(brain: ControlLoop, clock: ClusterClock) -> Result<JoinHandle<()>, Error> {
+fn spawn_control_loop(
+    control_loop: ControlLoop,
+    clock: ClusterClock,
+) -> Result<JoinHandle<()>, Error> {
     if clock == ClusterClock::Virtual {
-        return Ok(coracle_network::task::spawn(brain.run()));
+        return Ok(coracle_network::task::spawn(control_loop.run()));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|source| {
-            Error::new(ErrorKind::Runtime, "cannot make the brain's runtime").because(source)
+            Error::new(
+                ErrorKind::Runtime,
+                "cannot create the control loop's runtime",
+            )
+            .because(source)
         })?;
-    if let Some(network) = brain.peers.network() {
+    if let Some(network) = control_loop.peers.network() {
         network.control_on(runtime.handle());
     }
-    let supervisor = Arc::clone(&brain.supervisor);
+    let supervisor = Arc::clone(&control_loop.supervisor);
     let (finished, done) = tokio::sync::oneshot::channel();
     std::thread::Builder::new()
-        .name("coracle-brain".into())
+        .name("coracle-control".into())
         .spawn(move || {
-            runtime.block_on(brain.run());
+            runtime.block_on(control_loop.run());
             let _ = finished.send(());
         })
         .map_err(|source| {
-            Error::new(ErrorKind::Runtime, "cannot start the brain's thread").because(source)
+            Error::new(ErrorKind::Runtime, "cannot start the control loop's thread").because(source)
         })?;
     Ok(coracle_network::task::spawn(async move {
         // The sender is dropped without sending only if the thread panicked.

@@ -7,7 +7,7 @@ mod spin;
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::{Request, Response, UserInfo};
@@ -15,12 +15,13 @@ use coracle_engine::{MemberRecord, NodeSetInput, Wants};
 use coracle_raft::MemberId;
 use coracle_runtime::ContainerId;
 use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 pub use self::connector::Connector;
-use coracle_node_driver::node::News;
+use coracle_node_driver::node::NodeMessage;
 use coracle_peers::presence;
 use coracle_replica::{ClusterResult, Error, ErrorKind};
 use coracle_server::http::HttpServer;
@@ -32,8 +33,6 @@ use crate::{data_plane, start};
 
 /// How long a restarted member may take to find a leader and catch up.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(30);
-/// The `expect` message for acquiring a lock.
-const UNBROKEN: &str = "nothing panics while it holds the lock";
 
 /// The cluster members that live in this process. Dropping the set stops them without waiting.
 pub struct MemberSet {
@@ -41,7 +40,7 @@ pub struct MemberSet {
     pub running: RwLock<BTreeMap<MemberId, Member>>,
     /// Killed and stopped members that may still be flushing their logs or removing their
     /// containers.
-    ending: Mutex<BTreeMap<MemberId, JoinHandle<()>>>,
+    shutting_down: Mutex<BTreeMap<MemberId, JoinHandle<()>>>,
     dns_address: Mutex<Option<SocketAddr>>,
     /// The members' servers, for clients inside this process.
     pub servers: Arc<Servers>,
@@ -73,7 +72,7 @@ impl MemberSet {
         Self {
             process,
             running: RwLock::new(members),
-            ending: Mutex::default(),
+            shutting_down: Mutex::default(),
             dns_address: Mutex::default(),
             servers,
             spin,
@@ -95,19 +94,13 @@ impl MemberSet {
         for id in self.process.members() {
             let server = self.server();
             let view = server.replica.view();
-            let address = self
-                .process
-                .addresses
-                .read()
-                .expect(UNBROKEN)
-                .get(&id)
-                .copied();
+            let address = self.process.addresses.read().get(&id).copied();
             let found = MemberRecord::find(&view, id);
             let mut record = MemberRecord {
                 id,
                 name: self.process.name_of(id),
                 addresses: match (network, address) {
-                    (Some(_), Some(address)) => presence::told_of(address),
+                    (Some(_), Some(address)) => presence::advertised_for(address),
                     (_, address) => address.iter().map(ToString::to_string).collect(),
                 },
                 wants: found.as_ref().map_or(Wants::Voter, |found| found.wants),
@@ -143,7 +136,6 @@ impl MemberSet {
             let publisher = self
                 .running
                 .read()
-                .expect(UNBROKEN)
                 .get(&id)
                 .map(|member| member.api.token_publisher(id));
             if let Some(publisher) = publisher {
@@ -152,7 +144,7 @@ impl MemberSet {
                 let _ = publisher.publish().await;
             }
             self.start_node(id).await?;
-            let mut members = self.running.write().expect(UNBROKEN);
+            let mut members = self.running.write();
             members
                 .get_mut(&id)
                 .map_or(Ok(()), |member| self.start_rest(member, listener))
@@ -164,20 +156,20 @@ impl MemberSet {
     pub(crate) async fn start_node(&self, id: MemberId) -> ClusterResult<()> {
         // Take the member out of the map, because the lock cannot be held across an await. It is
         // put back even if the start fails.
-        let Some(mut member) = self.running.write().expect(UNBROKEN).remove(&id) else {
+        let Some(mut member) = self.running.write().remove(&id) else {
             return Ok(());
         };
         let starting = async {
             if member.nodes.is_none() {
                 start::node::start(&self.process, &mut member).await?;
                 if let Some(own) = data_plane::start(&self.process, &mut member).await? {
-                    *self.dns_address.lock().expect(UNBROKEN) = Some(own);
+                    *self.dns_address.lock() = Some(own);
                 }
             }
             Ok(())
         };
         let started = starting.await;
-        self.running.write().expect(UNBROKEN).insert(id, member);
+        self.running.write().insert(id, member);
         started
     }
 
@@ -258,7 +250,6 @@ impl MemberSet {
     pub fn leader(&self) -> Option<u64> {
         self.running
             .read()
-            .expect(UNBROKEN)
             .values()
             .find(|member| *member.leads.borrow())
             .map(|member| member.id.0)
@@ -266,8 +257,8 @@ impl MemberSet {
 
     /// The address of a running member, or else of a stopped one. `None` without a listener.
     pub fn address(&self) -> Option<SocketAddr> {
-        let addresses = self.process.addresses.read().expect(UNBROKEN);
-        let running = self.running.read().expect(UNBROKEN);
+        let addresses = self.process.addresses.read();
+        let running = self.running.read();
         running
             .keys()
             .find_map(|id| addresses.get(id))
@@ -277,7 +268,7 @@ impl MemberSet {
 
     /// The address of the DNS server, once it is listening.
     pub fn dns_address(&self) -> Option<SocketAddr> {
-        *self.dns_address.lock().expect(UNBROKEN)
+        *self.dns_address.lock()
     }
 
     /// Sends a request to the best available member. A request without a user runs as the
@@ -300,7 +291,6 @@ impl MemberSet {
         let single = self
             .running
             .read()
-            .expect(UNBROKEN)
             .values()
             .next()
             .map(|member| Arc::clone(&member.server));
@@ -309,18 +299,18 @@ impl MemberSet {
             server.replica.hand_over().await;
         }
         self.process.shutdown.cancel();
-        let members = std::mem::take(&mut *self.running.write().expect(UNBROKEN));
+        let members = std::mem::take(&mut *self.running.write());
         let stopping = members
             .into_values()
             .map(|member| member.stop(&self.process));
         futures_util::future::join_all(stopping).await;
-        let ending = std::mem::take(&mut *self.ending.lock().expect(UNBROKEN));
-        futures_util::future::join_all(ending.into_values()).await;
+        let shutting_down = std::mem::take(&mut *self.shutting_down.lock());
+        futures_util::future::join_all(shutting_down.into_values()).await;
     }
 
     /// The server of a member. Fails with [`ErrorKind::Stopped`] if the member is not running.
     pub fn server_of(&self, id: MemberId) -> ClusterResult<Arc<HttpServer>> {
-        let members = self.running.read().expect(UNBROKEN);
+        let members = self.running.read();
         let stopped = || {
             Error::new(
                 ErrorKind::Stopped,
@@ -335,12 +325,7 @@ impl MemberSet {
 
     /// Returns a member's listen address, even while the member is stopped.
     pub fn address_of(&self, id: MemberId) -> Option<SocketAddr> {
-        self.process
-            .addresses
-            .read()
-            .expect(UNBROKEN)
-            .get(&id)
-            .copied()
+        self.process.addresses.read().get(&id).copied()
     }
 
     /// Like [`Self::request`], for one particular member.
@@ -360,18 +345,18 @@ impl MemberSet {
     /// Stops the member in a task that `Cluster::shutdown` waits for. The channel closes when the
     /// member has stopped.
     fn end(&self, id: MemberId) -> oneshot::Receiver<()> {
-        let (running, ended) = oneshot::channel();
-        let member = self.running.write().expect(UNBROKEN).remove(&id);
+        let (running, stopped) = oneshot::channel();
+        let member = self.running.write().remove(&id);
         if let Some(member) = member {
-            member.cut(&self.process);
+            member.disconnect(&self.process);
             let process = Arc::clone(&self.process);
-            let ending = coracle_network::task::spawn(async move {
+            let shutting_down = coracle_network::task::spawn(async move {
                 member.stop(&process).await;
                 drop(running);
             });
-            self.ending.lock().expect(UNBROKEN).insert(id, ending);
+            self.shutting_down.lock().insert(id, shutting_down);
         }
-        ended
+        stopped
     }
 
     /// Transfers a member's leadership, stops the member, and waits for it to finish.
@@ -391,9 +376,9 @@ impl MemberSet {
             ));
         }
         // The previous instance may still hold the port and the lock on the log.
-        let ending = self.ending.lock().expect(UNBROKEN).remove(&id);
-        if let Some(ending) = ending {
-            let _ = ending.await;
+        let shutting_down = self.shutting_down.lock().remove(&id);
+        if let Some(shutting_down) = shutting_down {
+            let _ = shutting_down.await;
         }
         let listener = match self.address_of(id) {
             Some(address) => Some((coracle_server::http::listen::bind(address).await?, address)),
@@ -402,7 +387,7 @@ impl MemberSet {
         let member = Member::begin(&self.process, id, self.address_of(id))?;
         let mut views = member.server.replica.views.clone();
         self.servers.set(id, &member.server);
-        self.running.write().expect(UNBROKEN).insert(id, member);
+        self.running.write().insert(id, member);
         // Drop the view right away. It holds a lock that would block the control loop for the rest
         // of the start.
         let current = async { views.wait_for(start::is_bootstrapped).await.map(drop) };
@@ -430,10 +415,10 @@ impl MemberSet {
 
     /// Kills containers of a node, whichever member runs that node.
     pub fn kill_containers(&self, node: &str, containers: &[ContainerId]) {
-        let running = self.running.read().expect(UNBROKEN);
+        let running = self.running.read();
         for nodes in running.values().filter_map(|member| member.nodes.as_ref()) {
             for container in containers {
-                let _ = nodes.send(News::Input(NodeSetInput::Kill(
+                let _ = nodes.send(NodeMessage::Input(NodeSetInput::Kill(
                     node.into(),
                     container.clone(),
                 )));

@@ -10,7 +10,7 @@ use coracle_api::cluster::images::{ClusterImage, IMAGES};
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_api::storage::attribute;
 use coracle_credentials::tls::random_token;
-use coracle_disk::{DataDirectory, LogFile, MARK, Remedy, begin_anew, lock};
+use coracle_disk::{DataDirectory, LogFile, MARK, Remedy, lock, reset_to_snapshot};
 use coracle_engine::recovery::{self, NewCluster, SurvivorId, UnreadableEntry};
 use coracle_engine::{MemberRecord, Restored};
 use coracle_node_driver::volumes;
@@ -27,9 +27,11 @@ use crate::restart;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # use coracle::Cluster;
 /// # let temporary = tempfile::tempdir()?;
-/// # let folder = temporary.path();
-/// let data = folder.join("data");
-/// Cluster::builder().members(3).nodes(0).data_dir(&data).start().await?.shutdown().await;
+/// # let directory = temporary.path();
+/// let data = directory.join("data");
+/// let cluster = Cluster::builder().members(3).nodes(0).data_dir(&data).start().await?;
+/// cluster.shutdown().await;
+///
 /// let recovered = coracle::recover(&data, Some(2))?;
 /// assert_eq!(recovered.member, 2);
 /// # Ok(()) }
@@ -66,7 +68,7 @@ pub struct Recovered {
 
 /// One member's data.
 struct Survivor {
-    folder: String,
+    subdirectory: String,
     id: MemberId,
     directory: DataDirectory,
     log: LogFile,
@@ -93,9 +95,9 @@ pub fn recover(directory: &Path, member: Option<u64>) -> Result<Recovered, Error
 /// A planned recovery that has not written anything yet. It holds the lock on the survivor's log.
 #[derive(Debug)]
 pub struct Recovery {
-    whole: DataDirectory,
+    root: DataDirectory,
     /// The survivor's subdirectory; empty unless several members share the directory.
-    folder: String,
+    subdirectory: String,
     log: LogFile,
     cluster: NewCluster,
     /// The names of the survivor's volumes.
@@ -118,15 +120,15 @@ impl Recovery {
             directory,
             "it has no state to recover",
         )?;
-        let whole = DataDirectory::open(directory, None)?;
+        let root = DataDirectory::open(directory, None)?;
         let mut survivors = Vec::new();
         let mut unreadable = Vec::new();
-        for folder in whole.member_folders()? {
-            match read(&whole, &folder) {
+        for subdirectory in root.member_directories()? {
+            match read(&root, &subdirectory) {
                 Ok(survivor) => survivors.push(survivor),
                 // In a shared directory, another member may still be intact.
-                Err(error) if error.kind() == ErrorKind::Corrupt && !folder.is_empty() => {
-                    unreadable.push(format!("{folder}: {error}"));
+                Err(error) if error.kind() == ErrorKind::Corrupt && !subdirectory.is_empty() => {
+                    unreadable.push(format!("{subdirectory}: {error}"));
                 }
                 Err(error) => return Err(error),
             }
@@ -145,7 +147,7 @@ impl Recovery {
                 format!("{} has no member to recover", directory.display()),
             )
         };
-        plan(whole, newest.ok_or_else(none)?, unreadable)
+        plan(root, newest.ok_or_else(none)?, unreadable)
     }
 
     /// Returns what [`Self::commit`] will return, except for [`Recovered::aside`].
@@ -160,38 +162,40 @@ impl Recovery {
     /// Fails if the directory cannot be written. No data is lost on failure.
     pub fn commit(self) -> Result<Recovered, Error> {
         let Self {
-            whole,
-            folder,
+            root,
+            subdirectory,
             mut log,
             cluster: NewCluster { store, pointer },
             volumes,
             mut outcome,
         } = self;
-        let is_shared = !folder.is_empty();
+        let is_shared = !subdirectory.is_empty();
         if is_shared {
             // The member's name loses its numeric suffix, so the renamed node must adopt the
             // volumes.
-            let own = whole.path().join(&folder);
+            let own = root.path().join(&subdirectory);
             for volume in &volumes {
                 volumes::mark_restored(&own, volume)
                     .map_err(|source| Error::file("write", &own, source))?;
             }
             // Keep the survivor's own log until the new one is complete, so that a crash loses
             // nothing.
-            log = lock(&whole)?;
+            log = lock(&root)?;
         }
-        begin_anew(&whole, &mut log, pointer, &store.view().snapshot())?;
+        reset_to_snapshot(&root, &mut log, pointer, &store.view().snapshot())?;
         drop(log);
         if is_shared {
-            outcome.aside =
-                whole.move_up(&folder, &format!("before-recovery-{}", outcome.revision))?;
+            outcome.aside = root.move_up(
+                &subdirectory,
+                &format!("before-recovery-{}", outcome.revision),
+            )?;
         }
         Ok(outcome)
     }
 }
 
-fn read(whole: &DataDirectory, folder: &str) -> Result<Survivor, Error> {
-    let directory = whole.folder(folder);
+fn read(root: &DataDirectory, subdirectory: &str) -> Result<Survivor, Error> {
+    let directory = root.directory(subdirectory);
     let opened = restart::open(&directory, None, &StoreOptions::default())?;
     let nothing = || {
         let message = format!(
@@ -203,7 +207,7 @@ fn read(whole: &DataDirectory, folder: &str) -> Result<Survivor, Error> {
     };
     let (id, data) = opened.member.zip(opened.restored).ok_or_else(nothing)?;
     Ok(Survivor {
-        folder: folder.to_owned(),
+        subdirectory: subdirectory.to_owned(),
         id,
         log: opened.log,
         data,
@@ -213,12 +217,12 @@ fn read(whole: &DataDirectory, folder: &str) -> Result<Survivor, Error> {
 
 /// Applies the survivor's entire log in memory, and removes the other full members.
 fn plan(
-    whole: DataDirectory,
+    root: DataDirectory,
     survivor: Survivor,
     unreadable: Vec<String>,
 ) -> Result<Recovery, Error> {
     let Survivor {
-        folder,
+        subdirectory,
         directory,
         log,
         data,
@@ -230,7 +234,7 @@ fn plan(
         .hard_state
         .commit
         .max(data.raft.snapshot.mark.index);
-    let new_id = if folder.is_empty() {
+    let new_id = if subdirectory.is_empty() {
         SurvivorId::Kept
     } else {
         SurvivorId::First
@@ -266,8 +270,8 @@ fn plan(
         workers: workers.into_iter().map(|worker| worker.name).collect(),
     };
     Ok(Recovery {
-        whole,
-        folder,
+        root,
+        subdirectory,
         log,
         cluster,
         volumes,
@@ -332,13 +336,14 @@ pub fn delete_data(directory: &Path) -> Result<(), Error> {
 pub async fn delete_container_files(directory: &Path, socket: &Path) -> Result<(), Error> {
     // Hold the locks throughout, so that no member can start during the deletion.
     let _locks = coracle_disk::lock_members(directory)?;
-    for folder in ["docker", coracle_node_driver::claims::VOLUMES] {
+    for subdirectory in ["docker", coracle_node_driver::claims::VOLUMES] {
         let removed =
-            coracle_runtime_docker::remove_files(socket.to_owned(), directory.join(folder)).await;
-        removed.map_err(|why| {
+            coracle_runtime_docker::remove_files(socket.to_owned(), directory.join(subdirectory))
+                .await;
+        removed.map_err(|error| {
             Error::new(
                 ErrorKind::DataDirectory,
-                format!("the files of containers stay: {why}"),
+                format!("cannot delete the files of containers: {error}"),
             )
         })?;
     }

@@ -88,15 +88,15 @@ mod tests {
 
     #[test]
     fn an_entry_of_a_newer_version_is_refused_before_anything_is_applied() {
-        let folder = tempfile::tempdir().unwrap();
-        let directory = DataDirectory::open(folder.path(), None).unwrap();
+        let temporary = tempfile::tempdir().unwrap();
+        let directory = DataDirectory::open(temporary.path(), None).unwrap();
         prepare(&directory, MemberId(1), Life::New).unwrap();
         let opened = open(&directory, Some(MemberId(1)), &StoreOptions::default()).unwrap();
-        let (told, events) = std::sync::mpsc::channel();
+        let (sender, events) = std::sync::mpsc::channel();
         let wal = Wal::start(
             directory.clone(),
             opened.log,
-            move |event| drop(told.send(event)),
+            move |event| drop(sender.send(event)),
             drop,
         )
         .unwrap();

@@ -40,7 +40,7 @@ pub(crate) fn describe<'a>(
 
 /// Builds the request that removes a Node's stale function and service metadata, left from an
 /// earlier start of its host. This is needed because the agent only ever adds metadata.
-pub(crate) fn withdrawal(view: &View, config: &NodeConfig) -> Option<Request> {
+pub(crate) fn cleanup_request(view: &View, config: &NodeConfig) -> Option<Request> {
     let node = view.object(&ObjectKey::new(NODES, "", &config.name))?;
     let is_stale = |label: &&String| {
         label.starts_with(HOST_SERVICE_LABEL) && !config.labels.contains_key(*label)

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use coracle_apiserver::{Components, ServerOptions};
-use coracle_credentials::tls::{self, Authority};
+use coracle_credentials::tls::{self, CertificateAuthority};
 use coracle_replica::{Error, ErrorKind};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -20,7 +20,7 @@ pub struct StandIn {
     /// The server's private key, in PEM format.
     pub key: String,
     /// CAs to trust for client certificates in addition to the cluster's own, in PEM format.
-    pub client_authorities: Option<String>,
+    pub client_cas: Option<String>,
     /// The issuer of ServiceAccount tokens.
     pub issuer: Option<String>,
     /// The P-256 key that signs ServiceAccount tokens, in PEM format (PKCS #8).
@@ -54,16 +54,17 @@ impl StandIn {
             options.issuer.clone_from(issuer);
         }
         // Aggregated API servers learn the client CAs from this bundle.
-        options
-            .ca_certificate
-            .extend(self.client_authorities.as_deref());
+        options.ca_certificate.extend(self.client_cas.as_deref());
     }
 
     /// The TLS configuration of the API server.
-    pub(crate) fn tls(&self, own: &Authority) -> Result<Arc<rustls::ServerConfig>, Error> {
+    pub(crate) fn tls(
+        &self,
+        own: &CertificateAuthority,
+    ) -> Result<Arc<rustls::ServerConfig>, Error> {
         let mut roots = Arc::unwrap_or_clone(own.roots()?);
-        if let Some(text) = &self.client_authorities {
-            let what = "the clients' authority";
+        if let Some(text) = &self.client_cas {
+            let what = "the client CA";
             for certificate in certificates(what, text)? {
                 roots
                     .add(certificate)
@@ -87,6 +88,9 @@ fn certificates(what: &str, pem: &str) -> Result<Vec<CertificateDer<'static>>, E
     }
 }
 
-fn unusable(what: &str, why: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::Certificate, format!("{what} is unusable: {why}"))
+fn unusable(what: &str, cause: impl std::fmt::Display) -> Error {
+    Error::new(
+        ErrorKind::Certificate,
+        format!("{what} is unusable: {cause}"),
+    )
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::ObjectKey;
@@ -24,6 +24,7 @@ use coracle_server::audit::AuditLog;
 use coracle_server::http;
 use coracle_store::View;
 use futures_util::future::{BoxFuture, join_all};
+use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpListener;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
@@ -112,12 +113,10 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
             .as_ref()
             .and_then(|stand_in| stand_in.token_key.as_deref());
         let identity = match &directory {
-            Some(directory) => Identity::kept_in(directory, options.pod_range)?,
+            Some(directory) => Identity::load_or_create(directory, options.pod_range)?,
             None => Identity::generate(options.pod_range, token_key)?,
         };
-        options
-            .follow_pod_range(identity.pod_range)
-            .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+        options.follow_pod_range(identity.pod_range)?;
         let clock = match options.clock {
             ClusterClock::System => Clock::system(),
             ClusterClock::Virtual => Clock::virtual_from(VIRTUAL_START),
@@ -160,7 +159,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
             orders: (orders, tokio::sync::Mutex::new(taken)),
         });
         if let Some(directory) = &process.settings.data_dir {
-            process.logs.keep_in(&directory.join("logs"))?;
+            process.logs.persist_in(&directory.join("logs"))?;
         }
         process.connect(address)?;
         start_members(process, listeners).await
@@ -221,8 +220,8 @@ async fn complete(
     // A member that cannot reach a majority starts its node from its stored state while it waits.
     tokio::select! {
         biased;
-        ended = &mut bootstrapped => ended?,
-        Some(id) = alone(process, cluster) => {
+        outcome = &mut bootstrapped => outcome?,
+        Some(id) = isolated_member(process, cluster) => {
             cluster.start_node(id).await?;
             bootstrapped.await?;
         }
@@ -231,10 +230,10 @@ async fn complete(
     if !is_worker {
         cluster.list_members().await?;
     }
-    let asked = &process.settings.cluster_settings;
-    if !asked.is_empty() {
-        let asked = serde_json::to_vec(asked).unwrap_or_default();
-        let change = ChangeSettings::parse(&asked).map_err(|status| Error::api(&status))?;
+    let requested = &process.settings.cluster_settings;
+    if !requested.is_empty() {
+        let requested = serde_json::to_vec(requested).unwrap_or_default();
+        let change = ChangeSettings::parse(&requested).map_err(|status| Error::api(&status))?;
         cluster
             .server()
             .replica
@@ -246,7 +245,7 @@ async fn complete(
     for id in process.members() {
         cluster.complete(id, listeners.remove(&id)).await?;
     }
-    fake_nodes::make(&process.settings, &cluster.server().api).await?;
+    fake_nodes::create(&process.settings, &cluster.server().api).await?;
     if is_worker {
         // A full member's host applies the Services, and their DaemonSets find this node by its
         // labels.
@@ -269,7 +268,7 @@ fn warn_of_little_memory(cluster: &MemberSet) {
 
 /// Completes with the member's ID if a restarted member of a multi-machine cluster finds no
 /// majority, but has its Node in its stored state.
-async fn alone(process: &Process, cluster: &MemberSet) -> Option<MemberId> {
+async fn isolated_member(process: &Process, cluster: &MemberSet) -> Option<MemberId> {
     let id = process
         .peers
         .network()
@@ -334,9 +333,7 @@ fn check(options: &ClusterConfig) -> Result<(), Error> {
     if options.nodes.is_some_and(|nodes| nodes > 1) {
         return invalid("a member has at most one real node; use fake nodes for more");
     }
-    options
-        .checked_functions()
-        .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+    options.checked_functions()?;
     #[cfg(feature = "wasm")]
     for image in &options.images {
         coracle_images::check(&image.name, &image.bytes)
@@ -345,11 +342,9 @@ fn check(options: &ClusterConfig) -> Result<(), Error> {
     options
         .limits
         .check()
-        .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
-    options
-        .check_pod_range()
-        .and(fake_nodes::check(options))
-        .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+        .map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
+    options.check_pod_range()?;
+    fake_nodes::check(options)?;
     if let Some(name) = options
         .name
         .as_deref()
@@ -489,7 +484,7 @@ async fn open_member_file(
         // Only the address changed, so a full disk must not prevent the start.
         Some(_) => {
             if let Err(error) = member_file.write(directory) {
-                tracing::warn!(%error, "the new address is not kept, so the next start needs it again");
+                tracing::warn!(%error, "the new address is not saved, so the next start needs it again");
             }
         }
     }
@@ -498,7 +493,7 @@ async fn open_member_file(
 
 fn other_cluster(directory: &DataDirectory) -> String {
     let path = directory.path().display();
-    let deletion = coracle_node_driver::claims::advice_to_delete(directory.path());
+    let deletion = coracle_node_driver::claims::hint_to_delete(directory.path());
     format!("{path} holds a member of another cluster: join with an empty directory, or {deletion}")
 }
 

@@ -5,7 +5,7 @@
 //! connections of one flooding address.
 
 mod connection;
-mod places;
+mod slots;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -17,17 +17,17 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 pub use self::connection::Connection;
-use self::places::{PlaceId, Places};
+use self::slots::{SlotId, Slots};
 
 /// How long to pause after `accept` fails, which usually means that file descriptors have run out.
-const EXHAUSTED_WAIT: Duration = Duration::from_millis(50);
+const EXHAUSTED_BACKOFF: Duration = Duration::from_millis(50);
 /// The maximum number of connections that wait for a slot, each of which holds a file descriptor. A
 /// listener with fewer slots uses that number instead.
 const WAITING_MAX: usize = 1_024;
 /// How often a listener with waiting clients looks for stalled connections.
 const STALL_CHECK: Duration = Duration::from_millis(250);
 
-/// Serves at most `most` connections at a time until the socket closes. Open connections outlive
+/// Serves at most `limit` connections at a time until the socket closes. Open connections outlive
 /// the socket.
 ///
 /// One address can hold up to three quarters of the slots. A client without a slot takes one from
@@ -35,64 +35,64 @@ const STALL_CHECK: Duration = Duration::from_millis(250);
 /// loses its slot, its future is dropped, which must close the connection.
 pub async fn connections<Serving>(
     listener: &TcpListener,
-    most: usize,
+    limit: usize,
     closed: &CancellationToken,
     serve: impl Fn(Connection, SocketAddr) -> Serving,
 ) where
     Serving: Future<Output = ()> + Send + 'static,
 {
-    let (ended, mut endings) = mpsc::unbounded_channel();
-    let start = |places: &mut Places, Client { stream, from }| {
+    let (finished, mut finished_slots) = mpsc::unbounded_channel();
+    let start = |slots: &mut Slots, Client { stream, from }| {
         let connection = Connection::new(stream);
         let last_sent = connection.last_sent();
         let serving = serve(connection, from);
-        places.insert(from.ip(), last_sent, |place| {
-            let ending = Ending {
-                place,
-                ended: ended.clone(),
+        slots.insert(from.ip(), last_sent, |slot| {
+            let guard = SlotGuard {
+                slot,
+                finished: finished.clone(),
             };
             let task = crate::task::spawn(async move {
-                let _ending = ending;
+                let _guard = guard;
                 serving.await;
             });
             task.abort_handle()
         });
     };
-    let mut places = Places::new(most);
+    let mut slots = Slots::new(limit);
     let mut waiting: VecDeque<Client> = VecDeque::new();
     let mut next_check = Instant::now();
     loop {
         tokio::select! {
             biased;
             () = closed.cancelled() => return,
-            Some(place) = endings.recv() => {
-                places.remove(place);
+            Some(slot) = finished_slots.recv() => {
+                slots.remove(slot);
                 // The first client in the queue may be at its address's limit, so search past it.
-                let next = waiting.iter().position(|client| places.has_room(client.from.ip()));
+                let next = waiting.iter().position(|client| slots.has_capacity(client.from.ip()));
                 if let Some(client) = next.and_then(|index| waiting.remove(index)) {
-                    start(&mut places, client);
+                    start(&mut slots, client);
                 }
             }
             () = sleep_until(next_check), if !waiting.is_empty() => {
                 next_check = Instant::now() + STALL_CHECK;
-                while let Some(client) = waiting.pop_front_if(|client| places.make_room(client.from.ip(), Instant::now())) {
-                    start(&mut places, client);
+                while let Some(client) = waiting.pop_front_if(|client| slots.evict(client.from.ip(), Instant::now())) {
+                    start(&mut slots, client);
                 }
             }
             accepted = listener.accept() => match accepted {
-                Ok((stream, from)) if places.make_room(from.ip(), Instant::now()) => {
-                    start(&mut places, Client { stream, from });
+                Ok((stream, from)) if slots.evict(from.ip(), Instant::now()) => {
+                    start(&mut slots, Client { stream, from });
                 }
                 Ok((stream, from)) => {
-                    if waiting.len() >= most.min(WAITING_MAX) {
-                        tracing::debug!(%from, "too many connections wait at a port, and the oldest is closed");
+                    if waiting.len() >= limit.min(WAITING_MAX) {
+                        tracing::debug!(%from, "too many pending connections on a port; closing the oldest");
                         waiting.pop_front();
                     }
                     waiting.push_back(Client { stream, from });
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(EXHAUSTED_WAIT).await;
+                    tokio::time::sleep(EXHAUSTED_BACKOFF).await;
                 }
             },
         }
@@ -106,16 +106,16 @@ struct Client {
 }
 
 /// Notifies the listener that a connection's task has finished, even if it panicked.
-struct Ending {
-    place: PlaceId,
+struct SlotGuard {
+    slot: SlotId,
     /// Each task sends at most one message, so the channel needs no limit.
-    ended: mpsc::UnboundedSender<PlaceId>,
+    finished: mpsc::UnboundedSender<SlotId>,
 }
 
-impl Drop for Ending {
+impl Drop for SlotGuard {
     fn drop(&mut self) {
         // The listener may have closed.
-        let _ = self.ended.send(self.place);
+        let _ = self.finished.send(self.slot);
     }
 }
 

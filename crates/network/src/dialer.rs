@@ -25,6 +25,7 @@ use crate::traffic::Open;
 use crate::{DataPlane, dns};
 
 mod addresses;
+mod balancer;
 mod callee;
 mod datagrams;
 mod endpoints;
@@ -40,12 +41,12 @@ mod outside;
 )]
 mod policy;
 mod requests;
-mod turns;
 
 pub use addresses::Addresses;
+pub use balancer::Balancer;
 pub use callee::{Callee, CalleePod, Callees};
 pub(crate) use datagrams::{
-    DATAGRAM_MAX, dial_datagrams, read_datagram, still_takes, write_datagram,
+    DATAGRAM_MAX, dial_datagrams, read_datagram, still_accepts, write_datagram,
 };
 use endpoints::{Candidates, Unroutable};
 pub(crate) use endpoints::{
@@ -68,12 +69,11 @@ pub(crate) use policy::openings;
 #[cfg(target_os = "linux")]
 pub(crate) use policy::pods_in;
 pub(crate) use policy::{End, is_within};
-pub(crate) use requests::{Connection, Place, Taken, reach_for_request};
-pub use turns::Turns;
+pub(crate) use requests::{Connection, EndpointKey, Taken, connect_for_request};
 
 /// How long a connection waits for new endpoints when all known ones refuse it. A terminating pod
 /// starts refusing a few milliseconds before its endpoint is removed.
-const ENDPOINTS_WAIT: Duration = Duration::from_secs(2);
+const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The transport protocol of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
@@ -128,7 +128,7 @@ impl ServicePort {
 
 /// Whether to connect to a pod that is being deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize, Serialize)]
-pub enum WhileEnding {
+pub enum WhileTerminating {
     /// Connect while the pod listens: the client wants this very pod, or there is no other
     /// endpoint.
     Connect,
@@ -145,7 +145,7 @@ pub struct PodPort {
     pub pod: Uid,
     pub port: u16,
     pub protocol: Protocol,
-    pub while_ending: WhileEnding,
+    pub while_terminating: WhileTerminating,
     /// The client address that the pod sees. A loopback address means the pod itself.
     pub from: Option<SocketAddr>,
 }
@@ -158,7 +158,7 @@ impl PodPort {
             pod,
             port,
             protocol,
-            while_ending: WhileEnding::Connect,
+            while_terminating: WhileTerminating::Connect,
             from: None,
         }
     }
@@ -183,7 +183,7 @@ impl PodPort {
 
 /// The destination that an address stands for.
 #[derive(Clone, Debug)]
-pub(crate) enum Meant {
+pub(crate) enum Resolved {
     /// A port of a service.
     Service(ServicePort),
     /// A plain address, and the client that connects to it.
@@ -195,13 +195,18 @@ pub(crate) enum Meant {
     not(target_os = "linux"),
     expect(dead_code, reason = "only the host network asks")
 )]
-pub(crate) fn meant(plane: &DataPlane, from: IpAddr, to: SocketAddr, protocol: Protocol) -> Meant {
+pub(crate) fn resolved(
+    plane: &DataPlane,
+    from: IpAddr,
+    to: SocketAddr,
+    protocol: Protocol,
+) -> Resolved {
     let view = plane.view();
     let end = end_at(plane, &view, from);
     let service = |service, via| {
         let peer = from.to_string();
         let from = end.clone();
-        Meant::Service(ServicePort {
+        Resolved::Service(ServicePort {
             service,
             port: to.port(),
             protocol,
@@ -220,19 +225,19 @@ pub(crate) fn meant(plane: &DataPlane, from: IpAddr, to: SocketAddr, protocol: P
         Some(key) => service(key, Via::Inside(node)),
         None => match endpoints::service_outside(plane, &view, to.ip(), to.port(), protocol) {
             Some(key) => service(key, Via::Anyhow),
-            None => Meant::Address(to, end.clone()),
+            None => Resolved::Address(to, end.clone()),
         },
     }
 }
 
 /// Connects to a destination inside the cluster.
-pub(crate) async fn dial_meant(
+pub(crate) async fn dial_resolved(
     plane: &Arc<DataPlane>,
-    meant: &Meant,
+    resolved: &Resolved,
 ) -> Result<ByteStream, OpenError> {
-    match meant {
-        Meant::Service(port) => dial_service(plane, port.clone()).await,
-        Meant::Address(to, from) => {
+    match resolved {
+        Resolved::Service(port) => dial_service(plane, port.clone()).await,
+        Resolved::Address(to, from) => {
             dial_address(plane, from, *to, Protocol::Tcp, source(plane, from)).await
         }
     }
@@ -242,7 +247,7 @@ pub(crate) async fn dial_meant(
 ///
 /// # Errors
 ///
-/// When nothing has the name or the address, a policy forbids the connection, or the other end
+/// Fails if nothing has the name or the address, a policy forbids the connection, or the other end
 /// refuses it.
 pub fn dial_from_pod<'a>(
     plane: &'a Arc<DataPlane>,
@@ -266,7 +271,7 @@ pub fn dial_from_pod<'a>(
             }
         };
         let service = |service| service_via(service, Via::Inside(node_of(&view, from)));
-        match meaning(&view, from, &to.host) {
+        match resolve_name(&view, from, &to.host) {
             Name::Address(address) if address.is_loopback() => {
                 own_port(plane, &view, from, port).await
             }
@@ -305,7 +310,7 @@ pub fn dial_from_pod<'a>(
 
 /// Whether a guest's destination is outside the cluster, that is, neither a pod nor a Service.
 pub(crate) fn leaves_cluster(plane: &DataPlane, from: &Uid, host: &str) -> bool {
-    match meaning(&plane.view(), from, host) {
+    match resolve_name(&plane.view(), from, host) {
         Name::Address(address) => !address.is_loopback() && !plane.is_in_cluster(address),
         name => matches!(name, Name::Outside(_)),
     }
@@ -346,7 +351,7 @@ async fn candidates(
 ) -> Result<(Candidates, Revision), OpenError> {
     loop {
         let view = hold.demand();
-        match plane.turns.candidates(&view, to) {
+        match plane.balancer.candidates(&view, to) {
             Ok(candidates) => return Ok((candidates, endpoints::last_change(&view, &to.service))),
             Err(Unroutable::Endpoints(_)) if hold.is_scaled => {}
             Err(Unroutable::LocalEndpoints(_)) if hold.expects_pods => {}
@@ -380,7 +385,7 @@ fn service_stream(
 
 /// Connects to a pod's port, on this member or another.
 pub(crate) async fn dial_pod(plane: &DataPlane, to: &PodPort) -> Result<ByteStream, OpenError> {
-    match dial_pod_here(plane, to).await {
+    match dial_local_pod(plane, to).await {
         Err(error) if plane.pods.runtime(&to.node).is_none() => match plane.pods.dial(to) {
             Some(dialing) => dialing.await,
             None => Err(error),
@@ -394,7 +399,7 @@ pub(crate) async fn dial_pod(plane: &DataPlane, to: &PodPort) -> Result<ByteStre
 /// # Errors
 ///
 /// Fails if the pod's node is not in this process, or if the pod refuses the connection.
-pub async fn dial_pod_here(plane: &DataPlane, to: &PodPort) -> Result<ByteStream, OpenError> {
+pub async fn dial_local_pod(plane: &DataPlane, to: &PodPort) -> Result<ByteStream, OpenError> {
     let (runtime, spec) = runtime_of(plane, to)?;
     runtime.open(spec).await
 }
@@ -409,7 +414,7 @@ fn runtime_of(
         pod,
         port,
         protocol,
-        while_ending,
+        while_terminating,
         from,
     } = to.clone();
     let runtime = plane
@@ -418,9 +423,9 @@ fn runtime_of(
         .ok_or_else(|| no_runtime(&plane.view(), &node))?;
     // The node agent's view is never newer than this one, so a connection that is admitted here
     // precedes the request to stop the pod.
-    if while_ending == WhileEnding::Refuse && is_ending(&plane.view(), &pod) {
+    if while_terminating == WhileTerminating::Refuse && is_terminating(&plane.view(), &pod) {
         return Err(OpenError::refused(format!(
-            "pod {pod} port {port}: connect: connection refused: the pod is ending"
+            "pod {pod} port {port}: connect: connection refused: the pod is terminating"
         )));
     }
     let spec = match protocol {
@@ -434,7 +439,7 @@ fn runtime_of(
 /// name the cause.
 fn no_runtime(view: &View, node: &str) -> OpenError {
     OpenError::unreachable(if is_fake(view, node) {
-        format!("the pod is not reachable: node {node:?} is fake and runs no programs")
+        format!("the pod is not reachable: node {node:?} is fake and runs no containers")
     } else {
         format!("node {node:?} is not reachable from here")
     })
@@ -447,7 +452,7 @@ pub fn is_fake(view: &View, node: &str) -> bool {
 }
 
 /// Whether a pod is being deleted.
-pub fn is_ending(view: &View, pod: &Uid) -> bool {
+pub fn is_terminating(view: &View, pod: &Uid) -> bool {
     view.by_uid(pod)
         .is_some_and(|pod| pod.metadata().deletion_timestamp.is_some())
 }
@@ -533,7 +538,7 @@ impl<'a> Attempts<'a> {
             plane,
             to,
             hold: Hold::new(plane, &to.service),
-            deadline: Instant::now() + ENDPOINTS_WAIT,
+            deadline: Instant::now() + ENDPOINTS_TIMEOUT,
             untried: Vec::new().into_iter(),
             affinity: None,
             seen: None,
@@ -564,10 +569,10 @@ impl<'a> Attempts<'a> {
                 Some(_) if self.hold.expects_pods => self.hold.wait().await?,
                 Some(seen) => {
                     let mut views = plane.views.clone();
-                    let news =
+                    let changed =
                         views.wait_for(|view| endpoints::last_change(view, &to.service) != seen);
                     if !matches!(
-                        tokio::time::timeout_at(self.deadline, news).await,
+                        tokio::time::timeout_at(self.deadline, changed).await,
                         Ok(Ok(_))
                     ) {
                         return Err(self.last.clone());
@@ -578,13 +583,13 @@ impl<'a> Attempts<'a> {
             self.affinity = candidates.affinity;
             self.seen = Some(seen);
             self.is_denied = true;
-            let mut order = plane.turns.order(to, candidates, Instant::now());
+            let mut order = plane.balancer.order(to, candidates, Instant::now());
             // An unresponsive machine costs the client seconds, and its pods still count as ready
             // for a while. Try it last.
             order.sort_by_cached_key(|one| {
                 one.pod
                     .as_ref()
-                    .is_some_and(|(node, _)| plane.pods.is_silent(node))
+                    .is_some_and(|(node, _)| plane.pods.is_unresponsive(node))
             });
             self.untried = order.into_iter();
         }
@@ -592,7 +597,7 @@ impl<'a> Attempts<'a> {
 
     fn connected(&self, endpoint: &Endpoint) {
         self.plane
-            .turns
+            .balancer
             .connected(self.to, endpoint, self.affinity, Instant::now());
     }
 }
@@ -600,7 +605,7 @@ impl<'a> Attempts<'a> {
 async fn open(plane: &DataPlane, from: &End, endpoint: &Endpoint) -> Result<ByteStream, OpenError> {
     permit_endpoint(plane, from, endpoint, Protocol::Tcp)?;
     match &endpoint.pod {
-        Some((node, pod)) if is_of_member(plane, node) => {
+        Some((node, pod)) if is_member_node(plane, node) => {
             dial_pod(
                 plane,
                 &endpoint
@@ -613,7 +618,7 @@ async fn open(plane: &DataPlane, from: &End, endpoint: &Endpoint) -> Result<Byte
             dial_address(
                 plane,
                 from,
-                endpoint.place(),
+                endpoint.endpoint_key(),
                 Protocol::Tcp,
                 source(plane, from),
             )
@@ -623,8 +628,8 @@ async fn open(plane: &DataPlane, from: &End, endpoint: &Endpoint) -> Result<Byte
 }
 
 /// Whether a member runs this node, in which case its pods are addressed by UID.
-fn is_of_member(plane: &DataPlane, node: &str) -> bool {
-    plane.pods.runtime(node).is_some() || plane.pods.is_elsewhere(node)
+fn is_member_node(plane: &DataPlane, node: &str) -> bool {
+    plane.pods.runtime(node).is_some() || plane.pods.is_remote(node)
 }
 
 /// Checks that the cluster's policies allow a connection.
@@ -649,7 +654,7 @@ fn permit_endpoint(
     let own_pod = to
         .pod
         .as_ref()
-        .filter(|(node, pod)| plane.view().by_uid(pod).is_some() || is_of_member(plane, node));
+        .filter(|(node, pod)| plane.view().by_uid(pod).is_some() || is_member_node(plane, node));
     let end = own_pod.map_or(End::Address(to.address), |(_, pod)| End::Pod(pod.clone()));
     permit(plane, from, &end, to.port, protocol)
 }
@@ -684,10 +689,10 @@ fn source(plane: &DataPlane, end: &End) -> Option<SocketAddr> {
 /// Returns a pod's IP address. A pod may connect right after it starts, before its status reports
 /// the address.
 fn own_address(plane: &DataPlane, view: &View, pod: &Uid) -> Option<IpAddr> {
-    let told = view
+    let from_status = view
         .by_uid(pod)
         .and_then(|object| object.attribute("status.podIP").parse().ok());
-    told.or_else(|| plane.pods.address_of(pod))
+    from_status.or_else(|| plane.pods.address_of(pod))
 }
 
 /// Connects to the API server, which backs the `kubernetes` Service.
@@ -731,7 +736,7 @@ async fn dial_address(
         return dial_pod(plane, &PodPort::of(node, pod, port, protocol).from(source)).await;
     }
     if let Some((node, pod)) = pod_with(&plane.view(), address)
-        && plane.pods.is_elsewhere(&node)
+        && plane.pods.is_remote(&node)
     {
         permit(plane, from, &End::Pod(pod.clone()), port, protocol)?;
         return dial_pod(plane, &PodPort::of(node, pod, port, protocol).from(source)).await;
@@ -778,27 +783,27 @@ async fn tcp(address: SocketAddr) -> Result<ByteStream, OpenError> {
 }
 
 /// Builds the error for a Service without endpoints: connection refused, as with kube-proxy.
-fn refused(view: &View, to: &ServicePort, why: &Unroutable) -> OpenError {
+fn refused(view: &View, to: &ServicePort, reason: &Unroutable) -> OpenError {
     if to.port == endpoints::ANY_PORT {
-        return OpenError::other(why.to_string());
+        return OpenError::other(reason.to_string());
     }
     let host = endpoints::cluster_ip(view, &to.service).map_or_else(
         || to.service.name.to_string(),
         |address| address.to_string(),
     );
     OpenError::refused(format!(
-        "dial tcp {host}:{}: connect: connection refused: {why}",
+        "dial tcp {host}:{}: connect: connection refused: {reason}",
         to.port
     ))
 }
 
 /// Resolves a name for a pod. The entries of its hosts file come before the cluster's DNS.
-fn meaning(view: &View, from: &Uid, name: &str) -> Name {
-    let meant = match names::in_hosts(view, from, name) {
+fn resolve_name(view: &View, from: &Uid, name: &str) -> Name {
+    let resolved = match names::in_hosts(view, from, name) {
         Some(address) => Name::Address(address),
         None => names::look_up(view, &namespace_of(view, from), name),
     };
-    match meant {
+    match resolved {
         Name::Address(address) => Name::Address(plain(address)),
         other => other,
     }
@@ -836,8 +841,8 @@ struct RangeSpec {
 fn pod_with(view: &View, address: IpAddr) -> Option<(String, Uid)> {
     let is_own = |pod: &&Arc<Object>| {
         let node = ObjectKey::new(NODES, "", pod.attribute("spec.nodeName"));
-        let ended = coracle_api::workload::pod::is_terminal(pod.attribute("status.phase"));
-        !ended
+        let has_terminated = coracle_api::workload::pod::is_terminal(pod.attribute("status.phase"));
+        !has_terminated
             && view
                 .typed::<RangeOfNode>(&node)
                 .is_some_and(|node| is_within(&node.spec.pod_cidr, address))

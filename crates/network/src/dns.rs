@@ -34,17 +34,18 @@ pub(crate) use server::serve_datagrams;
 #[cfg(feature = "daemon")]
 pub use upstream::Upstream;
 
-/// The Service by which pods find the DNS.
+/// The Service through which pods reach the DNS server.
 pub(crate) fn service() -> ObjectKey {
     ObjectKey::new(SERVICES, "kube-system", "kube-dns")
 }
 
-/// The address at which containers find the DNS: that of the Service `kube-dns`.
+/// The address at which containers reach the DNS server, which is that of the `kube-dns` Service.
 pub fn address(view: &coracle_store::View) -> Option<IpAddr> {
     crate::dialer::service(view, &service())?.address()
 }
 
-/// A connection to the DNS in a build without its server. The connection is already closed.
+/// A connection to the DNS server in a build that does not include one. The connection is already
+/// closed.
 ///
 /// Guests that resolve names through WASI never get here, because the Dialer answers them.
 #[cfg(not(feature = "daemon"))]

@@ -3,7 +3,7 @@
 //! The client speaks HTTP/1.1 over TLS, through the Dialer. It does not follow redirects, and
 //! leaves it to the caller to interpret a response.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -14,14 +14,17 @@ use coracle_api::{Endpoint, ObjectKey, Revision, Status, UserInfo};
 use coracle_http::body;
 use coracle_http::client::{Http1Sender, http1};
 use coracle_http::headers::{append_forwarded_for, requested_upgrade};
-use coracle_outbound::{Alpn, Authorities, CertifiedKey, TlsClient, Trust};
-use coracle_runtime::ByteStream;
+use coracle_outbound::{
+    Alpn, BundleError, CaCertificates, CertifiedKey, HandshakeError, TlsClient, Trust,
+};
+use coracle_runtime::{ByteStream, OpenError};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use hyper::upgrade::OnUpgrade;
+use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::Instant;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
@@ -40,7 +43,32 @@ const REUSE_FOR: Duration = Duration::from_mins(1);
 const CLOSE_AFTER: Duration = Duration::from_secs(95);
 /// How long an aggregated API server may take to start its response. This is Kubernetes' request
 /// timeout.
-const ANSWER_WAIT: Duration = Duration::from_mins(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// Why a webhook or an aggregated API server sent no usable response.
+#[derive(Debug, thiserror::Error)]
+pub enum ExtensionError {
+    #[error("service {0:?} not found")]
+    ServiceNotFound(String),
+    #[error("no service port {port} found for service {service:?}")]
+    PortNotFound { service: String, port: u16 },
+    #[error("no endpoints available for service {0:?}")]
+    NoEndpoints(String),
+    #[error(transparent)]
+    InvalidHost(#[from] header::InvalidHeaderValue),
+    #[error(transparent)]
+    CaBundle(#[from] BundleError),
+    #[error(transparent)]
+    Dial(#[from] OpenError),
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
+    #[error("{0}")]
+    Body(body::BoxError),
+    #[error("the response is larger than {bytes_max} bytes")]
+    TooLarge { bytes_max: usize },
+}
 
 /// A server, and how both sides authenticate.
 #[derive(Clone, Debug)]
@@ -127,6 +155,15 @@ fn scales_to_zero(plane: &DataPlane, endpoint: &Endpoint) -> bool {
     is_scaled(plane, &ObjectKey::new(SERVICES, namespace, name))
 }
 
+/// A request to proxy to an aggregated API server.
+#[derive(Debug)]
+pub struct ClientRequest<'a> {
+    /// The client's address, for `X-Forwarded-For`.
+    pub address: Option<std::net::IpAddr>,
+    pub parts: &'a Parts,
+    pub body: Bytes,
+}
+
 /// A member's client, with its connection pool.
 #[derive(Debug, Default)]
 pub struct Client {
@@ -146,10 +183,9 @@ impl Client {
         server: &'a Server,
         mut request: Request<Bytes>,
         bytes_max: usize,
-    ) -> BoxFuture<'a, Result<coracle_api::Response, String>> {
+    ) -> BoxFuture<'a, Result<coracle_api::Response, ExtensionError>> {
         Box::pin(async move {
-            let host = HeaderValue::from_str(&server.endpoint.authority())
-                .map_err(|error| error.to_string())?;
+            let host = HeaderValue::from_str(&server.endpoint.authority())?;
             request.headers_mut().insert(header::HOST, host);
             let routes = routes(&plane.view(), &server.endpoint);
             let request = &request;
@@ -168,10 +204,8 @@ impl Client {
                 None => None,
             };
             let (connection, response) = match reused {
-                Some(answered) => answered,
-                None => send(open(plane, server, routes).await?)
-                    .await
-                    .map_err(|error| error.to_string())?,
+                Some(result) => result,
+                None => send(open(plane, server, routes).await?).await?,
             };
             let status = response.status().as_u16();
             let body = Limited::new(response.into_body(), bytes_max)
@@ -179,13 +213,13 @@ impl Client {
                 .await
                 .map_err(|error| {
                     if error.is::<LengthLimitError>() {
-                        format!("the answer is larger than {bytes_max} bytes")
+                        ExtensionError::TooLarge { bytes_max }
                     } else {
-                        error.to_string()
+                        ExtensionError::Body(error)
                     }
                 })?;
             if !scales_to_zero(plane, &server.endpoint) {
-                let mut idle = self.idle();
+                let mut idle = self.idle.lock();
                 if idle.len() == IDLE_MAX {
                     idle.remove(0);
                 }
@@ -201,15 +235,20 @@ impl Client {
     ///
     /// Returns 503 if the server is unreachable. Returns 502 if it redirects, because the client
     /// would send its credentials to the new location.
-    pub fn pass_on<'a>(
+    pub fn proxy_request<'a>(
         &'a self,
         plane: &'a Arc<DataPlane>,
         server: &'a Server,
-        (user, address): (&'a UserInfo, Option<std::net::IpAddr>),
-        (parts, body): (&'a Parts, Bytes),
+        user: &'a UserInfo,
+        request: ClientRequest<'a>,
         permit: StreamPermit,
     ) -> BoxFuture<'a, Result<Response<Body>, Status>> {
         Box::pin(async move {
+            let ClientRequest {
+                address,
+                parts,
+                body,
+            } = request;
             let (protocol, upgrade) = requested_upgrade(&parts.headers)
                 .zip(parts.extensions.get::<OnUpgrade>().cloned())
                 .unzip();
@@ -224,19 +263,19 @@ impl Client {
             if let Some(address) = address {
                 append_forwarded_for(request.headers_mut(), address);
             }
-            name_user(request.headers_mut(), user).map_err(|_| {
+            add_user_headers(request.headers_mut(), user).map_err(|_| {
                 Status::bad_request(
                     "the name, groups or extras of the user do not fit into headers",
                 )
             })?;
-            let answering = async {
+            let exchange = async {
                 let stream = connect(plane, server)
                     .await
-                    .map_err(|why| proxy::unreachable(&why))?;
+                    .map_err(|error| proxy::unreachable(&error.to_string()))?;
                 proxy::send(Box::new(stream.compat()), request).await
             };
             let late = |_| proxy::unreachable("context deadline exceeded");
-            let response = tokio::time::timeout(ANSWER_WAIT, answering)
+            let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
                 .await
                 .map_err(late)??;
             if response.status().is_redirection()
@@ -252,17 +291,13 @@ impl Client {
         })
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn take(&self, server: &Server, routes: &[Revision]) -> Option<Connection> {
-        let mut idle = self.idle();
-        idle.retain(|kept| {
-            let is_outdated = kept.server.endpoint == server.endpoint && kept.routes != routes;
-            !is_outdated && !kept.sender.is_closed() && kept.opened.elapsed() < REUSE_FOR
+        let mut idle = self.idle.lock();
+        idle.retain(|pooled| {
+            let is_outdated = pooled.server.endpoint == server.endpoint && pooled.routes != routes;
+            !is_outdated && !pooled.sender.is_closed() && pooled.opened.elapsed() < REUSE_FOR
         });
-        let found = idle.iter().rposition(|kept| kept.server.is(server))?;
+        let found = idle.iter().rposition(|pooled| pooled.server.is(server))?;
         Some(idle.remove(found))
     }
 }
@@ -271,9 +306,9 @@ async fn open(
     plane: &Arc<DataPlane>,
     server: &Server,
     routes: Vec<Revision>,
-) -> Result<Connection, String> {
+) -> Result<Connection, ExtensionError> {
     let stream = Box::new(connect(plane, server).await?.compat());
-    let (sender, connection) = http1(stream).await.map_err(|error| error.to_string())?;
+    let (sender, connection) = http1(stream).await?;
     tokio::spawn(
         plane
             .shutdown
@@ -288,7 +323,7 @@ async fn open(
     })
 }
 
-async fn connect(plane: &Arc<DataPlane>, server: &Server) -> Result<ByteStream, String> {
+async fn connect(plane: &Arc<DataPlane>, server: &Server) -> Result<ByteStream, ExtensionError> {
     let stream = dial(plane, &server.endpoint).await?;
     if server.is_plain(&plane.view()) {
         return Ok(stream);
@@ -296,9 +331,7 @@ async fn connect(plane: &Arc<DataPlane>, server: &Server) -> Result<ByteStream, 
     let trust = match server.ca_bundle.as_deref() {
         None => Trust::Any,
         Some([]) => Trust::machine(),
-        Some(bundle) => Trust::Authorities(vec![
-            Authorities::of_pem(bundle).map_err(|error| error.to_string())?,
-        ]),
+        Some(bundle) => Trust::CaCertificates(vec![CaCertificates::from_pem(bundle)?]),
     };
     let tls = TlsClient {
         trust,
@@ -306,19 +339,16 @@ async fn connect(plane: &Arc<DataPlane>, server: &Server) -> Result<ByteStream, 
         alpn: Alpn::Http1,
     };
     let name = server.endpoint.server_name();
-    let secured = tls
-        .connect(&name, stream.compat())
-        .await
-        .map_err(|error| error.to_string())?;
+    let secured = tls.connect(&name, stream.compat()).await?;
     Ok(Box::pin(secured.compat()))
 }
 
-async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream, String> {
+async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream, ExtensionError> {
     let (service, port) = match endpoint {
         Endpoint::Host { host, port } => {
             return dialer::dial_host(plane, host, *port)
                 .await
-                .map_err(|error| error.message);
+                .map_err(ExtensionError::Dial);
         }
         Endpoint::Service {
             namespace,
@@ -327,25 +357,28 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
         } => (ObjectKey::new(SERVICES, namespace, name), *port),
     };
     let view = plane.view();
-    let name = service.name.clone();
+    let name = service.name.to_string();
     if view.object(&service).is_none() {
-        return Err(format!("service {name:?} not found"));
+        return Err(ExtensionError::ServiceNotFound(name));
     }
     if let Some(host) = dialer::external_name(&view, &service) {
         return dialer::dial_host(plane, &host, port)
             .await
-            .map_err(|error| error.message);
+            .map_err(ExtensionError::Dial);
     }
     if dialer::service_port(&view, &service, Some(&port.to_string())).is_none() {
-        return Err(format!("no service port {port} found for service {name:?}"));
+        return Err(ExtensionError::PortNotFound {
+            service: name,
+            port,
+        });
     }
     let to = ServicePort::for_api_server(service, port);
     if !dialer::has_endpoints(plane, &to) {
-        return Err(format!("no endpoints available for service {name:?}"));
+        return Err(ExtensionError::NoEndpoints(name));
     }
     dialer::dial_service(plane, to)
         .await
-        .map_err(|error| error.message)
+        .map_err(ExtensionError::Dial)
 }
 
 /// Adds the user's identity in the headers that the `extension-apiserver-authentication` ConfigMap
@@ -354,7 +387,7 @@ async fn dial(plane: &Arc<DataPlane>, endpoint: &Endpoint) -> Result<ByteStream,
 /// # Errors
 ///
 /// Fails if a value contains a control character, or if there are too many headers.
-pub fn name_user(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), http::Error> {
+pub fn add_user_headers(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), http::Error> {
     let mut add = |name: &str, value: &String| {
         headers.try_append(
             HeaderName::try_from(name)?,

@@ -6,10 +6,14 @@
 
 use std::sync::Arc;
 
-use coracle_api::annotations::outgoing::{AUTHORITIES, CLIENT_CERTIFICATE, authorities};
+use coracle_api::annotations::outgoing::{
+    AnnotationError, CLIENT_CERTIFICATE, TLS_CAS, parse_tls_cas,
+};
 use coracle_api::resources::{CONFIG_MAPS, SECRETS};
 use coracle_api::{ObjectKey, Uid};
-use coracle_outbound::{Alpn, Authorities, ConnectError, HandshakeError, Scheme, TlsClient, Trust};
+use coracle_outbound::{
+    Alpn, BundleError, CaCertificates, ConnectError, HandshakeError, Scheme, TlsClient, Trust,
+};
 use coracle_runtime::{ByteStream, Destination, HttpConnectError, HttpConnection};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
@@ -17,17 +21,52 @@ use serde_json::Value;
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
 
 use crate::dialer::{End, OutsideError};
-use crate::{DataPlane, dialer, secrets};
+use crate::secrets::{self, SecretError};
+use crate::{DataPlane, dialer};
 
 /// The ConfigMap that holds the cluster's CA in every namespace.
-const CLUSTER_AUTHORITY: &str = "kube-root-ca.crt";
+const CLUSTER_CA_CONFIG_MAP: &str = "kube-root-ca.crt";
+
+/// Why a pod's TLS settings cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+enum TlsConfigError {
+    #[error("the pod is deleted")]
+    PodDeleted,
+    #[error(transparent)]
+    Annotation(#[from] AnnotationError),
+    #[error("the pod's annotation {annotation}: {} {:?}: {cause}", .key.resource, .key.name)]
+    Object {
+        annotation: &'static str,
+        key: ObjectKey,
+        cause: ObjectError,
+    },
+}
+
+impl From<TlsConfigError> for HttpConnectError {
+    fn from(error: TlsConfigError) -> Self {
+        Self::Configuration(error.to_string())
+    }
+}
+
+/// Why a Secret or ConfigMap that a pod names cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum ObjectError {
+    #[error("not found")]
+    NotFound,
+    #[error("it has no {0}")]
+    MissingKey(&'static str),
+    #[error(transparent)]
+    Secret(#[from] SecretError),
+    #[error(transparent)]
+    Bundle(#[from] BundleError),
+}
 
 /// Opens a connection for a guest's requests. With TLS, it offers HTTP/2 and HTTP/1.1. The member's
 /// proxy applies to servers outside the cluster.
 ///
 /// # Errors
 ///
-/// When the pod names an object that is missing or malformed, the dial fails, or the handshake
+/// Fails if the pod names an object that is missing or malformed, the dial fails, or the handshake
 /// fails.
 pub fn connect<'a>(
     plane: &'a Arc<DataPlane>,
@@ -36,8 +75,7 @@ pub fn connect<'a>(
     is_tls: bool,
 ) -> BoxFuture<'a, Result<HttpConnection, HttpConnectError>> {
     Box::pin(async move {
-        let config = is_tls.then(|| config(&plane.view(), from)).transpose();
-        let config = config.map_err(HttpConnectError::Configuration)?;
+        let config = is_tls.then(|| config(&plane.view(), from)).transpose()?;
         let stream = dial(
             plane,
             from,
@@ -70,8 +108,7 @@ pub async fn connect_stream(
     to: &Destination,
     is_tls: bool,
 ) -> Result<ByteStream, HttpConnectError> {
-    let config = is_tls.then(|| config(&plane.view(), from)).transpose();
-    let config = config.map_err(HttpConnectError::Configuration)?;
+    let config = is_tls.then(|| config(&plane.view(), from)).transpose()?;
     let stream = dialer::dial_from_pod(plane, from, to).await?;
     let Some(config) = config else {
         return Ok(stream);
@@ -101,8 +138,8 @@ async fn dial(
         .await
         .map_err(|error| match error {
             // The guest is unaware of the proxy, so its log must explain the failure.
-            OutsideError::Connect(ConnectError::Proxy(why)) => {
-                HttpConnectError::Configuration(why.to_string())
+            OutsideError::Connect(ConnectError::Proxy(cause)) => {
+                HttpConnectError::Configuration(cause.to_string())
             }
             error => HttpConnectError::Open(error.into()),
         })
@@ -118,9 +155,9 @@ async fn handshake(
         .await
         .map_err(|error| match error {
             HandshakeError::UnknownAuthority => HttpConnectError::Certificate(format!(
-                "{error}; the pod's annotation {AUTHORITIES} adds authorities"
+                "{error}; the pod's annotation {TLS_CAS} adds CAs"
             )),
-            _ if error.is_about_certificate() => HttpConnectError::Certificate(error.to_string()),
+            _ if error.is_certificate_error() => HttpConnectError::Certificate(error.to_string()),
             _ => HttpConnectError::Handshake(error.to_string()),
         })?;
     let is_http2 = secured.get_ref().1.alpn_protocol() == Some(b"h2");
@@ -132,55 +169,62 @@ async fn handshake(
 }
 
 /// The TLS settings of a pod. The error names the annotation and the object at fault.
-fn config(view: &View, pod: &Uid) -> Result<TlsClient, String> {
-    let pod = view.by_uid(pod).ok_or("the pod is deleted")?;
+fn config(view: &View, pod: &Uid) -> Result<TlsClient, TlsConfigError> {
+    let pod = view.by_uid(pod).ok_or(TlsConfigError::PodDeleted)?;
     let namespace = &pod.key().namespace;
     let pod = pod.value(None);
     let annotation = |name: &str| pod["metadata"]["annotations"][name].as_str();
     let read = |key: &ObjectKey| {
         let bundle = field(&*object(view, key)?, key, "ca.crt")?;
-        Authorities::of_pem(&bundle).map_err(|error| error.to_string())
+        CaCertificates::from_pem(&bundle).map_err(ObjectError::Bundle)
     };
-    let at = |name: &str, key: &ObjectKey, why: String| {
-        format!(
-            "the pod's annotation {name}: {} {:?}: {why}",
-            key.resource, key.name
-        )
-    };
-    let mut trusted = vec![Authorities::of_machine()];
+    let at =
+        |annotation: &'static str, key: &ObjectKey, cause: ObjectError| TlsConfigError::Object {
+            annotation,
+            key: key.clone(),
+            cause,
+        };
+    let mut trusted = vec![CaCertificates::from_system()];
     // Errors are ignored: a controller creates this ConfigMap with the namespace, and restores it
     // after an edit.
-    trusted.extend(read(&ObjectKey::new(CONFIG_MAPS, namespace, CLUSTER_AUTHORITY)).ok());
-    for key in authorities(namespace, annotation(AUTHORITIES).unwrap_or_default())? {
-        trusted.push(read(&key).map_err(|why| at(AUTHORITIES, &key, why))?);
+    trusted.extend(
+        read(&ObjectKey::new(
+            CONFIG_MAPS,
+            namespace,
+            CLUSTER_CA_CONFIG_MAP,
+        ))
+        .ok(),
+    );
+    for key in parse_tls_cas(namespace, annotation(TLS_CAS).unwrap_or_default())? {
+        trusted.push(read(&key).map_err(|problem| at(TLS_CAS, &key, problem))?);
     }
     let identity = annotation(CLIENT_CERTIFICATE).map(|name| {
         let key = ObjectKey::new(SECRETS, namespace, name);
         let identity = object(view, &key)
-            .and_then(|secret| secrets::certified_key(&secret).map_err(|error| error.to_string()));
+            .and_then(|secret| secrets::certified_key(&secret).map_err(ObjectError::Secret));
         identity
             .map(Arc::new)
-            .map_err(|why| at(CLIENT_CERTIFICATE, &key, why))
+            .map_err(|problem| at(CLIENT_CERTIFICATE, &key, problem))
     });
     Ok(TlsClient {
-        trust: Trust::Authorities(trusted),
+        trust: Trust::CaCertificates(trusted),
         identity: identity.transpose()?,
         alpn: Alpn::Http2OrHttp1,
     })
 }
 
-fn object(view: &View, key: &ObjectKey) -> Result<Arc<Value>, String> {
-    view.typed(key).ok_or_else(|| "not found".into())
+fn object(view: &View, key: &ObjectKey) -> Result<Arc<Value>, ObjectError> {
+    view.typed(key).ok_or(ObjectError::NotFound)
 }
 
-fn field(object: &Value, key: &ObjectKey, name: &'static str) -> Result<Vec<u8>, String> {
+fn field(object: &Value, key: &ObjectKey, name: &'static str) -> Result<Vec<u8>, ObjectError> {
     if key.resource == SECRETS {
-        return secrets::field(object, name).map_err(|error| error.to_string());
+        return secrets::field(object, name).map_err(ObjectError::Secret);
     }
     object["data"][name]
         .as_str()
         .map(Vec::from)
-        .ok_or_else(|| format!("it has no {name}"))
+        .ok_or(ObjectError::MissingKey(name))
 }
 
 #[cfg(test)]

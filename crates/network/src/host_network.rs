@@ -42,8 +42,8 @@ mod tools;
 mod tracking;
 
 use policy_rules::Unenforced;
-use privileged::Order;
-pub use privileged::{Helpers, Privileged, Starting, help};
+use privileged::HostCommand;
+pub use privileged::{HelperError, Helpers, PrivilegeError, Privileged, Starting, run_helper};
 use redirected::{Handshakes, Sockets};
 use ruleset::{Plan, ruleset};
 pub use source::SourceNat;
@@ -60,8 +60,14 @@ const KNOWN_MAX: usize = 1024;
 /// The type of the node's condition.
 const CONDITION: &str = "coracle.dev/HostNetwork";
 
-/// The status, reason and message of the node's condition.
-type Condition = (bool, &'static str, String);
+/// The node's condition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Condition {
+    /// Whether this process routes the host's network.
+    holds: bool,
+    reason: &'static str,
+    message: String,
+}
 
 /// Why the host's network is unavailable, as the reason and message of the node condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,7 +82,7 @@ pub fn hold(plane: Arc<DataPlane>, privileged: Arc<Privileged>) -> BoxFuture<'st
             plane,
             privileged,
             known: BTreeMap::new(),
-            told: None,
+            reported: None,
             unenforced,
         };
         host.run().await;
@@ -85,14 +91,14 @@ pub fn hold(plane: Arc<DataPlane>, privileged: Arc<Privileged>) -> BoxFuture<'st
 
 /// Runs on a member that has containers but leaves the host's network alone. Reports unenforced
 /// NetworkPolicies in Events until the member stops.
-pub async fn leave_alone(plane: Arc<DataPlane>) {
+pub async fn stay_disabled(plane: Arc<DataPlane>) {
     let mut unenforced = Unenforced::new(&plane);
     let mut views = plane.views.clone();
     loop {
         let view = views.borrow_and_update().clone();
         let seen = policy_rules::changes(&view);
         unenforced
-            .tell(&view, "it leaves the host's network alone")
+            .report(&view, "host network routing is disabled")
             .await;
         drop(view);
         tokio::select! {
@@ -110,7 +116,7 @@ struct HostNetwork {
     /// The local ports that receive datagrams for destinations with a dedicated socket.
     known: Known,
     /// The condition that was last written to the node.
-    told: Option<Condition>,
+    reported: Option<Condition>,
     unenforced: Unenforced,
 }
 
@@ -132,12 +138,13 @@ impl HostNetwork {
             let Some(condition) = conditions.borrow().clone() else {
                 continue;
             };
-            if let Some(why) = if condition.0 {
+            let cause = if condition.holds {
                 policy_rules::blind()
             } else {
-                Some(condition.2.clone())
-            } {
-                self.unenforced.tell(&self.plane.view(), &why).await;
+                Some(condition.message.clone())
+            };
+            if let Some(cause) = cause {
+                self.unenforced.report(&self.plane.view(), &cause).await;
             }
             self.write_condition(condition).await;
         };
@@ -146,9 +153,9 @@ impl HostNetwork {
                 return;
             };
             let view = self.plane.view();
-            self.unenforced.tell(&view, &message).await;
+            self.unenforced.report(&view, &message).await;
             drop(view);
-            self.tell(false, reason, message).await;
+            self.report(false, reason, message).await;
             tokio::select! {
                 () = tokio::time::sleep(RETRY_AFTER) => {}
                 () = shutdown.cancelled() => return,
@@ -165,7 +172,7 @@ impl HostNetwork {
             ready = self.privileged.ready() => ready,
             () = self.plane.shutdown.cancelled() => return Ok(()),
         };
-        ready.map_err(|why| Refusal("NoPrivilege", why))?;
+        ready.map_err(|error| Refusal("NoPrivilege", error.to_string()))?;
         let _lock = acquire()?;
         let held = self.hold().await;
         if held.is_ok() {
@@ -191,22 +198,22 @@ impl HostNetwork {
             Arc::clone(&handshakes),
             closed.clone(),
         ));
-        let kept = self.keep(ports, &handshakes, &closed).await;
+        let result = self.maintain(ports, &handshakes, &closed).await;
         for order in ranges(&self.plane)
             .into_iter()
-            .map(Order::RemoveRoute)
-            .chain([Order::Remove])
+            .map(HostCommand::RemoveRoute)
+            .chain([HostCommand::Remove])
         {
-            if let Err(error) = self.privileged.carry_out(order).await {
-                tracing::debug!(%error, "something of the host's network is not removed");
+            if let Err(error) = self.privileged.execute(order).await {
+                tracing::debug!(%error, "cannot remove some rules or routes of the host network");
             }
         }
-        kept
+        result
     }
 
     /// Installs the rules and routes, and reapplies them when they disappear or the cluster
     /// changes.
-    async fn keep(
+    async fn maintain(
         &mut self,
         ports: [u16; 3],
         handshakes: &Arc<Handshakes>,
@@ -223,13 +230,13 @@ impl HostNetwork {
             let seen = changes(&view);
             self.follow(&view).map_err(failed)?;
             let mut plan = plan(&self.plane, &view, ports, &self.known);
-            if let Some(why) = policy_rules::blind() {
-                self.unenforced.tell(&view, &why).await;
+            if let Some(reason) = policy_rules::blind() {
+                self.unenforced.report(&view, &reason).await;
             }
             drop(view);
             let routes = tools::routes().await.map_err(failed)?;
-            plan.neighbours = tools::neighbours(&routes, &plan.bridges);
-            let known = [&plan.bridges[..], &plan.neighbours].concat();
+            plan.neighbors = tools::neighbors(&routes, &plan.bridges);
+            let known = [&plan.bridges[..], &plan.neighbors].concat();
             if let Some(route) = tools::foreign_route(&routes, &plan.cluster, &known) {
                 let message = format!(
                     "the machine has a route into the cluster's addresses ({route}): it is left alone"
@@ -241,31 +248,31 @@ impl HostNetwork {
             let is_there = match &applied {
                 Some((was, listed)) if *was == plan => self
                     .privileged
-                    .carry_out(Order::List)
+                    .execute(HostCommand::List)
                     .await
                     .is_ok_and(|now| now == *listed),
                 _ => false,
             };
             if !is_there {
                 if applied.as_ref().is_some_and(|(was, _)| *was == plan) {
-                    tracing::warn!("somebody changed the table inet coracle: it is put back");
+                    tracing::warn!("the table inet coracle was modified externally; restoring it");
                 }
                 self.privileged
-                    .carry_out(Order::Apply(ruleset(&plan)))
+                    .execute(HostCommand::Apply(ruleset(&plan)))
                     .await
                     .map_err(failed)?;
                 applied = Some((
                     plan.clone(),
                     self.privileged
-                        .carry_out(Order::List)
+                        .execute(HostCommand::List)
                         .await
                         .map_err(failed)?,
                 ));
             }
-            if !tools::are_led(&routes, &plan.cluster) {
+            if !tools::are_routed(&routes, &plan.cluster) {
                 for range in &plan.cluster {
                     self.privileged
-                        .carry_out(Order::AddRoute(*range))
+                        .execute(HostCommand::AddRoute(*range))
                         .await
                         .map_err(failed)?;
                 }
@@ -273,7 +280,7 @@ impl HostNetwork {
             if Instant::now() >= check {
                 queues = self
                     .privileged
-                    .carry_out(Order::AddQueueRules)
+                    .execute(HostCommand::AddQueueRules)
                     .await
                     .map(drop);
                 if queues.is_ok() && verdicts.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -291,12 +298,12 @@ impl HostNetwork {
             let lack = queues
                 .as_ref()
                 .err()
-                .map(|why| format!(", but a closed port accepts before it resets: {why}"));
+                .map(|reason| format!(", but a closed port accepts before it resets: {reason}"));
             let message = format!(
                 "the host and its containers reach Services and pods{}",
                 lack.unwrap_or_default()
             );
-            self.tell(true, "Held", message).await;
+            self.report(true, "Held", message).await;
             tokio::select! {
                 changed = views.wait_for(|view| changes(view) != seen) => if changed.is_err() { return Ok(()) },
                 () = sleep_until(check) => {}
@@ -305,15 +312,15 @@ impl HostNetwork {
         }
     }
 
-    /// Keeps a socket for each UDP Service port and for the DNS. Those sockets need no kernel query
-    /// for a datagram's original destination.
+    /// Keeps a socket for each UDP Service port and for the DNS server. With those sockets, there
+    /// is no need to ask the kernel for a datagram's original destination.
     ///
     /// All other datagrams go to one socket. A transparent proxy would keep their destination, but
     /// the kernel loses that state under `br_netfilter`, which Docker loads. It keeps NAT state.
     fn follow(&mut self, view: &View) -> io::Result<()> {
-        let wanted = datagrams(&self.plane, view);
-        self.known.retain(|at, _| wanted.contains(at));
-        for at in wanted {
+        let desired = datagrams(&self.plane, view);
+        self.known.retain(|at, _| desired.contains(at));
+        for at in desired {
             if let Entry::Vacant(vacant) = self.known.entry(at) {
                 let closed = self.plane.shutdown.child_token();
                 let port = redirected::know(&self.plane, at.into(), &closed)?;
@@ -324,8 +331,12 @@ impl HostNetwork {
     }
 
     /// Reports a condition in the log, and on all nodes of this process.
-    async fn tell(&mut self, holds: bool, reason: &'static str, message: String) {
-        let condition = (holds, reason, message.clone());
+    async fn report(&mut self, holds: bool, reason: &'static str, message: String) {
+        let condition = Condition {
+            holds,
+            reason,
+            message: message.clone(),
+        };
         let is_new = self
             .privileged
             .condition
@@ -333,7 +344,7 @@ impl HostNetwork {
             .as_ref()
             != Some(&condition);
         if is_new && holds {
-            tracing::info!(reason, message, "the host's network is held");
+            tracing::info!(reason, message, "acquired the host network");
         } else if is_new {
             tracing::warn!(
                 reason,
@@ -345,16 +356,20 @@ impl HostNetwork {
     }
 
     /// Updates the node's condition if it has changed.
-    async fn write_condition(&mut self, (holds, reason, message): Condition) {
-        let told = Some((holds, reason, message.clone()));
-        if self.told == told {
+    async fn write_condition(&mut self, condition: Condition) {
+        let reported = Some(condition.clone());
+        if self.reported == reported {
             return;
         }
         let node = &self.plane.node;
         let now = self.plane.api.now().wall.rfc3339();
         let condition = json!({
-            "type": CONDITION, "status": if holds { "True" } else { "False" }, "reason": reason, "message": message,
-            "lastHeartbeatTime": now, "lastTransitionTime": now,
+            "type": CONDITION,
+            "status": if condition.holds { "True" } else { "False" },
+            "reason": condition.reason,
+            "message": condition.message,
+            "lastHeartbeatTime": now,
+            "lastTransitionTime": now,
         });
         let request = Request::new(
             Method::Patch,
@@ -364,8 +379,8 @@ impl HostNetwork {
         .content_type("application/strategic-merge-patch+json")
         .json(json!({"status": {"conditions": [condition]}}));
         match self.plane.api.respond(request).await.failure() {
-            None => self.told = told,
-            Some(status) => tracing::debug!(%status, "the condition is not written"),
+            None => self.reported = reported,
+            Some(status) => tracing::debug!(%status, "cannot update the node condition"),
         }
     }
 }
@@ -423,7 +438,7 @@ fn plan(plane: &DataPlane, view: &View, [tcp, udp, closed]: [u16; 3], known: &Kn
         cluster,
         external,
         bridges,
-        neighbours: Vec::new(),
+        neighbors: Vec::new(),
         rules,
         tcp,
         closed,

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::cluster::fake_node::is_fake;
@@ -16,6 +16,7 @@ use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::{Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
+use parking_lot::RwLock;
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
 use serde_json::{Value, json};
@@ -25,7 +26,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::DropGuard;
 
 use crate::reporter::Reporter;
-use crate::{DataPlane, Opens};
+use crate::{DataPlane, ListenPolicy};
 
 mod annotations;
 mod certificates;
@@ -73,12 +74,7 @@ struct Shared {
 
 impl Shared {
     fn routes(&self) -> Arc<Routes> {
-        Arc::clone(
-            &self
-                .routes
-                .read()
-                .expect("nothing panics while it holds the lock"),
-        )
+        Arc::clone(&self.routes.read())
     }
 }
 
@@ -86,12 +82,12 @@ impl Shared {
 ///
 /// # Errors
 ///
-/// When the provider has no ciphers for any version of TLS.
+/// Fails if the provider has no ciphers for any version of TLS.
 pub fn serve(
     plane: Arc<DataPlane>,
     options: IngressOptions,
     tls: IngressTls,
-    opens: Opens,
+    opens: ListenPolicy,
 ) -> Result<BoxFuture<'static, ()>, rustls::Error> {
     let certificates = Arc::new(Certificates::new(tls));
     let mut config = rustls::ServerConfig::builder_with_provider(certificates.provider())
@@ -116,7 +112,7 @@ pub fn serve(
         options,
         opens,
         open: BTreeMap::new(),
-        told: BTreeSet::new(),
+        reported: BTreeSet::new(),
         unreadable: BTreeMap::new(),
         reporter,
     };
@@ -128,11 +124,11 @@ struct Ingresses {
     certificates: Arc<Certificates>,
     acceptor: TlsAcceptor,
     options: IngressOptions,
-    opens: Opens,
+    opens: ListenPolicy,
     /// The listeners, keyed by whether they use TLS. `None` marks a failed bind.
     open: BTreeMap<bool, Option<DropGuard>>,
     /// The faults already reported.
-    told: BTreeSet<Fault>,
+    reported: BTreeSet<Fault>,
     /// The Secrets without a usable certificate, and the reasons.
     unreadable: BTreeMap<ObjectKey, String>,
     reporter: Reporter,
@@ -175,22 +171,19 @@ impl Ingresses {
             self.unreadable.remove(&secret);
         }
         self.unreadable.extend(wrong);
-        routes.blame(view, &self.unreadable, self.options.https.is_some());
-        let is_wanted = !routes.ingresses.is_empty() && (is_leader || self.opens == Opens::Always);
+        routes.report_fault(view, &self.unreadable, self.options.https.is_some());
+        let should_listen =
+            !routes.ingresses.is_empty() && (is_leader || self.opens == ListenPolicy::Always);
         let faults = routes.faults.clone();
         let ingresses = routes.ingresses.clone();
-        *self
-            .shared
-            .routes
-            .write()
-            .expect("nothing panics while it holds the lock") = Arc::new(routes);
-        if is_wanted {
+        *self.shared.routes.write() = Arc::new(routes);
+        if should_listen {
             self.open(view, &ingresses, is_leader).await;
         } else {
             self.open.clear();
         }
         if is_leader {
-            for fault in faults.difference(&self.told) {
+            for fault in faults.difference(&self.reported) {
                 let record = EventRecord::new(
                     &fault.ingress,
                     fault.uid.as_ref(),
@@ -200,7 +193,7 @@ impl Ingresses {
                 );
                 self.reporter.report(&record).await;
             }
-            self.told = faults;
+            self.reported = faults;
             let is_served = self.open.values().any(Option::is_some);
             let served_at = if is_served {
                 addresses(view)
@@ -287,7 +280,7 @@ impl Ingresses {
         if before == ingress {
             return;
         }
-        let wanted = if ingress.is_empty() {
+        let desired = if ingress.is_empty() {
             Value::Null
         } else {
             ingress.into()
@@ -298,9 +291,9 @@ impl Ingresses {
         );
         let request = Request::new(Method::Patch, path, UserInfo::controller(COMPONENT))
             .content_type("application/merge-patch+json")
-            .json(json!({"status": {"loadBalancer": {"ingress": wanted}}}));
+            .json(json!({"status": {"loadBalancer": {"ingress": desired}}}));
         if let Some(status) = self.shared.proxy.plane.api.respond(request).await.failure() {
-            tracing::debug!(%status, ingress = %key, "the status is not written");
+            tracing::debug!(%status, ingress = %key, "cannot update the Ingress status");
         }
     }
 }
@@ -315,12 +308,12 @@ fn addresses(view: &View) -> Vec<Value> {
         .map(|node| node.value(None))
         .collect();
     let is_ready = |node: &&Value| Node(node).is_ready();
-    let of_type = |wanted: &str| -> BTreeSet<String> {
+    let of_type = |desired: &str| -> BTreeSet<String> {
         let all = nodes
             .iter()
             .filter(is_ready)
             .flat_map(|n| n["status"]["addresses"].as_array().into_iter().flatten());
-        all.filter(|address| address["type"] == wanted)
+        all.filter(|address| address["type"] == desired)
             .filter_map(|address| address["address"].as_str().map(str::to_owned))
             .collect()
     };

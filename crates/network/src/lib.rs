@@ -22,7 +22,7 @@
 )]
 
 pub mod accept;
-pub mod carry;
+pub mod copy;
 pub mod dialer;
 pub mod dns;
 
@@ -46,7 +46,7 @@ pub mod traffic;
 pub mod tunnel;
 mod unread;
 
-pub use plane::{Api, DataPlane, Opens, Pods, Responding, Unanswered};
+pub use plane::{Api, CallFailure, DataPlane, ListenPolicy, Pods, ResponseFuture};
 pub use range::Range;
 pub use reporter::Reporter;
 pub use unread::{HandlerBody, discard_unread};

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::Range;
-use crate::dialer::{Addresses, PodPort, Turns};
+use crate::dialer::{Addresses, Balancer, PodPort};
 use crate::scale_to_zero::Scaler;
 use crate::traffic::Traffic;
 
@@ -40,7 +40,7 @@ pub struct DataPlane {
     /// The API server of the member.
     pub api: Arc<dyn Api>,
     /// The order in which endpoints of Services are tried.
-    pub turns: Turns,
+    pub balancer: Balancer,
     /// Services and nodes by their addresses.
     pub addresses: Addresses,
     /// The counters of connections to Services.
@@ -78,10 +78,10 @@ pub trait Pods: Debug + Send + Sync {
     fn address_of(&self, pod: &Uid) -> Option<IpAddr>;
 
     /// Whether a node belongs to a member on another machine.
-    fn is_elsewhere(&self, node: &str) -> bool;
+    fn is_remote(&self, node: &str) -> bool;
 
     /// Whether a node belongs to a remote member that is currently unresponsive.
-    fn is_silent(&self, node: &str) -> bool;
+    fn is_unresponsive(&self, node: &str) -> bool;
 
     /// Connects to a pod on another machine. Returns `None` unless the pod's node belongs to
     /// another member.
@@ -99,7 +99,7 @@ pub trait Pods: Debug + Send + Sync {
         &self,
         node: &str,
         request: Bytes,
-    ) -> Option<BoxFuture<'static, Result<Bytes, Unanswered>>> {
+    ) -> Option<BoxFuture<'static, Result<Bytes, CallFailure>>> {
         let _ = (node, request);
         None
     }
@@ -107,7 +107,7 @@ pub trait Pods: Debug + Send + Sync {
 
 /// Why a call to another member got no response. Each variant holds an error message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unanswered {
+pub enum CallFailure {
     /// The call has not left this member.
     NotSent(String),
     /// The other member may have run the call.
@@ -115,7 +115,7 @@ pub enum Unanswered {
 }
 
 /// A pending response of the API server.
-pub type Responding = Pin<Box<dyn Future<Output = Response> + Send>>;
+pub type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// The API server of a member, and the services that its clients need.
 pub trait Api: Debug + Send + Sync {
@@ -129,13 +129,13 @@ pub trait Api: Debug + Send + Sync {
     fn member_addresses(&self) -> Vec<SocketAddr>;
 
     /// Handles a request as the user that it names. The request must not have a streaming response.
-    fn respond(&self, request: Request) -> Responding;
+    fn respond(&self, request: Request) -> ResponseFuture;
 }
 
 /// Decides which member listens on the host's ports when several members in one process would
 /// compete for them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Opens {
+pub enum ListenPolicy {
     /// This member, always.
     Always,
     /// This member, while it is the leader.

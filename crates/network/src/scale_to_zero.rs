@@ -5,10 +5,11 @@
 //! `spec.replicas`. The leader's controller stops idle Deployments.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use coracle_api::ObjectKey;
 use coracle_api::annotations::scale_to_zero::Scaled;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::DataPlane;
@@ -30,7 +31,7 @@ pub struct Scaler {
 #[derive(Debug, Default)]
 struct State {
     index: Index,
-    /// The Deployments that wait for [`Scaler::next_to_start`].
+    /// The Deployments that wait for [`Scaler::next_scale_up`].
     wanted: BTreeSet<ObjectKey>,
     /// The Deployments that are queued or being started, so that many clients cause only one write.
     starting: BTreeSet<ObjectKey>,
@@ -39,14 +40,8 @@ struct State {
 }
 
 impl Scaler {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state
-            .lock()
-            .expect("nothing panics while it holds the lock")
-    }
-
-    fn ask_to_start(&self, deployment: &ObjectKey) {
-        let mut state = self.lock();
+    fn request_scale_up(&self, deployment: &ObjectKey) {
+        let mut state = self.state.lock();
         if state.starting.insert(deployment.clone()) {
             state.wanted.insert(deployment.clone());
             self.queued.notify_one();
@@ -54,10 +49,10 @@ impl Scaler {
     }
 
     /// Waits for a stopped Deployment that a connection needs. A Deployment is not returned again
-    /// until [`Self::end_start`] is called for it.
-    pub async fn next_to_start(&self) -> ObjectKey {
+    /// until [`Self::finish_scale_up`] is called for it.
+    pub async fn next_scale_up(&self) -> ObjectKey {
         loop {
-            if let Some(key) = self.lock().wanted.pop_first() {
+            if let Some(key) = self.state.lock().wanted.pop_first() {
                 return key;
             }
             self.queued.notified().await;
@@ -66,8 +61,8 @@ impl Scaler {
 
     /// Records that the driver has started a Deployment or given up, so the next connection may ask
     /// again.
-    pub fn end_start(&self, deployment: &ObjectKey) {
-        self.lock().starting.remove(deployment);
+    pub fn finish_scale_up(&self, deployment: &ObjectKey) {
+        self.state.lock().starting.remove(deployment);
     }
 }
 
@@ -78,5 +73,10 @@ pub(crate) fn is_scaled(plane: &DataPlane, service: &ObjectKey) -> bool {
 
 fn behind(plane: &DataPlane, service: &ObjectKey) -> Vec<Arc<Scaled>> {
     // The view is taken under the lock, so the index never goes back in time.
-    plane.scaler.lock().index.behind(&plane.view(), service)
+    plane
+        .scaler
+        .state
+        .lock()
+        .index
+        .behind(&plane.view(), service)
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coracle_api::ObjectKey;
@@ -11,6 +11,7 @@ use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::SERVICES;
 use coracle_store::View;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::DropGuard;
@@ -18,19 +19,19 @@ use tokio_util::sync::DropGuard;
 use crate::dialer::Protocol;
 use crate::reporter::Reporter;
 use crate::reserved::ReservedPorts;
-use crate::{DataPlane, Opens};
+use crate::{DataPlane, ListenPolicy};
 
 mod datagrams;
-mod door;
+mod desired;
 mod health;
+mod host_port;
 mod socket;
-mod wanted;
 
 #[cfg(target_os = "linux")]
 pub(crate) use datagrams::Flow;
 pub use datagrams::{Ends, Flows, receive};
+use desired::{HostPort, PortTarget, Purpose};
 pub use socket::Socket;
-use wanted::{Behind, Door, Purpose};
 
 /// The interval for retrying a failed port and rereading the machine's addresses.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
@@ -45,7 +46,7 @@ const PORTS_MAX: usize = 8_192;
 pub fn serve(
     plane: Arc<DataPlane>,
     address: IpAddr,
-    opens: Opens,
+    opens: ListenPolicy,
     open: Arc<OpenPorts>,
 ) -> BoxFuture<'static, ()> {
     Box::pin(Ports::new(plane, address, opens, open).run())
@@ -59,17 +60,20 @@ pub struct OpenPorts(Mutex<Vec<Weak<Open>>>);
 impl OpenPorts {
     /// The TCP ports that are open now.
     pub fn tcp(&self) -> BTreeSet<u16> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let doors = all.iter().filter_map(Weak::upgrade).map(|open| open.door);
-        doors
-            .filter(|door| door.protocol == Protocol::Tcp)
-            .map(|door| door.port)
+        let all = self.0.lock();
+        let host_ports = all
+            .iter()
+            .filter_map(Weak::upgrade)
+            .map(|open| open.host_port);
+        host_ports
+            .filter(|host_port| host_port.protocol == Protocol::Tcp)
+            .map(|host_port| host_port.port)
             .collect()
     }
 
     fn add(&self, open: Open) -> Arc<Open> {
         let open = Arc::new(open);
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|other| other.strong_count() > 0);
         all.push(Arc::downgrade(&open));
         open
@@ -79,21 +83,21 @@ impl OpenPorts {
 /// An open port. Dropping it closes the listener and its connections.
 #[derive(Debug)]
 struct Open {
-    door: Door,
+    host_port: HostPort,
     _closes: DropGuard,
 }
 
 /// A port that a Service needs.
 #[derive(Debug)]
 struct Slot {
-    behind: Behind,
+    behind: PortTarget,
     /// `None` while the port cannot be bound.
     open: Option<Arc<Open>>,
 }
 
 /// Returns how many ports Services may open. Each uses a file descriptor, and most descriptors are
 /// left for the log and the API.
-fn room() -> usize {
+fn port_limit() -> usize {
     #[cfg(unix)]
     if let Some(files) = rustix::process::getrlimit(rustix::process::Resource::Nofile).current {
         return (files / 4).min(PORTS_MAX as u64) as usize;
@@ -105,18 +109,23 @@ fn room() -> usize {
 struct Ports {
     plane: Arc<DataPlane>,
     address: IpAddr,
-    opens: Opens,
-    slots: BTreeMap<Door, Slot>,
+    opens: ListenPolicy,
+    slots: BTreeMap<HostPort, Slot>,
     open: Arc<OpenPorts>,
     /// The port conflicts that have already been reported.
-    clashed: BTreeSet<(Door, ObjectKey)>,
+    conflicted: BTreeSet<(HostPort, ObjectKey)>,
     /// The Services that already got an Event about the port limit.
-    crowded_out: BTreeSet<ObjectKey>,
+    over_limit: BTreeSet<ObjectKey>,
     reporter: Reporter,
 }
 
 impl Ports {
-    fn new(plane: Arc<DataPlane>, address: IpAddr, opens: Opens, open: Arc<OpenPorts>) -> Self {
+    fn new(
+        plane: Arc<DataPlane>,
+        address: IpAddr,
+        opens: ListenPolicy,
+        open: Arc<OpenPorts>,
+    ) -> Self {
         let reporter = Reporter::new(&plane, COMPONENT);
         Self {
             plane,
@@ -124,8 +133,8 @@ impl Ports {
             opens,
             slots: BTreeMap::new(),
             open,
-            clashed: BTreeSet::new(),
-            crowded_out: BTreeSet::new(),
+            conflicted: BTreeSet::new(),
+            over_limit: BTreeSet::new(),
             reporter,
         }
     }
@@ -137,7 +146,7 @@ impl Ports {
         loop {
             let view = views.borrow_and_update().clone();
             let seen = view.last_change(&SERVICES);
-            if *leads.borrow_and_update() || self.opens == Opens::Always {
+            if *leads.borrow_and_update() || self.opens == ListenPolicy::Always {
                 self.follow(&view).await;
             } else {
                 self.slots.clear();
@@ -149,7 +158,7 @@ impl Ports {
             let may_change = self
                 .slots
                 .iter()
-                .any(|(door, slot)| slot.open.is_none() || door.address != self.address);
+                .any(|(host_port, slot)| slot.open.is_none() || host_port.address != self.address);
             tokio::select! {
                 changed = views.wait_for(|view| view.last_change(&SERVICES) != seen) => if changed.is_err() { return },
                 () = sleep_until(retry), if may_change => {}
@@ -166,58 +175,59 @@ impl Ports {
             .iter()
             .map(if_addrs::Interface::ip)
             .collect();
-        let room = room();
-        let wanted = wanted::wanted(
+        let port_limit = port_limit();
+        let desired = desired::desired(
             view,
             self.address,
             &own,
             &ReservedPorts::of(&self.plane),
-            room,
+            port_limit,
         );
-        let wanted = wanted.on_each_address(&own, room);
+        let desired = desired.on_each_address(&own, port_limit);
         self.slots
-            .retain(|door, slot| wanted.doors.get(door) == Some(&slot.behind));
-        for (door, behind) in wanted.doors {
-            let slot = self.slots.get(&door);
+            .retain(|host_port, slot| desired.host_ports.get(host_port) == Some(&slot.behind));
+        for (host_port, behind) in desired.host_ports {
+            let slot = self.slots.get(&host_port);
             if slot.is_some_and(|slot| slot.open.is_some()) {
                 continue;
             }
             let is_new = slot.is_none();
-            let open = match self.open(door, &behind).await {
+            let open = match self.open(host_port, &behind).await {
                 Ok(open) => Some(open),
                 Err(error) => {
                     // Report only the first failure, not every retry.
                     if is_new {
-                        self.failed(view, door, &behind, &error).await;
+                        self.failed(view, host_port, &behind, &error).await;
                     }
                     None
                 }
             };
-            self.slots.insert(door, Slot { behind, open });
+            self.slots.insert(host_port, Slot { behind, open });
         }
-        for service in &wanted.crowded_out - &self.crowded_out {
+        for service in &desired.over_limit - &self.over_limit {
             let message = format!(
-                "not all ports are opened: this machine opens at most {room} ports for services"
+                "not all ports are opened: this machine opens at most {port_limit} ports for services"
             );
             self.report(view, &service, "TooManyPorts", message).await;
         }
-        self.crowded_out = wanted.crowded_out;
-        let clashes = wanted.clashes.into_iter();
-        let before = std::mem::take(&mut self.clashed);
-        for (door, behind, owner) in clashes {
-            let clash = (door, behind.service.clone());
-            if !before.contains(&clash) {
-                self.clash(view, door, &behind, owner.as_ref()).await;
+        self.over_limit = desired.over_limit;
+        let conflicts = desired.conflicts.into_iter();
+        let before = std::mem::take(&mut self.conflicted);
+        for (host_port, behind, owner) in conflicts {
+            let conflict = (host_port, behind.service.clone());
+            if !before.contains(&conflict) {
+                self.conflict(view, host_port, &behind, owner.as_ref())
+                    .await;
             }
-            self.clashed.insert(clash);
+            self.conflicted.insert(conflict);
         }
     }
 
-    async fn open(&self, door: Door, behind: &Behind) -> std::io::Result<Arc<Open>> {
+    async fn open(&self, host_port: HostPort, behind: &PortTarget) -> std::io::Result<Arc<Open>> {
         let closed = self.plane.shutdown.child_token();
-        let address = SocketAddr::new(door.address, door.port);
+        let address = SocketAddr::new(host_port.address, host_port.port);
         let plane = Arc::clone(&self.plane);
-        match door.protocol {
+        match host_port.protocol {
             Protocol::Udp => {
                 let socket = UdpSocket::bind(address).await?;
                 crate::task::spawn(datagrams::serve(
@@ -237,7 +247,7 @@ impl Ports {
                         closed.clone(),
                     ));
                 } else {
-                    crate::task::spawn(door::accept(
+                    crate::task::spawn(host_port::accept(
                         plane,
                         listener,
                         behind.clone(),
@@ -247,30 +257,42 @@ impl Ports {
             }
         }
         Ok(self.open.add(Open {
-            door,
+            host_port,
             _closes: closed.drop_guard(),
         }))
     }
 
     /// Reports that a port cannot be bound.
-    async fn failed(&mut self, view: &View, door: Door, behind: &Behind, error: &std::io::Error) {
+    async fn failed(
+        &mut self,
+        view: &View,
+        host_port: HostPort,
+        behind: &PortTarget,
+        error: &std::io::Error,
+    ) {
         let service = &behind.service;
         let name = behind.purpose.name();
-        tracing::warn!(%service, address = %SocketAddr::new(door.address, door.port), %error, "cannot open a {name}");
+        tracing::warn!(%service, address = %SocketAddr::new(host_port.address, host_port.port), %error, "cannot open a {name}");
         let reason = match behind.purpose {
             Purpose::NodePort => "FailedToOpenNodePort",
             _ => "FailedToOpenPort",
         };
         let message = format!(
             "cannot open {name} {} on {}: {error}; it is tried again",
-            door.port, door.address
+            host_port.port, host_port.address
         );
         self.report(view, service, reason, message).await;
     }
 
     /// Reports that a port is reserved or belongs to another Service.
-    async fn clash(&mut self, view: &View, door: Door, behind: &Behind, owner: Option<&ObjectKey>) {
-        let (reason, why) = match owner {
+    async fn conflict(
+        &mut self,
+        view: &View,
+        host_port: HostPort,
+        behind: &PortTarget,
+        owner: Option<&ObjectKey>,
+    ) {
+        let (reason, cause) = match owner {
             Some(owner) => (
                 "PortAlreadyTaken",
                 format!("service {}/{} has it", owner.namespace, owner.name),
@@ -281,10 +303,10 @@ impl Ports {
             ),
         };
         let message = format!(
-            "{} {} on {} is not opened: {why}",
+            "{} {} on {} is not opened: {cause}",
             behind.purpose.name(),
-            door.port,
-            door.address
+            host_port.port,
+            host_port.address
         );
         self.report(view, &behind.service, reason, message).await;
     }

@@ -12,7 +12,7 @@ use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};
 use serde_json::Value;
 use tokio::sync::watch;
 
-use crate::{Api, DataPlane, Pods, Range, Responding};
+use crate::{Api, DataPlane, Pods, Range, ResponseFuture};
 
 /// The resource of a kind that tests use.
 #[track_caller]
@@ -91,7 +91,7 @@ impl Api for Refusing {
         vec![([192, 0, 2, 2], 6443).into()]
     }
 
-    fn respond(&self, _request: Request) -> Responding {
+    fn respond(&self, _request: Request) -> ResponseFuture {
         Box::pin(std::future::ready(
             Status::bad_request("nothing is written in this test").into(),
         ))
@@ -117,7 +117,7 @@ pub(crate) fn plane(
         api_address,
         pods: Arc::new(pods),
         api: Arc::new(Refusing),
-        turns: crate::dialer::Turns::default(),
+        balancer: crate::dialer::Balancer::default(),
         addresses: crate::dialer::Addresses::default(),
         traffic: Arc::default(),
         scaler: crate::scale_to_zero::Scaler::default(),

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use coracle_api::{Object, ObjectKey, Uid};
 use coracle_runtime::ByteStream;
 use coracle_store::View;
 use futures_io::{AsyncRead, AsyncWrite};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -79,7 +80,7 @@ impl Traffic {
     ) -> Open {
         let now = Instant::now();
         let caller = pod.and_then(|pod| workload_of(view, pod));
-        let mut services = self.lock();
+        let mut services = self.0.lock();
         // Sweep only when enough deleted Services have piled up, to keep connections cheap.
         if !services.contains_key(service)
             && services.len() >= view.count(&SERVICES, None) + DELETED_MAX
@@ -130,13 +131,7 @@ impl Traffic {
             },
             callers: counters.callers.iter().map(caller).collect(),
         };
-        self.lock().iter().map(service).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<ObjectKey, Counters>> {
-        self.0
-            .lock()
-            .expect("nothing panics while it holds the lock")
+        self.0.lock().iter().map(service).collect()
     }
 }
 
@@ -167,7 +162,7 @@ impl Open {
 
 impl Drop for Open {
     fn drop(&mut self) {
-        if let Some(counters) = self.traffic.lock().get_mut(&self.service) {
+        if let Some(counters) = self.traffic.0.lock().get_mut(&self.service) {
             counters.open -= 1;
             counters.closed = Instant::now();
         }

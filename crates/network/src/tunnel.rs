@@ -13,7 +13,7 @@ pub mod session;
 mod spdy;
 mod upgrade;
 
-pub use upgrade::{agree, tell};
+pub use upgrade::{agree, send_messages};
 
 /// The client's slot in the driver's stream limit. Dropping it when the stream closes frees the
 /// slot.

@@ -38,18 +38,18 @@ where
     // With HTTP/2 hyper never sends `100 Continue`, and clients begin without it.
     let is_coming =
         request.version() != Version::HTTP_11 || !request.headers().contains_key(header::EXPECT);
-    let answer = handler(request.map(|body| HandlerBody {
+    let response = handler(request.map(|body| HandlerBody {
         body: Some(body),
         back,
         is_coming,
     }));
     async move {
-        let answer = answer.await;
+        let response = response.await;
         if let Some(mut body) = dropped.and_then(|mut dropped| dropped.try_recv().ok()) {
             let rest = async { while let Some(Ok(_)) = body.frame().await {} };
             let _ = tokio::time::timeout(DISCARD_MAX, rest).await;
         }
-        answer
+        response
     }
 }
 
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_answer_waits_for_a_dropped_body_but_not_beyond_the_bound() {
+    async fn a_response_waits_for_a_dropped_body_but_not_beyond_the_limit() {
         assert_eq!(delay(Request::post("/"), SECOND, drop).await, SECOND);
         assert_eq!(
             delay(Request::post("/"), 10 * DISCARD_MAX, drop).await,

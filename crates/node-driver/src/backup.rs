@@ -10,14 +10,14 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
-use coracle_api::storage::FOLDER;
+use coracle_api::storage::DIRECTORY;
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Timestamp;
 use coracle_credentials::identity::Identity;
 use coracle_credentials::tls::random_token;
 use coracle_disk::{
     BackupContents, BackupHead, BackupKey, BackupPieces, BackupSections, BackupSource,
-    DataDirectory, NewFile, begin_anew, check_vacant, create_whole, read_backup,
+    DataDirectory, NewFile, check_vacant, create_atomically, read_backup, reset_to_snapshot,
 };
 use coracle_engine::ClusterRecord;
 use coracle_engine::recovery::{self, NewCluster};
@@ -38,8 +38,8 @@ use crate::volumes::{self, archive};
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # use coracle::Cluster;
 /// # let temporary = tempfile::tempdir()?;
-/// # let folder = temporary.path();
-/// let file = folder.join("monday.backup");
+/// # let directory = temporary.path();
+/// let file = directory.join("monday.backup");
 /// Cluster::builder().nodes(0).start().await?.save_backup(&file, Some("correct horse battery")).await?;
 /// let summary = coracle::inspect_backup(&file, &coracle::BackupKey::Passphrase("correct horse battery".into()))?;
 /// assert!(summary.objects["namespaces"] > 0);
@@ -84,7 +84,8 @@ pub struct BackupSummary {
 pub fn save(
     source: &BackupSource,
     view: &View,
-    (index, term): (u64, u64),
+    index: u64,
+    term: u64,
     saved_at: Timestamp,
     passphrase: Option<&str>,
 ) -> Result<BackupPieces, Error> {
@@ -93,7 +94,8 @@ pub fn save(
     let cluster = uid.map(|uid| uid.0.to_string()).unwrap_or_default();
     Ok(source.save(
         view.snapshot().into(),
-        (index, term),
+        index,
+        term,
         cluster,
         saved_at,
         passphrase,
@@ -156,12 +158,12 @@ pub fn claim_in_backup(
                 .map_err(|source| unusable(file, source))?
                 == 0
             {
-                let why = parts::outcome(&mut sections)
+                let reason = parts::outcome(&mut sections)
                     .map_err(|source| unusable(file, source))?
-                    .err();
-                return Err(
-                    lacks("files of the claim").because(io::Error::other(why.unwrap_or_default()))
-                );
+                    .err()
+                    .map(|error| error.to_string());
+                return Err(lacks("files of the claim")
+                    .because(io::Error::other(reason.unwrap_or_default())));
             }
             return Ok((object, io::Cursor::new(first).chain(sections)));
         }
@@ -189,7 +191,7 @@ fn read_parts(
 ) -> Result<Vec<Part>, Error> {
     let mut taken = Vec::new();
     while let Some(part) = parts::next(sections).map_err(|source| unusable(file, source))? {
-        let has_changed = take(&part, sections).map_err(|error| archive::sentence(&error));
+        let has_changed = take(&part, sections).map_err(parts::PartError::Unpack);
         match parts::outcome(sections)
             .map_err(|source| unusable(file, source))?
             .and(has_changed)
@@ -201,7 +203,7 @@ fn read_parts(
                 summary.files.push(part.to_string());
                 taken.push(part);
             }
-            Err(why) => summary.missing.push(format!("{part}: {why}")),
+            Err(reason) => summary.missing.push(format!("{part}: {reason}")),
         }
     }
     Ok(taken)
@@ -231,7 +233,7 @@ pub fn restore_backup(
     let (mut summary, contents, mut store, mut sections) = read(file, key)?;
     let place =
         std::path::absolute(directory).map_err(|source| Error::file("find", directory, source))?;
-    create_whole(directory, key_directory, |new| {
+    create_atomically(directory, key_directory, |new| {
         let taken = read_parts(file, &mut sections, &mut summary, |part, bytes| {
             restore_part(new.path(), part, bytes)
         })?;
@@ -278,10 +280,10 @@ fn restore_part(root: &Path, part: &Part, bytes: &mut BackupSections) -> io::Res
                 return Err(io::Error::other("its name is invalid"));
             }
             let staging = root.join(volumes::STAGING).join(name);
-            let folder = root.join(VOLUMES).join(name);
+            let directory = root.join(VOLUMES).join(name);
             let summary = archive::unpack(bytes, &staging)?;
-            volumes::install(&staging, &folder)?;
-            claims::record(&folder, claim);
+            volumes::install(&staging, &directory)?;
+            claims::record(&directory, claim);
             volumes::mark_restored(root, name)?;
             return Ok(summary.has_changed);
         }
@@ -299,7 +301,7 @@ fn point_volumes(store: &mut Store, term: u64, restored: &[Part], directory: &Pa
         };
         let volume = view.object(&ObjectKey::new(PERSISTENT_VOLUMES, "", name))?;
         let mut value = volume.value(None);
-        value["metadata"]["annotations"][FOLDER] =
+        value["metadata"]["annotations"][DIRECTORY] =
             directory.join(VOLUMES).join(name).to_string_lossy().into();
         let key = volume.key().clone();
         let attributes = volume.attributes().clone();
@@ -333,7 +335,7 @@ fn build(directory: &DataDirectory, contents: &BackupContents, store: Store) -> 
         term: contents.term,
     };
     let NewCluster { store, pointer } = recovery::restore(store, saved_at, &random_token()?);
-    begin_anew(directory, &mut log, pointer, &store.view().snapshot())?;
+    reset_to_snapshot(directory, &mut log, pointer, &store.view().snapshot())?;
     Identity::restore(directory, &contents.identity)
 }
 

@@ -19,7 +19,7 @@ pub struct LocalVolume {
     /// `NAMESPACE/NAME` of the volume's last claim, if it was recorded.
     pub claim: Option<String>,
     /// The directory that holds the files.
-    pub folder: PathBuf,
+    pub directory: PathBuf,
 }
 
 impl fmt::Display for LocalVolume {
@@ -28,7 +28,7 @@ impl fmt::Display for LocalVolume {
             f,
             "{} ({})",
             self.claim.as_deref().unwrap_or("an unknown claim"),
-            self.folder.display()
+            self.directory.display()
         )
     }
 }
@@ -41,15 +41,15 @@ impl fmt::Display for LocalVolume {
 /// Fails if a directory cannot be read.
 pub fn local_volumes(directory: &Path) -> Result<Vec<LocalVolume>, Error> {
     let mut found = Vec::new();
-    for folder in folders(directory)? {
-        let name = folder.file_name().unwrap_or_default().to_string_lossy();
+    for child in directories(directory)? {
+        let name = child.file_name().unwrap_or_default().to_string_lossy();
         if name == VOLUMES {
-            found.extend(folders(&folder)?.into_iter().map(|folder| LocalVolume {
-                claim: claim_of(&folder),
-                folder,
+            found.extend(directories(&child)?.into_iter().map(|volume| LocalVolume {
+                claim: claim_of(&volume),
+                directory: volume,
             }));
         } else if name.starts_with("member-") || name.starts_with("before-recovery-") {
-            found.extend(local_volumes(&folder)?);
+            found.extend(local_volumes(&child)?);
         }
     }
     found.sort();
@@ -57,14 +57,14 @@ pub fn local_volumes(directory: &Path) -> Result<Vec<LocalVolume>, Error> {
 }
 
 /// Lists the subdirectories of `path`, excluding symlinks.
-fn folders(path: &Path) -> Result<Vec<PathBuf>, Error> {
-    let folder = |entry: io::Result<fs::DirEntry>| {
+fn directories(path: &Path) -> Result<Vec<PathBuf>, Error> {
+    let directory = |entry: io::Result<fs::DirEntry>| {
         let entry = entry?;
         Ok(entry.file_type()?.is_dir().then(|| entry.path()))
     };
     let listed = fs::read_dir(path).and_then(|entries| {
         entries
-            .map(folder)
+            .map(directory)
             .filter_map(io::Result::transpose)
             .collect()
     });
@@ -72,21 +72,21 @@ fn folders(path: &Path) -> Result<Vec<PathBuf>, Error> {
 }
 
 /// Returns the path of the file that names the claim of a volume's directory.
-pub(crate) fn claim_file(folder: &Path) -> PathBuf {
-    folder.with_added_extension("claim")
+pub(crate) fn claim_file(directory: &Path) -> PathBuf {
+    directory.with_added_extension("claim")
 }
 
-fn claim_of(folder: &Path) -> Option<String> {
-    fs::read_to_string(claim_file(folder)).ok()
+fn claim_of(directory: &Path) -> Option<String> {
+    fs::read_to_string(claim_file(directory)).ok()
 }
 
 /// Records the claim of a volume's directory. A failure only makes later listings less informative.
-pub(crate) fn record(folder: &Path, claim: &str) {
+pub(crate) fn record(directory: &Path, claim: &str) {
     if !claim.is_empty()
-        && claim_of(folder).as_deref() != Some(claim)
-        && let Err(error) = coracle_disk::write_file(&claim_file(folder), claim.as_bytes())
+        && claim_of(directory).as_deref() != Some(claim)
+        && let Err(error) = coracle_disk::write_file(&claim_file(directory), claim.as_bytes())
     {
-        tracing::warn!(%error, claim, "the name of a claim is not kept beside its folder");
+        tracing::warn!(%error, claim, "the name of a claim is not stored next to its directory");
     }
 }
 
@@ -96,15 +96,15 @@ pub fn advice_for_removed(directory: Option<&Path>) -> String {
     let Some(directory) = directory else {
         return REMOVED.into();
     };
-    let keep = "rename its data directory, join under the same name, and move the contents of its old `volumes` into the new one";
+    let steps = "rename its data directory, join under the same name, and move the contents of its old `volumes` into the new one";
     format!(
-        "{REMOVED}; to join anew and keep its claims, {keep}; or {}",
-        advice_to_delete(directory)
+        "{REMOVED}; to join anew and keep its claims, {steps}; or {}",
+        hint_to_delete(directory)
     )
 }
 
 /// Returns the command that deletes a member's data, along with the volumes that it would destroy.
-pub fn advice_to_delete(directory: &Path) -> String {
+pub fn hint_to_delete(directory: &Path) -> String {
     let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
     let volumes = match local_volumes(&directory) {
         Ok(volumes) if volumes.is_empty() => String::new(),
@@ -143,18 +143,19 @@ mod tests {
     #[test]
     fn the_volumes_of_all_members_are_listed_also_without_the_name_of_their_claim() {
         let data = tempfile::tempdir().unwrap();
-        let folders = [
+        let directories = [
             "before-recovery-7/member-1/volumes/a",
             "member-2/volumes/b",
             "volumes/c",
             "wasm/volumes/d",
         ];
-        for (folder, claim) in folders
-            .into_iter()
-            .zip(["", "shop/db", "shop/queue", "no/volume"])
+        for (directory, claim) in
+            directories
+                .into_iter()
+                .zip(["", "shop/db", "shop/queue", "no/volume"])
         {
-            fs::create_dir_all(data.path().join(folder).join("volumes/inner")).unwrap();
-            record(&data.path().join(folder), claim);
+            fs::create_dir_all(data.path().join(directory).join("volumes/inner")).unwrap();
+            record(&data.path().join(directory), claim);
         }
         let found = local_volumes(data.path()).unwrap();
         let found: Vec<_> = found
@@ -176,8 +177,8 @@ mod tests {
     #[test]
     fn the_advice_quotes_a_path_with_a_space() {
         assert!(
-            advice_to_delete(Path::new("/no such folder"))
-                .contains("--data-dir '/no such folder'`")
+            hint_to_delete(Path::new("/no such directory"))
+                .contains("--data-dir '/no such directory'`")
         );
     }
 }

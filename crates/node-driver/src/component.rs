@@ -6,5 +6,5 @@ mod libraries;
 pub mod remote;
 pub mod route;
 
-pub use client::{ComponentClient, Reach};
+pub use client::{CallContext, ComponentClient, InvalidTarget};
 pub use libraries::Libraries;

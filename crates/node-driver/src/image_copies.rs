@@ -4,21 +4,22 @@
 //! The replicated list records which nodes have an image. A node fetches the contents from one of
 //! them and verifies the digest. It replaces a corrupt copy of its own in the same way.
 
+mod error;
 pub(crate) mod store;
 mod task;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::Status;
 use coracle_api::cluster::images::{ClusterImage, IMAGES, ImageVersion};
 use coracle_engine::member_controller::{
-    ImageCall, ImageCopies, LocalImage, NodeImage, Occasion, ReconcileImage, RemoveImage,
-    StoreAnswer, StoreCall, listed_image, trusted_nodes, workers,
+    DriverError, ImageCall, ImageCopies, LocalImage, NodeImage, ReconcileImage, RemoveImage,
+    StoreCall, StoreResult, Trigger, listed_image, trusted_nodes, workers,
 };
 use coracle_engine::worker::Call;
 use coracle_engine::{Published as _, unavailable};
@@ -29,10 +30,12 @@ use coracle_routes::types::TransferParameters;
 use coracle_runtime::canonical_image_name;
 use coracle_store::View;
 use futures_util::future::join_all;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryFutureExt as _, stream};
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 use tokio::time::timeout;
 
+pub use self::error::ReplicationError;
 use self::store::Store;
 
 /// The maximum number of concurrent fetches from other members, per node. A WebAssembly image is
@@ -40,9 +43,9 @@ use self::store::Store;
 const FETCHES_MAX: usize = 2;
 /// How long a pull waits for other Engines to offer an image, and then again for the list to
 /// update.
-const OFFER_WAIT: Duration = Duration::from_secs(3);
+const OFFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long an import waits for the second copy.
-const COPY_WAIT: Duration = Duration::from_secs(10);
+const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the path in a data directory where `snapshot restore` leaves a container image for the
 /// node's Engine.
@@ -79,7 +82,7 @@ impl Node {
     fn store_for(&self, version: &ImageVersion) -> Option<&Arc<dyn Store>> {
         self.stores
             .iter()
-            .find(|store| store.holds_containers() == version.architecture.is_some())
+            .find(|store| store.stores_containers() == version.architecture.is_some())
     }
 }
 
@@ -110,17 +113,11 @@ impl ImageNodes {
             has_unlisted: Notify::new(),
             fetches,
         };
-        self.nodes
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(node.to_owned(), Arc::new(added));
+        self.nodes.write().insert(node.to_owned(), Arc::new(added));
     }
 
     pub(crate) fn forget(&self, node: &str) {
-        self.nodes
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(node);
+        self.nodes.write().remove(node);
     }
 
     /// Announces a newly imported image. Waiting containers pull again, and the nodes add the image
@@ -129,34 +126,21 @@ impl ImageNodes {
         let Ok(name) = canonical_image_name(name) else {
             return;
         };
-        for node in self
-            .nodes
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .values()
-        {
+        for node in self.nodes.read().values() {
             (node.wake)(name.clone());
-            node.unlisted
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(name.clone());
+            node.unlisted.lock().insert(name.clone());
             node.has_unlisted.notify_one();
         }
     }
 
-    fn get(&self, node: &str) -> Result<Arc<Node>, String> {
-        let found = self
-            .nodes
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(node)
-            .cloned();
-        found.ok_or_else(|| "it does not run".to_owned())
+    fn get(&self, node: &str) -> Result<Arc<Node>, ReplicationError> {
+        let found = self.nodes.read().get(node).cloned();
+        found.ok_or(ReplicationError::NodeNotRunning)
     }
 
     async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let lock = {
-            let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut names = self.names.lock();
             // Drop the entries of unused locks, so that the map does not grow with every name.
             names.retain(|_, lock| lock.strong_count() > 0);
             let lock = names.get(name).and_then(Weak::upgrade).unwrap_or_default();
@@ -167,14 +151,14 @@ impl ImageNodes {
     }
 }
 
-/// One member's access to the cluster's imported images. Errors are human-readable reasons.
+/// One member's access to the cluster's imported images.
 #[derive(Clone, Debug)]
-pub struct Copies {
+pub struct ImageReplicator {
     pub link: Link,
     pub nodes: Arc<ImageNodes>,
 }
 
-impl Copies {
+impl ImageReplicator {
     /// Runs the controller of this member's node until the member stops.
     pub async fn run(self, reconciler: Reconciler) {
         let node = self.nodes.get(&self.link.node).ok();
@@ -184,8 +168,7 @@ impl Copies {
         let unlisted = stream::unfold(node, |node| async move {
             let node = node?;
             node.has_unlisted.notified().await;
-            let names =
-                std::mem::take(&mut *node.unlisted.lock().unwrap_or_else(PoisonError::into_inner));
+            let names = std::mem::take(&mut *node.unlisted.lock());
             Some((stream::iter(names), Some(node)))
         });
         let keys = stored
@@ -194,12 +177,12 @@ impl Copies {
             .map(|name| ClusterImage::key(&name));
         reconciler
             .run(ImageCopies::new(self.link.node.clone()), keys, |call| {
-                self.call(call)
+                self.call(call).map_err(DriverError::new)
             })
             .await;
     }
 
-    async fn call(&self, call: ImageCall) -> Result<(), String> {
+    async fn call(&self, call: ImageCall) -> Result<(), ReplicationError> {
         if call.wake {
             (self.nodes.get(&self.link.node)?.wake)(call.name.clone());
         }
@@ -254,25 +237,31 @@ impl Copies {
     }
 
     /// Returns whether [`Self::provide`] could have any effect for this image.
-    pub(crate) fn may_matter(&self, image: &str) -> bool {
+    pub(crate) fn needs_check(&self, image: &str) -> bool {
         if self.link.replica.clock.is_virtual() {
             return false;
         }
-        let (view, Ok(name)) = (self.link.replica.view(), canonical_image_name(image)) else {
+        let Ok(name) = canonical_image_name(image) else {
             return false;
         };
+        let view = self.link.replica.view();
         view.object(&ClusterImage::key(&name)).is_some()
             || self
                 .nodes
                 .get(&self.link.node)
-                .is_ok_and(|node| node.stores.iter().any(|store| store.holds_containers()))
+                .is_ok_and(|node| node.stores.iter().any(|store| store.stores_containers()))
             || view.count(&coracle_engine::MEMBERS, None) > 1
     }
 
     /// Ensures that this member's node has the cluster's imported image of this name, if there is
     /// one. `fetching` is called before a transfer starts.
-    pub async fn provide(&self, image: &str, fetching: &(dyn Fn() + Sync)) -> Result<(), String> {
-        let (own, Ok(name)) = (&self.link.node, canonical_image_name(image)) else {
+    pub async fn provide(
+        &self,
+        image: &str,
+        fetching: &(dyn Fn() + Sync),
+    ) -> Result<(), ReplicationError> {
+        let own = &self.link.node;
+        let Ok(name) = canonical_image_name(image) else {
             return Ok(());
         };
         // If the Engine is unavailable, the runtime reports that itself.
@@ -290,10 +279,10 @@ impl Copies {
             .map(|entry| &entry.version)
             .or(local.as_ref().map(|local| &local.version));
         if known.is_none_or(|version| version.architecture.is_some()) {
-            self.ask_for_offers(&name).await;
+            self.request_offers(&name).await;
         }
         let _lock = self.nodes.lock(&name).await;
-        let local = match timeout(OFFER_WAIT, self.reconcile(&name, Occasion::Pull)).await {
+        let local = match timeout(OFFER_TIMEOUT, self.reconcile(&name, Trigger::Pull)).await {
             Ok(Ok(reconciled)) => reconciled,
             // The node's image may be a new build that is not listed yet.
             _ if local.is_some() => return Ok(()),
@@ -310,22 +299,22 @@ impl Copies {
             return self.fetch(&name, &entry, local.as_ref()).await;
         }
         if self.verify(&name).await.is_err()
-            && let Err(why) = self.fetch(&name, &entry, local.as_ref()).await
+            && let Err(error) = self.fetch(&name, &entry, local.as_ref()).await
         {
             // The runtime will reject the copy next, and report the corruption on the pod.
-            tracing::warn!(image = name, why, "no other node replaces a damaged copy");
+            tracing::warn!(image = name, %error, "cannot replace a corrupt copy from another node");
         }
         Ok(())
     }
 
     /// Fails if this member's node has a corrupt copy of an image.
-    async fn verify(&self, name: &str) -> Result<(), String> {
+    async fn verify(&self, name: &str) -> Result<(), ReplicationError> {
         let Ok(node) = self.nodes.get(&self.link.node) else {
             return Ok(());
         };
         for store in &node.stores {
-            store.verify(name).await.inspect_err(|why| {
-                tracing::warn!(image = name, why, "the node needs a new copy of an image");
+            store.verify(name).await.inspect_err(|error| {
+                tracing::warn!(image = name, %error, "the node needs a new copy of an image");
             })?;
         }
         Ok(())
@@ -333,38 +322,38 @@ impl Copies {
 
     /// Asks the other machines to add their Engines' images of this name to the list. An Engine
     /// does not notify its node when an image is built.
-    async fn ask_for_offers(&self, name: &str) {
+    async fn request_offers(&self, name: &str) {
         let mut nodes = trusted_nodes(&self.link.replica.view(), &self.link.node);
         nodes.retain(|(node, runtimes)| runtimes.runs_containers() && self.link.remote.has(node));
-        let ask = |(node, _): &(String, _)| {
+        let offer = |(node, _): &(String, _)| {
             let image = TransferParameters {
                 node: node.clone(),
                 name: name.to_owned(),
                 checksum: None,
             };
-            self.link.ask(node, OfferImage, &image, Bytes::new())
+            self.link.request(node, OfferImage, &image, Bytes::new())
         };
-        let asked: Vec<_> = nodes
+        let offers: Vec<_> = nodes
             .iter()
-            .map(ask)
-            .map(|asked| timeout(OFFER_WAIT, asked))
+            .map(offer)
+            .map(|call| timeout(OFFER_TIMEOUT, call))
             .collect();
-        if join_all(asked)
+        if join_all(offers)
             .await
             .iter()
-            .any(|answer| matches!(answer, Ok(Ok(_))))
+            .any(|response| matches!(response, Ok(Ok(_))))
         {
             // If this fails, the pull continues with an older list, and a later change to the list
             // wakes its pod.
-            let _ = timeout(OFFER_WAIT, self.link.catch_up()).await;
+            let _ = timeout(OFFER_TIMEOUT, self.link.catch_up()).await;
         }
     }
 
     /// Adds this node's own image to the list, because a pod on another node needs it.
-    pub async fn offer(&self, name: &str) -> Result<(), String> {
-        let name = canonical_image_name(name)?;
+    pub async fn offer(&self, name: &str) -> Result<(), ReplicationError> {
+        let name = canonical_image_name(name).map_err(ReplicationError::InvalidName)?;
         let _lock = self.nodes.lock(&name).await;
-        self.reconcile(&name, Occasion::Pull).await.map(drop)
+        self.reconcile(&name, Trigger::Pull).await.map(drop)
     }
 
     /// Runs an import into this process's stores, adds the image to the list, and briefly waits for
@@ -383,15 +372,15 @@ impl Copies {
         let reconciled = if is_virtual {
             Ok(None)
         } else {
-            self.reconcile(&name, Occasion::Import).await
+            self.reconcile(&name, Trigger::Import).await
         };
         drop(lock);
         self.nodes.imported(&name);
-        if let Err(why) = reconciled {
+        if let Err(error) = reconciled {
             return Ok((
                 imported,
                 Some(format!(
-                    "only node {own} has the image, and the others do not know it yet: {why}"
+                    "only node {own} has the image, and the others do not know it yet: {error}"
                 )),
             ));
         }
@@ -407,24 +396,26 @@ impl Copies {
                 .into_iter()
                 .filter(|(node, _)| node != own);
             others.any(|(node, runtimes)| {
-                runtimes.runs(&image.version) && !self.link.remote.is_away(&node)
+                runtimes.runs(&image.version) && !self.link.remote.is_unresponsive(&node)
             })
         };
         let mut views = self.link.replica.views.clone();
         let is_done = |view: &View| lacks_copy(view).is_none_or(|image| !can_copy(view, &image));
-        let is_late = timeout(COPY_WAIT, async { views.wait_for(is_done).await.is_ok() })
-            .await
-            .is_err();
+        let is_late = timeout(COPY_TIMEOUT, async {
+            views.wait_for(is_done).await.is_ok()
+        })
+        .await
+        .is_err();
         let view = self.link.replica.view();
         let warning = lacks_copy(&view)
             .filter(|_| trusted_nodes(&view, own).len() > 1)
             .map(|_| {
-                let why = if is_late {
+                let error = if is_late {
                     "`coracle image ls` shows when another has a copy"
                 } else {
                     "no other node that answers can run it"
                 };
-                format!("only node {own} has the image so far: {why}")
+                format!("only node {own} has the image so far: {error}")
             });
         Ok((imported, warning))
     }
@@ -435,15 +426,20 @@ impl Copies {
         &self,
         name: &str,
         locally: impl FnOnce(bool) -> T,
-    ) -> Result<T, String> {
+    ) -> Result<T, ReplicationError> {
         let name = canonical_image_name(name).unwrap_or_default();
         let _lock = self.nodes.lock(&name).await;
         let removed = self.link.replica.update(RemoveImage { name }).await;
-        removed.map(locally).map_err(|status| status.message)
+        removed.map(locally).map_err(ReplicationError::Api)
     }
 
     /// Streams the contents of an image from a node, provided that they have this checksum.
-    pub async fn contents(&self, node: &str, name: &str, checksum: &str) -> Result<Chunks, String> {
+    pub async fn contents(
+        &self,
+        node: &str,
+        name: &str,
+        checksum: &str,
+    ) -> Result<Chunks, ReplicationError> {
         // Never take a container image from a worker: Docker Engine applies the names in an archive
         // before the node can verify it.
         let is_untrusted = |view: View| {
@@ -452,7 +448,7 @@ impl Copies {
                     .is_none_or(|image| image.version.architecture.is_some())
         };
         if is_untrusted(self.link.replica.view()) {
-            return Err("it is a worker, and only full members send container images".into());
+            return Err(ReplicationError::UntrustedSource);
         }
         if self.link.remote.has(node) {
             let image = TransferParameters {
@@ -460,13 +456,14 @@ impl Copies {
                 name: name.to_owned(),
                 checksum: Some(checksum.to_owned()),
             };
-            return self.link.ask(node, ReadImage, &image, Bytes::new()).await;
+            let request = self.link.request(node, ReadImage, &image, Bytes::new());
+            return Ok(request.await?);
         }
         let found = self
             .find(node, name)
             .await?
             .filter(|(_, local)| local.version.checksum == checksum);
-        let (store, local) = found.ok_or("it no longer has the image")?;
+        let (store, local) = found.ok_or(ReplicationError::NotOnNode)?;
         store.export(name, &local.version).await
     }
 
@@ -475,7 +472,7 @@ impl Copies {
         &self,
         node: &str,
         name: &str,
-    ) -> Result<Option<(Arc<dyn Store>, LocalImage)>, String> {
+    ) -> Result<Option<(Arc<dyn Store>, LocalImage)>, ReplicationError> {
         let is_expected = || {
             let entry = self
                 .link
@@ -489,7 +486,7 @@ impl Copies {
             match store.find(name).await {
                 Ok(Some(local)) => return Ok(Some((Arc::clone(store), local))),
                 // An unavailable Engine must not block WebAssembly images.
-                Err(why) if !store.holds_containers() || is_expected() => return Err(why),
+                Err(error) if !store.stores_containers() || is_expected() => return Err(error),
                 _ => {}
             }
         }
@@ -501,9 +498,9 @@ impl Copies {
     async fn reconcile(
         &self,
         name: &str,
-        occasion: Occasion,
-    ) -> Result<Option<LocalImage>, String> {
-        let update = ReconcileImage::new(name, &self.link.node, occasion);
+        trigger: Trigger,
+    ) -> Result<Option<LocalImage>, ReplicationError> {
+        let update = ReconcileImage::new(name, &self.link.node, trigger);
         self.run_reconcile(name, update).await
     }
 
@@ -511,36 +508,36 @@ impl Copies {
         &self,
         name: &str,
         mut update: ReconcileImage,
-    ) -> Result<Option<LocalImage>, String> {
+    ) -> Result<Option<LocalImage>, ReplicationError> {
         let replica = &*self.link.replica;
         if replica.is_worker {
             update = update.on_worker();
         }
         let call = |call| self.call_store(name, call);
         let reconciled = replica.run_update(replica, update, call).await;
-        reconciled.map_err(|status| status.message)
+        reconciled.map_err(ReplicationError::Api)
     }
 
     /// Performs the I/O for [`ReconcileImage`].
-    async fn call_store(&self, name: &str, call: StoreCall) -> Result<StoreAnswer, Status> {
+    async fn call_store(&self, name: &str, call: StoreCall) -> Result<StoreResult, Status> {
         let own = &self.link.node;
-        let failed = |why: String| unavailable(&why);
+        let failed = |error: ReplicationError| unavailable(&error.to_string());
         match call {
             StoreCall::Find => {
                 let found = self.find(own, name).await.map_err(failed)?;
-                Ok(StoreAnswer::Found(found.map(|(_, local)| local)))
+                Ok(StoreResult::Found(found.map(|(_, local)| local)))
             }
             StoreCall::Remove(version) => {
                 let node = self.nodes.get(own).map_err(failed)?;
                 if let Some(store) = node.store_for(&version) {
                     store.remove(name).await.map_err(failed)?;
                 }
-                Ok(StoreAnswer::Removed)
+                Ok(StoreResult::Removed)
             }
             StoreCall::Report(copy) => {
                 let report = Call::ImageCopy(name.to_owned(), copy);
                 let is_recorded = self.link.replica.call(report).await?;
-                Ok(StoreAnswer::Reported { is_recorded })
+                Ok(StoreResult::Reported { is_recorded })
             }
         }
     }
@@ -551,7 +548,7 @@ impl Copies {
         name: &str,
         entry: &ClusterImage,
         local: Option<&LocalImage>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReplicationError> {
         let view = self.link.replica.view();
         let task = self
             .own_image(name)

@@ -79,7 +79,7 @@ mod wasm {
     use std::collections::BTreeMap;
     use std::io;
     use std::path::{Path, PathBuf};
-    use std::sync::{Arc, OnceLock, RwLock};
+    use std::sync::{Arc, OnceLock};
 
     use bytes::Bytes;
     use coracle_images::Registries;
@@ -87,6 +87,7 @@ mod wasm {
     use coracle_runtime::{RuntimeHost, canonical_image_name};
     use coracle_runtime_wasm::{Interface, NodeMemory, Placement, WasmOptions, WasmRuntime};
     use futures_util::Stream;
+    use parking_lot::RwLock;
     use ring::digest::{SHA256, digest};
 
     use super::{Image, ImageDetails, ImageRecord, Reason, Status, no_docker, no_store};
@@ -112,29 +113,19 @@ mod wasm {
             // The built-in images are the same for every node.
             self.builtin
                 .get_or_init(|| builtin.iter().map(builtin_record).collect());
-            self.runtimes
-                .write()
-                .expect("nothing panics while it holds the lock")
-                .insert(node.to_owned(), runtime);
+            self.runtimes.write().insert(node.to_owned(), runtime);
         }
 
         /// Registers the container runtime of a node.
         #[cfg(feature = "docker")]
         pub fn set_docker(&self, node: &str, runtime: Arc<coracle_runtime_docker::DockerRuntime>) {
-            self.docker
-                .write()
-                .expect("nothing panics while it holds the lock")
-                .insert(node.to_owned(), runtime);
+            self.docker.write().insert(node.to_owned(), runtime);
         }
 
         /// Returns the directory of the Engine's images and containers, if known.
         #[cfg(feature = "docker")]
         pub fn docker_root(&self) -> Option<std::path::PathBuf> {
-            self.docker
-                .read()
-                .expect("nothing panics while it holds the lock")
-                .values()
-                .find_map(|docker| docker.root())
+            self.docker.read().values().find_map(|docker| docker.root())
         }
 
         /// Lists the images in Docker's store, which the nodes of a process share. The list is
@@ -142,13 +133,7 @@ mod wasm {
         pub async fn list_containers(&self) -> Vec<ImageRecord> {
             #[cfg(feature = "docker")]
             {
-                let docker = self
-                    .docker
-                    .read()
-                    .expect("nothing panics while it holds the lock")
-                    .values()
-                    .next()
-                    .cloned();
+                let docker = self.docker.read().values().next().cloned();
                 let Some(docker) = docker else {
                     return Vec::new();
                 };
@@ -172,13 +157,7 @@ mod wasm {
         ) -> Result<ImageRecord, Status> {
             #[cfg(feature = "docker")]
             {
-                let docker = self
-                    .docker
-                    .read()
-                    .expect("nothing panics while it holds the lock")
-                    .values()
-                    .next()
-                    .cloned();
+                let docker = self.docker.read().values().next().cloned();
                 let docker = docker.ok_or_else(|| no_docker(name))?;
                 if self.is_built_in(name) {
                     return Err(built_in(name));
@@ -187,7 +166,7 @@ mod wasm {
                     .load(name, Box::pin(archive))
                     .await
                     .map(docker_record)
-                    .map_err(Status::bad_request)?;
+                    .map_err(|error| Status::bad_request(error.to_string()))?;
                 for runtime in self.all() {
                     // Nodes look for WebAssembly first, so an old module with this name would hide
                     // the new image.
@@ -205,23 +184,13 @@ mod wasm {
         /// Removes a node that has stopped.
         pub(crate) fn forget(&self, node: &str) {
             #[cfg(feature = "docker")]
-            self.docker
-                .write()
-                .expect("nothing panics while it holds the lock")
-                .remove(node);
-            self.runtimes
-                .write()
-                .expect("nothing panics while it holds the lock")
-                .remove(node);
+            self.docker.write().remove(node);
+            self.runtimes.write().remove(node);
         }
 
         /// The runtime of a node of this process.
         fn of_node(&self, node: &str) -> Option<Arc<WasmRuntime>> {
-            self.runtimes
-                .read()
-                .expect("nothing panics while it holds the lock")
-                .get(node)
-                .cloned()
+            self.runtimes.read().get(node).cloned()
         }
 
         /// Returns the stores of a node of this process, in lookup order.
@@ -230,12 +199,7 @@ mod wasm {
                 .of_node(node)
                 .map(|runtime| Arc::new(super::stores::Wasm(runtime)) as Arc<dyn Store>);
             #[cfg(feature = "docker")]
-            let docker = self
-                .docker
-                .read()
-                .expect("nothing panics while it holds the lock")
-                .get(node)
-                .cloned();
+            let docker = self.docker.read().get(node).cloned();
             #[cfg(not(feature = "docker"))]
             let docker: Option<Arc<super::stores::Wasm>> = None;
             wasm.into_iter()
@@ -244,12 +208,7 @@ mod wasm {
         }
 
         fn all(&self) -> Vec<Arc<WasmRuntime>> {
-            self.runtimes
-                .read()
-                .expect("nothing panics while it holds the lock")
-                .values()
-                .cloned()
-                .collect()
+            self.runtimes.read().values().cloned().collect()
         }
 
         fn runtime(&self) -> Result<Arc<WasmRuntime>, Status> {
@@ -333,7 +292,7 @@ mod wasm {
     }
 
     fn built_in(name: &str) -> Status {
-        Status::bad_request(format!("image {name:?} is built into the program"))
+        Status::bad_request(format!("image {name:?} is built into the binary"))
     }
 
     fn not_found(name: &str) -> Status {
@@ -356,7 +315,7 @@ mod wasm {
     }
 
     pub(super) fn refused(error: &coracle_images::Error) -> Status {
-        Status::bad_request(sentence(error))
+        Status::bad_request(describe(error))
     }
 
     #[cfg(feature = "docker")]
@@ -424,7 +383,7 @@ mod wasm {
     }
 
     /// Formats an error and its causes on one line.
-    fn sentence(error: &dyn std::error::Error) -> String {
+    fn describe(error: &dyn std::error::Error) -> String {
         let mut text = error.to_string();
         let mut source = error.source();
         while let Some(cause) = source {
@@ -435,21 +394,42 @@ mod wasm {
         text
     }
 
-    /// Starts a node's WebAssembly runtime. It keeps its state in `directory`, or only its code in
-    /// `code_cache`, and is sized for `pods` pods with the given stack size.
+    /// The settings of a node's WebAssembly runtime.
+    #[derive(Debug)]
+    pub struct WasmSettings<'a> {
+        /// The member's data directory, which holds the runtime's state.
+        pub directory: Option<&'a Path>,
+        /// The directory for compiled code, if there is no data directory.
+        pub code_cache: Option<PathBuf>,
+        /// The node's pod capacity.
+        pub pods: u32,
+        /// The stack size of a guest, in bytes.
+        pub stack: Option<u64>,
+        pub placement: Placement,
+        pub memory: Arc<NodeMemory>,
+        pub builtin: Vec<Image>,
+        pub registries: Registries,
+        pub interfaces: Vec<Interface>,
+        pub formats: Vec<Arc<dyn coracle_runtime_wasm::ApplicationFormat>>,
+    }
+
+    /// Starts a node's WebAssembly runtime.
     pub fn start(
-        (directory, code_cache): (Option<&Path>, Option<PathBuf>),
-        (pods, stack): (u32, Option<u64>),
-        placement: Placement,
-        memory: Arc<NodeMemory>,
-        builtin: Vec<Image>,
-        (registries, interfaces, formats): (
-            Registries,
-            Vec<Interface>,
-            Vec<Arc<dyn coracle_runtime_wasm::ApplicationFormat>>,
-        ),
+        settings: WasmSettings<'_>,
         host: Arc<dyn RuntimeHost>,
     ) -> Result<Arc<WasmRuntime>, Error> {
+        let WasmSettings {
+            directory,
+            code_cache,
+            pods,
+            stack,
+            placement,
+            memory,
+            builtin,
+            registries,
+            interfaces,
+            formats,
+        } = settings;
         let mut options = WasmOptions::default();
         options.state_dir = directory.map(|directory| directory.join("wasm"));
         options.code_cache = code_cache;
@@ -470,7 +450,9 @@ mod wasm {
             options.builtin_images = Some(Arc::new(move |name: &str| find(&builtin, name)));
         }
         WasmRuntime::new(options, host).map_err(|source| match source {
-            coracle_runtime_wasm::Error::Interface(why) => Error::new(ErrorKind::Invalid, why),
+            coracle_runtime_wasm::Error::Interface(error) => {
+                Error::new(ErrorKind::Invalid, error.to_string())
+            }
             coracle_runtime_wasm::Error::Stack(_) => {
                 Error::new(ErrorKind::Invalid, source.to_string())
             }
@@ -494,7 +476,7 @@ mod wasm {
 #[cfg(feature = "wasm")]
 pub use wasm::Images;
 #[cfg(feature = "wasm")]
-pub use wasm::start as start_wasm;
+pub use wasm::{WasmSettings, start as start_wasm};
 
 /// A stub for builds without a runtime, which have no store.
 #[cfg(not(feature = "wasm"))]
@@ -554,7 +536,7 @@ impl ImageDirectory {
     /// Fails if the directory is unusable, or if this build has no runtime that stores images.
     #[cfg(feature = "wasm")]
     pub fn open(data_dir: &std::path::Path) -> Result<Self, coracle_replica::Error> {
-        let folder = data_dir.join("wasm").join("images");
+        let directory = data_dir.join("wasm").join("images");
         let failed = |source| {
             coracle_replica::Error::new(
                 coracle_replica::ErrorKind::DataDirectory,
@@ -562,7 +544,7 @@ impl ImageDirectory {
             )
             .because(source)
         };
-        let store = coracle_images::ImageStore::open(Some(folder), None).map_err(failed)?;
+        let store = coracle_images::ImageStore::open(Some(directory), None).map_err(failed)?;
         Ok(Self {
             store,
             compiled: data_dir.join("wasm").join("compiled"),
@@ -660,7 +642,7 @@ fn no_store() -> Status {
     Status::failure(
         503,
         Some(Reason::ServiceUnavailable),
-        "this process has no node that keeps images",
+        "this process has no node that stores images",
     )
 }
 
@@ -669,7 +651,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_is_told_from_webassembly_by_its_beginning() {
+    fn an_archive_is_distinguished_from_webassembly_by_its_magic_bytes() {
         let mut tar = vec![0; 512];
         tar[..13].copy_from_slice(b"manifest.json");
         tar[257..262].copy_from_slice(b"ustar");

@@ -11,15 +11,16 @@ pub mod route;
 mod server;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Status;
 use coracle_apiserver::ServerOptions;
 use coracle_key_value::{Bucket, Prepared, Rows, WriteKeys, Writer};
 use coracle_replica::replica::Replica;
-use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_store::View;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
@@ -27,8 +28,8 @@ use tokio::time::Instant;
 const WRITES_MAX: usize = 32;
 /// The rate and burst size, in bytes of log, of a ServiceAccount's writes on a member. Further
 /// writes wait. For comparison, the watch window of all resources holds 64 MiB.
-const BYTES_A_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
-const BYTES_AT_ONCE: f64 = 8.0 * 1024.0 * 1024.0;
+const BYTES_PER_SECOND: f64 = 2.0 * 1024.0 * 1024.0;
+const BURST_BYTES: f64 = 8.0 * 1024.0 * 1024.0;
 
 /// One member's access to the guests' key-value store.
 #[derive(Debug)]
@@ -42,7 +43,7 @@ pub struct KeyValues {
 /// A ServiceAccount's writes in flight on this member.
 #[derive(Debug)]
 struct Account {
-    turns: Semaphore,
+    permits: Semaphore,
     state: Mutex<State>,
 }
 
@@ -52,7 +53,7 @@ struct State {
     reserved: Rows,
     /// The rate limiter's balance in bytes, as of `counted`. It is negative while writes are
     /// waiting.
-    room: f64,
+    tokens: f64,
     counted: Instant,
 }
 
@@ -75,9 +76,9 @@ impl KeyValues {
     /// Returns the account of a bucket, and drops accounts that have been idle for a while.
     fn account(&self, bucket: &Bucket) -> Arc<Account> {
         let (namespace, name) = bucket.account();
-        let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut accounts = self.accounts.lock();
         // Dropping an account resets its rate limit, so keep it until the balance is full again.
-        accounts.retain(|_, account| Arc::strong_count(account) > 1 || !account.is_rested());
+        accounts.retain(|_, account| Arc::strong_count(account) > 1 || !account.is_idle());
         Arc::clone(
             accounts
                 .entry((namespace.to_owned(), name.to_owned()))
@@ -90,11 +91,11 @@ impl Default for Account {
     fn default() -> Self {
         let state = State {
             reserved: Rows::default(),
-            room: BYTES_AT_ONCE,
+            tokens: BURST_BYTES,
             counted: Instant::now(),
         };
         Self {
-            turns: Semaphore::new(WRITES_MAX),
+            permits: Semaphore::new(WRITES_MAX),
             state: Mutex::new(state),
         }
     }
@@ -103,30 +104,26 @@ impl Default for Account {
 impl State {
     fn count(&mut self) {
         let now = Instant::now();
-        let earned = now.saturating_duration_since(self.counted).as_secs_f64() * BYTES_A_SECOND;
-        self.room = (self.room + earned).min(BYTES_AT_ONCE);
+        let earned = now.saturating_duration_since(self.counted).as_secs_f64() * BYTES_PER_SECOND;
+        self.tokens = (self.tokens + earned).min(BURST_BYTES);
         self.counted = now;
     }
 }
 
 impl Account {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns whether the rate limiter's balance is full again.
-    fn is_rested(&self) -> bool {
-        let mut state = self.lock();
+    fn is_idle(&self) -> bool {
+        let mut state = self.state.lock();
         state.count();
-        state.room >= BYTES_AT_ONCE
+        state.tokens >= BURST_BYTES
     }
 
     /// Charges bytes to the rate limit, and returns the time to wait.
     fn take(&self, bytes: usize) -> Duration {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.count();
-        state.room -= bytes as f64;
-        Duration::from_secs_f64((-state.room / BYTES_A_SECOND).max(0.0))
+        state.tokens -= bytes as f64;
+        Duration::from_secs_f64((-state.tokens / BYTES_PER_SECOND).max(0.0))
     }
 
     /// Prepares a call and reserves its growth, so that two concurrent writes cannot both use the
@@ -138,11 +135,11 @@ impl Account {
         view: &View,
         call: &KeyValueCall,
     ) -> Result<(Prepared, Reserved<'_>), KeyValueError> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let prepared = bucket.prepare(options, view, call, state.reserved)?;
         let growth = match &prepared {
             Prepared::Write { growth, .. } => *growth,
-            Prepared::Answer(_) => Rows::default(),
+            Prepared::Response(_) => Rows::default(),
         };
         state.reserved.count += growth.count;
         state.reserved.bytes += growth.bytes;
@@ -158,7 +155,7 @@ impl Account {
 
 impl Drop for Reserved<'_> {
     fn drop(&mut self) {
-        let mut state = self.account.lock();
+        let mut state = self.account.state.lock();
         state.reserved.count -= self.growth.count;
         state.reserved.bytes -= self.growth.bytes;
     }
@@ -172,7 +169,7 @@ async fn answer(
     store: &KeyValues,
     find: Find<'_>,
     call: &KeyValueCall,
-) -> Result<KeyValueAnswer, KeyValueError> {
+) -> Result<KeyValueResponse, KeyValueError> {
     if matches!(
         call,
         KeyValueCall::Open | KeyValueCall::Get(_) | KeyValueCall::Keys { .. }
@@ -180,8 +177,8 @@ async fn answer(
         return read(store, find, call).await;
     }
     let account = store.account(&bucket_of(store, find).await?);
-    let _turn = account
-        .turns
+    let _permit = account
+        .permits
         .acquire()
         .await
         .map_err(|error| KeyValueError::Other(error.to_string()))?;
@@ -192,8 +189,8 @@ async fn answer(
         call,
         reserved: None,
     };
-    let answered = store.replica.update(WriteKeys(writer)).await;
-    answered.map_err(unanswered)?
+    let result = store.replica.update(WriteKeys(writer)).await;
+    result.map_err(unanswered)?
 }
 
 /// Finds the bucket. If access is denied, the view may be stale, so this catches up with all
@@ -212,11 +209,11 @@ async fn read(
     store: &KeyValues,
     find: Find<'_>,
     call: &KeyValueCall,
-) -> Result<KeyValueAnswer, KeyValueError> {
+) -> Result<KeyValueResponse, KeyValueError> {
     store.replica.read().await.map_err(unanswered)?;
     let view = store.replica.view();
     match find(&view)?.prepare(&store.options, &view, call, Rows::default())? {
-        Prepared::Answer(answer) => Ok(answer),
+        Prepared::Response(answer) => Ok(answer),
         Prepared::Write { .. } => Err(KeyValueError::Other(
             "a read unexpectedly produced a write".into(),
         )),
@@ -260,15 +257,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_account_writes_at_once_what_it_has_saved_up_and_then_at_its_rate() {
+    async fn an_account_writes_its_burst_immediately_and_then_at_its_rate() {
         let account = Account::default();
         assert!(account.take(8 << 20).is_zero());
         assert_eq!(account.take(2 << 20), Duration::from_secs(1));
         assert_eq!(account.take(2 << 20), Duration::from_secs(2));
         tokio::time::advance(Duration::from_secs(2)).await;
-        assert!(account.take(0).is_zero() && !account.is_rested());
+        assert!(account.take(0).is_zero() && !account.is_idle());
         tokio::time::advance(Duration::from_mins(1)).await;
-        assert!(account.is_rested());
+        assert!(account.is_idle());
         assert!(account.take(8 << 20).is_zero());
         assert!(
             !account.take(1).is_zero(),

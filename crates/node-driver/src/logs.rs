@@ -9,19 +9,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::{self, File, OpenOptions};
 use std::io::{BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_replica::Error;
 use coracle_runtime::{ContainerId, LogStream};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 mod query;
 
-pub use query::{Instance, LogQuery};
+pub use query::{Instance, InvalidInstance, LogQuery};
 
 /// The maximum size of one instance's log, measured as in its file. The oldest lines are dropped
 /// first. Kubernetes' default is 10 MiB per file.
@@ -30,7 +31,7 @@ const INSTANCE_BYTES_MAX: usize = 1 << 20;
 /// guest may write nothing but newlines.
 const HEAD_BYTES: usize = 41;
 /// The number of terminated instances whose logs are kept, in addition to the first that failed.
-const ENDED_KEPT: usize = 5;
+const TERMINATED_INSTANCES_MAX: usize = 5;
 /// The maximum length of a line. The store splits longer ones, as container runtimes do.
 const LINE_BYTES_MAX: usize = 16 << 10;
 /// The maximum number of files that stay open between writes. A node may run more containers than
@@ -57,7 +58,7 @@ struct InstanceLog {
     first: u64,
     /// Incomplete lines, by stream.
     unfinished: BTreeMap<u8, (Timestamp, Vec<u8>)>,
-    ended: bool,
+    terminated: bool,
     failed: bool,
     /// The total number of lines saved to the file, and whether the instance had terminated by
     /// then. `None` if there is no file.
@@ -95,10 +96,10 @@ pub struct LogStore {
 
 impl LogStore {
     /// Also stores logs in this directory, and loads the ones that are already there.
-    pub fn keep_in(&self, directory: &Path) -> Result<(), Error> {
+    pub fn persist_in(&self, directory: &Path) -> Result<(), Error> {
         fs::create_dir_all(directory).map_err(|source| Error::file("create", directory, source))?;
         let found = load(directory).map_err(|source| Error::file("read", directory, source))?;
-        lock(&self.containers).extend(
+        self.containers.lock().extend(
             found
                 .into_iter()
                 .map(|(key, instances)| (key, Arc::new(Mutex::new(instances)))),
@@ -115,32 +116,33 @@ impl LogStore {
     /// Modifies an instance's log, updates its file and notifies followers.
     fn change(&self, id: &ContainerId, change: impl FnOnce(&mut InstanceLog)) {
         let shared = Shared::clone(
-            lock(&self.containers)
+            self.containers
+                .lock()
                 .entry((id.pod.clone(), id.container.clone()))
                 .or_default(),
         );
-        let mut instances = lock(&shared);
+        let mut instances = shared.lock();
         let log: &mut InstanceLog = instances.entry(id.instance).or_default();
         change(log);
         if let Some(directory) = self.directory.get() {
             self.save(directory, id, log);
         }
-        log.tell();
+        log.notify();
     }
 
     /// Brings the file up to date. If it cannot be opened, the next change retries.
     fn save(&self, directory: &Path, id: &ContainerId, log: &mut InstanceLog) {
-        if log.saved == Some((log.count(), log.ended)) {
+        if log.saved == Some((log.count(), log.terminated)) {
             return;
         }
         let is_new = log.saved.is_none();
-        let kept = {
-            let mut files = lock(&self.open);
+        let cached = {
+            let mut files = self.open.lock();
             let place = files.iter().position(|(owner, _)| owner == id);
             place.and_then(|place| files.remove(place))
         };
         let reopen = || open(&path(directory, id), is_new).map(|file| (id.clone(), file));
-        let opened = kept.filter(|_| !is_new).map_or_else(reopen, Ok);
+        let opened = cached.filter(|_| !is_new).map_or_else(reopen, Ok);
         let saved =
             opened.and_then(|(owner, mut file)| log.save(&mut file).map(|()| (owner, file)));
         let (owner, file) = match saved {
@@ -156,10 +158,10 @@ impl LogStore {
             }
         };
         // Do not keep a new file open, because many containers write nothing after they start.
-        if is_new || log.ended {
+        if is_new || log.terminated {
             return;
         }
-        let mut files = lock(&self.open);
+        let mut files = self.open.lock();
         let oldest = if files.len() < OPEN_FILES_MAX {
             None
         } else {
@@ -173,16 +175,16 @@ impl LogStore {
 
     /// Continues the log of a container that outlived the previous process.
     pub(crate) fn resumed(&self, id: &ContainerId) {
-        self.change(id, |log| log.ended = false);
+        self.change(id, |log| log.terminated = false);
     }
 
     /// Returns the time of the last retained output on one of an instance's streams.
     pub(crate) fn written_until(&self, id: &ContainerId, stream: LogStream) -> Option<Timestamp> {
         let shared = self.instances(&id.pod, &id.container)?;
-        let instances = lock(&shared);
+        let instances = shared.lock();
         let log = instances.get(&id.instance)?;
         let unfinished = log.unfinished.get(&(stream as u8)).map(|(at, _)| *at);
-        let whole = log
+        let complete = log
             .lines
             .iter()
             .filter(|line| line.stream == stream)
@@ -194,7 +196,7 @@ impl LogStore {
                 .filter(|_| log.first > 0)
                 .map(|line| line.at)
         };
-        whole.chain(unfinished).max().or_else(dropped)
+        complete.chain(unfinished).max().or_else(dropped)
     }
 
     /// Appends a container's output.
@@ -203,19 +205,19 @@ impl LogStore {
             log.append(stream, bytes, at);
             // Output can arrive after the container's exit, and no second exit will follow to
             // finish it.
-            if log.ended {
+            if log.terminated {
                 log.finish_lines();
             }
         });
     }
 
     /// Marks a container as terminated. The store keeps its log for a while.
-    pub(crate) fn ended(&self, id: &ContainerId, failed: bool) {
+    pub(crate) fn mark_terminated(&self, id: &ContainerId, failed: bool) {
         self.change(id, |log| log.end(failed));
         let Some(shared) = self.instances(&id.pod, &id.container) else {
             return;
         };
-        let mut instances = lock(&shared);
+        let mut instances = shared.lock();
         for instance in forgettable(&instances) {
             instances.remove(&instance);
             if let Some(directory) = self.directory.get() {
@@ -232,7 +234,7 @@ impl LogStore {
     /// the last line alone is too long, returns its end.
     pub(crate) fn tail(&self, id: &ContainerId, lines: usize, bytes: usize) -> Option<String> {
         let shared = self.instances(&id.pod, &id.container)?;
-        let instances = lock(&shared);
+        let instances = shared.lock();
         let log = instances.get(&id.instance)?;
         let mut tail = VecDeque::new();
         let mut left = bytes;
@@ -254,27 +256,29 @@ impl LogStore {
 
     /// Records that a pod exists in the API.
     pub(crate) fn pod_exists(&self, pod: &Uid) {
-        lock(&self.pods).insert(pod.clone());
+        self.pods.lock().insert(pod.clone());
     }
 
     /// Removes the logs of a deleted pod. Later output is removed with the sandbox.
     pub(crate) fn pod_deleted(&self, pod: &Uid) {
-        lock(&self.pods).remove(pod);
+        self.pods.lock().remove(pod);
         self.remove(pod);
     }
 
     /// Records that a pod's sandbox is gone. The logs of a terminated pod stay readable until the
     /// pod is deleted.
     pub(crate) fn sandbox_removed(&self, pod: &Uid) {
-        if !lock(&self.pods).contains(pod) {
+        if !self.pods.lock().contains(pod) {
             self.remove(pod);
         }
     }
 
     /// Removes the logs of unknown pods, once the node has listed all pods.
     pub(crate) fn synced(&self) {
-        let pods = lock(&self.pods);
-        let gone: BTreeSet<Uid> = lock(&self.containers)
+        let pods = self.pods.lock();
+        let gone: BTreeSet<Uid> = self
+            .containers
+            .lock()
             .keys()
             .map(|(pod, _)| pod)
             .filter(|pod| !pods.contains(*pod))
@@ -290,12 +294,12 @@ impl LogStore {
     /// for this call, so a background task deletes them in order. The next process removes any
     /// leftovers in `synced`.
     fn remove(&self, pod: &Uid) {
-        lock(&self.containers).retain(|(uid, _), _| uid != pod);
-        lock(&self.open).retain(|(id, _)| id.pod != *pod);
+        self.containers.lock().retain(|(uid, _), _| uid != pod);
+        self.open.lock().retain(|(id, _)| id.pod != *pod);
         let Some(directory) = self.directory.get() else {
             return;
         };
-        let mut gone = lock(&self.gone);
+        let mut gone = self.gone.lock();
         gone.push_back(directory.join(pod.as_str()));
         if gone.len() > 1 {
             // A task is already running, and will remove this directory too.
@@ -311,7 +315,8 @@ impl LogStore {
     }
 
     fn instances(&self, pod: &Uid, container: &str) -> Option<Shared> {
-        lock(&self.containers)
+        self.containers
+            .lock()
             .get(&(pod.clone(), container.to_owned()))
             .cloned()
     }
@@ -328,18 +333,14 @@ fn report_removal(removed: std::io::Result<()>) {
 
 /// Removes queued directories until none are left.
 fn remove_all(gone: &Mutex<VecDeque<PathBuf>>) {
-    let mut next = lock(gone).front().cloned();
-    while let Some(folder) = next {
-        report_removal(fs::remove_dir_all(folder));
+    let mut next = gone.lock().front().cloned();
+    while let Some(directory) = next {
+        report_removal(fs::remove_dir_all(directory));
         // Pop and peek under one lock, or a caller in between would start a second task.
-        let mut left = lock(gone);
+        let mut left = gone.lock();
         left.pop_front();
         next = left.front().cloned();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Default for InstanceLog {
@@ -349,7 +350,7 @@ impl Default for InstanceLog {
             bytes: 0,
             first: 0,
             unfinished: BTreeMap::new(),
-            ended: false,
+            terminated: false,
             failed: false,
             saved: None,
             written: 0,
@@ -396,7 +397,7 @@ impl InstanceLog {
 
     fn end(&mut self, failed: bool) {
         self.finish_lines();
-        self.ended = true;
+        self.terminated = true;
         self.failed = failed;
     }
 
@@ -447,7 +448,7 @@ impl InstanceLog {
             out = self.encode(0);
             self.written = 0;
         }
-        self.saved = Some((count, self.ended));
+        self.saved = Some((count, self.terminated));
         // A failed write may be partial. `usize::MAX` then makes the next save rewrite the file.
         let from = std::mem::replace(&mut self.written, usize::MAX);
         self.written = write(file, from, &out)?;
@@ -464,18 +465,18 @@ impl InstanceLog {
         let mut like = None;
         let mut head = String::new();
         for line in lines {
-            let is_whole = line.text.ends_with(b"\n");
-            if like != Some((line.at, line.stream, is_whole)) {
-                like = Some((line.at, line.stream, is_whole));
-                head = self::head(line, is_whole);
+            let is_complete = line.text.ends_with(b"\n");
+            if like != Some((line.at, line.stream, is_complete)) {
+                like = Some((line.at, line.stream, is_complete));
+                head = self::head(line, is_complete);
             }
             out.extend_from_slice(head.as_bytes());
             out.extend_from_slice(&line.text);
-            if !is_whole {
+            if !is_complete {
                 out.push(b'\n');
             }
         }
-        if self.ended {
+        if self.terminated {
             // A container cannot forge this marker, because its stream is neither stdout nor
             // stderr.
             let how = if self.failed { "failed" } else { "done" };
@@ -486,25 +487,25 @@ impl InstanceLog {
         out
     }
 
-    fn tell(&self) {
-        self.changes.send_replace((self.count(), self.ended));
+    fn notify(&self) {
+        self.changes.send_replace((self.count(), self.terminated));
     }
 }
 
 /// Returns the terminated instances that can be dropped: all but the last five and the first that
 /// failed.
 fn forgettable(instances: &Instances) -> Vec<u32> {
-    let ended: Vec<u32> = instances
+    let terminated: Vec<u32> = instances
         .iter()
-        .filter(|(_, log)| log.ended)
+        .filter(|(_, log)| log.terminated)
         .map(|(instance, _)| *instance)
         .collect();
     let first_failed = instances
         .iter()
         .find(|(_, log)| log.failed)
         .map(|(instance, _)| *instance);
-    let surplus = ended.len().saturating_sub(ENDED_KEPT);
-    ended
+    let surplus = terminated.len().saturating_sub(TERMINATED_INSTANCES_MAX);
+    terminated
         .into_iter()
         .take(surplus)
         .filter(|instance| Some(*instance) != first_failed)
@@ -521,8 +522,8 @@ fn path(directory: &Path, id: &ContainerId) -> PathBuf {
 /// Opens an instance's file. If it is missing and not new, it was removed with its pod and is not
 /// recreated.
 fn open(path: &Path, is_new: bool) -> std::io::Result<File> {
-    if let Some(folder) = path.parent().filter(|_| is_new) {
-        fs::create_dir_all(folder)?;
+    if let Some(directory) = path.parent().filter(|_| is_new) {
+        fs::create_dir_all(directory)?;
     }
     OpenOptions::new()
         .write(true)
@@ -545,7 +546,7 @@ fn write(file: &mut File, from: usize, bytes: &[u8]) -> std::io::Result<usize> {
 }
 
 /// A line's prefix in the file.
-fn head(line: &Line, is_whole: bool) -> String {
+fn head(line: &Line, is_complete: bool) -> String {
     let stream = if line.stream == LogStream::Stdout {
         "stdout"
     } else {
@@ -554,7 +555,7 @@ fn head(line: &Line, is_whole: bool) -> String {
     format!(
         "{} {stream} {} ",
         line.at.rfc3339_nano(),
-        if is_whole { "F" } else { "P" }
+        if is_complete { "F" } else { "P" }
     )
 }
 
@@ -641,9 +642,9 @@ fn load_instance(path: &Path) -> std::io::Result<InstanceLog> {
         });
         tells_end = false;
     }
-    log.ended = true;
+    log.terminated = true;
     log.saved = Some((log.count(), tells_end));
-    log.tell();
+    log.notify();
     Ok(log)
 }
 

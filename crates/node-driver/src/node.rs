@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use coracle_api::{Request, Response, Uid};
 use coracle_base::Rng;
@@ -18,13 +18,14 @@ use coracle_replica::metrics::Metrics;
 use coracle_replica::replica::Replica;
 use coracle_runtime::{ImageError, Runtime, RuntimeCommand, RuntimeEvent};
 use futures_util::future::BoxFuture;
+use parking_lot::RwLock;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
-use crate::image_copies::{Copies, ImageNodes};
+use crate::image_copies::{ImageNodes, ImageReplicator};
 use crate::images::Images;
 use crate::logs::LogStore;
-use crate::usage::{self, Book};
+use crate::usage::{self, UsageStore};
 use crate::volumes::VolumeNodes;
 
 mod checkpoint;
@@ -34,14 +35,14 @@ mod host;
 #[cfg(feature = "docker")]
 mod runtimes;
 
-pub use checkpoint::Keeper;
+pub use checkpoint::CheckpointStore;
 pub use host::Host;
-#[cfg(feature = "docker")]
-pub use runtimes::Known;
 #[cfg(feature = "docker")]
 pub use runtimes::Part;
 #[cfg(feature = "docker")]
 pub use runtimes::Runtimes;
+#[cfg(feature = "docker")]
+pub use runtimes::SharedState;
 
 /// Lets other parts of the process look up each node's runtime by node name.
 #[derive(Debug, Default)]
@@ -49,7 +50,7 @@ pub struct Nodes {
     runtimes: RwLock<BTreeMap<String, Arc<dyn Runtime>>>,
     routes: RwLock<BTreeMap<std::net::IpAddr, (String, Uid)>>,
     /// The resource usage of the nodes.
-    pub usage: Book,
+    pub usage: UsageStore,
     pub images: Arc<ImageNodes>,
     pub volumes: Arc<VolumeNodes>,
     /// The runtimes that calls to component exports are routed to.
@@ -60,28 +61,17 @@ pub struct Nodes {
 impl Nodes {
     /// The runtime of a node of this process.
     pub fn runtime(&self, node: &str) -> Option<Arc<dyn Runtime>> {
-        self.runtimes
-            .read()
-            .expect("nothing panics while it holds the lock")
-            .get(node)
-            .cloned()
+        self.runtimes.read().get(node).cloned()
     }
 
     /// Returns the node and pod that own an address.
     pub fn pod_at(&self, address: std::net::IpAddr) -> Option<(String, Uid)> {
-        self.routes
-            .read()
-            .expect("nothing panics while it holds the lock")
-            .get(&address)
-            .cloned()
+        self.routes.read().get(&address).cloned()
     }
 
     /// Returns the address of a pod in this process. It is known before the pod's containers start.
     pub fn address_of(&self, pod: &Uid) -> Option<std::net::IpAddr> {
-        let routes = self
-            .routes
-            .read()
-            .expect("nothing panics while it holds the lock");
+        let routes = self.routes.read();
         routes
             .iter()
             .find(|(_, (_, owner))| owner == pod)
@@ -90,18 +80,12 @@ impl Nodes {
 
     /// Removes a node and its routes.
     fn forget(&self, node: &str, addresses: &BTreeSet<IpAddr>) {
-        self.runtimes
-            .write()
-            .expect("nothing panics while it holds the lock")
-            .remove(node);
+        self.runtimes.write().remove(node);
         self.usage.forget(node);
         self.images.forget(node);
         #[cfg(feature = "wasm")]
         self.libraries.forget(node);
-        let mut routes = self
-            .routes
-            .write()
-            .expect("nothing panics while it holds the lock");
+        let mut routes = self.routes.write();
         for address in addresses {
             if routes.get(address).is_some_and(|(owner, _)| owner == node) {
                 routes.remove(address);
@@ -110,17 +94,11 @@ impl Nodes {
     }
 
     fn add(&self, node: &str, runtime: Arc<dyn Runtime>) {
-        self.runtimes
-            .write()
-            .expect("nothing panics while it holds the lock")
-            .insert(node.to_owned(), runtime);
+        self.runtimes.write().insert(node.to_owned(), runtime);
     }
 
     fn route(&self, node: &str, address: std::net::IpAddr, pod: Option<Uid>) {
-        let mut routes = self
-            .routes
-            .write()
-            .expect("nothing panics while it holds the lock");
+        let mut routes = self.routes.write();
         match pod {
             Some(pod) => routes.insert(address, (node.to_owned(), pod)),
             None => routes.remove(&address),
@@ -131,14 +109,14 @@ impl Nodes {
 /// A message to the loop. The queue needs no limit of its own, because every command has one
 /// response and a container exits only once.
 #[derive(Debug)]
-pub enum News {
+pub enum NodeMessage {
     /// A node joins the loop.
-    Join(Box<Joining>),
+    Join(Box<NewNode>),
     /// An input for the set.
     Input(NodeSetInput),
 }
 
-impl News {
+impl NodeMessage {
     /// An input for the agent of a node.
     pub fn agent(node: impl Into<Arc<str>>, input: Input) -> Self {
         Self::Input(NodeSetInput::Agent(node.into(), input))
@@ -147,17 +125,17 @@ impl News {
 
 /// A node with a real runtime, which reports back through its [`Host`].
 #[derive(Debug)]
-pub struct Joining {
+pub struct NewNode {
     pub agent: NodeAgent,
     pub runtime: Arc<dyn Runtime>,
-    pub keeper: Option<Keeper>,
+    pub checkpoint_store: Option<CheckpointStore>,
 }
 
 /// The runtime and the disk of a node that has joined.
 #[derive(Debug)]
 struct RealNode {
     runtime: Arc<dyn Runtime>,
-    keeper: Option<Keeper>,
+    checkpoint_store: Option<CheckpointStore>,
     /// The task that writes the latest checkpoint.
     saving: Option<JoinHandle<()>>,
 }
@@ -166,7 +144,7 @@ struct RealNode {
 #[derive(Debug)]
 pub struct NodeLoop {
     set: NodeSet,
-    news: mpsc::UnboundedReceiver<News>,
+    messages: mpsc::UnboundedReceiver<NodeMessage>,
     /// The address at which other machines reach the real nodes.
     address: watch::Receiver<Option<IpAddr>>,
     /// The real nodes that are waiting for a current view. Until then, each runs the pods from its
@@ -187,7 +165,7 @@ pub trait MemberApi: std::fmt::Debug + Send + Sync {
     fn nodes(&self) -> &Nodes;
 
     /// Fetches imported images from other members.
-    fn copies(&self) -> Copies;
+    fn copies(&self) -> ImageReplicator;
 
     /// A new random number generator, derived from the member's seed.
     fn fork_rng(&self) -> Rng;
@@ -204,21 +182,24 @@ struct Effects {
     logs: Arc<LogStore>,
     images: Arc<Images>,
     metrics: Arc<Metrics>,
-    news: mpsc::UnboundedSender<News>,
+    messages: mpsc::UnboundedSender<NodeMessage>,
     /// The nodes with a real runtime.
     real: BTreeMap<Arc<str>, RealNode>,
 }
 
 impl NodeLoop {
-    /// Creates a loop without nodes, and the sender for its queue. Add nodes with [`News::Join`].
+    /// Creates a loop without nodes, and the sender for its queue. Add nodes with
+    /// [`NodeMessage::Join`].
     pub fn new(
         member: MemberId,
         api: Arc<dyn MemberApi>,
-        (logs, images, metrics): (Arc<LogStore>, Arc<Images>, Arc<Metrics>),
+        logs: Arc<LogStore>,
+        images: Arc<Images>,
+        metrics: Arc<Metrics>,
         address: watch::Receiver<Option<IpAddr>>,
         scripts: BTreeMap<String, Script>,
-    ) -> (Self, mpsc::UnboundedSender<News>) {
-        let (sender, news) = mpsc::unbounded_channel();
+    ) -> (Self, mpsc::UnboundedSender<NodeMessage>) {
+        let (sender, messages) = mpsc::unbounded_channel();
         let set = NodeSet::new(scripts, api.fork_rng());
         let effects = Effects {
             member,
@@ -226,13 +207,13 @@ impl NodeLoop {
             logs,
             images,
             metrics,
-            news: sender.clone(),
+            messages: sender.clone(),
             real: BTreeMap::new(),
         };
         (
             Self {
                 set,
-                news,
+                messages,
                 address,
                 unlisted: Vec::new(),
                 effects,
@@ -249,7 +230,7 @@ impl NodeLoop {
             name,
             RealNode {
                 runtime,
-                keeper,
+                checkpoint_store,
                 saving,
             },
         ) in std::mem::take(&mut self.effects.real)
@@ -260,9 +241,11 @@ impl NodeLoop {
             }
             // Without a final checkpoint, a pod created in the last second would lack its token and
             // could not start without quorum.
-            if let Some((keeper, checkpoint)) = keeper.zip(self.set.final_checkpoint(now, &name)) {
-                // The keeper logs any failure.
-                let _ = keeper.save(checkpoint).await;
+            if let Some((checkpoint_store, checkpoint)) =
+                checkpoint_store.zip(self.set.final_checkpoint(now, &name))
+            {
+                // The store logs any failure.
+                let _ = checkpoint_store.save(checkpoint).await;
             }
             runtime.shutdown().await;
         }
@@ -292,9 +275,9 @@ impl NodeLoop {
             tokio::select! {
                 biased;
                 () = replica.shutdown.cancelled() => return None,
-                news = self.news.recv() => match news? {
-                    News::Join(joining) => self.join(*joining),
-                    News::Input(input) => self.step(input),
+                messages = self.messages.recv() => match messages? {
+                    NodeMessage::Join(joining) => self.join(*joining),
+                    NodeMessage::Input(input) => self.step(input),
                 },
                 changed = leads.changed() => changed.ok().map(|()| self.follow())?,
                 changed = address.changed() => changed.ok().map(|()| self.move_to(*address.borrow_and_update()))?,
@@ -302,7 +285,7 @@ impl NodeLoop {
                     changed.ok()?;
                     let newest = trust.borrow_and_update().key_generation;
                     if std::mem::replace(&mut generation, newest) != newest {
-                        self.tell_real_nodes(|| Input::TokenKeyReplaced);
+                        self.notify_real_nodes(|| Input::TokenKeyReplaced);
                     }
                 }
                 changed = views.changed() => changed.ok().map(|()| self.follow())?,
@@ -334,11 +317,11 @@ impl NodeLoop {
 
     fn join(
         &mut self,
-        Joining {
+        NewNode {
             agent,
             runtime,
-            keeper,
-        }: Joining,
+            checkpoint_store,
+        }: NewNode,
     ) {
         let name: Arc<str> = agent.config().name.as_str().into();
         self.effects.api.nodes().add(&name, Arc::clone(&runtime));
@@ -346,7 +329,7 @@ impl NodeLoop {
             Arc::clone(&name),
             RealNode {
                 runtime,
-                keeper,
+                checkpoint_store,
                 saving: None,
             },
         );
@@ -358,10 +341,10 @@ impl NodeLoop {
     /// Notifies the real nodes that the machine's address has changed.
     fn move_to(&mut self, address: Option<IpAddr>) {
         let Some(address) = address else { return };
-        self.tell_real_nodes(|| Input::AddressChanged(address));
+        self.notify_real_nodes(|| Input::AddressChanged(address));
     }
 
-    fn tell_real_nodes(&mut self, input: impl Fn() -> Input) {
+    fn notify_real_nodes(&mut self, input: impl Fn() -> Input) {
         for node in self.effects.real.keys().cloned().collect::<Vec<_>>() {
             self.step(NodeSetInput::Agent(node, input()));
         }
@@ -369,7 +352,7 @@ impl NodeLoop {
 
     fn step(&mut self, input: NodeSetInput) {
         for (node, output) in self.set.step(self.effects.api.replica().now(), input) {
-            self.effects.carry_out(node, output);
+            self.effects.execute(node, output);
         }
     }
 }
@@ -385,12 +368,13 @@ impl Effects {
         let pull = *pull;
         let image = image.clone();
         let copies = self.api.copies();
-        let news = self.news.clone();
-        if !copies.may_matter(&image) {
+        let messages = self.messages.clone();
+        if !copies.needs_check(&image) {
             return runtime.command(command);
         }
-        let tell =
-            move |event| drop(news.send(News::agent(Arc::clone(&node), Input::Runtime(event))));
+        let emit = move |event| {
+            drop(messages.send(NodeMessage::agent(Arc::clone(&node), Input::Runtime(event))));
+        };
         coracle_network::task::spawn(
             self.api
                 .replica()
@@ -398,44 +382,46 @@ impl Effects {
                 .clone()
                 .run_until_cancelled_owned(async move {
                     match copies
-                        .provide(&image, &|| tell(RuntimeEvent::ImagePulling { pull }))
+                        .provide(&image, &|| emit(RuntimeEvent::ImagePulling { pull }))
                         .await
                     {
                         Ok(()) => runtime.command(command),
-                        Err(why) => tell(RuntimeEvent::ImageReady {
+                        Err(error) => emit(RuntimeEvent::ImageReady {
                             pull,
                             image,
-                            result: Err(ImageError::Pull(why)),
+                            result: Err(ImageError::Pull(error.to_string())),
                         }),
                     }
                 }),
         );
     }
 
-    fn carry_out(&mut self, node: Arc<str>, output: NodeSetOutput) {
+    fn execute(&mut self, node: Arc<str>, output: NodeSetOutput) {
         let api = &self.api;
         match output {
             NodeSetOutput::Request(id, request) => {
                 let api = Arc::clone(api);
-                let news = self.news.clone();
+                let messages = self.messages.clone();
                 let member = self.member;
                 coracle_network::task::spawn(async move {
                     let response = api.respond(member, request).await;
-                    let _ = news.send(News::Input(NodeSetInput::Answer(node, id, response)));
+                    let _ = messages.send(NodeMessage::Input(NodeSetInput::Response(
+                        node, id, response,
+                    )));
                 });
             }
             NodeSetOutput::Runtime(command) => self.command(node, command),
             NodeSetOutput::Checkpoint(checkpoint) => {
                 let real = self.real.get_mut(&node);
-                let keeper = real.as_ref().and_then(|real| real.keeper.clone());
-                let news = self.news.clone();
+                let checkpoint_store = real.as_ref().and_then(|real| real.checkpoint_store.clone());
+                let messages = self.messages.clone();
                 let saving = coracle_network::task::spawn(async move {
-                    let result = if let Some(keeper) = keeper {
-                        keeper.save(checkpoint).await
+                    let result = if let Some(checkpoint_store) = checkpoint_store {
+                        checkpoint_store.save(checkpoint).await
                     } else {
                         Ok(())
                     };
-                    let _ = news.send(News::agent(node, Input::CheckpointSaved(result)));
+                    let _ = messages.send(NodeMessage::agent(node, Input::CheckpointSaved(result)));
                 });
                 if let Some(real) = real {
                     real.saving = Some(saving);
@@ -459,7 +445,7 @@ impl Effects {
                 }
                 // If the queue is full, drop the heartbeat. The next one follows in ten seconds.
                 api.replica()
-                    .brain
+                    .control_loop
                     .try_send(coracle_engine::Input::Heartbeat(node.to_string()));
             }
             NodeSetOutput::Route(address, pod) => api.nodes().route(&node, address, pod),

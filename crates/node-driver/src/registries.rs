@@ -1,4 +1,4 @@
-//! Registry settings: a file in the format of k3s' `registries.yaml`.
+//! Registry settings: a file in the format of k3s's `registries.yaml`.
 //!
 //! Unsupported settings are rejected instead of ignored.
 
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use coracle_outbound::{Authorities, Pem};
+use coracle_outbound::{BundleError, CaCertificates, IdentityError, Pem};
 use coracle_replica::{Error, ErrorKind};
 use coracle_runtime::Login;
 use serde::Deserialize;
@@ -25,14 +25,57 @@ pub(crate) use client::user_logins;
 ///
 /// ```
 /// # let temporary = tempfile::tempdir()?;
-/// # let folder = temporary.path();
-/// let file = folder.join("registries.yaml");
+/// # let directory = temporary.path();
+/// let file = directory.join("registries.yaml");
 /// std::fs::write(&file, "mirrors: {docker.io: {endpoint: ['https://mirror.example.com']}}")?;
-/// let builder = coracle::Cluster::builder().registries(coracle::Registries::read(&file)?);
+/// let registries = coracle::Registries::read(&file)?;
+/// let builder = coracle::Cluster::builder().registries(registries);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug, Default)]
 pub struct Registries(pub coracle_images::Registries);
+
+/// Why the file cannot be used.
+#[derive(Debug, thiserror::Error)]
+enum FileError {
+    #[error(transparent)]
+    Read(#[from] std::io::Error),
+    #[error(transparent)]
+    Yaml(#[from] coracle_api::codec::yaml::YamlError),
+    #[error(transparent)]
+    Schema(#[from] serde_json::Error),
+    #[error("mirrors.{name:?}: {cause}")]
+    Mirror { name: String, cause: EntryError },
+    #[error("configs.{name:?}: {cause}")]
+    Config { name: String, cause: EntryError },
+}
+
+/// Why an entry of `mirrors` or `configs` is invalid.
+#[derive(Debug, thiserror::Error)]
+enum EntryError {
+    #[error(transparent)]
+    Endpoint(#[from] coracle_images::EndpointError),
+    #[error("rewrite: {0}")]
+    Rewrite(regex::Error),
+    #[error("{key} {}: {cause}", .path.display())]
+    Read {
+        key: &'static str,
+        path: PathBuf,
+        cause: std::io::Error,
+    },
+    #[error("ca_file {}: {cause}", .path.display())]
+    CaFile { path: PathBuf, cause: BundleError },
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error("a client certificate needs both cert_file and key_file")]
+    IncompleteIdentity,
+    #[error("auth: {0}")]
+    AuthBase64(base64::DecodeError),
+    #[error("auth: {0}")]
+    AuthUtf8(std::string::FromUtf8Error),
+    #[error("auth is not user:password in base64")]
+    AuthFormat,
+}
 
 /// The contents of the file.
 #[derive(Debug, Default, Deserialize)]
@@ -85,7 +128,7 @@ struct Tls {
 }
 
 impl Registries {
-    /// Reads a file with the keys of k3s' `registries.yaml`: `mirrors` with `endpoint` and
+    /// Reads a file with the keys of k3s's `registries.yaml`: `mirrors` with `endpoint` and
     /// `rewrite`, `configs` with `auth` and `tls`.
     ///
     /// # Errors
@@ -93,34 +136,41 @@ impl Registries {
     /// Fails if the file is unreadable, has an unknown key or a malformed value, or names an
     /// unusable certificate.
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let invalid = |why: String| {
+        let invalid = |cause: FileError| {
             Error::new(
                 ErrorKind::Invalid,
-                format!("the registries file {}: {why}", path.display()),
+                format!("the registries file {}: {cause}", path.display()),
             )
         };
-        let text = std::fs::read(path).map_err(|error| invalid(error.to_string()))?;
+        let text = std::fs::read(path).map_err(|error| invalid(error.into()))?;
         Self::parse(&text).map_err(invalid)
     }
 
-    fn parse(text: &[u8]) -> Result<Self, String> {
-        let value = coracle_api::codec::yaml::parse(text).map_err(|error| error.to_string())?;
-        let file: Option<File> =
-            serde_json::from_value(value).map_err(|error| error.to_string())?;
+    fn parse(text: &[u8]) -> Result<Self, FileError> {
+        let value = coracle_api::codec::yaml::parse(text)?;
+        let file: Option<File> = serde_json::from_value(value)?;
         let File { mirrors, configs } = file.unwrap_or_default();
         let mut registries = coracle_images::Registries::default();
         for (name, mirror) in mirrors {
-            let mirror = mirror
-                .unwrap_or_default()
-                .checked()
-                .map_err(|why| format!("mirrors.{name:?}: {why}"))?;
+            let mirror =
+                mirror
+                    .unwrap_or_default()
+                    .checked()
+                    .map_err(|cause| FileError::Mirror {
+                        name: name.clone(),
+                        cause,
+                    })?;
             registries.mirrors.insert(name, mirror);
         }
         for (name, config) in configs {
-            let settings = config
-                .unwrap_or_default()
-                .checked()
-                .map_err(|why| format!("configs.{name:?}: {why}"))?;
+            let settings =
+                config
+                    .unwrap_or_default()
+                    .checked()
+                    .map_err(|cause| FileError::Config {
+                        name: name.clone(),
+                        cause,
+                    })?;
             if name == "*" && settings.login.is_some() {
                 tracing::warn!(
                     "the login of configs.\"*\" goes only to the mirrors' endpoints: a pod may name any other registry"
@@ -133,22 +183,19 @@ impl Registries {
 }
 
 impl Mirror {
-    fn checked(self) -> Result<coracle_images::Mirror, String> {
+    fn checked(self) -> Result<coracle_images::Mirror, EntryError> {
         let endpoints = self
             .endpoint
             .iter()
             .map(|text| text.parse::<coracle_images::Endpoint>());
-        let endpoints = endpoints
-            .collect::<Result<Vec<_>, coracle_images::EndpointError>>()
-            .map_err(|error| error.to_string())?;
+        let endpoints = endpoints.collect::<Result<Vec<_>, coracle_images::EndpointError>>()?;
         let rewrite = self.rewrite.into_iter().map(|(pattern, with)| {
-            let pattern =
-                regex::Regex::new(&pattern).map_err(|error| format!("rewrite: {error}"))?;
+            let pattern = regex::Regex::new(&pattern).map_err(EntryError::Rewrite)?;
             Ok((pattern, with))
         });
         Ok(coracle_images::Mirror {
             endpoints,
-            rewrite: rewrite.collect::<Result<_, String>>()?,
+            rewrite: rewrite.collect::<Result<_, EntryError>>()?,
         })
     }
 }
@@ -162,7 +209,7 @@ fn host_of(name: &str) -> &str {
 }
 
 impl Config {
-    fn checked(self) -> Result<coracle_images::HostSettings, String> {
+    fn checked(self) -> Result<coracle_images::HostSettings, EntryError> {
         let mut settings = coracle_images::HostSettings::default();
         if let Some(auth) = self.auth {
             settings.login = Some(auth.login()?);
@@ -171,13 +218,19 @@ impl Config {
             return Ok(settings);
         };
         settings.skip_verify = tls.insecure_skip_verify;
-        let read = |key: &str, path: &Path| {
-            std::fs::read(path).map_err(|error| format!("{key} {}: {error}", path.display()))
+        let read = |key: &'static str, path: &Path| {
+            std::fs::read(path).map_err(|cause| EntryError::Read {
+                key,
+                path: path.to_owned(),
+                cause,
+            })
         };
         if let Some(path) = &tls.ca_file {
-            let authorities = Authorities::of_pem(&read("ca_file", path)?);
-            settings.authorities =
-                Some(authorities.map_err(|error| format!("ca_file {}: {error}", path.display()))?);
+            let authorities = CaCertificates::from_pem(&read("ca_file", path)?);
+            settings.authorities = Some(authorities.map_err(|cause| EntryError::CaFile {
+                path: path.clone(),
+                cause,
+            })?);
         }
         match (&tls.cert_file, &tls.key_file) {
             (Some(certificates), Some(key)) => {
@@ -189,19 +242,18 @@ impl Config {
                     name: "key_file",
                     text: &read("key_file", key)?,
                 };
-                let identity = coracle_outbound::certified_key(certificates, key)
-                    .map_err(|error| error.to_string())?;
+                let identity = coracle_outbound::certified_key(certificates, key)?;
                 settings.identity = Some(Arc::new(identity));
             }
             (None, None) => {}
-            _ => return Err("a client certificate needs both cert_file and key_file".into()),
+            _ => return Err(EntryError::IncompleteIdentity),
         }
         Ok(settings)
     }
 }
 
 impl Auth {
-    fn login(self) -> Result<Login, String> {
+    fn login(self) -> Result<Login, EntryError> {
         if !self.identity_token.is_empty() {
             return Ok(Login::of_token(self.identity_token));
         }
@@ -213,11 +265,9 @@ impl Auth {
         }
         let bytes = STANDARD
             .decode(&self.both)
-            .map_err(|error| format!("auth: {error}"))?;
-        let text = String::from_utf8(bytes).map_err(|error| format!("auth: {error}"))?;
-        let (username, password) = text
-            .split_once(':')
-            .ok_or("auth is not user:password in base64")?;
+            .map_err(EntryError::AuthBase64)?;
+        let text = String::from_utf8(bytes).map_err(EntryError::AuthUtf8)?;
+        let (username, password) = text.split_once(':').ok_or(EntryError::AuthFormat)?;
         Ok(Login {
             username: username.to_owned(),
             password: password.to_owned(),
@@ -231,7 +281,7 @@ mod tests {
 
     #[track_caller]
     fn refusal(text: &str) -> String {
-        Registries::parse(text.as_bytes()).unwrap_err()
+        Registries::parse(text.as_bytes()).unwrap_err().to_string()
     }
 
     #[test]
@@ -282,7 +332,7 @@ configs:
     }
 
     #[test]
-    fn what_is_not_honoured_is_refused() {
+    fn unsupported_settings_are_rejected() {
         assert!(refusal("mirror: {}").contains("unknown field `mirror`"));
         assert!(refusal("mirrors: {a: {endpoint: [\"ftp://a\"]}}").contains("http://"));
         assert!(refusal("mirrors: {a: {rewrite: {\"(\": b}}}").contains("rewrite"));

@@ -2,7 +2,6 @@
 //! them. This module only measures, and makes no decisions.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coracle_apiserver::{ContainerRates, NodeUsage, Rates};
@@ -10,12 +9,13 @@ use coracle_base::Now;
 use coracle_node::Heartbeat;
 use coracle_os::machine;
 use coracle_runtime::Usage;
+use parking_lot::Mutex;
 
 pub mod pages;
 
 /// The readings of all nodes.
 #[derive(Debug, Default)]
-pub struct Book {
+pub struct UsageStore {
     nodes: Mutex<BTreeMap<String, Readings>>,
 }
 
@@ -23,7 +23,7 @@ pub struct Book {
 #[derive(Debug)]
 struct Readings {
     /// When the next reading of the node's containers was requested.
-    asked: Now,
+    requested_at: Now,
     last: Option<Reading>,
     rates: Option<NodeUsage>,
 }
@@ -35,39 +35,35 @@ struct Reading {
     containers: BTreeMap<String, Usage>,
     /// For each pod with a running container, the CPU nanoseconds of its terminated containers.
     /// Without these the pod's total would fall, which Prometheus treats as a counter reset.
-    ended: BTreeMap<String, u64>,
+    terminated: BTreeMap<String, u64>,
 }
 
 impl Reading {
-    /// The value of `ended` for the next reading.
-    fn ended_before(&self, next: &BTreeMap<String, Usage>) -> BTreeMap<String, u64> {
-        let mut ended = self.ended.clone();
+    /// The value of `terminated` for the next reading.
+    fn terminated_before(&self, next: &BTreeMap<String, Usage>) -> BTreeMap<String, u64> {
+        let mut terminated = self.terminated.clone();
         for (id, usage) in self
             .containers
             .iter()
             .filter(|(id, _)| !next.contains_key(*id))
         {
-            let sum = ended
+            let sum = terminated
                 .entry(pod_and_name(id).unwrap_or_default().0.to_owned())
                 .or_default();
             *sum = sum.saturating_add(usage.cpu_nanos);
         }
         // Container IDs start with the pod's UID, so this keeps the pods that still have a
         // container.
-        ended.retain(|pod, _| {
+        terminated.retain(|pod, _| {
             next.range(pod.clone()..)
                 .next()
                 .is_some_and(|(id, _)| id.starts_with(pod))
         });
-        ended
+        terminated
     }
 }
 
-impl Book {
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<String, Readings>> {
-        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+impl UsageStore {
     /// Records a heartbeat, which carries the container usage as of the previous heartbeat. The
     /// node's usage is `machine` if given, and otherwise the sum of its containers.
     pub(crate) fn record(
@@ -77,29 +73,29 @@ impl Book {
         heartbeat: &Heartbeat,
         machine: Option<Usage>,
     ) {
-        let mut nodes = self.nodes();
+        let mut nodes = self.nodes.lock();
         let Some(readings) = nodes.get_mut(node) else {
             nodes.insert(
                 node.to_owned(),
                 Readings {
-                    asked: now,
+                    requested_at: now,
                     last: None,
                     rates: None,
                 },
             );
             return;
         };
-        let at = std::mem::replace(&mut readings.asked, now);
-        let ended = readings
+        let at = std::mem::replace(&mut readings.requested_at, now);
+        let terminated = readings
             .last
             .as_ref()
-            .map(|last| last.ended_before(&heartbeat.usage))
+            .map(|last| last.terminated_before(&heartbeat.usage))
             .unwrap_or_default();
         let reading = Reading {
             at,
             machine,
             containers: heartbeat.usage.clone(),
-            ended,
+            terminated,
         };
         if let Some(last) = &readings.last {
             readings.rates = rates(node, last, &reading).or(readings.rates.take());
@@ -109,17 +105,18 @@ impl Book {
 
     /// Returns whether a node has been measured before.
     pub(crate) fn has(&self, node: &str) -> bool {
-        self.nodes().contains_key(node)
+        self.nodes.lock().contains_key(node)
     }
 
     /// Drops the readings of a node that has stopped.
     pub(crate) fn forget(&self, node: &str) {
-        self.nodes().remove(node);
+        self.nodes.lock().remove(node);
     }
 
     /// The usage of all nodes.
     pub fn all(&self) -> Vec<NodeUsage> {
-        self.nodes()
+        self.nodes
+            .lock()
             .values()
             .filter_map(|readings| readings.rates.clone())
             .collect()
@@ -132,7 +129,7 @@ fn rates(node: &str, last: &Reading, now: &Reading) -> Option<NodeUsage> {
         return None;
     }
     let between = |before: &Usage, after: &Usage| Rates {
-        cpu_nanos: a_second(after.cpu_nanos.saturating_sub(before.cpu_nanos), window),
+        cpu_nanos: per_second(after.cpu_nanos.saturating_sub(before.cpu_nanos), window),
         memory_bytes: after.memory_bytes,
     };
     let containers: Vec<ContainerRates> = now
@@ -149,7 +146,7 @@ fn rates(node: &str, last: &Reading, now: &Reading) -> Option<NodeUsage> {
             })
         })
         .collect();
-    let whole = match (&last.machine, &now.machine) {
+    let total = match (&last.machine, &now.machine) {
         (Some(before), Some(after)) => between(before, after),
         _ => Rates {
             cpu_nanos: containers
@@ -166,7 +163,7 @@ fn rates(node: &str, last: &Reading, now: &Reading) -> Option<NodeUsage> {
         node: node.to_owned(),
         at: now.at.wall,
         window,
-        rates: whole,
+        rates: total,
         containers,
     })
 }
@@ -176,7 +173,7 @@ fn pod_and_name(id: &str) -> Option<(&str, &str)> {
     id.rsplit_once('/')?.0.rsplit_once('/')
 }
 
-fn a_second(nanos: u64, window: Duration) -> u64 {
+fn per_second(nanos: u64, window: Duration) -> u64 {
     let rate = u128::from(nanos) * 1_000_000_000 / window.as_nanos().max(1);
     u64::try_from(rate).unwrap_or(u64::MAX)
 }
@@ -224,14 +221,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_keeps_the_time_of_its_ended_containers_while_one_runs() {
-        let book = Book::default();
+    fn a_pod_keeps_the_cpu_time_of_its_terminated_containers_while_one_runs() {
+        let book = UsageStore::default();
         let ended_after = |containers: &[_]| {
             book.record("n", at(0), &using(containers), None);
-            book.nodes()["n"]
+            book.nodes.lock()["n"]
                 .last
                 .as_ref()
-                .and_then(|last| last.ended.get("u").copied())
+                .and_then(|last| last.terminated.get("u").copied())
         };
         ended_after(&[]);
         assert_eq!(ended_after(&[("u/web/0", 5, 0), ("u/side/0", 7, 0)]), None);
@@ -242,7 +239,7 @@ mod tests {
 
     #[test]
     fn rates_are_those_between_the_last_two_readings_of_the_same_instance() {
-        let book = Book::default();
+        let book = UsageStore::default();
         book.record("n", at(0), &using(&[]), None);
         book.record("n", at(10), &using(&[("u/web/0", 1_000_000_000, 5)]), None);
         assert!(book.all().is_empty(), "one reading is no rate");

@@ -1,5 +1,5 @@
-//! The disk and network I/O for a node's local volumes, as requested by the pure [`VolumeFolders`]
-//! and [`VolumeMoves`].
+//! The disk and network I/O for a node's local volumes, as requested by the pure
+//! [`VolumeDirectories`] and [`VolumeMoves`].
 
 pub(crate) mod archive;
 
@@ -7,18 +7,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use coracle_disk::folders::{create_private_dir, remove_dir};
+use coracle_api::Status;
+use coracle_disk::directories::{create_private_dir, remove_dir};
 use coracle_disk::remove_durably;
-use coracle_engine::member_controller::{FolderCall, Found, MoveCall, VolumeFolders, VolumeMoves};
-use coracle_peers::transfer::{self, Chunks, Link, blocking};
+use coracle_engine::member_controller::{
+    DirectoryCall, DriverError, Found, MoveCall, VolumeDirectories, VolumeMoves,
+};
+use coracle_peers::transfer::{self, Chunks, Link, TransferError, blocking};
 use coracle_replica::reconciler::Reconciler;
 use coracle_routes::table::{ReadVolume, UploadVolume};
 use coracle_routes::types::{TransferParameters, UploadParameters};
 use futures_util::{TryFutureExt as _, stream};
+use parking_lot::RwLock;
 use tempfile::TempDir;
 
 use crate::claims::{self, VOLUMES};
@@ -31,14 +35,38 @@ const UPLOADS: &str = "volumes-uploads";
 const RESTORED: &str = "volumes-restored";
 
 /// How long an abandoned upload is kept. After that, the next upload or start removes it.
-const UPLOAD_KEPT: Duration = Duration::from_hours(24);
+const UPLOAD_TTL: Duration = Duration::from_hours(24);
+
+/// Why a volume's files cannot be read, received or moved.
+#[derive(Debug, thiserror::Error)]
+pub enum VolumeError {
+    #[error("no running member stores the volumes of node {0:?}")]
+    NodeNotRunning(String),
+    #[error("it has no such volume")]
+    NotFound,
+    #[error("the volume's directory is missing")]
+    DirectoryMissing,
+    #[error("the data directory's path is not UTF-8")]
+    PathNotUtf8,
+    #[error("an upload's id has 1 to 64 letters and digits")]
+    InvalidUploadId,
+    #[error("node {node:?} sends no files: {cause}")]
+    Fetch { node: String, cause: Box<Self> },
+    #[error("{}", archive::describe(.0))]
+    Move(io::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Api(#[from] Status),
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+}
 
 /// The volume directories of this process's nodes, by node name.
 #[derive(Debug, Default)]
-pub struct VolumeNodes(RwLock<BTreeMap<String, Arc<Folders>>>);
+pub struct VolumeNodes(RwLock<BTreeMap<String, Arc<Directories>>>);
 
-/// One member's access to the files of the cluster's local volumes. Errors are human-readable
-/// reasons.
+/// One member's access to the files of the cluster's local volumes.
 #[derive(Clone, Debug)]
 pub struct Volumes {
     pub link: Link,
@@ -48,22 +76,26 @@ pub struct Volumes {
 impl Volumes {
     /// Runs the controllers of this member's node until the member stops, and then removes the
     /// temporary volumes.
-    pub async fn run(self, folders: Folders, (of_folders, of_moves): (Reconciler, Reconciler)) {
+    pub async fn run(
+        self,
+        directories: Directories,
+        of_directories: Reconciler,
+        of_moves: Reconciler,
+    ) {
         let node = self.link.node.clone();
-        let folders = Arc::new(folders);
+        let directories = Arc::new(directories);
         self.nodes
             .0
             .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(node.clone(), Arc::clone(&folders));
-        let directory = folders.directory.clone();
+            .insert(node.clone(), Arc::clone(&directories));
+        let directory = directories.directory.clone();
         let restored =
             blocking(move || Ok(directory.as_deref().map(after_start).unwrap_or_default())).await;
         let moves = VolumeMoves::new(node.clone(), restored.unwrap_or_default());
-        let call = |call| folders.call(call).map_err(|error| error.to_string());
+        let call = |call| directories.call(call).map_err(DriverError::new);
         tokio::join!(
-            of_folders.run(
-                VolumeFolders {
+            of_directories.run(
+                VolumeDirectories {
                     node: node.clone(),
                     parent: VOLUMES
                 },
@@ -71,15 +103,12 @@ impl Volumes {
                 call
             ),
             of_moves.run(moves, stream::empty(), |(name, call)| self
-                .call(&folders, name, call)),
+                .call(&directories, name, call)
+                .map_err(DriverError::new)),
         );
-        self.nodes
-            .0
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .remove(&node);
-        if let Some(temporary) = folders.temporary.get()
-            && let Err(error) = folders.remove(temporary.path().join(VOLUMES)).await
+        self.nodes.0.write().remove(&node);
+        if let Some(temporary) = directories.temporary.get()
+            && let Err(error) = directories.remove(temporary.path().join(VOLUMES)).await
         {
             tracing::warn!(%error, "cannot remove the temporary volumes");
         }
@@ -87,24 +116,30 @@ impl Volumes {
 
     async fn call(
         &self,
-        folders: &Folders,
+        directories: &Directories,
         name: String,
         call: MoveCall,
-    ) -> Result<String, String> {
-        let root = folders.root().map_err(|error| error.to_string())?;
-        let folder = root.join(VOLUMES).join(&name);
+    ) -> Result<String, VolumeError> {
+        let root = directories.root()?;
+        let directory = root.join(VOLUMES).join(&name);
         let staging = root.join(STAGING).join(&name);
-        let path = folder
+        let path = directory
             .to_str()
-            .ok_or("the data directory's path is not UTF-8")?
+            .ok_or(VolumeError::PathNotUtf8)?
             .to_owned();
         let done = match call {
-            MoveCall::CatchUp => return self.link.catch_up().await.map(|()| path),
+            MoveCall::CatchUp => {
+                self.link.catch_up().await?;
+                return Ok(path);
+            }
             MoveCall::Copy(from) => {
                 let files = self
                     .files(&from, &name)
                     .await
-                    .map_err(|why| format!("node {from:?} sends no files: {why}"))?;
+                    .map_err(|cause| VolumeError::Fetch {
+                        node: from.clone(),
+                        cause: Box::new(cause),
+                    })?;
                 blocking(
                     move || match archive::unpack(transfer::reader(files), &staging)? {
                         summary if summary.has_changed => {
@@ -122,8 +157,8 @@ impl Volumes {
                 })
                 .await
             }
-            MoveCall::Install => blocking(move || install(&staging, &folder)).await,
-            MoveCall::Tidy(id) => {
+            MoveCall::Install => blocking(move || install(&staging, &directory)).await,
+            MoveCall::CleanUp(id) => {
                 let files = upload_file(&root, &id)
                     .into_iter()
                     .chain([root.join(RESTORED).join(&name)]);
@@ -134,50 +169,44 @@ impl Volumes {
                 })
                 .await
             }
-            MoveCall::Remove => folders.call(FolderCall::Remove(folder)).await.map(drop),
+            MoveCall::Remove => directories
+                .call(DirectoryCall::Remove(directory))
+                .await
+                .map(drop),
         };
-        done.map(|()| path)
-            .map_err(|error| archive::sentence(&error))
+        done.map(|()| path).map_err(VolumeError::Move)
     }
 
-    fn folders(&self, node: &str) -> Result<Arc<Folders>, String> {
-        let found = self
-            .nodes
-            .0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(node)
-            .cloned();
-        found.ok_or_else(|| format!("no running member keeps the volumes of node {node:?}"))
+    fn directories(&self, node: &str) -> Result<Arc<Directories>, VolumeError> {
+        let found = self.nodes.0.read().get(node).cloned();
+        found.ok_or_else(|| VolumeError::NodeNotRunning(node.to_owned()))
     }
 
     /// Streams an archive of a volume's files from its node.
-    pub async fn files(&self, node: &str, name: &str) -> Result<Chunks, String> {
+    pub async fn files(&self, node: &str, name: &str) -> Result<Chunks, VolumeError> {
         if self.link.remote.has(node) {
             let volume = TransferParameters {
                 node: node.to_owned(),
                 name: name.to_owned(),
                 checksum: None,
             };
-            return self.link.ask(node, ReadVolume, &volume, Bytes::new()).await;
+            let request = self.link.request(node, ReadVolume, &volume, Bytes::new());
+            return Ok(request.await?);
         }
-        let folders = self.folders(node)?;
+        let directories = self.directories(node)?;
         // Catch up first, because this member's view may not have the volume's latest state yet.
         self.link.catch_up().await?;
-        let controller = VolumeFolders {
+        let controller = VolumeDirectories {
             node: node.to_owned(),
             parent: VOLUMES,
         };
         let find = controller
             .find(&self.link.replica.view(), name)
-            .ok_or("it has no such volume")?;
-        let found = folders
-            .call(find)
-            .await
-            .map_err(|error| error.to_string())?;
-        let folder = found.existing.ok_or("the volume's folder is missing")?;
+            .ok_or(VolumeError::NotFound)?;
+        let found = directories.call(find).await?;
+        let directory = found.existing.ok_or(VolumeError::DirectoryMissing)?;
         Ok(transfer::written_by(move |out| {
-            archive::pack(&folder, out).map(drop)
+            archive::pack(&directory, out).map(drop)
         }))
     }
 
@@ -187,8 +216,8 @@ impl Volumes {
         node: &str,
         id: &str,
         offset: u64,
-        piece: Bytes,
-    ) -> Result<(), String> {
+        chunk: Bytes,
+    ) -> Result<(), VolumeError> {
         if self.link.remote.has(node) {
             let place = UploadParameters {
                 node: node.to_owned(),
@@ -197,14 +226,12 @@ impl Volumes {
             };
             return self
                 .link
-                .ask(node, UploadVolume, &place, piece)
+                .request(node, UploadVolume, &place, chunk)
                 .await
-                .map(drop);
+                .map(drop)
+                .map_err(VolumeError::Transfer);
         }
-        let root = self
-            .folders(node)?
-            .root()
-            .map_err(|error| error.to_string())?;
+        let root = self.directories(node)?.root()?;
         let path = upload_file(&root, id)?;
         let written = blocking(move || {
             if offset == 0 {
@@ -218,25 +245,25 @@ impl Volumes {
                 .open(&path)?;
             if offset > file.metadata()?.len().min(archive::BYTES_MAX) {
                 return Err(io::Error::other(
-                    "an earlier piece is missing, or the archive is too large",
+                    "an earlier chunk is missing, or the archive is too large",
                 ));
             }
             // The node verifies the whole archive later, so a chunk need not be durable.
             file.seek(SeekFrom::Start(offset))
-                .and_then(|_| file.write_all(&piece))
+                .and_then(|_| file.write_all(&chunk))
                 .inspect_err(|_| drop(remove_durably(&path)))
         });
-        written.await.map_err(|error| error.to_string())
+        written.await.map_err(VolumeError::Io)
     }
 }
 
-fn upload_file(root: &Path, id: &str) -> Result<PathBuf, String> {
+fn upload_file(root: &Path, id: &str) -> Result<PathBuf, VolumeError> {
     // The ID becomes a file name, so it must not contain path syntax.
     let is_valid =
         (1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric());
     is_valid
         .then(|| root.join(UPLOADS).join(id))
-        .ok_or_else(|| "an upload's id has 1 to 64 letters and digits".into())
+        .ok_or(VolumeError::InvalidUploadId)
 }
 
 /// Removes abandoned uploads. Errors are ignored, because they only waste space.
@@ -247,7 +274,7 @@ fn remove_old_uploads(root: &Path) {
         .flatten()
     {
         let modified = upload.metadata().and_then(|found| found.modified());
-        if modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > UPLOAD_KEPT)) {
+        if modified.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > UPLOAD_TTL)) {
             let _ = fs::remove_file(upload.path());
         }
     }
@@ -276,32 +303,32 @@ fn after_start(root: &Path) -> BTreeSet<String> {
 
 /// Durably moves the staged files into place as a volume's directory. Existing files may be the
 /// only copy of something, so their directory is renamed instead of deleted.
-pub(crate) fn install(staging: &Path, folder: &Path) -> io::Result<()> {
-    folder.parent().map_or(Ok(()), create_private_dir)?;
+pub(crate) fn install(staging: &Path, directory: &Path) -> io::Result<()> {
+    directory.parent().map_or(Ok(()), create_private_dir)?;
     let now = SystemTime::UNIX_EPOCH
         .elapsed()
         .unwrap_or_default()
         .as_millis();
-    let is_empty = fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_none());
-    let aside = (folder.exists() && !is_empty)
-        .then(|| folder.with_added_extension(format!("replaced-{now}")));
+    let is_empty = fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none());
+    let aside = (directory.exists() && !is_empty)
+        .then(|| directory.with_added_extension(format!("replaced-{now}")));
     if let Some(aside) = &aside {
-        fs::rename(folder, aside)?;
+        fs::rename(directory, aside)?;
         claims::record(
             aside,
-            &fs::read_to_string(claims::claim_file(folder)).unwrap_or_default(),
+            &fs::read_to_string(claims::claim_file(directory)).unwrap_or_default(),
         );
     }
-    let moved = coracle_disk::move_into_place(&staging.join(archive::FILES), folder);
+    let moved = coracle_disk::move_into_place(&staging.join(archive::FILES), directory);
     if let (Err(_), Some(aside)) = (&moved, &aside) {
-        fs::rename(aside, folder)?;
+        fs::rename(aside, directory)?;
     }
     moved
 }
 
 /// The volume directories of one node.
 #[derive(Debug)]
-pub struct Folders {
+pub struct Directories {
     /// The member's data directory.
     directory: Option<PathBuf>,
     /// Replaces the data directory in an in-memory cluster. It is created with the first volume.
@@ -310,7 +337,7 @@ pub struct Folders {
     docker: Option<PathBuf>,
 }
 
-impl Folders {
+impl Directories {
     /// `docker` is the socket of the node's Engine.
     pub fn new(directory: Option<PathBuf>, docker: Option<PathBuf>) -> Self {
         #[cfg(not(feature = "docker"))]
@@ -323,9 +350,9 @@ impl Folders {
         }
     }
 
-    async fn call(&self, call: FolderCall) -> io::Result<Found> {
+    async fn call(&self, call: DirectoryCall) -> io::Result<Found> {
         match call {
-            FolderCall::Find { tail, recorded } => {
+            DirectoryCall::Find { tail, recorded } => {
                 let own = self.root()?.join(tail);
                 let mut candidates = [own.clone()].into_iter().chain(recorded);
                 return blocking(move || {
@@ -336,19 +363,20 @@ impl Folders {
                 })
                 .await;
             }
-            FolderCall::Keep {
-                folder,
-                make: is_new,
+            DirectoryCall::Provision {
+                directory,
+                create: is_new,
                 claim,
             } => {
-                let made = move |folder: &Path| if is_new { make(folder) } else { Ok(()) };
-                blocking(move || made(&folder).map(|()| claims::record(&folder, &claim))).await?;
+                let made = move |directory: &Path| if is_new { make(directory) } else { Ok(()) };
+                blocking(move || made(&directory).map(|()| claims::record(&directory, &claim)))
+                    .await?;
             }
-            FolderCall::Remove(folder) => {
-                self.remove(folder.clone()).await?;
+            DirectoryCall::Remove(directory) => {
+                self.remove(directory.clone()).await?;
                 // The record is in the same directory, so this also makes the volume's removal
                 // durable.
-                blocking(move || remove_durably(&claims::claim_file(&folder))).await?;
+                blocking(move || remove_durably(&claims::claim_file(&directory))).await?;
             }
         }
         Ok(Found::default())
@@ -365,8 +393,8 @@ impl Folders {
         }
     }
 
-    async fn remove(&self, folder: PathBuf) -> io::Result<()> {
-        let path = folder.clone();
+    async fn remove(&self, directory: PathBuf) -> io::Result<()> {
+        let path = directory.clone();
         let Err(error) = blocking(move || remove_dir(&path)).await else {
             return Ok(());
         };
@@ -377,7 +405,7 @@ impl Folders {
             .clone()
             .filter(|_| error.kind() == io::ErrorKind::PermissionDenied)
         {
-            return coracle_runtime_docker::remove_files(socket, folder)
+            return coracle_runtime_docker::remove_files(socket, directory)
                 .await
                 .map_err(io::Error::other);
         }
@@ -387,13 +415,16 @@ impl Folders {
 
 /// Durably creates a volume's directory. Any user in a container may write to it, while its private
 /// parent keeps the machine's other users out.
-fn make(folder: &Path) -> io::Result<()> {
-    folder.parent().map_or(Ok(()), create_private_dir)?;
-    create_private_dir(folder)?;
+fn make(directory: &Path) -> io::Result<()> {
+    directory.parent().map_or(Ok(()), create_private_dir)?;
+    create_private_dir(directory)?;
     #[cfg(unix)]
-    fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o777))?;
-    folder
+    fs::set_permissions(
+        directory,
+        std::os::unix::fs::PermissionsExt::from_mode(0o777),
+    )?;
+    directory
         .ancestors()
         .take(3)
-        .try_for_each(coracle_os::disk::sync_folder)
+        .try_for_each(coracle_os::disk::sync_directory)
 }

@@ -18,16 +18,16 @@ pub(crate) struct AddressPool {
 
 impl AddressPool {
     /// Creates the pool for the upper half of a range, excluding the broadcast address.
-    pub(crate) fn upper(range: (Ipv4Addr, u8)) -> Self {
-        let (base, size) = base_and_size(range);
+    pub(crate) fn upper(network: Ipv4Addr, prefix: u8) -> Self {
+        let (base, size) = base_and_size(network, prefix);
         Self::between(base + size / 2, base + size - 2)
     }
 
     /// Creates the pool for the lower half, excluding its network address, the bridge's address
     /// after that, and its broadcast address. The pool is empty if the range has fewer than 16
     /// addresses.
-    pub(crate) fn lower(range: (Ipv4Addr, u8)) -> Self {
-        let (base, size) = base_and_size(range);
+    pub(crate) fn lower(network: Ipv4Addr, prefix: u8) -> Self {
+        let (base, size) = base_and_size(network, prefix);
         if size < 16 {
             Self::between(1, 0)
         } else {
@@ -76,7 +76,7 @@ impl AddressPool {
 }
 
 /// Returns the first address of a range and the number of addresses in it.
-fn base_and_size((network, prefix): (Ipv4Addr, u8)) -> (u32, u32) {
+fn base_and_size(network: Ipv4Addr, prefix: u8) -> (u32, u32) {
     assert!(
         (8..=30).contains(&prefix),
         "a pod range has a prefix of 8 to 30 bits, not {prefix}"
@@ -93,10 +93,10 @@ pub(crate) struct Addresses {
 }
 
 impl Addresses {
-    pub(crate) fn new(range: (Ipv4Addr, u8)) -> Self {
+    pub(crate) fn new(network: Ipv4Addr, prefix: u8) -> Self {
         Self {
-            wasm: AddressPool::upper(range),
-            containers: AddressPool::lower(range),
+            wasm: AddressPool::upper(network, prefix),
+            containers: AddressPool::lower(network, prefix),
         }
     }
 
@@ -124,8 +124,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_go_round_before_one_is_used_again() {
-        let mut pool = AddressPool::upper((Ipv4Addr::new(10, 42, 1, 0), 29));
+    fn addresses_are_allocated_round_robin() {
+        let mut pool = AddressPool::upper(Ipv4Addr::new(10, 42, 1, 0), 29);
         let taken: Vec<String> = (0..3).map(|_| pool.take().unwrap().to_string()).collect();
         assert_eq!(taken, ["10.42.1.4", "10.42.1.5", "10.42.1.6"]);
         assert_eq!(pool.take(), None);
@@ -136,8 +136,8 @@ mod tests {
     }
 
     #[test]
-    fn containers_have_the_lower_half_but_for_the_bridge() {
-        let mut pool = Addresses::new((Ipv4Addr::new(10, 42, 1, 0), 28));
+    fn containers_have_the_lower_half_except_the_bridge() {
+        let mut pool = Addresses::new(Ipv4Addr::new(10, 42, 1, 0), 28);
         let taken: Vec<String> = std::iter::from_fn(|| pool.take(RuntimeKind::Container))
             .map(|address| address.to_string())
             .collect();

@@ -89,14 +89,14 @@ impl Ledger {
     /// `PodResizePending`.
     pub(crate) fn resize(
         &mut self,
-        wanted: &PodView,
+        desired: &PodView,
         config: &NodeConfig,
     ) -> Result<(), Rejection> {
-        let requests = requests(wanted.spec());
+        let requests = requests(desired.spec());
         for resource in pod::RESIZABLE {
             let of = |amounts: &Amounts| amounts.get(resource).copied().unwrap_or_default();
             let requested = of(&requests);
-            let held = self.pods.get(&wanted.uid).map_or(0, of);
+            let held = self.pods.get(&desired.uid).map_or(0, of);
             let used = of(&self.used).saturating_sub(held);
             let capacity = capacity(config, resource);
             // Shrinking is always allowed, even on an overcommitted node.
@@ -112,8 +112,8 @@ impl Ledger {
                 });
             }
         }
-        self.remove(&wanted.uid);
-        self.add(wanted);
+        self.remove(&desired.uid);
+        self.add(desired);
         Ok(())
     }
 }

@@ -19,7 +19,9 @@ use crate::context::{Context, Purpose, Shared};
 use crate::eviction::image_gc::{ImageCollector, Listing};
 use crate::node_status::{self, NodeReport};
 use crate::objects::Objects;
-use crate::{Checkpoint, Heartbeat, Input, NodeConfig, Output, RequestId, Signal, reasons};
+use crate::{
+    Checkpoint, CheckpointError, Heartbeat, Input, NodeConfig, Output, RequestId, Signal, reasons,
+};
 
 use eviction::Eviction;
 use pods::Pods;
@@ -32,7 +34,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between checkpoints, per pod. A checkpoint contains all pods, so without this a
 /// full node would do little else.
-const CHECKPOINT_INTERVAL_A_POD: Duration = Duration::from_millis(1);
+const CHECKPOINT_INTERVAL_PER_POD: Duration = Duration::from_millis(1);
 
 /// The agent of one node, which plays the role of the kubelet.
 #[derive(Debug)]
@@ -68,7 +70,7 @@ impl NodeAgent {
         // Leave half of the range above the first ID, so that the counters cannot overflow.
         let first_id = rng.below(u64::MAX / 2);
         let shared = Shared {
-            addresses: Addresses::new(config.pod_range),
+            addresses: Addresses::new(config.pod_range.0, config.pod_range.1),
             node_labels: node_status::labels(&config),
             config,
             pressure: BTreeSet::new(),
@@ -177,11 +179,13 @@ impl NodeAgent {
                 .iter_mut()
                 .filter(|pod| pod.uid == id.pod)
                 .flat_map(|pod| &mut pod.containers);
-            for kept in containers.filter(|kept| {
-                kept.name == id.container && kept.instance == Some(0) && kept.terminated.is_none()
+            for saved in containers.filter(|saved| {
+                saved.name == id.container
+                    && saved.instance == Some(0)
+                    && saved.terminated.is_none()
             }) {
-                kept.instance = None;
-                kept.runtime_id = None;
+                saved.instance = None;
+                saved.runtime_id = None;
             }
         }
         Some(checkpoint)
@@ -227,10 +231,12 @@ impl NodeAgent {
                 self.pods.cluster_recovered();
             }
             Input::TokenKeyReplaced => self.pods.renew_tokens(now.mono),
-            Input::Measured(supplies) => {
+            Input::Measured(measurements) => {
                 self.eviction.measured(
-                    &supplies,
-                    (&mut self.pods, &mut self.images, &self.usage),
+                    &measurements,
+                    &mut self.pods,
+                    &mut self.images,
+                    &self.usage,
                     &mut context,
                 );
             }
@@ -280,14 +286,14 @@ impl NodeAgent {
                 }
                 let waiting = context.shared.unsaved.len();
                 self.pods.runtime(event, &mut context);
-                self.something_happened(now);
+                self.note_activity(now);
                 // A container start is now waiting for a checkpoint, so skip the usual interval.
                 if self.shared.unsaved.len() > waiting {
                     self.checkpoint_due = Some(now.mono);
                 }
             }
             Input::CheckpointSaved(result) => self.checkpoint_saved(now, &result, out),
-            Input::Answer(id, response) => self.answer(now, id, &response, out),
+            Input::Response(id, response) => self.handle_response(now, id, &response, out),
             Input::Tick => {}
         }
     }
@@ -316,10 +322,10 @@ impl NodeAgent {
                 self.node.retry_now();
             }
             self.pods.watch(&object, deleted, &mut context);
-            self.something_happened(now);
+            self.note_activity(now);
         } else if *resource == NODES {
             self.node.watch(&object, deleted, &mut context);
-        } else if Objects::keeps(resource) {
+        } else if Objects::caches(resource) {
             self.pods
                 .object_changed(&object, !deleted && context.shared.objects.has(&object));
             if deleted {
@@ -327,11 +333,17 @@ impl NodeAgent {
             } else {
                 context.shared.objects.insert(object);
             }
-            self.something_happened(now);
+            self.note_activity(now);
         }
     }
 
-    fn answer(&mut self, now: Now, id: RequestId, response: &Response, out: &mut Vec<Output>) {
+    fn handle_response(
+        &mut self,
+        now: Now,
+        id: RequestId,
+        response: &Response,
+        out: &mut Vec<Output>,
+    ) {
         let Some(purpose) = self.shared.requests.remove(&id) else {
             return;
         };
@@ -347,12 +359,12 @@ impl NodeAgent {
                 if response.is_success() {
                     self.node.retry_now();
                 }
-                self.pods.answered(&uid, id, response, &context);
+                self.pods.handle_response(&uid, id, response, &context);
                 // The response may contain a token, which belongs in the checkpoint.
-                self.something_happened(now);
+                self.note_activity(now);
             }
             Purpose::RegisterNode | Purpose::NodeStatus => {
-                self.node.answered(response, &mut context);
+                self.node.handle_response(response, &mut context);
             }
         }
     }
@@ -380,7 +392,7 @@ impl NodeAgent {
         }
     }
 
-    fn something_happened(&mut self, now: Now) {
+    fn note_activity(&mut self, now: Now) {
         if !self.shared.config.checkpoints {
             return;
         }
@@ -390,7 +402,7 @@ impl NodeAgent {
             .map_or(now.mono, |(last, checkpoint)| {
                 *last
                     + CHECKPOINT_INTERVAL
-                        .max(CHECKPOINT_INTERVAL_A_POD * checkpoint.pods.len() as u32)
+                        .max(CHECKPOINT_INTERVAL_PER_POD * checkpoint.pods.len() as u32)
             });
         self.checkpoint_due.get_or_insert(earliest.max(now.mono));
     }
@@ -421,7 +433,12 @@ impl NodeAgent {
 
     /// Starts the instances that the checkpoint records. If the write failed, they wait for the
     /// next attempt.
-    fn checkpoint_saved(&mut self, now: Now, result: &Result<(), String>, out: &mut Vec<Output>) {
+    fn checkpoint_saved(
+        &mut self,
+        now: Now,
+        result: &Result<(), CheckpointError>,
+        out: &mut Vec<Output>,
+    ) {
         let mut context = Context {
             now,
             shared: &mut self.shared,

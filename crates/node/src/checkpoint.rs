@@ -129,3 +129,22 @@ pub struct Checkpoint {
     /// The ConfigMaps, Secrets and Services that they read.
     pub objects: Vec<ObjectCheckpoint>,
 }
+
+/// Why the driver could not save a checkpoint.
+///
+/// The agent doesn't know the driver's error types. It only copies the message into a status.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[error("{message}")]
+#[serde(transparent)]
+pub struct CheckpointError {
+    message: String,
+}
+
+impl CheckpointError {
+    /// Keeps the message of the driver's own error.
+    pub fn new(error: impl std::fmt::Display) -> Self {
+        Self {
+            message: error.to_string(),
+        }
+    }
+}

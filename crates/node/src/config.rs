@@ -145,7 +145,7 @@ pub struct NodeConfig {
     /// read files turn this off.
     pub service_account_tokens: bool,
     /// Whether every bound claim counts as mounted, for a node whose containers never open files.
-    pub pretends_volumes: bool,
+    pub fakes_volumes: bool,
     /// The absolute paths that no `hostPath` or PersistentVolume may expose, such as the data and
     /// key directories.
     pub protected_paths: Vec<PathBuf>,
@@ -192,7 +192,7 @@ impl NodeConfig {
             processes_max: None,
             cluster_domain: "cluster.local".into(),
             service_account_tokens: false,
-            pretends_volumes: false,
+            fakes_volumes: false,
             steady_containers: false,
             protected_paths: Vec::new(),
             volumes_dir: None,
@@ -205,7 +205,7 @@ impl NodeConfig {
     #[must_use]
     pub fn fake(mut self) -> Self {
         self.container_runtime_version = "fake://1".into();
-        self.pretends_volumes = true;
+        self.fakes_volumes = true;
         self.runtimes = BTreeMap::from([(RuntimeKind::Wasm, RuntimeInfo::fake())]);
         self
     }

@@ -3,6 +3,7 @@
 //! Each state machine knows only its own container. The pod worker handles the order of containers
 //! and the pod's termination.
 
+mod error;
 mod image;
 mod lifecycle;
 mod resize;
@@ -29,10 +30,12 @@ use crate::eviction::storage;
 use crate::probe::{ProbeKind, Prober, Verdict};
 use crate::restart::{CrashLoop, RestartPolicy, RestartRules, Termination, go_duration};
 use crate::spec::downward::Downward;
-use crate::spec::env::Environment;
+use crate::spec::env::{EnvError, Environment};
 use crate::spec::pod_spec::{PodView, Role, non_empty};
 use crate::spec::{feature, security};
-use crate::{ContainerCheckpoint, reasons};
+use crate::{CheckpointError, ContainerCheckpoint, reasons};
+
+use error::ConfigError;
 
 /// The initial and maximum backoff after a failure to pull an image or create a container.
 const RETRY_INITIAL: Duration = Duration::from_secs(10);
@@ -58,11 +61,11 @@ pub(crate) enum Step {
     /// The image is present, but the pod has no sandbox yet. The image determines which runtime
     /// creates the sandbox.
     Pulled,
-    /// The pull failed. `said` is set once the status reports the backoff.
+    /// The pull failed. `is_reported` is set once the status reports the backoff.
     PullBackOff {
         failed: Instant,
         until: Instant,
-        said: bool,
+        is_reported: bool,
     },
     /// An object that the spec refers to is missing.
     ConfigError,
@@ -76,21 +79,21 @@ pub(crate) enum Step {
     Starting,
     /// The instance is running, though its `postStart` hook may not have finished.
     Running,
-    /// The instance has terminated and is waiting to restart. `say` is when to report the backoff,
-    /// if it has not been reported yet.
+    /// The instance has terminated and is waiting to restart. `report_at` is when to report the
+    /// backoff, if it has not been reported yet.
     BackOff {
         until: Instant,
-        say: Option<Instant>,
+        report_at: Option<Instant>,
     },
     /// The container will not start again.
-    Ended,
+    Terminated,
 }
 
 /// Why a container is stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StopReason {
     /// The pod is terminating.
-    PodEnds,
+    PodTerminating,
     /// A probe failed. The container restarts unless its policy is `Never`.
     Unhealthy,
     /// The image or size changed. The container always restarts.
@@ -107,9 +110,9 @@ struct Stop {
     reason: StopReason,
     step: StopStep,
     /// The end of the requested grace period.
-    asked: Instant,
-    /// When the container is killed. This is later than `asked` if the `preStop` hook used up the
-    /// grace period.
+    grace_deadline: Instant,
+    /// When the container is killed. This is later than `grace_deadline` if the `preStop` hook
+    /// used up the grace period.
     deadline: Instant,
 }
 
@@ -123,7 +126,7 @@ enum StopStep {
     },
     /// The stop signal has been sent. `warn` is when to emit an Event that the container is still
     /// running, unless that has already happened.
-    Asked {
+    Signaled {
         warn: Option<Instant>,
     },
     Killed,
@@ -155,7 +158,7 @@ pub(crate) struct Container {
     pub(crate) image_id: String,
     /// The credentials used for the last pull.
     logins: Vec<Login>,
-    said_pulling: bool,
+    reported_pulling: bool,
     /// Whether the image changed during the pull. If so, a failure is retried without backoff.
     is_pull_outdated: bool,
     /// The runtime that the image must be built for, or `None` for any of the node's runtimes.
@@ -176,7 +179,7 @@ pub(crate) struct Container {
     /// Whether the runtime has seen the container listening.
     listens: bool,
     /// Whether the guest has reported that it is not ready.
-    says_unready: bool,
+    reports_unready: bool,
     restart_rules: RestartRules,
     /// Whether the exit matched a `RestartAllContainers` rule that the pod worker has not acted on
     /// yet.
@@ -223,7 +226,7 @@ impl Container {
             last: None,
             image_id: String::new(),
             logins: Vec::new(),
-            said_pulling: false,
+            reported_pulling: false,
             is_pull_outdated: false,
             only: None,
             runtime: None,
@@ -232,7 +235,7 @@ impl Container {
             ready: false,
             ready_at: None,
             listens: false,
-            says_unready: false,
+            reports_unready: false,
             restart_rules: RestartRules::of(spec, policy),
             restarts_all: false,
             resizing: None,
@@ -267,7 +270,7 @@ impl Container {
 
     /// Returns the `ready` status field, which requires both the probes and the guest to agree.
     pub(crate) fn is_ready(&self) -> bool {
-        self.ready && !self.says_unready
+        self.ready && !self.reports_unready
     }
 
     /// Returns whether this is the first run and only [`READY_AFTER`] keeps the container from
@@ -279,9 +282,9 @@ impl Container {
     }
 
     /// Records the readiness that the guest itself reported.
-    pub(crate) fn readiness_said(&mut self, id: &ContainerId, ready: bool) {
+    pub(crate) fn readiness_reported(&mut self, id: &ContainerId, ready: bool) {
         if self.is_alive() && self.instance == Some(id.instance) {
-            self.says_unready = !ready;
+            self.reports_unready = !ready;
         }
     }
 
@@ -311,7 +314,7 @@ impl Container {
 
     /// Returns whether the container has terminated successfully and will not restart.
     pub(crate) fn has_succeeded(&self) -> bool {
-        self.step == Step::Ended
+        self.step == Step::Terminated
             && self
                 .terminated
                 .as_ref()
@@ -320,11 +323,11 @@ impl Container {
 
     /// Returns whether the container has failed and will not restart.
     pub(crate) fn has_failed(&self) -> bool {
-        self.step == Step::Ended && !self.has_succeeded()
+        self.step == Step::Terminated && !self.has_succeeded()
     }
 
     /// Returns whether this init container allows the next one to start.
-    pub(crate) fn lets_next_begin(&self) -> bool {
+    pub(crate) fn lets_next_start(&self) -> bool {
         if self.role == Role::Sidecar {
             self.started
         } else {
@@ -337,20 +340,20 @@ impl Container {
         let step = match self.step {
             Step::PullBackOff {
                 failed,
-                said: false,
+                is_reported: false,
                 until,
             } => Some(until.min(failed + image::ERR_IMAGE_PULL_SHOWN)),
             Step::BackOff {
                 until,
-                say: Some(say),
-            } => Some(until.min(say)),
+                report_at: Some(report_at),
+            } => Some(until.min(report_at)),
             Step::PullBackOff { until, .. }
             | Step::CreateBackOff { until }
             | Step::BackOff { until, .. } => Some(until),
             _ => None,
         };
         let stop = self.stop.as_ref().and_then(|stop| match stop.step {
-            StopStep::Hook { until, .. } | StopStep::Asked { warn: until } => {
+            StopStep::Hook { until, .. } | StopStep::Signaled { warn: until } => {
                 Some(until.map_or(stop.deadline, |until| until.min(stop.deadline)))
             }
             StopStep::Killed => None,
@@ -386,10 +389,13 @@ impl Container {
             }
             Step::BackOff {
                 until,
-                say: Some(say),
-            } if say <= now => {
-                self.step = Step::BackOff { until, say: None };
-                self.say_back_off(pod, context);
+                report_at: Some(report_at),
+            } if report_at <= now => {
+                self.step = Step::BackOff {
+                    until,
+                    report_at: None,
+                };
+                self.report_back_off(pod, context);
             }
             Step::Starting => self.advance_stop(pod, context),
             Step::Running => self.advance_running(pod, address, context),
@@ -426,11 +432,11 @@ impl Container {
                 self.step = Step::Creating { instance };
                 context.command(RuntimeCommand::CreateContainer(Box::new(spec)));
             }
-            Err(message) => {
+            Err(error) => {
                 self.step = Step::ConfigError;
                 // This is retried whenever an object changes, so emit an Event only for a new
                 // error.
-                let waiting = Some((reasons::CREATE_CONTAINER_CONFIG_ERROR, message));
+                let waiting = Some((reasons::CREATE_CONTAINER_CONFIG_ERROR, error.to_string()));
                 if self.waiting != waiting {
                     self.waiting = waiting;
                     self.fail_event(pod, context);
@@ -445,7 +451,7 @@ impl Container {
         instance: u32,
         address: IpAddr,
         context: &Context<'_>,
-    ) -> Result<ContainerSpec, String> {
+    ) -> Result<ContainerSpec, ConfigError> {
         let shared = &*context.shared;
         let own = self.spec.fields();
         let runtime = self
@@ -453,16 +459,14 @@ impl Container {
             .and_then(|runtime| shared.config.runtimes.get(&runtime));
         let features = runtime
             .map(|runtime| &runtime.features)
-            .ok_or("the container has no runtime yet")?;
+            .ok_or(ConfigError::NoRuntime)?;
         feature::check(pod.spec().json(), list_of(self.role), self.name(), features)?;
         let security = match self.runtime {
             // Ignoring the annotation would allow traffic that the user believes is blocked.
             Some(RuntimeKind::Container | RuntimeKind::Function)
                 if pod.annotations().get(ALLOWED_HOSTS).is_some() =>
             {
-                return Err(format!(
-                    "the annotation {ALLOWED_HOSTS} restricts only WebAssembly; use a NetworkPolicy for a pod with containers"
-                ));
+                return Err(ConfigError::AllowedHostsNeedWasm);
             }
             Some(RuntimeKind::Container) => security::of(pod, own, &self.image_user)?,
             _ => {
@@ -480,13 +484,13 @@ impl Container {
             address: Some(address),
         };
         let environment = Environment::resolve(own, &shared.objects, downward)?;
-        let expand_all = |texts: List<'_, &str>| -> Result<Vec<String>, String> {
+        let expand_all = |texts: List<'_, &str>| -> Result<Vec<String>, EnvError> {
             texts.map(|text| environment.expand(text)).collect()
         };
         let mounts = own
             .volume_mounts()
             .map(|mount| mount_of(mount, &environment));
-        let mut mounts = mounts.collect::<Result<Vec<Mount>, String>>()?;
+        let mut mounts = mounts.collect::<Result<Vec<Mount>, _>>()?;
         for volume in crate::volume::claim::read_only(pod) {
             for mount in &mut mounts {
                 mount.read_only |= mount.volume == volume;
@@ -518,8 +522,8 @@ impl Container {
                 stdin_once: own.stdin_once(),
                 tty: own.tty(),
             },
-            pod: pod.told_metadata(&shared.config.name),
-            course: self.role.course(pod.restart_policy()),
+            pod: pod.exposed_metadata(&shared.config.name),
+            run_mode: self.role.run_mode(pod.restart_policy()),
             stop_signal: own.lifecycle().stop_signal().map(str::to_owned),
             termination_message_path: non_empty(own.termination_message_path())
                 .unwrap_or("/dev/termination-log")
@@ -612,19 +616,18 @@ impl Container {
         &mut self,
         pod: &PodView,
         id: &ContainerId,
-        result: &Result<(), String>,
+        result: &Result<(), CheckpointError>,
         context: &mut Context<'_>,
     ) {
         if self.step != Step::Created || self.instance != Some(id.instance) {
             return;
         }
-        let Err(why) = result else {
+        let Err(cause) = result else {
             return self.start(id, context);
         };
         context.shared.unsaved.push(id.clone());
-        let message = format!(
-            "the node cannot record the container's start on its disk, and tries again: {why}"
-        );
+        let message =
+            format!("the node cannot checkpoint the container's start, and will retry: {cause}");
         let waiting = Some((reasons::CREATE_CONTAINER_ERROR, message));
         if self.waiting != waiting {
             self.waiting = waiting;
@@ -673,7 +676,7 @@ impl Container {
     }
 
     /// Handles the runtime's result of starting the instance.
-    pub(crate) fn start_answered(
+    pub(crate) fn start_finished(
         &mut self,
         pod: &PodView,
         id: &ContainerId,
@@ -780,13 +783,13 @@ impl Container {
         self.ready = false;
         self.ready_at = None;
         self.listens = false;
-        self.says_unready = false;
+        self.reports_unready = false;
         self.post_start = None;
         self.resizing = None;
         self.probers.iter_mut().for_each(Prober::end);
         let code = self.terminated.as_ref().map_or(0, |end| end.exit_code);
         let restarts = match stopped {
-            Some(StopReason::PodEnds | StopReason::PodRestarts) => false,
+            Some(StopReason::PodTerminating | StopReason::PodRestarts) => false,
             Some(StopReason::Changed) => true,
             _ if self.restart_rules.restarts_all(code) => {
                 self.restarts_all = true;
@@ -806,16 +809,16 @@ impl Container {
         }
         if !restarts {
             self.waiting = None;
-            self.step = Step::Ended;
+            self.step = Step::Terminated;
         } else if let Some((until, _)) = self.crash_loop.wait(now).filter(|(until, _)| *until > now)
         {
             let could_not_start = matches!(self.waiting, Some((reasons::RUN_CONTAINER_ERROR, _)));
             self.step = Step::BackOff {
                 until,
-                say: could_not_start.then(|| now + RUN_ERROR_SHOWN),
+                report_at: could_not_start.then(|| now + RUN_ERROR_SHOWN),
             };
             if !could_not_start {
-                self.say_back_off(pod, context);
+                self.report_back_off(pod, context);
             }
         } else {
             self.crash_loop.charge(now, now);
@@ -837,7 +840,7 @@ impl Container {
         )
     }
 
-    fn say_back_off(&mut self, pod: &PodView, context: &mut Context<'_>) {
+    fn report_back_off(&mut self, pod: &PodView, context: &mut Context<'_>) {
         let name = self.name();
         let full_name = pod.full_name();
         let namespace = match pod.namespace() {
@@ -847,7 +850,7 @@ impl Container {
         // This hint is specific to Coracle. The first failure usually holds the evidence, and users
         // would not otherwise find its log.
         let event = format!(
-            "Back-off restarting failed container {name} in pod {full_name}; what it printed when it first failed: \
+            "Back-off restarting failed container {name} in pod {full_name}; for the logs of its first failure: \
              coracle logs {}{namespace} -c {name} --instance first",
             pod.name()
         );
@@ -900,9 +903,8 @@ impl Container {
     }
 }
 
-/// Resolves a mount's path within its volume. The error is the message for
-/// `CreateContainerConfigError`, worded as the kubelet does.
-fn mount_of(mount: VolumeMount<'_>, environment: &Environment) -> Result<Mount, String> {
+/// Resolves a mount's path within its volume.
+fn mount_of(mount: VolumeMount<'_>, environment: &Environment) -> Result<Mount, ConfigError> {
     let sub_path = match non_empty(mount.sub_path_expr()) {
         Some(expression) => Some(environment.expand_path(expression)?),
         None => Some(mount.sub_path().into()),
@@ -912,14 +914,10 @@ fn mount_of(mount: VolumeMount<'_>, environment: &Environment) -> Result<Mount, 
     if let Some(path) = &sub_path {
         crate::spec::budget::levels(path)?;
         if path.starts_with('/') {
-            return Err(format!(
-                "error SubPath `{path}` must not be an absolute path"
-            ));
+            return Err(ConfigError::AbsoluteSubPath(path.clone()));
         }
         if path.split('/').any(|part| part == "..") {
-            return Err(format!(
-                "unable to provision SubPath `{path}`: must not contain '..'"
-            ));
+            return Err(ConfigError::EscapingSubPath(path.clone()));
         }
     }
     Ok(Mount {

@@ -15,14 +15,14 @@ use coracle_api::typed::Pod;
 use coracle_api::{Object, Uid};
 use coracle_base::Now;
 use coracle_runtime::{
-    ClaimsUse, ContainerError, ContainerId, ContainerSpec, DiskUse, ExistingContainer, Exit,
-    ImageError, ImageInfo, Login, ProbeResult, PullId, RuntimeCommand, RuntimeEvent, RuntimeKind,
-    StorageUse, Usage, VolumeSource, check_memory_limit,
+    ClaimsUsage, ContainerError, ContainerId, ContainerSpec, DiskUsage, ExistingContainer, Exit,
+    ImageError, ImageInfo, Login, ProbeResult, PullId, RuntimeCommand, RuntimeError, RuntimeEvent,
+    RuntimeKind, StorageUsage, Usage, VolumeSource, check_memory_limit,
 };
 
 use crate::spec::pod_spec::ANNOTATIONS;
 
-use annotations::Load;
+use annotations::{InvalidAnnotation, Load};
 
 /// The simulated behavior of an image's containers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Script {
     /// How long a pull takes. If `None`, the image is already present.
     pub pull_takes: Option<Duration>,
     /// Whether this is a Linux container image rather than WebAssembly.
-    pub of_processes: bool,
+    pub is_linux_image: bool,
     /// If set, creating or starting a container always fails with this error.
     pub start: Option<ContainerError>,
     /// How long after starting a container exits, and with which status. If `None`, it runs until
@@ -47,7 +47,7 @@ pub struct Script {
     /// and must be killed.
     pub stop_after: Option<Duration>,
     /// An environment variable and value that keep a container from exiting on its own.
-    pub healed_by: Option<(String, String)>,
+    pub fixed_by: Option<(String, String)>,
 }
 
 impl Script {
@@ -77,17 +77,17 @@ impl Script {
     }
 
     /// Like [`Self::runs`], but for a Linux container image.
-    pub fn of_processes() -> Self {
+    pub fn is_linux_image() -> Self {
         Self {
-            of_processes: true,
+            is_linux_image: true,
             ..Self::runs()
         }
     }
 
-    /// Returns a script whose image fails to pull with the message `why`.
-    pub fn pull_error(why: &str) -> Self {
+    /// Returns a script whose image fails to pull with the message `message`.
+    pub fn pull_error(message: &str) -> Self {
         Self {
-            pull: Some(ImageError::Pull(why.into())),
+            pull: Some(ImageError::Pull(message.into())),
             ..Self::runs()
         }
     }
@@ -101,10 +101,10 @@ impl Script {
         }
     }
 
-    /// Returns a script whose containers fail to start with the message `why`.
-    pub fn never_starts(why: &str) -> Self {
+    /// Returns a script whose containers fail to start with the message `message`.
+    pub fn never_starts(message: &str) -> Self {
         Self {
-            start: Some(ContainerError::Run(why.into())),
+            start: Some(ContainerError::Run(message.into())),
             ..Self::runs()
         }
     }
@@ -113,7 +113,7 @@ impl Script {
     #[must_use]
     pub fn unless_env(self, name: &str, value: &str) -> Self {
         Self {
-            healed_by: Some((name.into(), value.into())),
+            fixed_by: Some((name.into(), value.into())),
             ..self
         }
     }
@@ -135,7 +135,7 @@ pub struct FakeRuntime {
     scripts: BTreeMap<String, Script>,
     containers: BTreeMap<ContainerId, Container>,
     /// The disk usage of every pod.
-    stored: StorageUse,
+    stored: StorageUsage,
     has_had_load: bool,
 }
 
@@ -145,7 +145,7 @@ struct Container {
     /// The environment, which is kept only until the container starts.
     env: Vec<(String, String)>,
     /// The behavior to use if the image has no script.
-    pretends: Box<Script>,
+    default_script: Box<Script>,
     /// The simulated load and when it began. `used_nanos` is the CPU time used before then.
     load: Option<(Load, Now)>,
     used_nanos: u64,
@@ -156,8 +156,8 @@ struct Container {
 }
 
 impl Container {
-    fn new(spec: &ContainerSpec, now: Now) -> Result<Self, String> {
-        let pretends = Box::new(annotations::script(spec.course, &spec.pod.annotations)?);
+    fn new(spec: &ContainerSpec, now: Now) -> Result<Self, InvalidAnnotation> {
+        let default_script = Box::new(annotations::script(spec.run_mode, &spec.pod.annotations)?);
         let load = annotations::load(&spec.pod.annotations)?;
         let image = spec.image.clone();
         let env = spec.env.clone();
@@ -165,7 +165,7 @@ impl Container {
         Ok(Self {
             image,
             env,
-            pretends,
+            default_script,
             load,
             used_nanos: 0,
             started: None,
@@ -211,7 +211,7 @@ impl FakeRuntime {
     }
 
     /// Sets the disk usage of every pod.
-    pub fn store(&mut self, used: StorageUse) {
+    pub fn store(&mut self, used: StorageUsage) {
         self.stored = used;
     }
 
@@ -283,28 +283,28 @@ impl FakeRuntime {
     /// Handles a command and returns the resulting events, each with a delay.
     pub fn command(&mut self, command: &RuntimeCommand, now: Now) -> Vec<(Duration, RuntimeEvent)> {
         match command {
-            RuntimeCommand::ListExisting => at_once(RuntimeEvent::Existing(self.existing())),
+            RuntimeCommand::ListExisting => immediately(RuntimeEvent::Existing(self.existing())),
             RuntimeCommand::PullImage {
                 pull,
                 image,
                 logins,
                 ..
             } => self.pull(*pull, image, logins),
-            RuntimeCommand::ListImages => at_once(RuntimeEvent::Images {
-                disk: DiskUse::default(),
+            RuntimeCommand::ListImages => immediately(RuntimeEvent::Images {
+                disk: DiskUsage::default(),
                 images: Vec::new(),
             }),
-            RuntimeCommand::RemoveImage(id) => at_once(RuntimeEvent::ImageRemoved {
+            RuntimeCommand::RemoveImage(id) => immediately(RuntimeEvent::ImageRemoved {
                 id: id.clone(),
                 result: Ok(0),
             }),
-            RuntimeCommand::CreateSandbox(sandbox) => at_once(RuntimeEvent::SandboxCreated {
+            RuntimeCommand::CreateSandbox(sandbox) => immediately(RuntimeEvent::SandboxCreated {
                 pod: sandbox.pod.clone(),
                 result: Ok(()),
             }),
             RuntimeCommand::RemoveSandbox(pod) => {
                 self.containers.retain(|id, _| id.pod != *pod);
-                at_once(RuntimeEvent::SandboxRemoved { pod: pod.clone() })
+                immediately(RuntimeEvent::SandboxRemoved { pod: pod.clone() })
             }
             RuntimeCommand::WriteVolume {
                 pod,
@@ -312,7 +312,7 @@ impl FakeRuntime {
                 source,
             } => {
                 let result = self.write_volume(source);
-                at_once(RuntimeEvent::VolumeWritten {
+                immediately(RuntimeEvent::VolumeWritten {
                     pod: pod.clone(),
                     volume: volume.clone(),
                     result,
@@ -320,7 +320,7 @@ impl FakeRuntime {
             }
             RuntimeCommand::CreateContainer(spec) => {
                 let result = self.create(spec, now).map(|()| None);
-                at_once(RuntimeEvent::ContainerCreated {
+                immediately(RuntimeEvent::ContainerCreated {
                     id: spec.id.clone(),
                     result,
                 })
@@ -332,18 +332,19 @@ impl FakeRuntime {
                     .get(id)
                     .and_then(|container| container.usage(now))
                     .unwrap_or_default();
-                let result = check_memory_limit("container", limits.memory, used.memory_bytes);
-                at_once(RuntimeEvent::ContainerResized {
+                let result = check_memory_limit("container", limits.memory, used.memory_bytes)
+                    .map_err(RuntimeError::new);
+                immediately(RuntimeEvent::ContainerResized {
                     id: id.clone(),
                     result,
                 })
             }
             RuntimeCommand::StopContainer(id) | RuntimeCommand::KillContainer(id)
-                if self.end_of(id).is_some() =>
+                if self.exit_of(id).is_some() =>
             {
-                let exit = self.end_of(id).cloned();
+                let exit = self.exit_of(id).cloned();
                 exit.map_or_else(Vec::new, |exit| {
-                    at_once(RuntimeEvent::ContainerExited {
+                    immediately(RuntimeEvent::ContainerExited {
                         id: id.clone(),
                         exit,
                     })
@@ -357,22 +358,24 @@ impl FakeRuntime {
                 let stop = script.and_then(|script| script.stop_after);
                 stop.map_or_else(Vec::new, |after| vec![(after, exited(id, 0, None))])
             }
-            RuntimeCommand::KillContainer(id) => at_once(exited(id, 137, Some(9))),
+            RuntimeCommand::KillContainer(id) => immediately(exited(id, 137, Some(9))),
             RuntimeCommand::RemoveContainer(id) => {
                 self.containers.remove(id);
-                at_once(RuntimeEvent::ContainerRemoved { id: id.clone() })
+                immediately(RuntimeEvent::ContainerRemoved { id: id.clone() })
             }
-            RuntimeCommand::Probe { id, container, .. } => at_once(RuntimeEvent::Probed {
+            RuntimeCommand::Probe { id, container, .. } => immediately(RuntimeEvent::Probed {
                 id: *id,
                 result: self.probe(container, now),
             }),
-            RuntimeCommand::MeasureClaims { pod, .. } => at_once(RuntimeEvent::ClaimsMeasured {
-                pod: pod.clone(),
-                used: ClaimsUse::default(),
-            }),
+            RuntimeCommand::MeasureClaims { pod, .. } => {
+                immediately(RuntimeEvent::ClaimsMeasured {
+                    pod: pod.clone(),
+                    used: ClaimsUsage::default(),
+                })
+            }
             RuntimeCommand::MeasureStorage(pod) => {
                 let used = self.stored.clone();
-                at_once(RuntimeEvent::StorageMeasured {
+                immediately(RuntimeEvent::StorageMeasured {
                     pod: pod.clone(),
                     used,
                 })
@@ -381,14 +384,14 @@ impl FakeRuntime {
                 let usage = |(id, container): (&ContainerId, &Container)| {
                     Some((id.to_string(), container.usage(now)?))
                 };
-                at_once(RuntimeEvent::Stats(
+                immediately(RuntimeEvent::Stats(
                     self.containers.iter().filter_map(usage).collect(),
                 ))
             }
         }
     }
 
-    fn write_volume(&self, source: &VolumeSource) -> Result<(), String> {
+    fn write_volume(&self, source: &VolumeSource) -> Result<(), RuntimeError> {
         let VolumeSource::Image { reference, .. } = source else {
             return Ok(());
         };
@@ -396,11 +399,13 @@ impl FakeRuntime {
             .scripts
             .get(reference)
             .and_then(|script| script.pull.clone());
-        error.map_or(Ok(()), |error| Err(error.sentence(reference)))
+        error.map_or(Ok(()), |error| {
+            Err(RuntimeError::new(error.into_message(reference)))
+        })
     }
 
     /// Returns a container's exit status, if it has exited.
-    fn end_of(&self, id: &ContainerId) -> Option<&Exit> {
+    fn exit_of(&self, id: &ContainerId) -> Option<&Exit> {
         self.containers.get(id)?.exit.as_ref()
     }
 
@@ -423,12 +428,13 @@ impl FakeRuntime {
     fn script_of(&self, container: &Container) -> Script {
         self.scripts
             .get(&container.image)
-            .unwrap_or(container.pretends.as_ref())
+            .unwrap_or(container.default_script.as_ref())
             .clone()
     }
 
     fn create(&mut self, spec: &ContainerSpec, now: Now) -> Result<(), ContainerError> {
-        let container = Container::new(spec, now).map_err(ContainerError::Create)?;
+        let container =
+            Container::new(spec, now).map_err(|error| ContainerError::Create(error.to_string()))?;
         // A `Run` error is reported when the container starts, not here.
         let refused = self
             .script_of(&container)
@@ -451,9 +457,9 @@ impl FakeRuntime {
             .filter(|user| logins.iter().all(|login| login.username != *user));
         let refused = refused.map(|_| ImageError::Pull(format!("pull access denied for {image}")));
         if let Some(error) = script.pull.or(refused) {
-            return at_once(ready(Err(error)));
+            return immediately(ready(Err(error)));
         }
-        let runtime = if script.of_processes {
+        let runtime = if script.is_linux_image {
             RuntimeKind::Container
         } else {
             RuntimeKind::Wasm
@@ -463,7 +469,7 @@ impl FakeRuntime {
             ..ImageInfo::present(image, 0)
         };
         let Some(takes) = script.pull_takes else {
-            return at_once(ready(Ok(info)));
+            return immediately(ready(Ok(info)));
         };
         let millis = u64::try_from(takes.as_millis()).unwrap_or(u64::MAX);
         let fetched = ImageInfo {
@@ -509,8 +515,8 @@ impl FakeRuntime {
             )))];
         };
         let script = self.script_of(container);
-        let healed = script
-            .healed_by
+        let is_fixed = script
+            .fixed_by
             .as_ref()
             .is_some_and(|variable| container.env.contains(variable));
         if let Some(error) = script.start {
@@ -522,7 +528,7 @@ impl FakeRuntime {
             container.load = container.load.map(|(load, _)| (load, now));
         }
         let mut events = vec![started(Ok(()))];
-        let exit = script.exit.filter(|_| !healed);
+        let exit = script.exit.filter(|_| !is_fixed);
         if exit
             .as_ref()
             .is_none_or(|(after, _)| script.ready_after < *after)
@@ -562,7 +568,7 @@ impl FakeRuntime {
     }
 }
 
-fn at_once(event: RuntimeEvent) -> Vec<(Duration, RuntimeEvent)> {
+fn immediately(event: RuntimeEvent) -> Vec<(Duration, RuntimeEvent)> {
     vec![(Duration::ZERO, event)]
 }
 

@@ -7,7 +7,7 @@ use coracle_api::{GroupResource, Response, WatchEvent};
 use coracle_runtime::{Resolver, RuntimeEvent};
 use serde::{Deserialize, Serialize};
 
-use crate::Supplies;
+use crate::{CheckpointError, Measurements};
 
 /// Matches a response to one of the agent's requests. An agent never reuses an ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -34,11 +34,11 @@ pub enum Input {
     Runtime(RuntimeEvent),
     /// The response to an [`crate::Output::Request`]. Every request must get one, even if it is a
     /// failure because no server is reachable.
-    Answer(RequestId, Response),
+    Response(RequestId, Response),
     /// The result of an [`crate::Output::Checkpoint`]: either the checkpoint is durable, or the
     /// write failed with this message. Every checkpoint must get exactly one result, sent to the
     /// agent that emitted it.
-    CheckpointSaved(Result<(), String>),
+    CheckpointSaved(Result<(), CheckpointError>),
     /// Sets the heartbeat interval. The default is ten seconds.
     HeartbeatEvery(Duration),
     /// The node's address has changed.
@@ -57,7 +57,7 @@ pub enum Input {
     TokenKeyReplaced,
     /// A measurement of the machine, expected at least every two seconds. A node that receives none
     /// is never under pressure.
-    Measured(Supplies),
+    Measured(Measurements),
     /// Time has passed. Send this at [`crate::NodeAgent::next_wakeup`], and once right after
     /// creating the agent.
     Tick,

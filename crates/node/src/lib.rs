@@ -30,12 +30,16 @@ mod status;
 mod volume;
 
 pub use agent::NodeAgent;
-pub use checkpoint::{Checkpoint, ContainerCheckpoint, ObjectCheckpoint, PodCheckpoint};
+pub use checkpoint::{
+    Checkpoint, CheckpointError, ContainerCheckpoint, ObjectCheckpoint, PodCheckpoint,
+};
 pub use config::{Capacity, NodeConfig, RuntimeInfo};
-pub use eviction::pressure::{EvictionThresholds, Signal, Supplies, Supply};
+pub use eviction::pressure::{
+    Availability, EvictionThresholds, Measurements, ParseThresholdsError, Signal,
+};
 pub use input::{Input, RequestId};
 pub use output::{Heartbeat, Output};
 pub use pod_worker::tokens::TokenCheckpoint;
 pub use restart::Termination;
-pub use spec::credentials::Keyring;
+pub use spec::credentials::{DockerConfigError, Keyring};
 pub use spec::feature::RuntimeFeature;

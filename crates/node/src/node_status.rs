@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use coracle_api::annotations::interfaces::{self, IMAGE_IMPORTS, ImageImports};
-use coracle_api::cluster::images::{CONTAINER_IMAGES, Pulled};
+use coracle_api::cluster::images::{CONTAINER_IMAGES, PullOutcome};
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::resources::NODES;
 use coracle_api::typed::{Condition, Node, READY};
@@ -16,7 +16,9 @@ use coracle_api::{
     Method, Object, ObjectKey, Quantity, Request, Response, Revision, Uid, UserInfo,
 };
 use coracle_base::{Backoff, Instant, Timestamp};
-use coracle_runtime::{ImageError, ImageInfo, PullId, RuntimeKind, canonical_image_name};
+use coracle_runtime::{
+    ImageError, ImageInfo, PullId, RuntimeError, RuntimeKind, canonical_image_name,
+};
 use serde_json::{Value, json};
 
 use crate::admission::is_extended;
@@ -38,10 +40,10 @@ const LATE: Duration = Duration::from_secs(2);
 const CONTAINER_IMAGES_MAX: usize = 128;
 
 /// The reason and the message of a pressure condition, and the reason of its transition's Event.
-type Words = [&'static str; 3];
+type ConditionText = [&'static str; 3];
 
 /// The pressure condition types, each with its strings for `False` and for `True`.
-const PRESSURES: [(&str, [Words; 2]); 3] = [
+const PRESSURES: [(&str, [ConditionText; 2]); 3] = [
     (
         "MemoryPressure",
         [
@@ -129,7 +131,7 @@ pub(crate) struct NodeReport {
     watched: Revision,
     returning: Option<Returning>,
     /// The health of each external runtime: its version, or why it is unavailable.
-    runtimes: BTreeMap<RuntimeKind, Result<String, String>>,
+    runtimes: BTreeMap<RuntimeKind, Result<String, RuntimeError>>,
     /// The patch that aligns `allocatable` with `capacity` for extended resources that clients
     /// advertise.
     advertised: BTreeMap<String, Value>,
@@ -137,7 +139,7 @@ pub(crate) struct NodeReport {
     has_new_metadata: bool,
     /// The canonical names of the images that pulls have shown to be container images, oldest
     /// first.
-    container_images: VecDeque<(String, Pulled)>,
+    container_images: VecDeque<(String, PullOutcome)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -220,7 +222,7 @@ impl NodeReport {
     pub(crate) fn runtime_health(
         &mut self,
         runtime: RuntimeKind,
-        result: Result<String, String>,
+        result: Result<String, RuntimeError>,
         context: &mut Context<'_>,
     ) {
         let before = self.runtimes.insert(runtime, result.clone());
@@ -229,12 +231,12 @@ impl NodeReport {
         }
         self.acknowledged = None;
         match result {
-            Err(why) => {
+            Err(error) => {
                 record(
                     context,
                     EventType::Warning,
                     reasons::CONTAINER_RUNTIME_UNHEALTHY,
-                    why,
+                    error.to_string(),
                 );
             }
             Ok(version) if before.is_some() => {
@@ -264,22 +266,21 @@ impl NodeReport {
         result: &Result<ImageInfo, ImageError>,
         context: &mut Context<'_>,
     ) {
-        let (Some(pull), config) = (context.shared.pulls.get(&pull), &mut context.shared.config)
-        else {
+        let Some(pull) = context.shared.pulls.get(&pull) else {
             return;
         };
-        let is_dockers = config.runtimes.contains_key(&RuntimeKind::Container)
+        let config = &mut context.shared.config;
+        let is_docker_pull = config.runtimes.contains_key(&RuntimeKind::Container)
             && pull
                 .runtime
                 .is_none_or(|runtime| runtime == RuntimeKind::Container);
         let found = match result {
-            Ok(info) => {
-                (is_dockers && info.runtime == RuntimeKind::Container).then_some(Pulled::Container)
+            Ok(info) => (is_docker_pull && info.runtime == RuntimeKind::Container)
+                .then_some(PullOutcome::Container),
+            Err(ImageError::OtherKind(RuntimeKind::Container, _)) if is_docker_pull => {
+                Some(PullOutcome::OtherArchitecture)
             }
-            Err(ImageError::OtherKind(RuntimeKind::Container, _)) if is_dockers => {
-                Some(Pulled::OtherArchitecture)
-            }
-            Err(ImageError::OtherKind(RuntimeKind::Container, _)) => Some(Pulled::Container),
+            Err(ImageError::OtherKind(RuntimeKind::Container, _)) => Some(PullOutcome::Container),
             Err(_) => return,
         };
         if found.is_none() && self.container_images.is_empty() {
@@ -437,7 +438,7 @@ impl NodeReport {
     fn send_status(&mut self, ready: bool, context: &mut Context<'_>) {
         let status = status(&context.shared.config, ready, self, context.now.wall);
         self.patch_status(&status, Sent::Status { ready }, context);
-        self.say_transitions(ready, context);
+        self.report_transitions(ready, context);
     }
 
     fn patch_status(&mut self, status: &Value, sent: Sent, context: &mut Context<'_>) {
@@ -451,19 +452,19 @@ impl NodeReport {
     }
 
     /// Returns the type, status and strings of each pressure condition.
-    fn pressures(&self) -> impl Iterator<Item = (&'static str, &'static str, Words)> {
-        PRESSURES.into_iter().map(|(kind, [plenty, short])| {
+    fn pressures(&self) -> impl Iterator<Item = (&'static str, &'static str, ConditionText)> {
+        PRESSURES.into_iter().map(|(kind, [sufficient, short])| {
             if self.pressure.contains(kind) {
                 (kind, "True", short)
             } else {
-                (kind, "False", plenty)
+                (kind, "False", sufficient)
             }
         })
     }
 
-    fn say_transitions(&self, ready: bool, context: &mut Context<'_>) {
+    fn report_transitions(&self, ready: bool, context: &mut Context<'_>) {
         let name = context.shared.config.name.clone();
-        let mut say = |reason: &'static str| {
+        let mut emit = |reason: &'static str| {
             event(
                 context,
                 reason,
@@ -475,11 +476,11 @@ impl NodeReport {
             .pressures()
             .filter(|(kind, status, _)| was(kind) != Some(status))
         {
-            say(reason);
+            emit(reason);
         }
         match (was(READY) == Some("True"), ready) {
-            (false, true) => say("NodeReady"),
-            (true, false) => say("NodeNotReady"),
+            (false, true) => emit("NodeReady"),
+            (true, false) => emit("NodeNotReady"),
             _ => {}
         }
     }
@@ -553,7 +554,7 @@ impl NodeReport {
     }
 
     /// Handles the API server's response.
-    pub(crate) fn answered(&mut self, response: &Response, context: &mut Context<'_>) {
+    pub(crate) fn handle_response(&mut self, response: &Response, context: &mut Context<'_>) {
         let Some(sent) = self.in_flight.take() else {
             return;
         };
@@ -629,7 +630,7 @@ impl NodeReport {
         tracing::warn!(
             node = context.shared.config.name,
             status,
-            "the API server refused the node's report"
+            "the API server rejected the node's status update"
         );
         self.retry = Some(context.now.mono + self.backoff.next_wait());
         self.waits_for_server = status == 429 || status >= 500;
@@ -638,7 +639,7 @@ impl NodeReport {
             .filter(|_| !self.waits_for_server && status != 404)
         {
             let message = format!(
-                "The API server refused the node's report: {}",
+                "The API server rejected the node's status update: {}",
                 failure.message
             );
             warn(context, reasons::FAILED_NODE_UPDATE, message);
@@ -671,12 +672,12 @@ fn record(context: &mut Context<'_>, event_type: EventType, reason: &'static str
 /// Returns whether the external runtimes are usable, with a message, or `None` if the node has
 /// none.
 fn runtime_health(
-    runtimes: &BTreeMap<RuntimeKind, Result<String, String>>,
+    runtimes: &BTreeMap<RuntimeKind, Result<String, RuntimeError>>,
 ) -> Option<(bool, String)> {
     let first = runtimes.values().next()?;
     let problem = runtimes.values().find_map(|health| health.as_ref().err());
     Some(match (problem, first) {
-        (Some(why), _) => (false, why.clone()),
+        (Some(error), _) => (false, error.to_string()),
         (None, health) => (
             true,
             format!("{} can be used", health.as_deref().unwrap_or_default()),

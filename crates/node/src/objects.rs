@@ -18,7 +18,7 @@ use crate::ObjectCheckpoint;
 use crate::spec::pod_spec::non_empty;
 
 /// The fields of a Service that become environment variables.
-const LINKED: Fields = Fields::Only(&[(
+const SERVICE_ENV_FIELDS: Fields = Fields::Only(&[(
     "spec",
     Fields::Only(&[("clusterIP", Fields::All), ("ports", Fields::All)]),
 )]);
@@ -35,7 +35,7 @@ struct Known {
     object: Arc<Object>,
     /// The lowest revision that may replace the object.
     floor: Revision,
-    /// Decoded at the first use and shared, because pods may refer to one object thousands of
+    /// Decoded on first use and shared, because pods may refer to one object thousands of
     /// times.
     data: OnceLock<Data>,
 }
@@ -45,7 +45,7 @@ pub(crate) type Data = BTreeMap<String, Bytes>;
 
 impl Objects {
     /// Returns whether objects of this resource are cached.
-    pub(crate) fn keeps(resource: &GroupResource) -> bool {
+    pub(crate) fn caches(resource: &GroupResource) -> bool {
         [
             CONFIG_MAPS,
             PERSISTENT_VOLUME_CLAIMS,
@@ -72,14 +72,15 @@ impl Objects {
         }
     }
 
-    /// Lets older states replace the known ones, whose writes the cluster may have lost.
+    /// Allows older versions to replace the cached objects, because the cluster may have lost the
+    /// writes that produced them.
     pub(crate) fn cluster_recovered(&mut self) {
         for known in self.by_key.values_mut() {
             known.floor = Revision::default();
         }
     }
 
-    /// Whether it has exactly this state of an object.
+    /// Returns whether exactly this version of the object is cached.
     pub(crate) fn has(&self, object: &Arc<Object>) -> bool {
         self.by_key
             .get(object.key())
@@ -149,7 +150,7 @@ impl Objects {
     pub(crate) fn service(&self, namespace: &str, name: &str) -> Option<Value> {
         self.by_key
             .get(&ObjectKey::new(SERVICES, namespace, name))
-            .map(|service| service.object.fields(LINKED))
+            .map(|service| service.object.fields(SERVICE_ENV_FIELDS))
     }
 
     /// Returns the Services of a namespace with their names, sorted by name.
@@ -160,14 +161,17 @@ impl Objects {
         self.by_key
             .range(ObjectKey::new(SERVICES, namespace, "")..)
             .take_while(move |(key, _)| key.resource == SERVICES && &*key.namespace == namespace)
-            .map(|(key, service)| (&*key.name, service.object.fields(LINKED)))
+            .map(|(key, service)| (&*key.name, service.object.fields(SERVICE_ENV_FIELDS)))
     }
 
-    /// Returns the objects whose keys satisfy `wanted`, for the checkpoint.
-    pub(crate) fn checkpoint(&self, wanted: impl Fn(&ObjectKey) -> bool) -> Vec<ObjectCheckpoint> {
+    /// Returns the objects whose keys satisfy `is_needed`, for the checkpoint.
+    pub(crate) fn checkpoint(
+        &self,
+        is_needed: impl Fn(&ObjectKey) -> bool,
+    ) -> Vec<ObjectCheckpoint> {
         self.by_key
             .iter()
-            .filter(|(key, _)| wanted(key))
+            .filter(|(key, _)| is_needed(key))
             .map(|(key, Known { object, .. })| ObjectCheckpoint {
                 resource: key.resource.clone(),
                 object: Arc::new(object.value(None)),

@@ -22,7 +22,7 @@ pub struct Heartbeat {
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub enum Output {
-    /// A request to the API server. The driver must respond with [`crate::Input::Answer`].
+    /// A request to the API server. The driver must respond with [`crate::Input::Response`].
     Request(RequestId, Request),
     /// A command for the runtime.
     Runtime(RuntimeCommand),

@@ -21,7 +21,7 @@ use coracle_api::{Object, ObjectKey};
 use coracle_base::{Instant, Timestamp};
 use coracle_runtime::{
     ContainerError, ContainerId, ExistingContainer, Exit, ImageError, ImageInfo, ProbeId,
-    ProbeResult, PullId, RuntimeKind, StorageUse,
+    ProbeResult, PullId, RuntimeKind, StorageUsage,
 };
 
 use crate::admission::Rejection;
@@ -29,7 +29,7 @@ use crate::container::{Container, Spec, Step as ContainerStep, StopReason, from_
 use crate::context::Context;
 use crate::eviction::storage;
 use crate::spec::pod_spec::{PodView, Role, value_of};
-use crate::{ContainerCheckpoint, PodCheckpoint, reasons, volume};
+use crate::{CheckpointError, ContainerCheckpoint, PodCheckpoint, reasons, volume};
 
 use report::Report;
 use resize::Resize;
@@ -39,7 +39,7 @@ use tokens::Tokens;
 
 /// The minimum time that a sidecar has to exit after the other containers have used up the grace
 /// period.
-const LEAST_SIDECAR_GRACE: Duration = Duration::from_secs(2);
+const MIN_SIDECAR_GRACE: Duration = Duration::from_secs(2);
 
 /// The grace period of an evicted pod, as in the kubelet.
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
@@ -57,7 +57,7 @@ enum Step {
     /// The containers are being stopped, and are killed at the deadline.
     Stopping { deadline: Instant },
     /// No container is running or will run again.
-    Ended,
+    Terminated,
 }
 
 /// The reason why the node terminated a pod.
@@ -112,24 +112,24 @@ pub(crate) struct PodWorker {
 }
 
 impl PodWorker {
-    /// Creates a worker for a pod. `kept` is the pod's checkpoint if it ran here before.
+    /// Creates a worker for a pod. `saved` is the pod's checkpoint if it ran here before.
     pub(crate) fn new(
         pod: Arc<PodView>,
-        kept: Option<PodCheckpoint>,
+        saved: Option<PodCheckpoint>,
         existing: &BTreeMap<ContainerId, ExistingContainer>,
         context: &mut Context<'_>,
     ) -> Self {
         let mut resize = Resize::default();
         // The spec may have been resized while the agent was down. Keep the checkpointed size until
         // the node has allocated the new one.
-        let pod = match &kept {
-            Some(kept) => resize.hold_back(pod, &value_of(&kept.pod)),
+        let pod = match &saved {
+            Some(saved) => resize.hold_back(pod, &value_of(&saved.pod)),
             None => pod,
         };
         let status = pod.status();
-        let started_at = kept
+        let started_at = saved
             .as_ref()
-            .map(|kept| kept.started_at)
+            .map(|saved| saved.started_at)
             .or(status.start_time());
         let crash_loop_max = context.shared.config.crash_loop_max;
         let containers = pod
@@ -162,11 +162,11 @@ impl PodWorker {
             pod: Arc::clone(&pod),
         };
         if pod.is_terminal() {
-            worker.step = Step::Ended;
+            worker.step = Step::Terminated;
             worker.sandbox = Sandbox::Removed;
             worker.report.freeze();
         } else {
-            worker.restore(kept, existing, context);
+            worker.restore(saved, existing, context);
         }
         worker.note_deletion(context);
         worker
@@ -186,15 +186,15 @@ impl PodWorker {
     /// Rejects a pod that failed admission. The pod fails without ever starting.
     pub(crate) fn reject(&mut self, rejection: Rejection, context: &mut Context<'_>) {
         let Rejection { reason, message } = rejection;
-        let told = format!("Pod was rejected: {message}");
+        let reported = format!("Pod was rejected: {message}");
         context.event(&self.pod, None, EventType::Warning, reason, message);
         self.verdict = Some(Verdict {
             reason,
-            message: told,
+            message: reported,
             rejected: true,
             disrupted: false,
         });
-        self.step = Step::Ended;
+        self.step = Step::Terminated;
         self.sandbox = Sandbox::Removed;
     }
 
@@ -206,40 +206,40 @@ impl PodWorker {
 
     /// Returns whether the pod counts against the node's resources.
     pub(crate) fn counts(&self) -> bool {
-        !self.gone && self.step != Step::Ended
+        !self.gone && self.step != Step::Terminated
     }
 
     fn restore(
         &mut self,
-        kept: Option<PodCheckpoint>,
+        saved: Option<PodCheckpoint>,
         existing: &BTreeMap<ContainerId, ExistingContainer>,
         context: &mut Context<'_>,
     ) {
         let pod = Arc::clone(&self.pod);
         let status = pod.status();
-        let told = status.pod_ip().parse().ok();
-        if let Some(kept) = &kept {
-            self.tokens = Tokens::restore(kept.tokens.clone(), context.now);
+        let reported = status.pod_ip().parse().ok();
+        if let Some(saved) = &saved {
+            self.tokens = Tokens::restore(saved.tokens.clone(), context.now);
         }
         let of_existing = existing
             .values()
             .find(|existing| existing.id.pod == pod.uid)
             .map(|existing| existing.runtime);
-        let of_kept = kept.as_ref().and_then(|kept| kept.runtime);
+        let saved_runtime = saved.as_ref().and_then(|saved| saved.runtime);
         if let Some(runtime) = of_existing
-            .or(of_kept)
+            .or(saved_runtime)
             .or_else(|| setup::runtime_of(status, &context.shared.config))
         {
             self.set_runtime(runtime, false);
         }
-        let address: Option<IpAddr> = kept.as_ref().and_then(|kept| kept.address).or(told);
+        let address: Option<IpAddr> = saved.as_ref().and_then(|saved| saved.address).or(reported);
         if let Some(address) = address.filter(|address| context.shared.addresses.claim(*address)) {
             self.take_address(address, context);
         }
-        let mut kept: BTreeMap<String, _> = kept
+        let mut saved: BTreeMap<String, _> = saved
             .into_iter()
-            .flat_map(|kept| kept.containers)
-            .map(|kept| (kept.name.clone(), kept))
+            .flat_map(|saved| saved.containers)
+            .map(|saved| (saved.name.clone(), saved))
             .collect();
         for container in &mut self.containers {
             let found = existing
@@ -250,7 +250,7 @@ impl PodWorker {
                 .max_by_key(|existing| existing.id.instance);
             // The checkpoint may be slightly older than the API server's or the runtime's state.
             let known = [
-                kept.remove(&container.spec.name),
+                saved.remove(&container.spec.name),
                 from_status(status, &container.spec.name, &context.shared.config),
             ];
             let newest = known
@@ -282,7 +282,7 @@ impl PodWorker {
         } else if self
             .containers
             .iter()
-            .any(|c| c.role == Role::Main && c.step != ContainerStep::Ended)
+            .any(|c| c.role == Role::Main && c.step != ContainerStep::Terminated)
         {
             self.containers.iter_mut().for_each(Container::run_again);
         } else {
@@ -301,7 +301,7 @@ impl PodWorker {
 
     /// Returns whether the worker has finished and can be dropped.
     pub(crate) fn is_over(&self) -> bool {
-        self.gone && self.step == Step::Ended && self.sandbox == Sandbox::Removed
+        self.gone && self.step == Step::Terminated && self.sandbox == Sandbox::Removed
     }
 
     pub(crate) fn has_running_container(&self) -> bool {
@@ -314,7 +314,7 @@ impl PodWorker {
         // running the pod again.
         let must_stay =
             || self.containers.iter().any(Container::has_recorded_start) && !self.pod.is_terminal();
-        if self.gone || (self.step == Step::Ended && !must_stay()) {
+        if self.gone || (self.step == Step::Terminated && !must_stay()) {
             return None;
         }
         Some(PodCheckpoint {
@@ -391,7 +391,7 @@ impl PodWorker {
 
     /// Handles a status change of a steady pod without decoding the pod. Returns `false` if the
     /// change needs [`Self::update`].
-    pub(crate) fn take_echo(&mut self, object: &Arc<Object>) -> bool {
+    pub(crate) fn accept_own_write(&mut self, object: &Arc<Object>) -> bool {
         if self.has_readiness_gates || !self.is_steady() {
             return false;
         }
@@ -412,7 +412,8 @@ impl PodWorker {
             .containers
             .iter()
             .any(|container| container.step == ContainerStep::ConfigError);
-        self.objects_changed |= (is_held || volume::shows_pod(&pod)) && !pod.is_told_as(&before);
+        self.objects_changed |=
+            (is_held || volume::uses_downward_api(&pod)) && !pod.exposes_same_metadata(&before);
         self.report.compare(pod.revision, pod.status());
         let crash_loop_max = context.shared.config.crash_loop_max;
         // Any additional containers are ephemeral containers, which can only be appended.
@@ -467,7 +468,7 @@ impl PodWorker {
         if matches!(self.step, Step::Stopping { .. }) {
             self.advance_stopping(context);
         }
-        if self.step == Step::Ended {
+        if self.step == Step::Terminated {
             self.clean_up(context);
         }
         self.report(context);
@@ -515,12 +516,12 @@ impl PodWorker {
                 self.initialized |= may_begin;
                 may_begin = self.initialized;
             }
-            let under_way = container.role.is_init() && container.step != ContainerStep::Idle;
-            if may_begin || self.initialized || under_way {
+            let is_in_progress = container.role.is_init() && container.step != ContainerStep::Idle;
+            if may_begin || self.initialized || is_in_progress {
                 container.advance(&pod, address, context);
             }
             if container.role.is_init() {
-                may_begin &= container.lets_next_begin();
+                may_begin &= container.lets_next_start();
             }
         }
         self.finish_resize(context);
@@ -529,15 +530,15 @@ impl PodWorker {
                 .containers
                 .iter()
                 .any(|c| c.role == Role::Init && c.has_failed());
-        let mains_over = self
-            .mains()
-            .all(|container| container.step == ContainerStep::Ended);
-        if init_failed || mains_over {
+        let main_containers_done = self
+            .main_containers()
+            .all(|container| container.step == ContainerStep::Terminated);
+        if init_failed || main_containers_done {
             self.begin_stop(pod.grace(), context);
         }
     }
 
-    fn mains(&self) -> impl Iterator<Item = &Container> {
+    fn main_containers(&self) -> impl Iterator<Item = &Container> {
         self.containers
             .iter()
             .filter(|container| container.role == Role::Main)
@@ -545,11 +546,11 @@ impl PodWorker {
 
     /// Starts stopping the containers, or shortens their grace period.
     fn begin_stop(&mut self, grace: Duration, context: &mut Context<'_>) {
-        let asked = context.now.mono + grace;
+        let grace_deadline = context.now.mono + grace;
         let deadline = match self.step {
-            Step::Stopping { deadline } => deadline.min(asked),
-            Step::Ended => return,
-            Step::Preparing | Step::Running => asked,
+            Step::Stopping { deadline } => deadline.min(grace_deadline),
+            Step::Terminated => return,
+            Step::Preparing | Step::Running => grace_deadline,
         };
         self.step = Step::Stopping { deadline };
     }
@@ -571,7 +572,7 @@ impl PodWorker {
             stop(container, &pod, address, grace, context);
             waits |= container.is_alive();
         }
-        let sidecar_grace = grace.max(LEAST_SIDECAR_GRACE);
+        let sidecar_grace = grace.max(MIN_SIDECAR_GRACE);
         for container in self
             .containers
             .iter_mut()
@@ -594,7 +595,7 @@ impl PodWorker {
     }
 
     fn end(&mut self, context: &mut Context<'_>) {
-        self.step = Step::Ended;
+        self.step = Step::Terminated;
         for container in &mut self.containers {
             if self.deleting || self.verdict.is_some() {
                 container.mark_lost(NEVER_STARTED, context.now.wall);
@@ -635,7 +636,7 @@ impl PodWorker {
     }
 
     /// Handles the pod's disk usage, and evicts the pod if it exceeds a limit.
-    pub(crate) fn storage_measured(&mut self, used: &StorageUse, context: &mut Context<'_>) {
+    pub(crate) fn storage_measured(&mut self, used: &StorageUsage, context: &mut Context<'_>) {
         self.note_measurement(used.error.as_deref(), context);
         if !used.is_enforced
             && matches!(self.step, Step::Preparing | Step::Running)
@@ -663,7 +664,7 @@ impl PodWorker {
 
     /// Returns whether the pod has neither terminated nor been evicted.
     pub(crate) fn is_evictable(&self) -> bool {
-        self.step != Step::Ended
+        self.step != Step::Terminated
             && self
                 .verdict
                 .as_ref()
@@ -694,7 +695,7 @@ impl PodWorker {
     }
 
     /// Handles the result of an image pull.
-    pub(crate) fn image_answered(
+    pub(crate) fn pull_finished(
         &mut self,
         pull: PullId,
         result: &Result<ImageInfo, ImageError>,
@@ -708,7 +709,7 @@ impl PodWorker {
             .iter_mut()
             .filter(|container| container.awaits_image(pull))
         {
-            container.image_answered(&pod, address, result, context);
+            container.pull_finished(&pod, address, result, context);
         }
     }
 
@@ -730,7 +731,7 @@ impl PodWorker {
             .iter_mut()
             .filter(|container| container.awaits_image(pull))
         {
-            container.say_pulling(&pod, context);
+            container.report_pulling(&pod, context);
         }
     }
 
@@ -766,7 +767,7 @@ impl PodWorker {
     pub(crate) fn checkpoint_saved(
         &mut self,
         id: &ContainerId,
-        result: &Result<(), String>,
+        result: &Result<(), CheckpointError>,
         context: &mut Context<'_>,
     ) {
         let pod = Arc::clone(&self.pod);
@@ -809,11 +810,10 @@ impl PodWorker {
         result: Result<(), ContainerError>,
         context: &mut Context<'_>,
     ) {
-        let (pod, Some(address)) = (Arc::clone(&self.pod), self.address) else {
-            return;
-        };
+        let Some(address) = self.address else { return };
+        let pod = Arc::clone(&self.pod);
         if let Some(container) = self.container(&id.container) {
-            container.start_answered(&pod, id, address, result, context);
+            container.start_finished(&pod, id, address, result, context);
         }
     }
 
@@ -833,17 +833,16 @@ impl PodWorker {
     }
 
     /// Records the readiness that a container's guest reported.
-    pub(crate) fn readiness_said(&mut self, id: &ContainerId, ready: bool) {
+    pub(crate) fn readiness_reported(&mut self, id: &ContainerId, ready: bool) {
         if let Some(container) = self.container(&id.container) {
-            container.readiness_said(id, ready);
+            container.readiness_reported(id, ready);
         }
     }
 
     /// Handles the result of a probe or hook.
     pub(crate) fn probed(&mut self, id: ProbeId, result: &ProbeResult, context: &mut Context<'_>) {
-        let (pod, Some(address)) = (Arc::clone(&self.pod), self.address) else {
-            return;
-        };
+        let Some(address) = self.address else { return };
+        let pod = Arc::clone(&self.pod);
         for container in &mut self.containers {
             if container.probed(&pod, address, id, result, context) {
                 return;
@@ -860,6 +859,13 @@ fn stop(
     context: &mut Context<'_>,
 ) {
     let message = format!("Stopping container {}", container.name());
-    container.stop(pod, address, StopReason::PodEnds, grace, message, context);
+    container.stop(
+        pod,
+        address,
+        StopReason::PodTerminating,
+        grace,
+        message,
+        context,
+    );
     container.advance_if_running(pod, address, context);
 }

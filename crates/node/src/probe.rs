@@ -13,6 +13,19 @@ use serde_json::Value;
 
 use crate::spec::pod_spec::non_empty;
 
+/// Why the handler of a probe or a lifecycle hook is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum HandlerError {
+    #[error("couldn't find port: {name} in container {container}")]
+    PortNotFound { name: String, container: String },
+    #[error("invalid port number: {0}")]
+    InvalidPort(i64),
+    #[error("missing probe handler for container {container}")]
+    MissingInProbe { container: String },
+    #[error("the hook has no known handler")]
+    MissingInHook,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ProbeKind {
     Startup,
@@ -42,7 +55,7 @@ pub(crate) enum Verdict {
 #[derive(Clone, Debug)]
 pub(crate) struct Prober {
     pub(crate) kind: ProbeKind,
-    pub(crate) action: Result<ProbeAction, String>,
+    pub(crate) action: Result<ProbeAction, HandlerError>,
     pub(crate) timeout: Duration,
     /// Overrides the pod's grace period when this probe causes a restart.
     pub(crate) grace: Option<Duration>,
@@ -146,30 +159,28 @@ impl Prober {
 }
 
 /// Resolves a port given by number or by name.
-fn port(port: &Value, container: Container<'_>) -> Result<u16, String> {
+fn port(port: &Value, container: Container<'_>) -> Result<u16, HandlerError> {
     let number = match port.as_str() {
         None => port.as_i64().unwrap_or(0),
         Some(name) => match container.ports().find(|port| port.name() == name) {
             Some(named) => named.container_port(),
-            None => name.parse().map_err(|_| {
-                format!(
-                    "couldn't find port: {name} in container {}",
-                    container.name()
-                )
+            None => name.parse().map_err(|_| HandlerError::PortNotFound {
+                name: name.into(),
+                container: container.name().into(),
             })?,
         },
     };
     u16::try_from(number)
         .ok()
         .filter(|port| *port > 0)
-        .ok_or_else(|| format!("invalid port number: {number}"))
+        .ok_or(HandlerError::InvalidPort(number))
 }
 
 /// Builds the HTTP request of a probe or hook.
 pub(crate) fn http(
     get: HTTPGetAction<'_>,
     container: Container<'_>,
-) -> Result<ProbeAction, String> {
+) -> Result<ProbeAction, HandlerError> {
     let headers = get
         .http_headers()
         .map(|header| (header.name().into(), header.value().into()));
@@ -187,7 +198,7 @@ pub(crate) fn http(
     })
 }
 
-fn action(probe: Probe<'_>, container: Container<'_>) -> Result<ProbeAction, String> {
+fn action(probe: Probe<'_>, container: Container<'_>) -> Result<ProbeAction, HandlerError> {
     if let Some(get) = probe.http_get().present() {
         http(get, container)
     } else if let Some(socket) = probe.tcp_socket().present() {
@@ -197,8 +208,8 @@ fn action(probe: Probe<'_>, container: Container<'_>) -> Result<ProbeAction, Str
             port: port(socket.port(), container)?,
         })
     } else if let Some(grpc) = probe.grpc().present() {
-        let number = u16::try_from(grpc.port())
-            .map_err(|_| format!("invalid port number: {}", grpc.port()))?;
+        let number =
+            u16::try_from(grpc.port()).map_err(|_| HandlerError::InvalidPort(grpc.port()))?;
         Ok(ProbeAction::Grpc {
             port: number,
             service: grpc.service().unwrap_or_default().into(),
@@ -208,9 +219,8 @@ fn action(probe: Probe<'_>, container: Container<'_>) -> Result<ProbeAction, Str
             command: exec.command().map(str::to_owned).collect(),
         })
     } else {
-        Err(format!(
-            "missing probe handler for container {}",
-            container.name()
-        ))
+        Err(HandlerError::MissingInProbe {
+            container: container.name().into(),
+        })
     }
 }

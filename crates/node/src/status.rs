@@ -54,7 +54,7 @@ pub(crate) struct StatusParts<'a> {
     /// Whether all containers are currently restarting, or `None` if that has never happened.
     pub(crate) restarting: Option<bool>,
     /// Whether no container is running or will run again.
-    pub(crate) ended: bool,
+    pub(crate) is_terminated: bool,
     /// `status.reason` and `status.message`, if the node terminated the pod.
     pub(crate) verdict: Option<&'a Verdict>,
 }
@@ -62,13 +62,14 @@ pub(crate) struct StatusParts<'a> {
 impl StatusParts<'_> {
     /// Computes `status.phase`.
     pub(crate) fn phase(&self) -> &'static str {
-        let mains = || {
+        let main_containers = || {
             self.containers
                 .iter()
                 .filter(|container| container.role == Role::Main)
         };
-        if self.ended {
-            let good = self.verdict.is_none() && self.initialized && mains().all(succeeded);
+        if self.is_terminated {
+            let good =
+                self.verdict.is_none() && self.initialized && main_containers().all(succeeded);
             return if good { "Succeeded" } else { "Failed" };
         }
         if !self.initialized {
@@ -77,7 +78,7 @@ impl StatusParts<'_> {
         let mut waits = false;
         let mut runs = false;
         let mut stopped = false;
-        for container in mains() {
+        for container in main_containers() {
             if container.step == Step::Running {
                 runs = true;
             } else if container.terminated.is_some() || container.last.is_some() {
@@ -124,14 +125,14 @@ impl StatusParts<'_> {
             set("reason", json!(verdict.reason));
             set("message", json!(verdict.message));
         }
-        let whole = self.pod.spec().resources();
-        if whole.exists() {
+        let pod_level = self.pod.spec().resources();
+        if pod_level.exists() {
             let applied = self.containers.iter().find_map(Container::applied);
             set(
                 "resources",
-                applied.map_or(whole.json(), |size| &size.pod).clone(),
+                applied.map_or(pod_level.json(), |size| &size.pod).clone(),
             );
-            set("allocatedResources", whole.requests().json().clone());
+            set("allocatedResources", pod_level.requests().json().clone());
         }
         set(
             "conditions",
@@ -141,11 +142,13 @@ impl StatusParts<'_> {
                 .collect(),
         );
         let list = |roles: &[Role]| -> Vec<Value> {
-            let wanted = self
+            let matching = self
                 .containers
                 .iter()
                 .filter(|container| roles.contains(&container.role));
-            wanted.map(|container| self.container(container)).collect()
+            matching
+                .map(|container| self.container(container))
+                .collect()
         };
         set("containerStatuses", Value::Array(list(&[Role::Main])));
         let others = [
@@ -181,16 +184,16 @@ impl StatusParts<'_> {
         let holds = ("", String::new());
         let unready =
             |role: &dyn Fn(Role) -> bool, done: &dyn Fn(&Container) -> bool| -> Vec<&str> {
-                let wanted = self
+                let matching = self
                     .containers
                     .iter()
                     .filter(|container| role(container.role) && !done(container));
-                wanted.map(Container::name).collect()
+                matching.map(Container::name).collect()
             };
         let names = |prefix: &str, names: &[&str]| {
             format!("containers with {prefix} status: [{}]", names.join(" "))
         };
-        let incomplete = unready(&Role::is_init, &|c| self.initialized || c.lets_next_begin());
+        let incomplete = unready(&Role::is_init, &|c| self.initialized || c.lets_next_start());
         let initialized = if incomplete.is_empty() || phase == "Succeeded" {
             holds.clone()
         } else {
@@ -214,8 +217,8 @@ impl StatusParts<'_> {
         } else {
             containers_ready.clone()
         };
-        let pending = self.resize_pending.filter(|_| !self.ended);
-        let in_progress = !self.ended && self.containers.iter().any(Container::is_resizing);
+        let pending = self.resize_pending.filter(|_| !self.is_terminated);
+        let in_progress = !self.is_terminated && self.containers.iter().any(Container::is_resizing);
         conditions.retain(|condition| match condition.kind {
             RESIZE_PENDING => pending.is_some(),
             RESIZE_IN_PROGRESS => in_progress,
@@ -260,14 +263,18 @@ impl StatusParts<'_> {
             containers_ready.0.is_empty(),
         );
         set("PodScheduled", holds.clone(), true);
-        if let Some(why) = pending {
-            set(RESIZE_PENDING, (why.reason, why.message.clone()), true);
+        if let Some(rejection) = pending {
+            set(
+                RESIZE_PENDING,
+                (rejection.reason, rejection.message.clone()),
+                true,
+            );
         }
         if in_progress {
             let error = self.containers.iter().find_map(Container::resize_error);
             set(
                 RESIZE_IN_PROGRESS,
-                error.map_or(holds, |why| (reasons::ERROR, why.to_owned())),
+                error.map_or(holds, |error| (reasons::ERROR, error.to_owned())),
                 true,
             );
         }
@@ -279,7 +286,7 @@ impl StatusParts<'_> {
             );
         }
         if restarted {
-            let restarts = self.restarting == Some(true) && !self.ended;
+            let restarts = self.restarting == Some(true) && !self.is_terminated;
             let reason = if restarts {
                 reasons::RESTART_ALL_CONTAINERS_STARTED
             } else {
@@ -334,8 +341,8 @@ impl StatusParts<'_> {
             "name": container.name(),
             "image": container.image(),
             "imageID": container.image_id,
-            "ready": !self.ended && container.is_ready() && matches!(container.role, Role::Main | Role::Sidecar),
-            "started": !self.ended && container.started,
+            "ready": !self.is_terminated && container.is_ready() && matches!(container.role, Role::Main | Role::Sidecar),
+            "started": !self.is_terminated && container.started,
             "restartCount": container.instance.unwrap_or(0),
             "lastState": {},
         });

@@ -1,6 +1,9 @@
 //! The contents of a pod's volumes.
 
 pub(crate) mod claim;
+mod error;
+
+pub(crate) use error::VolumeError;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +28,7 @@ const TOKEN_MODE: i64 = 0o600;
 const ENTRY_BYTES: usize = 4_096;
 
 /// Computes the contents of a volume. Token files are omitted without `tokens`, and host paths are
-/// rejected without `host_paths`. The error completes the message of the `FailedMount` Event.
+/// rejected without `host_paths`.
 pub(crate) fn contents(
     volume: Volume<'_>,
     objects: &Objects,
@@ -33,7 +36,7 @@ pub(crate) fn contents(
     host_paths: bool,
     downward: Downward<'_>,
     budget: &Budget,
-) -> Result<VolumeSource, String> {
+) -> Result<VolumeSource, VolumeError> {
     if volume.persistent_volume_claim().exists() || volume.ephemeral().exists() {
         return claim::source(downward.pod, volume, objects, downward.config, host_paths);
     }
@@ -91,10 +94,7 @@ pub(crate) fn contents(
             files.projection(projection)?;
         }
     } else {
-        return Err(format!(
-            "volumes of type {} are not supported by this node",
-            type_of(volume)
-        ));
+        return Err(VolumeError::UnsupportedType(type_of(volume).into()));
     }
     Ok(VolumeSource::Files(files.contents))
 }
@@ -117,7 +117,7 @@ pub(crate) fn references(pod: &PodView) -> BTreeSet<ObjectKey> {
 
 /// Returns whether a volume uses the downward API, so that its files must follow the pod's labels
 /// and annotations.
-pub(crate) fn shows_pod(pod: &PodView) -> bool {
+pub(crate) fn uses_downward_api(pod: &PodView) -> bool {
     pod.spec().volumes().any(|volume| {
         volume.downward_api().exists()
             || volume
@@ -150,7 +150,7 @@ struct Files<'a> {
 }
 
 impl Files<'_> {
-    fn projection(&mut self, projection: VolumeProjection<'_>) -> Result<(), String> {
+    fn projection(&mut self, projection: VolumeProjection<'_>) -> Result<(), VolumeError> {
         if let Some(source) = projection.config_map().present() {
             self.config_map(source.name(), source)
         } else if let Some(source) = projection.secret().present() {
@@ -163,7 +163,7 @@ impl Files<'_> {
             };
             let text = tokens
                 .text(&tokens::key_of(source))
-                .unwrap_or_else(|| Err("the token is on its way".into()))?;
+                .ok_or(VolumeError::TokenPending)??;
             // With `fsGroup`, only that group may read the token, regardless of the volume's mode.
             // Otherwise any user in the containers must be able to read it, as with the kubelet.
             let grouped = self
@@ -178,33 +178,37 @@ impl Files<'_> {
                 crate::spec::security::only_user(self.downward.pod);
             Ok(())
         } else {
-            Err("a source of the projected volume is not supported by this node".into())
+            Err(VolumeError::UnsupportedProjection)
         }
     }
 
-    fn config_map(&mut self, name: &str, source: KeySource<'_>) -> Result<(), String> {
+    fn config_map(&mut self, name: &str, source: KeySource<'_>) -> Result<(), VolumeError> {
         let data = self.objects.config_map(self.namespace, name);
-        self.keys(data, source, ("configmap", "config"), name)
+        self.keys(data, source, "configmap", "config", name)
     }
 
-    fn secret(&mut self, name: &str, source: KeySource<'_>) -> Result<(), String> {
+    fn secret(&mut self, name: &str, source: KeySource<'_>) -> Result<(), VolumeError> {
         let data = self.objects.secret(self.namespace, name);
-        self.keys(data, source, ("secret", "secret"), name)
+        self.keys(data, source, "secret", "secret", name)
     }
 
     fn keys(
         &mut self,
         data: Option<&Data>,
         source: KeySource<'_>,
-        (kind, key_kind): (&str, &str),
+        kind: &'static str,
+        key_kind: &'static str,
         name: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), VolumeError> {
         let optional = source.optional() == Some(true);
         let Some(data) = data else {
             return if optional {
                 Ok(())
             } else {
-                Err(format!("{kind} {name:?} not found"))
+                Err(VolumeError::ObjectNotFound {
+                    kind,
+                    name: name.into(),
+                })
             };
         };
         if source.items().is_empty() {
@@ -218,24 +222,29 @@ impl Files<'_> {
                 Some(contents) => self.add(item.path(), contents.clone(), item.mode())?,
                 None if optional => {}
                 None => {
-                    return Err(format!(
-                        "references non-existent {key_kind} key: {}",
-                        item.key()
-                    ));
+                    return Err(VolumeError::KeyNotFound {
+                        kind: key_kind,
+                        key: item.key().into(),
+                    });
                 }
             }
         }
         Ok(())
     }
 
-    fn downward_api(&mut self, items: List<'_, DownwardAPIVolumeFile<'_>>) -> Result<(), String> {
+    fn downward_api(
+        &mut self,
+        items: List<'_, DownwardAPIVolumeFile<'_>>,
+    ) -> Result<(), VolumeError> {
         for item in items {
             let text = if let Some(field) = item.field_ref().present() {
                 self.downward.field(field.field_path())?
             } else if let Some(field) = item.resource_field_ref().present() {
                 self.downward.resource(field, None)?
             } else {
-                return Err(format!("the file {} has no source", item.path()));
+                return Err(VolumeError::FileWithoutSource {
+                    path: item.path().into(),
+                });
             };
             self.add(item.path(), Bytes::from(text), item.mode())?;
         }
@@ -244,9 +253,9 @@ impl Files<'_> {
 
     /// Adds a file, replacing any earlier one with the same path. This lets later sources of a
     /// projected volume override earlier ones.
-    fn add(&mut self, path: &str, contents: Bytes, mode: Option<i64>) -> Result<(), String> {
+    fn add(&mut self, path: &str, contents: Bytes, mode: Option<i64>) -> Result<(), VolumeError> {
         if path.is_empty() || path.starts_with('/') || path.split('/').any(|part| part == "..") {
-            return Err(format!("the path {path:?} leads out of the volume"));
+            return Err(VolumeError::EscapingPath { path: path.into() });
         }
         let mode = mode.unwrap_or(self.mode) as u32;
         self.budget

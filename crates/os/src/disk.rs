@@ -21,10 +21,10 @@ pub struct Space {
     pub inodes: Amount,
 }
 
-/// Measures the file system that contains `folder`.
+/// Measures the file system that contains `directory`.
 #[cfg(unix)]
-pub fn space(folder: &Path) -> io::Result<Space> {
-    let found = rustix::fs::statvfs(folder)?;
+pub fn space(directory: &Path) -> io::Result<Space> {
+    let found = rustix::fs::statvfs(directory)?;
     let [capacity, available] =
         [found.f_blocks, found.f_bavail].map(|blocks| blocks.saturating_mul(found.f_frsize));
     let inodes = Amount {
@@ -40,15 +40,15 @@ pub fn space(folder: &Path) -> io::Result<Space> {
     })
 }
 
-/// Measures the file system that contains `folder`.
+/// Measures the file system that contains `directory`.
 #[cfg(windows)]
 #[expect(
     unsafe_code,
     reason = "the standard library does not measure file systems"
 )]
-pub fn space(folder: &Path) -> io::Result<Space> {
+pub fn space(directory: &Path) -> io::Result<Space> {
     // The name of a network share must end with a separator.
-    let name = win32::wide(folder.join(""));
+    let name = win32::wide(directory.join(""));
     let mut bytes = Amount::default();
     let available = &raw mut bytes.available;
     let capacity = &raw mut bytes.capacity;
@@ -81,7 +81,7 @@ pub fn open_for_metadata(path: &Path, follows: bool) -> io::Result<fs::File> {
 }
 
 /// Makes a directory's entries durable.
-pub fn sync_folder(folder: &Path) -> io::Result<()> {
+pub fn sync_directory(directory: &Path) -> io::Result<()> {
     let mut options = fs::OpenOptions::new();
     // Windows opens a directory only with this flag, and flushes only a writable handle.
     #[cfg(windows)]
@@ -91,8 +91,8 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
     );
     match options
         .read(true)
-        .open(folder)
-        .and_then(|folder| folder.sync_all())
+        .open(directory)
+        .and_then(|directory| directory.sync_all())
     {
         // Either this user may create files here but not read the directory, or the file system
         // cannot sync directories. In both cases there is nothing to wait for.
@@ -130,17 +130,17 @@ pub fn sync_tree(top: &Path) -> io::Result<()> {
 /// Makes a directory and all its contents durable.
 #[cfg(not(target_os = "linux"))]
 pub fn sync_tree(top: &Path) -> io::Result<()> {
-    let mut folders = vec![top.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder)? {
+    let mut directories = vec![top.to_owned()];
+    while let Some(directory) = directories.pop() {
+        for entry in fs::read_dir(&directory)? {
             let entry = entry?;
             match entry.file_type()? {
-                kind if kind.is_dir() => folders.push(entry.path()),
+                kind if kind.is_dir() => directories.push(entry.path()),
                 kind if kind.is_file() => flush(&entry.path())?,
                 _ => {}
             }
         }
-        sync_folder(&folder)?;
+        sync_directory(&directory)?;
     }
     Ok(())
 }
@@ -201,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tree_with_a_read_only_file_is_synced_and_replaces_an_empty_folder() {
+    fn a_tree_with_a_read_only_file_is_synced_and_replaces_an_empty_directory() {
         let top = tempfile::tempdir().unwrap();
         let [from, to, file] = ["from", "to", "from/inner/file"].map(|name| top.path().join(name));
         fs::create_dir_all(from.join("inner"))
@@ -223,7 +223,7 @@ mod tests {
                 .permissions()
                 .readonly()
         );
-        assert!(sync_folder(&from).is_err() && space(&from).is_err());
+        assert!(sync_directory(&from).is_err() && space(&from).is_err());
         let Amount {
             capacity,
             available,

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_reports_its_name_its_memory_and_its_work() {
+    fn the_machine_reports_its_name_memory_and_cpu_time() {
         let names = names();
         let memory = memory().unwrap();
         assert!(

@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_does_not_run_after_its_end() {
+    fn an_exited_process_is_not_running() {
         let mut command = Command::new(std::env::current_exe().unwrap());
         let mut child =
             spawn_detached(command.arg("--list").stdout(std::process::Stdio::null())).unwrap();

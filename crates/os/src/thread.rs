@@ -29,13 +29,13 @@ pub fn cpu_nanos() -> u64 {
 /// Returns this thread's CPU time, in nanoseconds.
 #[cfg(windows)]
 pub fn cpu_nanos() -> u64 {
-    let [mut created, mut ended, mut kernel, mut user] = [FILETIME::default(); 4];
+    let [mut created, mut exited, mut kernel, mut user] = [FILETIME::default(); 4];
     // SAFETY: all output pointers are valid, and a thread may always query itself.
     unsafe {
         Threading::GetThreadTimes(
             Threading::GetCurrentThread(),
             &raw mut created,
-            &raw mut ended,
+            &raw mut exited,
             &raw mut kernel,
             &raw mut user,
         );

@@ -3,7 +3,6 @@
 
 use std::error::Error as _;
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,22 +13,23 @@ use http::header::{AUTHORIZATION, CONTENT_LENGTH, HOST, LOCATION, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use url::{Origin, Position, Url};
 
-use crate::reach::{Reach, is_restricted};
 use crate::route::{ConnectError, Opened, Route, Scheme};
+use crate::scope::{AddressScope, is_restricted};
 use crate::tls::{HandshakeError, TlsClient};
 
 /// The maximum number of redirects per request, as in Go.
 const REDIRECTS_MAX: usize = 10;
 /// How long a server may send nothing. It is the kubelet's deadline for the progress of a pull.
-const SILENCE_MAX: Duration = Duration::from_mins(1);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The slowest accepted upload rate, in bytes per second. A request's timeout grows with its body
 /// at this rate.
 const UPLOAD_RATE_MIN: u64 = 16 << 10;
 /// How many connections a client keeps for later requests.
-const KEPT_MAX: usize = 4;
+const POOLED_MAX: usize = 4;
 const AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
 
 /// An error from sending a request or reading its response. Messages never contain a URL, which may
@@ -89,7 +89,7 @@ impl Request {
         }
     }
 
-    fn only_reads(&self) -> bool {
+    fn is_safe_method(&self) -> bool {
         self.method == Method::GET || self.method == Method::HEAD
     }
 
@@ -100,7 +100,7 @@ impl Request {
             .header(HOST, &self.url[Position::BeforeHost..Position::AfterPort])
             .header(USER_AGENT, HeaderValue::from_static(AGENT));
         // hyper leaves out a length of zero, and some servers refuse a POST without one.
-        if !self.only_reads() {
+        if !self.is_safe_method() {
             head = head.header(CONTENT_LENGTH, self.body.len());
         }
         let mut request = head
@@ -119,7 +119,7 @@ pub struct Response {
     /// The URL that answered, after all redirects.
     pub url: Url,
     /// The addresses allowed for a URL that this response refers to, such as a token realm.
-    pub onward: Reach,
+    pub onward: AddressScope,
     /// Whether the response may come from a [restricted](is_restricted) address, in which case
     /// tenants must not see its contents.
     pub is_restricted: bool,
@@ -131,7 +131,7 @@ impl Response {
     ///
     /// # Errors
     ///
-    /// When the header is missing or malformed.
+    /// Fails if the header is missing or malformed.
     pub fn location(&self) -> Result<Url, HttpError> {
         let location = self.headers.get(LOCATION).ok_or(HttpError::Url)?;
         self.url
@@ -143,9 +143,9 @@ impl Response {
     ///
     /// # Errors
     ///
-    /// When the connection breaks, or nothing comes for a minute.
+    /// Fails if the connection breaks, or nothing comes for a minute.
     pub async fn chunk(&mut self) -> Result<Option<Bytes>, HttpError> {
-        let frame = timeout(SILENCE_MAX, self.body.frame())
+        let frame = timeout(IDLE_TIMEOUT, self.body.frame())
             .await
             .map_err(|_| HttpError::Timeout)?;
         // The only frame without data is the trailers, which come last.
@@ -159,8 +159,8 @@ impl Response {
     ///
     /// # Errors
     ///
-    /// When the connection breaks, or the body has more than `bytes_max` bytes or takes longer than
-    /// a minute.
+    /// Fails if the connection breaks, or the body has more than `bytes_max` bytes or takes longer
+    /// than a minute.
     pub async fn bytes(mut self, bytes_max: usize) -> Result<Vec<u8>, HttpError> {
         let reading = async {
             let mut bytes = Vec::new();
@@ -172,7 +172,7 @@ impl Response {
             }
             Ok(bytes)
         };
-        timeout(SILENCE_MAX, reading)
+        timeout(IDLE_TIMEOUT, reading)
             .await
             .map_err(|_| HttpError::Timeout)?
     }
@@ -191,7 +191,7 @@ struct Connection {
 #[derive(Debug)]
 pub struct HttpClient {
     tls: TlsClient,
-    kept: Mutex<Vec<Connection>>,
+    pool: Mutex<Vec<Connection>>,
 }
 
 impl HttpClient {
@@ -199,11 +199,11 @@ impl HttpClient {
     pub fn new(tls: TlsClient) -> Self {
         Self {
             tls,
-            kept: Mutex::default(),
+            pool: Mutex::default(),
         }
     }
 
-    /// Sends a request and follows redirects. `reach` applies to the request's URL, and a redirect
+    /// Sends a request and follows redirects. `scope` applies to the request's URL, and a redirect
     /// never widens it.
     ///
     /// Requests other than GET and HEAD follow only 307 and 308, and only within their origin. Any
@@ -215,17 +215,17 @@ impl HttpClient {
     pub fn send(
         &self,
         mut request: Request,
-        mut reach: Reach,
+        mut scope: AddressScope,
     ) -> BoxFuture<'_, Result<Response, HttpError>> {
         Box::pin(async move {
             for _ in 0..=REDIRECTS_MAX {
                 let wait =
-                    SILENCE_MAX + Duration::from_secs(request.body.len() as u64 / UPLOAD_RATE_MIN);
-                let response = timeout(wait, self.exchange(&request, reach))
+                    IDLE_TIMEOUT + Duration::from_secs(request.body.len() as u64 / UPLOAD_RATE_MIN);
+                let response = timeout(wait, self.exchange(&request, scope))
                     .await
                     .map_err(|_| HttpError::Timeout)??;
                 let is_followed = match response.status.as_u16() {
-                    301..=303 => request.only_reads(),
+                    301..=303 => request.is_safe_method(),
                     307 | 308 => true,
                     _ => false,
                 };
@@ -235,35 +235,39 @@ impl HttpClient {
                 let location = response.location()?;
                 // Never send a body or credentials to another origin.
                 if location.origin() != request.url.origin() {
-                    if !request.only_reads() {
+                    if !request.is_safe_method() {
                         return Ok(response);
                     }
                     request.headers.remove(AUTHORIZATION);
                 }
                 request.url = location;
-                reach = response.onward;
+                scope = response.onward;
             }
             Err(HttpError::Redirects)
         })
     }
 
-    async fn exchange(&self, request: &Request, reach: Reach) -> Result<Response, HttpError> {
+    async fn exchange(
+        &self,
+        request: &Request,
+        scope: AddressScope,
+    ) -> Result<Response, HttpError> {
         // A server may close an idle connection at any moment, so a failure there says nothing
         // about the server.
-        if let Some(connection) = self.take(&request.url, reach)
-            && let Ok(response) = self.send_over(connection, request, reach).await
+        if let Some(connection) = self.take(&request.url, scope)
+            && let Ok(response) = self.send_over(connection, request, scope).await
         {
             return Ok(response);
         }
-        let connection = self.open(&request.url, reach).await?;
-        self.send_over(connection, request, reach).await
+        let connection = self.open(&request.url, scope).await?;
+        self.send_over(connection, request, scope).await
     }
 
     async fn send_over(
         &self,
         mut connection: Connection,
         request: &Request,
-        reach: Reach,
+        scope: AddressScope,
     ) -> Result<Response, HttpError> {
         let response = connection
             .sender
@@ -271,13 +275,13 @@ impl HttpClient {
             .await
             .map_err(HttpError::Protocol)?;
         let peer = connection.peer;
-        self.keep(connection);
+        self.put_back(connection);
         let (head, body) = response.into_parts();
         Ok(Response {
             status: head.status,
             headers: head.headers,
             url: request.url.clone(),
-            onward: reach.onward(peer),
+            onward: scope.onward(peer),
             // Without TLS a response through a proxy may be the proxy's own page, or that of any
             // server that it reaches.
             is_restricted: peer.map_or(request.url.scheme() == "http", |peer| {
@@ -287,7 +291,7 @@ impl HttpClient {
         })
     }
 
-    async fn open(&self, url: &Url, reach: Reach) -> Result<Connection, HttpError> {
+    async fn open(&self, url: &Url, scope: AddressScope) -> Result<Connection, HttpError> {
         let scheme = match url.scheme() {
             "http" => Scheme::Http,
             "https" => Scheme::Https,
@@ -298,7 +302,7 @@ impl HttpClient {
             .ok_or(HttpError::Url)?
             .trim_matches(['[', ']']);
         let port = url.port_or_known_default().ok_or(HttpError::Url)?;
-        let Opened { mut stream, peer } = Route::resolve(host, port, scheme, reach)
+        let Opened { mut stream, peer } = Route::resolve(host, port, scheme, scope)
             .await?
             .open()
             .await?;
@@ -318,26 +322,22 @@ impl HttpClient {
 
     /// Takes a pooled connection whose last response has been read. It may have been opened with
     /// wider permissions, so its peer is checked again.
-    fn take(&self, url: &Url, reach: Reach) -> Option<Connection> {
+    fn take(&self, url: &Url, scope: AddressScope) -> Option<Connection> {
         let origin = url.origin();
-        let mut kept = self.kept();
-        let found = kept.iter().position(|kept| {
-            kept.origin == origin
-                && kept.sender.is_ready()
-                && kept.peer.is_none_or(|peer| reach.allows(peer))
+        let mut pool = self.pool.lock();
+        let found = pool.iter().position(|pool| {
+            pool.origin == origin
+                && pool.sender.is_ready()
+                && pool.peer.is_none_or(|peer| scope.allows(peer))
         })?;
-        Some(kept.remove(found))
+        Some(pool.remove(found))
     }
 
-    fn keep(&self, connection: Connection) {
-        let mut kept = self.kept();
-        if kept.len() == KEPT_MAX {
-            kept.remove(0);
+    fn put_back(&self, connection: Connection) {
+        let mut pool = self.pool.lock();
+        if pool.len() == POOLED_MAX {
+            pool.remove(0);
         }
-        kept.push(connection);
-    }
-
-    fn kept(&self) -> MutexGuard<'_, Vec<Connection>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+        pool.push(connection);
     }
 }

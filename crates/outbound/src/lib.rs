@@ -1,7 +1,7 @@
 //! The one client for servers outside the cluster: registries, webhooks, the servers of guests, and
 //! Redis.
 //!
-//! - [`Reach`] defines which addresses a tenant may make the member connect to.
+//! - [`AddressScope`] defines which addresses a tenant may make the member connect to.
 //! - [`Route`] resolves a name once, checks the addresses, and connects to them directly or through
 //!   the environment's proxy.
 //! - [`TlsClient`] verifies servers with the host's CAs or given ones, and explains failed
@@ -13,16 +13,16 @@
 
 mod client;
 mod proxy;
-mod reach;
 mod route;
+mod scope;
 mod tls;
 
 pub use client::{HttpClient, HttpError, Request, Response};
 pub use proxy::ProxyError;
-pub use reach::{RESTRICTED, Reach, is_restricted};
 pub use route::{ConnectError, Route, Scheme, lookup, tcp};
+pub use scope::{AddressScope, RESTRICTED, is_restricted};
 pub use tls::{
-    Alpn, Authorities, BundleError, HandshakeError, IdentityError, Pem, TlsClient, Trust,
+    Alpn, BundleError, CaCertificates, HandshakeError, IdentityError, Pem, TlsClient, Trust,
     certified_key, provider,
 };
 

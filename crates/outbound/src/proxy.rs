@@ -17,14 +17,14 @@ use hyper_util::rt::TokioIo;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::reach::Reach;
 use crate::route::{CONNECT_TIMEOUT, ConnectError, Route, Scheme};
+use crate::scope::AddressScope;
 use crate::tls::{Alpn, HandshakeError, TlsClient, Trust};
 
 /// The buffer size in each direction between a client and its relay.
 const RELAY_BUFFER_BYTES: usize = 16 << 10;
 
-static OF_PROCESS: LazyLock<Proxies> =
+static FROM_ENV: LazyLock<Proxies> =
     LazyLock::new(|| Proxies::read(|name| std::env::var(name).ok()));
 
 /// An error from connecting through a proxy. Messages never contain the proxy's password, or a page
@@ -81,8 +81,8 @@ struct Variable {
 }
 
 impl Proxies {
-    pub(crate) fn of_process() -> &'static Self {
-        &OF_PROCESS
+    pub(crate) fn from_env() -> &'static Self {
+        &FROM_ENV
     }
 
     pub(crate) fn read(environment: impl Fn(&str) -> Option<String>) -> Self {
@@ -172,7 +172,13 @@ impl Proxy {
         port: u16,
     ) -> Result<Stream, ProxyError> {
         let unreachable = |error| ProxyError::Connect(Box::new(error));
-        let route = Route::resolve(&self.host, self.port, Scheme::Tcp, Reach::Administrator).await;
+        let route = Route::resolve(
+            &self.host,
+            self.port,
+            Scheme::Tcp,
+            AddressScope::Administrator,
+        )
+        .await;
         let mut stream = route
             .map_err(unreachable)?
             .connect()

@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::proxy::{Proxies, Proxy, ProxyError};
-use crate::reach::{RESTRICTED, Reach, is_restricted};
+use crate::scope::{AddressScope, RESTRICTED, is_restricted};
 
 /// How long one address may take to accept a connection.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,7 +23,7 @@ const ADDRESSES_MAX: usize = 8;
 const FALLBACK_DELAY: Duration = Duration::from_millis(250);
 /// How long a lookup may take when a proxy can resolve the name instead. Such networks often drop
 /// DNS queries.
-const PROXIED_LOOKUP_WAIT: Duration = Duration::from_secs(3);
+const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The protocol that the client will speak, which selects the proxy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub enum ConnectError {
     /// The name has no address.
     #[error("lookup {0}: no such host")]
     NoSuchHost(String),
-    /// The [`Reach`] allows none of the name's addresses. Holds the first one.
+    /// The [`AddressScope`] allows none of the name's addresses. Holds the first one.
     #[error("dial tcp {0}: connect: no route to host: {RESTRICTED}")]
     Restricted(SocketAddr),
     /// Nothing listens at the address.
@@ -71,24 +71,24 @@ pub struct Route {
 }
 
 impl Route {
-    /// Resolves a name or an IP address without brackets, and keeps the addresses that `reach`
+    /// Resolves a name or an IP address without brackets, and keeps the addresses that `scope`
     /// allows.
     ///
     /// # Errors
     ///
-    /// When no address remains, or the proxy's variable is malformed.
+    /// Fails if no address remains, or the proxy's variable is malformed.
     pub fn resolve(
         host: &str,
         port: u16,
         scheme: Scheme,
-        reach: Reach,
+        scope: AddressScope,
     ) -> BoxFuture<'_, Result<Self, ConnectError>> {
         Box::pin(Self::resolve_with(
-            Proxies::of_process(),
+            Proxies::from_env(),
             host,
             port,
             scheme,
-            reach,
+            scope,
         ))
     }
 
@@ -97,11 +97,11 @@ impl Route {
         host: &str,
         port: u16,
         scheme: Scheme,
-        reach: Reach,
+        scope: AddressScope,
     ) -> Result<Self, ConnectError> {
         let mut proxy = proxies.select(scheme, host);
         let found = match proxy {
-            Some(_) => timeout(PROXIED_LOOKUP_WAIT, lookup(host, port))
+            Some(_) => timeout(PROXIED_LOOKUP_TIMEOUT, lookup(host, port))
                 .await
                 .unwrap_or_default(),
             None => lookup(host, port).await,
@@ -113,7 +113,7 @@ impl Route {
         let addresses: Vec<SocketAddr> = found
             .iter()
             .copied()
-            .filter(|address| reach.allows(*address))
+            .filter(|address| scope.allows(*address))
             .collect();
         if addresses.is_empty() && proxy.is_none() {
             return Err(match found.first() {
@@ -164,7 +164,7 @@ impl Route {
     ///
     /// # Errors
     ///
-    /// When no address accepts the connection, or the proxy does not pass it on.
+    /// Fails if no address accepts the connection, or the proxy does not pass it on.
     pub fn connect(self) -> BoxFuture<'static, Result<Stream, ConnectError>> {
         Box::pin(async move { Ok(self.open().await?.stream) })
     }
@@ -189,11 +189,11 @@ impl Route {
         let mut preferred = pin!(self.first_to_accept(preferred));
         let fallback = pin!(self.first_to_accept(fallback));
         let early = timeout(FALLBACK_DELAY, preferred.as_mut()).await;
-        let (ended, other) = match early {
-            Ok(ended) => (ended, fallback),
+        let (result, other) = match early {
+            Ok(result) => (result, fallback),
             Err(_) => select(preferred, fallback).await.into_inner(),
         };
-        match ended {
+        match result {
             Ok(opened) => Ok(opened),
             Err(_) => other.await,
         }
@@ -237,7 +237,7 @@ pub async fn lookup(host: &str, port: u16) -> Vec<SocketAddr> {
 ///
 /// # Errors
 ///
-/// When the address does not accept the connection within ten seconds.
+/// Fails if the address does not accept the connection within ten seconds.
 pub async fn tcp(address: SocketAddr) -> Result<TcpStream, ConnectError> {
     let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     let stream = connected
@@ -261,15 +261,19 @@ mod tests {
         Proxies::read(|name| (name == "HTTPS_PROXY").then(|| url.to_owned()))
     }
 
-    async fn resolve(proxies: &Proxies, host: &str, reach: Reach) -> Result<Route, ConnectError> {
-        Route::resolve_with(proxies, host, 443, Scheme::Https, reach).await
+    async fn resolve(
+        proxies: &Proxies,
+        host: &str,
+        scope: AddressScope,
+    ) -> Result<Route, ConnectError> {
+        Route::resolve_with(proxies, host, 443, Scheme::Https, scope).await
     }
 
     #[tokio::test]
     async fn a_restricted_address_never_goes_to_the_proxy() {
         let proxies = proxies("proxy.example:3128");
         assert!(
-            resolve(&proxies, "192.0.2.1", Reach::Tenant)
+            resolve(&proxies, "192.0.2.1", AddressScope::Tenant)
                 .await
                 .unwrap()
                 .proxy
@@ -277,11 +281,11 @@ mod tests {
         );
         for host in ["localhost", "169.254.169.254"] {
             assert!(matches!(
-                resolve(&proxies, host, Reach::Tenant).await,
+                resolve(&proxies, host, AddressScope::Tenant).await,
                 Err(ConnectError::Restricted(_))
             ));
             assert!(
-                resolve(&proxies, host, Reach::Administrator)
+                resolve(&proxies, host, AddressScope::Administrator)
                     .await
                     .unwrap()
                     .proxy
@@ -296,7 +300,7 @@ mod tests {
             "socks5://user:secret@proxy.example",
             "http://user:secret@no proxy",
         ] {
-            let error = resolve(&proxies(url), "192.0.2.1", Reach::Tenant)
+            let error = resolve(&proxies(url), "192.0.2.1", AddressScope::Tenant)
                 .await
                 .unwrap_err()
                 .to_string();
@@ -324,7 +328,7 @@ mod tests {
                 .collect();
             Route {
                 addresses,
-                ..resolve(&proxies("proxy.example"), "192.0.2.1", Reach::Tenant)
+                ..resolve(&proxies("proxy.example"), "192.0.2.1", AddressScope::Tenant)
                     .await
                     .unwrap()
             }

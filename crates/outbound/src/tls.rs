@@ -20,8 +20,8 @@ pub use identity::{IdentityError, Pem, certified_key};
 use verifier::Verifier;
 
 /// The host's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`, loaded on first use.
-static MACHINE: LazyLock<Arc<Authorities>> =
-    LazyLock::new(|| Authorities::of(rustls_native_certs::load_native_certs().certs));
+static MACHINE: LazyLock<Arc<CaCertificates>> =
+    LazyLock::new(|| CaCertificates::of(rustls_native_certs::load_native_certs().certs));
 
 /// Returns the cryptography provider. Clients offer X25519 first, because the library's default,
 /// secp384r1, is far slower.
@@ -44,12 +44,12 @@ pub struct BundleError;
 
 /// A set of trusted certificates.
 #[derive(Debug)]
-pub struct Authorities {
+pub struct CaCertificates {
     certificates: Vec<CertificateDer<'static>>,
     roots: RootCertStore,
 }
 
-impl Authorities {
+impl CaCertificates {
     fn of(certificates: Vec<CertificateDer<'static>>) -> Arc<Self> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(certificates.iter().cloned());
@@ -60,7 +60,7 @@ impl Authorities {
     }
 
     /// The machine's CAs.
-    pub fn of_machine() -> Arc<Self> {
+    pub fn from_system() -> Arc<Self> {
         Arc::clone(&MACHINE)
     }
 
@@ -68,8 +68,8 @@ impl Authorities {
     ///
     /// # Errors
     ///
-    /// When there is no usable certificate.
-    pub fn of_pem(bundle: &[u8]) -> Result<Arc<Self>, BundleError> {
+    /// Fails if there is no usable certificate.
+    pub fn from_pem(bundle: &[u8]) -> Result<Arc<Self>, BundleError> {
         let found = Self::of(
             CertificateDer::pem_slice_iter(bundle)
                 .map_while(Result::ok)
@@ -88,7 +88,7 @@ impl Authorities {
 pub enum Trust {
     /// Servers with a currently valid certificate for their name that is in one of these sets, or
     /// signed by a CA in them.
-    Authorities(Vec<Arc<Authorities>>),
+    CaCertificates(Vec<Arc<CaCertificates>>),
     /// Any server that holds its certificate's private key.
     Any,
 }
@@ -96,7 +96,7 @@ pub enum Trust {
 impl Trust {
     /// The servers that the machine trusts.
     pub fn machine() -> Self {
-        Self::Authorities(vec![Authorities::of_machine()])
+        Self::CaCertificates(vec![CaCertificates::from_system()])
     }
 }
 
@@ -161,7 +161,8 @@ impl TlsClient {
     ///
     /// # Errors
     ///
-    /// When the server is not trusted, or the two sides have no protocol or algorithm in common.
+    /// Fails if the server is not trusted, or the two sides have no protocol or algorithm in
+    /// common.
     pub async fn connect<S>(&self, host: &str, stream: S) -> Result<TlsStream<S>, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,

@@ -20,9 +20,9 @@ use coracle_engine::membership::Verdict;
 use coracle_http::body::{BoxBody, WakeOnEnd, boxed};
 use coracle_http::client::{Http1Sender, http1};
 use coracle_http::headers::set_upgrade;
-use coracle_network::Unanswered;
-use coracle_network::carry::both_ways;
-use coracle_network::dialer::{PodPort, Protocol, WhileEnding};
+use coracle_network::CallFailure;
+use coracle_network::copy::copy_bidirectional;
+use coracle_network::dialer::{PodPort, Protocol, WhileTerminating};
 use coracle_raft::MemberId;
 use coracle_replica::replica::Replica;
 use coracle_replica::supervisor::Supervisor;
@@ -39,9 +39,9 @@ use tokio::time::timeout;
 use tokio_util::io::StreamReader;
 
 use super::credentials::BULK;
-use super::network::{Accepted, Network, late};
+use super::network::{Accepted, Network, timed_out};
 use super::revocable::Revocable;
-use super::snapshot::{PIECE_BYTES, StateId};
+use super::snapshot::{CHUNK_BYTES, StateId};
 use super::tunnel::Tunnel;
 use super::{MemberReport, SentSnapshot};
 use crate::worker;
@@ -50,7 +50,7 @@ use crate::worker;
 pub const USER: &str = "coracle-user";
 /// The timeouts for reading a request's head, and for a response that does not depend on a pod.
 pub const HEAD_WAIT: Duration = Duration::from_secs(10);
-const ANSWER_WAIT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many times a snapshot transfer is attempted if its connection breaks.
 const TRIES: u32 = 10;
 const RETRY: Duration = Duration::from_millis(500);
@@ -67,7 +67,7 @@ pub const PASSAGE: &str = "coracle-passage";
 
 /// The user of a forwarded request.
 #[derive(Deserialize, Serialize)]
-struct PassedUser {
+struct ForwardedUser {
     name: String,
     uid: String,
     groups: Vec<String>,
@@ -76,7 +76,7 @@ struct PassedUser {
 
 /// A chunk of a snapshot, or a query for the number of bytes received.
 #[derive(Debug, Deserialize, Serialize)]
-pub struct Piece {
+pub struct ChunkHeader {
     pub state: StateId,
     pub offset: u64,
 }
@@ -96,7 +96,8 @@ pub struct Dial {
     pub pod: String,
     pub port: u16,
     pub protocol: Protocol,
-    pub while_ending: WhileEnding,
+    #[serde(rename = "while_ending")]
+    pub while_terminating: WhileTerminating,
     /// The client's address, as the pod sees it.
     pub from: Option<SocketAddr>,
 }
@@ -104,7 +105,7 @@ pub struct Dial {
 impl Network {
     /// Opens a connection for sequential requests.
     pub async fn bulk(&self, to: MemberId) -> io::Result<Http1Sender> {
-        let stream = Revocable::new(self.connect(to, BULK).await?, to, &self.roster);
+        let stream = Revocable::new(self.connect(to, BULK).await?, to, &self.peer_table);
         let (sender, connection) = http1(Box::new(stream)).await.map_err(io::Error::other)?;
         self.runtime.spawn(connection);
         Ok(sender)
@@ -112,19 +113,19 @@ impl Network {
 
     /// Fetches a member's Raft status. Returns `None` if the member does not respond.
     pub(super) async fn report(&self, to: MemberId) -> Option<MemberReport> {
-        if self.is_silent(to) {
+        if self.is_unresponsive(to) {
             return None;
         }
-        let asked = async {
+        let exchange = async {
             let mut sender = self.bulk(to).await.ok()?;
             let response = sender
                 .send_request(request(Method::GET, "/status", Body::empty()))
                 .await
                 .ok()?;
-            let bytes = whole(response.into_body()).await.ok()?;
+            let bytes = read_body(response.into_body()).await.ok()?;
             serde_json::from_slice::<MemberReport>(&bytes).ok()
         };
-        let mut report = timeout(super::STATUS_WAIT, asked).await.ok()??;
+        let mut report = timeout(super::STATUS_TIMEOUT, exchange).await.ok()??;
         // Do not trust the report blindly. The CLI prints the version to a terminal and bases
         // decisions on the status, which only a full member may report.
         report.version = report
@@ -133,7 +134,7 @@ impl Network {
             .filter(char::is_ascii_graphic)
             .take(VERSION_CHARS_MAX)
             .collect();
-        report.status = report.status.filter(|_| self.roster.is_full(to));
+        report.status = report.status.filter(|_| self.peer_table.is_full(to));
         Some(report)
     }
 
@@ -144,17 +145,18 @@ impl Network {
         at: MemberId,
         of: &[MemberId],
     ) -> Vec<(MemberId, Vec<String>)> {
-        let asked = async {
+        let exchange = async {
             let body = Body::from(serde_json::to_vec(of).unwrap_or_default());
             let mut sender = self.bulk(at).await?;
-            answered(&mut sender, request(Method::POST, "/whereabouts", body)).await
+            request_json(&mut sender, request(Method::POST, "/whereabouts", body)).await
         };
-        let told: Vec<(MemberId, Vec<String>)> = timeout(super::STATUS_WAIT, asked)
+        let advertised: Vec<(MemberId, Vec<String>)> = timeout(super::STATUS_TIMEOUT, exchange)
             .await
             .ok()
             .and_then(io::Result::ok)
             .unwrap_or_default();
-        told.into_iter()
+        advertised
+            .into_iter()
             .filter(|(member, _)| of.contains(member))
             .collect()
     }
@@ -162,12 +164,13 @@ impl Network {
     /// Fetches the resource usage of a member's nodes. The result is empty if the member does not
     /// respond.
     pub(super) async fn usage(&self, of: MemberId) -> Vec<NodeUsage> {
-        if self.is_silent(of) {
+        if self.is_unresponsive(of) {
             return Vec::new();
         }
         let mut usages: Vec<NodeUsage> = self.measured(of, "/usage").await.unwrap_or_default();
         // A worker may report only on its own node.
-        usages.retain(|usage| self.roster.is_full(of) || usage.node == self.roster.name(of));
+        usages
+            .retain(|usage| self.peer_table.is_full(of) || usage.node == self.peer_table.name(of));
         usages
     }
 
@@ -177,7 +180,7 @@ impl Network {
         of: MemberId,
         path: &'static str,
     ) -> Option<T> {
-        let asked = async {
+        let exchange = async {
             let mut sender = self.bulk(of).await.ok()?;
             let response = sender
                 .send_request(request(Method::GET, path, Body::empty()))
@@ -190,19 +193,22 @@ impl Network {
                 .to_bytes();
             serde_json::from_slice(&bytes).ok()
         };
-        timeout(super::STATUS_WAIT, asked).await.ok().flatten()
+        timeout(super::STATUS_TIMEOUT, exchange)
+            .await
+            .ok()
+            .flatten()
     }
 
     /// Sends a snapshot, retrying if the connection breaks. Returns `false` if it was not
     /// delivered.
-    pub(super) async fn send_state(&self, to: MemberId, snapshot: SentSnapshot) -> bool {
+    pub(super) async fn transfer_snapshot(&self, to: MemberId, snapshot: SentSnapshot) -> bool {
         let mark = snapshot.mark;
         let bytes = snapshot.state.clone();
         let Ok(state) = tokio::task::spawn_blocking(move || StateId::of(mark, &bytes)).await else {
             return false;
         };
         for attempt in 1..=TRIES {
-            match self.try_state(to, &state, &snapshot).await {
+            match self.try_transfer_snapshot(to, &state, &snapshot).await {
                 Ok(()) => return true,
                 Err(error) => {
                     tracing::debug!(?to, attempt, %error, "cannot send a snapshot to another member");
@@ -218,7 +224,7 @@ impl Network {
         false
     }
 
-    async fn try_state(
+    async fn try_transfer_snapshot(
         &self,
         to: MemberId,
         state: &StateId,
@@ -231,7 +237,7 @@ impl Network {
             let rest = usize::try_from(offset)
                 .unwrap_or(usize::MAX)
                 .min(snapshot.state.len());
-            let end = snapshot.state.len().min(rest + PIECE_BYTES);
+            let end = snapshot.state.len().min(rest + CHUNK_BYTES);
             // The first request carries no data. It asks how much the receiver has from an earlier
             // attempt.
             let bytes = if have.is_some() {
@@ -239,16 +245,16 @@ impl Network {
             } else {
                 Bytes::new()
             };
-            let piece = serde_json::to_string(&Piece {
+            let chunk_header = serde_json::to_string(&ChunkHeader {
                 state: state.clone(),
                 offset,
             })?;
             let mut put = request(Method::PUT, "/state", Body::from(bytes));
             put.headers_mut().insert(
                 "coracle-piece",
-                HeaderValue::from_str(&piece).map_err(io::Error::other)?,
+                HeaderValue::from_str(&chunk_header).map_err(io::Error::other)?,
             );
-            let now: u64 = answered(&mut sender, put).await?;
+            let now: u64 = request_json(&mut sender, put).await?;
             if now >= state.total {
                 break;
             }
@@ -267,7 +273,7 @@ impl Network {
             "/state",
             Body::from(serde_json::to_vec(&complete)?),
         );
-        answered(&mut sender, end).await
+        request_json(&mut sender, end).await
     }
 
     /// Connects to a port of a pod that runs on another member's node.
@@ -277,7 +283,7 @@ impl Network {
             pod,
             port,
             protocol,
-            while_ending,
+            while_terminating,
             from,
         } = target.clone();
         let dial = Dial {
@@ -285,7 +291,7 @@ impl Network {
             pod: pod.to_string(),
             port,
             protocol,
-            while_ending,
+            while_terminating,
             from,
         };
         self.open(to, "/dial", serde_json::to_vec(&dial).unwrap_or_default())
@@ -297,7 +303,7 @@ impl Network {
         let member = self
             .upstream()
             .await
-            .map_err(|why| OpenError::refused(format!("connection refused: {why}")))?;
+            .map_err(|reason| OpenError::refused(format!("connection refused: {reason}")))?;
         self.open(member, worker::API, Vec::new()).await
     }
 
@@ -305,16 +311,16 @@ impl Network {
     pub(crate) async fn feed(
         &self,
         from: MemberId,
-        asked: Vec<u8>,
+        body: Vec<u8>,
     ) -> io::Result<impl tokio::io::AsyncRead + Unpin + use<>> {
         let mut sender = self.bulk(from).await?;
         let response = sender
-            .send_request(request(Method::POST, worker::FEED, asked.into()))
+            .send_request(request(Method::POST, worker::FEED, body.into()))
             .await;
         let (head, body) = response.map_err(io::Error::other)?.into_parts();
         if !head.status.is_success() {
             let refusal =
-                coracle_api::Response::text(head.status.as_u16(), whole(body).await?).failure();
+                coracle_api::Response::text(head.status.as_u16(), read_body(body).await?).failure();
             return Err(io::Error::other(
                 refusal.map(|status| status.message).unwrap_or_default(),
             ));
@@ -334,7 +340,7 @@ impl Network {
         let failed = |error: &dyn std::fmt::Display| {
             OpenError::unreachable(format!(
                 "node {:?} is not reachable: {error}",
-                self.roster.name(to)
+                self.peer_table.name(to)
             ))
         };
         let dialing = async {
@@ -346,9 +352,9 @@ impl Network {
                 .await
                 .map_err(|error| failed(&error))?;
             if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                let why = whole(response.into_body()).await.unwrap_or_default();
+                let reason = read_body(response.into_body()).await.unwrap_or_default();
                 return Err(OpenError::from_peer(
-                    String::from_utf8_lossy(&why).into_owned(),
+                    String::from_utf8_lossy(&reason).into_owned(),
                 ));
             }
             let upgraded = hyper::upgrade::on(&mut response)
@@ -356,17 +362,17 @@ impl Network {
                 .map_err(|error| failed(&error))?;
             Ok::<ByteStream, _>(Box::pin(Tunnel::new(TokioIo::new(upgraded))))
         };
-        timeout(ANSWER_WAIT, dialing)
+        timeout(RESPONSE_TIMEOUT, dialing)
             .await
-            .map_err(|_| failed(&late()))?
+            .map_err(|_| failed(&timed_out()))?
     }
 
     /// Sends an encoded call at most once. The pod's member enforces the call's timeout, so this
     /// waits for as long as that member stays responsive.
-    pub async fn call(&self, to: MemberId, path: &str, call: Bytes) -> Result<Bytes, Unanswered> {
-        let not_sent = |error: &dyn std::fmt::Display| Unanswered::NotSent(error.to_string());
-        let lost = |error: &dyn std::fmt::Display| Unanswered::Lost(error.to_string());
-        if self.is_silent(to) {
+    pub async fn call(&self, to: MemberId, path: &str, call: Bytes) -> Result<Bytes, CallFailure> {
+        let not_sent = |error: &dyn std::fmt::Display| CallFailure::NotSent(error.to_string());
+        let lost = |error: &dyn std::fmt::Display| CallFailure::Lost(error.to_string());
+        if self.is_unresponsive(to) {
             return Err(not_sent(&"it does not answer"));
         }
         let mut idle = self.idle.take(to);
@@ -401,7 +407,7 @@ impl Network {
             }
         };
         let silence = async {
-            while !self.is_silent(to) {
+            while !self.is_unresponsive(to) {
                 tokio::time::sleep(RETRY).await;
             }
         };
@@ -410,13 +416,13 @@ impl Network {
             reply = exchange => reply?,
             () = silence => return Err(lost(&"it no longer answers")),
         };
-        self.idle.keep(to, sender);
+        self.idle.put(to, sender);
         Ok(reply)
     }
 
     /// Forwards a user's request to another member, which handles it as if it had arrived directly.
     /// If the connection is upgraded, `permit` is held until it closes.
-    pub async fn pass_on(
+    pub async fn proxy_request(
         &self,
         to: MemberId,
         user: &UserInfo,
@@ -427,11 +433,11 @@ impl Network {
         let unreachable = |error: &dyn std::fmt::Display| {
             let message = format!(
                 "cannot reach the pod's node on {}: {error}",
-                self.roster.name(to)
+                self.peer_table.name(to)
             );
             Status::failure(502, Some(coracle_api::Reason::InternalError), message)
         };
-        if self.is_silent(to) {
+        if self.is_unresponsive(to) {
             return Err(unreachable(&"it does not answer"));
         }
         let mut sender = self.bulk(to).await.map_err(|error| unreachable(&error))?;
@@ -442,7 +448,7 @@ impl Network {
         *request.uri_mut() = path
             .parse()
             .map_err(|_| Status::bad_request("the path is not valid"))?;
-        let is_trusted = self.roster.is_full(to);
+        let is_trusted = self.peer_table.is_full(to);
         *request.headers_mut() = if is_trusted {
             parts.headers.clone()
         } else {
@@ -464,7 +470,7 @@ impl Network {
         let authorized = UserInfo::admin("system:coracle:members");
         request.headers_mut().insert(
             USER,
-            passed_user(if is_trusted { user } else { &authorized })?,
+            encode_user(if is_trusted { user } else { &authorized })?,
         );
         let mut response = sender
             .send_request(request)
@@ -491,7 +497,8 @@ impl Network {
                     let _permit = permit;
                     let carried = async {
                         if let (Ok(here), Ok(there)) = (here.await, there.await) {
-                            let _ = both_ways(TokioIo::new(here), TokioIo::new(there)).await;
+                            let _ =
+                                copy_bidirectional(TokioIo::new(here), TokioIo::new(there)).await;
                         }
                     };
                     shutdown.run_until_cancelled(carried).await;
@@ -565,18 +572,18 @@ pub fn request(method: Method, path: &str, body: Body) -> Request<BoxBody> {
 }
 
 /// Sends a request and decodes the JSON response.
-async fn answered<T: serde::de::DeserializeOwned>(
+async fn request_json<T: serde::de::DeserializeOwned>(
     sender: &mut Http1Sender,
     request: Request<BoxBody>,
 ) -> io::Result<T> {
-    let asked = async {
+    let exchange = async {
         sender.ready().await.map_err(io::Error::other)?;
         let response = sender
             .send_request(request)
             .await
             .map_err(io::Error::other)?;
         let code = response.status();
-        let bytes = whole(response.into_body()).await?;
+        let bytes = read_body(response.into_body()).await?;
         if !code.is_success() {
             return Err(io::Error::other(format!(
                 "{code}: {}",
@@ -585,11 +592,13 @@ async fn answered<T: serde::de::DeserializeOwned>(
         }
         serde_json::from_slice(&bytes).map_err(io::Error::from)
     };
-    timeout(ANSWER_WAIT, asked).await.map_err(|_| late())?
+    timeout(RESPONSE_TIMEOUT, exchange)
+        .await
+        .map_err(|_| timed_out())?
 }
 
 /// Reads a whole body of at most [`BODY_BYTES_MAX`] bytes.
-async fn whole(body: IncomingBody) -> io::Result<Bytes> {
+async fn read_body(body: IncomingBody) -> io::Result<Bytes> {
     Ok(Limited::new(body, BODY_BYTES_MAX)
         .collect()
         .await
@@ -597,14 +606,14 @@ async fn whole(body: IncomingBody) -> io::Result<Bytes> {
         .to_bytes())
 }
 
-fn passed_user(user: &UserInfo) -> Result<HeaderValue, Status> {
+fn encode_user(user: &UserInfo) -> Result<HeaderValue, Status> {
     let UserInfo {
         name,
         uid,
         groups,
         extra,
     } = user.clone();
-    let text = serde_json::to_vec(&PassedUser {
+    let text = serde_json::to_vec(&ForwardedUser {
         name,
         uid,
         groups,
@@ -618,7 +627,7 @@ fn passed_user(user: &UserInfo) -> Result<HeaderValue, Status> {
 /// Decodes the [`USER`] header. Returns `None` if it is malformed.
 pub fn user_of(value: &HeaderValue) -> Option<UserInfo> {
     let text = STANDARD.decode(value.as_bytes()).ok()?;
-    let PassedUser {
+    let ForwardedUser {
         name,
         uid,
         groups,
@@ -635,16 +644,17 @@ pub fn user_of(value: &HeaderValue) -> Option<UserInfo> {
 /// Serves a member's requests until its connection closes or the member is removed.
 pub(super) async fn serve(
     network: &Arc<Network>,
-    (from, identity): (MemberId, String),
+    from: MemberId,
+    identity: String,
     stream: Accepted,
 ) {
-    let stream = Revocable::new(stream, from, &network.roster);
+    let stream = Revocable::new(stream, from, &network.peer_table);
     let service = hyper::service::service_fn(|request: Request<IncomingBody>| {
         let network = Arc::clone(network);
         // Check on every request, because the member may have been removed since it connected.
-        let verdict = network.roster.verdict(from, &identity);
+        let verdict = network.peer_table.verdict(from, &identity);
         async move {
-            let answered = match verdict {
+            let result = match verdict {
                 Verdict::Known => match network.server() {
                     Some(server) => server.answer(&network, from, request.map(Body::new)).await,
                     None => Err((StatusCode::SERVICE_UNAVAILABLE, "it is starting".to_owned())),
@@ -654,8 +664,8 @@ pub(super) async fn serve(
                     "the caller was removed from the cluster".to_owned(),
                 )),
             };
-            let answered = answered.unwrap_or_else(|(code, why)| text(code, why));
-            Ok::<_, std::convert::Infallible>(answered.map(WakeOnEnd::new))
+            let result = result.unwrap_or_else(|(code, reason)| text(code, reason));
+            Ok::<_, std::convert::Infallible>(result.map(WakeOnEnd::new))
         }
     });
     let connection = hyper::server::conn::http1::Builder::new()
@@ -670,7 +680,7 @@ pub(super) async fn serve(
         }
     };
     tokio::select! {
-        ended = connection => if let Err(error) = ended {
+        result = connection => if let Err(error) = result {
             tracing::debug!(member = from.0, %error, "a connection of another member ended");
         },
         () = ending => {}
@@ -678,7 +688,7 @@ pub(super) async fn serve(
 }
 
 /// The response to another member, or the status code and message of a rejection.
-pub type Answered = Result<Response<Body>, (StatusCode, String)>;
+pub type HandlerResult = Result<Response<Body>, (StatusCode, String)>;
 
 /// The member behind a [`Network`], which receives what other members send.
 pub trait PeerHandler: std::fmt::Debug + Send + Sync {
@@ -694,7 +704,7 @@ pub trait PeerHandler: std::fmt::Debug + Send + Sync {
         network: &Arc<Network>,
         from: MemberId,
         request: Request<Body>,
-    ) -> BoxFuture<'_, Answered>;
+    ) -> BoxFuture<'_, HandlerResult>;
 }
 
 fn text(code: StatusCode, text: String) -> Response<Body> {

@@ -1,13 +1,13 @@
 //! Credentials for connections between members. Their certificates come from the peer CA, which is
 //! separate from the CA for users.
 //!
-//! A certificate only states an ID. The roster decides whether that ID is a member and owns that
+//! A certificate only states an ID. The peer table decides whether that ID is a member and owns that
 //! key.
 
 use std::fmt;
 use std::sync::Arc;
 
-use coracle_credentials::tls::{self, Authority, provider};
+use coracle_credentials::tls::{self, CertificateAuthority, provider};
 use coracle_disk::DataDirectory;
 use coracle_raft::MemberId;
 use coracle_replica::member_file::WorkerCertificates;
@@ -26,7 +26,7 @@ pub(crate) const BULK: &[u8] = b"coracle-bulk/1";
 pub(crate) const PATH: &[u8] = b"coracle-path/1";
 /// The DNS domain of the names in member certificates.
 const DOMAIN: &str = "members.coracle.internal";
-/// The lifetime of a member certificate, in days. The roster handles revocation, so a shorter
+/// The lifetime of a member certificate, in days. The peer table handles revocation, so a shorter
 /// lifetime would only lock out members whose clocks are wrong.
 const DAYS: i64 = 200 * 365;
 
@@ -54,7 +54,7 @@ impl fmt::Debug for Credentials {
 /// Loads or creates a member's private key, which is stored as PEM in its data directory.
 pub fn member_key(directory: &DataDirectory) -> Result<KeyPair, Error> {
     let new = || tls::new_key().map(|key| key.serialize_pem());
-    KeyPair::from_pem(&directory.kept("member.key", new)?).map_err(Error::certificate)
+    KeyPair::from_pem(&directory.read_or_create("member.key", new)?).map_err(Error::certificate)
 }
 
 /// A key's fingerprint in the member list.
@@ -64,8 +64,8 @@ pub fn identity(key: &impl PublicKeyData) -> String {
 
 impl Credentials {
     /// Creates a member's credentials by signing its key with the peer CA.
-    pub fn new(id: MemberId, authority: &Authority, key: KeyPair) -> Result<Self, Error> {
-        Self::showing(&sign(id, authority, &key)?, id, authority, key)
+    pub fn new(id: MemberId, ca: &CertificateAuthority, key: KeyPair) -> Result<Self, Error> {
+        Self::showing(&sign(id, ca, &key)?, id, ca, key)
     }
 
     /// The credentials of a worker, which cannot sign its own certificate.
@@ -77,7 +77,7 @@ impl Credentials {
         Self::showing(
             &certificates.own,
             id,
-            &Authority::without_key(certificates.peer_authority.clone()),
+            &CertificateAuthority::without_key(certificates.peer_ca.clone()),
             key,
         )
     }
@@ -85,11 +85,11 @@ impl Credentials {
     fn showing(
         certificate: &str,
         id: MemberId,
-        authority: &Authority,
+        ca: &CertificateAuthority,
         key: KeyPair,
     ) -> Result<Self, Error> {
         let shown = Arc::new(SingleCertAndKey::from(tls::certified(certificate, &key)?));
-        let roots = authority.roots()?;
+        let roots = ca.roots()?;
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
             .build()
             .map_err(|e| Error::tls(&e))?;
@@ -114,7 +114,7 @@ impl Credentials {
         Ok(Self {
             id,
             key,
-            is_worker: authority.key.is_empty(),
+            is_worker: ca.key.is_empty(),
             server: Arc::new(server),
             control,
             bulk,
@@ -182,7 +182,7 @@ fn dns_name(id: MemberId) -> String {
 /// Signs a member certificate for `key`, and returns it in PEM format.
 pub fn sign(
     id: MemberId,
-    authority: &Authority,
+    ca: &CertificateAuthority,
     key: &impl PublicKeyData,
 ) -> Result<String, Error> {
     let name = dns_name(id);
@@ -197,7 +197,7 @@ pub fn sign(
     if id.0 == 0 {
         return Err(Error::new(ErrorKind::Certificate, "no member has the id 0"));
     }
-    authority.sign(key, params, DAYS)
+    ca.sign(key, params, DAYS)
 }
 
 #[cfg(test)]
@@ -208,8 +208,8 @@ mod tests {
 
     #[tokio::test]
     async fn members_exchange_keys_by_x25519_in_one_round_trip() {
-        let authority = Authority::generate("coracle-peer-ca").unwrap();
-        let member = Credentials::new(MemberId(7), &authority, tls::new_key().unwrap()).unwrap();
+        let ca = CertificateAuthority::generate("coracle-peer-ca").unwrap();
+        let member = Credentials::new(MemberId(7), &ca, tls::new_key().unwrap()).unwrap();
         let (near, far) = tokio::io::duplex(64 << 10);
         let connecting =
             TlsConnector::from(member.client(BULK)).connect(server_name(member.id).unwrap(), near);
@@ -225,18 +225,17 @@ mod tests {
     }
 
     #[test]
-    fn a_members_certificate_says_its_id_and_key_and_passes_at_any_time_of_a_wrong_clock() {
+    fn a_member_certificate_has_its_id_and_key_and_is_valid_with_a_wrong_clock() {
         use rustls::pki_types::UnixTime;
 
-        let authority = Authority::generate("coracle-peer-ca").unwrap();
+        let ca = CertificateAuthority::generate("coracle-peer-ca").unwrap();
         let key = tls::new_key().unwrap();
-        let signed = tls::certified(&sign(MemberId(7), &authority, &key).unwrap(), &key).unwrap();
+        let signed = tls::certified(&sign(MemberId(7), &ca, &key).unwrap(), &key).unwrap();
         assert_eq!(
             peer_of(Some(&signed.cert)),
             Some((MemberId(7), identity(&key)))
         );
-        let verifier =
-            WebPkiClientVerifier::builder_with_provider(authority.roots().unwrap(), provider());
+        let verifier = WebPkiClientVerifier::builder_with_provider(ca.roots().unwrap(), provider());
         let verifier = verifier.build().unwrap();
         let now = UnixTime::now().as_secs();
         for seconds in [60, now - 7_200, now + 400 * 86_400] {

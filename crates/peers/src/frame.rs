@@ -39,17 +39,17 @@ pub(crate) async fn greeting<T: DeserializeOwned>(
     serde_json::from_slice(&bytes).map_err(io::Error::from)
 }
 
-/// Reads a frame of at most `most` bytes.
+/// Reads a frame of at most `limit` bytes.
 pub(super) async fn read_bounded(
     stream: &mut (impl AsyncRead + Unpin),
-    most: usize,
+    limit: usize,
 ) -> io::Result<Bytes> {
     let mut length = [0; 4];
     stream.read_exact(&mut length).await?;
     let length = u32::from_be_bytes(length) as usize;
-    if length > most {
+    if length > limit {
         return Err(invalid(format!(
-            "a frame of {length} bytes is longer than {most}"
+            "a frame of {length} bytes is longer than {limit}"
         )));
     }
     // The announced bytes may never arrive, so the buffer grows with the data.

@@ -2,11 +2,11 @@
 //! far longer than a call.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coracle_http::client::Http1Sender;
 use coracle_raft::MemberId;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The maximum number of idle connections per member.
@@ -22,12 +22,8 @@ type Connections = BTreeMap<MemberId, Vec<(Http1Sender, Instant)>>;
 pub(super) struct IdleConnections(Mutex<Connections>);
 
 impl IdleConnections {
-    fn lock(&self) -> MutexGuard<'_, Connections> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn take(&self, member: MemberId) -> Option<Http1Sender> {
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         all.retain(|_, idle| {
             idle.retain(|(sender, since)| !sender.is_closed() && since.elapsed() < AGE_MAX);
             !idle.is_empty()
@@ -35,8 +31,8 @@ impl IdleConnections {
         Some(all.get_mut(&member)?.pop()?.0)
     }
 
-    pub(super) fn keep(&self, member: MemberId, sender: Http1Sender) {
-        let mut all = self.lock();
+    pub(super) fn put(&self, member: MemberId, sender: Http1Sender) {
+        let mut all = self.0.lock();
         let idle = all.entry(member).or_default();
         if idle.len() < IDLE_MAX {
             idle.push((sender, Instant::now()));

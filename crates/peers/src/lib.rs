@@ -6,7 +6,7 @@
 //!
 //! | module | holds |
 //! | --- | --- |
-//! | `network`, `frame`, `roster`, `credentials` | control connections, and who may open one |
+//! | `network`, `frame`, `peer_table`, `credentials` | control connections, and who may open one |
 //! | `bulk`, `snapshot`, `tunnel`, `transfer`, `remote` | snapshots, connections to pods, images and volumes |
 //! | `presence`, `search`, `paths` | addresses, discovery on the LAN, and relays |
 //! | `join`, `removal` | how a machine enters and leaves a cluster |
@@ -19,11 +19,11 @@ mod idle;
 pub mod join;
 mod network;
 mod paths;
+mod peer_table;
 pub mod presence;
 mod remote;
 pub mod removal;
 mod revocable;
-mod roster;
 pub mod search;
 pub mod snapshot;
 pub mod transfer;
@@ -32,7 +32,7 @@ pub mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_apiserver::NodeUsage;
@@ -42,15 +42,16 @@ use coracle_raft::{MemberId, Membership, Status};
 use coracle_replica::inbox::{Message, SentSnapshot};
 use coracle_store::View;
 use futures_util::future::join_all;
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-pub use network::Network;
+pub use network::{DiscoverError, Network, NoUpstream};
 pub use paths::Transport;
 
 /// How long a member has to report its Raft status.
-const STATUS_WAIT: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The members that this process knows, by ID: its own, and those reachable over the network.
 #[derive(Debug, Default)]
@@ -79,10 +80,7 @@ pub struct MemberReport {
 impl Peers {
     /// Registers a running member.
     pub fn join(&self, id: MemberId, inputs: mpsc::Sender<Message>) {
-        self.inputs
-            .write()
-            .expect("nothing panics while it holds the lock")
-            .insert(id, inputs);
+        self.inputs.write().insert(id, inputs);
         self.links_changed();
     }
 
@@ -90,12 +88,7 @@ impl Peers {
     /// within this process.
     pub fn links_changed(&self) {
         self.link_changes.fetch_add(1, Ordering::Relaxed);
-        for inputs in self
-            .inputs
-            .read()
-            .expect("nothing panics while it holds the lock")
-            .values()
-        {
+        for inputs in self.inputs.read().values() {
             // If the queue is full, the member will step anyway, and each step reads the counter.
             let _ = inputs.try_send(Input::Tick.into());
         }
@@ -108,15 +101,9 @@ impl Peers {
 
     /// Unregisters a member, which then neither sends nor receives.
     pub fn leave(&self, id: MemberId) {
-        let mut inputs = self
-            .inputs
-            .write()
-            .expect("nothing panics while it holds the lock");
+        let mut inputs = self.inputs.write();
         inputs.remove(&id);
-        self.left
-            .write()
-            .expect("nothing panics while it holds the lock")
-            .insert(id, Instant::now());
+        self.left.write().insert(id, Instant::now());
         for others in inputs.values() {
             // A member whose queue is full finds out through its timeout instead.
             let _ = others.try_send(Input::Gone(id).into());
@@ -127,10 +114,7 @@ impl Peers {
 
     /// Cuts or repairs one direction of a link between two members of this process.
     pub fn set_link(&self, from: MemberId, to: MemberId, delivers: bool) {
-        let mut cut = self
-            .cut
-            .write()
-            .expect("nothing panics while it holds the lock");
+        let mut cut = self.cut.write();
         if delivers {
             cut.remove(&(from, to));
         } else {
@@ -141,10 +125,7 @@ impl Peers {
     }
 
     fn is_cut(&self, from: MemberId, to: MemberId) -> bool {
-        self.cut
-            .read()
-            .expect("nothing panics while it holds the lock")
-            .contains(&(from, to))
+        self.cut.read().contains(&(from, to))
     }
 
     /// Attaches the network that reaches members on other machines.
@@ -157,10 +138,10 @@ impl Peers {
         self.network.get()
     }
 
-    /// Updates the roster after the member list or the Raft group has changed.
+    /// Updates the peer table after the member list or the Raft group has changed.
     pub fn follow(&self, view: &View, group: &Membership) {
         if let Some(network) = self.network.get() {
-            network.relist(|roster| roster.follow(view, group));
+            network.relist(|peer_table| peer_table.follow(view, group));
         }
     }
 
@@ -182,7 +163,7 @@ impl Peers {
             return !self.is_cut(snapshot.from, to) && snapshot.deliver(&inputs).await;
         }
         match self.network.get() {
-            Some(network) => network.send_state(to, snapshot).await,
+            Some(network) => network.transfer_snapshot(to, snapshot).await,
             None => false,
         }
     }
@@ -190,18 +171,16 @@ impl Peers {
     /// Returns a member's Raft status, or `None` if the member is not running or does not respond
     /// in time.
     pub async fn report(&self, id: MemberId) -> Option<MemberReport> {
-        let inputs = self
-            .inputs
-            .read()
-            .expect("nothing panics while it holds the lock")
-            .get(&id)
-            .cloned();
+        let inputs = self.inputs.read().get(&id).cloned();
         let Some(inputs) = inputs else {
             return self.network.get()?.report(id).await;
         };
         let (reply, status) = oneshot::channel();
         inputs.try_send(Message::Status(reply)).ok()?;
-        let status = tokio::time::timeout(STATUS_WAIT, status).await.ok()?.ok()?;
+        let status = tokio::time::timeout(STATUS_TIMEOUT, status)
+            .await
+            .ok()?
+            .ok()?;
         Some(MemberReport {
             status: Some(status),
             version: env!("CARGO_PKG_VERSION").into(),
@@ -214,12 +193,12 @@ impl Peers {
         let Some(network) = self.network.get() else {
             return Vec::new();
         };
-        let asked = network
-            .roster
+        let requests = network
+            .peer_table
             .others(network.me)
             .into_iter()
             .map(|member| network.usage(member));
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Returns the traffic through each other machine that is believed reachable, with `None` for
@@ -229,34 +208,34 @@ impl Peers {
             return Vec::new();
         };
         let living = network
-            .roster
+            .peer_table
             .others(network.me)
             .into_iter()
-            .filter(|member| !network.is_silent(*member));
+            .filter(|member| !network.is_unresponsive(*member));
         join_all(living.map(|member| network.measured(member, "/traffic"))).await
     }
 
     /// Returns the network and the member that runs `node`, if that member is on another machine.
-    pub fn elsewhere(&self, node: &str) -> Option<(Arc<Network>, MemberId)> {
+    pub fn remote_member(&self, node: &str) -> Option<(Arc<Network>, MemberId)> {
         let network = self.network.get()?;
         let member = network
-            .roster
+            .peer_table
             .of_node(node)
             .filter(|member| *member != network.me)?;
         Some((Arc::clone(network), member))
     }
 
     /// Returns whether a node is on another machine that is currently unresponsive.
-    pub fn is_silent(&self, node: &str) -> bool {
-        self.elsewhere(node)
-            .is_some_and(|(network, member)| network.is_silent(member))
+    pub fn is_unresponsive(&self, node: &str) -> bool {
+        self.remote_member(node)
+            .is_some_and(|(network, member)| network.is_unresponsive(member))
     }
 
     /// Returns whether a member is known to be unresponsive.
-    pub fn is_away(&self, id: MemberId) -> bool {
+    pub fn is_member_unresponsive(&self, id: MemberId) -> bool {
         self.network.get().map_or_else(
             || self.inputs_of(id, id).is_none(),
-            |network| network.is_silent(id),
+            |network| network.is_unresponsive(id),
         )
     }
 
@@ -275,20 +254,12 @@ impl Peers {
 
     /// Returns when this process last lost contact with a member.
     pub fn lost_at(&self, id: MemberId) -> Option<Instant> {
-        let left = self
-            .left
-            .read()
-            .expect("nothing panics while it holds the lock")
-            .get(&id)
-            .copied();
+        let left = self.left.read().get(&id).copied();
         left.or_else(|| self.network.get()?.lost_at(id))
     }
 
     fn inputs_of(&self, from: MemberId, to: MemberId) -> Option<mpsc::Sender<Message>> {
-        let inputs = self
-            .inputs
-            .read()
-            .expect("nothing panics while it holds the lock");
+        let inputs = self.inputs.read();
         // Drop late messages from a member that has stopped.
         inputs
             .contains_key(&from)

@@ -1,21 +1,22 @@
 //! Control connections to and from the members on other machines.
 //!
 //! A connection carries messages in one direction, so each pair of connected members has two. The
-//! network drops messages that it cannot send immediately, which Raft tolerates. The [`Roster`]
+//! network drops messages that it cannot send immediately, which Raft tolerates. The [`PeerTable`]
 //! decides whom to admit and what a rejection means.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use coracle_engine::membership::{Rejection, Roster, Verdict, Welcome};
+use coracle_engine::membership::{HandshakeResponse, PeerTable, Rejection, Verdict};
 use coracle_engine::{Input, PEER_MESSAGE_BYTES_MAX, PeerMessage};
 use coracle_raft::MemberId;
 use coracle_replica::metrics::PeerTraffic;
 use coracle_replica::supervisor::watched;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use serde::{Deserialize, Serialize};
 use socket2::{SockRef, TcpKeepalive};
@@ -32,7 +33,7 @@ use super::bulk::PeerHandler;
 use super::credentials::{self, BULK, CONTROL, Credentials, PATH};
 use super::frame;
 use super::paths::{Path, Paths, Transport};
-use super::roster::SharedRoster;
+use super::peer_table::SharedPeerTable;
 
 /// The version of the peer protocol. Two members use the lower of their versions.
 const PROTOCOL: u32 = 1;
@@ -41,7 +42,7 @@ const QUEUE_MAX: usize = 1024;
 /// The size of the read buffer for a connection to another member.
 const READ_AHEAD: usize = 32 << 10;
 /// The timeouts for connecting to one address, and for the TLS handshake and greeting that follow.
-const CONNECT_WAIT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const GREETING_WAIT: Duration = Duration::from_secs(3);
 /// How long to wait for a refused connection when probing a member that was just lost. This is far
 /// less than an election timeout.
@@ -49,33 +50,31 @@ const GONE_WAIT: Duration = Duration::from_millis(50);
 const GONE_TRIES: usize = 10;
 const GONE_RETRY: Duration = Duration::from_millis(10);
 /// How often each side sends a keepalive, and how long it may stay silent.
-const ALIVE_EVERY: Duration = Duration::from_millis(500);
-const SILENCE_MAX: Duration = Duration::from_secs(3);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a machine may be silent on a connection that has no keepalive of its own. This is
 /// shorter than the node grace period, so a waiting client gets an error early.
 const GONE_AFTER: Duration = Duration::from_secs(10);
-const ASK_AFTER: Duration = Duration::from_secs(4);
-const ASK_EVERY: Duration = Duration::from_secs(2);
+const PROBE_AFTER: Duration = Duration::from_secs(4);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum and maximum delay before reconnecting to a member.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 /// The delay after a rejection by a separate cluster. It is long because that cluster logs every
 /// attempt.
 const SEPARATE_RETRY: Duration = Duration::from_mins(1);
 /// How often a member retries the direct path while it is using another one.
-const DIRECT_EVERY: Duration = Duration::from_secs(5);
+const DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The bytes that the receiver of a control connection sends back: a keepalive, and a request for a
 /// callback.
-const ALIVE: u8 = 0;
+const KEEPALIVE: u8 = 0;
 const CALL_BACK: u8 = 1;
 /// The maximum number of a member's addresses accepted from one response.
-const HEARD_MAX: usize = 8;
+const HINTED_MAX: usize = 8;
 /// The maximum number of members to connect to in advance.
 const AHEAD_MAX: usize = 16;
 /// The maximum number of concurrent inbound connections per member. It is generous because dead
 /// connections take a while to detect.
 const INBOUND_MAX: usize = 1024;
-/// The `expect` message for locking a mutex.
-pub(super) const UNBROKEN: &str = "nothing panics while it holds the lock";
 
 pub(crate) type Stream = tokio_rustls::client::TlsStream<BufReader<Transport>>;
 pub(crate) type Accepted = tokio_rustls::server::TlsStream<Transport>;
@@ -93,7 +92,7 @@ struct Hello {
 struct HelloReply {
     protocol: u32,
     #[serde(flatten)]
-    welcome: Welcome,
+    welcome: HandshakeResponse,
 }
 
 /// The connections to members on other machines.
@@ -102,7 +101,7 @@ pub struct Network {
     this: Weak<Self>,
     pub me: MemberId,
     pub credentials: Credentials,
-    pub roster: Arc<SharedRoster>,
+    pub peer_table: Arc<SharedPeerTable>,
     pub traffic: PeerTraffic,
     /// The port that this member listens on.
     port: u16,
@@ -150,6 +149,22 @@ pub(super) enum Failure {
     Refused(Rejection),
 }
 
+/// A worker has no full member to follow.
+#[derive(Debug, thiserror::Error)]
+#[error("this worker reaches no member with a majority")]
+pub struct NoUpstream;
+
+/// Why no member was found at an address.
+#[derive(Debug, thiserror::Error)]
+pub enum DiscoverError {
+    #[error("the cluster has no other members")]
+    NoOtherMembers,
+    #[error("no member of this cluster answers there")]
+    NotAMember,
+    #[error(transparent)]
+    Connect(io::Error),
+}
+
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         Self::Io(error)
@@ -169,7 +184,7 @@ impl Network {
             this: Weak::clone(this),
             me,
             credentials,
-            roster: Arc::default(),
+            peer_table: Arc::default(),
             traffic: PeerTraffic::default(),
             idle: super::idle::IdleConnections::default(),
             port,
@@ -192,18 +207,15 @@ impl Network {
 
     /// Returns the full member that this worker follows, waiting if the worker is switching to
     /// another.
-    pub(crate) async fn upstream(&self) -> Result<MemberId, &'static str> {
+    pub(crate) async fn upstream(&self) -> Result<MemberId, NoUpstream> {
         let mut upstream = self.upstream.subscribe();
         let found = timeout(GONE_AFTER, upstream.wait_for(Option::is_some)).await;
-        found
-            .ok()
-            .and_then(|found| *found.ok()?)
-            .ok_or("this worker reaches no member with a majority")
+        found.ok().and_then(|found| *found.ok()?).ok_or(NoUpstream)
     }
 
     /// Reserves a slot for one more inbound connection from a member.
     pub(super) fn admit(&self, member: Option<MemberId>) -> Option<OwnedSemaphorePermit> {
-        let mut inbound = self.inbound.lock().expect(UNBROKEN);
+        let mut inbound = self.inbound.lock();
         Arc::clone(
             inbound
                 .entry(member)
@@ -222,10 +234,7 @@ impl Network {
     /// one.
     pub fn replace_feed(&self, worker: MemberId) -> CancellationToken {
         let end = CancellationToken::new();
-        self.feeds
-            .lock()
-            .expect(UNBROKEN)
-            .insert(worker, end.clone().drop_guard());
+        self.feeds.lock().insert(worker, end.clone().drop_guard());
         end
     }
 
@@ -251,10 +260,10 @@ impl Network {
         link.state.up.load(Ordering::Acquire) && link.queue.try_send(message).is_ok()
     }
 
-    /// Gives the roster a new member list, and connects to its new members.
-    pub(crate) fn relist(&self, change: impl FnOnce(&mut Roster)) {
-        self.roster.change(change);
-        self.roster.forget_pruned_hints();
+    /// Gives the peer table a new member list, and connects to its new members.
+    pub(crate) fn relist(&self, change: impl FnOnce(&mut PeerTable)) {
+        self.peer_table.change(change);
+        self.peer_table.forget_pruned_hints();
         self.connect_ahead();
     }
 
@@ -263,18 +272,18 @@ impl Network {
     /// whether they are reachable.
     pub(super) fn connect_ahead(&self) {
         let workers = self
-            .roster
+            .peer_table
             .others(self.me)
             .into_iter()
-            .filter(|member| !self.roster.is_full(*member));
+            .filter(|member| !self.peer_table.is_full(*member));
         let workers = workers.take(if self.is_worker() {
             AHEAD_MAX
         } else {
             usize::MAX
         });
         for member in self
-            .roster
-            .electorate(self.me, AHEAD_MAX)
+            .peer_table
+            .candidate_voters(self.me, AHEAD_MAX)
             .into_iter()
             .chain(workers)
         {
@@ -284,8 +293,8 @@ impl Network {
 
     /// Returns whether a member is unresponsive. This is `false` for a member that this one has
     /// never tried to reach.
-    pub(super) fn is_silent(&self, member: MemberId) -> bool {
-        let links = self.links.lock().expect(UNBROKEN);
+    pub(super) fn is_unresponsive(&self, member: MemberId) -> bool {
+        let links = self.links.lock();
         links
             .get(&member)
             .is_some_and(|link| !link.state.up.load(Ordering::Acquire))
@@ -293,40 +302,23 @@ impl Network {
 
     /// Returns when the last connection to a member was lost.
     pub(super) fn lost_at(&self, member: MemberId) -> Option<tokio::time::Instant> {
-        *self
-            .links
-            .lock()
-            .expect(UNBROKEN)
-            .get(&member)?
-            .state
-            .lost
-            .lock()
-            .expect(UNBROKEN)
+        *self.links.lock().get(&member)?.state.lost.lock()
     }
 
     /// Returns why the last attempt to reach a member failed, if it is still disconnected.
     pub fn failure(&self, member: MemberId) -> Option<String> {
-        self.links
-            .lock()
-            .expect(UNBROKEN)
-            .get(&member)?
-            .state
-            .failure
-            .lock()
-            .expect(UNBROKEN)
-            .clone()
+        self.links.lock().get(&member)?.state.failure.lock().clone()
     }
 
     /// Returns whether this member has a control connection to another, or is trying to open one.
     pub(super) fn has_link(&self, member: MemberId) -> bool {
-        self.links.lock().expect(UNBROKEN).contains_key(&member)
+        self.links.lock().contains_key(&member)
     }
 
     /// Returns whether the connection to a member is up.
     pub fn reaches(&self, member: MemberId) -> bool {
         self.links
             .lock()
-            .expect(UNBROKEN)
             .get(&member)
             .is_some_and(|link| link.state.up.load(Ordering::Acquire))
     }
@@ -334,7 +326,8 @@ impl Network {
     /// Returns whether a full member reported a different incarnation in its last greeting. Such a
     /// claim from a worker is ignored.
     pub(crate) fn is_separate(&self, member: MemberId) -> bool {
-        self.roster.read(|roster| roster.is_separate(member))
+        self.peer_table
+            .read(|peer_table| peer_table.is_separate(member))
     }
 
     /// The connected members.
@@ -348,7 +341,7 @@ impl Network {
     }
 
     fn linked(&self, up: bool) -> Vec<MemberId> {
-        let links = self.links.lock().expect(UNBROKEN);
+        let links = self.links.lock();
         links
             .iter()
             .filter(|(_, link)| link.state.up.load(Ordering::Acquire) == up)
@@ -360,13 +353,13 @@ impl Network {
     ///
     /// Any host on the local network can announce addresses, so they are ignored unless the member
     /// is unreachable.
-    pub(super) fn heard(&self, member: MemberId, addresses: impl Iterator<Item = String>) {
+    pub(super) fn add_hint(&self, member: MemberId, addresses: impl Iterator<Item = String>) {
         if !self.missing().contains(&member) {
             return;
         }
-        let known = self.roster.addresses(member);
+        let known = self.peer_table.addresses(member);
         let new: Vec<String> = addresses
-            .take(HEARD_MAX)
+            .take(HINTED_MAX)
             .filter(|address| !known.contains(address))
             .collect();
         if new.is_empty() {
@@ -374,20 +367,20 @@ impl Network {
         }
         tracing::info!(member = member.0, addresses = ?new, "another member may be at new addresses");
         for address in new {
-            self.roster.heard(member, address);
+            self.peer_table.add_hint(member, address);
         }
-        if let Some(link) = self.links.lock().expect(UNBROKEN).get(&member) {
+        if let Some(link) = self.links.lock().get(&member) {
             link.state.again.notify_one();
         }
     }
 
     /// Finds out which member is listening at an address that the user gave, and connects to it.
-    pub async fn meet(&self, address: &str) -> Result<MemberId, String> {
-        let mut why = "the cluster has no other members".to_owned();
-        for member in self.roster.others(self.me) {
+    pub async fn discover(&self, address: &str) -> Result<MemberId, DiscoverError> {
+        let mut reason = DiscoverError::NoOtherMembers;
+        for member in self.peer_table.others(self.me) {
             match self.connect_at(member, address, CONTROL).await {
                 Ok(_) => {
-                    self.roster.heard(member, address.to_owned());
+                    self.peer_table.add_hint(member, address.to_owned());
                     if let Some(link) = self.link(member) {
                         link.state.again.notify_one();
                     }
@@ -395,20 +388,20 @@ impl Network {
                 }
                 // The peer is a different member, or does not belong to this cluster.
                 Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-                    why = "no member of this cluster answers there".into();
+                    reason = DiscoverError::NotAMember;
                 }
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(DiscoverError::Connect(error)),
             }
         }
-        Err(why)
+        Err(reason)
     }
 
     pub(super) fn link(&self, to: MemberId) -> Option<Link> {
-        let mut links = self.links.lock().expect(UNBROKEN);
+        let mut links = self.links.lock();
         if let Some(link) = links.get(&to) {
             return Some(link.clone());
         }
-        if to == self.me || self.roster.is_removed(to) || self.shutdown.is_cancelled() {
+        if to == self.me || self.peer_table.is_removed(to) || self.shutdown.is_cancelled() {
             return None;
         }
         let (queue, messages) = mpsc::channel(QUEUE_MAX);
@@ -421,9 +414,9 @@ impl Network {
         self.control().spawn(watched(
             "the connection to another member",
             work,
-            move |why| {
+            move |reason| {
                 if let Some(server) = network.server() {
-                    server.supervisor().fail(why);
+                    server.supervisor().fail(reason);
                 }
             },
         ));
@@ -440,62 +433,62 @@ impl Network {
     ) {
         let mut wait = RETRY.0;
         let mut was_separate = false;
-        while !self.shutdown.is_cancelled() && !self.roster.is_removed(to) {
+        while !self.shutdown.is_cancelled() && !self.peer_table.is_removed(to) {
             match self.greet(to).await {
                 Ok(mut stream) => {
                     tracing::info!(?to, "connected to another member");
                     wait = RETRY.0;
-                    *state.failure.lock().expect(UNBROKEN) = None;
+                    *state.failure.lock() = None;
                     state.up.store(true, Ordering::Release);
                     let call_back = || drop(self.runtime.spawn(Arc::clone(&self).call_back(to)));
-                    let ended = loop {
+                    let error = loop {
                         stream = tokio::select! {
-                            ended = carry(stream, &mut messages, self.traffic.sent(to), call_back) => break ended,
-                            direct = self.until_direct(to) => direct,
-                            () = self.roster.until(|roster| roster.is_removed(to)) => break no_member(),
+                            result = forward(stream, &mut messages, self.traffic.sent(to), call_back) => break result,
+                            direct = self.wait_for_direct_path(to) => direct,
+                            () = self.peer_table.until(|peer_table| peer_table.is_removed(to)) => break no_member(),
                             () = self.shutdown.cancelled() => return,
                         };
                     };
-                    *state.lost.lock().expect(UNBROKEN) = Some(tokio::time::Instant::now());
+                    *state.lost.lock() = Some(tokio::time::Instant::now());
                     state.up.store(false, Ordering::Release);
-                    tracing::info!(?to, why = %ended, "the connection to another member is lost");
-                    self.tell(Input::Unreachable(to)).await;
+                    tracing::info!(?to, %error, "the connection to another member is lost");
+                    self.send_input(Input::Unreachable(to)).await;
                     // Only a refused direct connection shows that the process is gone. On another
                     // path, a firewall may be refusing it.
                     if self.paths.to(to) == Path::Direct && self.is_gone(to).await {
-                        self.tell(Input::Gone(to)).await;
+                        self.send_input(Input::Gone(to)).await;
                     }
                 }
                 Err(Failure::Refused(Rejection::Separate)) => {
                     if !std::mem::replace(&mut was_separate, true) {
-                        let name = self.roster.name(to);
+                        let name = self.peer_table.name(to);
                         tracing::warn!(
                             "{name} has become a separate cluster by `coracle recover`, and refuses this member"
                         );
                     }
-                    *state.failure.lock().expect(UNBROKEN) = None;
+                    *state.failure.lock() = None;
                     wait = SEPARATE_RETRY;
                 }
                 Err(Failure::Refused(Rejection::Removed)) => {
-                    self.tell(Input::Peer(to, PeerMessage::Removed)).await;
+                    self.send_input(Input::Peer(to, PeerMessage::Removed)).await;
                 }
                 Err(Failure::Refused(Rejection::Unknown)) => {
                     tracing::debug!(?to, "another member refuses this one");
                     let address = self
-                        .roster
+                        .peer_table
                         .addresses(to)
                         .into_iter()
                         .next()
                         .unwrap_or_default();
-                    let why = "it refuses this member; if that lasts after a recovery, remove it and let it join again";
-                    *state.failure.lock().expect(UNBROKEN) = Some(format!("{address} ({why})"));
+                    let reason = "it refuses this member; if that lasts after a recovery, remove it and let it join again";
+                    *state.failure.lock() = Some(format!("{address} ({reason})"));
                 }
                 Err(Failure::Io(error)) => {
-                    tracing::debug!(?to, %error, "another member is not reached");
-                    *state.failure.lock().expect(UNBROKEN) = Some(error.to_string());
+                    tracing::debug!(?to, %error, "cannot reach another member");
+                    *state.failure.lock() = Some(error.to_string());
                     // Connect to possible relays, including workers: a worker may be the only
                     // member that both sides can dial.
-                    for relay in self.roster.others(self.me).into_iter().take(AHEAD_MAX) {
+                    for relay in self.peer_table.others(self.me).into_iter().take(AHEAD_MAX) {
                         self.link(relay);
                     }
                 }
@@ -508,19 +501,20 @@ impl Network {
                 () = self.shutdown.cancelled() => {}
             }
         }
-        self.links.lock().expect(UNBROKEN).remove(&to);
+        self.links.lock().remove(&to);
         self.paths.set(to, Path::Direct);
-        self.roster.change(|roster| roster.forget_welcome(to));
+        self.peer_table
+            .change(|peer_table| peer_table.forget_incarnation(to));
     }
 
     /// Waits for a direct control connection to replace an indirect one. Never completes if the
     /// path is already direct.
-    async fn until_direct(&self, to: MemberId) -> Stream {
+    async fn wait_for_direct_path(&self, to: MemberId) -> Stream {
         if self.paths.to(to) == Path::Direct {
             return std::future::pending().await;
         }
         loop {
-            tokio::time::sleep(DIRECT_EVERY).await;
+            tokio::time::sleep(DIRECT_RETRY_INTERVAL).await;
             if let Ok(stream) = self.connect_directly(to, CONTROL).await
                 && let Ok(stream) = self.greet_over(to, stream).await
             {
@@ -530,16 +524,16 @@ impl Network {
         }
     }
 
-    async fn tell(&self, input: Input) {
+    async fn send_input(&self, input: Input) {
         if let Some(server) = self.server() {
-            server.replica().brain.send(input).await;
+            server.replica().control_loop.send(input).await;
         }
     }
 
     /// Whether a member's last working address now refuses connections. A timeout or another error
     /// proves nothing about the member.
     async fn is_gone(&self, member: MemberId) -> bool {
-        let Some(address) = self.roster.addresses(member).into_iter().next() else {
+        let Some(address) = self.peer_table.addresses(member).into_iter().next() else {
             return false;
         };
         for _ in 0..GONE_TRIES {
@@ -572,9 +566,9 @@ impl Network {
         };
         let reply = timeout(GREETING_WAIT, greeting)
             .await
-            .map_err(|_| late())??;
-        self.roster
-            .change(|roster| roster.take_welcome(to, reply.welcome))
+            .map_err(|_| timed_out())??;
+        self.peer_table
+            .change(|peer_table| peer_table.handle_handshake_response(to, reply.welcome))
             .map_err(Failure::Refused)?;
         Ok(stream)
     }
@@ -585,11 +579,11 @@ impl Network {
         address: &str,
         protocol: &[u8],
     ) -> io::Result<Stream> {
-        let stream = timeout(CONNECT_WAIT, TcpStream::connect(address))
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address))
             .await
-            .map_err(|_| late())??;
+            .map_err(|_| timed_out())??;
         stream.set_nodelay(true)?;
-        end_when_gone(&stream);
+        enable_keepalive(&stream);
         self.secure(to, Either::Left(stream), protocol).await
     }
 
@@ -606,10 +600,10 @@ impl Network {
         let connector = TlsConnector::from(self.credentials.client(protocol));
         let stream = timeout(GREETING_WAIT, connector.connect(name, stream))
             .await
-            .map_err(|_| late())??;
+            .map_err(|_| timed_out())??;
         // A valid certificate is not enough. The member list must also confirm the peer's key.
         let verdict = match credentials::peer_of(stream.get_ref().1.peer_certificates()) {
-            Some((id, identity)) if id == to => self.roster.verdict(to, &identity),
+            Some((id, identity)) if id == to => self.peer_table.verdict(to, &identity),
             _ => Verdict::Unknown,
         };
         match verdict {
@@ -632,21 +626,21 @@ impl Network {
         let verdict = if id == self.me {
             Verdict::Unknown
         } else {
-            self.roster.verdict(id, &identity)
+            self.peer_table.verdict(id, &identity)
         };
         let Some(_permit) = self.admit((verdict != Verdict::Unknown).then_some(id)) else {
             return;
         };
         if connection.alpn_protocol() != Some(CONTROL) {
             if let Either::Left(socket) = stream.get_ref().0 {
-                end_when_gone(socket);
+                enable_keepalive(socket);
             }
             if connection.alpn_protocol() == Some(PATH) && verdict.may_connect() {
                 if let Err(error) = self.serve_path(id, stream).await {
                     tracing::debug!(member = id.0, %error, "a callback or a relayed connection ended");
                 }
             } else if verdict == Verdict::Known {
-                super::bulk::serve(&self, (id, identity), stream).await;
+                super::bulk::serve(&self, id, identity, stream).await;
             } else {
                 tracing::warn!(member = id.0, %from, "refused the certificate of an unknown peer");
             }
@@ -659,7 +653,9 @@ impl Network {
         // Reply even to a rejected peer, so that it learns why it was rejected.
         let reply = HelloReply {
             protocol: PROTOCOL.min(hello.protocol),
-            welcome: self.roster.read(|roster| roster.welcome(verdict)),
+            welcome: self
+                .peer_table
+                .read(|peer_table| peer_table.handshake_response(verdict)),
         };
         if timeout(GREETING_WAIT, frame::greet(&mut stream, &reply))
             .await
@@ -668,23 +664,24 @@ impl Network {
             return;
         }
         if !verdict.may_connect() {
-            tracing::warn!(member = id.0, %from, refused = ?verdict, "a member was not let in");
+            tracing::warn!(member = id.0, %from, refused = ?verdict, "rejected a member");
             let _ = stream.shutdown().await;
             return;
         }
         // Only a direct connection reveals the member's own address.
         if matches!(stream.get_ref().0, Either::Left(_)) {
-            self.roster.saw(id, SocketAddr::new(from.ip(), hello.port));
+            self.peer_table
+                .record_address(id, SocketAddr::new(from.ip(), hello.port));
         }
         // The member is evidently up, so retry the outgoing link now instead of after the backoff.
-        if let Some(link) = self.links.lock().expect(UNBROKEN).get(&id) {
+        if let Some(link) = self.links.lock().get(&id) {
             link.state.again.notify_one();
         }
         let hearing = Arc::clone(&self);
         let heard = self.control().spawn(async move {
             tokio::select! {
-                ended = hearing.hear(id, &identity, stream) => {
-                    if let Err(error) = ended {
+                result = hearing.receive_messages(id, &identity, stream) => {
+                    if let Err(error) = result {
                         tracing::debug!(member = id.0, %error, "a connection of another member ended");
                     }
                 }
@@ -696,7 +693,12 @@ impl Network {
     }
 
     /// Passes a peer's messages to the control loop, and sends keepalives back.
-    async fn hear(&self, from: MemberId, identity: &str, mut stream: Accepted) -> io::Result<()> {
+    async fn receive_messages(
+        &self,
+        from: MemberId,
+        identity: &str,
+        mut stream: Accepted,
+    ) -> io::Result<()> {
         let mut callbacks = mpsc::channel(1).1;
         if let Either::Left(socket) = stream.get_mut().0 {
             *socket = on_this_runtime(socket)?;
@@ -704,34 +706,34 @@ impl Network {
         }
         let (mut reader, mut writer) = tokio::io::split(stream);
         let alive = async {
-            let mut every = tokio::time::interval(ALIVE_EVERY);
+            let mut every = tokio::time::interval(KEEPALIVE_INTERVAL);
             loop {
                 let sign = tokio::select! {
-                    _ = every.tick() => ALIVE,
+                    _ = every.tick() => KEEPALIVE,
                     Some(()) = callbacks.recv() => CALL_BACK,
                 };
-                timeout(SILENCE_MAX, async {
+                timeout(IDLE_TIMEOUT, async {
                     writer.write_all(&[sign]).await?;
                     writer.flush().await
                 })
                 .await
-                .map_err(|_| late())??;
+                .map_err(|_| timed_out())??;
             }
         };
         let messages = async {
             let received = self.traffic.received(from);
             // A worker sends only keepalives, which are empty frames.
-            let is_in_group = self.roster.is_full(from)
-                || self.roster.verdict(from, identity) == Verdict::Leaving;
+            let is_in_group = self.peer_table.is_full(from)
+                || self.peer_table.verdict(from, identity) == Verdict::Leaving;
             let bytes_max = if is_in_group {
                 PEER_MESSAGE_BYTES_MAX
             } else {
                 0
             };
             loop {
-                let bytes = timeout(SILENCE_MAX, frame::read_bounded(&mut reader, bytes_max))
+                let bytes = timeout(IDLE_TIMEOUT, frame::read_bounded(&mut reader, bytes_max))
                     .await
-                    .map_err(|_| late())??;
+                    .map_err(|_| timed_out())??;
                 if bytes.is_empty() {
                     continue;
                 }
@@ -741,16 +743,16 @@ impl Network {
                     io::Error::new(io::ErrorKind::InvalidData, damage.to_string())
                 })?;
                 // Check every message, because the peer's role can change while it is connected.
-                if self.roster.verdict(from, identity).may_send(&message) {
-                    self.tell(Input::Peer(from, message)).await;
+                if self.peer_table.verdict(from, identity).may_send(&message) {
+                    self.send_input(Input::Peer(from, message)).await;
                 }
             }
         };
-        let out = |roster: &Roster| !roster.verdict(from, identity).may_connect();
+        let out = |peer_table: &PeerTable| !peer_table.verdict(from, identity).may_connect();
         tokio::select! {
-            ended = alive => ended,
-            ended = messages => ended,
-            () = self.roster.until(out) => Err(no_member()),
+            result = alive => result,
+            result = messages => result,
+            () = self.peer_table.until(out) => Err(no_member()),
         }
     }
 }
@@ -768,12 +770,12 @@ fn on_this_runtime(stream: &TcpStream) -> io::Result<TcpStream> {
 }
 
 /// Makes a connection fail when the remote machine vanishes silently.
-fn end_when_gone(stream: &TcpStream) {
+fn enable_keepalive(stream: &TcpStream) {
     let socket = SockRef::from(stream);
     let _ = socket.set_tcp_keepalive(
         &TcpKeepalive::new()
-            .with_time(ASK_AFTER)
-            .with_interval(ASK_EVERY),
+            .with_time(PROBE_AFTER)
+            .with_interval(PROBE_INTERVAL),
     );
     // This covers unacknowledged data, and on Linux also unanswered keepalive probes.
     #[cfg(target_os = "linux")]
@@ -782,18 +784,18 @@ fn end_when_gone(stream: &TcpStream) {
 
 /// Sends queued messages until the connection fails or the peer falls silent, and returns the
 /// reason.
-async fn carry(
+async fn forward(
     stream: Stream,
     messages: &mut mpsc::Receiver<PeerMessage>,
     sent: Counter,
     call_back: impl Fn(),
 ) -> io::Error {
     let (mut reader, writer) = tokio::io::split(stream);
-    let ended: io::Result<()> = tokio::select! {
-        ended = listen(&mut reader, call_back) => ended,
-        ended = send_all(writer, messages, sent) => ended,
+    let result: io::Result<()> = tokio::select! {
+        result = listen(&mut reader, call_back) => result,
+        result = send_all(writer, messages, sent) => result,
     };
-    ended
+    result
         .err()
         .unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
@@ -802,9 +804,9 @@ async fn carry(
 async fn listen(reader: &mut ReadHalf<Stream>, call_back: impl Fn()) -> io::Result<()> {
     let mut signs = [0; 64];
     loop {
-        let read = timeout(SILENCE_MAX, reader.read(&mut signs))
+        let read = timeout(IDLE_TIMEOUT, reader.read(&mut signs))
             .await
-            .map_err(|_| late())??;
+            .map_err(|_| timed_out())??;
         if read == 0 {
             return Ok(());
         }
@@ -827,7 +829,7 @@ async fn send_all(
         bytes
     };
     loop {
-        let bytes = match timeout(ALIVE_EVERY, messages.recv()).await {
+        let bytes = match timeout(KEEPALIVE_INTERVAL, messages.recv()).await {
             Ok(Some(message)) => encode(&message),
             Ok(None) => return Ok(()),
             // There was nothing to send, so send an empty frame as a keepalive.
@@ -842,7 +844,7 @@ async fn send_all(
     }
 }
 
-pub(super) fn late() -> io::Error {
+pub(super) fn timed_out() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "no answer in time")
 }
 

@@ -7,13 +7,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use coracle_network::carry::both_ways;
+use coracle_network::copy::copy_bidirectional;
 use coracle_raft::MemberId;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::io::{DuplexStream, duplex};
 use tokio::net::TcpStream;
@@ -24,14 +25,14 @@ use tokio_util::either::Either;
 
 use super::credentials::{CONTROL, PATH};
 use super::frame;
-use super::network::{Accepted, GREETING_WAIT, Network, Stream, UNBROKEN, late};
+use super::network::{Accepted, GREETING_WAIT, Network, Stream, timed_out};
 
 /// How long one of a member's addresses is tried alone before the next is tried in parallel (RFC
 /// 8305, section 8).
 const HEAD_START: Duration = Duration::from_millis(250);
 /// How long a member may take to call back. A relay waits this long before it replies, so this must
 /// fit within [`GREETING_WAIT`].
-const CALLBACK_WAIT: Duration = Duration::from_secs(2);
+const CALLBACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of connections waiting for callbacks from one member.
 const CALLBACKS_MAX: usize = 1024;
 /// How many relays one attempt tries. The next attempt rotates to others.
@@ -62,6 +63,12 @@ enum Purpose {
     RelayTo(MemberId),
 }
 
+/// A relay's reason for rejecting a request. It is plain text on the wire.
+#[derive(Debug, Deserialize, Serialize, thiserror::Error)]
+#[error("{0}")]
+#[serde(transparent)]
+struct RelayError(String);
+
 /// A member's knowledge of the paths to its peers.
 #[derive(Debug, Default)]
 pub(super) struct Paths {
@@ -83,14 +90,13 @@ impl Paths {
     pub(super) fn to(&self, member: MemberId) -> Path {
         self.indirect
             .lock()
-            .expect(UNBROKEN)
             .get(&member)
             .copied()
             .unwrap_or_default()
     }
 
     pub(super) fn set(&self, member: MemberId, path: Path) {
-        let mut indirect = self.indirect.lock().expect(UNBROKEN);
+        let mut indirect = self.indirect.lock();
         let before = if path == Path::Direct {
             indirect.remove(&member)
         } else {
@@ -109,7 +115,7 @@ impl Paths {
     /// connection must carry.
     pub(super) fn add_caller(&self, member: MemberId) -> mpsc::Receiver<()> {
         let (requests, receiver) = mpsc::channel(CALLBACKS_MAX);
-        let mut callers = self.callers.lock().expect(UNBROKEN);
+        let mut callers = self.callers.lock();
         callers.retain(|_, caller| !caller.requests.is_closed());
         callers.insert(
             member,
@@ -125,12 +131,12 @@ impl Paths {
         let absent = || {
             io::Error::new(
                 io::ErrorKind::NotConnected,
-                "it has no connection to ask it over",
+                "there is no connection to request a callback on",
             )
         };
         let (sender, arrived) = oneshot::channel();
         {
-            let mut callers = self.callers.lock().expect(UNBROKEN);
+            let mut callers = self.callers.lock();
             let caller = callers
                 .get_mut(&of)
                 .filter(|caller| !caller.requests.is_closed())
@@ -143,7 +149,7 @@ impl Paths {
             }
             caller.waiting.push_back(sender);
         }
-        let arrived = timeout(CALLBACK_WAIT, arrived).await;
+        let arrived = timeout(CALLBACK_TIMEOUT, arrived).await;
         arrived
             .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "it does not call back"))?
             .map_err(|_| absent())
@@ -151,7 +157,7 @@ impl Paths {
 
     /// Hands a callback to the oldest request that is still waiting, or drops it if there is none.
     fn deliver(&self, from: MemberId, mut stream: DuplexStream) {
-        let mut callers = self.callers.lock().expect(UNBROKEN);
+        let mut callers = self.callers.lock();
         while let Some(waiting) = callers
             .get_mut(&from)
             .and_then(|caller| caller.waiting.pop_front())
@@ -179,7 +185,7 @@ impl Network {
         // Try the path that worked last time first.
         paths.retain(|path| *path != last);
         paths.insert(0, last);
-        let mut failure = late();
+        let mut failure = timed_out();
         for path in paths {
             match self.connect_by(path, to, protocol).await {
                 Ok(stream) => {
@@ -217,15 +223,19 @@ impl Network {
         let mut carrier = self
             .connect_without_relay(self.paths.to(relay), relay, PATH)
             .await?;
-        let asked = async {
+        let handshake = async {
             frame::greet(&mut carrier, &Purpose::RelayTo(to)).await?;
-            frame::greeting::<Result<(), String>>(&mut carrier).await
+            frame::greeting::<Result<(), RelayError>>(&mut carrier).await
         };
-        let refused =
-            |why| io::Error::other(format!("{} cannot relay: {why}", self.roster.name(relay)));
-        timeout(GREETING_WAIT, asked)
+        let refused = |reason| {
+            io::Error::other(format!(
+                "{} cannot relay: {reason}",
+                self.peer_table.name(relay)
+            ))
+        };
+        timeout(GREETING_WAIT, handshake)
             .await
-            .map_err(|_| late())??
+            .map_err(|_| timed_out())??
             .map_err(refused)?;
         self.secure(to, Either::Right(self.contents(carrier)), protocol)
             .await
@@ -252,7 +262,7 @@ impl Network {
         to: MemberId,
         protocol: &[u8],
     ) -> io::Result<Stream> {
-        let addresses = self.roster.addresses(to);
+        let addresses = self.peer_table.addresses(to);
         if addresses.is_empty() {
             return Err(io::Error::new(io::ErrorKind::NotFound, "no known address"));
         }
@@ -271,7 +281,7 @@ impl Network {
                         if addresses.first() != Some(address) {
                             // Remember the address that worked, so that the next connection tries
                             // it first.
-                            self.roster.heard(to, address.clone());
+                            self.peer_table.add_hint(to, address.clone());
                         }
                         return Ok(stream);
                     }
@@ -288,8 +298,12 @@ impl Network {
             .reached()
             .into_iter()
             .filter(|member| self.paths.to(*member) == Path::Direct);
-        direct
-            .filter_map(|member| Some((member, self.roster.addresses(member).into_iter().next()?)))
+        direct.filter_map(|member| {
+            Some((
+                member,
+                self.peer_table.addresses(member).into_iter().next()?,
+            ))
+        })
     }
 
     /// Exposes the payload of a carrier connection as a stream of its own.
@@ -298,7 +312,7 @@ impl Network {
         coracle_network::task::spawn(
             self.shutdown
                 .clone()
-                .run_until_cancelled_owned(both_ways(carrier, far)),
+                .run_until_cancelled_owned(copy_bidirectional(carrier, far)),
         );
         near
     }
@@ -322,7 +336,7 @@ impl Network {
         };
         let stream = timeout(GREETING_WAIT, greeted)
             .await
-            .map_err(|_| late())??;
+            .map_err(|_| timed_out())??;
         // The inner connection is charged to its own member, which may differ from the relay.
         drop(permit);
         Arc::clone(&self).accept(stream, from).await;
@@ -333,7 +347,7 @@ impl Network {
     pub(super) async fn serve_path(&self, from: MemberId, mut carrier: Accepted) -> io::Result<()> {
         let other = match timeout(GREETING_WAIT, frame::greeting(&mut carrier))
             .await
-            .map_err(|_| late())??
+            .map_err(|_| timed_out())??
         {
             Purpose::Callback => {
                 let (near, far) = duplex(BUFFER_BYTES);
@@ -342,16 +356,19 @@ impl Network {
             }
             Purpose::RelayTo(to) => {
                 let called = self.paths.callback(to).await;
-                let answer = called.as_ref().map(|_| ()).map_err(ToString::to_string);
-                timeout(GREETING_WAIT, frame::greet(&mut carrier, &answer))
+                let reply = called
+                    .as_ref()
+                    .map(|_| ())
+                    .map_err(|error| RelayError(error.to_string()));
+                timeout(GREETING_WAIT, frame::greet(&mut carrier, &reply))
                     .await
-                    .map_err(|_| late())??;
+                    .map_err(|_| timed_out())??;
                 called?
             }
         };
         tokio::select! {
-            ended = both_ways(carrier, other) => ended,
-            () = self.roster.until(|roster| roster.is_removed(from)) => Ok(()),
+            result = copy_bidirectional(carrier, other) => result,
+            () = self.peer_table.until(|peer_table| peer_table.is_removed(from)) => Ok(()),
             () = self.shutdown.cancelled() => Ok(()),
         }
     }

@@ -12,7 +12,7 @@ const ADDRESSES_MAX: usize = 8;
 /// An unassigned address (RFC 5737). The route to it reveals the machine's own source address.
 const NOBODY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
-/// Rejects addresses from another machine that [`told_of`] could not have produced.
+/// Rejects addresses from another machine that [`advertised_for`] could not have produced.
 pub fn check_addresses(addresses: &[String]) -> Result<(), Status> {
     let is_plain = |text: &String| {
         text.parse::<SocketAddr>()
@@ -27,11 +27,11 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), Status> {
 }
 
 /// The addresses to publish, as `ADDRESS:PORT`.
-pub fn told_of(listening: SocketAddr) -> Vec<String> {
-    told(&addresses(listening.ip()), listening)
+pub fn advertised_for(listening: SocketAddr) -> Vec<String> {
+    with_port(&addresses(listening.ip()), listening)
 }
 
-fn told(addresses: &[IpAddr], listening: SocketAddr) -> Vec<String> {
+fn with_port(addresses: &[IpAddr], listening: SocketAddr) -> Vec<String> {
     addresses
         .iter()
         .map(|address| SocketAddr::new(*address, listening.port()).to_string())
@@ -53,7 +53,7 @@ fn names(addresses: &[IpAddr], listening: SocketAddr, service: IpAddr) -> Vec<Ip
 
 /// Returns the additional names for the API server's certificate: the member's name, its machine's
 /// host name, and the names that the administrator configured.
-pub fn further_names(member: &str, given: &[String]) -> Vec<rcgen::SanType> {
+pub fn extra_names(member: &str, given: &[String]) -> Vec<rcgen::SanType> {
     let host = coracle_os::machine::names().host;
     // Routers and Tailscale resolve a host name without its domain.
     let short = host.split('.').next().unwrap_or_default();
@@ -155,16 +155,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_listens_at_one_address_tells_of_that_one() {
+    fn a_member_that_listens_on_one_address_advertises_it() {
         let listening = SocketAddr::from(([127, 0, 0, 1], 7443));
-        assert_eq!(told_of(listening), ["127.0.0.1:7443"]);
+        assert_eq!(advertised_for(listening), ["127.0.0.1:7443"]);
     }
 
     #[test]
-    fn one_that_listens_everywhere_tells_of_no_loopback() {
+    fn a_wildcard_listener_advertises_no_loopback_address() {
         let listening = SocketAddr::from(([0, 0, 0, 0], 6443));
         assert!(
-            told_of(listening)
+            advertised_for(listening)
                 .iter()
                 .all(|address| !address.starts_with("127.") && address.ends_with(":6443"))
         );

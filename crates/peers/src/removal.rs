@@ -10,14 +10,14 @@ use coracle_replica::replica::Replica;
 use futures_util::stream;
 
 /// How long `coracle members remove` waits for the deletion of the Node and its pods.
-const DELETION_WAIT: Duration = Duration::from_secs(20);
+const DELETION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Deletes the Nodes and the pods of removed members, until this member stops.
 pub async fn delete_nodes(controller: RemovedNodes, reconciler: Reconciler, replica: Arc<Replica>) {
     let replica = &replica;
     let unmark = |transaction| async move {
         replica
-            .propose_to_a_leader(transaction)
+            .propose_with_retry(transaction)
             .await
             .is_ok_and(|outcome| outcome.is_ok())
     };
@@ -34,7 +34,7 @@ pub async fn until_node_is_deleted(replica: &Replica, node: &str) -> bool {
             .await
             .is_ok()
     };
-    tokio::time::timeout(DELETION_WAIT, deleted)
+    tokio::time::timeout(DELETION_TIMEOUT, deleted)
         .await
         .unwrap_or(false)
 }

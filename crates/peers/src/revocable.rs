@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 use coracle_raft::MemberId;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::roster::SharedRoster;
+use super::peer_table::SharedPeerTable;
 
 type Removal = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -24,10 +24,14 @@ pub(super) struct Revocable<S> {
 }
 
 impl<S> Revocable<S> {
-    pub(super) fn new(stream: S, member: MemberId, roster: &Arc<SharedRoster>) -> Self {
+    pub(super) fn new(stream: S, member: MemberId, peer_table: &Arc<SharedPeerTable>) -> Self {
         let removal = || -> Removal {
-            let roster = Arc::clone(roster);
-            Box::pin(async move { roster.until(|roster| !roster.belongs(member)).await })
+            let peer_table = Arc::clone(peer_table);
+            Box::pin(async move {
+                peer_table
+                    .until(|peer_table| !peer_table.belongs(member))
+                    .await;
+            })
         };
         Self {
             stream,
@@ -48,8 +52,8 @@ impl<S> Revocable<S> {
             self.removed = true;
         }
         if self.removed {
-            let why = "the member was removed from the cluster";
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+            let message = "the member was removed from the cluster";
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
         }
         Ok(())
     }
@@ -81,11 +85,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Revocable<S> {
     fn poll_write_vectored(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
+        buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check(|this| &mut this.while_writing, cx)?;
-        Pin::new(&mut this.stream).poll_write_vectored(cx, pieces)
+        Pin::new(&mut this.stream).poll_write_vectored(cx, buffers)
     }
 
     fn is_write_vectored(&self) -> bool {

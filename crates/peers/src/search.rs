@@ -17,14 +17,14 @@ use super::Network;
 mod multicast;
 
 /// How often a member checks whether any peer is unreachable.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How many consecutive checks must find a member missing before the search starts. A restart takes
 /// less time than this.
-const LOOKS: u32 = 3;
+const POLLS: u32 = 3;
 /// How often the other members and the resolver are queried.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// How many members are asked at a time.
-const ASKED_MAX: usize = 3;
+const QUERIED_MAX: usize = 3;
 
 /// Searches for missing members until this member stops.
 ///
@@ -45,7 +45,7 @@ pub async fn search(
         tokio::join!(
             by_multicast,
             by_name(&network),
-            by_asking(&network),
+            query_peers(&network),
             at_address(&network, named),
         );
     };
@@ -56,10 +56,10 @@ pub async fn search(
 }
 
 /// Waits until a member has been missing for longer than a restart takes.
-async fn until_missing(network: &Network) {
+async fn wait_for_missing_peer(network: &Network) {
     let mut looks = 0;
-    while looks < LOOKS {
-        sleep(LOOK_EVERY).await;
+    while looks < POLLS {
+        sleep(POLL_INTERVAL).await;
         looks = if network.missing().is_empty() {
             0
         } else {
@@ -72,37 +72,37 @@ async fn until_missing(network: &Network) {
 /// resolves machine names.
 async fn by_name(network: &Network) {
     loop {
-        until_missing(network).await;
+        wait_for_missing_peer(network).await;
         for (member, name, port) in network
             .missing()
             .into_iter()
-            .filter_map(|member| network.roster.named(member))
+            .filter_map(|member| network.peer_table.named(member))
         {
             // The resolver has its own timeout. Doing one lookup at a time limits the number of
             // blocked threads.
             if let Ok(found) = tokio::net::lookup_host((name.as_str(), port)).await {
-                network.heard(member, found.map(|address| address.to_string()));
+                network.add_hint(member, found.map(|address| address.to_string()));
             }
         }
-        sleep(ASK_EVERY).await;
+        sleep(PROBE_INTERVAL).await;
     }
 }
 
-async fn by_asking(network: &Network) {
+async fn query_peers(network: &Network) {
     loop {
-        until_missing(network).await;
+        wait_for_missing_peer(network).await;
         let missing = network.missing();
         for helper in network
             .reached()
             .into_iter()
-            .filter(|member| network.roster.is_full(*member))
-            .take(ASKED_MAX)
+            .filter(|member| network.peer_table.is_full(*member))
+            .take(QUERIED_MAX)
         {
             for (member, addresses) in network.whereabouts(helper, &missing).await {
-                network.heard(member, addresses.into_iter());
+                network.add_hint(member, addresses.into_iter());
             }
         }
-        sleep(ASK_EVERY).await;
+        sleep(PROBE_INTERVAL).await;
     }
 }
 
@@ -110,13 +110,13 @@ async fn at_address(network: &Network, named: Option<String>) {
     let Some(address) = named.filter(|address| !address.is_empty()) else {
         return;
     };
-    while let Err(why) = network.meet(&address).await {
+    while let Err(error) = network.discover(&address).await {
         tracing::info!(
             address,
-            why,
+            %error,
             "no other member is found at the address that the user named"
         );
-        sleep(ASK_EVERY).await;
+        sleep(PROBE_INTERVAL).await;
         if network.missing().is_empty() && !network.reached().is_empty() {
             return;
         }

@@ -3,19 +3,19 @@
 //!
 //! The member uses a snapshot only when it is complete and matches its sender's description.
 
-use std::sync::Mutex;
 use std::{fs, io};
 
 use bytes::Bytes;
 use coracle_credentials::tls::fingerprint;
 use coracle_disk::DataDirectory;
 use coracle_raft::{MemberId, SnapshotMark};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 /// The directory for incomplete snapshots.
-const FOLDER: &str = "incoming";
+const DIRECTORY: &str = "incoming";
 /// The size of a chunk.
-pub const PIECE_BYTES: usize = 4 << 20;
+pub const CHUNK_BYTES: usize = 4 << 20;
 /// The maximum snapshot size. Reading a snapshot keeps two copies in memory.
 const STATE_BYTES_MAX: u64 = 4 << 30;
 
@@ -47,9 +47,9 @@ impl StateId {
             && self.digest.bytes().all(hexadecimal)
     }
 
-    fn folder(&self, from: MemberId) -> String {
+    fn directory(&self, from: MemberId) -> String {
         format!(
-            "{FOLDER}/{}-{}-{}-{}",
+            "{DIRECTORY}/{}-{}-{}-{}",
             from.0,
             self.mark.term,
             self.mark.index,
@@ -78,7 +78,7 @@ impl Incoming {
     /// Returns how many bytes of a snapshot have been received.
     pub(super) fn have(&self, from: MemberId, state: &StateId) -> io::Result<u64> {
         Ok(self
-            .pieces(from, state)?
+            .chunks(from, state)?
             .iter()
             .map(|(_, length)| length)
             .sum())
@@ -91,28 +91,28 @@ impl Incoming {
         from: MemberId,
         state: &StateId,
         offset: u64,
-        piece: &[u8],
+        chunk: &[u8],
     ) -> io::Result<u64> {
-        let Ok(_writing) = self.writing.try_lock() else {
+        let Some(_writing) = self.writing.try_lock() else {
             return Err(io::Error::new(
                 io::ErrorKind::WouldBlock,
-                "the disk is still busy with another piece",
+                "the disk is still busy with another chunk",
             ));
         };
         let have = self.have(from, state)?;
         // Ignore a chunk that does not continue the snapshot. The result tells the sender where to
         // resume.
-        if offset != have || piece.is_empty() || have + piece.len() as u64 > state.total {
+        if offset != have || chunk.is_empty() || have + chunk.len() as u64 > state.total {
             return Ok(have);
         }
         if have == 0 {
             self.clear()?;
         }
-        let after = have + piece.len() as u64;
+        let after = have + chunk.len() as u64;
         // The offsets are zero-padded so that the file names sort in order.
         self.directory.write(
-            &format!("{}/{have:020}-{after:020}", state.folder(from)),
-            piece,
+            &format!("{}/{have:020}-{after:020}", state.directory(from)),
+            chunk,
         )?;
         Ok(after)
     }
@@ -120,22 +120,22 @@ impl Incoming {
     /// Assembles the snapshot. Fails if a chunk is unreadable or the result does not match `state`.
     /// The chunks are deleted either way, so a retry starts from the beginning.
     pub fn finish(&self, from: MemberId, state: &StateId) -> io::Result<Bytes> {
-        let pieces = self.pieces(from, state)?;
-        let read = pieces.iter().map(|(piece, _)| {
-            let file = format!("{}/{piece}", state.folder(from));
+        let chunks = self.chunks(from, state)?;
+        let read = chunks.iter().map(|(chunk, _)| {
+            let file = format!("{}/{chunk}", state.directory(from));
             Ok(self
                 .directory
                 .read(&file)
                 .map_err(io::Error::other)?
                 .unwrap_or_default())
         });
-        let whole = read
+        let assembled = read
             .collect::<io::Result<Vec<_>>>()
-            .map(|pieces| pieces.concat());
+            .map(|chunks| chunks.concat());
         self.clear()?;
-        let whole = whole?;
-        if whole.len() as u64 == state.total && fingerprint(&whole) == state.digest {
-            Ok(whole.into())
+        let assembled = assembled?;
+        if assembled.len() as u64 == state.total && fingerprint(&assembled) == state.digest {
+            Ok(assembled.into())
         } else {
             Err(io::Error::new(
                 io::ErrorKind::InvalidData,
@@ -145,8 +145,8 @@ impl Incoming {
     }
 
     /// Returns the names and lengths of the chunks that are contiguous from the first byte.
-    fn pieces(&self, from: MemberId, state: &StateId) -> io::Result<Vec<(String, u64)>> {
-        let entries = match fs::read_dir(self.directory.path().join(state.folder(from))) {
+    fn chunks(&self, from: MemberId, state: &StateId) -> io::Result<Vec<(String, u64)>> {
+        let entries = match fs::read_dir(self.directory.path().join(state.directory(from))) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
@@ -156,7 +156,7 @@ impl Incoming {
             .collect();
         names.sort();
         let mut end = 0;
-        let mut pieces = Vec::new();
+        let mut chunks = Vec::new();
         for name in names {
             let range = name
                 .split_once('-')
@@ -164,15 +164,15 @@ impl Incoming {
             if let Some((start, after)) =
                 range.filter(|(start, after)| *start == end && after > start)
             {
-                pieces.push((name, after - start));
+                chunks.push((name, after - start));
                 end = after;
             }
         }
-        Ok(pieces)
+        Ok(chunks)
     }
 
     fn clear(&self) -> io::Result<()> {
-        match fs::remove_dir_all(self.directory.path().join(FOLDER)) {
+        match fs::remove_dir_all(self.directory.path().join(DIRECTORY)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
@@ -186,9 +186,9 @@ mod tests {
     const FROM: MemberId = MemberId(2);
 
     #[test]
-    fn a_state_is_put_together_from_pieces_even_after_a_break() {
-        let folder = tempfile::tempdir().unwrap();
-        let directory = DataDirectory::open(folder.path(), None).unwrap();
+    fn a_snapshot_is_assembled_from_chunks_even_after_an_interruption() {
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = DataDirectory::open(temp_dir.path(), None).unwrap();
         let bytes: Vec<u8> = (0..100_u8).collect();
         let state = StateId::of(SnapshotMark { index: 9, term: 2 }, &bytes);
         assert!(state.is_sound());
@@ -216,14 +216,14 @@ mod tests {
     }
 
     #[test]
-    fn a_state_with_a_piece_that_cannot_be_read_begins_with_the_first_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let incoming = Incoming::new(DataDirectory::open(folder.path(), None).unwrap());
+    fn a_snapshot_with_an_unreadable_chunk_restarts_from_the_first() {
+        let directory = tempfile::tempdir().unwrap();
+        let incoming = Incoming::new(DataDirectory::open(directory.path(), None).unwrap());
         let state = StateId::of(SnapshotMark { index: 9, term: 2 }, b"right");
         incoming.add(FROM, &state, 0, b"right").unwrap();
-        let (piece, _) = incoming.pieces(FROM, &state).unwrap().remove(0);
+        let (chunk, _) = incoming.chunks(FROM, &state).unwrap().remove(0);
         fs::write(
-            folder.path().join(state.folder(FROM)).join(piece),
+            directory.path().join(state.directory(FROM)).join(chunk),
             b"damaged",
         )
         .unwrap();
@@ -232,9 +232,9 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_is_not_what_was_said_is_refused_and_another_takes_its_place() {
-        let folder = tempfile::tempdir().unwrap();
-        let incoming = Incoming::new(DataDirectory::open(folder.path(), None).unwrap());
+    fn a_snapshot_that_differs_from_its_description_is_rejected_and_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let incoming = Incoming::new(DataDirectory::open(directory.path(), None).unwrap());
         let mark = SnapshotMark { index: 9, term: 2 };
         let state = StateId::of(mark, b"right");
         incoming.add(FROM, &state, 0, b"wrong").unwrap();

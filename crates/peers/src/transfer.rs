@@ -6,15 +6,18 @@ use std::io::{self, BufWriter, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_api::Status;
 use coracle_replica::replica::Replica;
 use coracle_routes::Operation;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
-use http::Method;
+use http::{Method, StatusCode};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::io::{StreamReader, SyncIoBridge};
+
+use crate::network::NoUpstream;
 
 /// The size of the chunks that a thread writes, and how many can be queued for the reader.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -23,21 +26,44 @@ pub const CHUNKS_MAX: usize = 4;
 /// A stream of bytes. It is incomplete after an error.
 pub type Chunks = BoxStream<'static, io::Result<Bytes>>;
 
+/// Why a transfer from or to another member failed.
+#[derive(Debug, thiserror::Error)]
+pub enum TransferError {
+    #[error("it is not a member of the cluster")]
+    UnknownNode,
+    #[error(transparent)]
+    NoUpstream(#[from] NoUpstream),
+    #[error(transparent)]
+    InvalidRequest(#[from] http::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Proxy(Status),
+    /// The other member rejected the request with this message.
+    #[error("{0}")]
+    Rejected(String),
+    #[error("it responded with {0}")]
+    UnexpectedStatus(StatusCode),
+    #[error("the response has more than {limit} bytes")]
+    TooLarge { limit: usize },
+}
+
 /// The members on other machines.
 pub trait Remote: fmt::Debug + Send + Sync {
     /// Returns whether a node belongs to a remote member.
     fn has(&self, node: &str) -> bool;
 
     /// Returns whether the node's member is currently unresponsive.
-    fn is_away(&self, node: &str) -> bool;
+    fn is_unresponsive(&self, node: &str) -> bool;
 
-    /// Sends a request, given as method, path with query, and body, to the node's member. The error
-    /// is a message that explains the failure.
-    fn ask(
+    /// Sends a request to the node's member. `path` includes the query.
+    fn request(
         self: Arc<Self>,
         node: String,
-        request: (Method, String, Bytes),
-    ) -> BoxFuture<'static, Result<Chunks, String>>;
+        method: Method,
+        path: String,
+        body: Bytes,
+    ) -> BoxFuture<'static, Result<Chunks, TransferError>>;
 }
 
 /// A member's replica and its connection to the other members.
@@ -51,27 +77,28 @@ pub struct Link {
 
 impl Link {
     /// Sends a request to the member that runs a remote node. `parameters` must name the same node.
-    pub fn ask<O: Operation>(
+    pub fn request<O: Operation>(
         &self,
         node: &str,
         operation: O,
         parameters: &O::Parameters,
         body: Bytes,
-    ) -> BoxFuture<'static, Result<Chunks, String>> {
-        let request = (O::ROUTE.method.clone(), operation.target(parameters), body);
-        Arc::clone(&self.remote).ask(node.to_owned(), request)
+    ) -> BoxFuture<'static, Result<Chunks, TransferError>> {
+        let method = O::ROUTE.method.clone();
+        let path = operation.target(parameters);
+        Arc::clone(&self.remote).request(node.to_owned(), method, path, body)
     }
 
     /// Waits until the member's view has every acknowledged write.
-    pub async fn catch_up(&self) -> Result<(), String> {
-        self.replica.read().await.map_err(|status| status.message)
+    pub async fn catch_up(&self) -> Result<(), Status> {
+        self.replica.read().await
     }
 }
 
 /// Streams the chunks that a task sends, followed by the task's error if it fails.
 pub fn sent_by(task: JoinHandle<io::Result<()>>, mut chunks: mpsc::Receiver<Bytes>) -> Chunks {
-    let failure = task.map(|ended| {
-        ended
+    let failure = task.map(|result| {
+        result
             .unwrap_or_else(|error| Err(error.into()))
             .err()
             .map(Err)
@@ -85,8 +112,8 @@ pub fn sent_by(task: JoinHandle<io::Result<()>>, mut chunks: mpsc::Receiver<Byte
 /// Streams the bytes that `write` produces on a blocking thread. Its writes fail once the stream is
 /// dropped.
 pub fn written_by(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 'static) -> Chunks {
-    struct Sending(mpsc::Sender<Bytes>);
-    impl Write for Sending {
+    struct ChunkWriter(mpsc::Sender<Bytes>);
+    impl Write for ChunkWriter {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             let chunk = &bytes[..bytes.len().min(CHUNK_BYTES)];
             self.0
@@ -101,7 +128,7 @@ pub fn written_by(write: impl FnOnce(&mut dyn Write) -> io::Result<()> + Send + 
     }
     let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
     let task = tokio::task::spawn_blocking(move || {
-        let mut out = BufWriter::with_capacity(CHUNK_BYTES, Sending(sender));
+        let mut out = BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(sender));
         write(&mut out).and_then(|()| out.flush())
     });
     sent_by(task, chunks)
@@ -113,12 +140,12 @@ pub fn reader(chunks: Chunks) -> impl Read + Send {
 }
 
 /// Collects a stream of at most `limit` bytes.
-pub async fn whole(mut chunks: Chunks, limit: usize) -> Result<Vec<u8>, String> {
+pub async fn collect(mut chunks: Chunks, limit: usize) -> Result<Vec<u8>, TransferError> {
     let mut bytes = Vec::new();
     while let Some(chunk) = chunks.next().await {
-        let chunk = chunk.map_err(|error| error.to_string())?;
+        let chunk = chunk?;
         if bytes.len() + chunk.len() > limit {
-            return Err(format!("the answer has more than {limit} bytes"));
+            return Err(TransferError::TooLarge { limit });
         }
         bytes.extend_from_slice(&chunk);
     }

@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use coracle_network::carry::{grow, one_way};
+use coracle_network::copy::{copy_one_direction, grow};
 use coracle_runtime::{ByteStream, Drained};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::timeout;
@@ -17,7 +17,7 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 /// The sizes of a length prefix and of the longest frame. Together they fill four TLS records.
 const HEAD: usize = 4;
-const PIECE_MAX: usize = (64 << 10) - HEAD;
+const CHUNK_MAX: usize = (64 << 10) - HEAD;
 /// The initial read size.
 const FIRST: usize = 8 << 10;
 /// Markers in place of a length: the pod has closed its side, or the stream ends with [`Drained`].
@@ -28,13 +28,16 @@ const DRAINED: u32 = u32::MAX;
 const LINGER: Duration = Duration::from_secs(10);
 
 /// Runs the pod's side of a tunnel until both directions have closed.
-pub async fn carry(peer: impl AsyncRead + AsyncWrite, pod: ByteStream) -> io::Result<()> {
+pub async fn forward(peer: impl AsyncRead + AsyncWrite, pod: ByteStream) -> io::Result<()> {
     let (mut from_peer, mut to_peer) = tokio::io::split(peer);
     let (mut from_pod, mut to_pod) = tokio::io::split(pod.compat());
     let mut inward = std::pin::pin!(async {
         // If the pod is gone, the outward direction reports it. Here, just discard the remaining
         // input.
-        if one_way(&mut from_peer, &mut to_pod).await.is_ok() {
+        if copy_one_direction(&mut from_peer, &mut to_pod)
+            .await
+            .is_ok()
+        {
             return Ok(());
         }
         tokio::io::copy(&mut from_peer, &mut tokio::io::sink())
@@ -42,30 +45,30 @@ pub async fn carry(peer: impl AsyncRead + AsyncWrite, pod: ByteStream) -> io::Re
             .map(drop)
     });
     let mut outward = std::pin::pin!(async {
-        let mut piece = vec![0; FIRST];
+        let mut chunk = vec![0; FIRST];
         let end = loop {
-            let count = match from_pod.read(&mut piece[HEAD..]).await {
+            let count = match from_pod.read(&mut chunk[HEAD..]).await {
                 Ok(0) => break ENDED,
                 Ok(count) => count,
                 Err(error) if Drained::is_cause_of(&error) => break DRAINED,
                 Err(error) => return Err(error),
             };
             let length = u32::try_from(count).expect("a frame is truncated");
-            piece[..HEAD].copy_from_slice(&length.to_be_bytes());
-            to_peer.write_all(&piece[..HEAD + count]).await?;
+            chunk[..HEAD].copy_from_slice(&length.to_be_bytes());
+            to_peer.write_all(&chunk[..HEAD + count]).await?;
             to_peer.flush().await?;
-            grow(&mut piece, HEAD, count, HEAD + PIECE_MAX);
+            grow(&mut chunk, HEAD, count, HEAD + CHUNK_MAX);
         };
         to_peer.write_all(&end.to_be_bytes()).await?;
         to_peer.shutdown().await?;
         Ok(end)
     });
     tokio::select! {
-        ended = &mut inward => {
-            ended?;
+        result = &mut inward => {
+            result?;
             outward.await.map(drop)
         }
-        ended = &mut outward => match ended? {
+        result = &mut outward => match result? {
             DRAINED => timeout(LINGER, inward).await.unwrap_or(Ok(())),
             _ => inward.await,
         },
@@ -86,7 +89,7 @@ enum Step {
     /// A length prefix, with the number of bytes read so far.
     Head(usize),
     /// A frame's payload, with the number of bytes remaining.
-    Piece(usize),
+    Chunk(usize),
     Ended,
     Drained,
 }
@@ -113,9 +116,9 @@ impl<S: AsyncRead + Unpin> futures_io::AsyncRead for Tunnel<S> {
                 Step::Ended => return Poll::Ready(Ok(0)),
                 Step::Drained => return Poll::Ready(Err(Drained.into())),
                 Step::Head(have) => ReadBuf::new(&mut this.head[have..]),
-                Step::Piece(rest) => {
-                    let room = bytes.len().min(rest);
-                    ReadBuf::new(&mut bytes[..room])
+                Step::Chunk(rest) => {
+                    let limit = bytes.len().min(rest);
+                    ReadBuf::new(&mut bytes[..limit])
                 }
             };
             if buffer.capacity() == 0 {
@@ -125,15 +128,15 @@ impl<S: AsyncRead + Unpin> futures_io::AsyncRead for Tunnel<S> {
             let count = buffer.filled().len();
             // A clean close always sends a marker, so EOF here means that the connection broke.
             if count == 0 {
-                let why = "the connection to the pod's member broke";
-                return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, why)));
+                let message = "the connection to the pod's member broke";
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, message)));
             }
             this.step = match this.step {
-                Step::Piece(rest) => {
+                Step::Chunk(rest) => {
                     this.step = if count == rest {
                         Step::Head(0)
                     } else {
-                        Step::Piece(rest - count)
+                        Step::Chunk(rest - count)
                     };
                     return Poll::Ready(Ok(count));
                 }
@@ -142,7 +145,7 @@ impl<S: AsyncRead + Unpin> futures_io::AsyncRead for Tunnel<S> {
                     ENDED => Step::Ended,
                     DRAINED => Step::Drained,
                     length => match usize::try_from(length) {
-                        Ok(length) if length <= PIECE_MAX => Step::Piece(length),
+                        Ok(length) if length <= CHUNK_MAX => Step::Chunk(length),
                         _ => return Poll::Ready(Err(io::ErrorKind::InvalidData.into())),
                     },
                 },
@@ -227,7 +230,7 @@ mod tests {
         let (near, far) = tokio::io::duplex(64);
         let (pod, theirs) = tokio::io::duplex(64);
         let drains = Arc::<AtomicBool>::default();
-        let carrying = tokio::spawn(carry(
+        let carrying = tokio::spawn(forward(
             far,
             Box::pin(Pod(Box::pin(theirs.compat()), Arc::clone(&drains))),
         ));
@@ -240,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_go_both_ways_and_each_way_ends_by_itself() {
+    async fn bytes_flow_in_both_directions_and_each_closes_independently() {
         let Ends {
             mut client,
             mut pod,
@@ -269,7 +272,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_service_that_ends_before_it_begins_is_told_from_one_that_closes() {
+    async fn a_drained_service_is_distinguished_from_one_that_closes() {
         let Ends {
             mut client,
             mut pod,
@@ -293,7 +296,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_machine_that_is_gone_is_no_end_of_what_its_pod_said() {
+    async fn a_lost_peer_is_an_error_and_not_eof() {
         let Ends {
             mut client,
             mut pod,

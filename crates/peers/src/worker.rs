@@ -18,7 +18,7 @@ use coracle_engine::worker::{
     CALL_WAIT, Call, Links, Mirror, RETRY_WAIT, SILENCE_MAX, SavedObjects, VERSION,
 };
 use coracle_engine::{Input, PeerMessage, Published as _, unavailable};
-use coracle_network::Unanswered;
+use coracle_network::CallFailure;
 use coracle_raft::MemberId;
 use coracle_replica::inbox::{Inbox, Message};
 use coracle_replica::replica::{Publisher, Replica};
@@ -47,7 +47,7 @@ const FILE: &str = "snapshots/worker";
 /// The sealed file with the worker's [`Mirror::upstreams`].
 const UPSTREAMS_FILE: &str = "snapshots/worker-upstreams";
 /// The minimum time between two saves of the objects.
-const SAVE_EVERY: Duration = Duration::from_secs(2);
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A worker's main loop.
 #[expect(missing_debug_implementations, reason = "it holds the worker's keys")]
@@ -68,10 +68,10 @@ impl Worker {
     pub async fn run(self, inbox: Inbox, publisher: Publisher) {
         let this = Arc::new(self);
         let work = async { tokio::join!(this.follow(&publisher), this.serve(inbox)) };
-        // `keep_saved` is not canceled on shutdown, so that it can save the final view.
+        // `save_periodically` is not canceled on shutdown, so that it can save the final view.
         tokio::join!(
             this.replica.shutdown.run_until_cancelled(work),
-            this.keep_saved()
+            this.save_periodically()
         );
     }
 
@@ -81,7 +81,7 @@ impl Worker {
         let upstreams = self.read_saved(UPSTREAMS_FILE).unwrap_or_default();
         let mut mirror = Mirror::new(self.replica.now(), self.network.me, objects, upstreams);
         self.network
-            .relist(|roster| roster.resume_mirror(&mirror.view()));
+            .relist(|peer_table| peer_table.resume_mirror(&mirror.view()));
         let mut last_error = String::new();
         loop {
             let now = self.replica.now().mono;
@@ -95,12 +95,12 @@ impl Worker {
                 mirror.stream_ended(self.replica.now().mono);
                 // Log an error only when it differs from the previous one.
                 if std::mem::replace(&mut last_error, error.to_string()) != last_error {
-                    tracing::warn!(member = member.0, %error, "a full member sends this worker no objects");
+                    tracing::warn!(member = member.0, %error, "cannot receive objects from a full member");
                 }
             }
             let now = self.replica.now().mono;
-            let roster = &self.network.roster;
-            if let Some(loss) = roster.read(|roster| mirror.quorum_loss(now, roster)) {
+            let peer_table = &self.network.peer_table;
+            if let Some(loss) = peer_table.read(|peer_table| mirror.quorum_loss(now, peer_table)) {
                 publisher.publish_mirror(&self.replica, &mirror.view(), Err(loss));
             }
             sleep(RETRY_WAIT).await;
@@ -109,13 +109,16 @@ impl Worker {
 
     fn with_links<T>(&self, read: impl FnOnce(Links<'_>) -> T) -> T {
         let connected = &self.network.reached();
-        self.network
-            .roster
-            .read(|roster| read(Links { roster, connected }))
+        self.network.peer_table.read(|peer_table| {
+            read(Links {
+                peer_table,
+                connected,
+            })
+        })
     }
 
     fn report_rejection(&self, recovered: MemberId) {
-        let name = self.network.roster.name(recovered);
+        let name = self.network.peer_table.name(recovered);
         tracing::warn!(
             "this worker does not follow {name}, because its own cluster had a majority after {name} was recovered; \
              start that cluster's voters, or, if they are lost for good, run `coracle recover` on {name} again"
@@ -136,7 +139,10 @@ impl Worker {
         {
             tracing::warn!(%error, "cannot record a recovered member, so the worker may follow it after a restart");
         }
-        for name in recovered.into_iter().map(|id| self.network.roster.name(id)) {
+        for name in recovered
+            .into_iter()
+            .map(|id| self.network.peer_table.name(id))
+        {
             tracing::warn!(
                 "{name} was recovered, but this worker stays with its cluster, which has a majority"
             );
@@ -145,7 +151,7 @@ impl Worker {
 
     /// Reads one of the worker's files. An unreadable file is logged and treated as absent.
     fn read_saved<T: DeserializeOwned>(&self, file: &str) -> Option<T> {
-        let report = |why: &dyn Display| tracing::warn!(file, %why, "a file of the worker cannot be read and is not used");
+        let report = |reason: &dyn Display| tracing::warn!(file, %reason, "a file of the worker cannot be read and is not used");
         let bytes = self
             .directory
             .read(file)
@@ -164,8 +170,8 @@ impl Worker {
         mirror: &mut Mirror,
         publisher: &Publisher,
     ) -> io::Result<std::convert::Infallible> {
-        let asked = wire::encode(&(VERSION, &self.interfaces));
-        let mut stream = timeout(SILENCE_MAX, self.network.feed(member, asked)).await??;
+        let request = wire::encode(&(VERSION, &self.interfaces));
+        let mut stream = timeout(SILENCE_MAX, self.network.feed(member, request)).await??;
         let mut is_first = true;
         loop {
             let bytes = timeout(SILENCE_MAX, frame::read(&mut stream)).await??;
@@ -175,7 +181,8 @@ impl Worker {
             };
             let view = mirror.view();
             if batch.changes_members {
-                self.network.relist(|roster| roster.follow_mirror(&view));
+                self.network
+                    .relist(|peer_table| peer_table.follow_mirror(&view));
             }
             if std::mem::take(&mut is_first) {
                 self.network.upstream.send_replace(Some(member));
@@ -205,9 +212,9 @@ impl Worker {
             let this = Arc::clone(self);
             coracle_network::task::spawn(self.replica.shutdown.clone().run_until_cancelled_owned(
                 async move {
-                    let answer = timeout(CALL_WAIT, this.call(&call)).await;
+                    let result = timeout(CALL_WAIT, this.call(&call)).await;
                     reply.map(|reply| {
-                        reply.send(answer.unwrap_or_else(|_| Err(unknown("no answer in time"))))
+                        reply.send(result.unwrap_or_else(|_| Err(unknown("no answer in time"))))
                     })
                 },
             ));
@@ -231,15 +238,15 @@ impl Worker {
             if let Some(member) = upstream {
                 match self.network.call(member, CALL, bytes.clone()).await {
                     Ok(reply) => break reply,
-                    Err(Unanswered::Lost(why)) => return Err(unknown(&why)),
-                    Err(Unanswered::NotSent(why)) => {
-                        tracing::debug!(why, "a call waits for a full member");
+                    Err(CallFailure::Lost(reason)) => return Err(unknown(&reason)),
+                    Err(CallFailure::NotSent(reason)) => {
+                        tracing::debug!(reason, "a call waits for a full member");
                     }
                 }
             }
             sleep(RETRY_WAIT).await;
         };
-        let (revision, answer): Reply = wire::decode(&reply).map_err(Status::internal)?;
+        let (revision, result): Reply = wire::decode(&reply).map_err(Status::internal)?;
         // The view does not contain key-value data, so there is nothing to wait for.
         if !matches!(call, Call::KeyValue(..)) {
             let _ = self
@@ -248,11 +255,11 @@ impl Worker {
                 .wait_for(|reached| *reached >= revision)
                 .await;
         }
-        answer.map_err(|status| serde_json::from_slice(&status).unwrap_or_else(Status::internal))
+        result.map_err(|status| serde_json::from_slice(&status).unwrap_or_else(Status::internal))
     }
 
     /// Saves each changed view, and the last one when the member stops.
-    async fn keep_saved(&self) {
+    async fn save_periodically(&self) {
         let mut views = self.replica.views.clone();
         let shutdown = &self.replica.shutdown;
         let mut has_failed = false;
@@ -271,16 +278,16 @@ impl Worker {
                 tracing::warn!(%error, "cannot save the worker's objects, so a start without the cluster has older ones");
             }
             has_failed = failure.is_some();
-            shutdown.run_until_cancelled(sleep(SAVE_EVERY)).await;
+            shutdown.run_until_cancelled(sleep(SAVE_INTERVAL)).await;
         }
     }
 }
 
 /// The error for a call that may or may not have taken effect.
-fn unknown(why: &str) -> Status {
+fn unknown(reason: &str) -> Status {
     Status::failure(
         504,
         Some(Reason::Timeout),
-        format!("the worker's call to a full member has no answer: {why}"),
+        format!("the worker's call to a full member has no answer: {reason}"),
     )
 }

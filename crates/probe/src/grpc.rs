@@ -9,19 +9,38 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_http::body;
 use coracle_http::client::http2;
-use coracle_runtime::ProbeResult;
+use coracle_runtime::{OpenError, ProbeResult};
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt as _, Limited};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
-use crate::{Connect, authority, open};
+use crate::{Connect, authority};
 
 /// The limit on the size of a response. A valid one is only a few bytes.
-const ANSWER_MAX: usize = 4 << 10;
+const RESPONSE_BYTES_MAX: usize = 4 << 10;
 /// The gRPC status code for an unimplemented method.
 const UNIMPLEMENTED: &str = "12";
 /// The serving statuses, by number.
 const STATUSES: [&str; 4] = ["UNKNOWN", "SERVING", "NOT_SERVING", "SERVICE_UNKNOWN"];
+
+/// Why a health check returned no status, in the kubelet's wording.
+#[derive(Debug, thiserror::Error)]
+enum CheckError {
+    #[error("error: failed to connect to {address}: {cause}")]
+    Connect { address: String, cause: OpenError },
+    #[error("error: health rpc failed: {0}")]
+    Transport(Box<dyn std::error::Error + Send + Sync>),
+    #[error("error: health rpc failed: HTTP status {0}")]
+    HttpStatus(http::StatusCode),
+    #[error("error: health rpc failed: the response is not a HealthCheckResponse")]
+    InvalidResponse,
+    #[error(
+        "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {message}"
+    )]
+    Unimplemented { message: String },
+    #[error("error: health rpc failed: rpc error: code = {code} desc = {message}")]
+    Rpc { code: String, message: String },
+}
 
 pub(crate) async fn probe(
     connect: &dyn Connect,
@@ -36,7 +55,7 @@ pub(crate) async fn probe(
             "timeout: failed to connect service {at:?} within {}s: context deadline exceeded",
             timeout.as_secs_f64()
         )),
-        Ok(Err(error)) => ProbeResult::Failure(error),
+        Ok(Err(error)) => ProbeResult::Failure(error.to_string()),
         // Status 1 is `SERVING`.
         Ok(Ok(1)) => ProbeResult::Success,
         Ok(Ok(status)) => {
@@ -48,51 +67,59 @@ pub(crate) async fn probe(
     }
 }
 
-async fn check(connect: &dyn Connect, at: &str, port: u16, service: &str) -> Result<u8, String> {
-    let failed = |error: &dyn std::fmt::Display| format!("error: health rpc failed: {error}");
-    let stream = open(connect, None, port)
+async fn check(
+    connect: &dyn Connect,
+    at: &str,
+    port: u16,
+    service: &str,
+) -> Result<u8, CheckError> {
+    let stream = connect
+        .connect(None, port)
         .await
-        .map_err(|why| format!("error: failed to connect to {at}: {why}"))?;
+        .map_err(|cause| CheckError::Connect {
+            address: at.to_owned(),
+            cause,
+        })?;
     let (mut sender, connection) = http2(Box::new(stream.compat()))
         .await
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| CheckError::Transport(error.into()))?;
     let request = Request::post(format!("http://{at}/grpc.health.v1.Health/Check"))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .header("user-agent", "kube-probe/1.36")
-        .body(body::full(question(service)))
-        .map_err(|error| failed(&error))?;
+        .body(body::full(encode_request(service)))
+        .map_err(|error| CheckError::Transport(error.into()))?;
     let exchange = async {
-        let answer = sender
+        let response = sender
             .send_request(request)
             .await
-            .map_err(|error| failed(&error))?;
-        if answer.status() != 200 {
-            return Err(failed(&format!("HTTP status {}", answer.status())));
+            .map_err(|error| CheckError::Transport(error.into()))?;
+        if response.status() != 200 {
+            return Err(CheckError::HttpStatus(response.status()));
         }
         // gRPC sends its status in the trailers, or in the headers if the call fails at once.
-        refused(answer.headers())?;
-        let collected = Limited::new(answer.into_body(), ANSWER_MAX)
+        refused(response.headers())?;
+        let collected = Limited::new(response.into_body(), RESPONSE_BYTES_MAX)
             .collect()
             .await
-            .map_err(|error| failed(&error))?;
+            .map_err(CheckError::Transport)?;
         if let Some(trailers) = collected.trailers() {
             refused(trailers)?;
         }
-        status(&collected.to_bytes()).ok_or_else(|| failed(&"the answer is no HealthCheckResponse"))
+        status(&collected.to_bytes()).ok_or(CheckError::InvalidResponse)
     };
     tokio::pin!(exchange, connection);
     // The exchange makes progress only while the connection is polled. If the connection closes
     // first, the exchange still has the response or the error.
     tokio::select! {
         biased;
-        answer = &mut exchange => answer,
+        response = &mut exchange => response,
         _ = &mut connection => exchange.await,
     }
 }
 
 /// Returns an error if the `grpc-status` header reports a failure.
-fn refused(headers: &HeaderMap) -> Result<(), String> {
+fn refused(headers: &HeaderMap) -> Result<(), CheckError> {
     let text = |name: &str| {
         headers
             .get(name)
@@ -101,19 +128,18 @@ fn refused(headers: &HeaderMap) -> Result<(), String> {
     };
     match text("grpc-status") {
         "" | "0" => Ok(()),
-        UNIMPLEMENTED => Err(format!(
-            "error: this server does not implement the grpc health protocol (grpc.health.v1.Health): {}",
-            text("grpc-message")
-        )),
-        code => Err(format!(
-            "error: health rpc failed: rpc error: code = {code} desc = {}",
-            text("grpc-message")
-        )),
+        UNIMPLEMENTED => Err(CheckError::Unimplemented {
+            message: text("grpc-message").to_owned(),
+        }),
+        code => Err(CheckError::Rpc {
+            code: code.to_owned(),
+            message: text("grpc-message").to_owned(),
+        }),
     }
 }
 
 /// Encodes a framed `HealthCheckRequest`, whose field 1 is the service name.
-fn question(service: &str) -> Bytes {
+fn encode_request(service: &str) -> Bytes {
     let mut message = Vec::new();
     if !service.is_empty() {
         // The protobuf tag of field 1, followed by the length as a varint.
@@ -158,7 +184,7 @@ mod tests {
     /// A fake server whose response depends on the port.
     fn server(_: Option<&str>, port: u16) -> Connecting {
         let (client, server) = tokio::io::duplex(1024);
-        let answer = hyper::service::service_fn(move |_| async move {
+        let response = hyper::service::service_fn(move |_| async move {
             let (code, serving, trailer) = match port {
                 1 => (200, 1, 0),
                 2 => (200, 2, 0),
@@ -175,14 +201,14 @@ mod tests {
                 .body(body.with_trailers(async { Some(Ok(trailers)) }))
         });
         let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
-        tokio::spawn(builder.serve_connection(TokioIo::new(server), answer));
+        tokio::spawn(builder.serve_connection(TokioIo::new(server), response));
         Box::pin(std::future::ready(Ok(
             Box::pin(client.compat()) as ByteStream
         )))
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_server_that_says_serving_passes_and_each_other_has_its_reason() {
+    async fn only_serving_passes_and_each_failure_has_its_reason() {
         let ask = |port| {
             probe(
                 &server,
@@ -193,7 +219,7 @@ mod tests {
             )
         };
         assert_eq!(ask(1).await, ProbeResult::Success);
-        for (port, why) in (2..).zip([
+        for (port, reason) in (2..).zip([
             "NOT_SERVING",
             "does not implement",
             "code = 5",
@@ -202,24 +228,24 @@ mod tests {
         ]) {
             let result = ask(port).await;
             assert!(
-                matches!(&result, ProbeResult::Failure(said) if said.contains(why)),
-                "{why}: {result:?}"
+                matches!(&result, ProbeResult::Failure(said) if said.contains(reason)),
+                "{reason}: {result:?}"
             );
         }
     }
 
     #[test]
-    fn a_question_names_its_service_in_a_frame() {
-        assert_eq!(&question("")[..], [0, 0, 0, 0, 0]);
+    fn a_request_frame_names_its_service() {
+        assert_eq!(&encode_request("")[..], [0, 0, 0, 0, 0]);
         assert_eq!(
-            &question("web")[..],
+            &encode_request("web")[..],
             [0, 0, 0, 0, 5, 0x0a, 3, b'w', b'e', b'b']
         );
-        assert_eq!(question(&"x".repeat(200))[5..8], [0x0a, 0xc8, 1]);
+        assert_eq!(encode_request(&"x".repeat(200))[5..8], [0x0a, 0xc8, 1]);
     }
 
     #[test]
-    fn an_answer_has_a_status_or_is_none() {
+    fn a_response_has_a_status_or_is_invalid() {
         assert_eq!(status(&[0, 0, 0, 0, 2, 8, 1]), Some(1));
         assert_eq!(status(&[0, 0, 0, 0, 0]), Some(0));
         for broken in [

@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use url::{Position, Url};
 
-use crate::{Connect, authority, open, rooted};
+use crate::{Connect, authority, rooted};
 
 /// The maximum number of requests in one probe, including redirects. The kubelet has the same
 /// limit.
@@ -85,9 +85,9 @@ async fn follow(connect: &dyn Connect, address: IpAddr, get: &Get<'_>) -> Result
             https,
             headers: &headers,
         };
-        let answer = ask(connect, address, &next).await?;
-        let status = answer.status.as_u16();
-        let location = answer
+        let response = fetch(connect, address, &next).await?;
+        let status = response.status.as_u16();
+        let location = response
             .headers
             .get(http::header::LOCATION)
             .filter(|_| matches!(status, 301..=303 | 307 | 308));
@@ -118,15 +118,16 @@ async fn follow(connect: &dyn Connect, address: IpAddr, get: &Get<'_>) -> Result
     )))
 }
 
-async fn ask(connect: &dyn Connect, address: IpAddr, get: &Get<'_>) -> Result<Parts, Failed> {
+async fn fetch(connect: &dyn Connect, address: IpAddr, get: &Get<'_>) -> Result<Parts, Failed> {
     let request = request(
         &authority(address, get.host, get.port),
         get.path,
         get.headers,
     )?;
-    let stream = open(connect, get.host, get.port)
+    let stream = connect
+        .connect(get.host, get.port)
         .await
-        .map_err(Failed::Transport)?;
+        .map_err(|error| Failed::Transport(error.message))?;
     if !get.https {
         return send(Box::new(stream.compat()), request).await;
     }
@@ -145,14 +146,14 @@ async fn ask(connect: &dyn Connect, address: IpAddr, get: &Get<'_>) -> Result<Pa
 async fn send(stream: Stream, request: Request<BoxBody>) -> Result<Parts, Failed> {
     let transport = |error: hyper::Error| Failed::Transport(error.to_string());
     let (mut sender, connection) = http1(stream).await.map_err(transport)?;
-    let answer = sender.send_request(request);
-    tokio::pin!(connection, answer);
+    let response = sender.send_request(request);
+    tokio::pin!(connection, response);
     // Drive the connection only until the response headers arrive. The probe ignores the body.
     tokio::select! {
         biased;
-        answer = &mut answer => Ok(answer.map_err(transport)?.into_parts().0),
-        closed = &mut connection => match answer.await {
-            Ok(answer) => Ok(answer.into_parts().0),
+        response = &mut response => Ok(response.map_err(transport)?.into_parts().0),
+        closed = &mut connection => match response.await {
+            Ok(response) => Ok(response.into_parts().0),
             Err(error) => Err(closed.map_or_else(transport, |()| transport(error))),
         }
     }
@@ -223,9 +224,9 @@ mod tests {
                 (80, "/loop") => (307, "/loop"),
                 _ => (404, ""),
             };
-            let answer =
+            let response =
                 format!("HTTP/1.1 {status} X\r\nlocation: {location}\r\ncontent-length: 0\r\n\r\n");
-            server.write_all(answer.as_bytes()).await.unwrap();
+            server.write_all(response.as_bytes()).await.unwrap();
         });
         Box::pin(std::future::ready(Ok(
             Box::pin(client.compat()) as ByteStream
@@ -234,7 +235,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_probe_follows_ten_redirects_on_its_own_host() {
-        let failure = |why: &str| ProbeResult::Failure(why.into());
+        let failure = |reason: &str| ProbeResult::Failure(reason.into());
         for (path, result) in [
             (
                 "/a/relative",

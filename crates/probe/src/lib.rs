@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::time::Duration;
 
-use coracle_runtime::{ByteStream, Connecting, ProbeAction, ProbeResult};
+use coracle_runtime::{Connecting, ProbeAction, ProbeResult};
 
 /// Opens the connections for a probe.
 pub trait Connect: Send + Sync {
@@ -95,13 +95,6 @@ pub fn rooted(path: &str) -> String {
     } else {
         format!("/{path}")
     }
-}
-
-async fn open(connect: &dyn Connect, host: Option<&str>, port: u16) -> Result<ByteStream, String> {
-    connect
-        .connect(host, port)
-        .await
-        .map_err(|error| error.message)
 }
 
 #[cfg(test)]

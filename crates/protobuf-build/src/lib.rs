@@ -23,10 +23,11 @@ impl Builder {
         Self::default()
     }
 
-    /// Adds the files of a folder.
-    pub fn search_dir_for_protos(&mut self, folder: &str) -> &mut Self {
-        for entry in fs::read_dir(folder).expect("the folder of the definitions is readable") {
-            let path = entry.expect("the folder's entries are readable").path();
+    /// Adds the files of a directory.
+    pub fn search_dir_for_protos(&mut self, directory: &str) -> &mut Self {
+        for entry in fs::read_dir(directory).expect("the directory of the .proto files is readable")
+        {
+            let path = entry.expect("the directory's entries are readable").path();
             self.declarations.push(format!(
                 "pub mod {};\n",
                 path.file_stem().unwrap_or_default().display()
@@ -36,9 +37,9 @@ impl Builder {
         self
     }
 
-    /// Adds folders in which the parser looks for imports.
-    pub fn includes(&mut self, folders: &[impl AsRef<Path>]) -> &mut Self {
-        self.codegen.includes(folders);
+    /// Adds directories in which the parser looks for imports.
+    pub fn includes(&mut self, directories: &[impl AsRef<Path>]) -> &mut Self {
+        self.codegen.includes(directories);
         self
     }
 
@@ -49,14 +50,14 @@ impl Builder {
 
     /// Writes the modules and their `mod.rs` into `$OUT_DIR/protos`.
     pub fn generate(&mut self) {
-        let folder = PathBuf::from(env::var_os("OUT_DIR").expect("cargo runs the build script"))
+        let directory = PathBuf::from(env::var_os("OUT_DIR").expect("cargo runs the build script"))
             .join("protos");
-        fs::create_dir_all(&folder).expect("the build's folder is writable");
+        fs::create_dir_all(&directory).expect("the build's directory is writable");
         self.codegen
-            .out_dir(&folder)
+            .out_dir(&directory)
             .run()
             .expect("the definitions are valid");
-        fs::write(folder.join("mod.rs"), self.declarations.concat())
-            .expect("the build's folder is writable");
+        fs::write(directory.join("mod.rs"), self.declarations.concat())
+            .expect("the build's directory is writable");
     }
 }

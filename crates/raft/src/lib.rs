@@ -14,11 +14,11 @@ mod status;
 mod wal;
 
 pub use member::{Config, Input, Member, MemberId, Output, ProposalId};
-pub use membership::{ChangeRefused, Membership, MembershipChange, Suffrage};
+pub use membership::{ChangeRefused, MemberKind, Membership, MembershipChange};
 pub use message::Message;
 pub use read::ReadId;
 pub use status::{PeerStatus, Role, Status};
 pub use wal::{
-    EntryKind, HardState, LogEntry, PersistId, Restored, SnapshotMark, SnapshotPointer, Unsound,
+    EntryKind, HardState, InvalidLog, LogEntry, PersistId, Restored, SnapshotMark, SnapshotPointer,
     WalBatch,
 };

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 
-use crate::{MemberId, SnapshotMark, SnapshotPointer, Suffrage};
+use crate::{MemberId, MemberKind, SnapshotMark, SnapshotPointer};
 
 /// The entries after `base`, together with the hard state and the latest snapshot.
 #[derive(Debug, Default)]
@@ -20,7 +20,7 @@ pub(crate) struct Log {
     /// The latest snapshot, which can be sent to peers. The raft crate starts from its membership.
     snapshot: SnapshotPointer,
     /// Whether a peer needed a snapshot that the latest one could not provide.
-    wanted: Cell<bool>,
+    snapshot_requested: Cell<bool>,
 }
 
 impl Log {
@@ -35,7 +35,7 @@ impl Log {
             bytes: 0,
             hard_state,
             snapshot,
-            wanted: Cell::new(false),
+            snapshot_requested: Cell::new(false),
         }
     }
 
@@ -48,10 +48,10 @@ impl Log {
             "entry {} does not follow the log, which ends before {next}",
             first.index
         );
-        let kept = self.position(first.index);
+        let retained = self.position(first.index);
         self.bytes -= self
             .entries
-            .drain(kept..)
+            .drain(retained..)
             .map(|entry| entry.data.len())
             .sum::<usize>();
         self.bytes += entries.iter().map(|entry| entry.data.len()).sum::<usize>();
@@ -76,8 +76,8 @@ impl Log {
     }
 
     /// Returns whether a new snapshot is needed for a peer, and clears that flag.
-    pub(crate) fn take_wanted(&self) -> bool {
-        self.wanted.take()
+    pub(crate) fn take_snapshot_request(&self) -> bool {
+        self.snapshot_requested.take()
     }
 
     pub(crate) fn snapshot(&self) -> &SnapshotPointer {
@@ -188,9 +188,9 @@ impl Storage for Log {
     fn snapshot(&self, request_index: u64, to: u64) -> Result<Snapshot> {
         let SnapshotPointer { mark, membership } = &self.snapshot;
         // A member rejects a snapshot whose membership does not include it.
-        let knows = membership.suffrage(MemberId(to)) != Suffrage::Outside;
+        let knows = membership.kind_of(MemberId(to)) != MemberKind::Outside;
         if mark.index == 0 || mark.index < request_index || !knows {
-            self.wanted.set(true);
+            self.snapshot_requested.set(true);
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
         // This is only a descriptor. The state itself is transferred separately.

@@ -39,7 +39,7 @@ const VOTES_MAX: usize = 64;
 const FOUNDING_TERM: u64 = 1;
 
 /// Term, role and leader.
-type Standing = (u64, StateRole, u64);
+type RoleState = (u64, StateRole, u64);
 
 /// One member of a Raft group. The driver calls [`Member::step`] and executes the outputs.
 pub struct Member {
@@ -51,7 +51,7 @@ pub struct Member {
     /// The randomized election timeout in ticks. It was chosen for the term, role and leader in
     /// `standing`.
     drawn: usize,
-    standing: Standing,
+    standing: RoleState,
     next_tick: Instant,
     /// The time since this leader last checked that it has a quorum.
     unchecked: Duration,
@@ -115,9 +115,9 @@ impl Member {
         let settings = settings(&config, restored.snapshot.mark.index);
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node =
-            RawNode::new(&settings, log, &logger).expect("the configuration and the log are sound");
+            RawNode::new(&settings, log, &logger).expect("the configuration and the log are valid");
         let next_tick = now.mono + config.tick();
-        let reads = Reads::new((config.id.0, rng.next_u64()));
+        let reads = Reads::new(config.id.0, rng.next_u64());
         let SnapshotPointer { mark, membership } = restored.snapshot.clone();
         let mut member = Self {
             config,
@@ -229,7 +229,7 @@ impl Member {
         if !std::mem::replace(&mut self.begun, true) {
             self.collect();
         }
-        self.pass_time(now, &input);
+        self.advance_time(now, &input);
         match input {
             Input::Tick => {}
             Input::Message(from, message) => self.receive(now, from, message),
@@ -274,9 +274,9 @@ impl Member {
         self.watch_disk(now);
         // These two inspect and edit the step's outgoing messages, so they must run after all
         // messages are collected.
-        self.answer_heartbeats_early(now);
+        self.send_heartbeat_responses_early(now);
         self.quiesce_or_wake(now);
-        if self.node.store().take_wanted() {
+        if self.node.store().take_snapshot_request() {
             self.out.push(Output::SnapshotWanted);
         }
         std::mem::take(&mut self.out)
@@ -294,11 +294,11 @@ impl Member {
     fn receive(&mut self, now: Now, from: MemberId, message: Message) {
         // A snapshot message arrives here without its state. Accepting it would advance the log
         // past state that this member lacks, which is worse than lagging.
-        if message.is_snapshot() || !self.bears(from, &message) {
+        if message.is_snapshot() || !self.is_acceptable(from, &message) {
             return;
         }
         // A member must not campaign while a snapshot is not yet durable.
-        if message.asks_to_lead() && self.installing.is_some() {
+        if message.is_timeout_now() && self.installing.is_some() {
             return;
         }
         if message.is_vote() && !self.persisting.is_empty() {
@@ -311,11 +311,11 @@ impl Member {
         let is_last_heartbeat = message.is_last_heartbeat();
         // A message that does not fit the member's state is merely stale, so ignore the error.
         let _ = self.node.step(message.0);
-        self.heard(now, from, is_last_heartbeat);
+        self.note_contact(now, from, is_last_heartbeat);
     }
 
     fn receive_snapshot(&mut self, from: MemberId, message: Message) {
-        if message.is_snapshot() && self.bears(from, &message) {
+        if message.is_snapshot() && self.is_acceptable(from, &message) {
             let _ = self.node.step(message.0);
         }
     }
@@ -369,19 +369,19 @@ impl Member {
             change
                 .0
                 .get(voter)
-                .is_none_or(|suffrage| *suffrage == crate::Suffrage::Voter)
+                .is_none_or(|kind| *kind == crate::MemberKind::Voter)
         };
         let comes = change
             .0
             .values()
-            .any(|suffrage| *suffrage == crate::Suffrage::Voter);
+            .any(|kind| *kind == crate::MemberKind::Voter);
         if !comes && membership.voters.iter().find(stays).is_none() {
             return Err(ChangeRefused::NoVoter);
         }
         if change
             .0
             .get(&self.config.id)
-            .is_some_and(|suffrage| *suffrage != crate::Suffrage::Voter)
+            .is_some_and(|kind| *kind != crate::MemberKind::Voter)
         {
             return Err(ChangeRefused::Leader);
         }
@@ -410,20 +410,20 @@ impl Member {
     fn hand_over_lead(&mut self) {
         if self.is_leader()
             && self.node.raft.lead_transferee.is_none()
-            && let Some(heir) = self.heir()
+            && let Some(successor) = self.successor()
         {
-            self.node.transfer_leader(heir.0);
+            self.node.transfer_leader(successor.0);
         }
     }
 
     /// The most up-to-date active voter.
-    fn heir(&self) -> Option<MemberId> {
+    fn successor(&self) -> Option<MemberId> {
         let membership = self.membership();
         let peers = self.status().peers;
-        let heirs = peers
+        let successors = peers
             .iter()
             .filter(|peer| peer.active && membership.voters.contains(&peer.id));
-        heirs
+        successors
             .max_by_key(|peer| (peer.matched, std::cmp::Reverse(peer.id)))
             .map(|peer| peer.id)
     }

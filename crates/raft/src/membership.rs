@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coracle_base::wire::{self, Damage};
+use coracle_base::wire::{self, WireError};
 use raft::RawNode;
 use raft::eraftpb::{
     self, ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState,
@@ -20,7 +20,7 @@ const FORMAT: u8 = 1;
 /// Whether a member votes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
-pub enum Suffrage {
+pub enum MemberKind {
     /// The member counts toward majorities and may become the leader.
     Voter,
     /// The member receives the log but does not vote.
@@ -53,14 +53,14 @@ impl Membership {
         }
     }
 
-    /// A member's suffrage. An outgoing member keeps its old one until the change ends.
-    pub fn suffrage(&self, member: MemberId) -> Suffrage {
+    /// A member's kind. An outgoing member keeps its old one until the change ends.
+    pub fn kind_of(&self, member: MemberId) -> MemberKind {
         if self.voters.contains(&member) || self.outgoing.contains(&member) {
-            Suffrage::Voter
+            MemberKind::Voter
         } else if self.learners.contains(&member) {
-            Suffrage::Learner
+            MemberKind::Learner
         } else {
-            Suffrage::Outside
+            MemberKind::Outside
         }
     }
 
@@ -87,7 +87,7 @@ impl Membership {
     }
 
     /// Whether the raft crate accepts this as an initial membership.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let distinct = |ids: &[MemberId]| {
             ids.windows(2).all(|pair| pair[0] < pair[1]) && !ids.contains(&MemberId(0))
         };
@@ -130,7 +130,7 @@ impl Membership {
         let mut node =
             RawNode::new(&config, log, &slog::Logger::root(slog::Discard, slog::o!())).ok()?;
         let after = Self::from_raft(&node.apply_conf_change(&step.to_raft()).ok()?);
-        after.is_sound().then_some(after)
+        after.is_valid().then_some(after)
     }
 
     pub(crate) fn from_raft(state: &ConfState) -> Self {
@@ -159,14 +159,14 @@ impl Membership {
     }
 }
 
-/// New suffrages for some members, applied atomically. Other members are unaffected.
+/// New kinds for some members, applied atomically. Other members are unaffected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MembershipChange(pub BTreeMap<MemberId, Suffrage>);
+pub struct MembershipChange(pub BTreeMap<MemberId, MemberKind>);
 
 impl MembershipChange {
     /// Creates a change that affects one member.
-    pub fn one(member: MemberId, suffrage: Suffrage) -> Self {
-        Self(BTreeMap::from([(member, suffrage)]))
+    pub fn one(member: MemberId, kind: MemberKind) -> Self {
+        Self(BTreeMap::from([(member, kind)]))
     }
 }
 
@@ -175,19 +175,19 @@ impl MembershipChange {
 #[non_exhaustive]
 pub enum ChangeRefused {
     /// Only the leader can change the membership.
-    #[error("this member does not lead")]
+    #[error("this member is not the leader")]
     NotLeader,
     /// Only one change can be in progress at a time.
-    #[error("another change of the members is under way")]
+    #[error("another membership change is in progress")]
     UnderWay,
     /// The leader must transfer leadership before it can stop being a voter.
-    #[error("the leader cannot give up its vote: transfer the lead first")]
+    #[error("the leader cannot give up its vote: transfer the leadership first")]
     Leader,
     /// No voter would remain.
     #[error("no voter would be left")]
     NoVoter,
-    /// Every member already has its requested suffrage.
-    #[error("the members are already what they are to be")]
+    /// Every member already has its requested kind.
+    #[error("the membership is already as requested")]
     Nothing,
 }
 
@@ -197,23 +197,22 @@ pub(crate) struct Step {
     /// Whether the step enters a joint configuration. Without one, only non-voting members may
     /// change.
     joint: bool,
-    changes: Vec<(MemberId, Suffrage)>,
+    changes: Vec<(MemberId, MemberKind)>,
 }
 
 impl Step {
     /// The step that begins a change, if it changes anything.
     pub(crate) fn begin(from: &Membership, change: &MembershipChange) -> Option<Self> {
-        let differ =
-            |(member, suffrage): &(&MemberId, &Suffrage)| from.suffrage(**member) != **suffrage;
+        let differ = |(member, kind): &(&MemberId, &MemberKind)| from.kind_of(**member) != **kind;
         let changes: Vec<_> = change
             .0
             .iter()
             .filter(differ)
-            .map(|(member, suffrage)| (*member, *suffrage))
+            .map(|(member, kind)| (*member, *kind))
             .collect();
         let votes = changes
             .iter()
-            .any(|(id, to)| *to == Suffrage::Voter || from.suffrage(*id) == Suffrage::Voter);
+            .any(|(id, to)| *to == MemberKind::Voter || from.kind_of(*id) == MemberKind::Voter);
         (!changes.is_empty()).then_some(Self {
             joint: votes || changes.len() > 1,
             changes,
@@ -233,7 +232,7 @@ impl Step {
     pub(crate) fn found(voter: MemberId) -> Self {
         Self {
             joint: false,
-            changes: vec![(voter, Suffrage::Voter)],
+            changes: vec![(voter, MemberKind::Voter)],
         }
     }
 
@@ -245,7 +244,7 @@ impl Step {
         wire::encode(&(FORMAT, self)).into()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, Damage> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         wire::decode(wire::strip_version(FORMAT, bytes)?)
     }
 
@@ -258,15 +257,15 @@ impl Step {
         } else {
             ConfChangeTransition::Auto
         });
-        let singles = self.changes.iter().map(|(member, suffrage)| {
+        let singles = self.changes.iter().map(|(member, kind)| {
             let mut single = ConfChangeSingle {
                 node_id: member.0,
                 ..ConfChangeSingle::default()
             };
-            single.set_change_type(match suffrage {
-                Suffrage::Voter => ConfChangeType::AddNode,
-                Suffrage::Learner => ConfChangeType::AddLearnerNode,
-                Suffrage::Outside => ConfChangeType::RemoveNode,
+            single.set_change_type(match kind {
+                MemberKind::Voter => ConfChangeType::AddNode,
+                MemberKind::Learner => ConfChangeType::AddLearnerNode,
+                MemberKind::Outside => ConfChangeType::RemoveNode,
             });
             single
         });
@@ -284,10 +283,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_again_and_damage_is_an_error() {
+    fn a_change_round_trips_and_corruption_is_an_error() {
         let change = MembershipChange(BTreeMap::from([
-            (MemberId(1), Suffrage::Voter),
-            (MemberId(2), Suffrage::Outside),
+            (MemberId(1), MemberKind::Voter),
+            (MemberId(2), MemberKind::Outside),
         ]));
         let step = Step::begin(&Membership::of_voters(&ids(&[2])), &change).unwrap();
         let encoded = step.encode();
@@ -309,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_with_a_change_that_its_group_cannot_make_is_unsound() {
+    fn a_log_with_an_impossible_membership_change_is_invalid() {
         let entry = |index, step: Step| crate::LogEntry {
             index,
             term: 1,
@@ -318,7 +317,7 @@ mod tests {
         };
         let leaves = Step {
             joint: false,
-            changes: vec![(MemberId(1), Suffrage::Outside)],
+            changes: vec![(MemberId(1), MemberKind::Outside)],
         };
         let log = |entries: Vec<crate::LogEntry>| crate::Restored {
             hard_state: crate::HardState {
@@ -333,11 +332,11 @@ mod tests {
         assert_eq!(log(vec![founded.clone()]).check(), Ok(()));
         assert_eq!(
             log(vec![founded.clone(), entry(2, leaves)]).check(),
-            Err(crate::Unsound::Change(2))
+            Err(crate::InvalidLog::Change(2))
         );
         assert_eq!(
             log(vec![founded, entry(2, Step::leave())]).check(),
-            Err(crate::Unsound::Change(2))
+            Err(crate::InvalidLog::Change(2))
         );
     }
 
@@ -347,13 +346,12 @@ mod tests {
             learners: ids(&[2]),
             ..Membership::of_voters(&ids(&[1]))
         };
-        let step = |member, suffrage| {
-            Step::begin(&from, &MembershipChange::one(MemberId(member), suffrage))
-        };
-        assert!(!step(3, Suffrage::Learner).unwrap().joint);
-        assert!(!step(2, Suffrage::Outside).unwrap().joint);
-        assert!(step(2, Suffrage::Voter).unwrap().joint);
-        assert!(step(1, Suffrage::Learner).unwrap().joint);
-        assert_eq!(step(2, Suffrage::Learner), None);
+        let step =
+            |member, kind| Step::begin(&from, &MembershipChange::one(MemberId(member), kind));
+        assert!(!step(3, MemberKind::Learner).unwrap().joint);
+        assert!(!step(2, MemberKind::Outside).unwrap().joint);
+        assert!(step(2, MemberKind::Voter).unwrap().joint);
+        assert!(step(1, MemberKind::Learner).unwrap().joint);
+        assert_eq!(step(2, MemberKind::Learner), None);
     }
 }

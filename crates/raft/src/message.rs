@@ -4,7 +4,7 @@
 use std::fmt;
 
 use bytes::Bytes;
-use coracle_base::wire::{self, Damage};
+use coracle_base::wire::{self, WireError};
 use raft::eraftpb::{self, ConfState, Entry, EntryType, MessageType, Snapshot};
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -58,7 +58,7 @@ impl Message {
     }
 
     /// Whether a correct peer could have sent this to a member whose log ends at `last`.
-    pub(crate) fn is_sound(&self, last: u64) -> bool {
+    pub(crate) fn is_valid(&self, last: u64) -> bool {
         let Self(m) = self;
         // The raft crate treats a message without a term as local. Only a forwarded read
         // legitimately has none.
@@ -66,10 +66,10 @@ impl Message {
             MessageType::MsgReadIndex => m.term == 0,
             _ => (1..NUMBER_MAX).contains(&m.term),
         };
-        is_of_a_term && self.is_between_members() && self.says_what_can_be(last)
+        is_of_a_term && self.is_between_members() && self.is_plausible(last)
     }
 
-    fn says_what_can_be(&self, last: u64) -> bool {
+    fn is_plausible(&self, last: u64) -> bool {
         let Self(m) = self;
         match m.get_msg_type() {
             MessageType::MsgAppend => {
@@ -106,7 +106,7 @@ impl Message {
                 (1..NUMBER_MAX).contains(&metadata.index)
                     && (1..=m.term).contains(&metadata.term)
                     && !state.auto_leave
-                    && Membership::from_raft(state).is_sound()
+                    && Membership::from_raft(state).is_valid()
             }
             _ => true,
         }
@@ -127,7 +127,7 @@ impl Message {
     }
 
     /// Whether the message asks this member to start an election immediately.
-    pub(crate) fn asks_to_lead(&self) -> bool {
+    pub(crate) fn is_timeout_now(&self) -> bool {
         self.0.get_msg_type() == MessageType::MsgTimeoutNow
     }
 
@@ -167,7 +167,7 @@ impl Message {
     }
 
     /// Decodes the output of [`Self::encode`].
-    pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         wire::decode::<Encoded>(wire::strip_version(FORMAT, bytes)?)?.try_into()
     }
 }
@@ -228,13 +228,13 @@ impl Serialize for Message {
 }
 
 impl TryFrom<Encoded> for Message {
-    type Error = Damage;
+    type Error = WireError;
 
-    fn try_from(e: Encoded) -> Result<Self, Damage> {
+    fn try_from(e: Encoded) -> Result<Self, WireError> {
         let known = TYPES.iter().find(|(known, _)| *known == e.kind);
         Ok(Self(eraftpb::Message {
             msg_type: known
-                .ok_or_else(|| format!("{} is no message between members", e.kind))?
+                .ok_or_else(|| format!("{} is not a peer message type", e.kind))?
                 .1,
             to: e.to,
             from: e.from,
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_read_as_it_was_written() {
+    fn a_message_round_trips() {
         for (_, kind) in TYPES {
             let message = message(kind);
             assert_eq!(Message::decode(&message.encode()), Ok(message));
@@ -433,14 +433,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_local_to_a_member_is_not_taken_from_another() {
+    fn local_message_types_are_rejected_from_peers() {
         let mut bytes = message(MessageType::MsgAppend).encode();
         for local in [0, 1, 2, 10, 11, 12, 13, 19] {
             bytes[1] = local;
             let error = Message::decode(&bytes).unwrap_err();
             assert_eq!(
                 error.to_string(),
-                format!("{local} is no message between members")
+                format!("{local} is not a peer message type")
             );
         }
     }

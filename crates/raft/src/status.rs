@@ -65,10 +65,10 @@ pub(crate) fn status(id: MemberId, node: &RawNode<Log>, membership: &Membership)
     let role = match raft.state {
         StateRole::Leader => Role::Leader,
         StateRole::Candidate | StateRole::PreCandidate => Role::Candidate,
-        StateRole::Follower => match membership.suffrage(id) {
-            crate::Suffrage::Voter => Role::Follower,
-            crate::Suffrage::Learner => Role::Learner,
-            crate::Suffrage::Outside => Role::Outside,
+        StateRole::Follower => match membership.kind_of(id) {
+            crate::MemberKind::Voter => Role::Follower,
+            crate::MemberKind::Learner => Role::Learner,
+            crate::MemberKind::Outside => Role::Outside,
         },
     };
     let mut peers = Vec::new();

@@ -101,7 +101,7 @@ pub struct Restored {
 /// The reason why a member cannot start from a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Unsound {
+pub enum InvalidLog {
     /// An entry is missing.
     #[error("it has entry {found} where {expected} should be")]
     Gap {
@@ -111,16 +111,16 @@ pub enum Unsound {
         found: u64,
     },
     /// The terms decrease along the log, or the last entry's term is newer than the hard state's.
-    #[error("the term of entry {0} does not fit what is before and after it")]
+    #[error("the term of entry {0} is inconsistent with the entries around it")]
     Term(u64),
     /// A membership change is unreadable, has a newer format version, or is invalid for the group.
-    #[error("entry {0} is no change of the group that this version can make")]
+    #[error("entry {0} is not a membership change that this version can apply")]
     Change(u64),
     /// Committed entries are missing.
     #[error("it ends before entry {0}, which was committed")]
     Short(u64),
     /// The snapshot's membership is invalid.
-    #[error("the group that it begins with cannot be one")]
+    #[error("its initial membership is invalid")]
     Group,
 }
 
@@ -131,40 +131,40 @@ impl Restored {
     /// # Errors
     ///
     /// Returns the first defect found.
-    pub fn check(&self) -> Result<(), Unsound> {
+    pub fn check(&self) -> Result<(), InvalidLog> {
         let mut last = self.base.index;
         let mut term = self.base.term;
         for entry in &self.entries {
             if entry.index != last.saturating_add(1) {
-                return Err(Unsound::Gap {
+                return Err(InvalidLog::Gap {
                     expected: last.saturating_add(1),
                     found: entry.index,
                 });
             }
             if entry.term < term {
-                return Err(Unsound::Term(entry.index));
+                return Err(InvalidLog::Term(entry.index));
             }
             last = entry.index;
             term = entry.term;
         }
         if term > self.hard_state.term {
-            return Err(Unsound::Term(last));
+            return Err(InvalidLog::Term(last));
         }
         let committed = self.hard_state.commit.max(self.snapshot.mark.index);
         if committed > last {
-            return Err(Unsound::Short(committed));
+            return Err(InvalidLog::Short(committed));
         }
         // The log must start no later than the snapshot ends, or the entries in between are lost.
         if self.snapshot.mark.index < self.base.index {
-            return Err(Unsound::Gap {
+            return Err(InvalidLog::Gap {
                 expected: self.snapshot.mark.index + 1,
                 found: self.base.index + 1,
             });
         }
         // An empty group is valid: the member is waiting to be added.
-        if self.snapshot.membership != Membership::default() && !self.snapshot.membership.is_sound()
+        if self.snapshot.membership != Membership::default() && !self.snapshot.membership.is_valid()
         {
-            return Err(Unsound::Group);
+            return Err(InvalidLog::Group);
         }
         self.check_changes()
     }
@@ -172,7 +172,7 @@ impl Restored {
     /// Checks that every membership change after the snapshot is valid, because Raft panics on an
     /// invalid one. A leader only begins a change after applying the previous one, so the changes
     /// must fit in sequence unless they are corrupt.
-    fn check_changes(&self) -> Result<(), Unsound> {
+    fn check_changes(&self) -> Result<(), InvalidLog> {
         let behind = self
             .entries
             .iter()
@@ -182,7 +182,7 @@ impl Restored {
             let step = Step::decode(&entry.data).ok();
             group = step
                 .and_then(|step| group.after(&step))
-                .ok_or(Unsound::Change(entry.index))?;
+                .ok_or(InvalidLog::Change(entry.index))?;
         }
         Ok(())
     }
@@ -197,10 +197,10 @@ impl Restored {
             self.snapshot = pointer;
         }
         if let Some(first) = batch.entries.first() {
-            let keep = self
+            let retained = self
                 .entries
                 .partition_point(|entry| entry.index < first.index);
-            self.entries.truncate(keep);
+            self.entries.truncate(retained);
             self.entries.extend(batch.entries);
         }
         self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
@@ -241,34 +241,37 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_a_member_cannot_begin_with_is_told_from_one_that_it_can() {
+    fn the_check_accepts_valid_logs_and_rejects_invalid_ones() {
         log(&[]).check().unwrap();
         log(&[(1, 1), (2, 1), (3, 4)]).check().unwrap();
         assert_eq!(
             log(&[(1, 1), (3, 1)]).check(),
-            Err(Unsound::Gap {
+            Err(InvalidLog::Gap {
                 expected: 2,
                 found: 3
             })
         );
-        assert_eq!(log(&[(1, 2), (2, 1)]).check(), Err(Unsound::Term(2)));
+        assert_eq!(log(&[(1, 2), (2, 1)]).check(), Err(InvalidLog::Term(2)));
         let with = |change: fn(&mut Restored)| {
             let mut log = log(&[(1, 1), (2, 1)]);
             change(&mut log);
             log.check()
         };
-        assert_eq!(with(|log| log.hard_state.term = 0), Err(Unsound::Term(2)));
+        assert_eq!(
+            with(|log| log.hard_state.term = 0),
+            Err(InvalidLog::Term(2))
+        );
         assert_eq!(
             with(|log| log.hard_state.commit = 3),
-            Err(Unsound::Short(3))
+            Err(InvalidLog::Short(3))
         );
         assert_eq!(
             with(|log| log.entries[1].kind = EntryKind::Membership),
-            Err(Unsound::Change(2))
+            Err(InvalidLog::Change(2))
         );
         assert_eq!(
             with(|log| log.snapshot.membership.learners = vec![MemberId(1)]),
-            Err(Unsound::Group)
+            Err(InvalidLog::Group)
         );
     }
 }

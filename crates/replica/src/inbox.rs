@@ -57,7 +57,7 @@ impl From<coracle_disk::Event> for Message {
     fn from(event: coracle_disk::Event) -> Self {
         Self::Input(match event {
             coracle_disk::Event::Persisted(id) => Input::Persisted(id),
-            coracle_disk::Event::Failed(why) => return Self::Failed(why),
+            coracle_disk::Event::Failed(error) => return Self::Failed(error),
             coracle_disk::Event::Reserve(percent) => Input::Reserve(percent),
             coracle_disk::Event::SnapshotSaved { index, term } => {
                 Input::SnapshotSaved { index, term }
@@ -169,12 +169,12 @@ impl Inbox {
 impl SentSnapshot {
     /// Hands the snapshot to a control loop, and waits until it is decoded and durable. Returns
     /// `false` on failure.
-    pub async fn deliver(self, brain: &mpsc::Sender<Message>) -> bool {
-        let (reply, kept) = oneshot::channel();
-        brain
+    pub async fn deliver(self, control_loop: &mpsc::Sender<Message>) -> bool {
+        let (reply, saved) = oneshot::channel();
+        control_loop
             .send(Message::Snapshot(Box::new(self), reply))
             .await
             .is_ok()
-            && kept.await.is_ok()
+            && saved.await.is_ok()
     }
 }

@@ -45,9 +45,11 @@ pub struct MemberFile {
 pub struct WorkerCertificates {
     /// The certificate that the worker presents to its peers.
     pub own: String,
-    pub peer_authority: String,
+    #[serde(rename = "peer_authority")]
+    pub peer_ca: String,
     /// The CA that the worker's join token pinned.
-    pub authority: String,
+    #[serde(rename = "authority")]
+    pub ca: String,
     /// The cluster's name in multicast DNS.
     pub short_name: String,
 }
@@ -102,11 +104,11 @@ impl MemberFile {
 
     /// Fails if the directory belongs to a worker. A damaged file passes the check, because
     /// recovery must work without it.
-    pub fn check_is_full(directory: &Path, why: &str) -> Result<(), Error> {
+    pub fn check_is_full(directory: &Path, reason: &str) -> Result<(), Error> {
         if Self::read(directory).is_ok_and(|file| file.is_some_and(|file| file.worker.is_some())) {
             return Err(Error::new(
                 ErrorKind::Invalid,
-                format!("{} holds a worker: {why}", directory.display()),
+                format!("{} holds a worker: {reason}", directory.display()),
             ));
         }
         Ok(())
@@ -159,8 +161,8 @@ mod tests {
 
     #[test]
     fn a_member_file_is_found_again_and_a_newer_or_damaged_one_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let directory = DataDirectory::open(folder.path(), None).unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = DataDirectory::open(temp_dir.path(), None).unwrap();
         assert_eq!(MemberFile::read(directory.path()).unwrap(), None);
         let member_file = MemberFile::joined(MemberId(3), "laptop".into(), Vec::new());
         member_file.write(&directory).unwrap();
@@ -168,13 +170,13 @@ mod tests {
             MemberFile::read(directory.path()).unwrap(),
             Some(member_file)
         );
-        for (text, why) in [(r#"{"format": 2}"#, "newer version"), ("{", "damaged")] {
-            fs::write(folder.path().join(FILE), text).unwrap();
+        for (text, reason) in [(r#"{"format": 2}"#, "newer version"), ("{", "damaged")] {
+            fs::write(temp_dir.path().join(FILE), text).unwrap();
             assert!(
                 MemberFile::read(directory.path())
                     .unwrap_err()
                     .to_string()
-                    .contains(why)
+                    .contains(reason)
             );
         }
     }

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use coracle_api::Response;
@@ -18,6 +17,7 @@ use coracle_engine::Statistics;
 use coracle_node::Heartbeat;
 use coracle_raft::{MemberId, Role};
 use coracle_store::View;
+use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::encoding::{EncodeLabelSet, LabelSetEncoder};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -192,10 +192,7 @@ impl Metrics {
 
     /// Records the queue statistics of a controller that needs I/O.
     pub(crate) fn queue(&self, name: &'static str, statistics: QueueStatistics) {
-        self.queues
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(name, statistics);
+        self.queues.lock().insert(name, statistics);
     }
 
     /// Records the container usage in a node's heartbeat.
@@ -213,7 +210,8 @@ impl Metrics {
     /// respond, in which case its metrics are omitted.
     pub fn text(
         &self,
-        (options, view): (&ServerOptions, &View),
+        options: &ServerOptions,
+        view: &View,
         plane: Option<Statistics>,
         peers: Option<&PeerTraffic>,
     ) -> String {
@@ -225,12 +223,12 @@ impl Metrics {
         );
         registry.register(
             "apiserver_request_duration_seconds",
-            "Time to the answer's head",
+            "Time until the response headers",
             self.durations.clone(),
         );
         registry.register(
             "apiserver_current_inflight_requests",
-            "Requests without an answer",
+            "Requests in flight",
             self.in_flight.clone(),
         );
         registry.register(
@@ -270,11 +268,7 @@ impl Metrics {
             );
         }
         register_store(&mut registry, options, view);
-        let mut queues = self
-            .queues
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let mut queues = self.queues.lock().clone();
         if let Some(plane) = plane {
             register_raft(&mut registry, &plane);
             queues.extend(plane.queues);

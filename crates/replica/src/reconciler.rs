@@ -48,7 +48,7 @@ impl Reconciler {
 
     /// Runs a controller until the member stops. `wanted` yields keys to reconcile that no watch
     /// provides, and `call` performs the controller's I/O.
-    pub async fn run<C: MemberController, Calling: Future<Output = C::Answer>>(
+    pub async fn run<C: MemberController, Calling: Future<Output = C::CallResult>>(
         self,
         controller: C,
         wanted: impl Stream<Item = ObjectKey>,
@@ -79,9 +79,9 @@ impl Reconciler {
                     Job::Request(request) => {
                         Either::Left(api.respond(*request).map(|to| Input::Responded(key, to)))
                     }
-                    Job::Call(asked) => {
-                        Either::Right(call(asked).map(|answer| Input::Answered(key, answer)))
-                    }
+                    Job::Call(arguments) => Either::Right(
+                        call(arguments).map(|response| Input::CallFinished(key, response)),
+                    ),
                 };
                 jobs.push(doing.instrument(span));
             }
@@ -91,14 +91,14 @@ impl Reconciler {
             let wait = manager
                 .next_wakeup()
                 .map(|at| at.saturating_since(now.mono));
-            let has_news = manager.news();
+            let has_changes = manager.change_filter();
             input = tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
                 Some(result) = jobs.next() => result,
                 Some(key) = wanted.next() => Input::Wanted(key),
                 Ok(()) = leads.changed() => Input::Wake,
-                true = async { views.wait_for(has_news).await.is_ok() }, if is_watching => Input::Wake,
+                true = async { views.wait_for(has_changes).await.is_ok() }, if is_watching => Input::Wake,
                 () = tokio::time::sleep(wait.unwrap_or_default()), if wait.is_some() => Input::Wake,
             };
         }

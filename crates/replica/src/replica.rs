@@ -26,7 +26,7 @@ use crate::clock::Clock;
 use crate::inbox::{self, Message};
 
 /// How long a stopping member waits for another one to take over as leader.
-const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of applying a transaction, or the `Status` to return if there is no result.
 type Proposed = Result<Result<Applied, Refused>, Status>;
@@ -35,7 +35,7 @@ type Proposed = Result<Result<Applied, Refused>, Status>;
 #[derive(Debug)]
 pub struct Replica {
     pub clock: Clock,
-    pub brain: inbox::Sender,
+    pub control_loop: inbox::Sender,
     /// The published views. The view is empty until the member has caught up, and the channel
     /// closes when the control loop stops.
     pub views: watch::Receiver<View>,
@@ -169,7 +169,7 @@ impl Replica {
     /// Creates the replica for a control loop that has not run yet.
     pub fn new(
         clock: Clock,
-        brain: inbox::Sender,
+        control_loop: inbox::Sender,
         shutdown: CancellationToken,
     ) -> (Self, Publisher) {
         let empty = Store::new(StoreOptions::default()).view();
@@ -178,7 +178,7 @@ impl Replica {
         let leads = watch::channel(false);
         let replica = Self {
             clock,
-            brain,
+            control_loop,
             views: views.1,
             local_views: local_views.1,
             leads: leads.1,
@@ -251,7 +251,7 @@ impl Replica {
     /// Returns the member's Raft status, or `None` if its control loop has stopped.
     pub async fn status(&self) -> Option<coracle_raft::Status> {
         let (reply, status) = oneshot::channel();
-        self.brain.send(Message::Status(reply)).await;
+        self.control_loop.send(Message::Status(reply)).await;
         status.await.ok()
     }
 
@@ -271,9 +271,10 @@ impl Replica {
         {
             return;
         }
-        if self.brain.send(Input::HandOver).await {
+        if self.control_loop.send(Input::HandOver).await {
             // This is best effort. If the transfer fails, the others hold an ordinary election.
-            let _ = tokio::time::timeout(HAND_OVER_WAIT, leads.wait_for(|leads| !*leads)).await;
+            let _ = tokio::time::timeout(LEADER_TRANSFER_TIMEOUT, leads.wait_for(|leads| !*leads))
+                .await;
         }
     }
 
@@ -282,14 +283,14 @@ impl Replica {
         if !self.readiness().needs_barrier() {
             return Ok(());
         }
-        self.barrier().await.map_err(|why| why.read_status())
+        self.barrier().await.map_err(|error| error.read_status())
     }
 
     /// Sends a worker's call to a full member. When this returns, the view reflects the call.
     pub async fn call<T: serde::de::DeserializeOwned>(&self, call: Call) -> Result<T, Status> {
-        let (reply, answer) = oneshot::channel();
-        self.brain.send(Message::Call(call, reply)).await;
-        wire::decode(&answer.await.map_err(|_| stopping())??).map_err(Status::internal)
+        let (reply, response) = oneshot::channel();
+        self.control_loop.send(Message::Call(call, reply)).await;
+        wire::decode(&response.await.map_err(|_| stopping())??).map_err(Status::internal)
     }
 
     /// Runs an update that needs neither keys nor its own I/O.
@@ -311,7 +312,7 @@ impl Replica {
     where
         M: Published,
         U: Update<M>,
-        F: Future<Output = Result<U::Answer, Status>>,
+        F: Future<Output = Result<U::CallResult, Status>>,
     {
         let (mut handler, mut step) = UpdateHandler::start(member, self.now(), update);
         loop {
@@ -327,7 +328,7 @@ impl Replica {
                     self.clock.wake_at(Some(until)).await;
                     UpdateInput::Slept
                 }
-                UpdateStep::Call(asked) => UpdateInput::Answered(call(asked).await),
+                UpdateStep::Call(request) => UpdateInput::CallFinished(call(request).await),
             };
             step = handler.resume(member, self.now(), input);
         }
@@ -336,19 +337,20 @@ impl Replica {
     /// Proposes a transaction once. A caller that would retry after a conflict needs
     /// [`Self::update`] instead.
     pub async fn propose(&self, transaction: Transaction) -> Proposed {
-        self.finish(Proposal::once(self, self.now().mono, transaction))
-            .await
+        let (proposal, step) = Proposal::once(self, self.now().mono, transaction);
+        self.finish(proposal, step).await
     }
 
     /// Proposes a transaction, retrying only when an attempt certainly had no effect.
-    pub async fn propose_to_a_leader(&self, transaction: Transaction) -> Proposed {
-        self.finish(Proposal::retrying(self, self.now().mono, transaction))
-            .await
+    pub async fn propose_with_retry(&self, transaction: Transaction) -> Proposed {
+        let (proposal, step) = Proposal::retrying(self, self.now().mono, transaction);
+        self.finish(proposal, step).await
     }
 
     async fn finish(
         &self,
-        (mut proposal, mut step): (Proposal, ControlFlow<Proposed, Wait>),
+        mut proposal: Proposal,
+        mut step: ControlFlow<Proposed, Wait>,
     ) -> Proposed {
         self.check_is_full()?;
         loop {
@@ -405,7 +407,7 @@ impl Replica {
             return self.call(Call::Read).await.map_err(failed);
         }
         let (reply, readable) = oneshot::channel();
-        if !self.brain.send(Message::Read(reply)).await {
+        if !self.control_loop.send(Message::Read(reply)).await {
             return Err(Interrupted::Closed);
         }
         tokio::select! {
@@ -418,7 +420,7 @@ impl Replica {
     /// Submits a transaction. Returns `None` if the control loop has stopped.
     async fn submit(&self, transaction: Transaction) -> Option<oneshot::Receiver<ProposalOutcome>> {
         let (reply, outcome) = oneshot::channel();
-        self.brain
+        self.control_loop
             .send(Message::Submit(transaction, reply))
             .await
             .then_some(outcome)
@@ -469,12 +471,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_that_a_stopping_member_has_taken_is_not_offered_a_retry() {
-        let (brain, mut inbox) = inbox::Inbox::open();
-        let (replica, _) = Replica::new(Clock::system(), brain, CancellationToken::new());
+        let (control_loop, mut inbox) = inbox::Inbox::open();
+        let (replica, _) = Replica::new(Clock::system(), control_loop, CancellationToken::new());
         let (proposed, ()) = tokio::join!(replica.propose(Transaction::default()), async {
             drop(inbox.recv().await);
         });
-        let status = proposed.expect_err("the brain has ended");
+        let status = proposed.expect_err("the control loop has exited");
         assert_eq!(status.code, 504);
         assert!(status.details.is_none());
     }

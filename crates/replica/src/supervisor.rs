@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A command to the embedding program about one of its members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum MemberCommand {
     Stop(MemberId),
     /// Restart a stopped member.
     Start(MemberId),
@@ -29,15 +29,15 @@ pub struct Supervisor {
     /// Whether this member was removed from the cluster.
     pub removed: AtomicBool,
     /// The queue of commands to the embedding program.
-    pub orders: mpsc::Sender<Order>,
+    pub orders: mpsc::Sender<MemberCommand>,
 }
 
 impl Supervisor {
     /// Stops this member after a fatal error, and the process if it has no other member.
-    pub fn fail(&self, why: String) {
-        tracing::error!(why, "a member stops");
+    pub fn fail(&self, reason: String) {
+        tracing::error!(reason, "a member stops");
         // Keep the first failure. Later ones may only be its consequences.
-        let _ = self.failure.set(why);
+        let _ = self.failure.set(reason);
         self.member.cancel();
         if self.is_single {
             self.stop_process();
@@ -66,7 +66,7 @@ pub async fn watched(
         && error.is_panic()
     {
         fail(format!(
-            "a panic ended {name} and stopped the member; the log says where"
+            "a panic terminated {name} and stopped the member; the log says where"
         ));
     }
 }
@@ -76,14 +76,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_task_that_a_defect_ends_is_reported_and_one_that_is_done_is_not() {
-        let mut told = Vec::new();
-        watched("the node", async { panic!("a defect") }, |why| {
-            told.push(why);
+    async fn a_panicked_task_is_reported_and_a_finished_one_is_not() {
+        let mut reported = Vec::new();
+        watched("the node", async { panic!("a defect") }, |reason| {
+            reported.push(reason);
         })
         .await;
-        watched("the node", async {}, |why| told.push(why)).await;
-        assert_eq!(told.len(), 1);
-        assert!(told[0].contains("the node"), "{}", told[0]);
+        watched("the node", async {}, |reason| reported.push(reason)).await;
+        assert_eq!(reported.len(), 1);
+        assert!(reported[0].contains("the node"), "{}", reported[0]);
     }
 }

@@ -169,7 +169,7 @@ impl<T: Serialize + DeserializeOwned> Payload for Fields<T> {
 
 /// Reads a string of a [`Fields`] type.
 pub(crate) fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
-    Option::deserialize(deserializer).map_err(|_| D::Error::custom("must be a text"))
+    Option::deserialize(deserializer).map_err(|_| D::Error::custom("must be a string"))
 }
 
 /// Reads a flag of a [`Fields`] type. `null` is false.
@@ -316,7 +316,7 @@ mod tests {
         );
         assert_eq!(
             token(r#"{"description": 1}"#).unwrap_err(),
-            "`description` must be a text"
+            "`description` must be a string"
         );
     }
 

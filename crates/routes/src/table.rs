@@ -261,7 +261,7 @@ routes! {
     }
     /// Replaces the cluster's CAs, its ServiceAccount key and all tokens.
     ReplaceKeys: POST "/keys/replace" ((), NoBody) -> Json<NewCredentials> {
-        permission: Permission::Masters { because: "new keys end the credential of every client" },
+        permission: Permission::Masters { because: "new keys invalidate every client's credentials" },
         consistency: Consistency::Linearizable,
         may_revoke_caller: true,
     }

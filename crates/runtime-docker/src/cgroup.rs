@@ -12,6 +12,7 @@ use coracle_api::Uid;
 use coracle_runtime::{SharedLimits, check_memory_limit};
 
 use crate::container::create::cpu_quota;
+use crate::error::DockerError;
 
 const ROOT: &str = "/sys/fs/cgroup";
 
@@ -27,7 +28,7 @@ pub(crate) struct PodCgroup {
 impl PodCgroup {
     /// Detects the Engine's cgroup driver from the location of the sandbox's cgroup. That also
     /// proves that this process can see the Engine's cgroups.
-    pub(crate) fn beside(pod: &Uid, sandbox_id: &str) -> Result<Self, String> {
+    pub(crate) fn beside(pod: &Uid, sandbox_id: &str) -> Result<Self, DockerError> {
         let cgroup = Self {
             root: ROOT.into(),
             name: name(pod),
@@ -37,7 +38,7 @@ impl PodCgroup {
         let by_systemd = top
             .join(format!("system.slice/docker-{sandbox_id}.scope"))
             .is_dir();
-        if crate::machine::gives_away()
+        if crate::machine::is_privileged()
             && (by_systemd || top.join("docker").join(sandbox_id).is_dir())
         {
             return Ok(Self {
@@ -45,7 +46,7 @@ impl PodCgroup {
                 ..cgroup
             });
         }
-        Err("spec.resources.limits over several containers takes a node that runs as root beside Docker Engine".into())
+        Err(DockerError::CgroupUnavailable)
     }
 
     /// Returns the `CgroupParent` for the pod's containers.
@@ -59,19 +60,23 @@ impl PodCgroup {
 
     /// Creates the cgroup if necessary and sets its limits. A memory limit below the current usage
     /// is rejected.
-    pub(crate) fn limit(&self, limits: SharedLimits) -> Result<(), String> {
+    pub(crate) fn limit(&self, limits: SharedLimits) -> Result<(), DockerError> {
         self.check(limits)?;
         let set = if self.by_systemd {
-            self.tell_systemd(limits)
+            self.set_by_systemd(limits)
         } else {
             self.write(limits)
         };
-        set.map_err(|error| format!("cannot limit the cgroup {}: {error}", self.name))
+        set.map_err(|cause| DockerError::CgroupLimit {
+            name: self.name.clone(),
+            cause,
+        })
     }
 
     /// Rejects a memory limit below the current usage.
-    pub(crate) fn check(&self, limits: SharedLimits) -> Result<(), String> {
+    pub(crate) fn check(&self, limits: SharedLimits) -> Result<(), DockerError> {
         check_memory_limit("pod", limits.memory, self.working_set().unwrap_or(0))
+            .map_err(DockerError::MemoryLimit)
     }
 
     fn is_version_2(&self) -> bool {
@@ -86,7 +91,7 @@ impl PodCgroup {
         }
     }
 
-    fn folder(&self, controller: &str) -> PathBuf {
+    fn directory(&self, controller: &str) -> PathBuf {
         self.hierarchy(controller).join(&self.name)
     }
 
@@ -97,17 +102,17 @@ impl PodCgroup {
         } else {
             ("memory.usage_in_bytes", "total_inactive_file ")
         };
-        let folder = self.folder("memory");
-        let parts = fs::read_to_string(folder.join("memory.stat")).ok()?;
+        let directory = self.directory("memory");
+        let parts = fs::read_to_string(directory.join("memory.stat")).ok()?;
         let idle = parts
             .lines()
             .find_map(|line| line.strip_prefix(idle)?.parse().ok())?;
-        Some(number(&folder.join(used))?.saturating_sub(idle))
+        Some(number(&directory.join(used))?.saturating_sub(idle))
     }
 
     fn write(&self, limits: SharedLimits) -> io::Result<()> {
-        let memory = self.folder("memory");
-        let cpu = self.folder("cpu");
+        let memory = self.directory("memory");
+        let cpu = self.directory("cpu");
         fs::create_dir_all(&memory)?;
         fs::create_dir_all(&cpu)?;
         let quota = limits.cpu_millis.map(cpu_quota);
@@ -133,7 +138,7 @@ impl PodCgroup {
         )
     }
 
-    fn tell_systemd(&self, limits: SharedLimits) -> io::Result<()> {
+    fn set_by_systemd(&self, limits: SharedLimits) -> io::Result<()> {
         let memory = limits
             .memory
             .map_or_else(|| "infinity".to_owned(), |bytes| bytes.to_string());
@@ -161,7 +166,7 @@ pub(crate) async fn remove(pods: impl IntoIterator<Item = Uid>) {
                 && let Err(error) =
                     systemctl(&["stop", &name]).and_then(|()| fs::remove_dir_all(settings))
             {
-                tracing::warn!(name, %error, "the slice of a pod stays");
+                tracing::warn!(name, %error, "cannot remove a pod's slice");
             }
             let hierarchies = fs::read_dir(ROOT)
                 .into_iter()

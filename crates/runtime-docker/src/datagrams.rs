@@ -29,13 +29,13 @@ pub(crate) async fn open(address: SocketAddr) -> io::Result<ByteStream> {
 pub(crate) fn through(socket: UdpSocket) -> ByteStream {
     let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
     tokio::spawn(async move {
-        let _ = carry(&socket, ours).await;
+        let _ = forward(&socket, ours).await;
     });
     Box::pin(theirs.compat())
 }
 
 /// Relays datagrams between a stream and a socket until the stream ends.
-async fn carry(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
+async fn forward(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
     let (mut from, mut to) = tokio::io::split(stream);
     let sending = async {
         loop {
@@ -59,8 +59,8 @@ async fn carry(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
         }
     };
     tokio::select! {
-        ended = sending => ended,
-        ended = receiving => ended,
+        result = sending => result,
+        result = receiving => result,
     }
 }
 
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn datagrams_keep_their_bounds_both_ways() {
+    async fn datagrams_keep_their_boundaries_both_ways() {
         let pod = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let mut stream = open(pod.local_addr().unwrap()).await.unwrap().compat();
         stream

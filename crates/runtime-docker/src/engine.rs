@@ -10,6 +10,8 @@ use bollard::errors::Error;
 use bollard::{API_DEFAULT_VERSION, Docker};
 use tokio::sync::watch;
 
+use crate::error::EngineError;
+
 /// The timeout in seconds for requests other than pulls and streams. Docker can take minutes to
 /// create a container on a slow disk.
 const REQUEST_SECONDS: u64 = 300;
@@ -17,17 +19,17 @@ const REQUEST_SECONDS: u64 = 300;
 const RETRY: Duration = Duration::from_secs(1);
 
 /// How long a pod operation waits for the Engine to come back.
-const RETURN_WAIT: Duration = Duration::from_mins(1);
+const RECONNECT_WAIT: Duration = Duration::from_mins(1);
 
 /// The connected client, or the reason why there is none.
-type State = Result<Docker, String>;
+type State = Result<Docker, EngineError>;
 
 #[derive(Debug)]
 pub(crate) struct Engine {
     socket: PathBuf,
     state: watch::Sender<State>,
     /// Whether the Engine has ever been connected.
-    was_there: AtomicBool,
+    was_connected: AtomicBool,
     /// The Engine's data directory for images and containers, once it is known.
     pub(crate) root: OnceLock<PathBuf>,
 }
@@ -35,11 +37,13 @@ pub(crate) struct Engine {
 impl Engine {
     /// Creates a handle without connecting.
     pub(crate) fn new(socket: PathBuf) -> Self {
-        let why = format!("Docker Engine at {} was not asked yet", socket.display());
+        let error = EngineError::NotConnected {
+            socket: socket.clone(),
+        };
         Self {
             socket,
-            state: watch::channel(Err(why)).0,
-            was_there: AtomicBool::new(false),
+            state: watch::channel(Err(error)).0,
+            was_connected: AtomicBool::new(false),
             root: OnceLock::new(),
         }
     }
@@ -51,9 +55,9 @@ impl Engine {
 
     /// Returns the client, waiting a while if the connection was lost. This keeps a short Engine
     /// restart from putting pods into a longer backoff.
-    pub(crate) async fn awaited(&self) -> State {
-        if self.client().is_err() && self.was_there.load(Ordering::Relaxed) {
-            let _ = tokio::time::timeout(RETURN_WAIT, self.connected()).await;
+    pub(crate) async fn wait_for_client(&self) -> State {
+        if self.client().is_err() && self.was_connected.load(Ordering::Relaxed) {
+            let _ = tokio::time::timeout(RECONNECT_WAIT, self.connected()).await;
         }
         self.client()
     }
@@ -72,9 +76,10 @@ impl Engine {
 
     /// Tries to connect once. Returns the client and the Engine's version, such as
     /// `docker://28.1.0`.
-    pub(crate) async fn connect(&self) -> Result<(Docker, String), String> {
+    pub(crate) async fn connect(&self) -> Result<(Docker, String), EngineError> {
         let found = self.try_connect().await;
-        self.was_there.fetch_or(found.is_ok(), Ordering::Relaxed);
+        self.was_connected
+            .fetch_or(found.is_ok(), Ordering::Relaxed);
         let _ = self.state.send_replace(
             found
                 .as_ref()
@@ -84,14 +89,13 @@ impl Engine {
         found
     }
 
-    async fn try_connect(&self) -> Result<(Docker, String), String> {
-        let at = self.socket.display();
+    async fn try_connect(&self) -> Result<(Docker, String), EngineError> {
         // Probe the socket first, because the client's error does not distinguish a missing socket
         // from a permission problem.
         tokio::net::UnixStream::connect(&self.socket)
             .await
             .map_err(|error| {
-                let why = match error.kind() {
+                let reason = match error.kind() {
                     std::io::ErrorKind::NotFound => {
                         "there is no such socket: is Docker installed and running?".into()
                     }
@@ -103,13 +107,14 @@ impl Engine {
                     }
                     _ => error.to_string(),
                 };
-                format!("Docker Engine cannot be reached at {at}: {why}")
+                EngineError::Unreachable {
+                    socket: self.socket.clone(),
+                    reason,
+                }
             })?;
-        let failed = |error: Error| {
-            format!(
-                "Docker Engine at {at} does not answer: {}",
-                sentence(&error)
-            )
+        let failed = |error: Error| EngineError::NoResponse {
+            socket: self.socket.clone(),
+            reason: describe(&error),
         };
         let path = self.socket.to_string_lossy();
         let client = Docker::connect_with_unix(&path, REQUEST_SECONDS, API_DEFAULT_VERSION)
@@ -139,12 +144,9 @@ impl Engine {
     }
 
     /// Records that the Engine no longer responds.
-    pub(crate) fn lost(&self, why: String) {
-        let _ = self.state.send_replace(Err(why));
-    }
-
-    pub(crate) fn socket(&self) -> String {
-        self.socket.display().to_string()
+    pub(crate) fn lost(&self) {
+        let socket = self.socket.clone();
+        let _ = self.state.send_replace(Err(EngineError::Lost { socket }));
     }
 }
 
@@ -154,7 +156,7 @@ pub(crate) async fn pause() {
 }
 
 /// Formats an error, using Docker's own message if it sent one.
-pub(crate) fn sentence(error: &Error) -> String {
+pub(crate) fn describe(error: &Error) -> String {
     match error {
         Error::DockerResponseServerError { message, .. } => {
             format!("Error response from daemon: {}", message.trim())
@@ -199,11 +201,16 @@ mod tests {
     async fn an_engine_that_was_lost_is_waited_for_and_one_that_never_was_is_not() {
         let engine = Engine::new("/nowhere/docker.sock".into());
         let began = tokio::time::Instant::now();
-        assert!(engine.awaited().await.is_err());
+        assert!(engine.wait_for_client().await.is_err());
         assert_eq!(began.elapsed(), Duration::ZERO);
-        engine.was_there.store(true, Ordering::Relaxed);
-        engine.lost("it has gone away".into());
-        assert_eq!(engine.awaited().await.unwrap_err(), "it has gone away");
-        assert_eq!(began.elapsed(), RETURN_WAIT);
+        engine.was_connected.store(true, Ordering::Relaxed);
+        engine.lost();
+        assert_eq!(
+            engine.wait_for_client().await.unwrap_err(),
+            EngineError::Lost {
+                socket: engine.socket.clone()
+            }
+        );
+        assert_eq!(began.elapsed(), RECONNECT_WAIT);
     }
 }

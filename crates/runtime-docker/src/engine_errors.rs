@@ -5,7 +5,7 @@
 
 /// Returns whether a registry denied access to an image.
 pub(crate) fn is_refusal(error: &str) -> bool {
-    says_denied(error)
+    is_denied(error)
         || [
             "unauthorized",
             "no basic auth credentials",
@@ -17,7 +17,7 @@ pub(crate) fn is_refusal(error: &str) -> bool {
 
 /// Returns whether a denial says so explicitly. Other denials only mention missing HTTP
 /// credentials.
-pub(crate) fn says_denied(error: &str) -> bool {
+pub(crate) fn is_denied(error: &str) -> bool {
     error.contains("denied")
 }
 

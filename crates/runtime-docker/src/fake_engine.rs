@@ -22,15 +22,15 @@ type Answers = dyn Fn(&str) -> Answer + Send + Sync;
 pub(crate) struct FakeEngine {
     pub(crate) socket: PathBuf,
     asked: Arc<Mutex<Vec<String>>>,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl FakeEngine {
     /// Starts an Engine that passes each request to `answers` as a method, path and query, such as
     /// `GET /images/web/json`.
     pub(crate) fn new(answers: impl Fn(&str) -> Answer + Send + Sync + 'static) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let socket = folder.path().join("docker.sock");
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("docker.sock");
         let listener = UnixListener::bind(&socket).unwrap();
         let asked = Arc::new(Mutex::new(Vec::new()));
         let heard = Arc::clone(&asked);
@@ -43,7 +43,7 @@ impl FakeEngine {
         Self {
             socket,
             asked,
-            _folder: folder,
+            _directory: directory,
         }
     }
 

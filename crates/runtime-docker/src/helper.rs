@@ -13,19 +13,20 @@ use futures_util::future::BoxFuture;
 use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use crate::engine::{Engine, sentence};
-use crate::machine::{self, Errand};
+use crate::engine::Engine;
+use crate::error::DockerError;
+use crate::machine::{self, UtilityContainer};
 use crate::watch;
 
 /// The path of the binary inside the container.
-const PROGRAM: &str = "/helper";
+const BINARY: &str = "/helper";
 /// `NET_ADMIN` to change the network, and `DAC_OVERRIDE` to run a binary that only its owner may
 /// read.
 const CAPABILITIES: [&str; 2] = ["NET_ADMIN", "DAC_OVERRIDE"];
 /// The buffer size in each direction, in bytes.
 const BUFFER: usize = 64 << 10;
 /// How long the helper may take to exit after its stdin has closed.
-const END_WAIT: Duration = Duration::from_secs(5);
+const EXIT_WAIT: Duration = Duration::from_secs(5);
 
 /// The options of a helper.
 #[derive(Clone, Debug)]
@@ -45,75 +46,77 @@ pub struct HelperOptions {
 /// # Errors
 ///
 /// Returns the reason why the helper did not start.
-pub fn start_helper(options: HelperOptions) -> BoxFuture<'static, Result<ByteStream, String>> {
+pub fn start_helper(options: HelperOptions) -> BoxFuture<'static, Result<ByteStream, DockerError>> {
     Box::pin(async move {
         // Spawn a task, so that canceling the caller does not abandon the start halfway.
         let starting = tokio::spawn(async move { start(&options).await });
-        starting
-            .await
-            .unwrap_or_else(|error| Err(format!("the start of a helper failed: {error}")))
+        starting.await.map_err(DockerError::HelperTask)?
     })
 }
 
-async fn start(options: &HelperOptions) -> Result<ByteStream, String> {
+async fn start(options: &HelperOptions) -> Result<ByteStream, DockerError> {
     let (docker, _) = Engine::new(options.socket.clone()).connect().await?;
-    let program = std::env::current_exe()
-        .map_err(|error| format!("this program's file is not known: {error}"))?;
-    let program = current(program);
-    let errand = Errand {
+    let binary = std::env::current_exe().map_err(DockerError::CurrentExe)?;
+    let binary = current(binary);
+    let utility = UtilityContainer {
         cluster: &options.cluster,
-        command: std::iter::once(PROGRAM.to_owned())
+        command: std::iter::once(BINARY.to_owned())
             .chain(options.arguments.iter().cloned())
             .collect(),
         capabilities: &CAPABILITIES,
         network: "host",
-        mounts: vec![(program, PROGRAM, true)],
-        listens: true,
+        mounts: vec![(binary, BINARY, true)],
+        has_stdin: true,
     };
     let name = format!(
         "coracle_HOST_NETWORK_{}_{}",
         options.cluster,
         std::process::id()
     );
-    let id = errand.make(&docker, &name).await?;
-    match machine::begin(&docker, &id, true).await {
+    let id = utility.create(&docker, &name).await?;
+    match machine::attach_and_start(&docker, &id, true).await {
         Ok(attached) => {
             let (ours, theirs) = duplex(BUFFER);
-            tokio::spawn(carry(docker, id, attached, theirs));
+            tokio::spawn(forward(docker, id, attached, theirs));
             Ok(Box::pin(ours.compat()))
         }
         Err(error) => {
             watch::remove(&docker, &id).await;
-            Err(sentence(&error))
+            Err(error.into())
         }
     }
 }
 
 /// Returns the current path of the binary. After an upgrade, Linux marks the running executable as
 /// deleted, and its replacement has the original name.
-fn current(program: PathBuf) -> PathBuf {
-    let successor = program
+fn current(binary: PathBuf) -> PathBuf {
+    let replacement = binary
         .to_str()
         .and_then(|path| path.strip_suffix(" (deleted)"))
         .map(PathBuf::from);
-    successor.filter(|path| path.exists()).unwrap_or(program)
+    replacement.filter(|path| path.exists()).unwrap_or(binary)
 }
 
 /// Relays the helper's stdin and stdout until it exits, and then removes its container.
-async fn carry(docker: Docker, id: String, attached: AttachContainerResults, stream: DuplexStream) {
+async fn forward(
+    docker: Docker,
+    id: String,
+    attached: AttachContainerResults,
+    stream: DuplexStream,
+) {
     let AttachContainerResults {
         mut output,
         mut input,
     } = attached;
-    let (mut heard, mut said) = tokio::io::split(stream);
-    let hearing = async {
-        let _ = tokio::io::copy(&mut heard, &mut input).await;
+    let (mut input_reader, mut output_writer) = tokio::io::split(stream);
+    let sending_input = async {
+        let _ = tokio::io::copy(&mut input_reader, &mut input).await;
         let _ = input.shutdown().await;
-        tokio::time::sleep(END_WAIT).await;
+        tokio::time::sleep(EXIT_WAIT).await;
     };
-    let saying = async {
-        while let Some(Ok(piece)) = output.next().await {
-            match piece {
+    let receiving_output = async {
+        while let Some(Ok(chunk)) = output.next().await {
+            match chunk {
                 LogOutput::StdErr { message } => {
                     tracing::warn!(
                         "the host network's helper: {}",
@@ -122,14 +125,14 @@ async fn carry(docker: Docker, id: String, attached: AttachContainerResults, str
                 }
                 // Ignore the error. A caller that has stopped reading has also closed the helper's
                 // stdin.
-                LogOutput::StdOut { message } => _ = said.write_all(&message).await,
+                LogOutput::StdOut { message } => _ = output_writer.write_all(&message).await,
                 LogOutput::StdIn { .. } | LogOutput::Console { .. } => {}
             }
         }
     };
     tokio::select! {
-        () = hearing => {}
-        () = saying => {}
+        () = sending_input => {}
+        () = receiving_output => {}
     }
     watch::remove(&docker, &id).await;
 }
@@ -139,13 +142,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn after_an_upgrade_the_helper_is_the_new_program() {
-        let folder = tempfile::tempdir().unwrap();
-        let program = folder.path().join("coracle");
-        let running = folder.path().join("coracle (deleted)");
+    fn after_an_upgrade_the_helper_is_the_new_binary() {
+        let directory = tempfile::tempdir().unwrap();
+        let binary = directory.path().join("coracle");
+        let running = directory.path().join("coracle (deleted)");
         assert_eq!(current(running.clone()), running, "there is no other");
-        std::fs::write(&program, "").unwrap();
-        assert_eq!(current(running), program);
-        assert_eq!(current(program.clone()), program);
+        std::fs::write(&binary, "").unwrap();
+        assert_eq!(current(running), binary);
+        assert_eq!(current(binary.clone()), binary);
     }
 }

@@ -9,13 +9,14 @@ use bollard::models::ImageInspect;
 use bollard::query_parameters::{CreateImageOptions, ImportImageOptions, ListImagesOptions};
 use bytes::Bytes;
 use coracle_runtime::{
-    FindingLogins, ImageError, ImageInfo, Login, PullPolicy, RuntimeKind, repository_of,
+    ImageError, ImageInfo, Login, LoginsFuture, PullPolicy, RuntimeKind, repository_of,
 };
 use futures_util::StreamExt as _;
 
 use self::origin::Origin;
-use crate::engine::{is_missing, sentence};
-use crate::engine_errors::{is_other_platform, is_refusal, is_unknown_image, says_denied};
+use crate::engine::{describe, is_missing};
+use crate::engine_errors::{is_denied, is_other_platform, is_refusal, is_unknown_image};
+use crate::error::DockerError;
 use crate::sandbox_image;
 
 pub(crate) mod copy;
@@ -44,13 +45,13 @@ pub struct DockerImage {
 
 /// Returns the image with this name if Docker has it and the policy requires no pull.
 pub(crate) async fn present(docker: &Docker, name: &str, policy: PullPolicy) -> Option<ImageInfo> {
-    let found = look(docker, name).await.ok()??;
-    suffices(docker, name, &found, policy).then(|| info(name, &found, None))
+    let found = inspect(docker, name).await.ok()??;
+    satisfies_policy(docker, name, &found, policy).then(|| info(name, &found, None))
 }
 
 /// Looks up an image by name. The tag is made explicit, because Docker would also treat a bare word
 /// like `cafe` as an ID prefix.
-async fn look(docker: &Docker, name: &str) -> Result<Option<ImageInspect>, Error> {
+async fn inspect(docker: &Docker, name: &str) -> Result<Option<ImageInspect>, Error> {
     match docker.inspect_image(&tagged(name)).await {
         Ok(found) => Ok(Some(found)),
         Err(error) if is_missing(&error) => Ok(None),
@@ -60,7 +61,7 @@ async fn look(docker: &Docker, name: &str) -> Result<Option<ImageInspect>, Error
 
 /// Returns whether the local image can be used without a pull. A locally built image is never
 /// pulled, even with `Always`, so that a foreign image of the same name cannot replace it.
-fn suffices(docker: &Docker, name: &str, found: &ImageInspect, policy: PullPolicy) -> bool {
+fn satisfies_policy(docker: &Docker, name: &str, found: &ImageInspect, policy: PullPolicy) -> bool {
     policy != PullPolicy::Always
         || origin::of(name, found, &docker.client_version()) == Origin::Machine
 }
@@ -73,11 +74,11 @@ pub(crate) async fn pull(
     image: &str,
     policy: PullPolicy,
     mut logins: Vec<Login>,
-    fetching: impl FnOnce() -> FindingLogins,
+    fetching: impl FnOnce() -> LoginsFuture,
 ) -> Result<ImageInfo, ImageError> {
-    let failed = |error: &Error| ImageError::Pull(sentence(error));
-    let there = match look(docker, image).await {
-        Ok(Some(found)) if suffices(docker, image, &found, policy) => {
+    let failed = |error: &Error| ImageError::Pull(describe(error));
+    let there = match inspect(docker, image).await {
+        Ok(Some(found)) if satisfies_policy(docker, image, &found, policy) => {
             return Ok(info(image, &found, None));
         }
         Ok(None) if policy == PullPolicy::Never => return Err(ImageError::NeverPull),
@@ -86,15 +87,19 @@ pub(crate) async fn pull(
     };
     logins.extend(fetching().await);
     let began = Instant::now();
-    let mut fetched = Err(String::new());
+    let mut fetched = Ok(());
     for login in logins.iter().map(Some).chain([None]) {
         fetched = fetch(docker, image, login).await;
         // Another login can only help if access was denied.
-        if !fetched.as_ref().is_err_and(|error| is_refusal(error)) {
+        if !fetched
+            .as_ref()
+            .is_err_and(|error| is_refusal(&error.to_string()))
+        {
             break;
         }
     }
     if let Err(error) = fetched {
+        let error = error.to_string();
         // If the Engine does not know the image's origin, infer it: an image that the registry does
         // not know and this node never pulled was built here.
         let built = there.filter(|found| {
@@ -107,7 +112,10 @@ pub(crate) async fn pull(
             None if is_other_platform(&error) => {
                 Err(ImageError::OtherKind(RuntimeKind::Container, error))
             }
-            None => Err(ImageError::Pull(with_way_out(image, &denied(image, error)))),
+            None => Err(ImageError::Pull(with_build_hint(
+                image,
+                &denied(image, error),
+            ))),
         };
     }
     let found = docker
@@ -123,7 +131,7 @@ pub(crate) async fn pull(
     Ok(info(image, &found, Some(took)))
 }
 
-async fn fetch(docker: &Docker, image: &str, login: Option<&Login>) -> Result<(), String> {
+async fn fetch(docker: &Docker, image: &str, login: Option<&Login>) -> Result<(), DockerError> {
     let options = CreateImageOptions {
         from_image: Some(tagged(image)),
         ..CreateImageOptions::default()
@@ -142,12 +150,14 @@ async fn fetch(docker: &Docker, image: &str, login: Option<&Login>) -> Result<()
     let mut progress = std::pin::pin!(docker.create_image(Some(options), None, credentials));
     loop {
         let step = tokio::time::timeout(PROGRESS_WAIT, progress.next()).await;
-        match step.map_err(|_| format!("nothing came for {} seconds", PROGRESS_WAIT.as_secs()))? {
+        match step.map_err(|_| DockerError::PullStalled {
+            seconds: PROGRESS_WAIT.as_secs(),
+        })? {
             None => return Ok(()),
-            Some(Err(error)) => return Err(sentence(&error)),
+            Some(Err(error)) => return Err(error.into()),
             Some(Ok(step)) => {
-                if let Some(error) = step.error_detail.and_then(|detail| detail.message) {
-                    return Err(error);
+                if let Some(reply) = step.error_detail.and_then(|detail| detail.message) {
+                    return Err(DockerError::Pull { reply });
                 }
             }
         }
@@ -155,7 +165,7 @@ async fn fetch(docker: &Docker, image: &str, login: Option<&Login>) -> Result<()
 }
 
 /// Adds advice to the error for an image that no registry has.
-fn with_way_out(image: &str, error: &str) -> String {
+fn with_build_hint(image: &str, error: &str) -> String {
     let names_registry = image
         .split_once('/')
         .is_some_and(|(host, _)| host.contains(['.', ':']));
@@ -172,7 +182,7 @@ fn with_way_out(image: &str, error: &str) -> String {
 /// Rewords a denial that only mentions missing HTTP credentials, so that it clearly says "access
 /// denied".
 fn denied(image: &str, error: String) -> String {
-    if is_refusal(&error) && !says_denied(&error) {
+    if is_refusal(&error) && !is_denied(&error) {
         return format!(
             "pull access denied for {image}, repository does not exist or may require authorization: {error}"
         );
@@ -220,11 +230,8 @@ fn info(image: &str, found: &ImageInspect, took: Option<u64>) -> ImageInfo {
 }
 
 /// Returns an image's default user, where empty means root.
-pub(crate) async fn user(docker: &Docker, image: &str) -> Result<String, String> {
-    let found = docker
-        .inspect_image(&tagged(image))
-        .await
-        .map_err(|error| sentence(&error))?;
+pub(crate) async fn user(docker: &Docker, image: &str) -> Result<String, DockerError> {
+    let found = docker.inspect_image(&tagged(image)).await?;
     Ok(found
         .config
         .and_then(|config| config.user)
@@ -232,11 +239,8 @@ pub(crate) async fn user(docker: &Docker, image: &str) -> Result<String, String>
 }
 
 /// Lists the tagged images, except the sandbox image.
-pub(crate) async fn list(docker: &Docker) -> Result<Vec<DockerImage>, String> {
-    let found = docker
-        .list_images(None::<ListImagesOptions>)
-        .await
-        .map_err(|error| sentence(&error))?;
+pub(crate) async fn list(docker: &Docker) -> Result<Vec<DockerImage>, DockerError> {
+    let found = docker.list_images(None::<ListImagesOptions>).await?;
     let images = found.into_iter().flat_map(|image| {
         let id = image.id;
         let size = u64::try_from(image.size).unwrap_or_default();
@@ -258,14 +262,9 @@ pub(crate) async fn list(docker: &Docker) -> Result<Vec<DockerImage>, String> {
 }
 
 /// Loads the sandbox image into Docker.
-pub(crate) async fn load_sandbox(docker: &Docker) -> Result<(), String> {
-    let architecture = docker
-        .version()
-        .await
-        .map_err(|error| sentence(&error))?
-        .arch
-        .unwrap_or_default();
-    let archive = sandbox_image::archive(&architecture).map_err(|error| error.to_string())?;
+pub(crate) async fn load_sandbox(docker: &Docker) -> Result<(), DockerError> {
+    let architecture = docker.version().await?.arch.unwrap_or_default();
+    let archive = sandbox_image::archive(&architecture).map_err(DockerError::Io)?;
     let options = ImportImageOptions {
         quiet: true,
         ..ImportImageOptions::default()
@@ -276,7 +275,7 @@ pub(crate) async fn load_sandbox(docker: &Docker) -> Result<(), String> {
         None
     ));
     while let Some(step) = loading.next().await {
-        step.map_err(|error| format!("the sandbox image cannot be loaded: {}", sentence(&error)))?;
+        step.map_err(|error| DockerError::SandboxImage(Box::new(error)))?;
     }
     Ok(())
 }

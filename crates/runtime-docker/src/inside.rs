@@ -17,8 +17,8 @@ use coracle_runtime::Sandbox;
 use futures_util::future::BoxFuture;
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::engine::sentence;
-use crate::pod::PodWorker;
+use crate::error::{DockerError, VolumeError};
+use crate::pod::{PodWorker, blocking};
 use crate::runtime::DockerRuntime;
 use crate::shared::Shared;
 use crate::volume::{Backing, HostPath};
@@ -44,33 +44,32 @@ pub struct PodVolume {
 
 impl PodNetwork {
     /// Opens the network namespace of a sandbox.
-    async fn of(docker: &Docker, sandbox: &str) -> Result<Self, String> {
+    async fn of(docker: &Docker, sandbox: &str) -> Result<Self, DockerError> {
         let found = docker
             .inspect_container(sandbox, None::<InspectContainerOptions>)
             .await;
-        let key = found
-            .map_err(|error| sentence(&error))?
+        let key = found?
             .network_settings
             .and_then(|settings| settings.sandbox_key);
         let path = key
             .filter(|key| !key.is_empty())
-            .ok_or("the pod's sandbox has no network")?;
-        let file = tokio::task::spawn_blocking(move || {
+            .ok_or(DockerError::NoNetwork)?;
+        blocking(move || {
+            let failed = |action, cause| DockerError::NetworkNamespace {
+                action,
+                path: path.clone(),
+                cause,
+            };
             let network = Self(Arc::new(
-                File::open(&path).map_err(|error| format!("open {path}: {error}"))?,
+                File::open(&path).map_err(|cause| failed("open", cause))?,
             ));
             // Enter the namespace once now, so that missing privileges are reported up front.
             network
                 .enter(|| Ok(()))
-                .map_err(|error| format!("enter {path}: {error}"))?;
-            Ok::<_, String>(network)
-        });
-        let opened = file
-            .await
-            .unwrap_or_else(|error| Err(format!("the runtime failed: {error}")));
-        opened.map_err(|why| {
-            format!("{why}: it takes a node that runs as root beside its Docker Engine")
+                .map_err(|cause| failed("enter", cause))?;
+            Ok(network)
         })
+        .await
     }
 
     /// Runs `work` in the pod's network namespace. It gets a throwaway thread, because `setns`
@@ -116,17 +115,17 @@ impl PodNetwork {
     /// Connects to a port on the pod's loopback interface.
     pub(crate) async fn connect(&self, port: u16) -> io::Result<TcpStream> {
         let network = self.clone();
-        let made = tokio::task::spawn_blocking(move || network.enter(TcpSocket::new_v4));
-        let socket = made.await.map_err(io::Error::other)??;
+        let creating = tokio::task::spawn_blocking(move || network.enter(TcpSocket::new_v4));
+        let socket = creating.await.map_err(io::Error::other)??;
         socket.connect(loopback(port)).await
     }
 
     /// Returns a UDP socket connected to a port on the pod's loopback interface.
     pub(crate) async fn sender(&self, port: u16) -> io::Result<tokio::net::UdpSocket> {
         let network = self.clone();
-        let made =
+        let creating =
             tokio::task::spawn_blocking(move || network.bind((Ipv4Addr::LOCALHOST, 0).into()));
-        let socket = tokio::net::UdpSocket::from_std(made.await.map_err(io::Error::other)??)?;
+        let socket = tokio::net::UdpSocket::from_std(creating.await.map_err(io::Error::other)??)?;
         socket.connect(loopback(port)).await?;
         Ok(socket)
     }
@@ -151,11 +150,11 @@ fn join(network: &File) -> io::Result<()> {
 }
 
 /// Returns the network namespace of a pod's sandbox, which is cached per sandbox.
-pub(crate) async fn network(shared: &Shared, pod: &Uid) -> Result<PodNetwork, String> {
+pub(crate) async fn network(shared: &Shared, pod: &Uid) -> Result<PodNetwork, DockerError> {
     if let Some(known) = shared.network(pod) {
         return Ok(known);
     }
-    let sandbox = shared.sandbox(pod).ok_or("the pod has no sandbox")?;
+    let sandbox = shared.sandbox(pod).ok_or(DockerError::NoSandbox)?;
     let network = PodNetwork::of(&shared.engine.client()?, &sandbox).await?;
     shared.set_network(pod, &sandbox, network.clone());
     Ok(network)
@@ -172,15 +171,15 @@ impl DockerRuntime {
     pub fn network_of<'a>(
         &'a self,
         sandbox: &'a Sandbox,
-    ) -> BoxFuture<'a, Result<PodNetwork, String>> {
+    ) -> BoxFuture<'a, Result<PodNetwork, DockerError>> {
         Box::pin(async move {
-            let docker = self.shared().engine.awaited().await?;
+            let docker = self.shared().engine.wait_for_client().await?;
             let _permit = self
                 .shared()
                 .changes
                 .acquire()
                 .await
-                .map_err(|_| "the node is stopping")?;
+                .map_err(|_| DockerError::Stopping)?;
             PodWorker::new(Arc::clone(self.shared()), sandbox.pod.clone())
                 .running_sandbox(&docker, sandbox)
                 .await?;
@@ -197,15 +196,18 @@ impl DockerRuntime {
         &'a self,
         sandbox: &'a Sandbox,
         volume: &'a str,
-    ) -> BoxFuture<'a, Result<PodVolume, String>> {
+    ) -> BoxFuture<'a, Result<PodVolume, DockerError>> {
         Box::pin(async move {
-            let places =
-                crate::memory::keep(self.shared(), &self.shared().engine.client()?, sandbox)
-                    .await?;
-            let place = places
-                .get(volume)
-                .ok_or_else(|| format!("volume {volume:?} is not there"))?;
-            let (path, read_only) = match place {
+            let backings = crate::memory::ensure_mounted(
+                self.shared(),
+                &self.shared().engine.client()?,
+                sandbox,
+            )
+            .await?;
+            let backing = backings.get(volume).ok_or_else(|| VolumeError::NotFound {
+                volume: volume.to_owned(),
+            })?;
+            let (path, read_only) = match backing {
                 Backing::Host(host) => {
                     let HostPath {
                         path,
@@ -219,17 +221,16 @@ impl DockerRuntime {
                         protected,
                     });
                 }
-                Backing::Folder(path) | Backing::Shared { folder: path, .. } => {
-                    (path.clone(), false)
-                }
-                Backing::Given(path) => (path.clone(), true),
+                Backing::Directory(path)
+                | Backing::Shared {
+                    directory: path, ..
+                } => (path.clone(), false),
+                Backing::Projected(path) => (path.clone(), true),
                 Backing::Memory(memory) => {
-                    let why = || {
-                        format!(
-                            "volume {volume:?} is in memory, and Docker Engine keeps it where the node does not see it"
-                        )
+                    let inaccessible = || VolumeError::MemoryInaccessible {
+                        volume: volume.to_owned(),
                     };
-                    (memory.folder.clone().ok_or_else(why)?, false)
+                    (memory.directory.clone().ok_or_else(inaccessible)?, false)
                 }
             };
             Ok(PodVolume {

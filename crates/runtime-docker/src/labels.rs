@@ -45,7 +45,7 @@ pub(crate) fn of_network(options: &DockerOptions) -> Labels {
 
 /// Returns the labels of a container that runs a privileged task for this process (`machine.rs`).
 /// It belongs to no node, because it may briefly outlive one.
-pub(crate) fn of_errand(cluster: &str) -> Labels {
+pub(crate) fn of_utility(cluster: &str) -> Labels {
     let mut labels = Labels::from([
         (CLUSTER.into(), cluster.into()),
         (NODE.into(), String::new()),
@@ -87,11 +87,11 @@ pub(crate) fn of_container(options: &DockerOptions, sandbox: &Sandbox, id: &Cont
 pub(crate) fn filter(options: &DockerOptions, pod: Option<&Uid>) -> HashMap<String, Vec<String>> {
     let mut labels = of_node(options);
     labels.extend(pod.map(|pod| (POD_UID.to_owned(), pod.to_string())));
-    let wanted = labels
+    let filters = labels
         .into_iter()
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
-    HashMap::from([("label".to_owned(), wanted)])
+    HashMap::from([("label".to_owned(), filters)])
 }
 
 /// Returns whether these labels belong to an object of this node.
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_containers_labels_say_which_it_is_and_a_sandboxs_that_it_is_none() {
+    fn labels_identify_a_container_and_distinguish_a_sandbox() {
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
         let sandbox = Sandbox::new(RuntimeKind::Container, "uid".into(), [10, 42, 0, 2].into());
         let id = ContainerId {
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_of_use_to_this_process_alone_says_so() {
+    fn objects_of_a_temporary_node_have_an_owner_label() {
         let mut options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
         let owner = crate::owner::Owner::of_this_process().map(|owner| owner.to_string());
         assert_eq!(of_network(&options).remove(OWNER), owner);

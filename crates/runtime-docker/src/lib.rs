@@ -18,6 +18,7 @@ mod container;
 mod datagrams;
 mod engine;
 mod engine_errors;
+mod error;
 #[cfg(test)]
 mod fake_engine;
 mod helper;
@@ -37,6 +38,7 @@ mod sweep;
 mod volume;
 mod watch;
 
+pub use error::{DockerError, EngineError, VolumeError};
 pub use helper::{HelperOptions, start_helper};
 pub use images::DockerImage;
 pub use images::copy::EngineImages;

@@ -16,7 +16,8 @@ use bollard::query_parameters::{
 use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 
-use crate::engine::{Engine, is_conflict, is_missing, sentence};
+use crate::engine::{Engine, is_conflict, is_missing};
+use crate::error::{DockerError, VolumeError};
 use crate::{images, labels, pod, sandbox_image, watch};
 
 /// The paths of the host's programs, libraries and loader cache. Paths that do not exist are
@@ -39,11 +40,11 @@ const FILE_CAPABILITIES: [&str; 4] = ["CHOWN", "DAC_OVERRIDE", "FOWNER", "FSETID
 /// The limit on processes and threads. A program may start several per CPU.
 const PROCESSES_MAX: i64 = 1_024;
 /// The maximum number of bytes read from a program's error output.
-const COMPLAINT_MAX: usize = 4 << 10;
+const ERROR_OUTPUT_MAX: usize = 4 << 10;
 
 /// A privileged task to run in a container.
 #[derive(Clone, Debug)]
-pub(crate) struct Errand<'a> {
+pub(crate) struct UtilityContainer<'a> {
     pub(crate) cluster: &'a str,
     /// The program and its arguments.
     pub(crate) command: Vec<String>,
@@ -53,29 +54,29 @@ pub(crate) struct Errand<'a> {
     /// Additional mounts: the host path, the container path, and whether it is read-only.
     pub(crate) mounts: Vec<(PathBuf, &'a str, bool)>,
     /// Whether this process holds the container's stdin, so that the container exits with it.
-    pub(crate) listens: bool,
+    pub(crate) has_stdin: bool,
 }
 
-impl Errand<'_> {
+impl UtilityContainer<'_> {
     /// Creates the container, replacing any earlier one with this name, and returns its ID.
-    pub(crate) async fn make(&self, docker: &Docker, name: &str) -> Result<String, String> {
+    pub(crate) async fn create(&self, docker: &Docker, name: &str) -> Result<String, DockerError> {
         let system: Vec<&str> = SYSTEM
             .into_iter()
             .filter(|path| Path::new(path).exists())
             .collect();
         let body = self.body(&system);
-        let made = match pod::make(docker, name, body.clone()).await {
+        let created = match pod::create_container(docker, name, body.clone()).await {
             Err(error) if is_missing(&error) => {
                 images::load_sandbox(docker).await?;
-                pod::make(docker, name, body).await
+                pod::create_container(docker, name, body).await
             }
             Err(error) if is_conflict(&error) => {
                 watch::remove(docker, name).await;
-                pod::make(docker, name, body).await
+                pod::create_container(docker, name, body).await
             }
-            made => made,
+            created => created,
         };
-        made.map_err(|error| sentence(&error))
+        created.map_err(DockerError::from)
     }
 
     /// Builds Docker's create request.
@@ -101,17 +102,17 @@ impl Errand<'_> {
             image: Some(sandbox_image::NAME.into()),
             entrypoint: Some(self.command.clone()),
             user: Some("0:0".into()),
-            labels: Some(labels::of_errand(self.cluster)),
-            open_stdin: Some(self.listens),
+            labels: Some(labels::of_utility(self.cluster)),
+            open_stdin: Some(self.has_stdin),
             // The Engine closes stdin when this process disconnects, even if it crashes.
-            stdin_once: Some(self.listens),
-            attach_stdin: Some(self.listens),
+            stdin_once: Some(self.has_stdin),
+            attach_stdin: Some(self.has_stdin),
             attach_stdout: Some(true),
             attach_stderr: Some(true),
             host_config: Some(HostConfig {
                 network_mode: Some(self.network.into()),
                 userns_mode: Some("host".into()),
-                auto_remove: Some(self.listens),
+                auto_remove: Some(self.has_stdin),
                 readonly_rootfs: Some(true),
                 cap_drop: texts(&["ALL"]),
                 cap_add: texts(self.capabilities),
@@ -131,14 +132,14 @@ impl Errand<'_> {
 }
 
 /// Starts a container, attaching first so that none of its output is missed.
-pub(crate) async fn begin(
+pub(crate) async fn attach_and_start(
     docker: &Docker,
     id: &str,
-    listens: bool,
+    has_stdin: bool,
 ) -> Result<AttachContainerResults, Error> {
     let options = AttachContainerOptionsBuilder::default()
         .stream(true)
-        .stdin(listens)
+        .stdin(has_stdin)
         .stdout(true)
         .stderr(true);
     let attached = docker.attach_container(id, Some(options.build())).await?;
@@ -148,68 +149,72 @@ pub(crate) async fn begin(
     Ok(attached)
 }
 
-/// Runs a host program to completion, with `folder` mounted writable at [`FILES`].
+/// Runs a host program to completion, with `directory` mounted writable at [`FILES`].
 async fn change(
     docker: &Docker,
     cluster: &str,
-    folder: &Path,
+    directory: &Path,
     command: Vec<String>,
-) -> Result<(), String> {
+) -> Result<(), DockerError> {
     static COUNT: AtomicU64 = AtomicU64::new(0);
 
-    let errand = Errand {
+    let utility = UtilityContainer {
         cluster,
         command,
         capabilities: &FILE_CAPABILITIES,
         network: "none",
-        mounts: vec![(folder.to_owned(), FILES, false)],
-        listens: false,
+        mounts: vec![(directory.to_owned(), FILES, false)],
+        has_stdin: false,
     };
     let name = format!(
         "coracle_FILES_{cluster}_{}_{}",
         std::process::id(),
         COUNT.fetch_add(1, Ordering::Relaxed)
     );
-    let id = errand.make(docker, &name).await?;
-    let ended = async {
-        let mut attached = begin(docker, &id, false).await?;
-        let mut complaint = Vec::new();
-        while let Some(Ok(piece)) = attached.output.next().await {
-            complaint.extend(
-                piece
+    let id = utility.create(docker, &name).await?;
+    let outcome = async {
+        let mut attached = attach_and_start(docker, &id, false).await?;
+        let mut error_output = Vec::new();
+        while let Some(Ok(chunk)) = attached.output.next().await {
+            error_output.extend(
+                chunk
                     .into_bytes()
                     .into_iter()
-                    .take(COMPLAINT_MAX.saturating_sub(complaint.len())),
+                    .take(ERROR_OUTPUT_MAX.saturating_sub(error_output.len())),
             );
         }
         let mut end = std::pin::pin!(docker.wait_container(&id, None::<WaitContainerOptions>));
         match end.next().await {
-            Some(Err(Error::DockerContainerWaitError { .. })) => Ok(Err(complaint)),
+            Some(Err(Error::DockerContainerWaitError { .. })) => Ok(Err(error_output)),
             Some(Err(error)) => Err(error),
             _ => Ok(Ok(())),
         }
     };
-    let ended = ended.await;
+    let outcome = outcome.await;
     watch::remove(docker, &id).await;
-    let complained = |complaint: Vec<u8>| {
-        String::from_utf8_lossy(&complaint)
+    let command_failed = |error_output: Vec<u8>| DockerError::CommandFailed {
+        output: String::from_utf8_lossy(&error_output)
             .trim()
-            .replace('\n', "; ")
+            .replace('\n', "; "),
     };
-    ended.map_err(|error| sentence(&error))?.map_err(complained)
+    outcome?.map_err(command_failed)
 }
 
 /// Removes a directory with all its contents. Containers can write as any user, so this falls back
 /// to a privileged container if permission is denied.
-pub(crate) async fn remove(docker: &Docker, cluster: &str, folder: PathBuf) -> Result<(), String> {
-    let removing = folder.clone();
+pub(crate) async fn remove(
+    docker: &Docker,
+    cluster: &str,
+    directory: PathBuf,
+) -> Result<(), DockerError> {
+    let removing = directory.clone();
     let removed = tokio::task::spawn_blocking(move || fs::remove_dir_all(removing))
         .await
         .map_err(io::Error::other);
     match removed.flatten() {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else {
-                return Err(error.to_string());
+            let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else {
+                return Err(DockerError::Io(error));
             };
             let name = format!("{FILES}/{}", name.to_string_lossy());
             change(
@@ -220,7 +225,7 @@ pub(crate) async fn remove(docker: &Docker, cluster: &str, folder: PathBuf) -> R
             )
             .await
         }
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.to_string()),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(DockerError::Io(error)),
         _ => Ok(()),
     }
 }
@@ -230,33 +235,36 @@ pub(crate) async fn remove(docker: &Docker, cluster: &str, folder: PathBuf) -> R
 /// # Errors
 ///
 /// Returns a message if the Engine cannot be reached or some files cannot be removed.
-pub fn remove_files(socket: PathBuf, folder: PathBuf) -> BoxFuture<'static, Result<(), String>> {
+pub fn remove_files(
+    socket: PathBuf,
+    directory: PathBuf,
+) -> BoxFuture<'static, Result<(), DockerError>> {
     Box::pin(async move {
         let (docker, _) = Engine::new(socket).connect().await?;
-        remove(&docker, ABANDONED, folder).await
+        remove(&docker, ABANDONED, directory).await
     })
 }
 
 /// Returns whether this process may assign files to any group.
-pub(crate) fn gives_away() -> bool {
+pub(crate) fn is_privileged() -> bool {
     nix::unistd::geteuid().is_root()
 }
 
 /// Assigns all files in a directory to a group, with the same modes as the kubelet except setuid.
 /// Running in a container confines any symlinks that another pod creates in the meantime.
-pub(crate) async fn give_to_group(
+pub(crate) async fn apply_fs_group(
     docker: &Docker,
     cluster: &str,
-    folder: &Path,
+    directory: &Path,
     group: u32,
-) -> Result<(), String> {
+) -> Result<(), DockerError> {
     let script = format!(
         "chgrp -hR {group} {FILES}; chmod -R ug+rw {FILES}; find {FILES} -depth -type d -exec chmod ug+x,g+s {{}} +"
     );
     change(
         docker,
         cluster,
-        folder,
+        directory,
         vec!["/bin/sh".into(), "-c".into(), script],
     )
     .await
@@ -264,15 +272,18 @@ pub(crate) async fn give_to_group(
 
 /// Creates a directory owned by the current user and `group`, with this mode. New files in it
 /// inherit the group.
-pub(crate) async fn make_for_group(
+pub(crate) async fn create_for_group(
     docker: &Docker,
     cluster: &str,
-    folder: &Path,
+    directory: &Path,
     group: u32,
     mode: &str,
-) -> Result<(), String> {
-    let (Some(parent), Some(name)) = (folder.parent(), folder.file_name()) else {
-        return Err(format!("{} is not a volume's folder", folder.display()));
+) -> Result<(), DockerError> {
+    let (Some(parent), Some(name)) = (directory.parent(), directory.file_name()) else {
+        return Err(VolumeError::InvalidDirectory {
+            path: directory.to_owned(),
+        }
+        .into());
     };
     let user = nix::unistd::geteuid().as_raw();
     let name = format!("{FILES}/{}", name.to_string_lossy());
@@ -298,16 +309,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_errand_has_the_rights_that_it_names_and_writes_only_where_it_says() {
-        let errand = Errand {
+    fn a_utility_container_has_only_its_capabilities_and_writable_mounts() {
+        let utility = UtilityContainer {
             cluster: "c1",
             command: vec!["/bin/rm".into()],
             capabilities: &["CHOWN"],
             network: "none",
             mounts: vec![("/data/pods".into(), "/files", false)],
-            listens: false,
+            has_stdin: false,
         };
-        let body = errand.body(&["/usr"]);
+        let body = utility.body(&["/usr"]);
         let host = body.host_config.unwrap();
         assert_eq!(
             (host.cap_drop, host.cap_add),
@@ -326,8 +337,8 @@ mod tests {
     }
 
     #[test]
-    fn an_errand_is_of_its_process_and_of_no_node() {
-        let labels = labels::of_errand("c1");
+    fn a_utility_container_belongs_to_its_process_and_to_no_node() {
+        let labels = labels::of_utility("c1");
         assert!(
             crate::sweep::owner_of(Some(&labels)).is_some(),
             "whoever comes next finds what is left"

@@ -15,7 +15,8 @@ use bollard::query_parameters::{InspectContainerOptions, StartContainerOptions};
 use coracle_runtime::{ContainerSpec, Sandbox};
 
 use crate::container::create;
-use crate::engine::{is_missing, sentence};
+use crate::engine::is_missing;
+use crate::error::DockerError;
 use crate::shared::Shared;
 use crate::volume::{Backing, HostPath, Memory};
 use crate::{labels, pod, watch};
@@ -25,13 +26,13 @@ const SUBPATH_API: (usize, usize) = (1, 45);
 
 /// Creates an in-memory volume with an optional size limit. It belongs to the pod's `fsGroup`, if
 /// there is one.
-pub(crate) async fn make(
+pub(crate) async fn create(
     shared: &Shared,
     docker: &Docker,
     sandbox: &Sandbox,
     volume: &str,
     size_limit: Option<u64>,
-) -> Result<Backing, String> {
+) -> Result<Backing, DockerError> {
     let name = labels::volume_name(&sandbox.pod, volume);
     let group = sandbox.fs_group;
     let mut options = vec![if group.is_some() {
@@ -49,8 +50,8 @@ pub(crate) async fn make(
     create_volume(shared, docker, sandbox, &name, driver).await?;
     Ok(Backing::Memory(Memory {
         name,
-        folder: None,
-        has_parts: false,
+        directory: None,
+        supports_sub_path: false,
     }))
 }
 
@@ -61,7 +62,7 @@ async fn create_volume(
     sandbox: &Sandbox,
     name: &str,
     options: [(&str, String); 3],
-) -> Result<(), String> {
+) -> Result<(), DockerError> {
     let request = VolumeCreateRequest {
         name: Some(name.to_owned()),
         driver: Some("local".into()),
@@ -73,44 +74,42 @@ async fn create_volume(
         .create_volume(request)
         .await
         .map(drop)
-        .map_err(|error| sentence(&error))
+        .map_err(DockerError::from)
 }
 
 /// Returns a pod's volumes, ready for containers to use. In-memory volumes are mounted and their
 /// locations resolved.
-pub(crate) async fn keep(
+pub(crate) async fn ensure_mounted(
     shared: &Shared,
     docker: &Docker,
     sandbox: &Sandbox,
-) -> Result<BTreeMap<String, Backing>, String> {
-    let mut kept = shared.volumes(&sandbox.pod);
-    let names: Vec<String> = kept
+) -> Result<BTreeMap<String, Backing>, DockerError> {
+    let mut backings = shared.volumes(&sandbox.pod);
+    let names: Vec<String> = backings
         .values()
         .filter_map(Backing::memory)
         .map(|memory| memory.name.clone())
         .collect();
     if names.is_empty() {
-        return Ok(kept);
+        return Ok(backings);
     }
     ensure_keeper(shared, docker, sandbox, &names).await?;
-    let has_parts = mounts_parts(docker);
-    for place in kept.values_mut() {
-        if let Backing::Memory(memory) = place {
-            let found = docker
-                .inspect_volume(&memory.name)
-                .await
-                .map_err(|error| sentence(&error))?;
-            let folder = PathBuf::from(found.mountpoint);
+    let supports_sub_path = can_mount_sub_paths(docker);
+    for backing in backings.values_mut() {
+        if let Backing::Memory(memory) = backing {
+            let found = docker.inspect_volume(&memory.name).await?;
+            let directory = PathBuf::from(found.mountpoint);
             let looked =
-                tokio::task::spawn_blocking(move || is_mounted(&folder).then_some(folder)).await;
-            memory.folder = looked.unwrap_or_default();
-            memory.has_parts = has_parts;
+                tokio::task::spawn_blocking(move || is_mounted(&directory).then_some(directory))
+                    .await;
+            memory.directory = looked.unwrap_or_default();
+            memory.supports_sub_path = supports_sub_path;
         }
     }
-    Ok(kept)
+    Ok(backings)
 }
 
-fn mounts_parts(docker: &Docker) -> bool {
+fn can_mount_sub_paths(docker: &Docker) -> bool {
     let version = docker.client_version();
     (version.major_version, version.minor_version) >= SUBPATH_API
 }
@@ -123,41 +122,45 @@ pub(crate) async fn share(
     sandbox: &Sandbox,
     spec: &ContainerSpec,
     volumes: &mut BTreeMap<String, Backing>,
-) -> Result<(), String> {
+) -> Result<(), DockerError> {
     for mount in spec
         .mounts
         .iter()
-        .filter(|mount| mount.sub_path.is_some() && mounts_parts(docker))
+        .filter(|mount| mount.sub_path.is_some() && can_mount_sub_paths(docker))
     {
-        let Some(Backing::Folder(folder) | Backing::Host(HostPath { path: folder, .. })) =
-            volumes.get(&mount.volume)
+        let Some(
+            Backing::Directory(directory)
+            | Backing::Host(HostPath {
+                path: directory, ..
+            }),
+        ) = volumes.get(&mount.volume)
         else {
             continue;
         };
-        let folder = folder.clone();
+        let directory = directory.clone();
         let name = labels::volume_name(&sandbox.pod, &mount.volume);
-        let device = folder.to_string_lossy().into_owned();
+        let device = directory.to_string_lossy().into_owned();
         let driver = [
             ("type", "none".to_owned()),
             ("device", device),
             ("o", "bind".to_owned()),
         ];
         create_volume(shared, docker, sandbox, &name, driver).await?;
-        volumes.insert(mount.volume.clone(), Backing::Shared { folder, name });
+        volumes.insert(mount.volume.clone(), Backing::Shared { directory, name });
     }
     Ok(())
 }
 
 /// Returns whether this process can see the Engine's mount, which shows as a device that differs
 /// from the parent directory's.
-fn is_mounted(folder: &Path) -> bool {
+fn is_mounted(directory: &Path) -> bool {
     use std::os::unix::fs::MetadataExt as _;
 
     let device = |path: &Path| std::fs::metadata(path).map(|found| found.dev()).ok();
-    folder
+    directory
         .parent()
         .and_then(device)
-        .is_some_and(|above| device(folder).is_some_and(|own| own != above))
+        .is_some_and(|above| device(directory).is_some_and(|own| own != above))
 }
 
 async fn ensure_keeper(
@@ -165,7 +168,7 @@ async fn ensure_keeper(
     docker: &Docker,
     sandbox: &Sandbox,
     volumes: &[String],
-) -> Result<(), String> {
+) -> Result<(), DockerError> {
     let name = labels::keeper_name(sandbox);
     match docker
         .inspect_container(&name, None::<InspectContainerOptions>)
@@ -173,12 +176,13 @@ async fn ensure_keeper(
     {
         Ok(found) => {
             let id = found.id.unwrap_or_default();
-            let made_from = found
+            let existing_fingerprint = found
                 .config
                 .and_then(|config| config.labels?.remove(labels::SANDBOX));
-            let is_right = made_from.is_some_and(|made_from| made_from == volumes.join(" "));
+            let is_up_to_date =
+                existing_fingerprint.is_some_and(|label| label == volumes.join(" "));
             let running = found.state.and_then(|state| state.running) == Some(true);
-            if is_right
+            if is_up_to_date
                 && (running
                     || docker
                         .start_container(&id, None::<StartContainerOptions>)
@@ -190,13 +194,13 @@ async fn ensure_keeper(
             watch::remove(docker, &id).await;
         }
         Err(error) if is_missing(&error) => {}
-        Err(error) => return Err(sentence(&error)),
+        Err(error) => return Err(error.into()),
     }
     let protected = shared.protects.load(Ordering::Relaxed);
     let body = create::keeper(&shared.options, sandbox, volumes, protected);
-    let id = pod::make_from_sandbox_image(docker, &name, body).await?;
+    let id = pod::create_from_sandbox_image(docker, &name, body).await?;
     docker
         .start_container(&id, None::<StartContainerOptions>)
         .await
-        .map_err(|error| sentence(&error))
+        .map_err(DockerError::from)
 }

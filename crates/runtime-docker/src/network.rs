@@ -11,10 +11,11 @@ use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest};
 use bollard::query_parameters::{InspectNetworkOptions, ListNetworksOptions};
 use futures_util::future::BoxFuture;
 
-use crate::engine::{Engine, is_missing, sentence};
+use crate::engine::{Engine, describe, is_missing};
 use crate::engine_errors::is_overlapping_range;
+use crate::error::DockerError;
 use crate::options::DockerOptions;
-use crate::owner::Life;
+use crate::owner::Liveness;
 use crate::{labels, sweep};
 
 /// How long startup waits for the Engine when it reserves a range.
@@ -27,7 +28,7 @@ const RANGES_MAX: usize = 32;
 /// # Errors
 ///
 /// Returns Docker's message, for example if another network uses the range.
-pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(), String> {
+pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(), DockerError> {
     let name = options.network();
     match docker
         .inspect_network(&name, None::<InspectNetworkOptions>)
@@ -41,35 +42,37 @@ pub(crate) async fn ensure(docker: &Docker, options: &DockerOptions) -> Result<(
                 return Ok(());
             }
             // The node has been assigned a different range since the network was created.
-            docker
-                .remove_network(&name)
-                .await
-                .map_err(|error| sentence(&error))?;
+            docker.remove_network(&name).await?;
         }
         Err(error) if is_missing(&error) => {}
-        Err(error) => return Err(sentence(&error)),
+        Err(error) => return Err(error.into()),
     }
     match docker.create_network(request(options)).await {
         Ok(_) => Ok(()),
         Err(Error::DockerResponseServerError { message, .. }) if is_overlapping_range(&message) => {
-            if !give_way(docker, options).await {
+            if !remove_stale_networks(docker, options).await {
                 let range = options.subnet().0;
-                let node = &options.node;
-                return Err(match holder(docker, &range).await {
-                    Some(holder) => format!(
-                        "the range {range} of the node's pods is in use on this Engine by {holder}: stop that one, or delete the Node \
-                         {node:?} and start it again, for another range"
-                    ),
-                    None => format!("the range {range} of the node's pods is in use: {message}"),
+                let node = options.node.clone();
+                let found = holder(docker, &range).await;
+                return Err(match found {
+                    Some(holder) => DockerError::RangeHeldByCluster {
+                        range,
+                        holder,
+                        node,
+                    },
+                    None => DockerError::RangeInUse {
+                        range,
+                        reply: message,
+                    },
                 });
             }
             docker
                 .create_network(request(options))
                 .await
                 .map(drop)
-                .map_err(|error| sentence(&error))
+                .map_err(DockerError::from)
         }
-        Err(error) => Err(sentence(&error)),
+        Err(error) => Err(error.into()),
     }
 }
 
@@ -100,15 +103,16 @@ pub fn reserve(
             .ok()?;
         for range in ranges.into_iter().take(RANGES_MAX) {
             options.pod_range = range;
-            let made = tokio::time::timeout(RESERVE_WAIT, docker.create_network(request(&options)))
-                .await
-                .ok()?;
-            match made {
+            let created =
+                tokio::time::timeout(RESERVE_WAIT, docker.create_network(request(&options)))
+                    .await
+                    .ok()?;
+            match created {
                 Ok(_) => return Some(range),
                 Err(Error::DockerResponseServerError { message, .. })
                     if is_overlapping_range(&message) => {}
                 Err(error) => {
-                    tracing::debug!(error = sentence(&error), "no range is reserved");
+                    tracing::debug!(error = describe(&error), "no range is reserved");
                     return None;
                 }
             }
@@ -145,12 +149,12 @@ fn request(options: &DockerOptions) -> NetworkCreateRequest {
 
 /// Removes an unused network that an earlier cluster left behind on the node's range. If that
 /// cluster still exists, it recreates the network when needed.
-async fn give_way(docker: &Docker, options: &DockerOptions) -> bool {
+async fn remove_stale_networks(docker: &Docker, options: &DockerOptions) -> bool {
     let (range, _) = options.subnet();
     let mut gave = false;
     for network in of_clusters(docker).await {
         let lives = sweep::owner_of(network.labels.as_ref())
-            .is_some_and(|owner| owner.life() == Life::Living);
+            .is_some_and(|owner| owner.liveness() == Liveness::Alive);
         if subnet(&network).as_deref() == Some(range.as_str())
             && !lives
             && let Some(name) = network.name
@@ -191,8 +195,8 @@ pub(crate) async fn remove(docker: &Docker, options: &DockerOptions) {
         Err(error) if is_missing(&error) => {}
         Err(error) => tracing::warn!(
             network = options.network(),
-            error = sentence(&error),
-            "the bridge stays"
+            error = describe(&error),
+            "cannot remove the bridge network"
         ),
     }
 }

@@ -20,16 +20,16 @@ pub(crate) struct Owner {
     namespace: String,
     process: u32,
     /// The start time in clock ticks since boot, which distinguishes processes that reuse a PID.
-    began: u64,
+    start_time: u64,
 }
 
 /// The known state of an owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Life {
+pub(crate) enum Liveness {
     /// The owner is running, or this process cannot tell.
-    Living,
+    Alive,
     /// The owner has exited.
-    Ended,
+    Exited,
     /// The machine has rebooted since, so the owner's containers cannot be running.
     BeforeBoot,
 }
@@ -41,9 +41,9 @@ impl fmt::Display for Owner {
             boot,
             namespace,
             process,
-            began,
+            start_time,
         } = self;
-        write!(f, "{machine}/{boot}/{namespace}/{process}/{began}")
+        write!(f, "{machine}/{boot}/{namespace}/{process}/{start_time}")
     }
 }
 
@@ -68,7 +68,7 @@ impl Owner {
             boot,
             namespace,
             process,
-            began: began(process)?,
+            start_time: start_time(process)?,
         })
     }
 
@@ -80,50 +80,50 @@ impl Owner {
         let boot = next()?;
         let namespace = next()?;
         let process = next()?.parse().ok()?;
-        let began = next()?.parse().ok()?;
-        let is_whole = next().is_none() && !boot.is_empty() && !namespace.is_empty();
-        is_whole.then_some(Self {
+        let start_time = next()?.parse().ok()?;
+        let is_complete = next().is_none() && !boot.is_empty() && !namespace.is_empty();
+        is_complete.then_some(Self {
             machine,
             boot,
             namespace,
             process,
-            began,
+            start_time,
         })
     }
 
     /// Checks whether the process is still running.
-    pub(crate) fn life(&self) -> Life {
+    pub(crate) fn liveness(&self) -> Liveness {
         let Some(own) = Self::of_this_process() else {
-            return Life::Living;
+            return Liveness::Alive;
         };
-        self.life_seen_by(&own, sees_processes(), began)
+        self.liveness_seen_by(&own, sees_processes(), start_time)
     }
 
-    /// Like [`Self::life`], but from the viewpoint of `own`. `began` returns the start time of an
-    /// existing process.
-    fn life_seen_by(
+    /// Like [`Self::liveness`], but from the viewpoint of `own`. `start_time` returns the start
+    /// time of an existing process.
+    fn liveness_seen_by(
         &self,
         own: &Self,
         sees_processes: bool,
-        began: impl Fn(u32) -> Option<u64>,
-    ) -> Life {
+        start_time: impl Fn(u32) -> Option<u64>,
+    ) -> Liveness {
         // A different boot ID may also mean another machine that shares the Engine, where the owner
         // could be alive.
         if self.boot != own.boot {
             let is_of_this_machine = !self.machine.is_empty() && self.machine == own.machine;
             return if is_of_this_machine {
-                Life::BeforeBoot
+                Liveness::BeforeBoot
             } else {
-                Life::Living
+                Liveness::Alive
             };
         }
         if self.namespace != own.namespace
             || !sees_processes
-            || began(self.process) == Some(self.began)
+            || start_time(self.process) == Some(self.start_time)
         {
-            Life::Living
+            Liveness::Alive
         } else {
-            Life::Ended
+            Liveness::Exited
         }
     }
 }
@@ -140,7 +140,7 @@ fn sees_processes() -> bool {
 }
 
 /// Returns the start time of a process, if it exists.
-fn began(process: u32) -> Option<u64> {
+fn start_time(process: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
     // The name is in parentheses and may itself contain them. The start time is the twentieth field
     // after it.
@@ -160,7 +160,7 @@ mod tests {
     fn an_owner_is_read_as_it_was_written() {
         let own = Owner::of_this_process().unwrap();
         assert_eq!(Owner::parse(&own.to_string()), Some(own.clone()));
-        assert_eq!(own.life(), Life::Living);
+        assert_eq!(own.liveness(), Liveness::Alive);
         for wrong in ["", "m/b/1/2", "m/b/1/2/3/4", "m//1/2/3", "m/b/1/x/3"] {
             assert_eq!(Owner::parse(wrong), None, "{wrong:?}");
         }
@@ -170,45 +170,45 @@ mod tests {
     fn only_what_is_certainly_gone_counts_as_gone() {
         let own = owner("machine/boot/7/100/5000");
         let there = |process: u32| (process == 200).then_some(6000);
-        let life = |text: &str| owner(text).life_seen_by(&own, true, there);
-        assert_eq!(life("machine/boot/7/200/6000"), Life::Living);
-        assert_eq!(life("machine/boot/7/201/6000"), Life::Ended);
+        let liveness = |text: &str| owner(text).liveness_seen_by(&own, true, there);
+        assert_eq!(liveness("machine/boot/7/200/6000"), Liveness::Alive);
+        assert_eq!(liveness("machine/boot/7/201/6000"), Liveness::Exited);
         assert_eq!(
-            life("machine/boot/7/200/5999"),
-            Life::Ended,
+            liveness("machine/boot/7/200/5999"),
+            Liveness::Exited,
             "its number is another's now"
         );
         assert_eq!(
-            life("machine/boot/8/201/6000"),
-            Life::Living,
+            liveness("machine/boot/8/201/6000"),
+            Liveness::Alive,
             "another namespace's processes are not seen"
         );
-        assert_eq!(life("machine/earlier/7/201/6000"), Life::BeforeBoot);
+        assert_eq!(liveness("machine/earlier/7/201/6000"), Liveness::BeforeBoot);
         assert_eq!(
-            life("other/earlier/7/201/6000"),
-            Life::Living,
+            liveness("other/earlier/7/201/6000"),
+            Liveness::Alive,
             "another machine that uses the same Engine"
         );
         assert_eq!(
-            owner("/earlier/7/201/6000").life_seen_by(&owner("/boot/7/100/5000"), true, there),
-            Life::Living
+            owner("/earlier/7/201/6000").liveness_seen_by(&owner("/boot/7/100/5000"), true, there),
+            Liveness::Alive
         );
         assert_eq!(
-            owner("machine/boot/7/201/6000").life_seen_by(&own, false, there),
-            Life::Living
+            owner("machine/boot/7/201/6000").liveness_seen_by(&own, false, there),
+            Liveness::Alive
         );
     }
 
     #[test]
-    fn a_process_that_has_ended_is_gone_for_good() {
+    fn an_exited_process_is_gone_for_good() {
         let mut child = std::process::Command::new("sleep")
             .arg("1000")
             .spawn()
             .unwrap();
         let owner = Owner::of(child.id()).unwrap();
-        assert_eq!(owner.life(), Life::Living);
+        assert_eq!(owner.liveness(), Liveness::Alive);
         child.kill().unwrap();
         child.wait().unwrap();
-        assert_eq!(owner.life(), Life::Ended);
+        assert_eq!(owner.liveness(), Liveness::Exited);
     }
 }

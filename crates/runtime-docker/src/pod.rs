@@ -13,15 +13,16 @@ use bollard::query_parameters::{
 };
 use coracle_api::Uid;
 use coracle_runtime::{
-    ContainerError, ContainerId, ContainerSpec, FsGroupChangePolicy, RuntimeCommand, RuntimeEvent,
-    Sandbox, VolumeSource,
+    ContainerError, ContainerId, ContainerSpec, FsGroupChangePolicy, RuntimeCommand, RuntimeError,
+    RuntimeEvent, Sandbox, VolumeSource,
 };
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
 
 use crate::container::{create, logs, resize};
-use crate::engine::{is_conflict, is_missing, pause, sentence};
-use crate::shared::{Shared, State, Tracked, lost, no_create};
+use crate::engine::{describe, is_conflict, is_missing, pause};
+use crate::error::{DockerError, VolumeError};
+use crate::shared::{Shared, State, Tracked, create_error, lost};
 use crate::volume::pins::Pins;
 use crate::volume::{Backing, HostPath, PodDir, image};
 use crate::{cgroup, images, labels, machine, memory, network, watch};
@@ -53,12 +54,15 @@ impl PodWorker {
     }
 
     /// Executes a command other than creating the sandbox.
-    pub(crate) async fn carry_out(&mut self, command: RuntimeCommand) {
+    pub(crate) async fn execute(&mut self, command: RuntimeCommand) {
         match command {
             RuntimeCommand::RemoveSandbox(_) => self.remove_sandbox().await,
             RuntimeCommand::WriteVolume { volume, source, .. } => {
-                let result = self.write_volume(&volume, source).await;
-                self.shared.tell(RuntimeEvent::VolumeWritten {
+                let result = self
+                    .write_volume(&volume, source)
+                    .await
+                    .map_err(RuntimeError::new);
+                self.shared.emit(RuntimeEvent::VolumeWritten {
                     pod: self.uid.clone(),
                     volume,
                     result,
@@ -68,13 +72,15 @@ impl PodWorker {
                 let id = spec.id.clone();
                 let result = Box::pin(self.create_container(*spec)).await;
                 self.shared
-                    .tell(RuntimeEvent::ContainerCreated { id, result });
+                    .emit(RuntimeEvent::ContainerCreated { id, result });
             }
             RuntimeCommand::StartContainer(id) => self.start_container(id).await,
             RuntimeCommand::ResizeContainer(id, limits) => {
-                let result = Box::pin(resize::container(&self.shared, &id, &limits)).await;
+                let result = Box::pin(resize::container(&self.shared, &id, &limits))
+                    .await
+                    .map_err(RuntimeError::new);
                 self.shared
-                    .tell(RuntimeEvent::ContainerResized { id, result });
+                    .emit(RuntimeEvent::ContainerResized { id, result });
             }
             RuntimeCommand::StopContainer(id) => self.signal(id, None).await,
             RuntimeCommand::KillContainer(id) => self.signal(id, Some("SIGKILL")).await,
@@ -91,47 +97,48 @@ impl PodWorker {
         sandbox: Sandbox,
         queue: &mut mpsc::UnboundedReceiver<RuntimeCommand>,
     ) -> Option<RuntimeCommand> {
-        let maker = Self::new(Arc::clone(&self.shared), self.uid.clone());
-        let wanted = sandbox.clone();
-        let mut making = tokio::spawn(async move { maker.have_sandbox(&wanted).await });
-        let wanted = sandbox.clone();
-        let folder = match self.shared.pod_dir(&self.uid) {
-            Ok(dir) => blocking(move || dir.create(&wanted)).await,
-            Err(why) => Err(why),
+        let provisioner = Self::new(Arc::clone(&self.shared), self.uid.clone());
+        let owned_sandbox = sandbox.clone();
+        let mut provisioning =
+            tokio::spawn(async move { provisioner.provision_sandbox(&owned_sandbox).await });
+        let owned_sandbox = sandbox.clone();
+        let directory = match self.shared.pod_dir(&self.uid) {
+            Ok(dir) => blocking(move || Ok(dir.create(&owned_sandbox)?)).await,
+            Err(error) => Err(error.into()),
         };
         self.sandbox = Some(sandbox);
         let mut next = None;
-        let made = loop {
+        let created = loop {
             tokio::select! {
-                made = &mut making => break made.unwrap_or_else(|error| Err(format!("the runtime failed: {error}"))),
+                created = &mut provisioning => break created.unwrap_or_else(|error| Err(DockerError::Task(error))),
                 Some(command) = queue.recv(), if next.is_none() => match command {
-                    RuntimeCommand::WriteVolume { .. } => Box::pin(self.carry_out(command)).await,
+                    RuntimeCommand::WriteVolume { .. } => Box::pin(self.execute(command)).await,
                     other => next = Some(other),
                 },
             }
         };
-        let result = folder.and(made);
+        let result = directory.and(created).map_err(RuntimeError::new);
         if result.is_err() {
             self.sandbox = None;
             self.shared.forget_volumes(&self.uid);
         }
-        self.shared.tell(RuntimeEvent::SandboxCreated {
+        self.shared.emit(RuntimeEvent::SandboxCreated {
             pod: self.uid.clone(),
             result,
         });
         next
     }
 
-    async fn have_sandbox(&self, sandbox: &Sandbox) -> Result<(), String> {
-        let docker = self.shared.engine.awaited().await?;
+    async fn provision_sandbox(&self, sandbox: &Sandbox) -> Result<(), DockerError> {
+        let docker = self.shared.engine.wait_for_client().await?;
         let _permit = self.shared.start_permit(&self.uid).await?;
         let id = if self.shared.touch(&self.uid) {
-            self.remove_strangers(&docker).await?;
+            self.remove_untracked(&docker).await?;
             self.ensure_sandbox(&docker, sandbox).await?
         } else {
             // The Engine has nothing for this pod, so skip the lookups. They get slower as the
             // number of containers grows.
-            self.make_sandbox(&docker, sandbox, &labels::sandbox_name(sandbox))
+            self.create_sandbox_container(&docker, sandbox, &labels::sandbox_name(sandbox))
                 .await?
         };
         self.shared.set_sandbox(&self.uid, id, sandbox.address);
@@ -139,7 +146,7 @@ impl PodWorker {
     }
 
     /// Removes the pod's leftover containers, which the agent does not know about.
-    async fn remove_strangers(&self, docker: &Docker) -> Result<(), String> {
+    async fn remove_untracked(&self, docker: &Docker) -> Result<(), DockerError> {
         let known: Vec<String> = self
             .shared
             .of_pod(&self.uid)
@@ -158,17 +165,14 @@ impl PodWorker {
     async fn found(
         &self,
         docker: &Docker,
-    ) -> Result<Vec<(String, HashMap<String, String>)>, String> {
+    ) -> Result<Vec<(String, HashMap<String, String>)>, DockerError> {
         let filters = Some(labels::filter(&self.shared.options, Some(&self.uid)));
         let options = ListContainersOptions {
             all: true,
             filters,
             ..ListContainersOptions::default()
         };
-        let found = docker
-            .list_containers(Some(options))
-            .await
-            .map_err(|error| sentence(&error))?;
+        let found = docker.list_containers(Some(options)).await?;
         Ok(found
             .into_iter()
             .filter_map(|found| Some((found.id?, found.labels.unwrap_or_default())))
@@ -180,7 +184,7 @@ impl PodWorker {
         &self,
         docker: &Docker,
         sandbox: &Sandbox,
-    ) -> Result<String, String> {
+    ) -> Result<String, DockerError> {
         if let Some(id) = self.shared.running_sandbox(&self.uid) {
             return Ok(id);
         }
@@ -199,7 +203,11 @@ impl PodWorker {
     }
 
     /// Returns the pod's running sandbox, restarting or recreating it if necessary.
-    async fn ensure_sandbox(&self, docker: &Docker, sandbox: &Sandbox) -> Result<String, String> {
+    async fn ensure_sandbox(
+        &self,
+        docker: &Docker,
+        sandbox: &Sandbox,
+    ) -> Result<String, DockerError> {
         let name = labels::sandbox_name(sandbox);
         match docker
             .inspect_container(&name, None::<InspectContainerOptions>)
@@ -207,14 +215,14 @@ impl PodWorker {
         {
             Ok(found) => {
                 let id = found.id.unwrap_or_default();
-                let made_from = found
+                let existing_fingerprint = found
                     .config
                     .and_then(|config| config.labels?.remove(labels::SANDBOX));
                 let running = found.state.and_then(|state| state.running) == Some(true);
                 if found.host_config.and_then(|config| config.oom_score_adj) == Some(0) {
                     self.shared.protects.store(false, Ordering::Relaxed);
                 }
-                if made_from == Some(create::fingerprint(sandbox)) {
+                if existing_fingerprint == Some(create::fingerprint(sandbox)) {
                     if running {
                         return Ok(id);
                     }
@@ -233,17 +241,17 @@ impl PodWorker {
                 watch::remove(docker, &id).await;
             }
             Err(error) if is_missing(&error) => {}
-            Err(error) => return Err(sentence(&error)),
+            Err(error) => return Err(error.into()),
         }
-        self.make_sandbox(docker, sandbox, &name).await
+        self.create_sandbox_container(docker, sandbox, &name).await
     }
 
-    async fn make_sandbox(
+    async fn create_sandbox_container(
         &self,
         docker: &Docker,
         sandbox: &Sandbox,
         name: &str,
-    ) -> Result<String, String> {
+    ) -> Result<String, DockerError> {
         if !sandbox.namespaces.host_network {
             self.ensure_network(docker).await?;
         }
@@ -251,11 +259,11 @@ impl PodWorker {
         // The others wait for that result instead of each finding out for itself.
         let known = self.shared.protection_known.lock().await;
         let learning = (!*known).then_some(known);
-        let made = self.protected_sandbox(docker, sandbox, name).await;
-        if let (Ok(_), Some(mut known)) = (&made, learning) {
+        let created = self.protected_sandbox(docker, sandbox, name).await;
+        if let (Ok(_), Some(mut known)) = (&created, learning) {
             *known = true;
         }
-        made
+        created
     }
 
     /// Creates a sandbox that the OOM killer picks last, if the Engine supports that.
@@ -264,23 +272,23 @@ impl PodWorker {
         docker: &Docker,
         sandbox: &Sandbox,
         name: &str,
-    ) -> Result<String, String> {
+    ) -> Result<String, DockerError> {
         let protected = self.shared.protects.load(Ordering::Relaxed);
-        let made = self.try_sandbox(docker, sandbox, name, protected).await;
-        let Err(why) = made else { return made };
+        let created = self.try_sandbox(docker, sandbox, name, protected).await;
+        let Err(reason) = created else { return created };
         // A user may have removed the network, so check it again next time.
         *self.shared.network_ready.lock().await = false;
         if !protected {
-            return Err(why);
+            return Err(reason);
         }
         // An unprivileged Engine, whether rootless or itself in a container, cannot lower OOM
         // scores. Retry without protection.
-        let made = self
+        let created = self
             .try_sandbox(docker, sandbox, name, false)
             .await
-            .map_err(|_| why)?;
+            .map_err(|_| reason)?;
         self.shared.protects.store(false, Ordering::Relaxed);
-        Ok(made)
+        Ok(created)
     }
 
     async fn try_sandbox(
@@ -289,20 +297,20 @@ impl PodWorker {
         sandbox: &Sandbox,
         name: &str,
         protected: bool,
-    ) -> Result<String, String> {
+    ) -> Result<String, DockerError> {
         let body = create::sandbox(&self.shared.options, sandbox, protected);
-        let id = Box::pin(make_from_sandbox_image(docker, name, body)).await?;
+        let id = Box::pin(create_from_sandbox_image(docker, name, body)).await?;
         if let Err(error) = docker
             .start_container(&id, None::<StartContainerOptions>)
             .await
         {
             watch::remove(docker, &id).await;
-            return Err(sentence(&error));
+            return Err(error.into());
         }
         Ok(id)
     }
 
-    async fn ensure_network(&self, docker: &Docker) -> Result<(), String> {
+    async fn ensure_network(&self, docker: &Docker) -> Result<(), DockerError> {
         let mut ready = self.shared.network_ready.lock().await;
         if !*ready {
             network::ensure(docker, &self.shared.options).await?;
@@ -321,7 +329,7 @@ impl PodWorker {
             match self.remove_all(&docker).await {
                 Ok(()) => break docker,
                 Err(error) => {
-                    tracing::warn!(pod = %self.uid, error, "a pod's containers are not removed yet");
+                    tracing::warn!(pod = %self.uid, %error, "cannot remove a pod's containers, retrying");
                 }
             }
             pause().await;
@@ -331,16 +339,16 @@ impl PodWorker {
         if let Ok(dir) = self.shared.pod_dir(&self.uid)
             && let Err(error) = machine::remove(&docker, &self.shared.options.cluster, dir.0).await
         {
-            tracing::warn!(pod = %self.uid, error, "a pod's folder stays");
+            tracing::warn!(pod = %self.uid, %error, "cannot remove a pod's directory");
         }
         self.sandbox = None;
-        self.shared.tell(RuntimeEvent::SandboxRemoved {
+        self.shared.emit(RuntimeEvent::SandboxRemoved {
             pod: self.uid.clone(),
         });
     }
 
     /// Removes the containers, then the sandbox that they share, and then the volumes.
-    async fn remove_all(&self, docker: &Docker) -> Result<(), String> {
+    async fn remove_all(&self, docker: &Docker) -> Result<(), DockerError> {
         let found = self.found(docker).await?;
         let is_sandbox = |labels: &HashMap<String, String>| labels::container(labels).is_none();
         for sandboxes in [false, true] {
@@ -352,40 +360,40 @@ impl PodWorker {
                 .into_iter()
                 .all(|removed| removed)
             {
-                return Err("Docker refused".into());
+                return Err(DockerError::RemovalRefused);
             }
         }
         let filters = Some(labels::filter(&self.shared.options, Some(&self.uid)));
         let volumes = docker
             .list_volumes(Some(ListVolumesOptions { filters }))
-            .await
-            .map_err(|e| sentence(&e))?;
+            .await?;
         for volume in volumes.volumes.into_iter().flatten() {
             let options = RemoveVolumeOptions { force: true };
-            docker
-                .remove_volume(&volume.name, Some(options))
-                .await
-                .map_err(|error| sentence(&error))?;
+            docker.remove_volume(&volume.name, Some(options)).await?;
         }
         Ok(())
     }
 
-    async fn write_volume(&mut self, volume: &str, source: VolumeSource) -> Result<(), String> {
-        let sandbox = self.sandbox.as_ref().ok_or("the pod has no sandbox")?;
-        let place = match source {
+    async fn write_volume(
+        &mut self,
+        volume: &str,
+        source: VolumeSource,
+    ) -> Result<(), DockerError> {
+        let sandbox = self.sandbox.as_ref().ok_or(DockerError::NoSandbox)?;
+        let backing = match source {
             VolumeSource::EmptyDir {
                 size_limit,
                 in_memory: true,
             } => {
                 let docker = self.shared.engine.client()?;
-                memory::make(&self.shared, &docker, sandbox, volume, size_limit).await?
+                memory::create(&self.shared, &docker, sandbox, volume, size_limit).await?
             }
             VolumeSource::Image {
                 reference,
                 policy,
                 logins,
             } => {
-                Box::pin(image::make(
+                Box::pin(image::create(
                     &self.shared,
                     &self.uid,
                     volume,
@@ -399,73 +407,79 @@ impl PodWorker {
                 let dir = self.shared.pod_dir(&self.uid)?;
                 let name = volume.to_owned();
                 let group = sandbox.fs_group;
-                if let Some(group) = group.filter(|_| !machine::gives_away()) {
-                    self.make_for_group(&dir, volume, &source, group).await?;
+                if let Some(group) = group.filter(|_| !machine::is_privileged()) {
+                    self.create_for_group(&dir, volume, &source, group).await?;
                 }
                 let policy = if let VolumeSource::HostPath { fs_group, .. } = source {
                     fs_group
                 } else {
                     None
                 };
-                let place = blocking(move || dir.write_volume(&name, &source, group)).await?;
+                let backing =
+                    blocking(move || Ok(dir.write_volume(&name, &source, group)?)).await?;
                 // Skip this if the pod already has containers, so that a node restart does not
                 // reset the modes that they have set.
-                if let (Backing::Host(host), Some(group), Some(policy)) = (&place, group, policy)
+                if let (Backing::Host(host), Some(group), Some(policy)) = (&backing, group, policy)
                     && self.shared.of_pod(&self.uid).is_empty()
                 {
-                    self.give_to_group(host.clone(), group, policy).await?;
+                    self.apply_fs_group(host.clone(), group, policy).await?;
                 }
-                place
+                backing
             }
         };
-        self.shared.set_volume(&self.uid, volume, place);
+        self.shared.set_volume(&self.uid, volume, backing);
         Ok(())
     }
 
-    async fn give_to_group(
+    async fn apply_fs_group(
         &self,
         host: HostPath,
         group: u32,
         policy: FsGroupChangePolicy,
-    ) -> Result<(), String> {
-        let Some(folder) = blocking(move || host.for_group(group, policy)).await? else {
+    ) -> Result<(), DockerError> {
+        let Some(directory) = blocking(move || Ok(host.for_group(group, policy)?)).await? else {
             return Ok(());
         };
-        let docker = self.shared.engine.awaited().await?;
+        let docker = self.shared.engine.wait_for_client().await?;
         let _permit = self.shared.start_permit(&self.uid).await?;
         // Carry on like the kubelet does, because some file systems have no owners.
         if let Err(error) =
-            machine::give_to_group(&docker, &self.shared.options.cluster, &folder, group).await
+            machine::apply_fs_group(&docker, &self.shared.options.cluster, &directory, group).await
         {
-            tracing::warn!(folder = %folder.display(), error, "some files of a volume lack the pod's fsGroup");
+            tracing::warn!(directory = %directory.display(), %error, "some files of a volume lack the pod's fsGroup");
         }
         Ok(())
     }
 
     /// Creates a volume's directory for a group if it does not exist yet. This uses a privileged
     /// container, for a process that may not change file ownership.
-    async fn make_for_group(
+    async fn create_for_group(
         &self,
         dir: &PodDir,
         volume: &str,
         source: &VolumeSource,
         group: u32,
-    ) -> Result<(), String> {
-        let Some((folder, mode)) = dir.folder_for_group(volume, source)? else {
+    ) -> Result<(), DockerError> {
+        let Some((directory, mode)) = dir.directory_for_group(volume, source)? else {
             return Ok(());
         };
-        let made = folder.clone();
-        let is_there = move || match made.parent() {
-            Some(parent) if !made.exists() => std::fs::create_dir_all(parent).map(|()| false),
+        let owned_dir = directory.clone();
+        let check_exists = move || match owned_dir.parent() {
+            Some(parent) if !owned_dir.exists() => std::fs::create_dir_all(parent).map(|()| false),
             _ => Ok(true),
         };
-        if blocking(move || is_there().map_err(|error| format!("cannot make a volume: {error}")))
-            .await?
-        {
+        if blocking(move || Ok(check_exists().map_err(VolumeError::Create)?)).await? {
             return Ok(());
         }
-        let docker = self.shared.engine.awaited().await?;
-        machine::make_for_group(&docker, &self.shared.options.cluster, &folder, group, mode).await
+        let docker = self.shared.engine.wait_for_client().await?;
+        machine::create_for_group(
+            &docker,
+            &self.shared.options.cluster,
+            &directory,
+            group,
+            mode,
+        )
+        .await
     }
 
     async fn create_container(
@@ -475,52 +489,61 @@ impl PodWorker {
         let sandbox = self
             .sandbox
             .clone()
-            .ok_or_else(|| no_create("the pod has no sandbox"))?;
-        let docker = self.shared.engine.awaited().await.map_err(no_create)?;
+            .ok_or_else(|| create_error(DockerError::NoSandbox))?;
+        let docker = self
+            .shared
+            .engine
+            .wait_for_client()
+            .await
+            .map_err(create_error)?;
         let _permit = self
             .shared
             .start_permit(&self.uid)
             .await
-            .map_err(no_create)?;
+            .map_err(create_error)?;
         let sandbox_id = self
             .running_sandbox(&docker, &sandbox)
             .await
-            .map_err(no_create)?;
+            .map_err(create_error)?;
         let parent = resize::parent(self.uid.clone(), sandbox_id.clone(), spec.limits.shared)
             .await
-            .map_err(no_create)?;
-        let mut volumes = memory::keep(&self.shared, &docker, &sandbox)
+            .map_err(create_error)?;
+        let mut volumes = memory::ensure_mounted(&self.shared, &docker, &sandbox)
             .await
-            .map_err(no_create)?;
-        let wanted = spec.clone();
+            .map_err(create_error)?;
+        let owned_spec = spec.clone();
         let host_pid = sandbox.namespaces.host_pid;
         let checked = blocking(move || {
             Ok((
-                crate::volume::protected::masks(&wanted, &mut volumes, host_pid),
+                crate::volume::protected::masks(&owned_spec, &mut volumes, host_pid),
                 volumes,
             ))
         });
-        let (masks, mut volumes) = checked.await.map_err(no_create)?;
+        let (masks, mut volumes) = checked.await.map_err(create_error)?;
         let masks = masks?;
         let pins = Pins::of(&spec.id);
         match &pins {
             Some(pins) => pins.release(),
             None => memory::share(&self.shared, &docker, &sandbox, &spec, &mut volumes)
                 .await
-                .map_err(no_create)?,
+                .map_err(create_error)?,
         }
-        let dir = self.shared.pod_dir(&self.uid).map_err(no_create)?;
-        let wanted = spec.clone();
+        let dir = self.shared.pod_dir(&self.uid).map_err(create_error)?;
+        let owned_spec = spec.clone();
         let mut mounts = blocking(move || {
-            Ok(dir.prepare(&wanted, |name| volumes.get(name).cloned(), pins.as_ref()))
+            Ok(dir.prepare(
+                &owned_spec,
+                |name| volumes.get(name).cloned(),
+                pins.as_ref(),
+            ))
         })
         .await
-        .map_err(no_create)??;
+        .map_err(create_error)??;
         mounts.extend(masks);
         let image_user = match spec.security.group {
             Some(_) => images::user(&docker, &spec.image)
                 .await
-                .map_err(no_create)?,
+                .map_err(create_error)?,
             None => String::new(),
         };
         let options = &self.shared.options;
@@ -534,20 +557,20 @@ impl PodWorker {
             protected,
             mounts,
         );
-        let mut body = body.map_err(no_create)?;
+        let mut body = body.map_err(create_error)?;
         body.host_config.get_or_insert_default().cgroup_parent = parent;
         let name = labels::container_name(&sandbox, &spec.id);
-        let made = match make(&docker, &name, body.clone()).await {
+        let created = match create_container(&docker, &name, body.clone()).await {
             // A leftover container has this name.
             Err(error) if is_conflict(&error) => {
                 watch::remove(&docker, &name).await;
-                make(&docker, &name, body).await
+                create_container(&docker, &name, body).await
             }
-            made => made,
+            created => created,
         };
-        let docker_id = made.map_err(|error| {
-            self.shared.doubt(Some(&self.uid));
-            no_create(sentence(&error))
+        let docker_id = created.map_err(|error| {
+            self.shared.mark_unverified(Some(&self.uid));
+            create_error(describe(&error))
         })?;
         let stop_signal = spec.stop_signal.clone().unwrap_or_default();
         let tracked = Tracked::new(docker_id.clone(), State::Created, stop_signal);
@@ -563,12 +586,12 @@ impl PodWorker {
 
     async fn start_container(&self, id: ContainerId) {
         let started = |result| {
-            self.shared.tell(RuntimeEvent::ContainerStarted {
+            self.shared.emit(RuntimeEvent::ContainerStarted {
                 id: id.clone(),
                 result,
             });
         };
-        let failed = |why: String| started(Err(ContainerError::Run(why)));
+        let failed = |reason: String| started(Err(ContainerError::Run(reason)));
         let Some(tracked) = self
             .shared
             .container(&id)
@@ -581,7 +604,8 @@ impl PodWorker {
             self.shared.engine.client(),
         ) {
             (Ok(permit), Ok(docker)) => (permit, docker),
-            (Err(why), _) | (_, Err(why)) => return failed(why),
+            (Err(error), _) => return failed(error.to_string()),
+            (_, Err(error)) => return failed(error.to_string()),
         };
         // Set the state first, because the exit event may arrive before the start call returns.
         self.shared.set_state(&id, State::Starting);
@@ -591,16 +615,16 @@ impl PodWorker {
         // By now the container either has its own mounts or will never need them.
         release(&id).await;
         if let Err(error) = begun {
-            self.shared.doubt(Some(&self.uid));
+            self.shared.mark_unverified(Some(&self.uid));
             // This instance is never started again. A restart creates a new one.
-            self.shared.set_state(&id, State::Ended(lost(UNKNOWN)));
-            return failed(sentence(&error));
+            self.shared.set_state(&id, State::Exited(lost(UNKNOWN)));
+            return failed(describe(&error));
         }
         logs::follow(&self.shared, id.clone());
         started(Ok(()));
         // An exit that arrived during the start is reported now, after `ContainerStarted`.
-        if let Some(State::EndedEarly(code)) = self.shared.set_state(&id, State::Running) {
-            watch::ended(&self.shared, &docker, id, code);
+        if let Some(State::ExitedEarly(code)) = self.shared.set_state(&id, State::Running) {
+            watch::handle_exit(&self.shared, &docker, id, code);
         }
     }
 
@@ -608,10 +632,10 @@ impl PodWorker {
     async fn signal(&self, id: ContainerId, signal: Option<&str>) {
         let Some(tracked) = self.shared.container(&id) else {
             let exit = lost(UNKNOWN);
-            return self.shared.tell(RuntimeEvent::ContainerExited { id, exit });
+            return self.shared.emit(RuntimeEvent::ContainerExited { id, exit });
         };
-        if let State::Ended(exit) = tracked.state {
-            return self.shared.tell(RuntimeEvent::ContainerExited { id, exit });
+        if let State::Exited(exit) = tracked.state {
+            return self.shared.emit(RuntimeEvent::ContainerExited { id, exit });
         }
         let docker = self.shared.engine.connected().await;
         let signal = match signal {
@@ -627,10 +651,10 @@ impl PodWorker {
                 if tracked.state == State::Created {
                     self.shared.set_state(&id, State::Running);
                 }
-                watch::ended(&self.shared, &docker, id, None);
+                watch::handle_exit(&self.shared, &docker, id, None);
             }
             Err(error) => {
-                tracing::warn!(container = %id, error = sentence(&error), "a signal was not sent");
+                tracing::warn!(container = %id, error = describe(&error), "cannot send a signal");
             }
         }
     }
@@ -639,7 +663,7 @@ impl PodWorker {
         if let Some(tracked) = self.shared.container(&id) {
             let docker = self.shared.engine.connected().await;
             let docker_id = tracked.docker.clone();
-            if matches!(tracked.state, State::Ended(_)) {
+            if matches!(tracked.state, State::Exited(_)) {
                 // Removing the container deletes its log, so finish reading that first.
                 watch::drained(tracked).await;
             }
@@ -653,7 +677,7 @@ impl PodWorker {
             let _ = tokio::task::spawn_blocking(move || dir.remove_container(&container, instance))
                 .await;
         }
-        self.shared.tell(RuntimeEvent::ContainerRemoved { id });
+        self.shared.emit(RuntimeEvent::ContainerRemoved { id });
     }
 }
 
@@ -677,21 +701,21 @@ async fn image_signal(docker: &Docker, id: &str) -> String {
 }
 
 /// Creates a container from the sandbox image, loading that image first if the Engine lacks it.
-pub(crate) async fn make_from_sandbox_image(
+pub(crate) async fn create_from_sandbox_image(
     docker: &Docker,
     name: &str,
     body: ContainerCreateBody,
-) -> Result<String, String> {
-    let mut made = make(docker, name, body.clone()).await;
-    if made.as_ref().is_err_and(is_missing) {
+) -> Result<String, DockerError> {
+    let mut created = create_container(docker, name, body.clone()).await;
+    if created.as_ref().is_err_and(is_missing) {
         images::load_sandbox(docker).await?;
-        made = make(docker, name, body).await;
+        created = create_container(docker, name, body).await;
     }
-    made.map_err(|error| sentence(&error))
+    created.map_err(DockerError::from)
 }
 
 /// Creates a container and returns its Docker ID.
-pub(crate) async fn make(
+pub(crate) async fn create_container(
     docker: &Docker,
     name: &str,
     body: ContainerCreateBody,
@@ -705,9 +729,9 @@ pub(crate) async fn make(
 
 /// Runs file I/O on the blocking thread pool.
 pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
+    work: impl FnOnce() -> Result<T, DockerError> + Send + 'static,
+) -> Result<T, DockerError> {
     tokio::task::spawn_blocking(work)
         .await
-        .unwrap_or_else(|error| Err(format!("the runtime failed: {error}")))
+        .map_err(DockerError::Task)?
 }

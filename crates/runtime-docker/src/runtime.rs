@@ -6,8 +6,8 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum};
@@ -16,18 +16,20 @@ use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_runtime::{
-    ClaimsUse, Connecting, ContainerId, Destination, DiskUse, ExistingContainer, ImageError,
+    ClaimsUsage, Connecting, ContainerId, Destination, DiskUsage, ExistingContainer, ImageError,
     OpenError, Opening, ProbeAction, ProbeResult, PullId, PullPolicy, Runtime, RuntimeCommand,
-    RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec, StorageUse, StreamSpec,
+    RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec, StorageUsage, StreamSpec,
 };
 use coracle_sandbox::absent::absent;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::BoxStream;
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use crate::container::{exec, logs, session, stats};
+use crate::error::DockerError;
 use crate::images::{self, DockerImage};
 use crate::options::DockerOptions;
 use crate::pod::PodWorker;
@@ -82,7 +84,7 @@ impl DockerRuntime {
     pub fn new(options: DockerOptions, host: Arc<dyn RuntimeHost>) -> std::io::Result<Arc<Self>> {
         let temporary = match &options.state_dir {
             Some(_) => None,
-            None => Some(temporary_folder(&options)?),
+            None => Some(temporary_directory(&options)?),
         };
         let state_dir = temporary
             .as_ref()
@@ -98,7 +100,7 @@ impl DockerRuntime {
             .build()?;
         let shared = Arc::new(Shared::new(options, state_dir, host));
         let (sender, looked) = watch::channel(false);
-        threads.spawn(watcher::keep(Arc::clone(&shared), sender));
+        threads.spawn(watcher::supervise(Arc::clone(&shared), sender));
         Ok(Arc::new(Self {
             shared,
             pods: Pods::default(),
@@ -121,7 +123,7 @@ impl DockerRuntime {
 
     /// Completes a pull from the Engine's store if the image is there and needs no registry.
     /// Returns whether it did.
-    pub fn give_present<'a>(
+    pub fn report_if_present<'a>(
         &'a self,
         pull: PullId,
         name: &'a str,
@@ -134,7 +136,7 @@ impl DockerRuntime {
             let Some(found) = images::present(&docker, name, policy).await else {
                 return false;
             };
-            self.shared.tell(RuntimeEvent::ImageReady {
+            self.shared.emit(RuntimeEvent::ImageReady {
                 pull,
                 image: name.to_owned(),
                 result: Ok(found),
@@ -148,7 +150,7 @@ impl DockerRuntime {
     /// # Errors
     ///
     /// Fails if the Engine is unavailable or returns an error.
-    pub fn images(&self) -> BoxFuture<'_, Result<Vec<DockerImage>, String>> {
+    pub fn images(&self) -> BoxFuture<'_, Result<Vec<DockerImage>, DockerError>> {
         Box::pin(async move { images::list(&self.shared.engine.client()?).await })
     }
 
@@ -157,8 +159,8 @@ impl DockerRuntime {
     /// # Errors
     ///
     /// Fails if the Engine is unavailable.
-    pub fn engine_images(&self) -> Result<crate::EngineImages, String> {
-        self.shared.engine.client().map(crate::EngineImages)
+    pub fn engine_images(&self) -> Result<crate::EngineImages, DockerError> {
+        Ok(crate::EngineImages(self.shared.engine.client()?))
     }
 
     /// Loads a `docker save` archive into the Engine and tags its image as `name`.
@@ -170,7 +172,7 @@ impl DockerRuntime {
         &'a self,
         name: &'a str,
         archive: BoxStream<'static, std::io::Result<Bytes>>,
-    ) -> BoxFuture<'a, Result<DockerImage, String>> {
+    ) -> BoxFuture<'a, Result<DockerImage, DockerError>> {
         Box::pin(async move { images::load(&self.shared.engine.client()?, name, archive).await })
     }
 
@@ -192,7 +194,7 @@ impl DockerRuntime {
         let found = match watcher::list(&self.shared, &docker).await {
             Ok(found) => found,
             Err(error) => {
-                return tracing::warn!(error, "containers are left: they cannot be listed");
+                return tracing::warn!(%error, "cannot list the containers to remove them");
             }
         };
         let containers = found.iter().filter(|(_, found)| {
@@ -202,7 +204,7 @@ impl DockerRuntime {
                 .is_some_and(|labels| labels::container(labels).is_some());
             is_container && found.state.is_some_and(watcher::is_alive)
         });
-        let ends = join_all(containers.map(|(id, _)| end(&docker, id)));
+        let ends = join_all(containers.map(|(id, _)| terminate(&docker, id)));
         let _ = tokio::time::timeout(SHUTDOWN_GRACE, ends).await;
         let (containers, sandboxes): (Vec<_>, Vec<_>) = found.iter().partition(|(_, found)| {
             found
@@ -232,7 +234,7 @@ impl DockerRuntime {
         network::remove(&docker, &self.shared.options).await;
         let pods = self.shared.state_dir.join("pods");
         if let Err(error) = machine::remove(&docker, &self.shared.options.cluster, pods).await {
-            tracing::warn!(error, "the pods' folders stay");
+            tracing::warn!(%error, "cannot remove the pods' directories");
         }
     }
 
@@ -262,7 +264,7 @@ impl DockerRuntime {
                 .send_if_modified(|pods| pods.insert(pod.clone()));
         }
         let adopted = || !self.shared.of_pod(&pod).is_empty();
-        let mut pods = self.pods.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pods = self.pods.lock();
         match pods.entry(pod.clone()) {
             // A worker removes its queue under the same lock, so a queue found here is still
             // served.
@@ -281,8 +283,8 @@ impl DockerRuntime {
             }
             Entry::Vacant(_) => {
                 drop(pods);
-                if let Some(answer) = absent(command) {
-                    self.shared.tell(answer);
+                if let Some(reply) = absent(command) {
+                    self.shared.emit(reply);
                 }
             }
         }
@@ -290,12 +292,14 @@ impl DockerRuntime {
 }
 
 /// Creates a temporary state directory that records its owner.
-fn temporary_folder(options: &DockerOptions) -> std::io::Result<tempfile::TempDir> {
-    let folder = tempfile::Builder::new().prefix(sweep::FOLDER).tempdir()?;
+fn temporary_directory(options: &DockerOptions) -> std::io::Result<tempfile::TempDir> {
+    let directory = tempfile::Builder::new()
+        .prefix(sweep::DIRECTORY)
+        .tempdir()?;
     if let Some(owner) = options.owner() {
-        std::fs::write(folder.path().join(sweep::OWNER_FILE), owner.to_string())?;
+        std::fs::write(directory.path().join(sweep::OWNER_FILE), owner.to_string())?;
     }
-    Ok(folder)
+    Ok(directory)
 }
 
 async fn work(
@@ -322,13 +326,13 @@ async fn work(
                 worker.create_sandbox(sandbox, &mut queue).await
             }
             command => {
-                Box::pin(worker.carry_out(command)).await;
+                Box::pin(worker.execute(command)).await;
                 None
             }
         };
         // Check the queue under the lock, so that `dispatch` cannot add a command that is then
         // lost.
-        let mut pods = pods.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pods = pods.lock();
         if worker.is_gone() && next.is_none() && queue.is_empty() {
             pods.remove(&uid);
             return;
@@ -337,7 +341,7 @@ async fn work(
 }
 
 /// Sends a container its stop signal and waits for it to exit.
-async fn end(docker: &bollard::Docker, id: &str) {
+async fn terminate(docker: &bollard::Docker, id: &str) {
     use futures_util::StreamExt as _;
 
     let found = docker
@@ -420,10 +424,10 @@ async fn adopt(
         None
     } else {
         let mut exit = watcher::exit_of(&docker, &docker_id, None).await;
-        exit.message = watcher::last_words(shared, &id);
+        exit.message = watcher::termination_message(shared, &id);
         Some(exit)
     };
-    let known = exit.clone().map_or(State::Running, State::Ended);
+    let known = exit.clone().map_or(State::Running, State::Exited);
     let tracked = Tracked::new(
         docker_id.clone(),
         known,
@@ -456,7 +460,7 @@ async fn probe(
     if let ProbeAction::Exec { command } = &action {
         return match shared.engine.client() {
             Ok(docker) => exec::probe(shared, &docker, container, command, timeout).await,
-            Err(why) => ProbeResult::Error(why),
+            Err(error) => ProbeResult::Error(error.to_string()),
         };
     }
     let connect = |host: Option<&str>, port: u16| -> Connecting {
@@ -518,13 +522,13 @@ async fn dialed(
             Ok(Box::pin(stream.compat()))
         }
         Ok(Err(error)) => {
-            let why = match error.kind() {
+            let reason = match error.kind() {
                 std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
                 _ => error.to_string(),
             };
             Err(OpenError::new(
                 error.kind().into(),
-                format!("dial tcp {address}: connect: {why}"),
+                format!("dial tcp {address}: connect: {reason}"),
             ))
         }
         Err(_) => Err(OpenError::timed_out(format!(
@@ -544,8 +548,8 @@ impl Runtime for DockerRuntime {
                     let _ = tokio::time::timeout(EXISTING_WAIT, looked.wait_for(|looked| *looked))
                         .await;
                     let existing = existing(&shared).await;
-                    shared.told_existing.store(true, Ordering::Release);
-                    shared.tell(RuntimeEvent::Existing(existing));
+                    shared.reported_existing.store(true, Ordering::Release);
+                    shared.emit(RuntimeEvent::Existing(existing));
                 });
             }
             RuntimeCommand::PullImage {
@@ -556,17 +560,17 @@ impl Runtime for DockerRuntime {
                 ..
             } => self.spawn(async move {
                 let fetching = || {
-                    shared.tell(RuntimeEvent::ImagePulling { pull });
+                    shared.emit(RuntimeEvent::ImagePulling { pull });
                     shared.host.logins(&image)
                 };
-                let result = match shared.engine.awaited().await {
+                let result = match shared.engine.wait_for_client().await {
                     Ok(docker) => {
                         images::pull(&docker, &shared.fetched, &image, policy, logins, fetching)
                             .await
                     }
-                    Err(why) => Err(ImageError::Pull(why)),
+                    Err(error) => Err(ImageError::Pull(error.to_string())),
                 };
-                shared.tell(RuntimeEvent::ImageReady {
+                shared.emit(RuntimeEvent::ImageReady {
                     pull,
                     image,
                     result,
@@ -575,23 +579,23 @@ impl Runtime for DockerRuntime {
             // Docker's store is shared with other users, so the node must not remove anything from
             // it.
             RuntimeCommand::ListImages => {
-                shared.tell(RuntimeEvent::Images {
-                    disk: DiskUse::default(),
+                shared.emit(RuntimeEvent::Images {
+                    disk: DiskUsage::default(),
                     images: Vec::new(),
                 });
             }
             RuntimeCommand::RemoveImage(id) => {
-                let result = Err(format!(
+                let result = Err(RuntimeError::new(format!(
                     "image {id:?} is in Docker's store, which is not the node's own"
-                ));
-                shared.tell(RuntimeEvent::ImageRemoved { id, result });
+                )));
+                shared.emit(RuntimeEvent::ImageRemoved { id, result });
             }
             // The WebAssembly runtime measures the claims of all pods, and every node with Docker
             // also has that runtime.
             RuntimeCommand::MeasureClaims { pod, .. } => {
-                shared.tell(RuntimeEvent::ClaimsMeasured {
+                shared.emit(RuntimeEvent::ClaimsMeasured {
                     pod,
-                    used: ClaimsUse::default(),
+                    used: ClaimsUsage::default(),
                 });
             }
             RuntimeCommand::MeasureStorage(pod) => self.spawn(async move {
@@ -601,16 +605,16 @@ impl Runtime for DockerRuntime {
                 })
                 .await;
                 let containers = stats::written(&shared, &pod).await;
-                let used = StorageUse {
+                let used = StorageUsage {
                     containers,
                     has_uncounted_inodes: true,
                     ..measured.unwrap_or_default()
                 };
-                shared.tell(RuntimeEvent::StorageMeasured { pod, used });
+                shared.emit(RuntimeEvent::StorageMeasured { pod, used });
             }),
             RuntimeCommand::Stats => self.spawn(async move {
                 let usage = stats::usage(&shared).await;
-                shared.tell(RuntimeEvent::Stats(usage));
+                shared.emit(RuntimeEvent::Stats(usage));
             }),
             RuntimeCommand::Probe {
                 id,
@@ -621,7 +625,7 @@ impl Runtime for DockerRuntime {
             } => self.spawn(async move {
                 let timeout = Duration::from_millis(timeout_millis);
                 let result = probe(&shared, &container, address, action, timeout).await;
-                shared.tell(RuntimeEvent::Probed { id, result });
+                shared.emit(RuntimeEvent::Probed { id, result });
             }),
             RuntimeCommand::CreateSandbox(ref sandbox) => {
                 self.dispatch(sandbox.pod.clone(), command);
@@ -729,7 +733,7 @@ mod tests {
             threads: None,
         };
         runtime.command(RuntimeCommand::RemoveSandbox(pod.clone()));
-        assert_eq!(waiting.await.unwrap_err(), "the pod is deleted");
+        assert_eq!(waiting.await.unwrap_err().to_string(), "the pod is deleted");
     }
 
     #[tokio::test]
@@ -753,10 +757,10 @@ mod tests {
             socket: engine.socket.clone(),
             ..options
         };
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let shared = Arc::new(Shared::new(
             options,
-            folder.path().into(),
+            directory.path().into(),
             Arc::new(FakeHost::default()),
         ));
         shared.engine.connect().await.unwrap();

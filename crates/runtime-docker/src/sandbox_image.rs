@@ -200,7 +200,7 @@ mod tests {
 
     #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
     #[test]
-    fn the_program_runs_until_it_is_asked_to_end() {
+    fn the_program_runs_until_sigterm() {
         use std::os::unix::fs::PermissionsExt as _;
         use std::os::unix::process::ExitStatusExt as _;
 

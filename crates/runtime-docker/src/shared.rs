@@ -1,17 +1,20 @@
 //! The state that the parts of the runtime share: the Engine, the host, and which containers run.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api::Uid;
 use coracle_runtime::{ContainerError, ContainerId, Exit, RuntimeEvent, RuntimeHost};
-use coracle_sandbox::pod_files::one_component;
+use coracle_sandbox::pod_files::{PathError, one_component};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::engine::Engine;
+use crate::error::DockerError;
 use crate::images::Fetched;
 use crate::inside::PodNetwork;
 use crate::options::DockerOptions;
@@ -23,10 +26,10 @@ pub(crate) enum State {
     Created,
     Starting,
     /// The container exited before its start was reported. Holds the exit code, if Docker gave one.
-    EndedEarly(Option<i32>),
+    ExitedEarly(Option<i32>),
     Running,
     /// The container has exited, and that has been reported.
-    Ended(Exit),
+    Exited(Exit),
 }
 
 /// A container that the agent knows about.
@@ -97,10 +100,10 @@ pub(crate) struct Shared {
     /// no lookup.
     touched: Mutex<Option<BTreeSet<Uid>>>,
     /// The Docker IDs of probe commands that are still running after their timeout.
-    lingering: Mutex<BTreeMap<ContainerId, Vec<String>>>,
+    pub(crate) lingering: Mutex<BTreeMap<ContainerId, Vec<String>>>,
     /// Whether the agent has received the list of existing containers. `saw_existing` says whether
     /// the Engine was available for it.
-    pub(crate) told_existing: AtomicBool,
+    pub(crate) reported_existing: AtomicBool,
     pub(crate) saw_existing: AtomicBool,
     /// Whether the Engine can lower a process's OOM score.
     pub(crate) protects: AtomicBool,
@@ -133,7 +136,7 @@ impl Shared {
             volumes: Mutex::default(),
             touched: Mutex::default(),
             lingering: Mutex::default(),
-            told_existing: AtomicBool::new(false),
+            reported_existing: AtomicBool::new(false),
             saw_existing: AtomicBool::new(false),
             protects: AtomicBool::new(true),
             protection_known: tokio::sync::Mutex::default(),
@@ -149,21 +152,21 @@ impl Shared {
     pub(crate) async fn start_permit(
         &self,
         pod: &Uid,
-    ) -> Result<tokio::sync::SemaphorePermit<'_>, String> {
+    ) -> Result<tokio::sync::SemaphorePermit<'_>, DockerError> {
         let mut removed = self.removed.subscribe();
         tokio::select! {
             biased;
-            permit = self.starts.acquire() => permit.map_err(|_| "the node stops".into()),
-            _ = removed.wait_for(|pods| pods.contains(pod)) => Err("the pod is deleted".into()),
+            permit = self.starts.acquire() => permit.map_err(|_| DockerError::Stopping),
+            _ = removed.wait_for(|pods| pods.contains(pod)) => Err(DockerError::PodDeleted),
         }
     }
 
-    pub(crate) fn tell(&self, event: RuntimeEvent) {
+    pub(crate) fn emit(&self, event: RuntimeEvent) {
         self.host.event(event);
     }
 
     /// Returns a pod's directory.
-    pub(crate) fn pod_dir(&self, pod: &Uid) -> Result<PodDir, String> {
+    pub(crate) fn pod_dir(&self, pod: &Uid) -> Result<PodDir, PathError> {
         Ok(PodDir(
             self.state_dir
                 .join("pods")
@@ -171,32 +174,14 @@ impl Shared {
         ))
     }
 
-    fn containers(&self) -> MutexGuard<'_, BTreeMap<ContainerId, Tracked>> {
-        self.containers
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn sandboxes(&self) -> MutexGuard<'_, BTreeMap<Uid, KnownSandbox>> {
-        self.sandboxes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns the probe commands that are still running after their timeout.
-    pub(crate) fn lingering(&self) -> MutexGuard<'_, BTreeMap<ContainerId, Vec<String>>> {
-        self.lingering
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn container(&self, id: &ContainerId) -> Option<Tracked> {
-        self.containers().get(id).cloned()
+        self.containers.lock().get(id).cloned()
     }
 
     /// Returns all tracked containers.
     pub(crate) fn all(&self) -> Vec<(ContainerId, Tracked)> {
-        self.containers()
+        self.containers
+            .lock()
             .iter()
             .map(|(id, tracked)| (id.clone(), tracked.clone()))
             .collect()
@@ -211,54 +196,52 @@ impl Shared {
     }
 
     pub(crate) fn track(&self, id: ContainerId, tracked: Tracked) {
-        self.containers().insert(id, tracked);
+        self.containers.lock().insert(id, tracked);
     }
 
     pub(crate) fn forget(&self, id: &ContainerId) {
-        self.containers().remove(id);
-        self.lingering().remove(id);
+        self.containers.lock().remove(id);
+        self.lingering.lock().remove(id);
     }
 
     /// Forgets a pod's containers.
     pub(crate) fn forget_pod(&self, pod: &Uid) {
-        self.containers().retain(|id, _| id.pod != *pod);
-        self.lingering().retain(|id, _| id.pod != *pod);
-        self.sandboxes().remove(pod);
+        self.containers.lock().retain(|id, _| id.pod != *pod);
+        self.lingering.lock().retain(|id, _| id.pod != *pod);
+        self.sandboxes.lock().remove(pod);
         self.forget_volumes(pod);
-        if let Some(touched) = &mut *self.touched() {
+        if let Some(touched) = &mut *self.touched.lock() {
             touched.remove(pod);
         }
     }
 
-    fn touched(&self) -> MutexGuard<'_, Option<BTreeSet<Uid>>> {
-        self.touched.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records the pods that had objects in the Engine in a full listing.
     pub(crate) fn found(&self, pods: BTreeSet<Uid>) {
-        self.touched().get_or_insert_default().extend(pods);
+        self.touched.lock().get_or_insert_default().extend(pods);
     }
 
     /// Returns whether the Engine may already have objects of a pod, and records that it may from
     /// now on.
     pub(crate) fn touch(&self, pod: &Uid) -> bool {
-        self.touched()
+        self.touched
+            .lock()
             .as_mut()
             .is_none_or(|touched| !touched.insert(pod.clone()))
     }
 
     /// Sets a container's state and returns the previous one.
     pub(crate) fn set_state(&self, id: &ContainerId, state: State) -> Option<State> {
-        self.containers()
+        self.containers
+            .lock()
             .get_mut(id)
             .map(|tracked| std::mem::replace(&mut tracked.state, state))
     }
 
     /// Reports that a container has exited, unless that has already been reported.
-    pub(crate) fn ended(&self, id: &ContainerId, exit: Exit) {
-        let before = self.set_state(id, State::Ended(exit.clone()));
-        if !matches!(before, None | Some(State::Ended(_))) {
-            self.tell(RuntimeEvent::ContainerExited {
+    pub(crate) fn record_exit(&self, id: &ContainerId, exit: Exit) {
+        let before = self.set_state(id, State::Exited(exit.clone()));
+        if !matches!(before, None | Some(State::Exited(_))) {
+            self.emit(RuntimeEvent::ContainerExited {
                 id: id.clone(),
                 exit,
             });
@@ -267,7 +250,7 @@ impl Shared {
 
     /// Records that a pod's sandbox was created or found running.
     pub(crate) fn set_sandbox(&self, pod: &Uid, docker: String, address: IpAddr) {
-        let mut sandboxes = self.sandboxes();
+        let mut sandboxes = self.sandboxes.lock();
         let before = sandboxes.remove(pod);
         let gate = before
             .as_ref()
@@ -291,7 +274,8 @@ impl Shared {
 
     /// Returns the lock for recreating a pod's sandbox.
     pub(crate) fn gate(&self, pod: &Uid) -> Arc<tokio::sync::Mutex<()>> {
-        self.sandboxes()
+        self.sandboxes
+            .lock()
             .get(pod)
             .map(|known| Arc::clone(&known.gate))
             .unwrap_or_default()
@@ -299,7 +283,8 @@ impl Shared {
 
     /// Returns the cached network namespace of a pod's sandbox.
     pub(crate) fn network(&self, pod: &Uid) -> Option<PodNetwork> {
-        self.sandboxes()
+        self.sandboxes
+            .lock()
             .get(pod)
             .filter(|known| known.runs)?
             .network
@@ -309,7 +294,8 @@ impl Shared {
     /// Caches a sandbox's network namespace, unless the sandbox has since been replaced.
     pub(crate) fn set_network(&self, pod: &Uid, docker: &str, network: PodNetwork) {
         if let Some(known) = self
-            .sandboxes()
+            .sandboxes
+            .lock()
             .get_mut(pod)
             .filter(|known| known.docker == docker)
         {
@@ -317,31 +303,29 @@ impl Shared {
         }
     }
 
-    fn all_volumes(&self) -> MutexGuard<'_, BTreeMap<Uid, BTreeMap<String, Backing>>> {
-        self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a pod's volumes by name.
     pub(crate) fn volumes(&self, pod: &Uid) -> BTreeMap<String, Backing> {
-        self.all_volumes().get(pod).cloned().unwrap_or_default()
+        self.volumes.lock().get(pod).cloned().unwrap_or_default()
     }
 
     /// Records a pod's new or replaced volume.
-    pub(crate) fn set_volume(&self, pod: &Uid, name: &str, place: Backing) {
-        self.all_volumes()
+    pub(crate) fn set_volume(&self, pod: &Uid, name: &str, backing: Backing) {
+        self.volumes
+            .lock()
             .entry(pod.clone())
             .or_default()
-            .insert(name.to_owned(), place);
+            .insert(name.to_owned(), backing);
     }
 
     pub(crate) fn forget_volumes(&self, pod: &Uid) {
-        self.all_volumes().remove(pod);
+        self.volumes.lock().remove(pod);
     }
 
     /// Marks the sandbox of one pod, or of all, as possibly stopped after a failure.
-    pub(crate) fn doubt(&self, pod: Option<&Uid>) {
+    pub(crate) fn mark_unverified(&self, pod: Option<&Uid>) {
         for (_, sandbox) in self
-            .sandboxes()
+            .sandboxes
+            .lock()
             .iter_mut()
             .filter(|(uid, _)| pod.is_none_or(|pod| pod == *uid))
         {
@@ -351,7 +335,8 @@ impl Shared {
 
     /// Returns the Docker ID of a pod's sandbox if it is believed to be running.
     pub(crate) fn running_sandbox(&self, pod: &Uid) -> Option<String> {
-        self.sandboxes()
+        self.sandboxes
+            .lock()
             .get(pod)
             .filter(|sandbox| sandbox.runs)
             .map(|sandbox| sandbox.docker.clone())
@@ -359,25 +344,29 @@ impl Shared {
 
     /// Returns the address of a pod that has a sandbox.
     pub(crate) fn address(&self, pod: &Uid) -> Option<IpAddr> {
-        self.sandboxes().get(pod).map(|sandbox| sandbox.address)
+        self.sandboxes
+            .lock()
+            .get(pod)
+            .map(|sandbox| sandbox.address)
     }
 
     /// Returns the Docker ID of a pod's sandbox.
     pub(crate) fn sandbox(&self, pod: &Uid) -> Option<String> {
-        self.sandboxes()
+        self.sandboxes
+            .lock()
             .get(pod)
             .map(|sandbox| sandbox.docker.clone())
     }
 
     /// Returns the pods that have a sandbox.
     pub(crate) fn pods(&self) -> BTreeSet<Uid> {
-        self.sandboxes().keys().cloned().collect()
+        self.sandboxes.lock().keys().cloned().collect()
     }
 }
 
 /// Wraps a message as a container creation error.
-pub(crate) fn no_create(why: impl Into<String>) -> ContainerError {
-    ContainerError::Create(why.into())
+pub(crate) fn create_error(error: impl fmt::Display) -> ContainerError {
+    ContainerError::Create(error.to_string())
 }
 
 /// Returns the exit status for a container that has vanished.

@@ -1,6 +1,6 @@
 //! Finds the leftovers of killed in-memory clusters by their owner label, and removes them.
 //!
-//! The sweep only removes objects whose labeled owner has definitely exited ([`Owner::life`]).
+//! The sweep only removes objects whose labeled owner has definitely exited ([`Owner::liveness`]).
 //! Persistent clusters have no such label, and their containers keep running until they are
 //! adopted.
 
@@ -14,20 +14,21 @@ use bollard::query_parameters::{
 use coracle_api::Uid;
 use futures_util::stream::{self, StreamExt as _};
 
-use crate::engine::sentence;
+use crate::engine::describe;
+use crate::error::DockerError;
 use crate::labels::{self, Labels};
-use crate::owner::{Life, Owner};
+use crate::owner::{Liveness, Owner};
 use crate::{cgroup, machine, watch};
 
 /// The maximum number of containers removed concurrently.
-const REMOVED_AT_ONCE: usize = 8;
+const CONCURRENT_REMOVALS_MAX: usize = 8;
 /// The name prefix of an in-memory cluster's directory, and the file that records its owner.
-pub(crate) const FOLDER: &str = "coracle-docker-";
+pub(crate) const DIRECTORY: &str = "coracle-docker-";
 pub(crate) const OWNER_FILE: &str = "owner";
 
 /// An owner's objects in the Engine, by name or ID.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Estate {
+struct Leftovers {
     /// The containers, and whether each is running.
     containers: Vec<(String, bool)>,
     volumes: Vec<String>,
@@ -38,89 +39,90 @@ struct Estate {
 
 /// Removes the leftovers of dead owners from the Engine and from the temporary directory.
 pub(crate) async fn abandoned(docker: &Docker) {
-    let estates = match estates(docker).await {
-        Ok(estates) => estates,
+    let leftovers_by_owner = match leftovers_by_owner(docker).await {
+        Ok(leftovers_by_owner) => leftovers_by_owner,
         Err(error) => {
-            return tracing::debug!(error, "it is not known what killed clusters have left");
+            return tracing::debug!(%error, "cannot list the leftovers of killed clusters");
         }
     };
-    for (owner, estate) in estates {
-        if is_free(&owner, &estate, Owner::life) {
+    for (owner, leftovers) in leftovers_by_owner {
+        if is_free(&owner, &leftovers, Owner::liveness) {
             tracing::info!(
                 %owner,
-                containers = estate.containers.len(),
-                "what a cluster has left that was killed and kept nothing is removed"
+                containers = leftovers.containers.len(),
+                "removing the leftovers of a killed temporary cluster"
             );
-            remove(docker, &estate).await;
+            remove(docker, &leftovers).await;
         }
     }
-    for folder in tokio::task::spawn_blocking(|| folders(&std::env::temp_dir()))
+    for directory in tokio::task::spawn_blocking(|| directories(&std::env::temp_dir()))
         .await
         .unwrap_or_default()
     {
-        if let Err(error) = machine::remove(docker, machine::ABANDONED, folder.clone()).await {
-            tracing::debug!(path = %folder.display(), error, "a folder that nobody needs is not removed");
+        if let Err(error) = machine::remove(docker, machine::ABANDONED, directory.clone()).await {
+            tracing::debug!(path = %directory.display(), %error, "cannot remove an orphaned directory");
         }
     }
 }
 
 /// Returns whether the owner's objects are safe to remove.
-fn is_free(owner: &Owner, estate: &Estate, life: impl Fn(&Owner) -> Life) -> bool {
-    match life(owner) {
-        Life::Living => false,
-        Life::Ended => true,
+fn is_free(owner: &Owner, leftovers: &Leftovers, liveness: impl Fn(&Owner) -> Liveness) -> bool {
+    match liveness(owner) {
+        Liveness::Alive => false,
+        Liveness::Exited => true,
         // A running container must have started after the boot, which contradicts its label.
-        Life::BeforeBoot => !estate.containers.iter().any(|(_, runs)| *runs),
+        Liveness::BeforeBoot => !leftovers.containers.iter().any(|(_, runs)| *runs),
     }
 }
 
-async fn estates(docker: &Docker) -> Result<BTreeMap<Owner, Estate>, String> {
+async fn leftovers_by_owner(docker: &Docker) -> Result<BTreeMap<Owner, Leftovers>, DockerError> {
     let filters = || {
         Some(HashMap::from([(
             "label".to_owned(),
             vec![labels::OWNER.to_owned()],
         )]))
     };
-    let failed = |error: bollard::errors::Error| sentence(&error);
-    let mut estates: BTreeMap<Owner, Estate> = BTreeMap::new();
+    let mut leftovers_by_owner: BTreeMap<Owner, Leftovers> = BTreeMap::new();
     let containers = ListContainersOptions {
         all: true,
         filters: filters(),
         ..ListContainersOptions::default()
     };
-    for found in docker
-        .list_containers(Some(containers))
-        .await
-        .map_err(failed)?
-    {
+    for found in docker.list_containers(Some(containers)).await? {
         if let (Some(owner), Some(id)) = (owner_of(found.labels.as_ref()), found.id) {
             let runs = found.state.is_some_and(watch::is_alive);
-            let estate = estates.entry(owner).or_default();
-            estate.containers.push((id, runs));
-            estate
+            let leftovers = leftovers_by_owner.entry(owner).or_default();
+            leftovers.containers.push((id, runs));
+            leftovers
                 .pods
                 .extend(found.labels.as_ref().and_then(labels::pod));
         }
     }
     let volumes = docker
         .list_volumes(Some(ListVolumesOptions { filters: filters() }))
-        .await
-        .map_err(failed)?;
+        .await?;
     for found in volumes.volumes.into_iter().flatten() {
         if let Some(owner) = owner_of(Some(&found.labels)) {
-            estates.entry(owner).or_default().volumes.push(found.name);
+            leftovers_by_owner
+                .entry(owner)
+                .or_default()
+                .volumes
+                .push(found.name);
         }
     }
     let networks = docker
         .list_networks(Some(ListNetworksOptions { filters: filters() }))
-        .await
-        .map_err(failed)?;
+        .await?;
     for found in networks {
         if let (Some(owner), Some(id)) = (owner_of(found.labels.as_ref()), found.id) {
-            estates.entry(owner).or_default().networks.push(id);
+            leftovers_by_owner
+                .entry(owner)
+                .or_default()
+                .networks
+                .push(id);
         }
     }
-    Ok(estates)
+    Ok(leftovers_by_owner)
 }
 
 /// Returns the owner in a set of labels, provided that Coracle's other labels are present too.
@@ -131,39 +133,43 @@ pub(crate) fn owner_of(labels: Option<&Labels>) -> Option<Owner> {
     Owner::parse(labels.get(labels::OWNER)?)
 }
 
-async fn remove(docker: &Docker, estate: &Estate) {
-    let ids: Vec<String> = estate.containers.iter().map(|(id, _)| id.clone()).collect();
+async fn remove(docker: &Docker, leftovers: &Leftovers) {
+    let ids: Vec<String> = leftovers
+        .containers
+        .iter()
+        .map(|(id, _)| id.clone())
+        .collect();
     let containers = stream::iter(ids).map(|id| async move { watch::remove(docker, &id).await });
     containers
-        .buffer_unordered(REMOVED_AT_ONCE)
+        .buffer_unordered(CONCURRENT_REMOVALS_MAX)
         .for_each(|_| async {})
         .await;
-    cgroup::remove(estate.pods.clone()).await;
-    for volume in &estate.volumes {
+    cgroup::remove(leftovers.pods.clone()).await;
+    for volume in &leftovers.volumes {
         if let Err(error) = docker
             .remove_volume(volume, Some(RemoveVolumeOptions { force: true }))
             .await
         {
             tracing::debug!(
                 volume,
-                error = sentence(&error),
-                "a volume that nobody needs is not removed yet"
+                error = describe(&error),
+                "cannot remove an orphaned volume yet"
             );
         }
     }
-    for network in &estate.networks {
+    for network in &leftovers.networks {
         if let Err(error) = docker.remove_network(network).await {
             tracing::debug!(
                 network,
-                error = sentence(&error),
-                "a network that nobody needs is not removed yet"
+                error = describe(&error),
+                "cannot remove an orphaned network yet"
             );
         }
     }
 }
 
 /// Lists the current user's directories under `parent` whose owners have exited.
-fn folders(parent: &Path) -> Vec<PathBuf> {
+fn directories(parent: &Path) -> Vec<PathBuf> {
     use std::os::unix::fs::MetadataExt as _;
 
     let user = std::fs::metadata("/proc/self").map(|own| own.uid()).ok();
@@ -173,13 +179,13 @@ fn folders(parent: &Path) -> Vec<PathBuf> {
         // Anyone can write to the temporary directory, so ignore symlinks and other users' entries.
         let is_ours = std::fs::symlink_metadata(&path)
             .is_ok_and(|found| found.is_dir() && Some(found.uid()) == user);
-        if !is_ours || !entry.file_name().to_string_lossy().starts_with(FOLDER) {
+        if !is_ours || !entry.file_name().to_string_lossy().starts_with(DIRECTORY) {
             continue;
         }
         let owner = std::fs::read_to_string(path.join(OWNER_FILE))
             .ok()
             .and_then(|text| Owner::parse(text.trim()));
-        if owner.is_some_and(|owner| owner.life() != Life::Living) {
+        if owner.is_some_and(|owner| owner.liveness() != Liveness::Alive) {
             abandoned.push(path);
         }
     }
@@ -198,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn only_coracles_own_with_a_whole_owner_has_one() {
+    fn only_coracles_objects_with_a_complete_owner_label_have_an_owner() {
         let cluster = (labels::CLUSTER, "c");
         let node = (labels::NODE, "n");
         let owner = (labels::OWNER, "m/b/1/2/3");
@@ -220,18 +226,18 @@ mod tests {
     #[test]
     fn what_runs_is_not_from_before_the_boot() {
         let owner = Owner::parse("m/b/1/2/3").unwrap();
-        let estate = |runs| Estate {
+        let leftovers = |runs| Leftovers {
             containers: vec![("a".into(), false), ("b".into(), runs)],
-            ..Estate::default()
+            ..Leftovers::default()
         };
-        let is_free = |runs, life| is_free(&owner, &estate(runs), |_| life);
-        assert!(is_free(true, Life::Ended) && is_free(false, Life::Ended));
-        assert!(is_free(false, Life::BeforeBoot) && !is_free(true, Life::BeforeBoot));
-        assert!(!is_free(true, Life::Living) && !is_free(false, Life::Living));
+        let is_free = |runs, liveness| is_free(&owner, &leftovers(runs), |_| liveness);
+        assert!(is_free(true, Liveness::Exited) && is_free(false, Liveness::Exited));
+        assert!(is_free(false, Liveness::BeforeBoot) && !is_free(true, Liveness::BeforeBoot));
+        assert!(!is_free(true, Liveness::Alive) && !is_free(false, Liveness::Alive));
     }
 
     #[test]
-    fn folders_of_processes_that_are_gone_are_found_and_no_others() {
+    fn directories_of_processes_that_are_gone_are_found_and_no_others() {
         let parent = tempfile::tempdir().unwrap();
         let own = Owner::of_this_process().unwrap().to_string();
         let gone = own
@@ -239,18 +245,18 @@ mod tests {
             .map(|(process, _)| format!("{process}/1"))
             .unwrap();
         let made = |name: &str, owner: Option<&str>| {
-            let folder = parent.path().join(name);
-            std::fs::create_dir_all(folder.join("pods/uid")).unwrap();
+            let directory = parent.path().join(name);
+            std::fs::create_dir_all(directory.join("pods/uid")).unwrap();
             if let Some(owner) = owner {
-                std::fs::write(folder.join(OWNER_FILE), owner).unwrap();
+                std::fs::write(directory.join(OWNER_FILE), owner).unwrap();
             }
-            folder
+            directory
         };
         let living = made("coracle-docker-a", Some(&own));
         let left = made("coracle-docker-b", Some(&gone));
         made("coracle-docker-c", None);
         made("other-d", Some(&gone));
         assert!(living.exists());
-        assert_eq!(folders(parent.path()), [left]);
+        assert_eq!(directories(parent.path()), [left]);
     }
 }

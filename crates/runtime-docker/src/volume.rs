@@ -23,7 +23,7 @@ pub(crate) mod pins;
 pub(crate) mod protected;
 
 use coracle_runtime::{
-    ContainerError, ContainerSpec, FsGroupChangePolicy, Mount, Propagation, Sandbox, StorageUse,
+    ContainerError, ContainerSpec, FsGroupChangePolicy, Mount, Propagation, Sandbox, StorageUsage,
     VolumeFile, VolumeSource,
 };
 use coracle_sandbox::pod_files::{
@@ -31,6 +31,8 @@ use coracle_sandbox::pod_files::{
 };
 use coracle_sandbox::usage::measure_volumes;
 use pins::Pins;
+
+use crate::error::VolumeError;
 
 /// The symlink through which projected files are accessed, and the temporary name of its
 /// replacement.
@@ -73,22 +75,19 @@ impl HostPath {
         &self,
         group: u32,
         policy: FsGroupChangePolicy,
-    ) -> Result<Option<PathBuf>, String> {
-        let folder = fs::canonicalize(&self.path).map_err(at("read", &self.path))?;
+    ) -> Result<Option<PathBuf>, VolumeError> {
+        let directory = fs::canonicalize(&self.path).map_err(at("read", &self.path))?;
         if self
             .protected
             .iter()
             .flat_map(fs::canonicalize)
-            .any(|path| path.starts_with(&folder))
+            .any(|path| path.starts_with(&directory))
         {
-            return Err(format!(
-                "fsGroup would change the node's own files in {}",
-                folder.display()
-            ));
+            return Err(VolumeError::FsGroupOnProtected { path: directory });
         }
-        let found = fs::metadata(&folder).map_err(at("read", &folder))?;
+        let found = fs::metadata(&directory).map_err(at("read", &directory))?;
         let matches = found.gid() == group && found.mode() & 0o2770 == 0o2770;
-        Ok((policy == FsGroupChangePolicy::Always || !matches).then_some(folder))
+        Ok((policy == FsGroupChangePolicy::Always || !matches).then_some(directory))
     }
 }
 
@@ -96,16 +95,16 @@ impl HostPath {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Backing {
     /// A directory that containers write to.
-    Folder(PathBuf),
+    Directory(PathBuf),
     /// A directory of files that the node provides, which is always mounted read-only.
-    Given(PathBuf),
+    Projected(PathBuf),
     /// A path on the node.
     Host(HostPath),
     /// An in-memory Docker volume.
     Memory(Memory),
     /// A writable directory that is also registered as the Docker volume `name`, through which its
     /// subpaths are mounted.
-    Shared { folder: PathBuf, name: String },
+    Shared { directory: PathBuf, name: String },
 }
 
 impl Backing {
@@ -123,9 +122,9 @@ impl Backing {
 pub(crate) struct Memory {
     pub(crate) name: String,
     /// The Engine's mount point, if this process can see it.
-    pub(crate) folder: Option<PathBuf>,
+    pub(crate) directory: Option<PathBuf>,
     /// Whether the Engine can mount subpaths of volumes.
-    pub(crate) has_parts: bool,
+    pub(crate) supports_sub_path: bool,
 }
 
 /// A pod's directory.
@@ -134,8 +133,8 @@ pub(crate) struct PodDir(pub(crate) PathBuf);
 
 impl PodDir {
     /// Creates the directory, along with the `hosts` and `resolv.conf` files.
-    pub(crate) fn create(&self, sandbox: &Sandbox) -> Result<(), String> {
-        private_dir(&self.0).map_err(at("make", &self.0))?;
+    pub(crate) fn create(&self, sandbox: &Sandbox) -> Result<(), VolumeError> {
+        private_dir(&self.0).map_err(at("create", &self.0))?;
         let files = [
             ("hosts", hosts(sandbox)),
             ("resolv.conf", resolver(sandbox)),
@@ -152,21 +151,21 @@ impl PodDir {
     }
 
     /// Measures the disk usage of the pod's volumes. Docker measures the containers' other files.
-    pub(crate) fn used(&self) -> StorageUse {
+    pub(crate) fn used(&self) -> StorageUsage {
         measure_volumes(&self.0.join("volumes"))
     }
 
     /// Returns a volume's directory and its mode under an `fsGroup`, or `None` for host paths and
     /// images.
-    pub(crate) fn folder_for_group(
+    pub(crate) fn directory_for_group(
         &self,
         name: &str,
         source: &VolumeSource,
-    ) -> Result<Option<(PathBuf, &'static str)>, String> {
-        let folder = self.0.join("volumes").join(one_component(name)?);
+    ) -> Result<Option<(PathBuf, &'static str)>, VolumeError> {
+        let directory = self.0.join("volumes").join(one_component(name)?);
         Ok(match source {
-            VolumeSource::EmptyDir { .. } => Some((folder, "2777")),
-            VolumeSource::Files(_) => Some((folder, "2775")),
+            VolumeSource::EmptyDir { .. } => Some((directory, "2777")),
+            VolumeSource::Files(_) => Some((directory, "2775")),
             VolumeSource::HostPath { .. } | VolumeSource::Image { .. } => None,
         })
     }
@@ -178,20 +177,20 @@ impl PodDir {
         name: &str,
         source: &VolumeSource,
         group: Option<u32>,
-    ) -> Result<Backing, String> {
-        let folder = self.0.join("volumes").join(one_component(name)?);
+    ) -> Result<Backing, VolumeError> {
+        let directory = self.0.join("volumes").join(one_component(name)?);
         match source {
             VolumeSource::EmptyDir { .. } => {
-                if !folder.is_dir() {
-                    fs::create_dir_all(&folder).map_err(at("make", &folder))?;
-                    own(&folder, group, 0o777)?;
+                if !directory.is_dir() {
+                    fs::create_dir_all(&directory).map_err(at("create", &directory))?;
+                    own(&directory, group, 0o777)?;
                 }
-                Ok(Backing::Folder(folder))
+                Ok(Backing::Directory(directory))
             }
-            VolumeSource::Image { .. } => Err("an image volume takes Docker Engine".into()),
+            VolumeSource::Image { .. } => Err(VolumeError::ImageVolume),
             VolumeSource::Files(files) => {
-                project_files(&folder, files, group)?;
-                Ok(Backing::Given(folder))
+                project_files(&directory, files, group)?;
+                Ok(Backing::Projected(directory))
             }
             VolumeSource::HostPath {
                 path,
@@ -214,12 +213,12 @@ impl PodDir {
     pub(crate) fn prepare(
         &self,
         spec: &ContainerSpec,
-        place_of: impl Fn(&str) -> Option<Backing>,
+        backing_of: impl Fn(&str) -> Option<Backing>,
         pins: Option<&Pins>,
     ) -> Result<Vec<Mounted>, ContainerError> {
         let message = self
             .create_termination_message(spec)
-            .map_err(ContainerError::Create)?;
+            .map_err(|error| ContainerError::Create(error.to_string()))?;
         let is_mounted = |path: &str| spec.mounts.iter().any(|mount| same_path(&mount.path, path));
         let own = |host: PathBuf, path: &str, read_only| Mounted::Path {
             host,
@@ -234,10 +233,13 @@ impl PodDir {
             }
         }
         for mount in &spec.mounts {
-            let place = place_of(&mount.volume)
-                .ok_or_else(|| format!("volume {:?} is not there", mount.volume));
-            let resolved = place.and_then(|place| resolve(mount, place, pins));
-            mounted.push(resolved.map_err(|why| ContainerError::of_mount(mount, why))?);
+            let backing = backing_of(&mount.volume).ok_or_else(|| VolumeError::NotFound {
+                volume: mount.volume.clone(),
+            });
+            let resolved = backing.and_then(|backing| resolve(mount, backing, pins));
+            mounted.push(
+                resolved.map_err(|error| ContainerError::of_mount(mount, error.to_string()))?,
+            );
         }
         if !is_mounted(&spec.termination_message_path) {
             mounted.push(own(message, &spec.termination_message_path, false));
@@ -246,9 +248,9 @@ impl PodDir {
     }
 
     /// Creates the empty file for an instance's termination message, and returns its path.
-    fn create_termination_message(&self, spec: &ContainerSpec) -> Result<PathBuf, String> {
+    fn create_termination_message(&self, spec: &ContainerSpec) -> Result<PathBuf, VolumeError> {
         let directory = container_dir(&self.0, &spec.id.container, spec.id.instance)?;
-        private_dir(&directory).map_err(at("make", &directory))?;
+        private_dir(&directory).map_err(at("create", &directory))?;
         let message = directory.join("termination-message");
         fs::write(&message, b"").map_err(at("write", &message))?;
         // The container may run as any user, so make the file world-writable.
@@ -271,30 +273,32 @@ impl PodDir {
             && let Err(error) = fs::remove_dir_all(&path)
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::warn!(path = %path.display(), %error, "an ended container's files stay until its pod goes");
+            tracing::warn!(path = %path.display(), %error, "cannot remove an exited container's files, which stay until its pod is removed");
         }
     }
 }
 
 /// Resolves a mount, including its `subPath`.
-fn resolve(mount: &Mount, place: Backing, pins: Option<&Pins>) -> Result<Mounted, String> {
-    let (host, given) = match (place, &mount.sub_path) {
+fn resolve(mount: &Mount, backing: Backing, pins: Option<&Pins>) -> Result<Mounted, VolumeError> {
+    let (host, given) = match (backing, &mount.sub_path) {
         (Backing::Memory(memory), _) => return resolve_memory(mount, memory, pins),
-        (Backing::Given(path), None) => (path, true),
-        (Backing::Given(path), Some(sub_path)) => (given_file(&path, sub_path)?, true),
+        (Backing::Projected(path), None) => (path, true),
+        (Backing::Projected(path), Some(sub_path)) => (projected_file(&path, sub_path)?, true),
         (
-            Backing::Folder(path)
+            Backing::Directory(path)
             | Backing::Host(HostPath { path, .. })
-            | Backing::Shared { folder: path, .. },
+            | Backing::Shared {
+                directory: path, ..
+            },
             None,
         ) => (path, false),
-        (Backing::Shared { folder, name }, Some(sub_path)) => {
-            return part_of(mount, name, Some(&folder), sub_path);
+        (Backing::Shared { directory, name }, Some(sub_path)) => {
+            return volume_sub_path(mount, name, Some(&directory), sub_path);
         }
-        (Backing::Folder(path) | Backing::Host(HostPath { path, .. }), Some(sub_path)) => {
+        (Backing::Directory(path) | Backing::Host(HostPath { path, .. }), Some(sub_path)) => {
             match pins {
                 Some(pins) => (pinned(pins, &path, sub_path)?, false),
-                None => return Err(without_parts(mount)),
+                None => return Err(sub_path_unsupported(mount)),
             }
         }
     };
@@ -309,7 +313,11 @@ fn resolve(mount: &Mount, place: Backing, pins: Option<&Pins>) -> Result<Mounted
 }
 
 /// Like [`resolve`], but for an in-memory volume.
-fn resolve_memory(mount: &Mount, memory: Memory, pins: Option<&Pins>) -> Result<Mounted, String> {
+fn resolve_memory(
+    mount: &Mount,
+    memory: Memory,
+    pins: Option<&Pins>,
+) -> Result<Mounted, VolumeError> {
     let path = mount.path.clone();
     let read_only = mount.read_only;
     let Some(sub_path) = &mount.sub_path else {
@@ -320,57 +328,58 @@ fn resolve_memory(mount: &Mount, memory: Memory, pins: Option<&Pins>) -> Result<
             read_only,
         });
     };
-    match (pins, &memory.folder) {
-        (Some(pins), Some(folder)) => Ok(Mounted::Path {
-            host: pinned(pins, folder, sub_path)?,
+    match (pins, &memory.directory) {
+        (Some(pins), Some(directory)) => Ok(Mounted::Path {
+            host: pinned(pins, directory, sub_path)?,
             path,
             read_only,
             propagation: mount.propagation,
         }),
-        _ if memory.has_parts => part_of(mount, memory.name, memory.folder.as_deref(), sub_path),
-        _ => Err(without_parts(mount)),
+        _ if memory.supports_sub_path => {
+            volume_sub_path(mount, memory.name, memory.directory.as_deref(), sub_path)
+        }
+        _ => Err(sub_path_unsupported(mount)),
     }
 }
 
-fn pinned(pins: &Pins, volume: &Path, sub_path: &str) -> Result<PathBuf, String> {
+fn pinned(pins: &Pins, volume: &Path, sub_path: &str) -> Result<PathBuf, VolumeError> {
     pins.pin(volume, relative(sub_path)?)
-        .map_err(|error| outside(sub_path, &error))
+        .map_err(|error| outside(sub_path, error))
 }
 
-fn outside(sub_path: &str, error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::PermissionDenied => format!("subPath {sub_path:?} is outside of its volume"),
-        _ => format!("failed to prepare subPath {sub_path:?}: {error}"),
+fn outside(sub_path: &str, cause: io::Error) -> VolumeError {
+    let path = sub_path.to_owned();
+    match cause.kind() {
+        io::ErrorKind::PermissionDenied => VolumeError::SubPathOutside { path },
+        _ => VolumeError::SubPath { path, cause },
     }
 }
 
-fn without_parts(mount: &Mount) -> String {
-    format!(
-        "subPath of the volume {:?}, which containers write to, takes Docker Engine 26 or later, or a node that runs as root beside its Engine",
-        mount.volume
-    )
+fn sub_path_unsupported(mount: &Mount) -> VolumeError {
+    VolumeError::SubPathUnsupported {
+        volume: mount.volume.clone(),
+    }
 }
 
 /// Mounts a subpath of a Docker volume. A missing subpath is created as a directory if this process
 /// can see the volume.
-fn part_of(
+fn volume_sub_path(
     mount: &Mount,
     name: String,
-    folder: Option<&Path>,
+    directory: Option<&Path>,
     sub_path: &str,
-) -> Result<Mounted, String> {
+) -> Result<Mounted, VolumeError> {
     if mount.propagation != Propagation::None {
-        return Err(format!(
-            "mountPropagation of a subPath is not supported (volume {:?})",
-            mount.volume
-        ));
+        return Err(VolumeError::SubPathPropagation {
+            volume: mount.volume.clone(),
+        });
     }
     let part = relative(sub_path)?;
-    if let Some(folder) = folder {
-        let volume = cap_std::fs::Dir::open_ambient_dir(folder, cap_std::ambient_authority());
+    if let Some(directory) = directory {
+        let volume = cap_std::fs::Dir::open_ambient_dir(directory, cap_std::ambient_authority());
         volume
-            .and_then(|volume| pins::make(&volume, part))
-            .map_err(|error| outside(sub_path, &error))?;
+            .and_then(|volume| pins::create_sub_path(&volume, part))
+            .map_err(|error| outside(sub_path, error))?;
     }
     let part = Some(part.to_string_lossy().into_owned());
     let path = mount.path.clone();
@@ -383,29 +392,34 @@ fn part_of(
 }
 
 /// Resolves a subpath of a volume that containers can only read.
-fn given_file(volume: &Path, sub_path: &str) -> Result<PathBuf, String> {
-    let failed = |error: io::Error| format!("failed to prepare subPath {sub_path:?}: {error}");
+fn projected_file(volume: &Path, sub_path: &str) -> Result<PathBuf, VolumeError> {
+    let failed = |cause| VolumeError::SubPath {
+        path: sub_path.to_owned(),
+        cause,
+    };
     let found = fs::canonicalize(volume.join(relative(sub_path)?)).map_err(failed)?;
     // An image may contain symlinks to any path, which here would resolve to the node's files.
     if !found.starts_with(fs::canonicalize(volume).map_err(failed)?) {
-        return Err(outside(sub_path, &io::ErrorKind::PermissionDenied.into()));
+        return Err(VolumeError::SubPathOutside {
+            path: sub_path.to_owned(),
+        });
     }
     Ok(found)
 }
 
 /// Performs the kubelet's checks for `hostPath.type`.
-fn host_path(path: &Path, expects: &str) -> Result<(), String> {
+fn host_path(path: &Path, expects: &str) -> Result<(), VolumeError> {
     use std::os::unix::fs::FileTypeExt as _;
 
-    let wanted = HostPathType::parse(expects).unwrap_or(HostPathType::UNSET);
+    let path_type = HostPathType::parse(expects).unwrap_or(HostPathType::UNSET);
     let found = fs::metadata(path).map(|found| found.file_type()).ok();
     // Docker can only mount paths that exist.
-    match wanted.creates.filter(|_| found.is_none()) {
-        Some(FileKind::File) => return fs::write(path, b"").map_err(at("make", path)),
-        Some(_) => return fs::create_dir_all(path).map_err(at("make", path)),
+    match path_type.creates.filter(|_| found.is_none()) {
+        Some(FileKind::File) => return fs::write(path, b"").map_err(at("create", path)),
+        Some(_) => return fs::create_dir_all(path).map_err(at("create", path)),
         None => {}
     }
-    let Some(required) = wanted.requires else {
+    let Some(required) = path_type.requires else {
         return Ok(());
     };
     let is_as_required = found.is_some_and(|found| match required {
@@ -418,7 +432,7 @@ fn host_path(path: &Path, expects: &str) -> Result<(), String> {
     if is_as_required {
         Ok(())
     } else {
-        Err(required.mismatch(path))
+        Err(required.mismatch(path).into())
     }
 }
 
@@ -426,18 +440,22 @@ fn host_path(path: &Path, expects: &str) -> Result<(), String> {
 ///
 /// `coracle_sandbox` replaces each file in place instead, because it also runs on Windows, where
 /// creating a symlink requires a privilege.
-fn project_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Result<(), String> {
-    fs::create_dir_all(folder).map_err(at("make", folder))?;
-    own(folder, group, 0o755)?;
-    let current = fs::read_link(folder.join(DATA)).ok();
+fn project_files(
+    directory: &Path,
+    files: &[VolumeFile],
+    group: Option<u32>,
+) -> Result<(), VolumeError> {
+    fs::create_dir_all(directory).map_err(at("create", directory))?;
+    own(directory, group, 0o755)?;
+    let current = fs::read_link(directory.join(DATA)).ok();
     if current
         .as_ref()
-        .is_some_and(|current| is_same(&folder.join(current), files))
+        .is_some_and(|current| is_same(&directory.join(current), files))
     {
         return Ok(());
     }
     let next = next_name(current.as_deref());
-    let fresh = folder.join(&next);
+    let fresh = directory.join(&next);
     fs::remove_dir_all(&fresh)
         .or_else(|error| {
             if error.kind() == io::ErrorKind::NotFound {
@@ -450,29 +468,29 @@ fn project_files(folder: &Path, files: &[VolumeFile], group: Option<u32>) -> Res
     fs::DirBuilder::new()
         .mode(0o755)
         .create(&fresh)
-        .map_err(at("make", &fresh))?;
+        .map_err(at("create", &fresh))?;
     // The directory inherits its group and setgid bit from the volume. Change the mode only if
     // necessary, because that clears the bit when this process is not in the group.
     if mode_of(&fresh)? & 0o777 != 0o755 {
         fs::set_permissions(&fresh, fs::Permissions::from_mode(0o755))
-            .map_err(at("make", &fresh))?;
+            .map_err(at("create", &fresh))?;
     }
     for file in files {
         write_file(&fresh, file, group)?;
     }
     // A symlink cannot be retargeted atomically, so create a new one and rename it over `..data`.
-    let link = folder.join(DATA_NEXT);
-    let data = folder.join(DATA);
+    let link = directory.join(DATA_NEXT);
+    let data = directory.join(DATA);
     let _ = fs::remove_file(&link);
-    symlink(&next, &link).map_err(at("make", &link))?;
+    symlink(&next, &link).map_err(at("create", &link))?;
     fs::rename(&link, &data).map_err(at("replace", &data))?;
     let names: BTreeSet<&str> = files
         .iter()
         .filter_map(|file| file.path.split('/').next())
         .collect();
-    show(folder, &names)?;
+    show(directory, &names)?;
     if let Some(old) = current {
-        let old = folder.join(old);
+        let old = directory.join(old);
         fs::remove_dir_all(&old).map_err(at("remove", &old))?;
     }
     Ok(())
@@ -487,10 +505,10 @@ fn next_name(current: Option<&Path>) -> String {
     }
 }
 
-fn write_file(fresh: &Path, file: &VolumeFile, group: Option<u32>) -> Result<(), String> {
+fn write_file(fresh: &Path, file: &VolumeFile, group: Option<u32>) -> Result<(), VolumeError> {
     let path = fresh.join(relative(&file.path)?);
     if let Some(parent) = path.parent().filter(|parent| *parent != fresh) {
-        fs::create_dir_all(parent).map_err(at("make", parent))?;
+        fs::create_dir_all(parent).map_err(at("create", parent))?;
     }
     let mut options = fs::OpenOptions::new();
     let mut opened = options
@@ -502,26 +520,29 @@ fn write_file(fresh: &Path, file: &VolumeFile, group: Option<u32>) -> Result<(),
     opened
         .write_all(&file.contents)
         .map_err(at("write", &path))?;
-    let owner = file.owner.filter(|_| crate::machine::gives_away());
+    let owner = file.owner.filter(|_| crate::machine::is_privileged());
     let mode = if owner.is_some() { 0o600 } else { file.mode };
     // The pod's group may read the file, regardless of the volume's mode.
     let mode = if group.is_some() { mode | 0o040 } else { mode };
     fs::set_permissions(&path, fs::Permissions::from_mode(mode)).map_err(at("write", &path))?;
-    std::os::unix::fs::chown(&path, owner, group).map_err(at("give away", &path))
+    std::os::unix::fs::chown(&path, owner, group).map_err(at("change the owner of", &path))
 }
 
 /// Creates a symlink through `..data` for each name, and removes the symlinks of names that are
 /// gone.
-fn show(folder: &Path, names: &BTreeSet<&str>) -> Result<(), String> {
+fn show(directory: &Path, names: &BTreeSet<&str>) -> Result<(), VolumeError> {
     for name in names {
-        let link = folder.join(name);
+        let link = directory.join(name);
         let target = Path::new(DATA).join(name);
         if fs::read_link(&link).ok().as_deref() != Some(&target) {
             let _ = fs::remove_file(&link);
-            symlink(&target, &link).map_err(at("make", &link))?;
+            symlink(&target, &link).map_err(at("create", &link))?;
         }
     }
-    for entry in fs::read_dir(folder).map_err(at("read", folder))?.flatten() {
+    for entry in fs::read_dir(directory)
+        .map_err(at("read", directory))?
+        .flatten()
+    {
         let name = entry.file_name();
         let name = name.to_string_lossy();
         if !name.starts_with("..") && !names.contains(&*name) {
@@ -532,15 +553,15 @@ fn show(folder: &Path, names: &BTreeSet<&str>) -> Result<(), String> {
 }
 
 /// Returns whether a directory contains exactly these files.
-fn is_same(folder: &Path, files: &[VolumeFile]) -> bool {
+fn is_same(directory: &Path, files: &[VolumeFile]) -> bool {
     let same = |file: &VolumeFile| {
-        fs::read(folder.join(&file.path)).is_ok_and(|found| found == file.contents)
+        fs::read(directory.join(&file.path)).is_ok_and(|found| found == file.contents)
     };
-    files.iter().all(same) && count(folder) == files.len()
+    files.iter().all(same) && count(directory) == files.len()
 }
 
-fn count(folder: &Path) -> usize {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn count(directory: &Path) -> usize {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries
         .map(|entry| {
             if entry.path().is_dir() {
@@ -553,19 +574,21 @@ fn count(folder: &Path) -> usize {
 }
 
 /// Sets the group and mode of a volume's directory. New files inherit the group.
-fn own(folder: &Path, group: Option<u32>, mode: u32) -> Result<(), String> {
+fn own(directory: &Path, group: Option<u32>, mode: u32) -> Result<(), VolumeError> {
     let mode = if group.is_some() { mode | 0o2070 } else { mode };
-    let found = fs::metadata(folder).map_err(at("read", folder))?;
+    let found = fs::metadata(directory).map_err(at("read", directory))?;
     if group == Some(found.gid()) && found.mode() & 0o7777 == mode {
         return Ok(());
     }
     if let Some(group) = group {
-        std::os::unix::fs::chown(folder, None, Some(group)).map_err(at("give away", folder))?;
+        std::os::unix::fs::chown(directory, None, Some(group))
+            .map_err(at("change the owner of", directory))?;
     }
-    fs::set_permissions(folder, fs::Permissions::from_mode(mode)).map_err(at("make", folder))
+    fs::set_permissions(directory, fs::Permissions::from_mode(mode))
+        .map_err(at("create", directory))
 }
 
-fn mode_of(path: &Path) -> Result<u32, String> {
+fn mode_of(path: &Path) -> Result<u32, VolumeError> {
     fs::metadata(path)
         .map(|found| found.mode())
         .map_err(at("read", path))
@@ -632,9 +655,13 @@ pub(crate) fn private_dir(path: &Path) -> io::Result<()> {
         .create(path)
 }
 
-fn at(what: &str, path: &Path) -> impl FnOnce(io::Error) -> String + use<> {
-    let text = format!("cannot {what} {}", path.display());
-    move |error| format!("{text}: {error}")
+fn at(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> VolumeError + use<> {
+    let path = path.to_owned();
+    move |cause| VolumeError::Io {
+        action,
+        path,
+        cause,
+    }
 }
 
 fn same_path(one: &str, other: &str) -> bool {

@@ -12,12 +12,13 @@ use bollard::query_parameters::{
     RemoveContainerOptions,
 };
 use coracle_api::Uid;
-use coracle_runtime::{ContainerId, Exit, RuntimeEvent, RuntimeKind};
+use coracle_runtime::{ContainerId, Exit, RuntimeError, RuntimeEvent, RuntimeKind};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
 
-use crate::engine::{is_missing, pause, sentence};
+use crate::engine::{describe, is_missing, pause};
 use crate::engine_errors::is_being_removed;
+use crate::error::DockerError;
 use crate::shared::{Shared, State, Tracked, lost};
 use crate::{labels, sweep};
 
@@ -34,29 +35,29 @@ const REMOVED: &str = "the container was removed from Docker by somebody else";
 ///
 /// The watch restarts after a panic, because without it the node would never learn that a container
 /// has exited.
-pub(crate) async fn keep(shared: Arc<Shared>, looked: watch::Sender<bool>) {
+pub(crate) async fn supervise(shared: Arc<Shared>, looked: watch::Sender<bool>) {
     while tokio::spawn(stay_connected(Arc::clone(&shared), looked.clone()))
         .await
         .is_err_and(|end| end.is_panic())
     {
-        tracing::error!("a defect ended the watch over Docker Engine, which starts again");
-        shared.doubt(None);
+        tracing::error!("the Docker Engine watcher panicked, restarting it");
+        shared.mark_unverified(None);
         pause().await;
     }
 }
 
 async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
-    let mut told: Option<Result<String, String>> = None;
+    let mut reported: Option<Result<String, RuntimeError>> = None;
     let mut swept = false;
     loop {
         let connected = shared.engine.connect().await;
         let health = connected
             .as_ref()
             .map(|(_, version)| version.clone())
-            .map_err(Clone::clone);
-        if told.as_ref() != Some(&health) {
-            told = Some(health.clone());
-            shared.tell(RuntimeEvent::Health {
+            .map_err(RuntimeError::new);
+        if reported.as_ref() != Some(&health) {
+            reported = Some(health.clone());
+            shared.emit(RuntimeEvent::Health {
                 runtime: RuntimeKind::Container,
                 result: health,
             });
@@ -81,11 +82,8 @@ async fn stay_connected(shared: Arc<Shared>, looked: watch::Sender<bool>) {
                 });
             }
             follow(&shared, &docker).await;
-            shared.doubt(None);
-            shared.engine.lost(format!(
-                "Docker Engine at {} has gone away",
-                shared.engine.socket()
-            ));
+            shared.mark_unverified(None);
+            shared.engine.lost();
         }
         looked.send_replace(true);
         pause().await;
@@ -113,13 +111,13 @@ async fn follow(shared: &Arc<Shared>, docker: &Docker) {
     let looking = {
         let shared = Arc::clone(shared);
         let docker = docker.clone();
-        tokio::spawn(async move { look(&shared, &docker).await })
+        tokio::spawn(async move { resync(&shared, &docker).await })
     };
     while let Some(event) = events.next().await {
         match event {
-            Ok(event) => happened(shared, docker, event),
+            Ok(event) => handle_event(shared, docker, event),
             Err(error) => {
-                tracing::debug!(error = sentence(&error), "Docker's events end");
+                tracing::debug!(error = describe(&error), "Docker's event stream ended");
                 break;
             }
         }
@@ -131,17 +129,14 @@ async fn follow(shared: &Arc<Shared>, docker: &Docker) {
 pub(crate) async fn list(
     shared: &Shared,
     docker: &Docker,
-) -> Result<HashMap<String, ContainerSummary>, String> {
+) -> Result<HashMap<String, ContainerSummary>, DockerError> {
     let filters = Some(labels::filter(&shared.options, None));
     let options = ListContainersOptions {
         all: true,
         filters,
         ..ListContainersOptions::default()
     };
-    let found = docker
-        .list_containers(Some(options))
-        .await
-        .map_err(|error| sentence(&error))?;
+    let found = docker.list_containers(Some(options)).await?;
     Ok(found
         .into_iter()
         .filter_map(|found| Some((found.id.clone()?, found)))
@@ -157,24 +152,24 @@ pub(crate) fn pods_of(found: &HashMap<String, ContainerSummary>) -> BTreeSet<Uid
 }
 
 /// Compares the Engine's containers with the expected ones.
-async fn look(shared: &Arc<Shared>, docker: &Docker) {
+async fn resync(shared: &Arc<Shared>, docker: &Docker) {
     let found = match list(shared, docker).await {
         Ok(found) => found,
-        Err(error) => return tracing::warn!(error, "Docker's containers cannot be listed"),
+        Err(error) => return tracing::warn!(%error, "cannot list Docker's containers"),
     };
     for (id, tracked) in shared.all() {
         if !matches!(tracked.state, State::Running | State::Starting) {
             continue;
         }
         match found.get(&tracked.docker).and_then(|found| found.state) {
-            None => shared.ended(&id, lost(REMOVED)),
+            None => shared.record_exit(&id, lost(REMOVED)),
             Some(state) if is_alive(state) => {}
-            Some(_) => ended(shared, docker, id, None),
+            Some(_) => handle_exit(shared, docker, id, None),
         }
     }
     // If the agent's initial listing missed the Engine, remove the containers of pods that it does
     // not know. Until that listing has been sent, the decision is the agent's.
-    if !shared.told_existing.load(Ordering::Acquire) {
+    if !shared.reported_existing.load(Ordering::Acquire) {
         return;
     }
     let known = shared.pods();
@@ -209,14 +204,14 @@ pub(crate) async fn remove(docker: &Docker, id: &str) -> bool {
         Err(error) if is_missing(&error) => true,
         Err(error) => {
             // Another request may be removing the container right now, which counts as success.
-            let error = sentence(&error);
+            let error = describe(&error);
             tracing::debug!(container = id, error, "a container is not removed yet");
             is_being_removed(&error)
         }
     }
 }
 
-fn happened(shared: &Arc<Shared>, docker: &Docker, event: EventMessage) {
+fn handle_event(shared: &Arc<Shared>, docker: &Docker, event: EventMessage) {
     let Some(actor) = event.actor else { return };
     let (Some(docker_id), Some(attributes)) = (actor.id, actor.attributes) else {
         return;
@@ -225,20 +220,20 @@ fn happened(shared: &Arc<Shared>, docker: &Docker, event: EventMessage) {
         return;
     }
     let Some(id) = labels::container(&attributes) else {
-        return sandbox_ended(shared, docker, &docker_id, &attributes);
+        return sandbox_exited(shared, docker, &docker_id, &attributes);
     };
     let code = attributes
         .get("exitCode")
         .and_then(|code| code.parse().ok());
     match shared.container(&id) {
-        Some(tracked) if tracked.docker == docker_id => ended(shared, docker, id, code),
+        Some(tracked) if tracked.docker == docker_id => handle_exit(shared, docker, id, code),
         _ => {}
     }
 }
 
 /// Handles the exit of a sandbox. The pod has no network without it, so its containers are killed
 /// and then restarted according to their policy.
-fn sandbox_ended(
+fn sandbox_exited(
     shared: &Arc<Shared>,
     docker: &Docker,
     docker_id: &str,
@@ -248,7 +243,7 @@ fn sandbox_ended(
         return;
     };
     if shared.sandbox(&pod).as_deref() == Some(docker_id) {
-        shared.doubt(Some(&pod));
+        shared.mark_unverified(Some(&pod));
         kill_containers(shared, docker, &pod);
     }
 }
@@ -273,27 +268,32 @@ pub(crate) fn kill_containers(shared: &Shared, docker: &Docker, pod: &Uid) {
 }
 
 /// Collects and reports the details of a container's exit.
-pub(crate) fn ended(shared: &Arc<Shared>, docker: &Docker, id: ContainerId, code: Option<i32>) {
+pub(crate) fn handle_exit(
+    shared: &Arc<Shared>,
+    docker: &Docker,
+    id: ContainerId,
+    code: Option<i32>,
+) {
     match shared.container(&id).map(|tracked| tracked.state) {
         Some(State::Running) => {
             let shared = Arc::clone(shared);
             let docker = docker.clone();
-            tokio::spawn(async move { tell_end(&shared, &docker, &id, code).await });
+            tokio::spawn(async move { report_exit(&shared, &docker, &id, code).await });
         }
         // The start has not been reported yet, so `start_container` reports the exit afterward.
-        Some(State::Starting) => _ = shared.set_state(&id, State::EndedEarly(code)),
+        Some(State::Starting) => _ = shared.set_state(&id, State::ExitedEarly(code)),
         _ => {}
     }
 }
 
-async fn tell_end(shared: &Shared, docker: &Docker, id: &ContainerId, code: Option<i32>) {
+async fn report_exit(shared: &Shared, docker: &Docker, id: &ContainerId, code: Option<i32>) {
     let Some(tracked) = shared.container(id) else {
         return;
     };
     let mut exit = exit_of(docker, &tracked.docker, code).await;
     drained(tracked).await;
-    exit.message = exit.message.or_else(|| last_words(shared, id));
-    shared.ended(id, exit);
+    exit.message = exit.message.or_else(|| termination_message(shared, id));
+    shared.record_exit(id, exit);
 }
 
 /// Waits until an exited container's output has been read, or until the timeout.
@@ -302,7 +302,7 @@ pub(crate) async fn drained(mut container: Tracked) {
 }
 
 /// Reads a container's termination message.
-pub(crate) fn last_words(shared: &Shared, id: &ContainerId) -> Option<String> {
+pub(crate) fn termination_message(shared: &Shared, id: &ContainerId) -> Option<String> {
     shared
         .pod_dir(&id.pod)
         .ok()?

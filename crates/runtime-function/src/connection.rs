@@ -18,19 +18,19 @@ pub struct Connection {
     stream: Compat<ByteStream>,
     /// Completes when the owner stops. There is one future per direction, because two tasks may be
     /// waiting and a future stores only one waker.
-    ended: [Pin<Box<WaitForCancellationFutureOwned>>; 2],
+    exited: [Pin<Box<WaitForCancellationFutureOwned>>; 2],
 }
 
 const READING: usize = 0;
 const WRITING: usize = 1;
 
-/// Converts the result of a dial into a connection that fails once `ended` is canceled.
+/// Converts the result of a dial into a connection that fails once `exited` is canceled.
 pub fn connection(
     dialed: Result<ByteStream, OpenError>,
-    ended: &CancellationToken,
+    exited: &CancellationToken,
 ) -> io::Result<Connection> {
     dialed
-        .map(|stream| Connection::new(stream, ended))
+        .map(|stream| Connection::new(stream, exited))
         .map_err(|error| {
             let kind = match error.kind {
                 OpenErrorKind::Refused => io::ErrorKind::ConnectionRefused,
@@ -41,10 +41,10 @@ pub fn connection(
 }
 
 impl Connection {
-    pub(crate) fn new(stream: ByteStream, ended: &CancellationToken) -> Self {
+    pub(crate) fn new(stream: ByteStream, exited: &CancellationToken) -> Self {
         Self {
             stream: stream.compat(),
-            ended: [(); 2].map(|()| Box::pin(ended.clone().cancelled_owned())),
+            exited: [(); 2].map(|()| Box::pin(exited.clone().cancelled_owned())),
         }
     }
 
@@ -53,7 +53,7 @@ impl Connection {
         direction: usize,
         cx: &mut Context<'_>,
     ) -> io::Result<Pin<&mut Compat<ByteStream>>> {
-        match self.ended[direction].as_mut().poll(cx) {
+        match self.exited[direction].as_mut().poll(cx) {
             Poll::Ready(()) => Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
                 "the connection's owner has stopped",

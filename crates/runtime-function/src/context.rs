@@ -15,10 +15,11 @@ use futures_util::FutureExt as _;
 use http::{Request, Response};
 use hyper::body::Incoming;
 
+use crate::error::ExecError;
 use crate::exec::ExecHandler;
 use crate::instance::Instance;
-use crate::ports::has_ended;
-use crate::{BoxError, Connection, HttpClient, Listener, connection, http_client, lock, server};
+use crate::ports::exited_error;
+use crate::{BoxError, Connection, HttpClient, Listener, connection, http_client, server};
 
 /// The delay before a failed connection attempt returns. Without it a retry loop would never yield,
 /// so nothing could stop it or advance a paused clock.
@@ -177,8 +178,8 @@ impl Context {
     }
 
     fn absolute(&self, path: &str) -> io::Result<PathBuf> {
-        if self.0.ended.is_cancelled() {
-            return Err(has_ended());
+        if self.0.exited.is_cancelled() {
+            return Err(exited_error());
         }
         let start = self
             .0
@@ -196,11 +197,11 @@ impl Context {
         work: impl FnOnce(&Mounts, &Path) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let mounts = Arc::clone(&self.0.files.mounts);
-        let whole = self.absolute(path)?;
+        let absolute_path = self.absolute(path)?;
         self.0
-            .around
+            .environment
             .threads
-            .spawn_blocking(move || work(&mounts, &whole))
+            .spawn_blocking(move || work(&mounts, &absolute_path))
             .await?
             .map_err(|error| named(path, &error))
     }
@@ -217,14 +218,14 @@ impl Context {
         let Instance {
             ports,
             spec,
-            ended,
-            around,
+            exited,
+            environment,
             ..
         } = &*self.0;
-        let listener = ports.listen(&spec.id, ended, port)?;
+        let listener = ports.listen(&spec.id, exited, port)?;
         // Only a declared `containerPort` counts toward readiness.
         if spec.ports.contains(&port) {
-            around.host.event(RuntimeEvent::Listening {
+            environment.host.event(RuntimeEvent::Listening {
                 id: spec.id.clone(),
             });
         }
@@ -268,13 +269,13 @@ impl Context {
     /// refuses it (`ConnectionRefused`).
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<Connection> {
         let Instance {
-            around,
+            environment,
             spec,
-            ended,
+            exited,
             ..
         } = &*self.0;
         let dialing = async {
-            around
+            environment
                 .host
                 .connect(
                     &spec.id.pod,
@@ -285,11 +286,11 @@ impl Context {
                 )
                 .await
         };
-        let dialed = ended
+        let dialed = exited
             .run_until_cancelled(dialing)
             .await
-            .ok_or_else(has_ended);
-        let connected = dialed.and_then(|dialed| connection(dialed, ended));
+            .ok_or_else(exited_error);
+        let connected = dialed.and_then(|dialed| connection(dialed, exited));
         if connected.is_err() {
             tokio::time::sleep(REFUSAL_WAIT).await;
         }
@@ -311,22 +312,25 @@ impl Context {
     /// signal. The node then drops it, with exit code 137. A function that never calls this method
     /// is terminated immediately, with exit code 143.
     pub fn termination(&self) -> impl Future<Output = ()> + Send + use<> {
-        let asked = self.0.termination().clone();
-        let ended = self.0.ended.clone();
+        let requested = self.0.termination().clone();
+        let exited = self.0.exited.clone();
         // Also complete when the container exits, or a task outside it would wait forever.
-        ended
-            .run_until_cancelled_owned(asked.cancelled_owned())
+        exited
+            .run_until_cancelled_owned(requested.cancelled_owned())
             .map(drop)
     }
 
     /// Reports whether the container is ready, in addition to its probes. The default is `true`.
     pub fn set_ready(&self, ready: bool) {
-        let mut said = lock(&self.0.is_ready);
-        if std::mem::replace(&mut *said, ready) != ready {
-            self.0.around.host.event(RuntimeEvent::ReadinessSaid {
-                id: self.0.spec.id.clone(),
-                ready,
-            });
+        let mut reported_ready = self.0.is_ready.lock();
+        if std::mem::replace(&mut *reported_ready, ready) != ready {
+            self.0
+                .environment
+                .host
+                .event(RuntimeEvent::ReadinessReported {
+                    id: self.0.spec.id.clone(),
+                    ready,
+                });
         }
     }
 
@@ -348,15 +352,15 @@ impl Context {
         F: Future<Output = Result<String, E>> + Send + 'static,
         E: fmt::Display,
     {
-        let text = |answer: Result<String, E>| answer.map_err(|error| format!("{error:#}"));
+        let failed = |error: E| ExecError::Handler(format!("{error:#}"));
         let mut handler = Some(ExecHandler(Arc::new(move |command| {
             let running = handler(command);
-            Box::pin(async move { text(running.await) })
+            Box::pin(async move { running.await.map_err(failed) })
         })));
-        let mut current = lock(&self.0.exec);
+        let mut current = self.0.exec.lock();
         // A handler stored after the exit would never be removed, and could keep the instance alive
         // through a context that it owns.
-        if !self.0.ended.is_cancelled() {
+        if !self.0.exited.is_cancelled() {
             std::mem::swap(&mut *current, &mut handler);
         }
     }

@@ -10,9 +10,11 @@ use futures_util::{FutureExt as _, stream};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use tokio_util::io::StreamReader;
 
+use crate::error::ExecError;
+
 /// A command's output: `Ok` if it succeeded, and `Err` if it failed.
-pub(crate) type Answer = Result<String, String>;
-pub(crate) type Running = BoxFuture<'static, Answer>;
+pub(crate) type ExecOutcome = Result<String, ExecError>;
+pub(crate) type Running = BoxFuture<'static, ExecOutcome>;
 
 /// The maximum number of bytes of probe output to report. The kubelet has the same limit.
 const PROBE_OUTPUT_MAX: usize = 10 << 10;
@@ -35,7 +37,8 @@ pub(crate) async fn probe(command: Result<Running, OpenError>, timeout: Duration
     };
     match tokio::time::timeout(timeout, command).await {
         Ok(Ok(_)) => ProbeResult::Success,
-        Ok(Err(output)) => {
+        Ok(Err(error)) => {
+            let output = error.to_string();
             ProbeResult::Failure(output[..output.floor_char_boundary(PROBE_OUTPUT_MAX)].to_owned())
         }
         Err(_) => ProbeResult::Failure(format!(
@@ -50,10 +53,10 @@ pub(crate) fn session(command: Running, spec: &SessionSpec) -> Session {
     let command = command.shared();
     let has_stderr = spec.stderr;
     let output = |is_stderr: bool| {
-        let text = command.clone().map(move |answer| match answer {
+        let text = command.clone().map(move |outcome| match outcome {
             Ok(text) if !is_stderr => text,
             // The error goes to stdout if the session has no stderr.
-            Err(text) if is_stderr == has_stderr => format!("{}\n", text.trim_end()),
+            Err(error) if is_stderr == has_stderr => format!("{}\n", error.to_string().trim_end()),
             _ => String::new(),
         });
         let bytes =
@@ -65,6 +68,6 @@ pub(crate) fn session(command: Running, spec: &SessionSpec) -> Session {
         stdout: spec.stdout.then(|| output(false)),
         stderr: spec.stderr.then(|| output(true)),
         resize: None,
-        exit: Box::pin(command.map(|answer| Ok(i32::from(answer.is_err())))),
+        exit: Box::pin(command.map(|outcome| Ok(i32::from(outcome.is_err())))),
     }
 }

@@ -5,37 +5,37 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use crate::Context;
+use crate::{BoxError, Context};
 
 /// Converts a function's return value into its container's exit code.
 ///
 /// `()` gives 0, and an `i32` is used as is. An `Err` gives 1, and its message goes to the log and
 /// the termination message.
 pub trait IntoExitCode {
-    /// Returns the exit code, or the error message if the function failed.
-    fn into_exit_code(self) -> Result<i32, String>;
+    /// Returns the exit code, or the error if the function failed.
+    fn into_exit_code(self) -> Result<i32, BoxError>;
 }
 
 impl IntoExitCode for () {
-    fn into_exit_code(self) -> Result<i32, String> {
+    fn into_exit_code(self) -> Result<i32, BoxError> {
         Ok(0)
     }
 }
 
 impl IntoExitCode for i32 {
-    fn into_exit_code(self) -> Result<i32, String> {
+    fn into_exit_code(self) -> Result<i32, BoxError> {
         Ok(self)
     }
 }
 
 impl<T: IntoExitCode, E: fmt::Display> IntoExitCode for Result<T, E> {
-    fn into_exit_code(self) -> Result<i32, String> {
+    fn into_exit_code(self) -> Result<i32, BoxError> {
         // The alternate format includes the causes of an `anyhow::Error`.
         self.map_err(|error| format!("{error:#}"))?.into_exit_code()
     }
 }
 
-type Run = dyn Fn(Context) -> BoxFuture<'static, Result<i32, String>> + Send + Sync;
+type Run = dyn Fn(Context) -> BoxFuture<'static, Result<i32, BoxError>> + Send + Sync;
 
 /// An async function that is registered as an image.
 #[derive(Clone)]

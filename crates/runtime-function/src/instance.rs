@@ -3,7 +3,7 @@
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -12,12 +12,14 @@ use coracle_sandbox::invocation;
 use coracle_sandbox::pod_files::TERMINATION_MESSAGE_MAX;
 use coracle_sandbox::volume::{self, Prepared};
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::BoxError;
+use crate::error::Panicked;
 use crate::exec::ExecHandler;
-use crate::lock;
 use crate::ports::Ports;
 
 /// The exit code of a Rust program that panics.
@@ -27,7 +29,7 @@ const BLOCKED_WAIT: Duration = Duration::from_secs(1);
 
 /// The parts that all containers of a runtime share.
 #[derive(Clone, Debug)]
-pub(crate) struct Surroundings {
+pub(crate) struct Environment {
     pub(crate) host: Arc<dyn RuntimeHost>,
     pub(crate) threads: Handle,
     /// False under virtual time, where no measurement may depend on the machine.
@@ -37,7 +39,7 @@ pub(crate) struct Surroundings {
 /// A container that has been created, whether or not it has started.
 #[derive(Debug)]
 pub(crate) struct Instance {
-    pub(crate) around: Surroundings,
+    pub(crate) environment: Environment,
     pub(crate) sandbox: Arc<Sandbox>,
     pub(crate) ports: Arc<Ports>,
     pub(crate) spec: ContainerSpec,
@@ -48,7 +50,7 @@ pub(crate) struct Instance {
     /// The readiness that the function last reported.
     pub(crate) is_ready: Mutex<bool>,
     /// Canceled when the container exits, which drops its tasks and breaks its connections.
-    pub(crate) ended: CancellationToken,
+    pub(crate) exited: CancellationToken,
     /// Canceled once the exit has been reported to the agent.
     reported: CancellationToken,
     termination: CancellationToken,
@@ -62,7 +64,7 @@ pub(crate) struct Instance {
 
 impl Instance {
     pub(crate) fn new(
-        around: Surroundings,
+        environment: Environment,
         sandbox: Arc<Sandbox>,
         ports: Arc<Ports>,
         spec: ContainerSpec,
@@ -71,14 +73,14 @@ impl Instance {
         Self {
             args: invocation::arguments(&spec, &[], &[]),
             env: invocation::environment(&spec, &sandbox, &[]),
-            around,
+            environment,
             sandbox,
             ports,
             spec,
             files,
             exec: Mutex::default(),
             is_ready: Mutex::new(true),
-            ended: CancellationToken::new(),
+            exited: CancellationToken::new(),
             reported: CancellationToken::new(),
             termination: CancellationToken::new(),
             handles_termination: AtomicBool::new(false),
@@ -94,20 +96,20 @@ impl Instance {
     /// `false` if it was already started.
     pub(crate) fn start(
         self: &Arc<Self>,
-        main: BoxFuture<'static, Result<i32, String>>,
+        main: BoxFuture<'static, Result<i32, BoxError>>,
         size: u64,
     ) -> bool {
         if self.is_started.swap(true, Ordering::Relaxed) {
             return false;
         }
         self.memory_bytes.store(size, Ordering::Relaxed);
-        self.around.host.event(RuntimeEvent::ContainerStarted {
+        self.environment.host.event(RuntimeEvent::ContainerStarted {
             id: self.spec.id.clone(),
             result: Ok(()),
         });
         let limits = self.spec.limits;
         if limits.memory.is_some() || limits.cpu_millis.is_some() || limits.shared.are_set() {
-            self.say("coracle: the node does not hold a function to its limits of CPU and memory");
+            self.log_error("coracle: CPU and memory limits are not enforced for functions");
         }
         let this = Arc::clone(self);
         self.spawn(Box::pin(async move {
@@ -116,12 +118,14 @@ impl Instance {
                 Err(error) => this.fail(1, format!("Error: {error}")),
             }
         }));
-        self.around.threads.spawn(Arc::clone(self).report_end());
+        self.environment
+            .threads
+            .spawn(Arc::clone(self).report_exit());
         true
     }
 
-    async fn report_end(self: Arc<Self>) {
-        self.ended.cancelled().await;
+    async fn report_exit(self: Arc<Self>) {
+        self.exited.cancelled().await;
         self.tasks.close();
         // Wait for this instance's destructors, so that the next instance does not overlap with
         // them.
@@ -129,7 +133,9 @@ impl Instance {
             .await
             .is_err()
         {
-            self.say("coracle: the function blocks its thread, and continues until its next await");
+            self.log_error(
+                "coracle: the function blocks its thread, and continues until its next await",
+            );
         }
         let file = self.files.termination_message.clone();
         let left = tokio::task::spawn_blocking(move || volume::termination_message(&file))
@@ -149,7 +155,7 @@ impl Instance {
             message: message.or(exit.message),
             ..exit
         };
-        self.around.host.event(RuntimeEvent::ContainerExited {
+        self.environment.host.event(RuntimeEvent::ContainerExited {
             id: self.spec.id.clone(),
             exit,
         });
@@ -161,7 +167,7 @@ impl Instance {
         let run = async move {
             // Approximate CPU time by the wall-clock time spent in `poll`.
             let measured = poll_fn(|cx| {
-                let began = this.around.measures_cpu.then(Instant::now);
+                let began = this.environment.measures_cpu.then(Instant::now);
                 let polled = task.as_mut().poll(cx);
                 this.cpu_nanos.fetch_add(
                     began.map_or(0, |began| began.elapsed().as_nanos() as u64),
@@ -172,18 +178,18 @@ impl Instance {
             // `biased` ensures that a task is not polled again after the container has exited.
             let panicked = tokio::select! {
                 biased;
-                () = this.ended.cancelled() => None,
+                () = this.exited.cancelled() => None,
                 done = caught(measured) => done.err(),
             };
-            if let Some(text) = panicked {
-                this.fail(PANICKED, format!("panicked: {text}"));
+            if let Some(panic) = panicked {
+                this.fail(PANICKED, panic.to_string());
             }
         };
-        self.tasks.spawn_on(run, &self.around.threads);
+        self.tasks.spawn_on(run, &self.environment.threads);
     }
 
     fn fail(&self, code: i32, mut message: String) {
-        self.say(&message);
+        self.log_error(&message);
         message.truncate(message.floor_char_boundary(TERMINATION_MESSAGE_MAX as usize));
         self.end(Exit {
             message: Some(message),
@@ -194,10 +200,10 @@ impl Instance {
     /// Terminates the container immediately. If called more than once, the first exit wins.
     pub(crate) fn end(&self, exit: Exit) {
         let _ = self.exit.set(exit);
-        self.ended.cancel();
+        self.exited.cancel();
         self.ports.close(&self.spec.id);
         // Break a reference cycle: the handler may own a context, which owns this instance.
-        let handler = lock(&self.exec).take();
+        let handler = self.exec.lock().take();
         drop(handler);
     }
 
@@ -235,7 +241,7 @@ impl Instance {
     }
 
     pub(crate) fn is_running(&self) -> bool {
-        self.is_started.load(Ordering::Relaxed) && !self.ended.is_cancelled()
+        self.is_started.load(Ordering::Relaxed) && !self.exited.is_cancelled()
     }
 
     pub(crate) fn usage(&self) -> Usage {
@@ -252,12 +258,12 @@ impl Instance {
     /// may hold a context beyond that point.
     pub(crate) fn log(&self, stream: LogStream, bytes: &[u8]) {
         if !self.reported.is_cancelled() {
-            self.around.host.log(&self.spec.id, stream, bytes);
+            self.environment.host.log(&self.spec.id, stream, bytes);
         }
     }
 
     /// Logs a message from the runtime to the container's standard error.
-    pub(crate) fn say(&self, line: &str) {
+    pub(crate) fn log_error(&self, line: &str) {
         self.log(
             LogStream::Stderr,
             format!("{}\n", line.trim_end()).as_bytes(),
@@ -266,12 +272,12 @@ impl Instance {
 }
 
 /// Runs a future, and returns the panic message as `Err` if it panics.
-pub(crate) async fn caught<T>(future: impl Future<Output = T>) -> Result<T, String> {
+pub(crate) async fn caught<T>(future: impl Future<Output = T>) -> Result<T, Panicked> {
     let mut future = pin!(future);
     poll_fn(
         |cx| match coracle_base::caught(|| future.as_mut().poll(cx)) {
             Ok(polled) => polled.map(Ok),
-            Err(text) => Poll::Ready(Err(text)),
+            Err(panic) => Poll::Ready(Err(Panicked(panic.to_string()))),
         },
     )
     .await

@@ -10,6 +10,7 @@
 mod client;
 mod connection;
 mod context;
+mod error;
 mod exec;
 mod function;
 mod instance;
@@ -26,11 +27,3 @@ pub use runtime::{FunctionOptions, FunctionRuntime};
 
 /// A type-erased error, as used by tower and hyper.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
-
-/// Locks a mutex and ignores poisoning. The guarded state is consistent after every statement, so a
-/// panic elsewhere cannot corrupt it.
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex
-        .lock()
-        .unwrap_or_else(std::sync::PoisonError::into_inner)
-}

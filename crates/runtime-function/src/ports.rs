@@ -4,16 +4,16 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use coracle_runtime::{ByteStream, Connecting, ContainerId, OpenError};
 use coracle_sandbox::addresses::{EPHEMERAL, PodAddresses};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use tokio_util::sync::CancellationToken;
 
-use crate::{Connection, lock};
+use crate::Connection;
 
 /// The maximum number of connections waiting to be accepted on one port.
 const BACKLOG_MAX: usize = 128;
@@ -23,14 +23,14 @@ const BACKLOG_WAIT: Duration = Duration::from_secs(1);
 const BUFFER: usize = 64 << 10;
 
 /// The server's end of a connection, and the client's address.
-type Arrived = (ByteStream, SocketAddr);
+type PendingConnection = (ByteStream, SocketAddr);
 
 /// The ports of one pod.
 #[derive(Debug)]
 pub(crate) struct Ports {
     pub(crate) addresses: PodAddresses,
     /// The owner and the backlog of each port. A port whose listener was dropped is free.
-    open: Mutex<BTreeMap<u16, (ContainerId, mpsc::Sender<Arrived>)>>,
+    open: Mutex<BTreeMap<u16, (ContainerId, mpsc::Sender<PendingConnection>)>>,
 }
 
 impl Ports {
@@ -45,14 +45,14 @@ impl Ports {
     pub(crate) fn listen(
         &self,
         owner: &ContainerId,
-        ended: &CancellationToken,
+        exited: &CancellationToken,
         port: u16,
     ) -> io::Result<Listener> {
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         // Check while holding the lock, so that no port can open after `close` has run for this
         // container.
-        if ended.is_cancelled() {
-            return Err(has_ended());
+        if exited.is_cancelled() {
+            return Err(exited_error());
         }
         open.retain(|_, (_, backlog)| !backlog.is_closed());
         let is_free = |port: &u16| !open.contains_key(port);
@@ -72,18 +72,20 @@ impl Ports {
         Ok(Listener {
             at: (self.addresses.address, port).into(),
             backlog,
-            ended: ended.clone(),
+            exited: exited.clone(),
         })
     }
 
     /// Closes the ports of a container that has exited.
     pub(crate) fn close(&self, container: &ContainerId) {
-        lock(&self.open).retain(|_, (owner, _)| owner != container);
+        self.open.lock().retain(|_, (owner, _)| owner != container);
     }
 
     /// Connects a client to a port.
     pub(crate) fn connect(&self, port: u16, from: Option<SocketAddr>) -> Connecting {
-        let backlog = lock(&self.open)
+        let backlog = self
+            .open
+            .lock()
             .get(&port)
             .map(|(_, backlog)| backlog.clone());
         let at = SocketAddr::new(self.addresses.address, port);
@@ -102,8 +104,8 @@ impl Ports {
     }
 }
 
-pub(crate) fn has_ended() -> io::Error {
-    io::Error::new(io::ErrorKind::NotConnected, "the container has ended")
+pub(crate) fn exited_error() -> io::Error {
+    io::Error::new(io::ErrorKind::NotConnected, "the container has exited")
 }
 
 /// A listening TCP port of a pod. It closes when it is dropped or when its container exits. It can
@@ -111,8 +113,8 @@ pub(crate) fn has_ended() -> io::Error {
 #[derive(Debug)]
 pub struct Listener {
     at: SocketAddr,
-    backlog: mpsc::Receiver<Arrived>,
-    ended: CancellationToken,
+    backlog: mpsc::Receiver<PendingConnection>,
+    exited: CancellationToken,
 }
 
 impl Listener {
@@ -123,8 +125,8 @@ impl Listener {
     ///
     /// Fails if the container has exited.
     pub async fn accept(&mut self) -> io::Result<(Connection, SocketAddr)> {
-        let (stream, from) = self.backlog.recv().await.ok_or_else(has_ended)?;
-        Ok((Connection::new(stream, &self.ended), from))
+        let (stream, from) = self.backlog.recv().await.ok_or_else(exited_error)?;
+        Ok((Connection::new(stream, &self.exited), from))
     }
 
     /// The pod's address and this port.

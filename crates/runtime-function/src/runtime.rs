@@ -5,15 +5,16 @@ use std::collections::BTreeMap;
 use std::future::ready;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coracle_api::Uid;
 use coracle_runtime::{
-    ByteStream, Connecting, ContainerError, ContainerId, ContainerSpec, Destination, DiskUse, Exit,
-    ImageError, ImageInfo, OpenError, Opening, ProbeAction, ProbeResult, Responder, Runtime,
-    RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox, Serving, SessionKind,
-    SessionSpec, StreamSpec, Usage, VolumeSource, canonical_image_name, check_memory_limit,
+    ByteStream, Connecting, ContainerError, ContainerId, ContainerSpec, Destination, DiskUsage,
+    Exit, ImageError, ImageInfo, OpenError, Opening, ProbeAction, ProbeResult, Responder, Runtime,
+    RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox, Serving,
+    SessionKind, SessionSpec, StreamSpec, Usage, VolumeSource, canonical_image_name,
+    check_memory_limit,
 };
 use coracle_sandbox::absent::{absent, absent_exit};
 use coracle_sandbox::invocation::working_dir;
@@ -21,16 +22,14 @@ use coracle_sandbox::pod_files::one_component;
 use coracle_sandbox::usage::measure_claims;
 use coracle_sandbox::volume::{NodeFiles, PodDir};
 use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::instance::{Instance, Surroundings, caught};
+use crate::error::{CommandError, ExecError, MIXED};
+use crate::instance::{Environment, Instance, caught};
 use crate::ports::Ports;
-use crate::{Context, Function, exec, lock};
-
-/// The error message for a pod that mixes functions with other images.
-const MIXED: &str =
-    "a pod cannot mix the host's functions with WebAssembly or containers: use two pods";
+use crate::{Context, Function, exec};
 
 /// The settings of a [`FunctionRuntime`].
 #[derive(Debug)]
@@ -53,7 +52,7 @@ pub struct FunctionOptions {
 pub struct FunctionRuntime {
     functions: BTreeMap<String, Function>,
     other: Option<Arc<dyn Runtime>>,
-    around: Surroundings,
+    environment: Environment,
     pods: Mutex<BTreeMap<Uid, Arc<Pod>>>,
     /// Commands, which are executed in order. The channel can be unbounded because the agent waits
     /// for replies before it sends more.
@@ -72,7 +71,7 @@ struct Pod {
 
 impl Pod {
     fn instances(&self) -> Vec<Arc<Instance>> {
-        lock(&self.containers).values().cloned().collect()
+        self.containers.lock().values().cloned().collect()
     }
 }
 
@@ -96,7 +95,7 @@ impl FunctionRuntime {
             (made.path().to_owned(), Some(made))
         };
         let (queue, commands) = mpsc::unbounded_channel();
-        let around = Surroundings {
+        let environment = Environment {
             host,
             threads: Handle::current(),
             measures_cpu,
@@ -105,7 +104,7 @@ impl FunctionRuntime {
         let runtime = Arc::new(Self {
             functions,
             other,
-            around,
+            environment,
             pods,
             queue,
             pods_dir,
@@ -130,18 +129,19 @@ impl FunctionRuntime {
     }
 
     fn instances(&self) -> Vec<Arc<Instance>> {
-        lock(&self.pods)
+        self.pods
+            .lock()
             .values()
             .flat_map(|pod| pod.instances())
             .collect()
     }
 
     fn pod(&self, pod: &Uid) -> Option<Arc<Pod>> {
-        lock(&self.pods).get(pod).cloned()
+        self.pods.lock().get(pod).cloned()
     }
 
     fn instance(&self, id: &ContainerId) -> Option<Arc<Instance>> {
-        lock(&self.pod(&id.pod)?.containers).get(id).cloned()
+        self.pod(&id.pod)?.containers.lock().get(id).cloned()
     }
 
     fn function(&self, image: &str) -> Option<(&String, &Function)> {
@@ -153,7 +153,7 @@ impl FunctionRuntime {
     fn other_of(&self, pod: &Uid) -> Option<&Arc<dyn Runtime>> {
         self.other
             .as_ref()
-            .filter(|_| !lock(&self.pods).contains_key(pod))
+            .filter(|_| !self.pods.lock().contains_key(pod))
     }
 
     /// Returns the other runtime, if it should handle this command.
@@ -172,33 +172,33 @@ impl FunctionRuntime {
         }
     }
 
-    fn dir(&self, pod: &Uid) -> Result<PodDir, String> {
+    fn dir(&self, pod: &Uid) -> Result<PodDir, CommandError> {
         Ok(PodDir(self.pods_dir.join(one_component(pod.as_str())?)))
     }
 
-    fn tell(&self, event: RuntimeEvent) {
-        self.around.host.event(event);
+    fn emit(&self, event: RuntimeEvent) {
+        self.environment.host.event(event);
     }
 
     /// Runs a measurement on a blocking thread, because it walks whole directories.
     fn measure(&self, work: impl FnOnce() -> RuntimeEvent + Send + 'static) {
-        let host = Arc::clone(&self.around.host);
-        self.around
+        let host = Arc::clone(&self.environment.host);
+        self.environment
             .threads
             .spawn_blocking(move || host.event(work()));
     }
 
-    async fn carry_out(&self, command: RuntimeCommand) {
+    async fn execute(&self, command: RuntimeCommand) {
         let pod = pod_of(&command).and_then(|pod| self.pod(pod));
         let event = match (command, pod) {
             (RuntimeCommand::ListExisting, _) => RuntimeEvent::Existing(Vec::new()),
             (RuntimeCommand::ListImages, _) => RuntimeEvent::Images {
-                disk: DiskUse::default(),
+                disk: DiskUsage::default(),
                 images: Vec::new(),
             },
             (RuntimeCommand::RemoveImage(id), _) => RuntimeEvent::ImageRemoved {
                 id,
-                result: Err("a function is a part of the host".into()),
+                result: Err(RuntimeError::new("a function is a part of the host")),
             },
             (RuntimeCommand::Stats, _) => RuntimeEvent::Stats(self.usage().collect()),
             (
@@ -219,10 +219,10 @@ impl FunctionRuntime {
                 let used = move || dir.map(|dir| dir.used()).unwrap_or_default();
                 return self.measure(move || RuntimeEvent::StorageMeasured { pod, used: used() });
             }
-            (RuntimeCommand::MeasureClaims { pod, folders }, _) => {
+            (RuntimeCommand::MeasureClaims { pod, directories }, _) => {
                 return self.measure(move || RuntimeEvent::ClaimsMeasured {
                     pod,
-                    used: measure_claims(&folders),
+                    used: measure_claims(&directories),
                 });
             }
             (
@@ -236,7 +236,7 @@ impl FunctionRuntime {
                 _,
             ) => {
                 let probing = self.probe(&container, action, Duration::from_millis(timeout_millis));
-                let host = Arc::clone(&self.around.host);
+                let host = Arc::clone(&self.environment.host);
                 // Probe in a separate task, so that a slow probe does not hold up the queue.
                 return drop(tokio::spawn(async move {
                     host.event(RuntimeEvent::Probed {
@@ -247,13 +247,10 @@ impl FunctionRuntime {
             }
             (RuntimeCommand::CreateSandbox(Sandbox { pod, .. }), _) => {
                 let dir = self.dir(&pod);
-                let made = blocking(|| {
-                    dir?.create()
-                        .map_err(|error| format!("make the pod's folder: {error}"))
-                });
+                let made = blocking(|| dir?.create().map_err(CommandError::CreatePodDir));
                 RuntimeEvent::SandboxCreated {
                     pod,
-                    result: made.await,
+                    result: made.await.map_err(RuntimeError::new),
                 }
             }
             (RuntimeCommand::RemoveSandbox(uid), pod) => {
@@ -262,11 +259,11 @@ impl FunctionRuntime {
                 // Stop the containers before deleting the files that they use.
                 join_all(instances.iter().map(|instance| instance.remove())).await;
                 if let Err(error) =
-                    blocking(|| dir?.remove().map_err(|error| error.to_string())).await
+                    blocking(|| dir?.remove().map_err(CommandError::RemovePodDir)).await
                 {
-                    tracing::warn!(pod = %uid, error, "cannot remove a pod's folder");
+                    tracing::warn!(pod = %uid, %error, "cannot remove a pod's directory");
                 }
-                lock(&self.pods).remove(&uid);
+                self.pods.lock().remove(&uid);
                 RuntimeEvent::SandboxRemoved { pod: uid }
             }
             (
@@ -277,19 +274,17 @@ impl FunctionRuntime {
                 },
                 Some(pod),
             ) => {
-                lock(&pod.node_files).note(&volume, &source);
+                pod.node_files.lock().note(&volume, &source);
                 let dir = self.dir(&uid);
                 let name = volume.clone();
                 let written = blocking(move || match source {
-                    VolumeSource::Image { .. } => {
-                        Err("a pod of functions cannot mount an image".to_owned())
-                    }
-                    source => dir?.write_volume(&name, &source),
+                    VolumeSource::Image { .. } => Err(CommandError::ImageVolume),
+                    source => Ok(dir?.write_volume(&name, &source)?),
                 });
                 RuntimeEvent::VolumeWritten {
                     pod: uid,
                     volume,
-                    result: written.await,
+                    result: written.await.map_err(RuntimeError::new),
                 }
             }
             (RuntimeCommand::CreateContainer(spec), pod) => {
@@ -303,18 +298,19 @@ impl FunctionRuntime {
             (RuntimeCommand::StartContainer(id), Some(_)) => match self.start(&id) {
                 // The instance has already reported its own start.
                 Ok(()) => return,
-                Err(why) => RuntimeEvent::ContainerStarted {
+                Err(error) => RuntimeEvent::ContainerStarted {
                     id,
-                    result: Err(ContainerError::Run(why)),
+                    result: Err(ContainerError::Run(error.to_string())),
                 },
             },
             (RuntimeCommand::ResizeContainer(id, limits), Some(_)) => {
                 let used = self
                     .instance(&id)
                     .map(|found| found.usage().memory_bytes)
-                    .ok_or_else(|| not_there(&id));
-                let result =
-                    used.and_then(|used| check_memory_limit("container", limits.memory, used));
+                    .ok_or_else(|| RuntimeError::new(not_found(&id)));
+                let result = used.and_then(|used| {
+                    check_memory_limit("container", limits.memory, used).map_err(RuntimeError::new)
+                });
                 RuntimeEvent::ContainerResized { id, result }
             }
             (RuntimeCommand::StopContainer(id), Some(_)) => {
@@ -322,7 +318,7 @@ impl FunctionRuntime {
             }
             (RuntimeCommand::KillContainer(id), Some(_)) => return self.signal(id, Exit::KILLED),
             (RuntimeCommand::RemoveContainer(id), Some(pod)) => {
-                let instance = lock(&pod.containers).remove(&id);
+                let instance = pod.containers.lock().remove(&id);
                 if let Some(instance) = instance {
                     instance.remove().await;
                 }
@@ -331,15 +327,16 @@ impl FunctionRuntime {
             (command, None) => {
                 return absent(command)
                     .into_iter()
-                    .for_each(|event| self.tell(event));
+                    .for_each(|event| self.emit(event));
             }
         };
-        self.tell(event);
+        self.emit(event);
     }
 
     /// Looks up an image for a pod, whose runtime may already have been chosen.
     fn image(&self, image: &str, runtime: Option<RuntimeKind>) -> Result<ImageInfo, ImageError> {
-        canonical_image_name(image).map_err(|why| ImageError::InvalidName(why.to_owned()))?;
+        canonical_image_name(image)
+            .map_err(|reason| ImageError::InvalidName(reason.to_string()))?;
         match (self.function(image), runtime) {
             (Some((name, _)), None | Some(RuntimeKind::Function)) => Ok(ImageInfo {
                 runtime: RuntimeKind::Function,
@@ -349,13 +346,13 @@ impl FunctionRuntime {
                 "image {image:?} is a function, and {MIXED}"
             ))),
             (None, _) => {
-                let why = if self.other.is_some() {
+                let reason = if self.other.is_some() {
                     MIXED
                 } else {
                     "its build runs nothing else"
                 };
                 Err(ImageError::Pull(format!(
-                    "the node's host has no function {image:?}, and {why}"
+                    "the node's host has no function {image:?}, and {reason}"
                 )))
             }
         }
@@ -369,29 +366,35 @@ impl FunctionRuntime {
         let pod = pod.filter(|_| self.function(&spec.image).is_some());
         let pod = pod.ok_or_else(|| ContainerError::Create(MIXED.into()))?;
         if spec.limits.fuel.is_some() || spec.limits.fuel_per_second.is_some() {
-            let why = "a limit of fuel applies only to WebAssembly, and this image is a function";
-            return Err(ContainerError::Create(why.into()));
+            let reason =
+                "a limit of fuel applies only to WebAssembly, and this image is a function";
+            return Err(ContainerError::Create(reason.into()));
         }
         spec.working_dir = working_dir(&spec, "");
-        let dir = self.dir(&spec.id.pod).map_err(ContainerError::Create)?;
-        let node_files = lock(&pod.node_files).clone();
+        let failed = |error: CommandError| ContainerError::Create(error.to_string());
+        let dir = self.dir(&spec.id.pod).map_err(failed)?;
+        let node_files = pod.node_files.lock().clone();
         let preparing =
             blocking(move || Ok(dir.prepare(&spec, &node_files).map(|files| (files, spec))));
-        let (files, spec) = preparing.await.map_err(ContainerError::Create)??;
+        let (files, spec) = preparing.await.map_err(failed)??;
         let instance = Instance::new(
-            self.around.clone(),
+            self.environment.clone(),
             Arc::clone(&pod.sandbox),
             Arc::clone(&pod.ports),
             spec,
             files,
         );
-        lock(&pod.containers).insert(instance.spec.id.clone(), Arc::new(instance));
+        pod.containers
+            .lock()
+            .insert(instance.spec.id.clone(), Arc::new(instance));
         Ok(())
     }
 
-    fn start(&self, id: &ContainerId) -> Result<(), String> {
-        let instance = self.instance(id).ok_or_else(|| not_there(id))?;
-        let (_, function) = self.function(&instance.spec.image).ok_or(MIXED)?;
+    fn start(&self, id: &ContainerId) -> Result<(), CommandError> {
+        let instance = self.instance(id).ok_or_else(|| not_found(id))?;
+        let (_, function) = self
+            .function(&instance.spec.image)
+            .ok_or(CommandError::MixedPod)?;
         let run = Arc::clone(&function.run);
         let context = Context(Arc::clone(&instance));
         // The call itself may panic, so it happens in the container's task.
@@ -399,14 +402,14 @@ impl FunctionRuntime {
         if is_first {
             Ok(())
         } else {
-            Err(format!("container {id} was started already"))
+            Err(CommandError::AlreadyStarted(id.clone()))
         }
     }
 
     fn signal(&self, id: ContainerId, code: i32) {
         match self.instance(&id) {
             Some(instance) => instance.signal(code),
-            None => self.tell(absent_exit(id)),
+            None => self.emit(absent_exit(id)),
         }
     }
 
@@ -417,14 +420,14 @@ impl FunctionRuntime {
         timeout: Duration,
     ) -> BoxFuture<'static, ProbeResult> {
         let Some(instance) = self.instance(id) else {
-            return Box::pin(ready(ProbeResult::Error(not_there(id))));
+            return Box::pin(ready(ProbeResult::Error(not_found(id).to_string())));
         };
         if let ProbeAction::Exec { command } = action {
             return Box::pin(exec::probe(run_command(&instance, command), timeout));
         }
         Box::pin(async move {
             let connect = |host: Option<&str>, port| match host {
-                Some(host) => instance.around.host.connect(
+                Some(host) => instance.environment.host.connect(
                     &instance.spec.id.pod,
                     Destination {
                         host: host.to_owned(),
@@ -470,22 +473,20 @@ fn run_command(instance: &Arc<Instance>, command: Vec<String>) -> Result<exec::R
             "the container is a function of the host, and has set no handler with `on_exec`",
         )
     };
-    let handler = lock(&instance.exec).clone().ok_or_else(missing)?;
-    let (mut sender, answer) = oneshot::channel();
+    let handler = instance.exec.lock().clone().ok_or_else(missing)?;
+    let (mut sender, receiver) = oneshot::channel();
     instance.spawn(Box::pin(async move {
         // A panic in the handler fails only this command, not the container.
         tokio::select! {
             biased;
             () = sender.closed() => {}
             ran = caught(async move { (handler.0)(command).await }) => {
-                drop(sender.send(ran.unwrap_or_else(|text| Err(format!("panicked: {text}")))));
+                drop(sender.send(ran.unwrap_or_else(|panic| Err(ExecError::Panicked(panic)))));
             }
         }
     }));
     Ok(Box::pin(async move {
-        answer
-            .await
-            .unwrap_or_else(|_| Err("the container has ended".into()))
+        receiver.await.unwrap_or(Err(ExecError::ContainerExited))
     }))
 }
 
@@ -495,7 +496,7 @@ async fn work(
     mut commands: mpsc::UnboundedReceiver<RuntimeCommand>,
 ) {
     while let Some((command, runtime)) = commands.recv().await.zip(runtime.upgrade()) {
-        runtime.carry_out(command).await;
+        runtime.execute(command).await;
     }
 }
 
@@ -522,17 +523,17 @@ fn pod_of(command: &RuntimeCommand) -> Option<&Uid> {
     }
 }
 
-fn not_there(id: &ContainerId) -> String {
-    format!("container {id} is not there")
+fn not_found(id: &ContainerId) -> CommandError {
+    CommandError::ContainerNotFound(id.clone())
 }
 
 /// Runs file operations on a blocking thread. tokio's paused clock does not advance meanwhile.
 async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
+    work: impl FnOnce() -> Result<T, CommandError> + Send + 'static,
+) -> Result<T, CommandError> {
     tokio::task::spawn_blocking(work)
         .await
-        .unwrap_or_else(|error| Err(format!("the runtime failed: {error}")))
+        .map_err(CommandError::Task)?
 }
 
 impl Runtime for FunctionRuntime {
@@ -546,7 +547,8 @@ impl Runtime for FunctionRuntime {
             },
         ) = &command
         {
-            lock(&self.pods)
+            self.pods
+                .lock()
                 .entry(sandbox.pod.clone())
                 .or_insert_with(|| {
                     let ports = Arc::new(Ports::new(sandbox.address));
@@ -603,7 +605,7 @@ impl Runtime for FunctionRuntime {
         Box::pin(async {
             let instances = self.instances();
             // Once the map is empty, no queued command can find its pod, so nothing else starts.
-            lock(&self.pods).clear();
+            self.pods.lock().clear();
             join_all(instances.iter().map(|instance| instance.remove())).await;
             if let Some(other) = &self.other {
                 other.shutdown().await;

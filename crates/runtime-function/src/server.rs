@@ -166,15 +166,17 @@ fn respond(
 ) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
     let method = request.method().clone();
     let uri = request.uri().clone();
-    let answering = caught(service.oneshot(request));
+    let handling = caught(service.oneshot(request));
     Box::pin(async move {
-        let why = match answering.await {
+        let reason = match handling.await {
             Ok(Ok(response)) => return Ok(response.map(|body| Body::new(WakeOnEnd::new(body)))),
             Ok(Err(error)) => format!("failed: {error}"),
-            Err(text) => format!("panicked: {text}"),
+            Err(panic) => panic.to_string(),
         };
         // The details go to the log only, not to the client.
-        context.0.say(&format!("{method} {} {why}", uri.path()));
+        context
+            .0
+            .log_error(&format!("{method} {} {reason}", uri.path()));
         let mut response = Response::new(Body::from("the service failed, and its log says why\n"));
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
         Ok(response)

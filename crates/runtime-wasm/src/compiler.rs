@@ -16,6 +16,7 @@
 pub(crate) mod binary;
 mod cache;
 pub(crate) mod engine;
+pub(crate) mod error;
 mod footprint;
 mod machine_code;
 pub(crate) mod program;
@@ -26,13 +27,15 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_images::{Image, ImageDetails, ImageStore, compiled_size};
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, watch};
 
+use self::error::{CompileError, EngineError, MemoryShortage};
 use self::footprint::Footprint;
 use self::machine_code::MachineCode;
 use self::queue::{Permit, Queue};
@@ -42,7 +45,7 @@ use crate::compiler::engine::{Engines, Flavor};
 use crate::compiler::program::{Code, Compiled, Program};
 use crate::cpu::slices::Metering;
 use crate::http::application::{ApplicationFormat, adapted};
-use crate::memory::{NeverFits, NodeMemory, Reservation};
+use crate::memory::{InsufficientMemory, NodeMemory, Reservation};
 use crate::options::WasmOptions;
 use crate::wasi::interface::Interfaces;
 use crate::wasi::offers;
@@ -50,7 +53,7 @@ use crate::wasi::offers::Calls;
 
 /// The maximum number of programs cached in memory, in addition to the running ones. Each takes
 /// about the size of its code.
-const KEPT_MAX: usize = 64;
+const CACHED_MAX: usize = 64;
 /// The code size, in bytes, at which an image counts as large. Cranelift needs about a second of
 /// CPU time for this much.
 pub(crate) const LARGE: u64 = 512 << 10;
@@ -90,11 +93,11 @@ pub(crate) struct Compiler {
     small: Queue,
     large: Queue,
     background: Queue,
-    kept: Mutex<Kept>,
+    program_cache: Mutex<ProgramCache>,
 }
 
 #[derive(Default, Debug)]
-struct Kept {
+struct ProgramCache {
     /// Each entry with the value of `clock` at its last use.
     programs: BTreeMap<(String, Metering), (Arc<Entry>, u64)>,
     clock: u64,
@@ -137,7 +140,7 @@ struct Admission {
 }
 
 /// Chooses the engine of an image's final code.
-type Choice = fn(&Engines, Metering, Calls) -> Result<Arc<Flavor>, String>;
+type Choice = fn(&Engines, Metering, Calls) -> Result<Arc<Flavor>, EngineError>;
 
 /// An image to compile.
 #[derive(Clone)]
@@ -173,7 +176,7 @@ impl Compiler {
             small: queue(),
             large: queue(),
             background: Queue::new(1),
-            kept: Mutex::default(),
+            program_cache: Mutex::default(),
         }
     }
 
@@ -186,7 +189,7 @@ impl Compiler {
         image: &Image,
         metering: Metering,
         on_delay: impl Fn(Delay),
-    ) -> Result<Arc<Program>, String> {
+    ) -> Result<Arc<Program>, CompileError> {
         let entry = self.entry(&image.digest, metering);
         // Boxed, because otherwise every pod's task would reserve space for these futures.
         let program = entry
@@ -195,7 +198,7 @@ impl Compiler {
         tokio::select! {
             biased;
             program = program => program.cloned(),
-            shortage = Box::pin(follow_delays(&entry, on_delay)) => Err(shortage),
+            shortage = Box::pin(follow_delays(&entry, on_delay)) => Err(CompileError::MemoryTimeout(shortage)),
         }
     }
 
@@ -204,7 +207,7 @@ impl Compiler {
         if let Delay::Memory { needed, free } = delay {
             return format!(
                 "Waiting for memory to compile image {name:?}: {}",
-                shortage(needed, free)
+                MemoryShortage { needed, free }
             );
         }
         let megabytes = |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6);
@@ -212,7 +215,7 @@ impl Compiler {
             "Compiling image {name:?} ({}) to machine code",
             megabytes(size)
         );
-        if let Some((size, took)) = self.kept().last_large {
+        if let Some((size, took)) = self.program_cache.lock().last_large {
             let _ = write!(
                 message,
                 "; an image of {} took {:.1} s on this node",
@@ -228,25 +231,22 @@ impl Compiler {
         &self.engines.interfaces
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn entry(&self, digest: &str, metering: Metering) -> Arc<Entry> {
-        let mut kept = self.kept();
-        kept.clock += 1;
-        let now = kept.clock;
+        let mut program_cache = self.program_cache.lock();
+        program_cache.clock += 1;
+        let now = program_cache.clock;
         let key = (digest.to_owned(), metering);
-        if kept.programs.len() >= KEPT_MAX && !kept.programs.contains_key(&key) {
+        if program_cache.programs.len() >= CACHED_MAX && !program_cache.programs.contains_key(&key)
+        {
             // Evict the least recently used program. Running containers hold their own reference.
-            let oldest = kept
+            let oldest = program_cache
                 .programs
                 .iter()
                 .min_by_key(|(_, (_, used))| *used)
                 .map(|(key, _)| key.clone());
-            oldest.and_then(|oldest| kept.programs.remove(&oldest));
+            oldest.and_then(|oldest| program_cache.programs.remove(&oldest));
         }
-        let (entry, used) = kept.programs.entry(key).or_default();
+        let (entry, used) = program_cache.programs.entry(key).or_default();
         *used = now;
         Arc::clone(entry)
     }
@@ -257,7 +257,7 @@ impl Compiler {
         &self,
         step: Step<'_>,
         delay: &watch::Sender<Option<Delay>>,
-    ) -> Result<Admission, NeverFits> {
+    ) -> Result<Admission, InsufficientMemory> {
         let memory = &self.memory.compilations;
         loop {
             let on_wait = |free| {
@@ -286,8 +286,8 @@ impl Compiler {
     async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         admission: Admission,
-        work: impl FnOnce(&Self) -> Result<T, String> + Send + 'static,
-    ) -> Result<T, String> {
+        work: impl FnOnce(&Self) -> Result<T, CompileError> + Send + 'static,
+    ) -> Result<T, CompileError> {
         let compiler = Arc::clone(self);
         let done = tokio::task::spawn_blocking(move || {
             let result = work(&compiler);
@@ -298,8 +298,7 @@ impl Compiler {
             drop(admission);
             result
         });
-        done.await
-            .map_err(|error| format!("compiling failed: {error}"))?
+        done.await.map_err(CompileError::Task)?
     }
 
     async fn build(
@@ -307,7 +306,7 @@ impl Compiler {
         image: &Image,
         metering: Metering,
         entry: &Entry,
-    ) -> Result<Arc<Program>, String> {
+    ) -> Result<Arc<Program>, CompileError> {
         // Clear any delay left by an earlier attempt that gave up while waiting.
         entry.delay.send_replace(None);
         if metering == Metering::Virtual && self.quick_start {
@@ -316,7 +315,7 @@ impl Compiler {
                 .await
             {
                 Ok(program) => return Ok(program),
-                Err(error) => tracing::debug!(digest = image.digest, error, "no quick code"),
+                Err(error) => tracing::debug!(digest = image.digest, %error, "no quick code"),
             }
         }
         self.build_with(Engines::flavor, image, metering, entry)
@@ -329,7 +328,7 @@ impl Compiler {
         image: &Image,
         metering: Metering,
         entry: &Entry,
-    ) -> Result<Arc<Program>, String> {
+    ) -> Result<Arc<Program>, CompileError> {
         let digest = image.digest.clone();
         let reading = Step {
             queue: &self.reading,
@@ -337,14 +336,11 @@ impl Compiler {
             memory: image.size,
             delay: None,
         };
-        let admission = self
-            .admit(reading, &entry.delay)
-            .await
-            .map_err(|error| error.to_string())?;
-        let (job, kept) = self
+        let admission = self.admit(reading, &entry.delay).await?;
+        let (job, stored_code) = self
             .run(admission, move |this| this.read(engine, digest, metering))
             .await?;
-        if let Some(compiled) = kept {
+        if let Some(compiled) = stored_code {
             return Program::new(job.flavor, &compiled, job.imports);
         }
         let program = self.compile(job, image.size, metering, entry).await;
@@ -358,7 +354,7 @@ impl Compiler {
         size: u64,
         metering: Metering,
         entry: &Entry,
-    ) -> Result<Arc<Program>, String> {
+    ) -> Result<Arc<Program>, CompileError> {
         let is_large = job.cost >= LARGE;
         let queue = if is_large { &self.large } else { &self.small };
         let step = |memory| Step {
@@ -367,13 +363,13 @@ impl Compiler {
             memory,
             delay: is_large.then_some(Delay::Compiling),
         };
-        let timed = |compile: fn(&Self, &Job) -> Result<Arc<Program>, String>| {
+        let timed = |compile: fn(&Self, &Job) -> Result<Arc<Program>, CompileError>| {
             let job = job.clone();
             move |this: &Self| {
                 let started = Instant::now();
                 let program = compile(this, &job)?;
                 if is_large {
-                    this.kept().last_large = Some((size, started.elapsed()));
+                    this.program_cache.lock().last_large = Some((size, started.elapsed()));
                 }
                 Ok(program)
             }
@@ -381,39 +377,35 @@ impl Compiler {
         // Metered guests never switch compilers, because their instruction count must not depend on
         // when they started.
         if self.quick_start && metering == Metering::Off && job.cost >= QUICK_FROM {
-            let admission = self
-                .admit(step(job.footprint.quick), &entry.delay)
-                .await
-                .map_err(|error| error.to_string())?;
+            let admission = self.admit(step(job.footprint.quick), &entry.delay).await?;
             match self.run(admission, timed(Self::quick_program)).await {
                 Ok(program) => {
                     tokio::spawn(
-                        Arc::clone(self).optimise_later(job.clone(), Arc::downgrade(&program)),
+                        Arc::clone(self).optimize_later(job.clone(), Arc::downgrade(&program)),
                     );
                     return Ok(program);
                 }
                 // Winch lacks some proposals, such as garbage collection and exceptions, so only
                 // Cranelift may reject an image.
-                Err(error) => tracing::debug!(digest = job.digest, error, "no quick code"),
+                Err(error) => tracing::debug!(digest = job.digest, %error, "no quick code"),
             }
         }
         let admission = self
-            .admit(step(job.footprint.optimised), &entry.delay)
-            .await
-            .map_err(|error| error.to_string())?;
-        self.run(admission, timed(Self::optimised_program)).await
+            .admit(step(job.footprint.optimized), &entry.delay)
+            .await?;
+        self.run(admission, timed(Self::optimized_program)).await
     }
 
     /// Replaces a program's quick code with optimized code. On failure, the quick code stays in
     /// use.
-    async fn optimise_later(self: Arc<Self>, job: Job, program: Weak<Program>) {
+    async fn optimize_later(self: Arc<Self>, job: Job, program: Weak<Program>) {
         tokio::time::sleep(HEAD_START).await;
         let digest = job.digest.clone();
         if let Err(error) = self.replace_code(job, program).await {
             tracing::warn!(
                 digest,
-                error,
-                "cannot optimise an image; its pods keep the quick code"
+                %error,
+                "cannot optimize an image; its pods keep the quick code"
             );
         }
     }
@@ -422,11 +414,11 @@ impl Compiler {
         self: &Arc<Self>,
         job: Job,
         program: Weak<Program>,
-    ) -> Result<(), String> {
+    ) -> Result<(), CompileError> {
         let step = Step {
             queue: &self.background,
             cost: job.cost,
-            memory: job.footprint.optimised,
+            memory: job.footprint.optimized,
             delay: None,
         };
         // No container waits for this step.
@@ -438,14 +430,14 @@ impl Compiler {
             if let Ok(admitted) =
                 tokio::time::timeout(UNUSED_CHECK, self.admit(step, &unobserved)).await
             {
-                break admitted.map_err(|error| error.to_string())?;
+                break admitted?;
             }
         };
         let replace = move |this: &Self| {
             let Some(program) = program.upgrade() else {
                 return Ok(());
             };
-            let compiled = this.optimise(&job, BACKGROUND)?;
+            let compiled = this.optimize(&job, BACKGROUND)?;
             program.replace(Code::link(job.flavor, &compiled)?);
             Ok(())
         };
@@ -459,7 +451,7 @@ impl Compiler {
         engine: Choice,
         digest: String,
         metering: Metering,
-    ) -> Result<(Job, Option<Compiled>), String> {
+    ) -> Result<(Job, Option<Compiled>), CompileError> {
         let (bytes, key) = self.contents(&digest)?;
         let imports = offers::imports(&bytes);
         let is_concurrent = imports
@@ -471,7 +463,7 @@ impl Compiler {
             offers::calls(&bytes)
         };
         let flavor = engine(&self.engines, metering, calls)?;
-        let kept = self.store.load(&flavor, &key);
+        let stored_code = self.store.load(&flavor, &key);
         let footprint = Footprint::of(&bytes, machine_code::threads_for(&bytes));
         Ok((
             Job {
@@ -483,17 +475,17 @@ impl Compiler {
                 footprint,
                 imports,
             },
-            kept,
+            stored_code,
         ))
     }
 
     /// Returns the program to compile and the key of its code. A converted program gets its own
     /// key, because runtimes with different formats may share the stored code.
-    fn contents(&self, digest: &str) -> Result<(Bytes, String), String> {
+    fn contents(&self, digest: &str) -> Result<(Bytes, String), CompileError> {
         let stored = self
             .images
             .contents(digest)
-            .map_err(|error| format!("{:#}", wasmtime::Error::new(error)))?;
+            .map_err(|error| CompileError::ReadImage(wasmtime::Error::new(error)))?;
         let Some(program) = adapted(&self.formats, &stored) else {
             return Ok((stored, digest.to_owned()));
         };
@@ -504,7 +496,7 @@ impl Compiler {
         Ok((program.into(), key))
     }
 
-    fn quick_program(&self, job: &Job) -> Result<Arc<Program>, String> {
+    fn quick_program(&self, job: &Job) -> Result<Arc<Program>, CompileError> {
         let flavor = self.engines.quick(Metering::Off, job.calls)?;
         let compile = || MachineCode::compile(&flavor, &self.contents(&job.digest)?.0, 0);
         // A state directory stores only optimized code.
@@ -515,15 +507,15 @@ impl Compiler {
         Program::new(flavor, &compiled, job.imports.clone())
     }
 
-    fn optimised_program(&self, job: &Job) -> Result<Arc<Program>, String> {
+    fn optimized_program(&self, job: &Job) -> Result<Arc<Program>, CompileError> {
         Program::new(
             Arc::clone(&job.flavor),
-            &self.optimise(job, 0)?,
+            &self.optimize(job, 0)?,
             job.imports.clone(),
         )
     }
 
-    fn optimise(&self, job: &Job, niceness: i32) -> Result<Compiled, String> {
+    fn optimize(&self, job: &Job, niceness: i32) -> Result<Compiled, CompileError> {
         let compile =
             || MachineCode::compile(&job.flavor, &self.contents(&job.digest)?.0, niceness);
         let was_stored = self.images.has(&job.digest);
@@ -570,14 +562,17 @@ impl Compiler {
     /// Removes an image's compiled code. Running guests keep theirs, and the next container
     /// compiles the image again.
     pub(crate) fn forget(&self, digest: &str) {
-        self.kept().programs.retain(|(kept, _), _| kept != digest);
+        self.program_cache
+            .lock()
+            .programs
+            .retain(|(cached, _), _| cached != digest);
         self.store.remove(digest);
     }
 }
 
-/// Reports each kind of delay when it begins. Returns, with an error message, only if memory is
-/// still short after [`MEMORY_WAIT`].
-async fn follow_delays(entry: &Entry, on_delay: impl Fn(Delay)) -> String {
+/// Reports each kind of delay when it begins. Returns only if memory is still short after
+/// [`MEMORY_WAIT`].
+async fn follow_delays(entry: &Entry, on_delay: impl Fn(Delay)) -> MemoryShortage {
     let mut delays = entry.delay.subscribe();
     let mut reported = None;
     let mut deadline = None;
@@ -597,23 +592,12 @@ async fn follow_delays(entry: &Entry, on_delay: impl Fn(Delay)) -> String {
             let deadline =
                 *deadline.get_or_insert_with(|| tokio::time::Instant::now() + MEMORY_WAIT);
             if tokio::time::timeout_at(deadline, changed).await.is_err() {
-                return format!(
-                    "waiting for memory to compile it: {}; the node tries again",
-                    shortage(needed, free)
-                );
+                return MemoryShortage { needed, free };
             }
         } else {
             let _ = changed.await;
         }
     }
-}
-
-fn shortage(needed: u64, free: u64) -> String {
-    format!(
-        "it needs about {} MiB, and the node can spare {} MiB now",
-        needed.div_ceil(1 << 20),
-        free >> 20
-    )
 }
 
 #[cfg(test)]

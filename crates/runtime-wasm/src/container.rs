@@ -5,13 +5,14 @@ pub(crate) mod guest;
 pub(crate) mod platform;
 pub(crate) mod termination;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coracle_runtime::{
     ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, LogStream, RuntimeEvent,
     Terminal as TerminalSpec,
 };
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
 use wasmtime::Store;
 use wasmtime::component::Accessor;
@@ -21,7 +22,7 @@ use crate::compiler::program::{Code, Command, Entry, Program};
 use crate::container::guest::environment::{Environment, Stdio};
 use crate::container::guest::{Guest, States, charge_last_fuel};
 use crate::container::platform::Platform;
-use crate::container::termination::Ending;
+use crate::container::termination::TerminationRequest;
 use crate::cpu::account::Account;
 use crate::cpu::slices::Sliced;
 use crate::exec::terminal::{Screen, Terminal};
@@ -52,7 +53,7 @@ pub(crate) struct Container {
     pub(crate) library: Option<Box<Library>>,
     /// The components, if this is an application. `program` then belongs to the first component,
     /// and never runs in `environment`.
-    pub(crate) application: Option<Box<Assembly>>,
+    pub(crate) application: Option<Box<ApplicationParts>>,
     /// Keeps the state of the imported interfaces alive until the container exits.
     states: Mutex<Option<Arc<States>>>,
     state: Mutex<State>,
@@ -63,7 +64,7 @@ pub(crate) struct Container {
 /// The components of an application. Each is a container that is never started and that shares the
 /// application's account.
 #[derive(Debug)]
-pub(crate) struct Assembly {
+pub(crate) struct ApplicationParts {
     pub(crate) routing: Arc<Routing>,
     pub(crate) components: Vec<Arc<Container>>,
 }
@@ -99,7 +100,7 @@ impl Input {
                 ..
             } => {
                 let screen = Screen::Container(platform.log.clone());
-                let terminal = Terminal::new(flow.clone(), screen, platform.ending.clone());
+                let terminal = Terminal::new(flow.clone(), screen, platform.termination.clone());
                 Writers::Typing(Arc::new(Mutex::new(terminal)))
             }
             TerminalSpec { tty: true, .. } => Writers::Nobody,
@@ -120,7 +121,7 @@ impl Input {
 pub(crate) enum State {
     Created,
     Running,
-    Ended(Exit),
+    Exited(Exit),
 }
 
 impl Container {
@@ -131,7 +132,7 @@ impl Container {
         ports: Vec<u16>,
         termination_message: PlacedFile,
         input: Option<Input>,
-        (library, states): (Option<Library>, Option<Arc<States>>),
+        states: Option<Arc<States>>,
     ) -> Self {
         Self {
             environment,
@@ -140,7 +141,7 @@ impl Container {
             ports,
             termination_message,
             input,
-            library: library.map(Box::new),
+            library: None,
             application: None,
             states: Mutex::new(states),
             state: Mutex::new(State::Created),
@@ -148,7 +149,14 @@ impl Container {
         }
     }
 
-    pub(crate) fn with_application(self, application: Assembly) -> Self {
+    pub(crate) fn with_library(self, library: Option<Library>) -> Self {
+        Self {
+            library: library.map(Box::new),
+            ..self
+        }
+    }
+
+    pub(crate) fn with_application(self, application: ApplicationParts) -> Self {
         Self {
             application: Some(Box::new(application)),
             ..self
@@ -160,28 +168,25 @@ impl Container {
     }
 
     pub(crate) fn state(&self) -> State {
-        self.state
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.state.lock().clone()
     }
 
     pub(crate) fn set_state(&self, state: State) {
-        *self.state.lock().unwrap_or_else(PoisonError::into_inner) = state;
+        *self.state.lock() = state;
     }
 
     /// Asks the container to terminate.
-    pub(crate) fn end(&self, ending: Ending) {
-        ending.ask(&self.environment.platform.ending);
+    pub(crate) fn end(&self, termination: TerminationRequest) {
+        termination.escalate(&self.environment.platform.termination);
     }
 
     /// Returns the weakest request at which the host terminates the guest. A guest that imports
     /// `termination` gets its grace period to exit by itself.
-    pub(crate) fn ended_by(&self) -> Ending {
-        if self.program.hears_termination {
-            Ending::Kill
+    pub(crate) fn terminated_at(&self) -> TerminationRequest {
+        if self.program.handles_termination {
+            TerminationRequest::Kill
         } else {
-            Ending::Interrupt
+            TerminationRequest::Interrupt
         }
     }
 
@@ -195,7 +200,7 @@ impl Container {
     /// Returns the exit code, if the container has exited.
     pub(crate) fn exit_code(&self) -> Option<i32> {
         match self.state() {
-            State::Ended(exit) => Some(exit.code),
+            State::Exited(exit) => Some(exit.code),
             State::Created | State::Running => None,
         }
     }
@@ -206,10 +211,10 @@ impl Container {
             // The input has no reader any more.
             drop(FromGuest(input.flow.clone()));
         }
-        self.set_state(State::Ended(exit));
+        self.set_state(State::Exited(exit));
         self.over.send_replace(true);
         // The host's own tasks for this container may be waiting for this signal.
-        self.end(Ending::Stop);
+        self.end(TerminationRequest::Stop);
         self.application
             .iter()
             .flat_map(|application| &application.components)
@@ -218,11 +223,7 @@ impl Container {
     }
 
     fn drop_states(&self) {
-        let states = self
-            .states
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let states = self.states.lock().take();
         // The host's `Drop` may block or panic.
         if states.is_some() {
             tokio::task::spawn_blocking(move || drop(states));
@@ -281,14 +282,17 @@ impl Container {
 
 /// Waits until the container receives a request to terminate that is at least as strong as
 /// `at_least`.
-pub(crate) async fn asked(container: &Container, at_least: Ending) -> Ending {
-    let mut ending = container.environment.platform.ending.subscribe();
-    let asked = ending
-        .wait_for(|ending| *ending >= at_least)
+pub(crate) async fn termination_requested(
+    container: &Container,
+    at_least: TerminationRequest,
+) -> TerminationRequest {
+    let mut termination = container.environment.platform.termination.subscribe();
+    let stop_request = termination
+        .wait_for(|termination| *termination >= at_least)
         .await
-        .map(|ending| *ending);
-    match asked {
-        Ok(ending) => ending,
+        .map(|termination| *termination);
+    match stop_request {
+        Ok(termination) => termination,
         // This cannot happen, because the borrowed container owns the sender.
         Err(_) => std::future::pending().await,
     }
@@ -301,11 +305,11 @@ pub(crate) async fn run(
     container: &Arc<Container>,
     permit: OwnedSemaphorePermit,
 ) -> Exit {
-    let ending = container.environment.platform.ending.clone();
+    let termination = container.environment.platform.termination.clone();
     container
         .account
         .memory
-        .on_kill(move || Ending::Kill.ask(&ending));
+        .on_kill(move || TerminationRequest::Kill.escalate(&termination));
     let mut exit = command(shared, container, permit).await;
     if container.program.code().handler().is_some() {
         // A service's startup code only succeeds or fails by design, so no exit status was lost.
@@ -347,7 +351,7 @@ async fn command(
     let entry = match code.entry() {
         Ok(Some(entry)) if container.application.is_none() => entry,
         Ok(_) => return exit::code(0),
-        Err(missing) => return exit::failed(&missing),
+        Err(missing) => return exit::failed(&missing.to_string()),
     };
     let store = match container.own_store(&code, shared) {
         Ok(store) => store,
@@ -366,7 +370,7 @@ async fn command(
     ));
     tokio::select! {
         biased;
-        ended = &mut task => match ended {
+        joined = &mut task => match joined {
             Ok(result) => {
                 if let Err(error) = &result && exit::is_unexplained(error) {
                     container.stderr(shared).line(&exit::explanation(error));
@@ -375,12 +379,12 @@ async fn command(
             }
             Err(error) => exit::failed(&format!("the runtime failed: {error}")),
         },
-        ending = asked(container, container.ended_by()) => {
+        termination = termination_requested(container, container.terminated_at()) => {
             // The guest stops at its next yield, which is within one time slice, or when its
             // blocking file call returns.
             task.abort();
             let _ = tokio::time::timeout(FILE_MAX, is_gone).await;
-            exit::asked_for(ending)
+            exit::terminated_by(termination)
         }
     }
 }
@@ -390,12 +394,12 @@ pub(crate) async fn enter(entry: Entry, mut store: Store<Guest>) -> wasmtime::Re
     let started = Instant::now();
     let result = panics::caught(call(entry, &mut store)).await;
     charge_last_fuel(&store);
-    tracing::debug!(elapsed = ?started.elapsed(), "guest ended");
+    tracing::debug!(elapsed = ?started.elapsed(), "guest exited");
     result
 }
 
 /// Converts the result of `wasi:cli/run`, which can only report success or failure.
-fn ended(result: Result<(), ()>) -> wasmtime::Result<()> {
+fn convert_run_result(result: Result<(), ()>) -> wasmtime::Result<()> {
     result.map_err(|()| exit::Failure.into())
 }
 
@@ -410,13 +414,13 @@ async fn call(entry: Entry, store: &mut Store<Guest>) -> wasmtime::Result<()> {
         }
         Entry::Command(Command::Wasi2(pre)) => {
             let command = Box::pin(pre.instantiate_async(&mut *store)).await?;
-            ended(Box::pin(command.wasi_cli_run().call_run(&mut *store)).await?)
+            convert_run_result(Box::pin(command.wasi_cli_run().call_run(&mut *store)).await?)
         }
         Entry::Command(Command::Wasi3(pre)) => {
             let command = Box::pin(pre.instantiate_async(&mut *store)).await?;
             let run =
                 async |accessor: &Accessor<Guest>| command.wasi_cli_run().call_run(accessor).await;
-            ended(Box::pin(store.run_concurrent(run)).await??)
+            convert_run_result(Box::pin(store.run_concurrent(run)).await??)
         }
     }
 }

@@ -3,6 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
+use crate::wasi::interface::InterfaceError;
+
 /// An error that prevents the runtime from starting.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -18,18 +20,18 @@ pub enum Error {
     /// The image store cannot be opened.
     #[error(transparent)]
     Images(#[from] coracle_images::Error),
-    /// An interface of the host program is invalid. The message says why.
-    #[error("{0}")]
-    Interface(String),
+    /// An interface of the host program is invalid.
+    #[error(transparent)]
+    Interface(InterfaceError),
     /// The guest stack size is out of range.
-    #[error("the stack of guests must have from 256Ki to 256Mi, not {0} bytes")]
+    #[error("the guest stack size must be between 256Ki and 256Mi, not {0} bytes")]
     Stack(u64),
     /// The guest threads could not be started.
     #[error("start the threads of the Wasm runtime")]
     Threads(#[source] io::Error),
     /// Guests were configured to run inline, but the caller is not on a tokio `current_thread`
     /// runtime.
-    #[error("guests run inline on a current_thread runtime of tokio only")]
+    #[error("inline guests require a current_thread tokio runtime")]
     NotInline,
 }
 

@@ -63,7 +63,7 @@ pub use memory::NodeMemory;
 pub use options::{Placement, WasmOptions};
 pub use runtime::WasmRuntime;
 pub use wasi::builtin::key_value::Error as WasiKeyValueError;
-pub use wasi::interface::{Caller, Getter, HasCaller, Interface};
+pub use wasi::interface::{Caller, Getter, HasCaller, Interface, InterfaceError};
 pub use wasmtime;
 
 /// The version of wasmtime that this runtime is built on.

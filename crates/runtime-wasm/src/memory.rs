@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use coracle_api::phrases::NODE_MEMORY;
-use coracle_runtime::{Limits, check_memory_limit};
+use coracle_runtime::{Limits, MemoryLimitError, check_memory_limit};
 use wasmtime::{GcHeapOutOfMemory, ResourceLimiter};
 
-pub(crate) use self::compilations::{NeverFits, Reservation};
+pub(crate) use self::compilations::{InsufficientMemory, Reservation};
 pub use self::node::NodeMemory;
 
 /// The maximum number of linear memories per instance. Each reserves 4 GiB of address space,
@@ -171,7 +171,7 @@ impl MemoryAccount {
     /// # Errors
     ///
     /// Fails, and changes nothing, if either limit is below current usage.
-    pub(crate) fn resize(&self, limits: &Limits) -> Result<(), String> {
+    pub(crate) fn resize(&self, limits: &Limits) -> Result<(), MemoryLimitError> {
         check_memory_limit("container", limits.memory, self.used())?;
         check_memory_limit(
             "pod",
@@ -399,7 +399,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instances_of_a_container_share_its_limit_and_give_back_what_they_held() {
+    fn instances_of_a_container_share_its_limit_and_release_their_memory() {
         let node = Arc::new(NodeMemory::new(1_000));
         let account = Arc::new(MemoryAccount::new(Some(100), Arc::clone(&node)));
         let mut first = InstanceMemory::new(Arc::clone(&account));
@@ -438,6 +438,7 @@ mod tests {
             second
                 .resize(&shared(79))
                 .unwrap_err()
+                .to_string()
                 .contains("below current usage (80)")
         );
         first.resize(&shared(110)).unwrap();

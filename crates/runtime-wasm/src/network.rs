@@ -16,7 +16,7 @@ pub(crate) mod probe;
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_runtime::{
@@ -25,10 +25,11 @@ use coracle_runtime::{
 };
 pub(crate) use coracle_sandbox::addresses::Side;
 use coracle_sandbox::addresses::{EPHEMERAL, PodAddresses};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::open_files::OpenFiles;
-use crate::wasi::sockets::{Arrivals, Mailbox};
+use crate::wasi::sockets::{AcceptQueue, Mailbox};
 
 /// The maximum number of sockets that a pod's guests may have open, counting TCP, UDP and DNS
 /// lookups together.
@@ -70,7 +71,7 @@ pub(crate) enum Holder {
     /// A `wasi:http` service.
     Service(Arc<dyn HttpService>),
     /// A guest's TCP socket. It accepts connections once it is listening.
-    Stream(Arc<Arrivals>),
+    Stream(Arc<AcceptQueue>),
     /// A guest's UDP socket.
     Datagrams(Arc<Mailbox>),
 }
@@ -133,12 +134,12 @@ impl Drop for Claim {
 }
 
 /// Both sides of a pod.
-pub(crate) const EVERYWHERE: &[Side] = &[Side::Own, Side::Loopback];
+pub(crate) const ALL_SIDES: &[Side] = &[Side::Own, Side::Loopback];
 
 /// The sides that binding to an address covers; `None` if the address is not the pod's.
 pub(crate) fn sides(pod: &PodNetwork, address: IpAddr) -> Option<&'static [Side]> {
     if address.is_unspecified() {
-        return Some(EVERYWHERE);
+        return Some(ALL_SIDES);
     }
     match pod.side(address)? {
         Side::Own => Some(&[Side::Own]),
@@ -158,19 +159,19 @@ impl Network {
             files,
             sockets,
         };
-        self.lock().pods.insert(pod.clone(), Arc::new(network));
+        self.0.lock().pods.insert(pod.clone(), Arc::new(network));
     }
 
     pub(crate) fn forget(&self, pod: &Uid) {
-        self.lock().pods.remove(pod);
+        self.0.lock().pods.remove(pod);
     }
 
     pub(crate) fn pod(&self, pod: &Uid) -> Option<Arc<PodNetwork>> {
-        self.lock().pods.get(pod).cloned()
+        self.0.lock().pods.get(pod).cloned()
     }
 
     /// Binds all of a service's ports, or none of them. The error is a port that is already in use.
-    /// The ports stay bound until the service calls `unserve` and drops the returned handles.
+    /// The ports stay bound until the service calls `release_ports` and drops the returned handles.
     pub(crate) fn serve(
         &self,
         host: &dyn RuntimeHost,
@@ -178,10 +179,10 @@ impl Network {
         ports: &[u16],
         service: &Arc<impl HttpService + 'static>,
     ) -> Result<Vec<OpenPort>, u16> {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         if let Some(taken) = ports
             .iter()
-            .find(|port| inner.is_taken(pod, Protocol::Tcp, **port, EVERYWHERE))
+            .find(|port| inner.is_taken(pod, Protocol::Tcp, **port, ALL_SIDES))
         {
             return Err(*taken);
         }
@@ -190,19 +191,19 @@ impl Network {
                 pod,
                 Protocol::Tcp,
                 *port,
-                EVERYWHERE,
+                ALL_SIDES,
                 &Holder::Service(service.clone()),
             );
         }
         drop(inner);
         // Open the outside ports last, so that their first client finds the service.
         let outside = ports.iter().map(|port| {
-            self.outside(host, pod, *port, EVERYWHERE, Protocol::Tcp)
+            self.outside(host, pod, *port, ALL_SIDES, Protocol::Tcp)
                 .map_err(|_| *port)
         });
         let outside = outside.collect::<Result<Vec<_>, u16>>();
         Ok(outside
-            .inspect_err(|_| self.release(pod, Protocol::Tcp, ports, EVERYWHERE))?
+            .inspect_err(|_| self.release(pod, Protocol::Tcp, ports, ALL_SIDES))?
             .into_iter()
             .flatten()
             .collect())
@@ -232,16 +233,17 @@ impl Network {
             protocol == Protocol::Udp,
         );
         let opened = opened.map(|opened| OpenPort::new(opened.port(), (opened, permit)));
-        let told = |error: &_| tracing::debug!(%pod, port, ?protocol, %error, "a guest does not get a port of its pod");
-        opened.inspect_err(told).map(Some)
+        let log_error = |error: &_| tracing::debug!(%pod, port, ?protocol, %error, "cannot open a pod's port for a guest");
+        opened.inspect_err(log_error).map(Some)
     }
 
     /// Releases a service's ports, except a port that another holder has taken since.
-    pub(crate) fn unserve(&self, pod: &Uid, service: &dyn HttpService) {
+    pub(crate) fn release_ports(&self, pod: &Uid, service: &dyn HttpService) {
         let is_its = |holder: &Holder| matches!(holder, Holder::Service(other) if std::ptr::addr_eq(Arc::as_ptr(other), service));
         let of_pod = (pod.clone(), Protocol::Tcp, 0, Side::Own)
             ..=(pod.clone(), Protocol::Tcp, u16::MAX, Side::Loopback);
         let gone: Vec<_> = self
+            .0
             .lock()
             .bindings
             .extract_if(of_pod, |_, holder| is_its(holder))
@@ -252,7 +254,7 @@ impl Network {
 
     /// Closes all ports and shuts down all services, which would otherwise keep the runtime alive.
     pub(crate) fn close(&self) {
-        let bindings = std::mem::take(&mut self.lock().bindings);
+        let bindings = std::mem::take(&mut self.0.lock().bindings);
         for holder in bindings.into_values() {
             if let Holder::Service(service) = holder {
                 service.close();
@@ -263,7 +265,7 @@ impl Network {
     fn release(&self, pod: &Uid, protocol: Protocol, ports: &[u16], sides: &[Side]) {
         // Holders may own claims, so drop them outside the lock.
         let mut gone = Vec::new();
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         for port in ports {
             for side in sides {
                 gone.extend(
@@ -299,7 +301,7 @@ impl Network {
             None
         };
         let port = outside.as_ref().map_or(port, OpenPort::port);
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let network = inner.pods.get(pod).cloned()?;
         let free = |port: &u16| !inner.is_taken(pod, protocol, *port, sides);
         let port = if port == 0 {
@@ -363,12 +365,12 @@ impl Network {
         side: Side,
         from: Option<SocketAddr>,
     ) -> Result<Connecting, OpenError> {
-        let inner = self.lock();
+        let inner = self.0.lock();
         let network = inner.pods.get(pod);
-        let failed = |kind, why: &str| {
+        let failed = |kind, reason: &str| {
             OpenError::new(
                 kind,
-                format!("dial tcp {}: connect: {why}", at(network, pod, port)),
+                format!("dial tcp {}: connect: {reason}", at(network, pod, port)),
             )
         };
         let refused = || failed(OpenErrorKind::Refused, "connection refused");
@@ -386,9 +388,9 @@ impl Network {
                     .ok_or_else(|| failed(OpenErrorKind::Other, "too many connections"))?;
                 Ok(Box::pin(ready(Ok(connected))))
             }
-            (Some(Holder::Stream(arrivals)), Some(network)) => {
+            (Some(Holder::Stream(accept_queue)), Some(network)) => {
                 let at = SocketAddr::new(network.address_at(side, false), port);
-                let connecting = arrivals.connect(at, network.named(from));
+                let connecting = accept_queue.connect(at, network.named(from));
                 let refused = refused();
                 Ok(Box::pin(async move { connecting.await.ok_or(refused) }))
             }
@@ -407,6 +409,7 @@ impl Network {
     ) -> Result<Serving, ByteStream> {
         // Hold the lock throughout, as in `open`.
         match self
+            .0
             .lock()
             .bindings
             .get(&(pod.clone(), Protocol::Tcp, port, Side::of(from)))
@@ -425,6 +428,7 @@ impl Network {
     ) -> Option<Responder> {
         // Hold the lock throughout, as in `open`.
         match self
+            .0
             .lock()
             .bindings
             .get(&(pod.clone(), Protocol::Tcp, port, Side::of(from)))
@@ -460,6 +464,7 @@ impl Network {
     /// Returns the UDP socket that is bound to a port.
     pub(crate) fn mailbox(&self, pod: &Uid, port: u16, side: Side) -> Option<Arc<Mailbox>> {
         match self
+            .0
             .lock()
             .bindings
             .get(&(pod.clone(), Protocol::Udp, port, side))
@@ -467,10 +472,6 @@ impl Network {
             Some(Holder::Datagrams(mailbox)) => Some(Arc::clone(mailbox)),
             _ => None,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,6 +1,7 @@
 //! The worker for one pod. It executes the pod's commands in order, and replies to each.
 
 mod application;
+mod error;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,33 +10,30 @@ use coracle_api::Uid;
 use coracle_api::annotations::calls::CallSettings;
 use coracle_images::Image;
 use coracle_runtime::{
-    ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeEvent,
-    Sandbox, VolumeSource, canonical_image_name,
+    ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeError,
+    RuntimeEvent, Sandbox, VolumeSource, canonical_image_name,
 };
 use coracle_sandbox::pod_files::one_component;
 use coracle_sandbox::usage::PodUsage;
 
+use self::error::PodError;
 use crate::absent::absent_exit;
 use crate::calls::library::Library;
 use crate::compiler::program::Program;
 use crate::container::guest::States;
 use crate::container::guest::environment::{Environment, Stdio};
 use crate::container::platform::{ContainerHandle, Platform};
-use crate::container::termination::Ending;
+use crate::container::termination::TerminationRequest;
 use crate::container::{Container, Input, State, exit};
 use crate::cpu::account::{Account, PodAccount};
 use crate::cpu::slices::Metering;
 use crate::invocation::{arguments, environment, working_dir};
 use crate::shared::Shared;
 use crate::volume::{NodeFiles, PodDir, Prepared};
-use crate::wasi::environment::Surroundings;
+use crate::wasi::environment::WasiEnvironment;
 use crate::wasi::missing;
 use crate::wasi::stdio::Outputs;
 use crate::{container, open_files};
-
-/// The error for a new pod when the only file descriptors left are reserved for the node itself.
-const NO_FILES: &str = "the node has as many files open as it may but for those that it keeps for itself; \
-    start it with a higher limit (ulimit -n)";
 
 /// Owns a pod's sandbox and containers.
 #[derive(Debug)]
@@ -69,7 +67,7 @@ impl PodWorker {
 
     /// Executes one command. Only creating a container, which may compile, and removals wait for
     /// anything.
-    pub(crate) async fn carry_out(&mut self, command: RuntimeCommand) {
+    pub(crate) async fn execute(&mut self, command: RuntimeCommand) {
         match command {
             RuntimeCommand::CreateSandbox(sandbox) => self.create_sandbox(sandbox).await,
             RuntimeCommand::RemoveSandbox(_) => self.remove_sandbox().await,
@@ -79,20 +77,29 @@ impl PodWorker {
             RuntimeCommand::CreateContainer(spec) => {
                 let id = spec.id.clone();
                 let result = self.create_container(*spec).await.map(|()| None);
-                self.tell(RuntimeEvent::ContainerCreated { id, result });
+                self.emit(RuntimeEvent::ContainerCreated { id, result });
             }
             RuntimeCommand::StartContainer(id) => self.start_container(id),
             RuntimeCommand::ResizeContainer(id, limits) => {
                 let container = self
                     .containers
                     .get(&id)
-                    .ok_or_else(|| format!("container {id} is not there"));
-                let result = container
-                    .and_then(|found| found.account.resize(&limits, self.shared.slicing.now()));
-                self.tell(RuntimeEvent::ContainerResized { id, result });
+                    .ok_or_else(|| RuntimeError::new(PodError::ContainerNotFound(id.clone())));
+                let result = container.and_then(|found| {
+                    let now = self.shared.slicing.now();
+                    found
+                        .account
+                        .resize(&limits, now)
+                        .map_err(RuntimeError::new)
+                });
+                self.emit(RuntimeEvent::ContainerResized { id, result });
             }
-            RuntimeCommand::StopContainer(id) => self.end_container(id, Ending::Stop),
-            RuntimeCommand::KillContainer(id) => self.end_container(id, Ending::Kill),
+            RuntimeCommand::StopContainer(id) => {
+                self.terminate_container(id, TerminationRequest::Stop);
+            }
+            RuntimeCommand::KillContainer(id) => {
+                self.terminate_container(id, TerminationRequest::Kill);
+            }
             RuntimeCommand::RemoveContainer(id) => self.remove_container(id).await,
             // These commands are not specific to a pod, so the runtime handles them itself.
             RuntimeCommand::ListExisting
@@ -106,11 +113,11 @@ impl PodWorker {
         }
     }
 
-    fn tell(&self, event: RuntimeEvent) {
+    fn emit(&self, event: RuntimeEvent) {
         self.shared.host.event(event);
     }
 
-    fn dir(&self) -> Result<PodDir, String> {
+    fn dir(&self) -> Result<PodDir, PodError> {
         Ok(PodDir(
             self.shared.pods_dir.join(one_component(self.uid.as_str())?),
         ))
@@ -118,7 +125,7 @@ impl PodWorker {
 
     async fn create_sandbox(&mut self, sandbox: Sandbox) {
         let result = match self.dir() {
-            Ok(_) if open_files::are_scarce() => Err(NO_FILES.to_owned()),
+            Ok(_) if open_files::are_scarce() => Err(PodError::TooManyOpenFiles),
             Ok(dir) => {
                 let is_new = self.is_gone();
                 blocking(move || {
@@ -127,7 +134,7 @@ impl PodWorker {
                     let cleared = if is_new { dir.remove_roots() } else { Ok(()) };
                     cleared
                         .and_then(|()| dir.create())
-                        .map_err(|error| format!("make the pod's folder: {error}"))
+                        .map_err(PodError::CreateDirectory)
                 })
                 .await
             }
@@ -139,37 +146,36 @@ impl PodWorker {
                 .add_pod(&sandbox, self.node_files.open.clone());
             let usage = self.node_files.usage.get_or_insert_default();
             self.shared
-                .disk_usage()
+                .disk_usage
+                .lock()
                 .insert(self.uid.clone(), Arc::clone(usage));
             self.sandbox = Some(sandbox);
         }
-        self.tell(RuntimeEvent::SandboxCreated {
+        self.emit(RuntimeEvent::SandboxCreated {
             pod: self.uid.clone(),
-            result,
+            result: result.map_err(RuntimeError::new),
         });
     }
 
     async fn remove_sandbox(&mut self) {
         // Kill all containers before waiting for any, so that they terminate in parallel.
         for container in self.containers.values() {
-            container.end(Ending::Kill);
+            container.end(TerminationRequest::Kill);
         }
         for container in std::mem::take(&mut self.containers).into_values() {
             container.wait().await;
         }
         if let Ok(dir) = self.dir() {
             let path = dir.0.clone();
-            if let Err(error) =
-                blocking(move || dir.remove().map_err(|error| error.to_string())).await
-            {
-                tracing::warn!(path = %path.display(), error, "cannot remove a pod's folder");
+            if let Err(error) = blocking(move || dir.remove().map_err(PodError::Io)).await {
+                tracing::warn!(path = %path.display(), %error, "cannot remove a pod's directory");
             }
         }
         self.shared.network.forget(&self.uid);
-        self.shared.disk_usage().remove(&self.uid);
+        self.shared.disk_usage.lock().remove(&self.uid);
         self.node_files.usage = None;
         self.sandbox = None;
-        self.tell(RuntimeEvent::SandboxRemoved {
+        self.emit(RuntimeEvent::SandboxRemoved {
             pod: self.uid.clone(),
         });
     }
@@ -197,44 +203,37 @@ impl PodWorker {
                     ));
                     pulling
                         .await
-                        .unwrap_or_else(|error| Err(format!("the pull failed: {error}")))
+                        .unwrap_or_else(|error| Err(PodError::PullTask(error)))
                 }
                 source => {
                     blocking(move || write_counted_volume(&dir, &name, &source, &usage)).await
                 }
             },
-            (None, _) => Err("the pod has no sandbox".to_owned()),
+            (None, _) => Err(PodError::NoSandbox),
             (_, Err(error)) => Err(error),
         };
-        self.tell(RuntimeEvent::VolumeWritten {
+        self.emit(RuntimeEvent::VolumeWritten {
             pod: self.uid.clone(),
             volume,
-            result,
+            result: result.map_err(RuntimeError::new),
         });
     }
 
     async fn create_container(&mut self, mut spec: ContainerSpec) -> Result<(), ContainerError> {
         let Some(sandbox) = &self.sandbox else {
-            return Err(ContainerError::Create("the pod has no sandbox".to_owned()));
+            return Err(PodError::NoSandbox.into());
         };
         let shared = &self.shared;
         let image = canonical_image_name(&spec.image)
             .ok()
             .and_then(|name| shared.images.find(&name));
-        let image = image.ok_or_else(|| {
-            ContainerError::Create(format!(
-                "image {:?} is not in the node's image store",
-                spec.image
-            ))
-        })?;
-        verify_files(shared, &image)
-            .await
-            .map_err(ContainerError::Create)?;
+        let image = image.ok_or_else(|| PodError::ImageNotFound(spec.image.clone()))?;
+        verify_files(shared, &image).await?;
         let mut calls = CallSettings::default();
         for (name, value) in &spec.pod.annotations {
-            calls
-                .set(name, value)
-                .map_err(|why| ContainerError::Create(format!("the annotation {name} {why}")))?;
+            calls.set(name, value).map_err(|reason| {
+                ContainerError::Create(format!("the annotation {name} {reason}"))
+            })?;
         }
         // A per-call fuel limit needs code that counts instructions, so turn metering on.
         spec.limits.fuel = spec.limits.fuel.or(calls.fuel.map(|_| u64::MAX));
@@ -250,41 +249,30 @@ impl PodWorker {
             // Boxed, so that ordinary containers do not reserve space for this future.
             let container =
                 Box::pin(self.application(sandbox, &spec, &image, prepared, account, metering))
-                    .await;
-            self.containers.insert(
-                spec.id,
-                Arc::new(container.map_err(ContainerError::Create)?),
-            );
+                    .await?;
+            self.containers.insert(spec.id, Arc::new(container));
             return Ok(());
         }
         spec.working_dir = working_dir(&spec, &image.config.working_dir);
         let args = image_arguments(&spec, &image)?;
         let env = environment(&spec, sandbox, &image.config.env);
         let working_dir = spec.working_dir.clone().unwrap_or_else(|| "/".to_owned());
-        let image = chosen_program(shared, image, &args[0], &working_dir, &env)
-            .await
-            .map_err(ContainerError::Create)?;
-        let program = self
-            .program(&spec, &image, metering, &mut account)
-            .await
-            .map_err(ContainerError::Create)?;
+        let image = resolve_program(shared, image, &args[0], &working_dir, &env).await?;
+        let program = self.program(&spec, &image, metering, &mut account).await?;
         self.report_missing(&spec, &program.code().missing);
         let prepared = self.prepare(&spec, Some(image)).await?;
         let outputs = Arc::new(Outputs::new(spec.terminal.tty));
         let platform = Arc::new(
-            Platform::new(&shared.host, &spec, &outputs, None).map_err(ContainerError::Create)?,
+            Platform::new(&shared.host, &spec, &outputs, None).map_err(PodError::AllowedHosts)?,
         );
-        let surroundings = Surroundings {
+        let wasi_env = WasiEnvironment {
             args,
             env,
             working_dir,
             mounts: prepared.mounts,
         };
-        let handle = ContainerHandle::new(&platform, sandbox, &spec, &surroundings.env);
-        let states = self
-            .states(&program, handle)
-            .await
-            .map_err(ContainerError::Create)?;
+        let handle = ContainerHandle::new(&platform, sandbox, &spec, &wasi_env.env);
+        let states = self.states(&program, handle).await?;
         let library = program
             .exports
             .clone()
@@ -292,7 +280,7 @@ impl PodWorker {
         let environment = Environment {
             states: states.as_ref().map(Arc::downgrade),
             id: spec.id.clone(),
-            surroundings: Arc::new(surroundings),
+            wasi_env: Arc::new(wasi_env),
             stdio: Stdio::default(),
             outputs,
             platform,
@@ -305,8 +293,9 @@ impl PodWorker {
             spec.ports,
             prepared.termination_message,
             input,
-            (library, states),
-        );
+            states,
+        )
+        .with_library(library);
         self.containers.insert(spec.id, Arc::new(container));
         Ok(())
     }
@@ -317,7 +306,7 @@ impl PodWorker {
         spec: &ContainerSpec,
         image: Option<Image>,
     ) -> Result<Prepared, ContainerError> {
-        let dir = self.dir().map_err(ContainerError::Create)?;
+        let dir = self.dir()?;
         let spec = spec.clone();
         let node_files = self.node_files.clone();
         let images = Arc::clone(&self.shared.images);
@@ -328,12 +317,12 @@ impl PodWorker {
             let is_gone =
                 image.is_some_and(|image| image.files.is_some() && images.files(&image).is_none());
             if is_gone {
-                Err(format!("image {:?} was removed meanwhile", spec.image))
+                Err(PodError::ImageRemoved(spec.image))
             } else {
                 Ok(prepared)
             }
         });
-        preparing.await.map_err(ContainerError::Create)?
+        preparing.await?
     }
 
     /// Compiles a program of a container, and checks that the pod may import its interfaces.
@@ -343,7 +332,7 @@ impl PodWorker {
         image: &Image,
         metering: Metering,
         account: &mut Account,
-    ) -> Result<Arc<Program>, String> {
+    ) -> Result<Arc<Program>, PodError> {
         let compiler = &self.shared.compiler;
         let interfaces = self.shared.compiler.interfaces();
         let on_delay = |delay| {
@@ -351,14 +340,17 @@ impl PodWorker {
             // must give the same run whether or not the code was cached.
             if self.shared.inline.is_none() {
                 let message = compiler.waiting_message(&spec.image, image.size, delay);
-                self.tell(RuntimeEvent::Compiling {
+                self.emit(RuntimeEvent::Compiling {
                     id: spec.id.clone(),
                     message,
                 });
             }
         };
         let program = compiler.program(image, metering, on_delay).await;
-        let program = program.map_err(|error| format!("image {:?}: {error}", spec.image))?;
+        let program = program.map_err(|cause| PodError::Compile {
+            image: spec.image.clone(),
+            cause,
+        })?;
         let restricted: Vec<String> = program
             .imports
             .iter()
@@ -366,7 +358,10 @@ impl PodWorker {
             .cloned()
             .collect();
         if !restricted.is_empty() {
-            self.shared.host.check_imports(&self.uid, &restricted)?;
+            self.shared
+                .host
+                .check_imports(&self.uid, &restricted)
+                .map_err(PodError::ImportDenied)?;
         }
         account.may_block |= program
             .imports
@@ -378,7 +373,7 @@ impl PodWorker {
     fn report_missing(&self, spec: &ContainerSpec, imports: &[String]) {
         if !imports.is_empty() {
             let message = missing::message(&spec.image, imports);
-            self.tell(RuntimeEvent::MissingImports {
+            self.emit(RuntimeEvent::MissingImports {
                 id: spec.id.clone(),
                 message,
             });
@@ -390,7 +385,7 @@ impl PodWorker {
         &self,
         program: &Program,
         handle: ContainerHandle,
-    ) -> Result<Option<Arc<States>>, String> {
+    ) -> Result<Option<Arc<States>>, PodError> {
         if !self
             .shared
             .compiler
@@ -402,30 +397,30 @@ impl PodWorker {
         let shared = Arc::clone(&self.shared);
         let imports = program.imports.clone();
         // The host's function may block.
-        blocking(move || shared.compiler.interfaces().states(&imports, handle))
+        blocking(move || Ok(shared.compiler.interfaces().states(&imports, handle)?))
             .await
             .map(Some)
     }
 
     fn start_container(&self, id: ContainerId) {
         let started = |result| {
-            self.tell(RuntimeEvent::ContainerStarted {
+            self.emit(RuntimeEvent::ContainerStarted {
                 id: id.clone(),
                 result,
             });
         };
         let failed = |message: String| started(Err(ContainerError::Run(message)));
         let Some(container) = self.containers.get(&id) else {
-            return failed(format!("container {id} is not there"));
+            return failed(PodError::ContainerNotFound(id.clone()).to_string());
         };
         if container.state() != State::Created {
-            return failed(format!("container {id} was started already"));
+            return failed(format!("container {id} was already started"));
         }
         if let Err(missing) = &container.program.code().linked {
-            return failed(missing.clone());
+            return failed(missing.to_string());
         }
         let Some(permit) = self.shared.instances.try_acquire() else {
-            return failed("the node runs as many Wasm instances as it may".to_owned());
+            return failed("the node has reached its limit of Wasm instances".to_owned());
         };
         container.set_state(State::Running);
         self.shared.started(Arc::clone(container));
@@ -434,7 +429,7 @@ impl PodWorker {
         let container = Arc::clone(container);
         self.shared.io.spawn(async move {
             let exit = container::run(&shared, &container, permit).await;
-            shared.ended(&id);
+            shared.record_exit(&id);
             shared.host.event(RuntimeEvent::ContainerExited {
                 id,
                 exit: exit.clone(),
@@ -443,34 +438,34 @@ impl PodWorker {
         });
     }
 
-    fn end_container(&self, id: ContainerId, ending: Ending) {
+    fn terminate_container(&self, id: ContainerId, termination: TerminationRequest) {
         let Some(container) = self.containers.get(&id) else {
-            return self.tell(absent_exit(id));
+            return self.emit(absent_exit(id));
         };
         match container.state() {
             // The container's task reports the exit itself.
-            State::Running => container.end(ending),
-            State::Ended(exit) => self.tell(RuntimeEvent::ContainerExited { id, exit }),
+            State::Running => container.end(termination),
+            State::Exited(exit) => self.emit(RuntimeEvent::ContainerExited { id, exit }),
             State::Created => {
-                let exit = exit::asked_for(ending);
+                let exit = exit::terminated_by(termination);
                 container.finish(exit.clone());
-                self.tell(RuntimeEvent::ContainerExited { id, exit });
+                self.emit(RuntimeEvent::ContainerExited { id, exit });
             }
         }
     }
 
     async fn remove_container(&mut self, id: ContainerId) {
         if let Some(container) = self.containers.remove(&id) {
-            container.end(Ending::Kill);
+            container.end(TerminationRequest::Kill);
             container.wait().await;
         }
-        self.tell(RuntimeEvent::ContainerRemoved { id });
+        self.emit(RuntimeEvent::ContainerRemoved { id });
     }
 }
 
 /// Returns the arguments for a container's program. If the image has files, the first argument
 /// names the program.
-fn image_arguments(spec: &ContainerSpec, image: &Image) -> Result<Vec<String>, ContainerError> {
+fn image_arguments(spec: &ContainerSpec, image: &Image) -> Result<Vec<String>, PodError> {
     let entrypoint = &image.config.entrypoint;
     let cmd = &image.config.cmd;
     if image.files.is_some()
@@ -478,17 +473,13 @@ fn image_arguments(spec: &ContainerSpec, image: &Image) -> Result<Vec<String>, C
             .iter()
             .all(|words| words.is_empty())
     {
-        let why = "has several programs and no entry point; name one in the container's command";
-        return Err(ContainerError::Create(format!(
-            "image {:?} {why}",
-            spec.image
-        )));
+        return Err(PodError::NoEntrypoint(spec.image.clone()));
     }
     Ok(arguments(spec, entrypoint, cmd))
 }
 
 /// Verifies an image's files, which supply a container's root and programs.
-async fn verify_files(shared: &Shared, image: &Image) -> Result<(), String> {
+async fn verify_files(shared: &Shared, image: &Image) -> Result<(), PodError> {
     if image.files.is_none() {
         return Ok(());
     }
@@ -497,20 +488,23 @@ async fn verify_files(shared: &Shared, image: &Image) -> Result<(), String> {
     blocking(move || {
         images
             .verify_files(&image)
-            .map_err(|error| format!("image {:?}: {:#}", image.name, wasmtime::Error::new(error)))
+            .map_err(|error| PodError::CorruptImage {
+                image: image.name.clone(),
+                cause: wasmtime::Error::new(error),
+            })
     })
     .await
 }
 
 /// Resolves a command to one of the image's programs, and returns the image with that program's
 /// digest.
-async fn chosen_program(
+async fn resolve_program(
     shared: &Shared,
     image: Image,
     command: &str,
     working_dir: &str,
     env: &[(String, String)],
-) -> Result<Image, String> {
+) -> Result<Image, PodError> {
     if image.files.is_none() {
         return Ok(image);
     }
@@ -522,7 +516,10 @@ async fn chosen_program(
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
     let chosen = move || images.program(&image, &command, &working_dir, &env);
-    blocking(move || chosen().map_err(|error| format!("{:#}", wasmtime::Error::new(error)))).await
+    blocking(move || {
+        chosen().map_err(|error| PodError::ResolveProgram(wasmtime::Error::new(error)))
+    })
+    .await
 }
 
 /// Unpacks an image into a volume, unless the pod already has it. The node's store keeps only
@@ -534,23 +531,24 @@ async fn pull_volume(
     image: String,
     policy: PullPolicy,
     mut logins: Vec<Login>,
-) -> Result<(), String> {
+) -> Result<(), PodError> {
     let fetcher = shared
         .fetcher
         .as_ref()
         .filter(|_| policy != PullPolicy::Never);
-    let fetcher = fetcher.ok_or(
-        "an image volume of a WebAssembly pod takes a registry and a pull policy other than Never",
-    )?;
-    let folder = dir.given().join(one_component(&volume)?);
-    if tokio::fs::try_exists(&folder).await.unwrap_or(false) {
+    let fetcher = fetcher.ok_or(PodError::ImageVolumeNeedsRegistry)?;
+    let directory = dir.given().join(one_component(&volume)?);
+    if tokio::fs::try_exists(&directory).await.unwrap_or(false) {
         return Ok(());
     }
     logins.extend(shared.host.logins(&image).await);
     fetcher
-        .unpack(&image, &logins, folder)
+        .unpack(&image, &logins, directory)
         .await
-        .map_err(|error| error.sentence(&image))
+        .map_err(|cause| PodError::Pull {
+            image: image.clone(),
+            cause,
+        })
 }
 
 fn write_counted_volume(
@@ -558,17 +556,17 @@ fn write_counted_volume(
     volume: &str,
     source: &VolumeSource,
     usage: &PodUsage,
-) -> Result<(), String> {
-    dir.write_volume(volume, source)?;
+) -> Result<(), PodError> {
+    dir.write_volume(volume, source).map_err(PodError::Volume)?;
     dir.count_volume(volume, source, usage)
-        .map_err(|error| error.to_string())
+        .map_err(PodError::Io)
 }
 
 /// Runs file operations on a blocking thread.
 async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
+    work: impl FnOnce() -> Result<T, PodError> + Send + 'static,
+) -> Result<T, PodError> {
     tokio::task::spawn_blocking(work)
         .await
-        .unwrap_or_else(|error| Err(format!("the runtime failed: {error}")))
+        .unwrap_or_else(|error| Err(PodError::Task(error)))
 }

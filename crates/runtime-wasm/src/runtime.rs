@@ -5,17 +5,19 @@ use std::collections::btree_map::Entry;
 use std::fmt;
 use std::future::ready;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Uid;
 use coracle_api::annotations::interfaces::ImageImports;
-use coracle_disk::folders;
+use coracle_disk::directories;
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore};
 use coracle_runtime::{
     ByteStream, Connecting, ImageError, OpenError, Opening, Responder, Runtime, RuntimeCommand,
-    RuntimeEvent, RuntimeHost, Serving, SessionSpec, StreamSpec, canonical_image_name,
+    RuntimeError, RuntimeEvent, RuntimeHost, Serving, SessionSpec, StreamSpec,
+    canonical_image_name,
 };
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
 
@@ -94,10 +96,10 @@ impl WasmRuntime {
         let images = Arc::new(images);
         let compiled = options.state_dir.as_ref().map(|dir| dir.join("compiled"));
         if let Some(dir) = &compiled {
-            folders::create_private_dir(dir).map_err(Error::io("create", dir))?;
+            directories::create_private_dir(dir).map_err(Error::io("create", dir))?;
         }
         let pods_dir = state.join("pods");
-        folders::create_private_dir(&pods_dir).map_err(Error::io("create", &pods_dir))?;
+        directories::create_private_dir(&pods_dir).map_err(Error::io("create", &pods_dir))?;
         let fetcher = match (options.registries.clone(), &options.placement) {
             (Some(registries), Placement::Threads) => {
                 Some(Fetcher::new(registries, fetch_dir(&state)?))
@@ -129,7 +131,7 @@ impl WasmRuntime {
                 .each_ref()
                 .map(|threads| Spawner::on(threads.handle()))
         } else {
-            let beside = Spawner::beside(callers_runtime()?);
+            let beside = Spawner::beside(current_runtime()?);
             [beside.clone(), beside.clone(), beside]
         };
         let shared = Arc::new(Shared {
@@ -263,7 +265,7 @@ impl WasmRuntime {
         Ok(removed)
     }
 
-    fn tell(&self, event: RuntimeEvent) {
+    fn emit(&self, event: RuntimeEvent) {
         self.shared.host.event(event);
     }
 
@@ -275,7 +277,7 @@ impl WasmRuntime {
             command,
             RuntimeCommand::CreateSandbox(_) | RuntimeCommand::RemoveSandbox(_)
         );
-        let mut pods = self.pods.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pods = self.pods.lock();
         match pods.entry(pod) {
             // A worker removes its queue under this same lock, so any queue in the map is still
             // being served.
@@ -292,8 +294,8 @@ impl WasmRuntime {
             }
             Entry::Vacant(_) => {
                 drop(pods);
-                if let Some(answer) = absent(command) {
-                    self.tell(answer);
+                if let Some(reply) = absent(command) {
+                    self.emit(reply);
                 }
             }
         }
@@ -308,8 +310,8 @@ async fn work(
 ) {
     while let Some(command) = queue.recv().await {
         // Boxed, so that an idle pod does not reserve space for a command's future.
-        Box::pin(worker.carry_out(*command)).await;
-        let mut pods = pods.lock().unwrap_or_else(PoisonError::into_inner);
+        Box::pin(worker.execute(*command)).await;
+        let mut pods = pods.lock();
         if worker.is_gone() && queue.is_empty() {
             pods.remove(&uid);
             return;
@@ -318,7 +320,7 @@ async fn work(
 }
 
 /// Returns the caller's tokio runtime, which must be a `current_thread` runtime.
-fn callers_runtime() -> Result<Handle, Error> {
+fn current_runtime() -> Result<Handle, Error> {
     let handle = Handle::try_current().ok();
     handle
         .filter(|handle| handle.runtime_flavor() == RuntimeFlavor::CurrentThread)
@@ -330,10 +332,10 @@ fn callers_runtime() -> Result<Handle, Error> {
 fn fetch_dir(state: &Path) -> Result<PathBuf, Error> {
     let dir = state.join("fetching");
     // Empty the directory rather than recreate it, which could fail on a full disk.
-    folders::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
+    directories::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
     let remove = |entry: std::fs::DirEntry| {
         if entry.file_type()?.is_dir() {
-            folders::remove_dir(&entry.path())
+            directories::remove_dir(&entry.path())
         } else {
             std::fs::remove_file(entry.path())
         }
@@ -347,12 +349,12 @@ fn fetch_dir(state: &Path) -> Result<PathBuf, Error> {
 /// Creates the given state directory or, without one, a temporary directory.
 fn state(dir: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::TempDir>), Error> {
     if let Some(dir) = dir {
-        folders::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
+        directories::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
         return Ok((dir, None));
     }
-    let made = tempfile::Builder::new().prefix("coracle-").tempdir();
-    let made = made.map_err(Error::io("create a folder in", std::env::temp_dir()))?;
-    Ok((made.path().to_owned(), Some(made)))
+    let scratch = tempfile::Builder::new().prefix("coracle-").tempdir();
+    let scratch = scratch.map_err(Error::io("create a directory in", std::env::temp_dir()))?;
+    Ok((scratch.path().to_owned(), Some(scratch)))
 }
 
 /// Separate thread pools for IO, services and other guests, so that a service's clients do not wait
@@ -381,7 +383,7 @@ impl Runtime for WasmRuntime {
     fn command(&self, command: RuntimeCommand) {
         match command {
             // Wasm containers do not outlive their process, so none exist from an earlier run.
-            RuntimeCommand::ListExisting => self.tell(RuntimeEvent::Existing(Vec::new())),
+            RuntimeCommand::ListExisting => self.emit(RuntimeEvent::Existing(Vec::new())),
             RuntimeCommand::PullImage {
                 pull,
                 image,
@@ -422,25 +424,27 @@ impl Runtime for WasmRuntime {
             RuntimeCommand::RemoveImage(id) => {
                 let shared = Arc::clone(&self.shared);
                 self.shared.io.spawn_blocking(move || {
-                    let result = shared.remove_image(&id);
+                    let result = shared.remove_image(&id).map_err(RuntimeError::new);
                     shared.host.event(RuntimeEvent::ImageRemoved { id, result });
                 });
             }
             RuntimeCommand::MeasureStorage(pod) => {
                 let used = self
                     .shared
-                    .disk_usage()
+                    .disk_usage
+                    .lock()
                     .get(&pod)
                     .map(|usage| usage.ephemeral())
                     .unwrap_or_default();
-                self.tell(RuntimeEvent::StorageMeasured { pod, used });
+                self.emit(RuntimeEvent::StorageMeasured { pod, used });
             }
-            RuntimeCommand::MeasureClaims { pod, folders } => {
+            RuntimeCommand::MeasureClaims { pod, directories } => {
                 // A pod of another runtime has no usage counters here, so its claims are measured
                 // by walking them.
                 let usage = self
                     .shared
-                    .disk_usage()
+                    .disk_usage
+                    .lock()
                     .get(&pod)
                     .cloned()
                     .unwrap_or_default();
@@ -448,11 +452,11 @@ impl Runtime for WasmRuntime {
                 self.shared.io.spawn_blocking(move || {
                     host.event(RuntimeEvent::ClaimsMeasured {
                         pod,
-                        used: usage.claims(&folders),
+                        used: usage.claims(&directories),
                     });
                 });
             }
-            RuntimeCommand::Stats => self.tell(RuntimeEvent::Stats(self.shared.usage())),
+            RuntimeCommand::Stats => self.emit(RuntimeEvent::Stats(self.shared.usage())),
             RuntimeCommand::Probe {
                 id,
                 container,
@@ -545,12 +549,12 @@ impl Drop for WasmRuntime {
             shutdown::after_guests(
                 [guests, services],
                 self.shared.slicing.clone(),
-                shutdown::PATIENCE,
+                shutdown::TIMEOUT,
             );
             io.shutdown_background();
         }
         if let Some(Err(error)) = self.temporary.take().map(tempfile::TempDir::close) {
-            tracing::warn!(%error, "cannot remove a temporary folder");
+            tracing::warn!(%error, "cannot remove a temporary directory");
         }
     }
 }

@@ -3,17 +3,18 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_api::annotations::interfaces::{ImageImports, label};
 use coracle_api::phrases::IMPORT_AGAIN;
 use coracle_images::{Fetcher, Image, ImageStore};
 use coracle_runtime::{
-    ContainerId, DiskUse, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent,
+    ContainerId, DiskUsage, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent,
     RuntimeHost, StoredImage, Usage, canonical_image_name,
 };
 use coracle_sandbox::usage::PodUsage;
+use parking_lot::Mutex;
 
 use crate::compiler::Compiler;
 use crate::container::Container;
@@ -97,11 +98,7 @@ impl Shared {
                 if image.manifest.is_none() || policy == PullPolicy::Never {
                     return Err(ImageError::Pull(format!("{damage}; {IMPORT_AGAIN}")));
                 }
-                tracing::warn!(
-                    image = image.name,
-                    damage,
-                    "the node pulls a damaged image again"
-                );
+                tracing::warn!(image = image.name, damage, "pulling a corrupt image again");
                 // Treat the image as missing, so that it is pulled below.
                 Err(ImageError::Pull(damage))
             }
@@ -114,7 +111,7 @@ impl Shared {
             (Ok(_) | Err(ImageError::Pull(_)), Some(fetcher)) => {
                 self.host.event(RuntimeEvent::ImagePulling { pull });
                 let canonical = canonical_image_name(&image)
-                    .map_err(|why| ImageError::InvalidName(why.to_owned()))?;
+                    .map_err(|reason| ImageError::InvalidName(reason.to_string()))?;
                 let mut logins = logins;
                 logins.extend(self.host.logins(&image).await);
                 let fetched = fetcher
@@ -131,7 +128,7 @@ impl Shared {
 
     /// Calls `then` with the host interfaces that the images import. Each image is read only once.
     pub(crate) fn image_imports<T>(&self, then: impl FnOnce(ImageImports) -> T) -> T {
-        let mut known = self.imports.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.imports.lock();
         let builtin = self
             .builtin_names
             .iter()
@@ -139,9 +136,9 @@ impl Shared {
         let images: Vec<(String, Image)> = builtin.chain(self.images.named()).collect();
         let digests: BTreeSet<&String> = images.iter().map(|(_, image)| &image.digest).collect();
         known.retain(|digest, _| digests.contains(digest));
-        let is_of_a_host = |name: &String| {
+        let is_host_interface = |name: &String| {
             label(name).is_some()
-                && (!offers::is_well_known(name) || self.compiler.interfaces().is_of_host(name))
+                && (!offers::is_well_known(name) || self.compiler.interfaces().is_from_host(name))
         };
         let mut all = ImageImports::new();
         for (name, image) in images {
@@ -156,7 +153,7 @@ impl Shared {
                     unknown.insert(
                         offers::imports(&bytes)
                             .into_iter()
-                            .filter(is_of_a_host)
+                            .filter(is_host_interface)
                             .collect(),
                     )
                 }
@@ -176,7 +173,7 @@ impl Shared {
 
     /// Returns the disk usage and the images that can be removed. It first deletes the compiled
     /// code of images that are gone.
-    pub(crate) fn stored(&self) -> (DiskUse, Vec<StoredImage>) {
+    pub(crate) fn stored(&self) -> (DiskUsage, Vec<StoredImage>) {
         self.compiler.forget_orphans();
         let mut images: BTreeMap<String, u64> = BTreeMap::new();
         for (name, image) in self.images.named() {
@@ -198,7 +195,7 @@ impl Shared {
 
     /// Removes all names of a pulled image, and its compiled code once no name refers to it. For an
     /// imported image, only the code is removed. Returns the bytes freed.
-    pub(crate) fn remove_image(&self, id: &str) -> Result<u64, String> {
+    pub(crate) fn remove_image(&self, id: &str) -> Result<u64, RemoveImageError> {
         let names: Vec<(String, Image)> = self
             .images
             .named()
@@ -206,7 +203,7 @@ impl Shared {
             .filter(|(name, image)| image.id(name) == id)
             .collect();
         let Some((_, image)) = names.first() else {
-            return Err(format!("image {id:?} is not there"));
+            return Err(RemoveImageError::NotFound(id.to_owned()));
         };
         let code = self.compiler.size(&image.digest);
         if image.manifest.is_none() {
@@ -216,9 +213,7 @@ impl Shared {
         let freed = image.stored_size() + code;
         let digest = image.digest.clone();
         for (name, _) in &names {
-            self.images
-                .remove(name)
-                .map_err(|error| error.to_string())?;
+            self.images.remove(name)?;
         }
         if self.images.has(&digest) {
             return Ok(0);
@@ -240,20 +235,11 @@ impl Shared {
     }
 
     pub(crate) fn usage(&self) -> BTreeMap<String, Usage> {
-        self.running()
+        self.running
+            .lock()
             .iter()
             .map(|(id, container)| (id.to_string(), container.account.usage()))
             .collect()
-    }
-
-    pub(crate) fn disk_usage(&self) -> MutexGuard<'_, BTreeMap<Uid, Arc<PodUsage>>> {
-        self.disk_usage
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn running(&self) -> MutexGuard<'_, BTreeMap<ContainerId, Arc<Container>>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the latest running instance of a container.
@@ -267,7 +253,8 @@ impl Shared {
             instance: u32::MAX,
             ..first.clone()
         };
-        self.running()
+        self.running
+            .lock()
             .range(first..=last)
             .next_back()
             .map(|(_, container)| Arc::clone(container))
@@ -280,7 +267,8 @@ impl Shared {
             container: String::new(),
             instance: 0,
         };
-        self.running()
+        self.running
+            .lock()
             .range(first..)
             .take_while(|(id, _)| id.pod == *pod)
             .map(|(_, one)| Arc::clone(one))
@@ -288,12 +276,23 @@ impl Shared {
     }
 
     pub(crate) fn started(&self, container: Arc<Container>) {
-        self.running().insert(container.id().clone(), container);
+        self.running
+            .lock()
+            .insert(container.id().clone(), container);
     }
 
-    pub(crate) fn ended(&self, id: &ContainerId) {
-        self.running().remove(id);
+    pub(crate) fn record_exit(&self, id: &ContainerId) {
+        self.running.lock().remove(id);
     }
+}
+
+/// Why an image cannot be removed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RemoveImageError {
+    #[error("image {0:?} not found")]
+    NotFound(String),
+    #[error(transparent)]
+    Store(#[from] coracle_images::Error),
 }
 
 /// A request to pull an image.
@@ -306,15 +305,15 @@ pub(crate) struct PullRequest {
 }
 
 /// Measures the file system that contains `dir`.
-fn disk_use(dir: &Path) -> DiskUse {
+fn disk_use(dir: &Path) -> DiskUsage {
     match coracle_os::disk::space(dir) {
-        Ok(space) => DiskUse {
+        Ok(space) => DiskUsage {
             capacity: space.bytes.capacity,
             available: space.bytes.available,
         },
         Err(error) => {
-            tracing::warn!(dir = %dir.display(), %error, "cannot tell how full the disk is");
-            DiskUse::default()
+            tracing::warn!(dir = %dir.display(), %error, "cannot measure disk usage");
+            DiskUsage::default()
         }
     }
 }
@@ -329,8 +328,8 @@ struct Stored {
 
 /// Looks up and verifies an image in the node's store, without pulling it.
 fn look_up(images: &ImageStore, image: &str, policy: PullPolicy) -> Result<Stored, ImageError> {
-    let canonical =
-        canonical_image_name(image).map_err(|reason| ImageError::InvalidName(reason.to_owned()))?;
+    let canonical = canonical_image_name(image)
+        .map_err(|reason| ImageError::InvalidName(reason.to_string()))?;
     let found = images
         .find(&canonical)
         .ok_or_else(|| ImageError::not_stored(image, policy))?;

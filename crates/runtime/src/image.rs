@@ -123,11 +123,11 @@ pub enum ImageError {
 
 impl ImageError {
     /// Formats the error as a message about `image`.
-    pub fn sentence(self, image: &str) -> String {
+    pub fn into_message(self, image: &str) -> String {
         match self {
             Self::NeverPull => format!("image {image:?} is not present with pull policy of Never"),
-            Self::InvalidName(why) | Self::Pull(why) | Self::OtherKind(_, why) => {
-                format!("failed to pull image {image:?}: {why}")
+            Self::InvalidName(cause) | Self::Pull(cause) | Self::OtherKind(_, cause) => {
+                format!("failed to pull image {image:?}: {cause}")
             }
         }
     }
@@ -154,7 +154,7 @@ pub struct StoredImage {
 
 /// The capacity and free space of the file system that holds a node's images.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DiskUse {
+pub struct DiskUsage {
     /// The size of the file system, in bytes.
     pub capacity: u64,
     /// The free bytes.

@@ -5,7 +5,7 @@
 /// The registry for a name that does not specify one.
 const DEFAULT_DOMAIN: &str = "docker.io";
 /// The namespace of a single-component name in the default registry.
-const DEFAULT_FOLDER: &str = "library";
+const DEFAULT_NAMESPACE: &str = "library";
 /// The tag for a name with neither a tag nor a digest.
 const DEFAULT_TAG: &str = "latest";
 /// The maximum length of a repository, including its domain.
@@ -13,18 +13,28 @@ const REPOSITORY_LENGTH_MAX: usize = 255;
 /// The maximum length of a tag.
 const TAG_LENGTH_MAX: usize = 128;
 
-/// Returns the canonical form of an image reference, or Docker's error message if it is invalid.
+/// An invalid image reference. The messages are Docker's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ImageNameError {
+    #[error("invalid reference format")]
+    Format,
+    #[error("invalid reference format: repository name must be lowercase")]
+    Uppercase,
+    #[error("repository name must not be more than {REPOSITORY_LENGTH_MAX} characters")]
+    TooLong,
+}
+
+/// Returns the canonical form of an image reference, or an error if it is invalid.
 ///
 /// # Examples
 ///
 /// ```
 /// assert_eq!(coracle_runtime::canonical_image_name("web").unwrap(), "docker.io/library/web:latest");
 /// ```
-pub fn canonical_image_name(name: &str) -> Result<String, &'static str> {
-    const FORMAT: &str = "invalid reference format";
+pub fn canonical_image_name(name: &str) -> Result<String, ImageNameError> {
     let (rest, digest) = match name.split_once('@') {
         Some((rest, digest)) if is_digest(digest) => (rest, Some(digest)),
-        Some(_) => return Err(FORMAT),
+        Some(_) => return Err(ImageNameError::Format),
         None => (name, None),
     };
     let (domain, remainder) = match rest.split_once('/') {
@@ -41,21 +51,21 @@ pub fn canonical_image_name(name: &str) -> Result<String, &'static str> {
         _ => (remainder, None),
     };
     if path.chars().any(|c| c.is_ascii_uppercase()) {
-        return Err("invalid reference format: repository name must be lowercase");
+        return Err(ImageNameError::Uppercase);
     }
     let valid_tag = tag.is_none_or(is_tag);
     if !valid_tag || !is_host(domain) || !path.split('/').all(is_component) {
-        return Err(FORMAT);
+        return Err(ImageNameError::Format);
     }
-    let folder = if domain == DEFAULT_DOMAIN && !path.contains('/') {
-        DEFAULT_FOLDER
+    let namespace = if domain == DEFAULT_DOMAIN && !path.contains('/') {
+        DEFAULT_NAMESPACE
     } else {
         ""
     };
-    let separator = if folder.is_empty() { "" } else { "/" };
-    let repository = format!("{domain}/{folder}{separator}{path}");
+    let separator = if namespace.is_empty() { "" } else { "/" };
+    let repository = format!("{domain}/{namespace}{separator}{path}");
     if repository.len() > REPOSITORY_LENGTH_MAX {
-        return Err("repository name must not be more than 255 characters");
+        return Err(ImageNameError::TooLong);
     }
     let tag = match (tag, digest) {
         (Some(tag), _) => format!(":{tag}"),
@@ -107,13 +117,14 @@ fn is_host(domain: &str) -> bool {
 fn is_component(part: &str) -> bool {
     let alphanumeric = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = part.as_bytes();
-    let ends = [bytes.first(), bytes.last()]
+    let has_valid_ends = [bytes.first(), bytes.last()]
         .into_iter()
         .all(|end| end.is_some_and(alphanumeric));
     let separators = bytes.split(alphanumeric).filter(|run| !run.is_empty());
-    ends && separators
-        .into_iter()
-        .all(|run| matches!(run, b"." | b"_" | b"__") || run.iter().all(|b| *b == b'-'))
+    has_valid_ends
+        && separators
+            .into_iter()
+            .all(|run| matches!(run, b"." | b"_" | b"__") || run.iter().all(|b| *b == b'-'))
 }
 
 fn is_tag(tag: &str) -> bool {
@@ -136,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_names_get_the_default_registry_folder_and_tag() {
+    fn short_names_get_the_default_registry_namespace_and_tag() {
         let canonical = |name| canonical_image_name(name).unwrap();
         assert_eq!(canonical("web"), "docker.io/library/web:latest");
         assert_eq!(canonical("web:v1"), "docker.io/library/web:v1");
@@ -186,13 +197,14 @@ mod tests {
             assert!(
                 canonical_image_name(name)
                     .unwrap_err()
+                    .to_string()
                     .starts_with("invalid reference format"),
                 "{name}"
             );
         }
         let long = "a".repeat(250);
         assert_eq!(
-            canonical_image_name(&long).unwrap_err(),
+            canonical_image_name(&long).unwrap_err().to_string(),
             "repository name must not be more than 255 characters"
         );
     }

@@ -9,29 +9,29 @@ use serde::{Deserialize, Serialize};
 /// An operation on one bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyValueCall {
-    /// Checks that the pod has this bucket. Returns [`KeyValueAnswer::Done`].
+    /// Checks that the pod has this bucket. Returns [`KeyValueResponse::Done`].
     Open,
-    /// Reads these keys. Returns [`KeyValueAnswer::Values`] in the same order.
+    /// Reads these keys. Returns [`KeyValueResponse::Values`] in the same order.
     Get(Vec<String>),
     /// Writes all pairs atomically. If a key appears twice, the last value wins. Returns
-    /// [`KeyValueAnswer::Done`].
+    /// [`KeyValueResponse::Done`].
     Set(Vec<(String, Bytes)>),
-    /// Removes the keys, ignoring missing ones. Returns [`KeyValueAnswer::Done`].
+    /// Removes the keys, ignoring missing ones. Returns [`KeyValueResponse::Done`].
     Delete(Vec<String>),
-    /// Lists one page of keys. Returns [`KeyValueAnswer::Keys`].
+    /// Lists one page of keys. Returns [`KeyValueResponse::Keys`].
     Keys {
         /// The cursor from an earlier response, or `None` for the first page.
         after: Option<u64>,
     },
     /// Adds to the stored decimal number, which defaults to 0. Returns the sum as
-    /// [`KeyValueAnswer::Number`].
+    /// [`KeyValueResponse::Number`].
     Increment {
         key: String,
         /// The amount to add. The sum must fit the same type.
         delta: i64,
     },
-    /// Writes a key only if it has the expected value. Returns [`KeyValueAnswer::Done`], or
-    /// [`KeyValueAnswer::Values`] with the current value on a mismatch.
+    /// Writes a key only if it has the expected value. Returns [`KeyValueResponse::Done`], or
+    /// [`KeyValueResponse::Values`] with the current value on a mismatch.
     Swap {
         key: String,
         /// The expected value, or `None` if the key must be absent.
@@ -43,7 +43,7 @@ pub enum KeyValueCall {
 
 /// The result of a call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum KeyValueAnswer {
+pub enum KeyValueResponse {
     /// The write is durable.
     Done,
     /// A value for each requested key, or `None` if the key is missing.
@@ -75,7 +75,7 @@ pub enum KeyValueError {
 
 /// Each method unwraps the response to one kind of call. Any other response is a bug in the host,
 /// and yields an error.
-impl KeyValueAnswer {
+impl KeyValueResponse {
     /// Unwraps the response to `Open`, `Set` or `Delete`.
     pub fn done(self) -> Result<(), KeyValueError> {
         if self == Self::Done {
@@ -121,9 +121,9 @@ impl KeyValueAnswer {
 }
 
 fn unexpected() -> KeyValueError {
-    KeyValueError::Other("the key-value store gave another answer than it was asked for".into())
+    KeyValueError::Other("the key-value store returned an unexpected response".into())
 }
 
 /// A future that resolves to the response to a call.
-pub type KeyValueAnswering =
-    Pin<Box<dyn Future<Output = Result<KeyValueAnswer, KeyValueError>> + Send>>;
+pub type KeyValueFuture =
+    Pin<Box<dyn Future<Output = Result<KeyValueResponse, KeyValueError>> + Send>>;

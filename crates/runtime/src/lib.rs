@@ -14,6 +14,7 @@ use coracle_api::Uid;
 use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
+mod error;
 mod image;
 mod image_name;
 mod key_value;
@@ -24,9 +25,10 @@ mod session;
 mod spec;
 mod storage;
 
-pub use image::{DiskUse, ImageError, ImageInfo, Login, PullId, PullPolicy, StoredImage};
-pub use image_name::{canonical_image_name, image_id, repository_of};
-pub use key_value::{KeyValueAnswer, KeyValueAnswering, KeyValueCall, KeyValueError};
+pub use error::RuntimeError;
+pub use image::{DiskUsage, ImageError, ImageInfo, Login, PullId, PullPolicy, StoredImage};
+pub use image_name::{ImageNameError, canonical_image_name, image_id, repository_of};
+pub use key_value::{KeyValueCall, KeyValueError, KeyValueFuture, KeyValueResponse};
 pub use open_error::{OpenError, OpenErrorKind};
 pub use open_port::OpenPort;
 pub use responder::{HttpBody, Responder};
@@ -35,11 +37,11 @@ pub use session::{
     TerminalSize,
 };
 pub use spec::{
-    ContainerSpec, Course, FsGroupChangePolicy, HostAlias, HostPort, Limits, Mount, Namespaces,
-    PodMetadata, Profile, Propagation, Resolver, RuntimeKind, Sandbox, Security, SharedLimits,
-    Terminal, VolumeFile, VolumeSource, check_memory_limit,
+    ContainerSpec, FsGroupChangePolicy, HostAlias, HostPort, Limits, MemoryLimitError, Mount,
+    Namespaces, PodMetadata, Profile, Propagation, Resolver, RunMode, RuntimeKind, Sandbox,
+    Security, SharedLimits, Terminal, VolumeFile, VolumeSource, check_memory_limit,
 };
-pub use storage::{ClaimsUse, Footprint, GUEST_ROOT_BYTES_MAX, StorageLimits, StorageUse};
+pub use storage::{ClaimsUsage, Footprint, GUEST_ROOT_BYTES_MAX, StorageLimits, StorageUsage};
 
 /// The Node annotation that lists the host's functions, as comma-separated canonical image names.
 pub const FUNCTIONS_ANNOTATION: &str = "coracle.dev/functions";
@@ -175,7 +177,7 @@ pub enum RuntimeCommand {
     MeasureClaims {
         pod: Uid,
         /// Absolute paths on the node.
-        folders: Vec<std::path::PathBuf>,
+        directories: Vec<std::path::PathBuf>,
     },
 }
 
@@ -297,7 +299,7 @@ pub enum RuntimeEvent {
     /// imported image, only the compiled code is removed.
     Images {
         /// The file system that holds the images.
-        disk: DiskUse,
+        disk: DiskUsage,
         images: Vec<StoredImage>,
     },
     /// The result of removing an image.
@@ -305,7 +307,7 @@ pub enum RuntimeEvent {
         /// The ID from the command.
         id: String,
         /// The freed bytes, or the error.
-        result: Result<u64, String>,
+        result: Result<u64, RuntimeError>,
     },
     /// The result of a pull.
     ImageReady {
@@ -317,7 +319,7 @@ pub enum RuntimeEvent {
     /// The result of creating a sandbox.
     SandboxCreated {
         pod: Uid,
-        result: Result<(), String>,
+        result: Result<(), RuntimeError>,
     },
     /// A sandbox has been removed, along with everything in it.
     SandboxRemoved { pod: Uid },
@@ -325,7 +327,7 @@ pub enum RuntimeEvent {
     VolumeWritten {
         pod: Uid,
         volume: String,
-        result: Result<(), String>,
+        result: Result<(), RuntimeError>,
     },
     /// Creating a container is waiting for a large image to compile.
     /// [`RuntimeEvent::ContainerCreated`] follows.
@@ -371,7 +373,7 @@ pub enum RuntimeEvent {
     ContainerResized {
         id: ContainerId,
         /// The error is the message for the `PodResizeInProgress` condition.
-        result: Result<(), String>,
+        result: Result<(), RuntimeError>,
     },
     /// A container has exited.
     ContainerExited { id: ContainerId, exit: Exit },
@@ -381,7 +383,7 @@ pub enum RuntimeEvent {
     Listening { id: ContainerId },
     /// A running container's program has reported whether it is ready. The latest report applies in
     /// addition to the probes. Before the first report, the program counts as ready.
-    ReadinessSaid { id: ContainerId, ready: bool },
+    ReadinessReported { id: ContainerId, ready: bool },
     /// A container has been removed.
     ContainerRemoved { id: ContainerId },
     /// The result of a probe.
@@ -399,16 +401,16 @@ pub enum RuntimeEvent {
     Health {
         runtime: RuntimeKind,
         /// The version, such as `docker://20.10.24`, or the reason why the runtime is unavailable.
-        result: Result<String, String>,
+        result: Result<String, RuntimeError>,
     },
     /// The disk usage of a pod's claims.
     ClaimsMeasured {
         pod: Uid,
         /// The combined usage of all the pod's claims.
-        used: ClaimsUse,
+        used: ClaimsUsage,
     },
     /// A pod's disk usage.
-    StorageMeasured { pod: Uid, used: StorageUse },
+    StorageMeasured { pod: Uid, used: StorageUsage },
     /// The host interfaces that the runtime's images import. The node publishes the latest report
     /// for the scheduler.
     ImageImports(coracle_api::annotations::interfaces::ImageImports),
@@ -446,7 +448,7 @@ pub enum StreamSpec {
 /// The error of a stream whose service stopped between requests. The service has not processed any
 /// bytes sent since its last response, so the caller may resend them to another endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the service ends, and has not begun with what was sent")]
+#[error("the service is shutting down, and has not started on the request")]
 pub struct Drained;
 
 impl Drained {
@@ -580,7 +582,7 @@ pub type ConnectingHttp =
 pub type Resolving = Pin<Box<dyn Future<Output = Result<Vec<IpAddr>, OpenError>> + Send>>;
 
 /// A pending lookup of registry logins.
-pub type FindingLogins = Pin<Box<dyn Future<Output = Vec<Login>> + Send>>;
+pub type LoginsFuture = Pin<Box<dyn Future<Output = Vec<Login>> + Send>>;
 
 /// The host of a runtime. This is the driver, which delivers events to the agent, stores logs and
 /// opens connections for guests.
@@ -628,14 +630,14 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
 
     /// Returns the registry logins of the user who runs the node. The runtime only asks when it has
     /// to pull, and tries them after the pod's own.
-    fn logins(&self, image: &str) -> FindingLogins {
+    fn logins(&self, image: &str) -> LoginsFuture {
         let _ = image;
         Box::pin(std::future::ready(Vec::new()))
     }
 
     /// Performs a guest's call on one of the key-value buckets of the pod's ServiceAccount. A read
     /// sees every write that was acknowledged before it, anywhere in the cluster.
-    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
+    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
         let _ = (from, bucket, call);
         Box::pin(std::future::ready(Err(KeyValueError::Other(
             "there is no key-value store here".into(),
@@ -647,9 +649,9 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// # Errors
     ///
     /// Returns a message for the container's status.
-    fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), String> {
+    fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), RuntimeError> {
         let _ = (pod, interfaces);
-        Err("this host grants no interfaces".into())
+        Err(RuntimeError::new("this host grants no interfaces"))
     }
 
     /// Opens a channel for a guest's UDP datagrams from its local `port`, framed as for

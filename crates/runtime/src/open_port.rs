@@ -6,15 +6,15 @@ use std::fmt::Debug;
 #[derive(Debug)]
 pub struct OpenPort {
     port: u16,
-    _keeper: Box<dyn Debug + Send + Sync>,
+    _guard: Box<dyn Debug + Send + Sync>,
 }
 
 impl OpenPort {
-    /// Wraps a port that closes when `keeper` is dropped.
-    pub fn new(port: u16, keeper: impl Debug + Send + Sync + 'static) -> Self {
+    /// Wraps a port that closes when `guard` is dropped.
+    pub fn new(port: u16, guard: impl Debug + Send + Sync + 'static) -> Self {
         Self {
             port,
-            _keeper: Box::new(keeper),
+            _guard: Box::new(guard),
         }
     }
 

@@ -311,16 +311,31 @@ impl SharedLimits {
     }
 }
 
+/// A new memory limit is below the current usage.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("attempting to set {subject} memory limit ({limit}) below current usage ({used})")]
+pub struct MemoryLimitError {
+    subject: &'static str,
+    limit: u64,
+    used: u64,
+}
+
 /// Checks a new memory limit against the current usage. `subject` is `"container"` or `"pod"`.
 ///
 /// # Errors
 ///
-/// Returns the kubelet's message if the limit is below the usage.
-pub fn check_memory_limit(subject: &str, limit: Option<u64>, used: u64) -> Result<(), String> {
+/// Fails with the kubelet's message if the limit is below the usage.
+pub fn check_memory_limit(
+    subject: &'static str,
+    limit: Option<u64>,
+    used: u64,
+) -> Result<(), MemoryLimitError> {
     match limit {
-        Some(limit) if limit < used => Err(format!(
-            "attempting to set {subject} memory limit ({limit}) below current usage ({used})"
-        )),
+        Some(limit) if limit < used => Err(MemoryLimitError {
+            subject,
+            limit,
+            used,
+        }),
         _ => Ok(()),
     }
 }
@@ -328,16 +343,16 @@ pub fn check_memory_limit(subject: &str, limit: Option<u64>, used: u64) -> Resul
 /// How a container is expected to run. Only fake runtimes need this, because real programs decide
 /// for themselves when to exit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Course {
+pub enum RunMode {
     /// Runs until it is stopped.
     #[default]
-    Serves,
+    LongRunning,
     /// Runs to completion, because the pod's `restartPolicy` is `Never` or `OnFailure`.
-    Completes,
+    ToCompletion,
     /// An init container, which must exit before later containers start.
-    Prepares,
+    Init,
     /// A sidecar or debugging container, which runs as long as the others do.
-    Accompanies,
+    Sidecar,
 }
 
 /// Additional pod metadata, for runtimes that can expose it to programs.
@@ -384,7 +399,7 @@ pub struct ContainerSpec {
     #[serde(default)]
     pub pod: PodMetadata,
     #[serde(default)]
-    pub course: Course,
+    pub run_mode: RunMode,
 }
 
 impl ContainerSpec {
@@ -407,7 +422,7 @@ impl ContainerSpec {
             terminal: Terminal::default(),
             stop_signal: None,
             pod: PodMetadata::default(),
-            course: Course::default(),
+            run_mode: RunMode::default(),
         }
     }
 }

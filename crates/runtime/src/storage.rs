@@ -51,7 +51,7 @@ impl Footprint {
 
 /// The disk usage of the files that are removed with a pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StorageUse {
+pub struct StorageUsage {
     /// The bytes in each `emptyDir` volume, by name.
     pub volumes: BTreeMap<String, u64>,
     /// The bytes that each container has written outside volumes.
@@ -68,7 +68,7 @@ pub struct StorageUse {
     pub error: Option<String>,
 }
 
-impl StorageUse {
+impl StorageUsage {
     /// Returns the total bytes of all volumes and containers.
     pub fn total(&self) -> u64 {
         self.volumes
@@ -80,7 +80,7 @@ impl StorageUse {
 
 /// The disk usage of a pod's claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClaimsUse {
+pub struct ClaimsUsage {
     /// All files in the claims, whichever pod wrote them.
     pub total: Footprint,
     /// The net amount that this pod has added, or `None` if the runtime cannot see the pod's

@@ -1,6 +1,8 @@
 //! Replies to commands about a pod or container that the runtime does not have.
 
-use coracle_runtime::{ContainerError, ContainerId, Exit, RuntimeCommand, RuntimeEvent};
+use coracle_runtime::{
+    ContainerError, ContainerId, Exit, RuntimeCommand, RuntimeError, RuntimeEvent,
+};
 
 /// Builds the reply to a command about a pod that has no sandbox. Returns `None` if the command is
 /// not about a pod, or creates or removes the sandbox itself.
@@ -10,7 +12,7 @@ pub fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
         RuntimeCommand::WriteVolume { pod, volume, .. } => RuntimeEvent::VolumeWritten {
             pod,
             volume,
-            result: Err(missing()),
+            result: Err(RuntimeError::new(missing())),
         },
         RuntimeCommand::CreateContainer(spec) => RuntimeEvent::ContainerCreated {
             id: spec.id,
@@ -23,7 +25,7 @@ pub fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
         RuntimeCommand::StopContainer(id) | RuntimeCommand::KillContainer(id) => absent_exit(id),
         RuntimeCommand::ResizeContainer(id, _) => RuntimeEvent::ContainerResized {
             id,
-            result: Err(missing()),
+            result: Err(RuntimeError::new(missing())),
         },
         RuntimeCommand::RemoveContainer(id) => RuntimeEvent::ContainerRemoved { id },
         RuntimeCommand::CreateSandbox(_)

@@ -6,7 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::addresses::NODE;
 
@@ -30,7 +32,7 @@ impl Clients {
     /// exempt, because it connects on behalf of all clients of an Ingress.
     pub fn enter(self: &Arc<Self>, from: Option<SocketAddr>) -> Option<Counted> {
         let address = from.map_or(NODE, |from| from.ip());
-        let mut counts = self.counts();
+        let mut counts = self.0.lock();
         let count = counts.entry(address).or_default();
         if *count >= PER_ADDRESS_MAX && address != NODE {
             return None;
@@ -41,15 +43,11 @@ impl Clients {
             address,
         })
     }
-
-    fn counts(&self) -> MutexGuard<'_, BTreeMap<IpAddr, u32>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        let mut counts = self.clients.counts();
+        let mut counts = self.clients.0.lock();
         if let Some(count) = counts.remove(&self.address).filter(|count| *count > 1) {
             counts.insert(self.address, count - 1);
         }

@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_replaces_what_the_image_says_and_arguments_only_the_images_arguments() {
+    fn command_overrides_entrypoint_and_cmd_but_args_only_cmd() {
         let of = |command: &[&str], args: &[&str]| {
             arguments(
                 &spec(command, args),

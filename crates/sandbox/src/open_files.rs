@@ -8,11 +8,12 @@ use std::fs::File;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use coracle_runtime::{ByteStream, Connecting, OpenError, OpenErrorKind};
 use futures_io::{AsyncRead, AsyncWrite};
+use parking_lot::Mutex;
 
 /// The node reserves half of the descriptor limit for itself, up to this many. That covers the
 /// API's 4,096 connections twice over.
@@ -21,7 +22,7 @@ const RESERVED_MAX: usize = 8_192;
 const POD_SHARE_MIN: usize = 16;
 /// The maximum number of descriptors that must remain free for a new pod to be admitted.
 #[cfg(unix)]
-const KEPT_MAX: usize = 1_024;
+const HEADROOM_MAX: usize = 1_024;
 
 /// The number of descriptors that all guests hold.
 static USED: AtomicUsize = AtomicUsize::new(0);
@@ -61,7 +62,7 @@ impl OpenFiles {
     pub fn acquire(&self) -> Result<Permit, TooMany> {
         // Closed files release their permits lazily, so sweep them before giving up.
         self.try_acquire().or_else(|_| {
-            forget_closed(&mut files());
+            forget_closed(&mut FILES.lock());
             self.try_acquire()
         })
     }
@@ -94,13 +95,13 @@ impl OpenFiles {
 impl Permit {
     /// Keeps the permit until the file closes.
     pub fn keep_for(self, file: &Arc<File>) {
-        let mut files = files();
+        let mut files = FILES.lock();
         if files.len() == files.capacity() {
             forget_closed(&mut files);
             // Double the capacity that is still in use, so that sweeps take amortized constant
             // time.
-            let kept = files.len();
-            files.reserve(kept);
+            let count = files.len();
+            files.reserve(count);
         }
         files.push((Arc::downgrade(file), self));
     }
@@ -111,10 +112,6 @@ impl Drop for Permit {
         USED.fetch_sub(1, Ordering::Relaxed);
         self.0.0.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-fn files() -> MutexGuard<'static, Vec<(Weak<File>, Permit)>> {
-    FILES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn forget_closed(files: &mut Vec<(Weak<File>, Permit)>) {
@@ -159,10 +156,10 @@ pub fn are_scarce() -> bool {
     use std::os::fd::AsRawFd as _;
 
     let limit = limit();
-    let bound = limit - KEPT_MAX.min(limit / 8);
+    let threshold = limit - HEADROOM_MAX.min(limit / 8);
     // The root is the one directory that always exists.
     File::open("/").map_or(true, |next| {
-        usize::try_from(next.as_raw_fd()).is_ok_and(|next| next >= bound)
+        usize::try_from(next.as_raw_fd()).is_ok_and(|next| next >= threshold)
     })
 }
 

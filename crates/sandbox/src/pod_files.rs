@@ -4,14 +4,34 @@
 //! How a runtime reaches the files is its own business, because the threats differ. Guests inside
 //! this process go through open directories ([`crate::volume`]), and Docker mounts paths.
 
-use std::fmt;
 use std::io::Read;
 use std::path::{Component, Path, PathBuf};
+use std::{fmt, io};
 
 use coracle_os::names;
 
 /// The maximum number of bytes read from a termination message, as in Kubernetes.
 pub const TERMINATION_MESSAGE_MAX: u64 = 4_096;
+
+/// Why a name or a path from a manifest was refused.
+#[derive(Debug, thiserror::Error)]
+pub enum PathError {
+    /// The operating system does not support the name.
+    #[error(transparent)]
+    Unsupported(io::Error),
+    #[error("{0:?} is not a path inside a volume")]
+    OutsideVolume(String),
+    #[error("{0:?} is not a valid name")]
+    InvalidName(String),
+}
+
+/// A `hostPath` is not the kind of file that its `type` requires.
+#[derive(Debug, thiserror::Error)]
+#[error("hostPath type check failed: {} is not a {expected}", .path.display())]
+pub struct HostPathMismatch {
+    path: PathBuf,
+    expected: FileKind,
+}
 
 /// Checks that a path from a manifest stays inside the directory that it is joined to.
 ///
@@ -19,15 +39,15 @@ pub const TERMINATION_MESSAGE_MAX: u64 = 4_096;
 ///
 /// Fails if the path is empty or absolute, contains `..`, or has a name that this system treats
 /// specially.
-pub fn relative(path: &str) -> Result<&Path, String> {
-    names::check(path).map_err(|error| error.to_string())?;
+pub fn relative(path: &str) -> Result<&Path, PathError> {
+    names::check(path).map_err(PathError::Unsupported)?;
     let stays_inside = Path::new(path)
         .components()
         .all(|part| matches!(part, Component::Normal(_)));
     if stays_inside && !path.is_empty() {
         Ok(Path::new(path))
     } else {
-        Err(format!("{path:?} is not a path inside a volume"))
+        Err(PathError::OutsideVolume(path.to_owned()))
     }
 }
 
@@ -36,12 +56,12 @@ pub fn relative(path: &str) -> Result<&Path, String> {
 /// # Errors
 ///
 /// Fails if the name has several components, or is not [`relative`].
-pub fn one_component(name: &str) -> Result<&Path, String> {
+pub fn one_component(name: &str) -> Result<&Path, PathError> {
     let path = relative(name)?;
     if path.components().count() == 1 {
         Ok(path)
     } else {
-        Err(format!("{name:?} is not a valid name"))
+        Err(PathError::InvalidName(name.to_owned()))
     }
 }
 
@@ -50,7 +70,7 @@ pub fn one_component(name: &str) -> Result<&Path, String> {
 /// # Errors
 ///
 /// Fails if the container's name is not [a file name](one_component).
-pub fn container_dir(pod_dir: &Path, container: &str, instance: u32) -> Result<PathBuf, String> {
+pub fn container_dir(pod_dir: &Path, container: &str, instance: u32) -> Result<PathBuf, PathError> {
     let name = one_component(container)?;
     Ok(pod_dir
         .join("containers")
@@ -84,11 +104,11 @@ pub enum FileKind {
 
 impl FileKind {
     /// Returns the kubelet's message for a host path that is missing or is of a different kind.
-    pub fn mismatch(self, path: &Path) -> String {
-        format!(
-            "hostPath type check failed: {} is not a {self}",
-            path.display()
-        )
+    pub fn mismatch(self, path: &Path) -> HostPathMismatch {
+        HostPathMismatch {
+            path: path.to_owned(),
+            expected: self,
+        }
     }
 }
 

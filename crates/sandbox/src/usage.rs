@@ -10,18 +10,12 @@ mod ledger;
 mod pod;
 mod walk;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use self::budget::Full;
 pub use self::file::{FileMeter, Position};
 pub use self::ledger::Meter;
 pub(crate) use self::ledger::{BLOCK_BYTES, cost};
 pub use self::pod::PodUsage;
 pub use self::walk::{Measured, WalkError, measure, measure_claims, measure_volumes};
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 #[cfg(test)]
 mod tests;

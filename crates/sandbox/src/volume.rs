@@ -6,21 +6,26 @@
 //! if the root is read-only, in a directory of its own.
 
 mod changes;
+mod error;
 mod mounts;
 mod root;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::{fs, io};
 
 use cap_std::ambient_authority;
 use cap_std::fs::{Dir, OpenOptions};
-use coracle_disk::folders;
+use coracle_disk::directories;
 use coracle_os::{errno, names};
-use coracle_runtime::{ContainerError, ContainerSpec, Mount, StorageUse, VolumeFile, VolumeSource};
+use coracle_runtime::{
+    ContainerError, ContainerSpec, Mount, StorageUsage, VolumeFile, VolumeSource,
+};
+use parking_lot::Mutex;
 
 pub use self::changes::{Creation, OPEN_ATTEMPTS_MAX, Opening};
+pub use self::error::VolumeError;
 use self::mounts::MountedFile;
 pub use self::mounts::{Access, Location, Mounts, PATH_MAX};
 pub(crate) use self::mounts::{Identity, expect, identity, links};
@@ -80,7 +85,7 @@ pub struct PlacedFile {
 #[derive(Clone, Debug)]
 pub struct Preopen {
     /// The directory on the host.
-    pub folder: Folder,
+    pub directory: Directory,
     /// The path at which the guest sees the directory.
     pub guest: String,
     pub read_only: bool,
@@ -88,7 +93,7 @@ pub struct Preopen {
 
 /// A host directory that guests can access.
 #[derive(Clone, Debug)]
-pub struct Folder {
+pub struct Directory {
     /// The path on the host.
     pub host: PathBuf,
     /// Keeps the directory open if a guest could replace it. `host` then refers to the opened
@@ -100,14 +105,14 @@ pub struct Folder {
     pub meter: Option<Meter>,
 }
 
-impl From<PathBuf> for Folder {
+impl From<PathBuf> for Directory {
     /// Wraps a directory that no guest can rename or replace.
     fn from(host: PathBuf) -> Self {
         Self::counted(host, None)
     }
 }
 
-impl Folder {
+impl Directory {
     fn counted(host: PathBuf, meter: Option<Meter>) -> Self {
         Self {
             host,
@@ -139,22 +144,22 @@ impl Folder {
 impl PodDir {
     /// Creates the directory, accessible only to this user.
     pub fn create(&self) -> io::Result<()> {
-        folders::create_private_dir(&self.0)
+        directories::create_private_dir(&self.0)
     }
 
     /// Removes the directory and all its contents.
     pub fn remove(&self) -> io::Result<()> {
-        folders::remove_dir(&self.0)
+        directories::remove_dir(&self.0)
     }
 
     /// Creates a volume, or replaces its contents.
-    pub fn write_volume(&self, volume: &str, source: &VolumeSource) -> Result<(), String> {
+    pub fn write_volume(&self, volume: &str, source: &VolumeSource) -> Result<(), VolumeError> {
         let name = one_component(volume)?;
         match source {
             VolumeSource::EmptyDir {
                 size_limit: _,
                 in_memory: _,
-            } => fs::create_dir_all(self.scratch().join(name)).map_err(|error| error.to_string()),
+            } => fs::create_dir_all(self.scratch().join(name)).map_err(VolumeError::EmptyDir),
             VolumeSource::HostPath {
                 path,
                 expects,
@@ -162,7 +167,7 @@ impl PodDir {
                 ..
             } => host_path(Path::new(path), expects, protected),
             VolumeSource::Files(contents) => replace_files(&self.given().join(name), contents),
-            VolumeSource::Image { .. } => Err("an image volume takes a registry".to_owned()),
+            VolumeSource::Image { .. } => Err(VolumeError::ImageVolume),
         }
     }
 
@@ -191,7 +196,7 @@ impl PodDir {
 
     /// Removes the roots of all containers, which must have exited.
     pub fn remove_roots(&self) -> io::Result<()> {
-        folders::remove_dir(&self.0.join("containers"))
+        directories::remove_dir(&self.0.join("containers"))
     }
 
     /// The directory for volumes that guests write to.
@@ -222,7 +227,8 @@ impl PodDir {
         spec: &ContainerSpec,
         node: &NodeFiles,
     ) -> Result<Prepared, ContainerError> {
-        let own = self.renew_container(spec).map_err(ContainerError::Create)?;
+        let failed = |error: VolumeError| ContainerError::Create(error.to_string());
+        let own = self.renew_container(spec).map_err(failed)?;
         let meter = node.usage.as_ref().map(|usage| usage.new_root(spec));
         let mut mounts = Mounts::default();
         let mut single_files = Vec::new();
@@ -236,7 +242,7 @@ impl PodDir {
         }
         for (number, mount) in spec.mounts.iter().enumerate() {
             let mounted = self.mounted(mount, &mounts, node, &own.join(format!("copy-{number}")));
-            match mounted.map_err(|why| ContainerError::of_mount(mount, why))? {
+            match mounted.map_err(|error| ContainerError::of_mount(mount, error.to_string()))? {
                 Mounted::Dir(preopen) => mounts.preopens.push(preopen),
                 Mounted::File(file) => single_files.push((file, mount.path.as_str())),
             }
@@ -247,14 +253,12 @@ impl PodDir {
                 ContainerError::Create(format!("copy the image's files: {error}"))
             })?;
         }
-        let root = Root::create(own.join("root"), spec, &mounts.preopens, meter)
-            .map_err(ContainerError::Create)?;
-        Self::assemble(&own, &root, mounts, single_files, spec, node)
-            .map_err(ContainerError::Create)
+        let root = Root::create(own.join("root"), spec, &mounts.preopens, meter).map_err(failed)?;
+        Self::assemble(&own, &root, mounts, single_files, spec, node).map_err(failed)
     }
 
     /// Creates an empty directory for a container's instance, and removes that of the previous one.
-    fn renew_container(&self, spec: &ContainerSpec) -> Result<PathBuf, String> {
+    fn renew_container(&self, spec: &ContainerSpec) -> Result<PathBuf, VolumeError> {
         let own = container_dir(&self.0, &spec.id.container, spec.id.instance)?;
         // After a restart of the node, this instance's directory may already exist and contain
         // links that a guest created.
@@ -266,12 +270,10 @@ impl PodDir {
             )?,
             &own,
         ] {
-            folders::remove_dir(old)
-                .map_err(|error| format!("remove the container's old files: {error}"))?;
+            directories::remove_dir(old).map_err(VolumeError::RemoveOldFiles)?;
         }
-        folders::create_private_dir(&own)
-            .map_err(|error| format!("make the container's folder: {error}"))?;
-        fs::canonicalize(&own).map_err(|error| format!("find the container's folder: {error}"))
+        directories::create_private_dir(&own).map_err(VolumeError::CreateContainerDir)?;
+        fs::canonicalize(&own).map_err(VolumeError::FindContainerDir)
     }
 
     /// Adds the termination message, the root, the single files and the working directory to the
@@ -283,35 +285,42 @@ impl PodDir {
         single_files: Vec<(MountedFile, &str)>,
         spec: &ContainerSpec,
         node: &NodeFiles,
-    ) -> Result<Prepared, String> {
+    ) -> Result<Prepared, VolumeError> {
         let message = PathBuf::from(absolute(&spec.termination_message_path));
-        names::check(&message).map_err(|error| format!("make the termination message: {error}"))?;
+        names::check(&message).map_err(VolumeError::TerminationMessage)?;
         if mounts.innermost(&message).is_none() {
             let parent = message.parent().unwrap_or(&message).to_string_lossy();
-            let mut folder = root.folder(&parent)?;
+            let mut directory = root.directory(&parent)?;
             // The termination message must be writable even if the root is not.
             if root.preopen().read_only && parent != "/" {
-                folder = own.join("message");
-                fs::create_dir(&folder).map_err(|error| format!("make {parent}: {error}"))?;
-                let counted = Folder::counted(folder.clone(), root.meter.clone());
+                directory = own.join("message");
+                fs::create_dir(&directory).map_err(|cause| VolumeError::CreateDir {
+                    path: parent.clone().into_owned(),
+                    cause,
+                })?;
+                let counted = Directory::counted(directory.clone(), root.meter.clone());
                 mounts.preopens.push(Preopen {
-                    folder: counted,
+                    directory: counted,
                     guest: parent.into(),
                     read_only: false,
                 });
             }
-            fs::write(folder.join(message.file_name().unwrap_or_default()), b"")
-                .map_err(|error| format!("make the termination message: {error}"))?;
+            fs::write(directory.join(message.file_name().unwrap_or_default()), b"")
+                .map_err(VolumeError::TerminationMessage)?;
         }
         if mounts.innermost(Path::new("/")).is_none() {
             mounts.preopens.push(root.preopen());
         }
         for (file, path) in single_files {
-            names::check(path).map_err(|error| format!("mount {path}: {error}"))?;
+            let failed = |cause| VolumeError::Mount {
+                path: path.to_owned(),
+                cause,
+            };
+            names::check(path).map_err(failed)?;
             let inside = PathBuf::from(absolute(path));
             let at = mount_point(&mut mounts, root, &inside);
             at.and_then(|at| mounts.mount_file(inside, at, file))
-                .map_err(|error| format!("mount {path}: {error}"))?;
+                .map_err(failed)?;
         }
         root::start_in(
             &mut mounts,
@@ -330,7 +339,7 @@ impl PodDir {
 
     /// Measures a pod whose writes the node does not see, by walking its files. Files provided by
     /// the cluster are excluded.
-    pub fn used(&self) -> StorageUse {
+    pub fn used(&self) -> StorageUsage {
         let mut used = measure_volumes(&self.scratch());
         let roots = measure_volumes(&self.0.join("containers"));
         for (name, bytes) in roots.volumes {
@@ -353,17 +362,25 @@ impl PodDir {
         mounts: &Mounts,
         node: &NodeFiles,
         copy: &Path,
-    ) -> Result<Mounted, String> {
+    ) -> Result<Mounted, VolumeError> {
         let name = one_component(&mount.volume)?;
         let sub_path = mount.sub_path.as_deref().filter(|path| !path.is_empty());
-        let failed = |error: io::Error| match sub_path {
-            Some(path) if error.raw_os_error() == Some(errno::EPERM) => {
-                format!("subPath {path:?} is outside of its volume")
+        let failed = |cause: io::Error| match sub_path {
+            Some(path) if cause.raw_os_error() == Some(errno::EPERM) => {
+                VolumeError::SubPathOutside {
+                    path: path.to_owned(),
+                }
             }
-            Some(path) => format!("mount subPath {path:?}: {error}"),
-            None => format!("mount {}: {error}", mount.path),
+            Some(path) => VolumeError::SubPath {
+                path: path.to_owned(),
+                cause,
+            },
+            None => VolumeError::Mount {
+                path: mount.path.clone(),
+                cause,
+            },
         };
-        let (root, is_given, is_exposed) =
+        let (root, is_projected, is_exposed) =
             if let Some((path, protected)) = node.host_paths.get(&mount.volume) {
                 (path.clone(), false, !protected.is_empty() || !path.is_dir())
             } else {
@@ -372,30 +389,32 @@ impl PodDir {
                     (self.scratch().join(name), false, false),
                 ];
                 let found = found.into_iter().find(|(dir, ..)| dir.is_dir());
-                found.ok_or_else(|| format!("volume {:?} is not there", mount.volume))?
+                found.ok_or_else(|| VolumeError::NotFound {
+                    volume: mount.volume.clone(),
+                })?
             };
-        let read_only = mount.read_only || is_given;
+        let read_only = mount.read_only || is_projected;
         let meter = node
             .usage
             .as_ref()
             .and_then(|usage| usage.volume(&mount.volume));
-        let folder = |folder| {
+        let directory = |directory| {
             Mounted::Dir(Preopen {
-                folder,
+                directory,
                 guest: mount.path.clone(),
                 read_only,
             })
         };
         // A whole volume with nothing to hide can be mounted by path.
         if sub_path.is_none() && !is_exposed {
-            return Ok(folder(Folder::counted(root, meter)));
+            return Ok(directory(Directory::counted(root, meter)));
         }
         // Guests may have put links in the path, and may be doing so right now. The mount therefore
         // keeps the handle that was opened and checked.
         let mut found = if is_exposed {
             mounts.resolve_host_path(&root, Access::Follow)
         } else {
-            Folder::from(root.clone()).open().map(|dir| Location {
+            Directory::from(root.clone()).open().map(|dir| Location {
                 dir,
                 name: ".".into(),
                 read_only,
@@ -419,7 +438,7 @@ impl PodDir {
                         false,
                         meter.as_ref(),
                         path,
-                        Access::CreateFolders,
+                        Access::CreateDirectories,
                     ),
                     existing => existing,
                 }
@@ -428,17 +447,18 @@ impl PodDir {
         let host = root.join(path.unwrap_or(Path::new("")));
         let mounted = found.and_then(|found| {
             if found.metadata()?.is_dir() {
-                return Folder::inside(found.open_dir()?, &host, meter, &node.open).map(folder);
+                return Directory::inside(found.open_dir()?, &host, meter, &node.open)
+                    .map(directory);
             }
             // As in Kubernetes, a file from the cluster keeps the contents that it had at the
             // container's start.
-            let folder = if is_given {
+            let directory = if is_projected {
                 copy_into(&found, copy)?
             } else {
-                Folder::inside(found.dir, host.parent().unwrap_or(&host), meter, &node.open)?
+                Directory::inside(found.dir, host.parent().unwrap_or(&host), meter, &node.open)?
             };
             Ok(Mounted::File(MountedFile {
-                folder,
+                directory,
                 name: found.name,
                 read_only,
             }))
@@ -481,13 +501,13 @@ fn path_of_open(dir: &Dir, path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Copies a file, with its mode, into a new directory.
-fn copy_into(file: &Location, folder: &Path) -> io::Result<Folder> {
-    fs::create_dir(folder)?;
+fn copy_into(file: &Location, directory: &Path) -> io::Result<Directory> {
+    fs::create_dir(directory)?;
     let mut from = file.open_file()?.into_std();
-    let mut target = fs::File::create(folder.join(&file.name))?;
+    let mut target = fs::File::create(directory.join(&file.name))?;
     io::copy(&mut from, &mut target)?;
     target.set_permissions(from.metadata()?.permissions())?;
-    Ok(folder.to_owned().into())
+    Ok(directory.to_owned().into())
 }
 
 /// Creates the mount point for a single file. As with a kubelet, it is an empty file, so that it
@@ -497,37 +517,37 @@ fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Loca
         .parent()
         .zip(path.file_name())
         .ok_or_else(|| io::Error::other("it is not a file's path"))?;
-    let own = root.preopen().folder.host;
+    let own = root.preopen().directory.host;
     let is_in_root = mounts
         .innermost(parent)
-        .is_some_and(|(above, _)| above.folder.host == own);
+        .is_some_and(|(above, _)| above.directory.host == own);
     let in_root = || {
-        root.folder(&parent.to_string_lossy())
-            .map(Folder::from)
+        root.directory(&parent.to_string_lossy())
+            .map(Directory::from)
             .map_err(io::Error::other)
     };
     if is_in_root {
         in_root()?;
     }
-    let point = match mounts.locate(parent, Access::CreateFolders) {
+    let point = match mounts.locate(parent, Access::CreateDirectories) {
         // Like the root's other mount points, this one is not metered.
-        Ok(folder) if is_in_root => Location {
+        Ok(directory) if is_in_root => Location {
             name: name.to_owned(),
             read_only: false,
             meter: None,
-            ..folder
+            ..directory
         },
-        Ok(folder) => Location {
+        Ok(directory) => Location {
             name: name.to_owned(),
-            ..folder
+            ..directory
         },
         // The directory is missing from a read-only volume, so mount the root's directory of that
         // name in its place.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let folder = in_root()?;
-            let dir = folder.open()?;
+            let directory = in_root()?;
+            let dir = directory.open()?;
             mounts.preopens.push(Preopen {
-                folder,
+                directory,
                 guest: parent.to_string_lossy().into(),
                 read_only: true,
             });
@@ -577,10 +597,10 @@ pub fn termination_message(file: &PlacedFile) -> Option<String> {
 
 /// Writes each file atomically, then removes any that are not in `contents`. The directory itself
 /// is kept, so a guest that has it open sees the new contents.
-fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), String> {
+fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), VolumeError> {
     let failed = |path: &Path| {
-        let path = path.display().to_string();
-        move |error: io::Error| format!("write {path}: {error}")
+        let path = path.to_owned();
+        move |cause: io::Error| VolumeError::Write { path, cause }
     };
     // On a case-insensitive file system, one of two such files would overwrite the other.
     let mut seen = BTreeMap::new();
@@ -589,13 +609,14 @@ fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), String> {
             .insert(names::folded(path.as_ref()), path)
             .filter(|other| *other != path)
         {
-            return Err(format!(
-                "this system does not support both {other:?} and {path:?}, which differ only in case"
-            ));
+            return Err(VolumeError::CaseConflict {
+                first: other.clone(),
+                second: path.clone(),
+            });
         }
     }
     fs::create_dir_all(dir).map_err(failed(dir))?;
-    let mut wanted = BTreeSet::new();
+    let mut expected = BTreeSet::new();
     for file in contents {
         let path = dir.join(relative(&file.path)?);
         let parent = path.parent().unwrap_or(dir);
@@ -603,23 +624,25 @@ fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), String> {
         // The file is not synced: the agent rewrites it after a restart, and syncing would slow
         // down pod startup.
         if fs::read(&path).ok().as_deref() != Some(&*file.contents) {
-            folders::replace(&path, &file.contents, file.mode).map_err(failed(&path))?;
+            directories::replace(&path, &file.contents, file.mode).map_err(failed(&path))?;
         }
-        wanted.insert(PathBuf::from(&names::folded(path.as_os_str())));
+        expected.insert(PathBuf::from(&names::folded(path.as_os_str())));
     }
-    remove_unwanted(dir, &wanted).map_err(failed(dir))
+    remove_stale(dir, &expected).map_err(failed(dir))
 }
 
-fn remove_unwanted(dir: &Path, wanted: &BTreeSet<PathBuf>) -> io::Result<()> {
+fn remove_stale(dir: &Path, expected: &BTreeSet<PathBuf>) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
         let folded = PathBuf::from(&names::folded(path.as_os_str()));
-        if wanted.contains(&folded) {
+        if expected.contains(&folded) {
             continue;
         }
-        let holds_wanted = wanted.iter().any(|wanted| wanted.starts_with(&folded));
+        let contains_expected = expected
+            .iter()
+            .any(|expected| expected.starts_with(&folded));
         match fs::symlink_metadata(&path)?.is_dir() {
-            true if holds_wanted => remove_unwanted(&path, wanted)?,
+            true if contains_expected => remove_stale(&path, expected)?,
             true => fs::remove_dir_all(&path)?,
             false => fs::remove_file(&path)?,
         }
@@ -629,24 +652,24 @@ fn remove_unwanted(dir: &Path, wanted: &BTreeSet<PathBuf>) -> io::Result<()> {
 
 /// Performs the kubelet's checks of `hostPath.type`. The runtime neither measures such a volume nor
 /// removes it with the pod.
-fn host_path(path: &Path, expects: &str, protected: &[PathBuf]) -> Result<(), String> {
-    let shown = path.display();
-    let is_supported = |wanted: &HostPathType| {
+fn host_path(path: &Path, expects: &str, protected: &[PathBuf]) -> Result<(), VolumeError> {
+    let is_supported = |expected: &HostPathType| {
         matches!(
-            wanted.requires,
+            expected.requires,
             None | Some(FileKind::Directory | FileKind::File)
         )
     };
-    let Some(wanted) = HostPathType::parse(expects).filter(is_supported) else {
-        return Err(format!(
-            "hostPath of type {expects}: WebAssembly sees only files and folders, not {shown}"
-        ));
+    let Some(expected) = HostPathType::parse(expects).filter(is_supported) else {
+        return Err(VolumeError::UnsupportedHostPath {
+            kind: expects.to_owned(),
+            path: path.to_owned(),
+        });
     };
     let mut mounts = Mounts::default();
     mounts.protect(protected);
     let look = |access| mounts.resolve_host_path(path, access);
     let mismatch = || {
-        wanted
+        expected
             .requires
             .unwrap_or(FileKind::Directory)
             .mismatch(path)
@@ -654,21 +677,24 @@ fn host_path(path: &Path, expects: &str, protected: &[PathBuf]) -> Result<(), St
     let mut found = look(Access::Follow).and_then(|found| found.metadata());
     let is_missing = |error: &io::Error| error.kind() == io::ErrorKind::NotFound;
     if found.as_ref().is_err_and(is_missing) {
-        found = match wanted.creates {
+        found = match expected.creates {
             Some(FileKind::File) => look(Access::Follow).and_then(|at| {
                 at.dir
                     .open_with(at.name, OpenOptions::new().write(true).create_new(true))?
                     .metadata()
             }),
-            Some(_) => look(Access::CreateFolders).and_then(|made| made.metadata()),
-            None => return Err(mismatch()),
+            Some(_) => look(Access::CreateDirectories).and_then(|created| created.metadata()),
+            None => return Err(mismatch().into()),
         };
     }
-    let found = found.map_err(|error| format!("hostPath {shown}: {error}"))?;
-    match wanted.requires {
+    let found = found.map_err(|cause| VolumeError::HostPath {
+        path: path.to_owned(),
+        cause,
+    })?;
+    match expected.requires {
         Some(FileKind::Directory) | None if found.is_dir() => Ok(()),
         Some(FileKind::File) | None if found.is_file() => Ok(()),
-        _ => Err(mismatch()),
+        _ => Err(mismatch().into()),
     }
 }
 

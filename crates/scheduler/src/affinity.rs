@@ -91,53 +91,53 @@ impl SpreadCounts {
 
 /// The state of the cluster that matters for one pod's topology spread and affinities.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Surroundings {
+pub(crate) struct TopologyCounts {
     /// The counts for each of the pod's spread constraints, in order.
     pub(crate) spread: Vec<SpreadCounts>,
     /// Domains where another pod's required anti-affinity excludes this pod.
-    pub(crate) repelled_by_others: Domains,
+    pub(crate) existing_anti_affinity: Domains,
     /// Domains that this pod's required anti-affinity excludes.
-    pub(crate) repelled: Domains,
+    pub(crate) anti_affinity_domains: Domains,
     /// For each of the pod's required affinity terms, the domains with a matching pod.
-    pub(crate) attracted: Vec<Domains>,
+    pub(crate) affinity_domains: Vec<Domains>,
     /// Whether the pod matches all of its own required affinity terms.
-    attracts_itself: bool,
+    matches_own_affinity: bool,
     /// The summed preference weight of each domain.
     pub(crate) preferred: Domains,
     /// The interfaces that the pod's node must offer, keyed by node label.
     pub(crate) imports: BTreeMap<String, String>,
 }
 
-impl Surroundings {
+impl TopologyCounts {
     pub(crate) fn of(cluster: &ClusterView, pod: &PodInfo) -> Self {
-        let mut surroundings = Self {
+        let mut topology_counts = Self {
             spread: pod
                 .spread
                 .iter()
                 .map(|constraint| SpreadCounts::of(cluster, pod, constraint))
                 .collect(),
-            attracted: vec![Domains::default(); pod.affinity.len()],
-            attracts_itself: pod.affinity.iter().all(|term| means(cluster, term, pod)),
+            affinity_domains: vec![Domains::default(); pod.affinity.len()],
+            matches_own_affinity: pod.affinity.iter().all(|term| means(cluster, term, pod)),
             imports: cluster.imports_of(pod),
             ..Self::default()
         };
         // A pod without terms is only affected by other pods that have terms, so skip the rest.
         if pod.has_pod_terms() {
             for (node, other) in cluster.placed() {
-                surroundings.weigh(cluster, pod, node, other, 1);
+                topology_counts.weigh(cluster, pod, node, other, 1);
             }
         } else {
             for (node, other) in cluster.placed_with_terms() {
-                surroundings.weigh(cluster, pod, node, other, 1);
+                topology_counts.weigh(cluster, pod, node, other, 1);
             }
         }
-        surroundings
+        topology_counts
     }
 
     /// Returns whether the pod matches its own affinity terms and no other pod does. The first pod
     /// of such a group may go anywhere, or the group could never start.
     pub(crate) fn is_first_of_group(&self) -> bool {
-        self.attracts_itself && self.attracted.iter().all(Domains::is_empty)
+        self.matches_own_affinity && self.affinity_domains.iter().all(Domains::is_empty)
     }
 
     /// Updates the sums for another pod that was added to a node (`sign` is 1) or removed from it
@@ -178,9 +178,9 @@ impl Surroundings {
             .iter()
             .filter(|term| means(cluster, term, other))
         {
-            self.repelled.count(term, node, sign);
+            self.anti_affinity_domains.count(term, node, sign);
         }
-        for (term, domains) in pod.affinity.iter().zip(&mut self.attracted) {
+        for (term, domains) in pod.affinity.iter().zip(&mut self.affinity_domains) {
             if means(cluster, term, other) {
                 domains.count(term, node, sign);
             }
@@ -197,7 +197,7 @@ impl Surroundings {
             .iter()
             .filter(|term| means(cluster, term, pod))
         {
-            self.repelled_by_others.count(term, node, sign);
+            self.existing_anti_affinity.count(term, node, sign);
         }
         let required = other.affinity.iter().map(|term| (1, term));
         let preferred = other
@@ -233,7 +233,7 @@ fn domain<'a>(pod: &PodInfo, constraint: &Spread, node: &'a Node) -> Option<&'a 
 }
 
 fn selects(pod: &PodInfo, constraint: &Spread, other: &PodInfo) -> bool {
-    !other.is_going
+    !other.is_terminating
         && other.key.namespace == pod.key.namespace
         && constraint.selector.matches(&other.labels)
 }

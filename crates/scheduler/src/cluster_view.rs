@@ -10,14 +10,14 @@ use coracle_api::{Fields, Object, ObjectKey, Uid, typed};
 use coracle_runtime::{FUNCTIONS_ANNOTATION, canonical_image_name};
 use coracle_store::NameKey;
 
-use crate::affinity::Surroundings;
+use crate::affinity::TopologyCounts;
 use crate::pod_info::{PodInfo, PodKey};
 use crate::resources::Resources;
 use crate::runtimes::NodeRuntimes;
 use crate::score::default_domains;
 use crate::terms::Labels;
 
-/// The maximum number of templates whose `Surroundings` are cached. Each placement updates all of
+/// The maximum number of templates whose `TopologyCounts` are cached. Each placement updates all of
 /// them.
 const FOLLOWED_MAX: usize = 16;
 /// The fields of a Node that the scheduler reads.
@@ -175,8 +175,8 @@ pub(crate) struct ClusterView {
     with_runtimes: BTreeSet<Arc<str>>,
     /// The images that some non-worker node provides as functions.
     functions: BTreeSet<String>,
-    /// The cached `Surroundings` of the most recent templates, oldest first.
-    followed: Vec<(Arc<PodInfo>, Arc<Surroundings>)>,
+    /// The cached `TopologyCounts` of the most recent templates, oldest first.
+    followed: Vec<(Arc<PodInfo>, Arc<TopologyCounts>)>,
     version: u64,
 }
 
@@ -197,22 +197,24 @@ impl ClusterView {
         self.version
     }
 
-    /// Returns the `Surroundings` of a pod. Drop the result before the next placement, which would
-    /// otherwise have to copy it.
-    pub(crate) fn surroundings(&mut self, pod: &Arc<PodInfo>) -> Arc<Surroundings> {
-        if let Some((_, around)) = self.followed.iter().rfind(|(other, _)| other.is_like(pod)) {
-            return Arc::clone(around);
+    /// Returns the `TopologyCounts` of a pod. Drop the result before the next placement, which
+    /// would otherwise have to copy it.
+    pub(crate) fn topology_counts(&mut self, pod: &Arc<PodInfo>) -> Arc<TopologyCounts> {
+        if let Some((_, pod_topology)) = self.followed.iter().rfind(|(other, _)| other.is_like(pod))
+        {
+            return Arc::clone(pod_topology);
         }
-        let around = Arc::new(Surroundings::of(self, pod));
+        let pod_topology = Arc::new(TopologyCounts::of(self, pod));
         // Without any terms or constraints the result is cheap to compute, so it is not worth
         // caching.
         if pod.has_pod_terms() || !pod.spread.is_empty() || !self.with_terms.is_empty() {
             if self.followed.len() >= FOLLOWED_MAX {
                 self.followed.remove(0);
             }
-            self.followed.push((Arc::clone(pod), Arc::clone(&around)));
+            self.followed
+                .push((Arc::clone(pod), Arc::clone(&pod_topology)));
         }
-        around
+        pod_topology
     }
 
     /// Records that a pod was added to a node (`sign` is 1) or removed from it (-1).
@@ -226,15 +228,15 @@ impl ClusterView {
         };
         // Take the cache out of `self`, because `follow` borrows the rest of it.
         let mut followed = std::mem::take(&mut self.followed);
-        for (pod, around) in &mut followed {
-            Arc::make_mut(around).follow(self, pod, node, other, sign);
+        for (pod, pod_topology) in &mut followed {
+            Arc::make_mut(pod_topology).follow(self, pod, node, other, sign);
         }
         self.followed = followed;
     }
 
     /// Invalidates the cache after a node or namespace changed, because terms may now match other
     /// domains and pods.
-    pub(crate) fn reshaped(&mut self) {
+    pub(crate) fn invalidate_topology(&mut self) {
         self.version += 1;
         self.followed.clear();
     }
@@ -279,7 +281,7 @@ impl ClusterView {
     }
 
     pub(crate) fn set_namespace(&mut self, name: &str, labels: Option<Labels>) {
-        self.reshaped();
+        self.invalidate_topology();
         match labels {
             Some(labels) => self.namespaces.insert(name.to_owned(), labels),
             None => self.namespaces.remove(name),
@@ -316,7 +318,7 @@ impl ClusterView {
         if has_functions {
             self.collect_functions();
         }
-        self.reshaped();
+        self.invalidate_topology();
         true
     }
 
@@ -349,7 +351,7 @@ impl ClusterView {
         if !self.functions.is_empty() {
             self.collect_functions();
         }
-        self.reshaped();
+        self.invalidate_topology();
     }
 
     fn collect_functions(&mut self) {

@@ -118,23 +118,25 @@ impl Decision {
     }
 
     /// Returns the event to record when the API server rejects a write for this decision with the
-    /// message `why`.
-    pub fn refusal(&self, why: &str) -> SchedulerEvent {
+    /// message `cause`.
+    pub fn refusal(&self, cause: &str) -> SchedulerEvent {
         // Events that differ only in their message are merged into one series, so a rejection needs
         // a different action from `Unschedulable`.
         let (action, message) = match self {
             Self::Bind { .. } => (
                 "Binding",
-                format!("running Bind plugin \"DefaultBinder\": {why}"),
+                format!("running Bind plugin \"DefaultBinder\": {cause}"),
             ),
             Self::Reserve { .. } => (
                 "Binding",
-                format!("running PreBind plugin \"VolumeBinding\": {why}"),
+                format!("running PreBind plugin \"VolumeBinding\": {cause}"),
             ),
             Self::Unschedulable { victims, .. } if !victims.is_empty() => {
-                ("Preempting", format!("preemption: {why}"))
+                ("Preempting", format!("preemption: {cause}"))
             }
-            Self::Unschedulable { .. } => ("Updating", format!("updating the pod's status: {why}")),
+            Self::Unschedulable { .. } => {
+                ("Updating", format!("updating the pod's status: {cause}"))
+            }
         };
         let pod = self.pod().clone();
         let uid = self.uid().clone();
@@ -190,7 +192,7 @@ impl Decision {
     ) -> Option<Value> {
         let value = object.fields(STATUS);
         let mut conditions = Pod(&value).status().conditions().json().to_vec();
-        let mut wanted = json!({
+        let mut desired = json!({
             "type": "PodScheduled",
             "observedGeneration": object.metadata().generation,
             "status": "False",
@@ -206,9 +208,9 @@ impl Decision {
         if let Some(old) = old.map(|index| conditions.remove(index))
             && Condition(&old).status() == "False"
         {
-            wanted["lastTransitionTime"] = old["lastTransitionTime"].clone();
+            desired["lastTransitionTime"] = old["lastTransitionTime"].clone();
         }
-        conditions.push(wanted);
+        conditions.push(desired);
         let status = Pod(&value).status();
         if status.conditions().json() == conditions
             && status.nominated_node_name() == nominated.unwrap_or_default()

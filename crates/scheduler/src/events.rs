@@ -27,7 +27,7 @@ const FINISHED_AFTER: Duration = Duration::from_mins(6);
 /// The interval between writes of an ongoing series. An Event expires an hour after its last write.
 const WRITTEN_EVERY: Duration = Duration::from_mins(30);
 /// The maximum number of Events to remember. Each unschedulable pod needs one.
-const REMEMBERED_MAX: usize = 4096;
+const CACHE_ENTRIES_MAX: usize = 4096;
 /// The API server's limit on the length of a message, in bytes.
 const MESSAGE_MAX: usize = 1024;
 
@@ -72,7 +72,7 @@ struct Known {
 pub struct SeriesRecorder {
     known: BTreeMap<Identity, Known>,
     /// When each series ends.
-    ends: DelayQueue<Identity>,
+    expirations: DelayQueue<Identity>,
     /// One rate limiter per reason, so that a flood of bindings does not crowd out failures.
     tokens: BTreeMap<&'static str, TokenBucket<BURST, REFILL_MILLIS>>,
 }
@@ -82,7 +82,8 @@ impl SeriesRecorder {
     /// if any. `revision` is the revision of the event's pod.
     pub fn record(
         &mut self,
-        (component, instance): (&str, &str),
+        component: &str,
+        instance: &str,
         event: &SchedulerEvent,
         revision: Revision,
         now: Now,
@@ -112,7 +113,8 @@ impl SeriesRecorder {
         {
             return None;
         }
-        self.ends.set(identity.clone(), now.mono + FINISHED_AFTER);
+        self.expirations
+            .set(identity.clone(), now.mono + FINISHED_AFTER);
         if let Some(known) = self.known.get_mut(&identity) {
             known.count += 1;
             known.last = now.wall;
@@ -139,8 +141,8 @@ impl SeriesRecorder {
             },
         );
         // Evict the series that would end first.
-        if self.known.len() > REMEMBERED_MAX
-            && let Some(identity) = self.ends.pop(Instant::from_nanos(u64::MAX))
+        if self.known.len() > CACHE_ENTRIES_MAX
+            && let Some(identity) = self.expirations.pop(Instant::from_nanos(u64::MAX))
         {
             self.known.remove(&identity);
         }
@@ -153,7 +155,7 @@ impl SeriesRecorder {
     /// Returns the writes for the final counts of finished series.
     pub fn finish(&mut self, now: Instant) -> Vec<EventWrite> {
         let mut writes = Vec::new();
-        while let Some(identity) = self.ends.pop(now) {
+        while let Some(identity) = self.expirations.pop(now) {
             let known = self
                 .known
                 .remove(&identity)
@@ -165,14 +167,14 @@ impl SeriesRecorder {
 
     /// Returns when [`Self::finish`] next needs to be called.
     pub fn next_wakeup(&self) -> Option<Instant> {
-        self.ends.next()
+        self.expirations.next()
     }
 
     /// Forgets an Event that no longer exists, so that the next occurrence creates it again.
     pub fn forget(&mut self, name: &str) {
         let gone = self.known.extract_if(.., |_, known| known.name == name);
         for (identity, _) in gone {
-            self.ends.remove(&identity);
+            self.expirations.remove(&identity);
         }
     }
 }
@@ -272,7 +274,8 @@ mod tests {
         let mut now = Now::default();
         let mut record = |recorder: &mut SeriesRecorder, revision, now| {
             let write = recorder.record(
-                ("default-scheduler", "i"),
+                "default-scheduler",
+                "i",
                 &event("no room"),
                 Revision(revision),
                 now,
@@ -314,7 +317,7 @@ mod tests {
                 ..event("")
             };
             recorder
-                .record(("c", "i"), &event, Revision(revision), now, &mut rng)
+                .record("c", "i", &event, Revision(revision), now, &mut rng)
                 .is_some()
         };
         assert_eq!(
@@ -338,7 +341,7 @@ mod tests {
         let now = Now::default();
         let mut record = |recorder: &mut SeriesRecorder| {
             recorder
-                .record(("c", "i"), &event("no room"), Revision(1), now, &mut rng)
+                .record("c", "i", &event("no room"), Revision(1), now, &mut rng)
                 .expect("it is written")
         };
         record(&mut recorder);
@@ -359,7 +362,8 @@ mod tests {
         let mut rng = Rng::seeded(1);
         let long = "ä".repeat(600);
         let write = recorder.record(
-            ("default-scheduler", "i"),
+            "default-scheduler",
+            "i",
             &event(&long),
             Revision(7),
             now,

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use coracle_api::workload::taint::{Taint, UNSCHEDULABLE};
 
-use crate::affinity::Surroundings;
+use crate::affinity::TopologyCounts;
 use crate::cluster_view::{ClusterView, Node};
 use crate::pod_info::PodInfo;
 use crate::reasons::{self, Refusal};
@@ -15,28 +15,28 @@ use crate::resources::Resources;
 pub(crate) fn refusal(
     cluster: &ClusterView,
     pod: &PodInfo,
-    around: &Surroundings,
+    pod_topology: &TopologyCounts,
     node: &Node,
 ) -> Option<Refusal> {
     if node.spec.unschedulable && !Taint::no_schedule(UNSCHEDULABLE).is_tolerated(&pod.tolerations)
     {
-        return Some(Refusal::for_good(reasons::UNSCHEDULABLE));
+        return Some(Refusal::unresolvable(reasons::UNSCHEDULABLE));
     }
     if !pod.node_name.is_empty() && *pod.node_name != *node.name {
-        return Some(Refusal::for_good(reasons::NODE_NAME));
+        return Some(Refusal::unresolvable(reasons::NODE_NAME));
     }
     if !tolerates_node(pod, node) {
-        return Some(Refusal::for_good(reasons::TAINTS));
+        return Some(Refusal::unresolvable(reasons::TAINTS));
     }
     if !matches_node_affinity(pod, node) {
-        return Some(Refusal::for_good(reasons::NODE_AFFINITY));
+        return Some(Refusal::unresolvable(reasons::NODE_AFFINITY));
     }
     if pod.may_restart_all && !node.spec.restarts_all {
-        return Some(Refusal::for_good(reasons::FEATURES));
+        return Some(Refusal::unresolvable(reasons::FEATURES));
     }
-    // `around.imports` leaves out what workers report, so add what this node itself knows.
+    // `pod_topology.imports` leaves out what workers report, so add what this node itself knows.
     let own_imports = node.spec.imports_of(pod);
-    let mut imports = around.imports.iter().chain(&own_imports);
+    let mut imports = pod_topology.imports.iter().chain(&own_imports);
     if let Some((_, name)) = imports.find(|(label, _)| !node.spec.labels.contains_key(*label)) {
         return Some(Refusal::after(
             None,
@@ -45,14 +45,14 @@ pub(crate) fn refusal(
         ));
     }
     if cluster.lacks_function(pod, node) {
-        return Some(Refusal::for_good(reasons::FUNCTIONS));
+        return Some(Refusal::unresolvable(reasons::FUNCTIONS));
     }
     if !has_free_ports(pod, node) {
-        return Some(Refusal::for_now(reasons::PORTS));
+        return Some(Refusal::resolvable(reasons::PORTS));
     }
     lacks_resources(cluster, pod, node)
-        .or_else(|| breaks_spread(pod, around, node))
-        .or_else(|| breaks_pod_affinity(pod, around, node))
+        .or_else(|| violates_spread(pod, pod_topology, node))
+        .or_else(|| violates_pod_affinity(pod, pod_topology, node))
 }
 
 /// Whether the pod tolerates every taint that keeps pods off the node.
@@ -83,16 +83,17 @@ fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<
     // Nominated pods count as if they were already here, so that a pod of lower priority cannot
     // take the room that preemption freed for them.
     let mut pods = node.pods.len() as i64;
-    let mut kept: Option<Resources> = None;
+    let mut reserved: Option<Resources> = None;
     for other in cluster.nominated(&node.name, pod) {
         pods += 1;
-        kept.get_or_insert_with(Resources::default)
+        reserved
+            .get_or_insert_with(Resources::default)
             .add(&other.requests);
     }
-    let taken = match kept {
-        Some(mut kept) => {
-            kept.add(&node.requested);
-            Cow::Owned(kept)
+    let taken = match reserved {
+        Some(mut reserved) => {
+            reserved.add(&node.requested);
+            Cow::Owned(reserved)
         }
         None => Cow::Borrowed(&node.requested),
     };
@@ -100,15 +101,15 @@ fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<
         .then(|| Refusal::after(None, reasons::TOO_MANY_PODS.into(), node.spec.pods_max > 0));
     let wants = &pod.requests;
     let has = &node.spec.allocatable;
-    let mut need = |name: &str, wanted: i64, all: i64, taken: i64| {
-        if wanted > 0 && wanted > all.saturating_sub(taken) {
+    let mut need = |name: &str, amount: i64, all: i64, taken: i64| {
+        if amount > 0 && amount > all.saturating_sub(taken) {
             let reason = match name {
                 "cpu" => Cow::Borrowed("Insufficient cpu"),
                 "memory" => Cow::Borrowed("Insufficient memory"),
                 _ => Cow::Owned(format!("Insufficient {name}")),
             };
             // Preemption can only help if the request would fit on the empty node.
-            refusal = Some(Refusal::after(refusal.take(), reason, wanted <= all));
+            refusal = Some(Refusal::after(refusal.take(), reason, amount <= all));
         }
     };
     need("cpu", wants.milli_cpu, has.milli_cpu, taken.milli_cpu);
@@ -119,43 +120,47 @@ fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<
         has.ephemeral_storage,
         taken.ephemeral_storage,
     );
-    for (name, wanted) in &wants.extended {
+    for (name, amount) in &wants.extended {
         let of = |resources: &Resources| resources.extended.get(name).copied().unwrap_or(0);
-        need(name, *wanted, of(has), of(&taken));
+        need(name, *amount, of(has), of(&taken));
     }
     refusal
 }
 
-fn breaks_spread(pod: &PodInfo, around: &Surroundings, node: &Node) -> Option<Refusal> {
+fn violates_spread(pod: &PodInfo, pod_topology: &TopologyCounts, node: &Node) -> Option<Refusal> {
     for (constraint, counts) in pod
         .spread
         .iter()
-        .zip(&around.spread)
+        .zip(&pod_topology.spread)
         .filter(|(constraint, _)| constraint.required)
     {
         let Some(value) = node.spec.labels.get(&constraint.topology_key) else {
-            return Some(Refusal::for_good(reasons::SPREAD_LABEL));
+            return Some(Refusal::unresolvable(reasons::SPREAD_LABEL));
         };
         let own = i64::from(constraint.selector.matches(&pod.labels));
         let here = counts.counts.get(value).copied().unwrap_or(0);
         if here + own - counts.least(constraint) > constraint.max_skew {
-            return Some(Refusal::for_now(reasons::SPREAD));
+            return Some(Refusal::resolvable(reasons::SPREAD));
         }
     }
     None
 }
 
-fn breaks_pod_affinity(pod: &PodInfo, around: &Surroundings, node: &Node) -> Option<Refusal> {
+fn violates_pod_affinity(
+    pod: &PodInfo,
+    pod_topology: &TopologyCounts,
+    node: &Node,
+) -> Option<Refusal> {
     let labels = &node.spec.labels;
-    for (term, domains) in pod.affinity.iter().zip(&around.attracted) {
-        let has_company = domains.at(node) > 0 || around.is_first_of_group();
-        if !has_company || !labels.contains_key(&term.topology_key) {
-            return Some(Refusal::for_good(reasons::AFFINITY));
+    for (term, domains) in pod.affinity.iter().zip(&pod_topology.affinity_domains) {
+        let has_matching_pod = domains.at(node) > 0 || pod_topology.is_first_of_group();
+        if !has_matching_pod || !labels.contains_key(&term.topology_key) {
+            return Some(Refusal::unresolvable(reasons::AFFINITY));
         }
     }
-    if around.repelled.at(node) > 0 {
-        return Some(Refusal::for_now(reasons::ANTI_AFFINITY));
+    if pod_topology.anti_affinity_domains.at(node) > 0 {
+        return Some(Refusal::resolvable(reasons::ANTI_AFFINITY));
     }
-    (around.repelled_by_others.at(node) > 0)
-        .then(|| Refusal::for_now(reasons::EXISTING_ANTI_AFFINITY))
+    (pod_topology.existing_anti_affinity.at(node) > 0)
+        .then(|| Refusal::resolvable(reasons::EXISTING_ANTI_AFFINITY))
 }

@@ -41,7 +41,7 @@ pub(crate) struct PodInfo {
     pub(crate) node_name: String,
     pub(crate) nominated_node: String,
     pub(crate) is_gated: bool,
-    pub(crate) is_going: bool,
+    pub(crate) is_terminating: bool,
     pub(crate) is_terminal: bool,
     pub(crate) started: Option<Timestamp>,
     pub(crate) claims: BTreeSet<ObjectKey>,
@@ -175,8 +175,8 @@ impl PodInfo {
         let labels = &metadata.labels;
         let namespace = &object.key().namespace;
         let affinity = spec.affinity();
-        let wanted = requests_of(spec);
-        let mut requests = wanted.clone();
+        let desired = requests_of(spec);
+        let mut requests = desired.clone();
         // Only a pod whose spec has changed can have been resized, so other pods skip decoding the
         // full status.
         if metadata.generation > 1 {
@@ -205,7 +205,7 @@ impl PodInfo {
             .node_affinity()
             .preferred()
             .map(|term| (term.weight(), NodeTerm::of(term.preference())));
-        let is_resizing = requests != wanted;
+        let is_resizing = requests != desired;
         let template = Template {
             owner: metadata.controller().map(|owner| owner.uid.clone()),
             priority: spec.priority().unwrap_or(0),
@@ -241,7 +241,7 @@ impl PodInfo {
             node_name: spec.node_name().to_owned(),
             nominated_node: status.nominated_node_name().to_owned(),
             is_gated: !spec.scheduling_gates().is_empty(),
-            is_going: metadata.deletion_timestamp.is_some(),
+            is_terminating: metadata.deletion_timestamp.is_some(),
             is_terminal: pod.is_terminal(),
             started: status.start_time().or(metadata.creation_timestamp),
             claims: storage::claims_of(object).collect(),
@@ -260,7 +260,7 @@ impl PodInfo {
             && metadata.generation == self.generation
             && !self.is_resizing
             && metadata.labels == *self.labels
-            && metadata.deletion_timestamp.is_some() == self.is_going
+            && metadata.deletion_timestamp.is_some() == self.is_terminating
     }
 
     /// Returns this pod as bound to the object's node. Returns `None` if the object has no node or

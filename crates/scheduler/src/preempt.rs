@@ -29,12 +29,12 @@ const CANDIDATES_MAX: usize = 100;
 #[derive(Debug)]
 pub(crate) enum Preemption {
     /// The pod fits on this node once the victims are evicted.
-    Room {
+    Candidate {
         node: Arc<str>,
         victims: Vec<Victim>,
     },
     /// Preemption does not help. The message is appended to the reasons why the pod does not fit.
-    Hopeless(String),
+    Impossible(String),
 }
 
 /// Looks for victims for a pod that fits on no node. `refusals` holds the reason for each node.
@@ -45,7 +45,7 @@ pub(crate) fn preempt(
     refusals: &[(Arc<str>, Refusal)],
 ) -> Preemption {
     if !pod.may_preempt {
-        return Preemption::Hopeless(
+        return Preemption::Impossible(
             "preemption: not eligible due to preemptionPolicy=Never.".into(),
         );
     }
@@ -53,11 +53,11 @@ pub(crate) fn preempt(
     let waits = cluster.node(&pod.nominated_node).is_some_and(|node| {
         node.pods
             .values()
-            .any(|other| other.is_going && other.priority < pod.priority)
+            .any(|other| other.is_terminating && other.priority < pod.priority)
     });
     if waits {
-        let why = "preemption: not eligible due to a terminating pod on the nominated node.";
-        return Preemption::Hopeless(why.into());
+        let message = "preemption: not eligible due to a terminating pod on the nominated node.";
+        return Preemption::Impossible(message.into());
     }
     let mut best: Option<(Cost, Arc<str>, Vec<Arc<PodInfo>>)> = None;
     let mut outcomes = Vec::with_capacity(refusals.len());
@@ -86,9 +86,9 @@ pub(crate) fn preempt(
                     uid: pod.uid.clone(),
                 })
                 .collect();
-            Preemption::Room { node, victims }
+            Preemption::Candidate { node, victims }
         }
-        None => Preemption::Hopeless(format!(
+        None => Preemption::Impossible(format!(
             "preemption: {}",
             summary(refusals.len(), outcomes.into_iter())
         )),
@@ -98,7 +98,7 @@ pub(crate) fn preempt(
 /// The cost of evicting a set of victims. Lower is better, and the fields are compared in order.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Cost {
-    broken_budgets: usize,
+    violated_budgets: usize,
     highest_priority: i64,
     sum_of_priorities: i64,
     count: usize,
@@ -117,7 +117,7 @@ impl Cost {
             .iter()
             .filter(|pod| pod.priority == highest_priority);
         Self {
-            broken_budgets: by_budget(view, victims.to_vec()).0.len(),
+            violated_budgets: by_budget(view, victims.to_vec()).0.len(),
             highest_priority,
             // Offset so that no term is negative. Otherwise more victims with a negative priority
             // would look cheaper.
@@ -157,10 +157,10 @@ fn victims_on(
         cluster.remove(&other.key);
     }
     let fits = |cluster: &mut ClusterView| {
-        let around = cluster.surroundings(pod);
+        let pod_topology = cluster.topology_counts(pod);
         cluster
             .node(node)
-            .is_some_and(|node| refusal(cluster, pod, &around, node).is_none())
+            .is_some_and(|node| refusal(cluster, pod, &pod_topology, node).is_none())
     };
     let possible = fits(cluster);
     // Spare the highest priority first, and among equals the oldest pod.

@@ -14,13 +14,13 @@ use crate::pod_info::PodKey;
 const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// The maximum time that a pod is set aside, in case a relevant change went unnoticed.
-const ASIDE_MAX: Duration = Duration::from_mins(5);
+const UNSCHEDULABLE_WAIT_MAX: Duration = Duration::from_mins(5);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Ready,
-    Resting,
-    Aside,
+    BackingOff,
+    Unschedulable,
     /// A decision about the pod is being carried out. `changed` records whether something relevant
     /// changed in the meantime.
     Deciding {
@@ -35,7 +35,7 @@ struct Entry {
     order: u64,
     failures: u32,
     /// When the pod's backoff ends.
-    rested_at: Instant,
+    backoff_until: Instant,
     state: State,
 }
 
@@ -64,8 +64,8 @@ impl Queue {
                     priority,
                     order,
                     failures: 0,
-                    rested_at: now,
-                    state: State::Aside,
+                    backoff_until: now,
+                    state: State::Unschedulable,
                 };
                 self.entries.insert(PodKey::of(key), entry);
                 self.wake(key, now);
@@ -109,15 +109,15 @@ impl Queue {
 
     /// Sets aside a popped pod that could not be placed. If something changed since it was popped,
     /// it is retried after its backoff instead.
-    pub(crate) fn put_aside(&mut self, key: &ObjectKey, now: Instant) {
+    pub(crate) fn mark_unschedulable(&mut self, key: &ObjectKey, now: Instant) {
         let Some(entry) = self.entries.get_mut(&PodKey::of(key)) else {
             return;
         };
         let changed = entry.state == State::Deciding { changed: true };
         entry.failures += 1;
-        entry.rested_at = now + backoff(entry.failures);
-        entry.state = State::Aside;
-        self.timers.set(key.clone(), now + ASIDE_MAX);
+        entry.backoff_until = now + backoff(entry.failures);
+        entry.state = State::Unschedulable;
+        self.timers.set(key.clone(), now + UNSCHEDULABLE_WAIT_MAX);
         self.wakeable.insert(key.clone());
         if changed {
             self.wake(key, now);
@@ -131,8 +131,8 @@ impl Queue {
             return;
         };
         entry.failures += 1;
-        entry.rested_at = now + backoff(entry.failures);
-        entry.state = State::Aside;
+        entry.backoff_until = now + backoff(entry.failures);
+        entry.state = State::Unschedulable;
         self.wake(key, now);
     }
 
@@ -145,7 +145,7 @@ impl Queue {
         let State::Deciding { changed } = entry.state else {
             return;
         };
-        entry.state = State::Aside;
+        entry.state = State::Unschedulable;
         self.timers
             .set(key.clone(), if changed { now } else { until });
         self.wakeable.insert(key.clone());
@@ -184,15 +184,15 @@ impl Queue {
             return;
         };
         match entry.state {
-            State::Ready | State::Resting => {}
+            State::Ready | State::BackingOff => {}
             // The decision in flight has not seen this change. Remember it, or the wakeup would be
             // lost.
             State::Deciding { .. } => entry.state = State::Deciding { changed: true },
-            State::Aside if entry.rested_at > now => {
-                entry.state = State::Resting;
-                self.timers.set(key.clone(), entry.rested_at);
+            State::Unschedulable if entry.backoff_until > now => {
+                entry.state = State::BackingOff;
+                self.timers.set(key.clone(), entry.backoff_until);
             }
-            State::Aside => self.make_ready(key),
+            State::Unschedulable => self.make_ready(key),
         }
     }
 

@@ -19,7 +19,7 @@ pub(crate) const ANTI_AFFINITY: &str = "node(s) didn't match pod anti-affinity r
 pub(crate) const EXISTING_ANTI_AFFINITY: &str =
     "node(s) didn't satisfy existing pods anti-affinity rules";
 pub(crate) const NO_NODES: &str = "no nodes available to schedule pods";
-pub(crate) const PANICKED: &str = "the scheduler panicked on this pod because of a bug; it will try again, and the log of the cluster's leader says more";
+pub(crate) const PANICKED: &str = "the scheduler panicked on this pod because of a bug; it will try again. See the leader's log for details";
 pub(crate) const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 pub(crate) const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 
@@ -34,7 +34,7 @@ pub(crate) struct Refusal {
 }
 
 impl Refusal {
-    pub(crate) fn for_good(reason: &'static str) -> Self {
+    pub(crate) fn unresolvable(reason: &'static str) -> Self {
         Self {
             first: reason.into(),
             more: Vec::new(),
@@ -42,7 +42,7 @@ impl Refusal {
         }
     }
 
-    pub(crate) fn for_now(reason: &'static str) -> Self {
+    pub(crate) fn resolvable(reason: &'static str) -> Self {
         Self {
             first: reason.into(),
             more: Vec::new(),

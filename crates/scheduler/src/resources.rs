@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_pod_asks_for_as_a_whole_stands_for_its_containers() {
+    fn pod_level_requests_replace_those_of_the_containers() {
         let pod = json!({"spec": {
             "containers": [{"resources": {"requests": {"cpu": "1", "memory": "1Gi"}}}],
             "resources": {"requests": {"cpu": "250m"}},

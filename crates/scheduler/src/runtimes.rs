@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use coracle_api::cluster::images::{
-    CONTAINER_HANDLER, CONTAINER_IMAGES, ClusterImage, ContainerImages, ImageVersion, Pulled,
+    CONTAINER_HANDLER, CONTAINER_IMAGES, ClusterImage, ContainerImages, ImageVersion, PullOutcome,
 };
 use coracle_api::resources::RUNTIME_CLASSES;
 use coracle_api::well_known::{ARCH_LABEL, WORKER_ROLE};
@@ -155,7 +155,8 @@ impl Needs {
                 {
                     is_container = true;
                     needs.excluded.extend(
-                        (*pulled == Pulled::OtherArchitecture).then(|| node.architecture.clone()),
+                        (*pulled == PullOutcome::OtherArchitecture)
+                            .then(|| node.architecture.clone()),
                     );
                 }
                 needs.is_uncertain |= !is_container && !is_named;
@@ -176,7 +177,7 @@ impl Needs {
         if let Some(handler) = self.handlers.difference(&node.handlers).next() {
             return Some(format!("node(s) didn't have the runtime {handler}"));
         }
-        let own_pulls: Vec<Pulled> = self
+        let own_pulls: Vec<PullOutcome> = self
             .pulled_images
             .iter()
             .filter_map(|name| node.images.get(name))
@@ -192,7 +193,7 @@ impl Needs {
             .iter()
             .any(|architecture| *architecture != node.architecture);
         (is_foreign
-            || own_pulls.contains(&Pulled::OtherArchitecture)
+            || own_pulls.contains(&PullOutcome::OtherArchitecture)
             || self.excluded.contains(&node.architecture))
         .then(|| "node(s) didn't match the architecture of the pod's image".to_owned())
     }

@@ -60,7 +60,7 @@ pub struct Scheduler {
     shared: Shared,
     /// The last pod that fit nowhere, with the cluster's version at the time and the message.
     /// Identical pods skip the search while the version is unchanged.
-    hopeless: Option<(Arc<PodInfo>, u64, String)>,
+    last_unschedulable: Option<(Arc<PodInfo>, u64, String)>,
     /// The latest known time, for pods that are queued between calls.
     now: Instant,
 }
@@ -88,7 +88,7 @@ impl Scheduler {
         // one only needs to trigger a retry.
         let is_read = |object: &Arc<Object>| match &object.key().resource {
             resource if *resource == PERSISTENT_VOLUMES => PersistentVolume(&object.value(None))
-                .why_unavailable()
+                .unavailable_reason()
                 .is_some(),
             resource => *resource == IMAGES || *resource == RUNTIME_CLASSES,
         };
@@ -98,7 +98,7 @@ impl Scheduler {
             .or(change.new.as_ref())
             .is_some_and(is_read)
         {
-            self.cluster.reshaped();
+            self.cluster.invalidate_topology();
             self.queue.wake_all(self.now);
         }
         match (&change.old, &change.new) {
@@ -160,11 +160,11 @@ impl Scheduler {
         decide: impl FnOnce(&mut Self) -> Decision,
     ) -> Decision {
         caught(|| decide(self)).unwrap_or_else(|panic| {
-            tracing::error!(pod = %pod.key, panic, "the scheduler panicked on a pod, and puts it aside");
+            tracing::error!(pod = %pod.key, %panic, "the scheduler panicked on a pod, and will retry it later");
             self.assumed.remove(&pod.key);
             self.reserved.remove(&pod.key);
             self.cluster = ClusterView::default();
-            self.hopeless = None;
+            self.last_unschedulable = None;
             // Bindings in flight are not in the view yet, so the sweep would not restore them.
             for (pod, node) in self.assumed.values() {
                 self.cluster.place(pod, node);
@@ -265,7 +265,9 @@ impl Scheduler {
             match self.cluster.placed_pod(key) {
                 // A resized pod may have freed resources.
                 Some(before) if before.requests != pod.requests => self.queue.wake_all(self.now),
-                Some(before) if before.labels == pod.labels && before.is_going == pod.is_going => {}
+                Some(before)
+                    if before.labels == pod.labels
+                        && before.is_terminating == pod.is_terminating => {}
                 _ => self.queue.wake_for_pods(self.now),
             }
             self.cluster.place(&pod, &node);
@@ -280,7 +282,7 @@ impl Scheduler {
             self.pods.insert(key.clone(), pod);
             return;
         }
-        if pod.is_going || pod.is_gated || pod.scheduler_name != NAME {
+        if pod.is_terminating || pod.is_gated || pod.scheduler_name != NAME {
             if self.release(key).is_some() {
                 self.queue.wake_all(self.now);
             }
@@ -296,11 +298,11 @@ impl Scheduler {
         }
         // The scheduler's own decisions write the pod's status, so only other changes need another
         // attempt.
-        let wishes = |pod: &PodInfo| PodInfo {
+        let constraints = |pod: &PodInfo| PodInfo {
             nominated_node: String::new(),
             ..pod.clone()
         };
-        if before.is_none_or(|before| wishes(&before) != wishes(&pod)) {
+        if before.is_none_or(|before| constraints(&before) != constraints(&pod)) {
             self.queue.add(key, pod.priority, self.now);
         }
     }
@@ -322,15 +324,15 @@ impl Scheduler {
         }
     }
 
-    fn put_aside(&mut self, pod: &PodInfo) {
-        self.queue.put_aside(&pod.key, self.now);
+    fn mark_unschedulable(&mut self, pod: &PodInfo) {
+        self.queue.mark_unschedulable(&pod.key, self.now);
         if !(pod.affinity.is_empty() && pod.anti_affinity.is_empty() && pod.spread.is_empty()) {
             self.queue.wait_for_pods(&pod.key);
         }
     }
 
     fn refuse(&mut self, pod: &PodInfo, message: String) -> Decision {
-        self.put_aside(pod);
+        self.mark_unschedulable(pod);
         Decision::Unschedulable {
             pod: pod.key.clone(),
             uid: pod.uid.clone(),
@@ -355,7 +357,7 @@ impl Scheduler {
             && pod.nominated_node.is_empty()
             && !self.cluster.is_nominated(&key);
         if is_ordinary
-            && let Some((other, version, message)) = &self.hopeless
+            && let Some((other, version, message)) = &self.last_unschedulable
             && *version == self.cluster.version()
             && other.is_like(pod)
         {
@@ -369,11 +371,11 @@ impl Scheduler {
         };
         let volumes = match Volumes::of(view, &self.cluster, pod, &taken) {
             Ok(volumes) => volumes,
-            Err(why) => {
+            Err(reason) => {
                 if reservation.is_some() {
                     self.queue.wake_all(self.now);
                 }
-                return self.refuse(pod, format!("0/{nodes} nodes are available: {why}."));
+                return self.refuse(pod, format!("0/{nodes} nodes are available: {reason}."));
             }
         };
         let refusals = match self.find(view, pod, &volumes, rng) {
@@ -400,20 +402,20 @@ impl Scheduler {
             }
             Err(refusals) => refusals,
         };
-        if let Some(sentence) = volumes.absence(&self.cluster) {
+        if let Some(sentence) = volumes.unavailable_node_message(&self.cluster) {
             return self.refuse(pod, sentence);
         }
         let reasons = refusals.iter().flat_map(|(_, refusal)| refusal.reasons());
         let mut message = summary(refusals.len(), reasons);
         let (nominated, victims) = match preempt(view, &mut self.cluster, pod, &refusals) {
-            Preemption::Room { node, victims } => {
+            Preemption::Candidate { node, victims } => {
                 self.cluster.nominate(pod, Some(&node));
                 (Some(node.to_string()), victims)
             }
-            Preemption::Hopeless(why) => {
-                message = format!("{message} {why}");
+            Preemption::Impossible(reason) => {
+                message = format!("{message} {reason}");
                 if is_ordinary {
-                    self.hopeless =
+                    self.last_unschedulable =
                         Some((Arc::clone(pod), self.cluster.version(), message.clone()));
                 }
                 // The pod keeps its nominated node while the victims terminate.
@@ -423,7 +425,7 @@ impl Scheduler {
                 )
             }
         };
-        self.put_aside(pod);
+        self.mark_unschedulable(pod);
         Decision::Unschedulable {
             pod: key,
             uid,
@@ -438,7 +440,7 @@ impl Scheduler {
 /// absent, which is safe because no state has changed yet.
 fn read<T>(object: &Object, read: impl FnOnce() -> Option<T>) -> Option<T> {
     caught(read).unwrap_or_else(|panic| {
-        tracing::error!(key = %object.key(), panic, "the scheduler cannot read an object, and goes on without it");
+        tracing::error!(key = %object.key(), %panic, "the scheduler cannot read an object, and skips it");
         None
     })
 }

@@ -4,7 +4,7 @@
 use coracle_api::well_known::{HOSTNAME_LABEL, ZONE_LABEL};
 use coracle_store::NameKey;
 
-use crate::affinity::Surroundings;
+use crate::affinity::TopologyCounts;
 use crate::cluster_view::Node;
 use crate::pod_info::PodInfo;
 use crate::terms::Labels;
@@ -22,7 +22,7 @@ const POD_AFFINITY: i64 = 2;
 const DEFAULT_TOPOLOGIES: [(&str, i64); 2] = [(HOSTNAME_LABEL, 3), (ZONE_LABEL, 5)];
 
 /// Returns the score of each node, in the order of `nodes`.
-pub(crate) fn scores(pod: &PodInfo, around: &Surroundings, nodes: &[&Node]) -> Vec<i64> {
+pub(crate) fn scores(pod: &PodInfo, pod_topology: &TopologyCounts, nodes: &[&Node]) -> Vec<i64> {
     let mut totals: Vec<i64> = nodes
         .iter()
         .map(|node| {
@@ -55,24 +55,34 @@ pub(crate) fn scores(pod: &PodInfo, around: &Surroundings, nodes: &[&Node]) -> V
     if pod.spread.iter().any(|constraint| !constraint.required) {
         add(
             SPREAD,
-            fewest(nodes.iter().map(|node| crowd(pod, around, node)).collect()),
+            fewest(
+                nodes
+                    .iter()
+                    .map(|node| spread_penalty(pod, pod_topology, node))
+                    .collect(),
+            ),
         );
     } else if pod.spread.is_empty() && pod.owner.is_some() {
         add(SPREAD, fewest(siblings(pod, nodes)));
     }
-    if !around.preferred.is_empty() {
+    if !pod_topology.preferred.is_empty() {
         add(
             POD_AFFINITY,
-            between(nodes.iter().map(|node| around.preferred.at(node)).collect()),
+            between(
+                nodes
+                    .iter()
+                    .map(|node| pod_topology.preferred.at(node))
+                    .collect(),
+            ),
         );
     }
     totals
 }
 
 /// Returns whether explicit preferences, the pod's own or those of other pods, favor some nodes.
-pub(crate) fn has_preferences(pod: &PodInfo, around: &Surroundings) -> bool {
+pub(crate) fn has_preferences(pod: &PodInfo, pod_topology: &TopologyCounts) -> bool {
     !pod.preferred_nodes.is_empty()
-        || !around.preferred.is_empty()
+        || !pod_topology.preferred.is_empty()
         || pod.spread.iter().any(|constraint| !constraint.required)
 }
 
@@ -131,11 +141,11 @@ fn preference(pod: &PodInfo, node: &Node) -> i64 {
 
 /// Returns the weighted number of pods that the soft spread constraints select in this node's
 /// domains. Topologies with more domains weigh more.
-fn crowd(pod: &PodInfo, around: &Surroundings, node: &Node) -> i64 {
+fn spread_penalty(pod: &PodInfo, pod_topology: &TopologyCounts, node: &Node) -> i64 {
     let soft = pod
         .spread
         .iter()
-        .zip(&around.spread)
+        .zip(&pod_topology.spread)
         .filter(|(constraint, _)| !constraint.required);
     let parts = soft.map(|(constraint, counts)| {
         let value = node.spec.labels.get(&constraint.topology_key);

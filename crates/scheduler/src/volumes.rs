@@ -23,6 +23,28 @@ use crate::reasons::Refusal;
 const AFFINITY: &str = "node(s) didn't match PersistentVolume's node affinity";
 const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
 
+/// Why a claim keeps a pod from running on any node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ClaimError {
+    #[error("persistentvolumeclaim {0:?} not found")]
+    NotFound(Arc<str>),
+    #[error("persistentvolumeclaim {0:?} is being deleted")]
+    Terminating(Arc<str>),
+    #[error("persistentvolumeclaim {claim:?} bound to non-existent persistentvolume {volume:?}")]
+    Lost { claim: Arc<str>, volume: String },
+    #[error("persistentvolumeclaim {0:?} was not created for this pod's ephemeral volume")]
+    NotOwned(Arc<str>),
+    #[error(
+        "persistentvolumeclaim {claim:?} has the access mode ReadWriteOncePod, and pod {pod:?} uses it"
+    )]
+    InUse { claim: Arc<str>, pod: Arc<str> },
+    /// The claim's volume is being moved or is waiting to be restored, as `state` describes.
+    #[error("persistentvolumeclaim {claim:?} {state}")]
+    Unavailable { claim: Arc<str>, state: String },
+    #[error("pod has unbound immediate PersistentVolumeClaims")]
+    UnboundImmediate,
+}
+
 /// Merge patches of claims and volumes.
 pub(crate) type Patches = Vec<(ObjectKey, Value)>;
 
@@ -61,7 +83,7 @@ impl Volume {
         Self { stored, terms }
     }
 
-    fn is_at(&self, node: &Node) -> bool {
+    fn is_accessible_from(&self, node: &Node) -> bool {
         self.terms.is_empty()
             || self
                 .terms
@@ -75,13 +97,13 @@ impl Volumes {
     ///
     /// # Errors
     ///
-    /// Fails with a message if a claim keeps the pod from running on any node.
+    /// Fails if a claim keeps the pod from running on any node.
     pub(crate) fn of(
         view: &View,
         cluster: &ClusterView,
         pod: &PodInfo,
         taken: &dyn Fn(&ObjectKey) -> bool,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ClaimError> {
         let decoded =
             |object: &Arc<Object>| Some((Arc::clone(object), view.decode::<Value>(object)?));
         let reserved_for = |claim: &str| {
@@ -92,11 +114,9 @@ impl Volumes {
         for key in &pod.claims {
             let name = &key.name;
             let found = view.object(key).and_then(decoded);
-            let (object, value) =
-                found.ok_or_else(|| format!("persistentvolumeclaim {name:?} not found"))?;
+            let (object, value) = found.ok_or_else(|| ClaimError::NotFound(Arc::clone(name)))?;
             let claim = PersistentVolumeClaim(&value);
-            check_use(view, cluster, pod, &object, claim)
-                .map_err(|why| format!("persistentvolumeclaim {name:?} {why}"))?;
+            check_use(view, cluster, pod, &object, claim)?;
             if claim.status().phase() != "Bound" {
                 volumes.pending = Some(Arc::clone(name));
             }
@@ -108,8 +128,11 @@ impl Volumes {
                     && named.as_ref().is_none_or(|key| key == stored.key())
             };
             if let Some(own) = reserved_for(&storage::claim_attribute(key)).find(is_own) {
-                if let Some(why) = PersistentVolume(&own.1).why_unavailable() {
-                    return Err(format!("persistentvolumeclaim {name:?} {why}"));
+                if let Some(state) = PersistentVolume(&own.1).unavailable_reason() {
+                    return Err(ClaimError::Unavailable {
+                        claim: Arc::clone(name),
+                        state,
+                    });
                 }
                 volumes.fixed.push((Arc::clone(name), Volume::of(own)));
                 continue;
@@ -117,7 +140,7 @@ impl Volumes {
             let class = view
                 .typed::<Value>(&storage::class_of(&value))
                 .filter(|class| named.is_none() && StorageClass(class).waits_for_consumer());
-            let class = class.ok_or("pod has unbound immediate PersistentVolumeClaims")?;
+            let class = class.ok_or(ClaimError::UnboundImmediate)?;
             let free = reserved_for("").filter(|(volume, _)| !taken(volume.key()));
             let offers = storage::offers(claim, free)
                 .into_iter()
@@ -135,12 +158,16 @@ impl Volumes {
 
     /// Returns why the pod's claims rule out a node, if they do.
     pub(crate) fn refusal(&self, node: &Node) -> Option<Refusal> {
-        if !self.fixed.iter().all(|(_, volume)| volume.is_at(node)) {
-            return Some(Refusal::for_good(AFFINITY));
+        if !self
+            .fixed
+            .iter()
+            .all(|(_, volume)| volume.is_accessible_from(node))
+        {
+            return Some(Refusal::unresolvable(AFFINITY));
         }
         self.patches(node)
             .is_none()
-            .then(|| Refusal::for_good(NO_VOLUME))
+            .then(|| Refusal::unresolvable(NO_VOLUME))
     }
 
     /// Returns the writes that give each unbound claim a volume on this node, or `None` if some
@@ -164,7 +191,7 @@ impl Volumes {
             }
             let (target, mut patch) = match offers
                 .iter()
-                .find(|offer| offer.is_at(node) && chosen.insert(offer.stored.0.key()))
+                .find(|offer| offer.is_accessible_from(node) && chosen.insert(offer.stored.0.key()))
             {
                 Some(Volume {
                     stored: (stored, volume),
@@ -190,8 +217,8 @@ impl Volumes {
 
     /// Returns the message for a pod that is pending because the node of one of its local volumes
     /// is unavailable.
-    pub(crate) fn absence(&self, cluster: &ClusterView) -> Option<String> {
-        const AWAY: [&str; 2] = [NOT_READY, UNREACHABLE];
+    pub(crate) fn unavailable_node_message(&self, cluster: &ClusterView) -> Option<String> {
+        const UNAVAILABLE: [&str; 2] = [NOT_READY, UNREACHABLE];
         self.fixed.iter().find_map(|(claim, volume)| {
             let name = PersistentVolume(&volume.stored.1).local_node()?;
             let state = match cluster.node(name) {
@@ -201,36 +228,37 @@ impl Volumes {
                         .spec
                         .taints
                         .iter()
-                        .any(|taint| AWAY.contains(&taint.key.as_str())) =>
+                        .any(|taint| UNAVAILABLE.contains(&taint.key.as_str())) =>
                 {
                     "not ready"
                 }
                 Some(node) if node.spec.unschedulable => "cordoned",
                 Some(_) => return None,
             };
-            Some(storage::away(claim, name, state))
+            Some(storage::unreachable_volume_message(claim, name, state))
         })
     }
 }
 
-/// Checks that the pod may use an existing claim. The error message follows the claim's name.
+/// Checks that the pod may use an existing claim.
 fn check_use(
     view: &View,
     cluster: &ClusterView,
     pod: &PodInfo,
     object: &Object,
     claim: PersistentVolumeClaim<'_>,
-) -> Result<(), String> {
+) -> Result<(), ClaimError> {
     let key = object.key();
+    let name = || Arc::clone(&key.name);
     let metadata = object.metadata();
     if metadata.deletion_timestamp.is_some() {
-        return Err("is being deleted".into());
+        return Err(ClaimError::Terminating(name()));
     }
     if claim.status().phase() == "Lost" {
-        return Err(format!(
-            "bound to non-existent persistentvolume {:?}",
-            claim.spec().volume_name()
-        ));
+        return Err(ClaimError::Lost {
+            claim: name(),
+            volume: claim.spec().volume_name().into(),
+        });
     }
     let is_ephemeral = |volume: typed::Volume<'_>| {
         volume.ephemeral().exists()
@@ -246,7 +274,7 @@ fn check_use(
             .typed::<Value>(&pod.key)
             .is_some_and(|pod| Pod(&pod).spec().volumes().any(is_ephemeral))
     {
-        return Err("was not created for this pod's ephemeral volume".into());
+        return Err(ClaimError::NotOwned(name()));
     }
     if claim
         .spec()
@@ -256,10 +284,10 @@ fn check_use(
             .placed()
             .find(|(_, other)| other.claims.contains(key))
     {
-        return Err(format!(
-            "has the access mode ReadWriteOncePod, and pod {:?} uses it",
-            other.key.name
-        ));
+        return Err(ClaimError::InUse {
+            claim: name(),
+            pod: Arc::clone(&other.key.name),
+        });
     }
     Ok(())
 }

@@ -21,7 +21,7 @@ function scale({ object, path }) {
 
 /** The same change as `kubectl rollout restart`. */
 function restart({ object, path }) {
-  const effect = quiet('New pods replace the present ones, as the update strategy says.');
+  const effect = quiet('New pods replace the current ones, according to the update strategy.');
   dialog(`Restart ${object.metadata.name}`, effect, 'Restart', async () => {
     if (object.spec.paused) throw new Error('The rollout is paused. Run kubectl rollout resume first.');
     const annotations = { 'kubectl.kubernetes.io/restartedAt': new Date().toISOString() };
@@ -32,7 +32,7 @@ function restart({ object, path }) {
 /** The uid spares a new pod of the same name. */
 function remove({ object: { metadata: { name, uid, ownerReferences } }, path }) {
   const owner = ownerReferences?.find(({ controller }) => controller);
-  const effect = quiet(owner ? `The ${owner.kind} ${owner.name} makes a new pod if it needs one.` : 'No controller replaces this pod.');
+  const effect = quiet(owner ? `The ${owner.kind} ${owner.name} creates a new pod if it needs one.` : 'No controller replaces this pod.');
   dialog(`Delete ${name}`, effect, 'Delete', async () => {
     await request(path, { method: 'DELETE', body: { preconditions: { uid } } });
     location.hash = '#/pods';

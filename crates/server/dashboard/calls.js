@@ -68,10 +68,10 @@ export function callMap(scope, namespace, services, pods) {
 
   return (isShown = () => true) => {
     const rows = services.rows.filter(({ object }) => isShown(object.metadata));
-    if (!rows.length) return pending(services) ?? quiet('There are no Services of yours yet.');
+    if (!rows.length) return pending(services) ?? quiet('You have no Services yet.');
     return [
       limited(rows, (shown) => h('ul.card', {}, shown.map(line)), SERVICES_MAX),
-      calls.value?.complete === false && quiet('A member does not answer, so its calls are missing.'),
+      calls.value?.complete === false && quiet('A member is not responding, so its calls are missing.'),
     ];
   };
 }

@@ -53,7 +53,7 @@ export function age(time) {
 
 export const count = (number, noun) => `${number.toLocaleString('en')} ${noun}${number === 1 ? '' : 's'}`;
 
-/** A mark of health. `tone` is good, wait, bad or off; each has its own shape besides its colour. */
+/** A mark of health. `tone` is good, wait, bad or off; each has its own shape besides its color. */
 export const dot = (tone) => h(`span.dot.${tone}`, { 'aria-hidden': 'true' });
 
 export const quiet = (...text) => h('p.quiet', {}, text);

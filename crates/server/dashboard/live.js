@@ -88,7 +88,7 @@ export class Scope {
           this.changed();
         }
       } catch (error) {
-        // A watch also breaks while the cluster is well. Only the next list shows whether the cluster answers.
+        // A watch also breaks while the cluster is healthy. Only the next list shows whether the cluster answers.
         if (!wasOpen) {
           collection.error = error;
           this.changed();
@@ -140,7 +140,7 @@ class Collection {
     this.apply({ type: 'ADDED', object: table });
   }
 
-  /** An ERROR event has no rows. The server then ends the watch, and a new list follows. */
+  /** An ERROR event has no rows. The server then closes the watch, and a new list follows. */
   apply({ type, object: table }) {
     this.#sorted = null;
     for (const row of table.rows ?? []) {

@@ -9,7 +9,7 @@ const TAIL_LINES = 1000;
 const CHARACTERS_MAX = 500_000;
 const PIECES_MAX = 5000;
 const RETRY_MS = 2000;
-/** Sequences for a terminal, colours mostly. */
+/** Sequences for a terminal, colors mostly. */
 const ESCAPES = /\x1b\[[0-?]*[ -/]*[@-~]/g;
 const INSTANCES = [['follow=true', 'Current'], ['previous=true', 'Previous'], ['instance=first', 'First failure']];
 

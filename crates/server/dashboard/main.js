@@ -26,7 +26,7 @@ const THEMES = ['system', 'light', 'dark'];
 
 const main = h('main', { tabindex: -1 });
 const navigation = h('nav', { 'aria-label': 'Pages' });
-const offline = h('p.offline', { role: 'alert', hidden: true }, 'The cluster does not answer. This is its last known state.');
+const offline = h('p.offline', { role: 'alert', hidden: true }, 'The cluster is not responding. This is its last known state.');
 const logo = () => h('img', { src: 'icon.svg', alt: '' });
 /** The scopes of the frame and of the current view. */
 let frame, view;
@@ -123,7 +123,7 @@ function showSignIn(title, reason) {
   document.title = 'Coracle';
   document.body.replaceChildren(h('main.welcome', {},
     logo(), h('h1', {}, title), reason && quiet(`Reason: ${reason}.`),
-    quiet('This command makes a link that signs you in:'), h('code.command', {}, 'coracle dashboard')));
+    quiet('This command prints a link that signs you in:'), h('code.command', {}, 'coracle dashboard')));
 }
 
 async function navigate() {

@@ -23,7 +23,7 @@ const TABS = [
 ];
 const METRICS = '/apis/metrics.k8s.io/v1beta1';
 /** A longer document stays plain text: two elements for each line would make it slow. */
-const COLOURED_LINES_MAX = 3000;
+const COLORED_LINES_MAX = 3000;
 
 export function objectPage(scope, kind, place, tabName) {
   const fieldSelector = `metadata.name=${place.name.replace(/[\\,=]/g, '\\$&')}`;
@@ -87,7 +87,7 @@ function summaryTab(scope, subject) {
 /** The figures of `kubectl top`. The server writes nanocores and KiB. */
 function usage(metrics) {
   const sum = (name) => (metrics.containers ?? [metrics]).reduce((total, part) => total + parseInt(part.usage[name], 10), 0);
-  return [['Processor', `${Math.ceil(sum('cpu') / 1e6)}m`], ['Memory', `${(sum('memory') / 1024).toFixed(1)} MiB`]];
+  return [['CPU', `${Math.ceil(sum('cpu') / 1e6)}m`], ['Memory', `${(sum('memory') / 1024).toFixed(1)} MiB`]];
 }
 
 function facts({ collection, cells, object: { metadata } }, metrics) {
@@ -149,9 +149,9 @@ function yamlTab(scope, subject) {
 function yaml(whole) {
   const text = whole.replace(/^(metadata:\n(?: .*\n|\n)*?) {2}managedFields:\n(?: {2}[- ].*\n)*/m, '$1');
   const lines = text.split(/(?<=\n)/);
-  const coloured = (line) => {
+  const colored = (line) => {
     const [key = ''] = line.match(/^ *(?:- )?[\w./-]+:(?=\s)/) ?? [];
     return [h('span.key', {}, key), line.slice(key.length)];
   };
-  return h('pre.card.yaml', { tabindex: 0 }, lines.length > COLOURED_LINES_MAX ? text : lines.map(coloured));
+  return h('pre.card.yaml', { tabindex: 0 }, lines.length > COLORED_LINES_MAX ? text : lines.map(colored));
 }

@@ -20,14 +20,14 @@ export function overviewPage(scope, namespace) {
   const calls = callMap(scope, namespace, services, pods);
   return scope.show(h('div'), () => {
     const members = status.value?.members;
-    const unwell = [...withTone(pods, 'bad'), ...withTone(pods, 'wait')];
+    const unhealthy = [...withTone(pods, 'bad'), ...withTone(pods, 'wait')];
     const totals = [
       pods.isLoaded && `${count(withTone(pods, 'good').length, 'pod')} ready${namespace && ` in ${namespace}`}.`,
       members?.summary,
     ];
     return [
       h('div.hero', {}, h('h1', {}, headline(pods, nodes, members)), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
-      unwell.length > 0 && section('Pods that are not ready', trouble(unwell, status.value?.pods?.unwell ?? [])),
+      unhealthy.length > 0 && section('Pods that are not ready', trouble(unhealthy, status.value?.pods?.unwell ?? [])),
       (members || nodes.rows.length > 0) && section('Members and nodes', machines(members?.items ?? [], nodes, pods)),
       section('Services and their callers', calls(({ namespace, name }) => !BUILT_IN.includes(`${namespace}/${name}`))),
     ];
@@ -47,7 +47,7 @@ function headline(pods, nodes, members) {
     return `${count(length, noun)} ${length === 1 ? 'is' : 'are'} ${state}.`;
   }
   if (!pods.isLoaded || pods.error) return 'Overview';
-  return pods.rows.length ? 'All pods are well.' : 'No pod runs here.';
+  return pods.rows.length ? 'All pods are ready.' : 'No pod runs here.';
 }
 
 function trouble(rows, causes) {

@@ -7,21 +7,21 @@ const TOKEN = /\x1b\[([0-?]*)[ -/]*([@-~])|\x1b[\]P^_][^\x07\x1b]*(?:\x07|\x1b\\
 const UNFINISHED = /\x1b(?:\[[0-?]*[ -/]*|[\]P^_][^\x07\x1b]*\x1b?|[ -/]*)$/y;
 const SEQUENCE_MAX = 4096;
 const WIDE = /[\u1100-\u115f\u2e80-\ua4cf\uac00-\ud7a3\uf900-\ufaff\uff01-\uff60\p{Emoji_Presentation}]/u;
-const COLOURS = [
+const COLORS = [
   '#1c2326', '#ee8277', '#7cc796', '#e3bd6d', '#7fb0e8', '#c99be0', '#6fc9c4', '#d5dbdb',
   '#77858a', '#ffa198', '#9de2b4', '#f5d68f', '#a3c9f5', '#dfb9f2', '#96e3df', '#ffffff',
 ];
 const STYLES = {
   1: { bold: true }, 3: { italic: true }, 4: { underline: true }, 7: { inverse: true },
   22: { bold: false }, 23: { italic: false }, 24: { underline: false }, 27: { inverse: false },
-  39: { colour: null }, 49: { background: null },
+  39: { color: null }, 49: { background: null },
 };
 export const HISTORY_MAX = 2000;
 
 const clamp = (value, least, most) => Math.max(least, Math.min(most, value));
 
 function palette(index) {
-  if (index < 16) return COLOURS[index];
+  if (index < 16) return COLORS[index];
   if (index >= 232) return `rgb(${Array(3).fill(8 + (index - 232) * 10)})`;
   return `rgb(${[36, 6, 1].map((size) => Math.floor((index - 16) / size) % 6).map((level) => level && 55 + level * 40)})`;
 }
@@ -203,9 +203,9 @@ export class Screen {
     while (codes.length) {
       const code = codes.shift();
       const style = code ? { ...this.#style, ...STYLES[code] } : {};
-      const field = { 3: 'colour', 4: 'background', 9: 'colour', 10: 'background' }[Math.floor(code / 10)];
+      const field = { 3: 'color', 4: 'background', 9: 'color', 10: 'background' }[Math.floor(code / 10)];
       if (code === 38 || code === 48) style[field] = codes.shift() === 5 ? palette(codes.shift()) : `rgb(${codes.splice(0, 3)})`;
-      else if (field && code % 10 < 8) style[field] = COLOURS[(code % 10) + (code >= 90 ? 8 : 0)];
+      else if (field && code % 10 < 8) style[field] = COLORS[(code % 10) + (code >= 90 ? 8 : 0)];
       this.#style = style;
     }
   }

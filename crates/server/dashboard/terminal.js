@@ -12,7 +12,7 @@ const KEYS = {
   Enter: '\r', Backspace: '\x7f', Tab: '\t', Escape: '\x1b',
   Insert: '\x1b[2~', Delete: '\x1b[3~', PageUp: '\x1b[5~', PageDown: '\x1b[6~',
 };
-/** The keys that a telephone's keyboard lacks. */
+/** The keys that a phone's keyboard lacks. */
 const SOFT_KEYS = [
   ['Esc', { key: 'Escape' }], ['Tab', { key: 'Tab' }], ['^C', { key: 'c', ctrlKey: true }],
   ['^D', { key: 'd', ctrlKey: true }], ['↑', { key: 'ArrowUp' }], ['↓', { key: 'ArrowDown' }],
@@ -50,7 +50,7 @@ export function terminalTab(scope, subject) {
     let ending;
     state.textContent = 'Connecting…';
     socket.onopen = () => {
-      ending = 'The connection has ended.';
+      ending = 'The connection is closed.';
       state.textContent = stdin ? 'Connected. Shift+Tab leaves the terminal.' : 'Connected. This container takes no input.';
       terminal.fit();
     };
@@ -58,7 +58,7 @@ export function terminalTab(scope, subject) {
       const bytes = new Uint8Array(data);
       const text = decoder.decode(bytes.subarray(1), { stream: true });
       if (bytes[0] !== STATUS) terminal.write(tty ? text : text.replaceAll('\n', '\r\n'));
-      else if (text) ending = JSON.parse(text.slice(text.indexOf('{'))).message ?? 'The program has ended.';
+      else if (text) ending = JSON.parse(text.slice(text.indexOf('{'))).message ?? 'The process has exited.';
     };
     socket.onclose = async () => {
       state.textContent = ending ?? (await refusal(subject.object.metadata, verb));
@@ -100,7 +100,7 @@ class Terminal {
 
   constructor(place, type, resized) {
     Object.assign(this, { type, resized, screen: new Screen(80, 24, type) });
-    // Text arrives through a textarea, so that input methods and the keyboards of telephones work.
+    // Text arrives through a textarea, so that input methods and the keyboards of phones work.
     const input = h('textarea', { 'aria-label': 'Terminal input', autocapitalize: 'off', autocorrect: 'off', spellcheck: 'false' });
     const flush = (event) => {
       if (event.isComposing || !input.value) return;
@@ -170,8 +170,8 @@ function row(cells, cursor) {
   });
   return h('div', {}, runs.map(({ text, style }) => {
     const span = h('span', {}, text);
-    const colours = [style.colour ?? 'var(--terminal-text)', style.background ?? 'var(--terminal)'];
-    [span.style.color, span.style.backgroundColor] = style.inverse ? colours.reverse() : colours;
+    const colors = [style.color ?? 'var(--terminal-text)', style.background ?? 'var(--terminal)'];
+    [span.style.color, span.style.backgroundColor] = style.inverse ? colors.reverse() : colors;
     for (const name of ['bold', 'italic', 'underline']) span.classList.toggle(name, Boolean(style[name]));
     return span;
   }));

@@ -2,7 +2,7 @@
 //! makes the handler's callouts.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use coracle_api::annotations::scale_to_zero::{IDLE_TIMES_PATH, IdleTimes};
 use coracle_api::{Request, Response, Status};
@@ -15,11 +15,11 @@ use coracle_engine::credentials::KeyHolder;
 use coracle_engine::update::Update;
 use coracle_engine::worker::{Call, is_own_pod};
 use coracle_engine::{
-    Answer, Published, QuorumLoss, Readiness, RequestHandler, Requester, Step, Waited,
+    Published, QuorumLoss, Readiness, Reply, RequestHandler, Requester, Step, Waited,
 };
 use coracle_network::DataPlane;
 use coracle_network::traffic::ServiceTraffic;
-use coracle_node_driver::image_copies::Copies;
+use coracle_node_driver::image_copies::ImageReplicator;
 use coracle_node_driver::key_values::KeyValues;
 use coracle_node_driver::node::{MemberApi, Nodes};
 use coracle_node_driver::volumes::Volumes;
@@ -29,6 +29,7 @@ use coracle_raft::{MemberId, Membership};
 use coracle_replica::replica::{Replica, no_calls};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 
 use crate::extensions::Extensions;
 use crate::http::fair::Turn;
@@ -84,10 +85,7 @@ impl KeyHolder for ApiServer {
 impl ApiServer {
     /// Returns an independent random number generator for one request or task.
     pub fn fork_rng(&self) -> Rng {
-        self.rng
-            .lock()
-            .expect("nothing panics while it draws")
-            .fork()
+        self.rng.lock().fork()
     }
 
     fn link(&self) -> Link {
@@ -100,8 +98,8 @@ impl ApiServer {
     }
 
     /// Returns this member's handle to the cluster's imported images.
-    pub fn copies(&self) -> Copies {
-        Copies {
+    pub fn copies(&self) -> ImageReplicator {
+        ImageReplicator {
             link: self.link(),
             nodes: Arc::clone(&self.nodes.images),
         }
@@ -134,7 +132,7 @@ impl ApiServer {
 
     /// Runs a request until it completes or turns into a stream. `turn` is the concurrency slot
     /// held by a client that connected over a socket.
-    pub(crate) async fn answer(&self, request: Request, turn: Option<&mut Turn>) -> Answer {
+    pub(crate) async fn answer(&self, request: Request, turn: Option<&mut Turn>) -> Reply {
         self.answer_from(self, request, Requester::Unconditional, turn)
             .await
     }
@@ -146,7 +144,7 @@ impl ApiServer {
         credential: Option<&Credential>,
         request: Request,
         turn: Option<&mut Turn>,
-    ) -> impl Future<Output = Answer> {
+    ) -> impl Future<Output = Reply> {
         let requester = credential
             .cloned()
             .map_or(Requester::Unconditional, Requester::Client);
@@ -160,12 +158,12 @@ impl ApiServer {
         request: Request,
         requester: Requester,
         mut turn: Option<&mut Turn>,
-    ) -> Answer {
+    ) -> Reply {
         let replica = &*self.replica;
-        let server = (&self.options, &self.heartbeats);
         let (mut handler, mut step) = RequestHandler::start(
             member,
-            server,
+            &self.options,
+            &self.heartbeats,
             replica.now(),
             request,
             requester,
@@ -179,7 +177,7 @@ impl ApiServer {
                 Step::Call(Callout::Webhooks(calls)) => {
                     match self.call_webhooks(&calls, turn.as_deref_mut()).await {
                         Ok(outcomes) => Waited::Webhooks(outcomes),
-                        Err(status) => return Answer::Response(status.into()),
+                        Err(status) => return Reply::Response(status.into()),
                     }
                 }
                 Step::Call(callout) => Waited::Called(self.authenticator.answer(callout)),
@@ -233,7 +231,7 @@ impl ApiServer {
                 .await,
             read,
         ) {
-            (Answer::Tunnel(TunnelSpec::Aggregated { backend, .. }), Some(read)) => {
+            (Reply::Tunnel(TunnelSpec::Aggregated { backend, .. }), Some(read)) => {
                 self.read_aggregated(backend, &read).await
             }
             (answer, _) => answer.into_response(),
@@ -294,7 +292,7 @@ impl MemberApi for ApiServer {
         &self.nodes
     }
 
-    fn copies(&self) -> Copies {
+    fn copies(&self) -> ImageReplicator {
         self.copies()
     }
 

@@ -28,8 +28,8 @@ const OLDER_FILES: usize = 10;
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # use coracle::Cluster;
 /// # let temporary = tempfile::tempdir()?;
-/// # let folder = temporary.path();
-/// let file = folder.join("audit.log");
+/// # let directory = temporary.path();
+/// let file = directory.join("audit.log");
 /// let cluster = Cluster::builder().nodes(0).audit(coracle::AuditOptions::new(&file)).start().await?;
 /// cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: notes}}").await?;
 /// cluster.shutdown().await;
@@ -75,10 +75,10 @@ impl AuditLog {
     pub fn start(options: &AuditOptions) -> Result<Self, Error> {
         let policy = match &options.policy {
             None => Policy::metadata(),
-            Some(text) => Policy::parse(text.as_bytes()).map_err(|why| {
+            Some(text) => Policy::parse(text.as_bytes()).map_err(|error| {
                 Error::new(
                     ErrorKind::Invalid,
-                    format!("the audit policy cannot be used: {why}"),
+                    format!("the audit policy cannot be used: {error}"),
                 )
             })?,
         };
@@ -186,12 +186,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_bounded_in_size_and_number_and_go_on_after_a_start() {
-        let folder = tempfile::tempdir().unwrap();
+    fn files_are_limited_in_size_and_number_and_continue_after_a_restart() {
+        let directory = tempfile::tempdir().unwrap();
         let options = AuditOptions {
             file_bytes: 20,
             older_files: 2,
-            ..AuditOptions::new(folder.path().join("audit.log"))
+            ..AuditOptions::new(directory.path().join("audit.log"))
         };
         for start in 0..2 {
             let mut files = Files::open(&options).unwrap();
@@ -207,6 +207,6 @@ mod tests {
             "start 0 4\nstart 1 0\n",
             "the file of the first start went on"
         );
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 3);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3);
     }
 }

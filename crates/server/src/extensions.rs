@@ -2,24 +2,25 @@
 //! interprets the responses.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::{Body, Reason, Request, Response, Status};
 use coracle_apiserver::extension::aggregator::{Backend, FRONT_PROXY, Probe, Sweep};
-use coracle_apiserver::{TunnelSpec, WebhookCall, WebhookOutcome, WebhookScript};
+use coracle_apiserver::{TunnelSpec, WebhookCall, WebhookError, WebhookOutcome, WebhookScript};
 use coracle_credentials::keyring::Keyring;
 use coracle_credentials::tls;
-use coracle_engine::Answer;
+use coracle_engine::Reply;
 use coracle_engine::credentials::Keys as _;
 use coracle_engine::member_controller::{Availability, SweepCall, Sweeper};
-use coracle_network::extension::{Client, Server, name_user};
+use coracle_network::extension::{Client, Server, add_user_headers};
 use coracle_replica::clock::Clock;
 use coracle_replica::reconciler::Reconciler;
 use coracle_replica::replica::stopping;
 use futures_util::future::join_all;
 use futures_util::stream;
 use http::header::{ACCEPT, CONTENT_TYPE, USER_AGENT};
+use parking_lot::Mutex;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose};
 use rustls::sign::CertifiedKey;
 
@@ -66,29 +67,26 @@ impl Extensions {
     /// Describes an aggregated API server, with the client certificate that the front proxy
     /// presents to it.
     pub(crate) fn server(&self, backend: Backend) -> Result<Server, Status> {
-        let mut kept = self
-            .front_proxy
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.front_proxy.lock();
         let identity = self.keyring.identity();
         let now = Clock::system().now().wall;
         // The certificate is issued on first use, and again after a key rotation or when it is due
         // for renewal.
-        if kept.as_ref().is_none_or(|(signed, under)| {
+        if cached.as_ref().is_none_or(|(signed, under)| {
             *under != identity.generation() || tls::is_due(signed, now)
         }) {
             let mut params = CertificateParams::default();
             params.distinguished_name = tls::name(FRONT_PROXY, None);
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-            let authority = identity.front_proxy_authority();
+            let authority = identity.front_proxy_ca();
             let signed = tls::new_key()
-                .and_then(|key| authority.sign_own(&key, params, tls::CERTIFICATE_DAYS));
-            *kept = Some((
+                .and_then(|key| authority.sign_key_pair(&key, params, tls::CERTIFICATE_DAYS));
+            *cached = Some((
                 Arc::new(signed.map_err(Status::internal)?),
                 identity.generation(),
             ));
         }
-        let identity = kept.as_ref().map(|(signed, _)| Arc::clone(signed));
+        let identity = cached.as_ref().map(|(signed, _)| Arc::clone(signed));
         Ok(Server {
             endpoint: backend.endpoint,
             ca_bundle: backend.ca_bundle,
@@ -102,15 +100,15 @@ impl ApiServer {
     /// 503 if that server does not respond.
     pub(crate) async fn read_aggregated(&self, backend: Backend, request: &Request) -> Response {
         let outcome = self
-            .ask_aggregated(
+            .call_aggregated(
                 backend,
                 request.clone(),
                 Probe::TIMEOUT,
-                Probe::ANSWER_BYTES_MAX,
+                Probe::RESPONSE_BYTES_MAX,
             )
             .await;
-        outcome.unwrap_or_else(|why| {
-            Status::failure(503, Some(Reason::ServiceUnavailable), why).into()
+        outcome.unwrap_or_else(|error| {
+            Status::failure(503, Some(Reason::ServiceUnavailable), error.to_string()).into()
         })
     }
 
@@ -141,18 +139,15 @@ impl ApiServer {
     }
 
     /// Sends one of this server's own requests to an aggregated API server.
-    async fn ask_aggregated(
+    async fn call_aggregated(
         &self,
         backend: Backend,
         request: Request,
         timeout: Duration,
         bytes_max: usize,
     ) -> WebhookOutcome {
-        let server = self
-            .extensions
-            .server(backend)
-            .map_err(|status| status.message)?;
-        let request = to_http(&request).map_err(|error| error.to_string())?;
+        let server = self.extensions.server(backend)?;
+        let request = to_http(&request).map_err(transport_error)?;
         let fetching = Box::pin(self.extensions.client.fetch(
             &self.data_plane,
             &server,
@@ -161,14 +156,15 @@ impl ApiServer {
         ));
         tokio::time::timeout(timeout, fetching)
             .await
-            .unwrap_or_else(|_| Err(WebhookCall::TIMED_OUT.into()))
+            .map_err(|_| WebhookError::TimedOut)?
+            .map_err(transport_error)
     }
 }
 
 /// Checks the availability of the aggregated API servers until the member stops.
 pub async fn check(api: Arc<ApiServer>, reconciler: Reconciler) {
     let ask = |(backend, request)| {
-        api.ask_aggregated(backend, request, Probe::TIMEOUT, Probe::ANSWER_BYTES_MAX)
+        api.call_aggregated(backend, request, Probe::TIMEOUT, Probe::RESPONSE_BYTES_MAX)
     };
     reconciler
         .run(
@@ -195,16 +191,20 @@ async fn call_for_sweep(api: &ApiServer, call: SweepCall) -> WebhookOutcome {
             .read()
             .await
             .map(|()| Response::default())
-            .map_err(|status| status.message);
+            .map_err(WebhookError::from);
     };
     match api.answer(Request::clone(&request), None).await {
-        Answer::Response(response) => Ok(response),
-        Answer::Tunnel(TunnelSpec::Aggregated { backend, .. }) => {
-            api.ask_aggregated(backend, *request, Sweep::TIMEOUT, Sweep::ANSWER_BYTES_MAX)
+        Reply::Response(response) => Ok(response),
+        Reply::Tunnel(TunnelSpec::Aggregated { backend, .. }) => {
+            api.call_aggregated(backend, *request, Sweep::TIMEOUT, Sweep::RESPONSE_BYTES_MAX)
                 .await
         }
-        _ => Err("the APIService changed during the sweep".to_owned()),
+        _ => Err(WebhookError::ApiServiceChanged),
     }
+}
+
+fn transport_error(error: impl std::fmt::Display) -> WebhookError {
+    WebhookError::Transport(error.to_string())
 }
 
 fn to_http(request: &Request) -> Result<http::Request<bytes::Bytes>, http::Error> {
@@ -233,7 +233,7 @@ fn to_http(request: &Request) -> Result<http::Request<bytes::Bytes>, http::Error
         } else {
             bytes::Bytes::new()
         })?;
-    name_user(sent.headers_mut(), &request.user)?;
+    add_user_headers(sent.headers_mut(), &request.user)?;
     Ok(sent)
 }
 
@@ -257,14 +257,15 @@ async fn call(api: &ApiServer, call: &WebhookCall) -> WebhookOutcome {
         .header(ACCEPT, "application/json, */*")
         .header(USER_AGENT, "kube-apiserver-admission")
         .body(call.body.clone())
-        .map_err(|error| error.to_string())?;
+        .map_err(transport_error)?;
     let fetching = Box::pin(api.extensions.client.fetch(
         &api.data_plane,
         &server,
         request,
-        call.answer_bytes_max,
+        call.response_bytes_max,
     ));
     tokio::time::timeout(call.timeout, fetching)
         .await
-        .unwrap_or_else(|_| Err(WebhookCall::TIMED_OUT.into()))
+        .map_err(|_| WebhookError::TimedOut)?
+        .map_err(transport_error)
 }

@@ -24,6 +24,42 @@ const WRITES: [&str; 5] = ["create", "update", "patch", "delete", "deletecollect
 const READS: [&str; 3] = ["get", "list", "watch"];
 const EVENTS: [&str; 3] = ["added", "modified", "deleted"];
 
+/// The reason why a fault cannot be injected.
+#[derive(Debug, thiserror::Error)]
+pub enum FaultError {
+    #[error("the body is not a fault: {0}")]
+    Malformed(serde_json::Error),
+    #[error(
+        "only a test that runs the controller can use the effect \"crash\" and the field \"steps\""
+    )]
+    NeedsController,
+    #[error("each string of a fault may have at most {TEXT_BYTES_MAX} bytes")]
+    StringTooLong,
+    #[error("nth and times count from 1")]
+    ZeroCount,
+    #[error("only the effect \"error\" has a code, which is one of {ERROR_CODES:?}")]
+    InvalidCode,
+    #[error("the effect {} needs seconds from 0 to {SECONDS_MAX}", quoted(.0))]
+    InvalidSeconds(Effect),
+    #[error("the effect {} takes no seconds", quoted(.0))]
+    UnexpectedSeconds(Effect),
+    #[error("the effect {} does not take the verb {verb:?}, only {}", quoted(.effect), .allowed.join(", "))]
+    InvalidVerb {
+        effect: Effect,
+        verb: String,
+        allowed: Vec<&'static str>,
+    },
+    #[error("the server doesn't have a resource type {resource:?} for the effect {}", quoted(.effect))]
+    UnknownResource { effect: Effect, resource: String },
+    #[error("at most {limit} faults fit; remove the earlier ones first")]
+    TooMany { limit: usize },
+}
+
+/// Returns an effect's name as a JSON string.
+fn quoted(effect: &impl Serialize) -> String {
+    serde_json::json!(effect).to_string()
+}
+
 /// The effect of a [`Fault`]. Each one is described at its constructor on [`Fault`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -314,8 +350,8 @@ impl Fault {
     /// Rejects a fault that could never trigger, and normalizes its resource to the name that
     /// requests use.
     #[doc(hidden)]
-    pub fn checked(mut self, registry: &Registry) -> Result<Self, String> {
-        let effect = serde_json::json!(self.effect);
+    pub fn checked(mut self, registry: &Registry) -> Result<Self, FaultError> {
+        let effect = self.effect;
         let texts = [
             &self.user,
             &self.user_agent,
@@ -329,30 +365,22 @@ impl Fault {
             .flatten()
             .any(|text| text.len() > TEXT_BYTES_MAX)
         {
-            return Err(format!(
-                "a text of a fault has at most {TEXT_BYTES_MAX} bytes"
-            ));
+            return Err(FaultError::StringTooLong);
         }
         if self.nth == Some(0) || self.times == Some(0) {
-            return Err("nth and times count from 1".into());
+            return Err(FaultError::ZeroCount);
         }
         if self
             .code
             .is_some_and(|code| self.effect != Effect::Error || !ERROR_CODES.contains(&code))
         {
-            return Err(format!(
-                "only the effect \"error\" has a code, which is one of {ERROR_CODES:?}"
-            ));
+            return Err(FaultError::InvalidCode);
         }
         let lasts = self.effect.is_of_watch() || self.effect == Effect::Delay;
         match self.seconds {
             Some(seconds) if lasts && (0.0..=f64::from(SECONDS_MAX)).contains(&seconds) => {}
-            _ if lasts => {
-                return Err(format!(
-                    "the effect {effect} needs seconds from 0 to {SECONDS_MAX}"
-                ));
-            }
-            Some(_) => return Err(format!("the effect {effect} takes no seconds")),
+            _ if lasts => return Err(FaultError::InvalidSeconds(effect)),
+            Some(_) => return Err(FaultError::UnexpectedSeconds(effect)),
             None => {}
         }
         let verbs = match self.effect {
@@ -362,10 +390,11 @@ impl Fault {
             _ => [&WRITES[..], &["write"]].concat(),
         };
         if let Some(verb) = self.verb.as_deref().filter(|verb| !verbs.contains(verb)) {
-            return Err(format!(
-                "the effect {effect} does not take the verb {verb:?}, only {}",
-                verbs.join(", ")
-            ));
+            return Err(FaultError::InvalidVerb {
+                effect,
+                verb: verb.to_owned(),
+                allowed: verbs,
+            });
         }
         if let Some(named) = &self.resource {
             let (name, subresource) = named.split_at(named.find('/').unwrap_or(named.len()));
@@ -375,8 +404,9 @@ impl Fault {
                 }
                 None => true,
             };
-            let unknown = || {
-                format!("the server doesn't have a resource type {named:?} for the effect {effect}")
+            let unknown = || FaultError::UnknownResource {
+                effect,
+                resource: named.clone(),
             };
             let resource = registry.by_name(name).filter(has).ok_or_else(unknown)?;
             self.resource = Some(format!("{}{subresource}", resource.group_resource));
@@ -393,8 +423,8 @@ impl Fault {
             Effect::ErrorAfterWrite | Effect::LostAnswer | Effect::Crash => subject.is_write(),
             Effect::Lag | Effect::Relist | Effect::OlderView => subject.is_event(),
         };
-        let is = |wanted: &Option<String>, found: &str| {
-            wanted.as_deref().is_none_or(|wanted| wanted == found)
+        let is = |expected: &Option<String>, found: &str| {
+            expected.as_deref().is_none_or(|expected| expected == found)
         };
         fits && (is(&self.verb, subject.verb) || (is(&self.verb, "write") && subject.is_write()))
             && is(&self.resource, &subject.resource)
@@ -421,7 +451,7 @@ mod tests {
 
     #[test]
     fn a_fault_that_could_never_happen_is_refused() {
-        let refusal = |fault: Fault| fault.checked(&Registry::builtin()).unwrap_err();
+        let refusal = |fault: Fault| fault.checked(&Registry::builtin()).unwrap_err().to_string();
         let second = Duration::from_secs(1);
         assert!(refusal(Fault::error(404)).contains("429, 500, 503, 504"));
         assert!(

@@ -12,7 +12,7 @@ use coracle_api::{Method, Registry, Request, Status, UserInfo};
 use coracle_apiserver::rbac::check_request;
 use coracle_apiserver::{RequestLabels, TunnelSpec};
 use coracle_credentials::keyring::Credential;
-use coracle_engine::{Answer, Published as _, unavailable};
+use coracle_engine::{Published as _, Reply, unavailable};
 use coracle_http::body::WakeOnEnd;
 use coracle_manifest::caller::Caller;
 use coracle_network::tunnel::proxy::is_proxy;
@@ -31,7 +31,7 @@ use fair::{Flow, Turn};
 use faults::Interception;
 use request_body::RequestBody;
 use routes::Incoming;
-use stall::{Movement, Moving};
+use stall::{StallTracker, TrackedBody};
 
 pub mod admin;
 mod audited;
@@ -68,11 +68,11 @@ pub struct Trusted(pub UserInfo);
 
 /// Marks a request that a full member has authorized and forwarded.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PassedOn;
+pub(crate) struct Forwarded;
 
 /// The user in a connection's verified client certificate.
 #[derive(Clone, Debug)]
-pub struct Certified {
+pub struct CertificateUser {
     pub user: UserInfo,
     pub expires: coracle_base::Timestamp,
 }
@@ -80,18 +80,18 @@ pub struct Certified {
 /// Marks a request from a socket. The server applies the client limits to it and watches its
 /// connection for stalls.
 #[derive(Clone, Debug)]
-pub struct Outside {
-    pub movement: Arc<Movement>,
+pub struct RemoteClient {
+    pub stall_tracker: Arc<StallTracker>,
     /// The client's address.
     pub from: IpAddr,
 }
 
 /// The paths that the server serves under any load, because monitoring relies on them.
-const ALWAYS_ANSWERED: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
+const ALWAYS_SERVED_PATHS: [&str; 4] = ["/healthz", "/livez", "/readyz", "/version"];
 
 /// The paths that a worker serves to its own machine's user, in addition to some routes in the
 /// route table.
-const ON_A_WORKER: [&str; 5] = ["/healthz", "/livez", "/readyz", "/version", "/metrics"];
+const WORKER_PATHS: [&str; 5] = ["/healthz", "/livez", "/readyz", "/version", "/metrics"];
 
 /// Builds the router. A single handler receives everything, because the API server does its own
 /// routing.
@@ -118,7 +118,7 @@ async fn handle(
     let started = tokio::time::Instant::now();
     let (mut parts, body) = request.into_parts();
     let _in_flight = server.metrics.begin(&parts.method);
-    let outside = parts.extensions.get::<Outside>().cloned();
+    let outside = parts.extensions.get::<RemoteClient>().cloned();
     let mut response = match serve(&server, &mut parts, body, &id).await {
         Ok(response) => end_with_credential(&server, &parts, response),
         Err(status) => body::plain(status.into()),
@@ -134,14 +134,14 @@ async fn handle(
         took,
     );
     tracing::debug!(code, ?took, "answered");
-    let Some(Outside { movement, .. }) = outside else {
+    let Some(RemoteClient { stall_tracker, .. }) = outside else {
         return response;
     };
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        movement.become_tunnel();
+        stall_tracker.become_tunnel();
         return response;
     }
-    response.map(|body| Body::new(WakeOnEnd::new(Moving::new(body, movement))))
+    response.map(|body| Body::new(WakeOnEnd::new(TrackedBody::new(body, stall_tracker))))
 }
 
 /// Makes a watch, log stream or tunnel end when the credential or dashboard session that opened it
@@ -165,9 +165,9 @@ fn end_with_credential(
         return response;
     }
     let end = select_all(revocation.into_iter().chain(session)).map(drop);
-    match parts.extensions.get::<Outside>() {
+    match parts.extensions.get::<RemoteClient>() {
         Some(outside) if is_tunnel => {
-            outside.movement.cut_at(end);
+            outside.stall_tracker.cut_at(end);
             response
         }
         _ if is_tunnel => response,
@@ -197,9 +197,9 @@ async fn serve(
     audit_id: &str,
 ) -> Result<Response<Body>, Status> {
     let found = routes::find(parts, parts.uri.path());
-    let is_served_by_workers = ON_A_WORKER.contains(&parts.uri.path())
+    let is_served_by_workers = WORKER_PATHS.contains(&parts.uri.path())
         || found.is_some_and(|found| found.rules().is_served_by_workers);
-    if !is_served_by_workers && parts.extensions.get::<PassedOn>().is_none() {
+    if !is_served_by_workers && parts.extensions.get::<Forwarded>().is_none() {
         server.replica.check_is_full()?;
     }
     // Public routes and the dashboard's static files need no authentication.
@@ -237,7 +237,9 @@ async fn serve(
                 "this member has just started and has not caught up with the cluster; try again",
             ));
         }
-        Err(status) => return Err(audited::sent_away(server, parts, audit_id, status).await),
+        Err(status) => {
+            return Err(audited::record_unauthenticated(server, parts, audit_id, status).await);
+        }
     };
     let path = decode_path(parts.uri.path())?;
     let mut audited = Audited::begin(server, parts, audit_id, &path, &user).await;
@@ -276,7 +278,7 @@ fn authenticate(
     if let Some(Trusted(user)) = parts.extensions.get() {
         return Ok(user.clone());
     }
-    if let Some(Certified { user, .. }) = parts.extensions.get() {
+    if let Some(CertificateUser { user, .. }) = parts.extensions.get() {
         return Ok(user.clone());
     }
     let view = server.replica.view();
@@ -321,7 +323,7 @@ fn flow_of(server: &HttpServer, parts: &Parts, user: &UserInfo) -> Result<Option
     }
     Ok(parts
         .extensions
-        .get::<Outside>()
+        .get::<RemoteClient>()
         .map(|_| server.access.requests.flow(user)))
 }
 
@@ -366,7 +368,7 @@ async fn answer(
         return Ok(body::plain(coracle_api::Response::text(500, failed)));
     }
     // The health and version paths are exempt from limits, so never read a body for them.
-    let (flow, body) = if is_always_answered(&path) {
+    let (flow, body) = if is_always_served(&path) {
         drop(body);
         (None, Body::empty())
     } else {
@@ -441,8 +443,8 @@ async fn answer(
     };
     let answer = match answer {
         // The audit log needs the whole response, so the list cannot be streamed.
-        Some(Answer::List(listing)) if audited.keeps_answers() => {
-            Answer::Response(listing.into_response())
+        Some(Reply::List(listing)) if audited.keeps_answers() => {
+            Reply::Response(listing.into_response())
         }
         Some(answer) => answer,
         None => return Ok(faults::broken()),
@@ -451,32 +453,34 @@ async fn answer(
     drop(turn);
     let permit = || flow.map(Flow::stream).transpose();
     match answer {
-        Answer::Response(mut response) => {
+        Reply::Response(mut response) => {
             audited.answered(&response);
             if head {
                 response.body.clear();
             }
             Ok(body::respond(response, parts))
         }
-        Answer::List(listing) if head => Ok(body::plain(listing.head().clone())),
-        Answer::List(listing) => Ok(body::list(*listing, parts)),
-        Answer::Watch(watcher) => {
+        Reply::List(listing) if head => Ok(body::plain(listing.head().clone())),
+        Reply::List(listing) => Ok(body::list(*listing, parts)),
+        Reply::Watch(watcher) => {
             audited.streams();
             let permit = permit()?;
-            match websocket::asked(parts).await? {
+            match websocket::extract_upgrade(parts).await? {
                 Some(websocket) => {
-                    watch::tell(server, watcher, permit, faults, websocket, &parts.headers)
+                    watch::serve(server, watcher, permit, faults, websocket, &parts.headers)
                 }
                 None => Ok(watch::respond(server, watcher, permit, faults)),
             }
         }
-        Answer::Tunnel(tunnel) => {
+        Reply::Tunnel(tunnel) => {
             dashboard::check_tunnel(parts, &tunnel)?;
             audited.streams();
             let permit = permit()?;
-            let mut response = if let Some((network, member)) = tunnel::elsewhere(server, &tunnel) {
+            let mut response = if let Some((network, member)) =
+                tunnel::remote_member(server, &tunnel)
+            {
                 network
-                    .pass_on(member, &user, parts, passed_on, permit.clone())
+                    .proxy_request(member, &user, parts, passed_on, permit.clone())
                     .await?
             } else {
                 // The pod itself responds to a proxied WebSocket upgrade.
@@ -484,16 +488,9 @@ async fn answer(
                     if let TunnelSpec::Proxy { .. } | TunnelSpec::Aggregated { .. } = tunnel {
                         None
                     } else {
-                        websocket::asked(parts).await?
+                        websocket::extract_upgrade(parts).await?
                     };
-                tunnel::respond(
-                    server,
-                    tunnel,
-                    websocket,
-                    (parts, permit.clone()),
-                    passed_on,
-                )
-                .await?
+                tunnel::respond(server, tunnel, websocket, parts, permit.clone(), passed_on).await?
             };
             dashboard::sandbox(parts, &mut response);
             Ok(response.map(|body| body::holding(body, permit)))
@@ -526,12 +523,12 @@ async fn check_head(server: &HttpServer, request: &Request) -> Result<(), Status
 }
 
 /// Returns whether a path is a health or version path.
-fn is_always_answered(path: &str) -> bool {
+fn is_always_served(path: &str) -> bool {
     let below = |root: &&str| {
         path.strip_prefix(*root)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     };
-    ALWAYS_ANSWERED.iter().any(below)
+    ALWAYS_SERVED_PATHS.iter().any(below)
 }
 
 fn method(method: &http::Method) -> Result<Method, Status> {

@@ -77,10 +77,19 @@ impl Default for Limits {
     }
 }
 
+/// The reason why [`Limits`] are unusable.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LimitsError {
+    #[error("a limit of zero would refuse every client")]
+    Zero,
+    #[error("`body_bytes` must be at least 16 MiB, so that the largest request fits")]
+    BodyBytesTooSmall,
+}
+
 impl Limits {
     /// Checks that the limits are usable.
     #[doc(hidden)]
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), LimitsError> {
         let counts = [
             self.requests,
             self.requests_per_client,
@@ -91,12 +100,10 @@ impl Limits {
             self.rate_per_client as usize,
         ];
         if counts.contains(&0) || self.stall.is_zero() {
-            return Err("a limit of zero would refuse every client".into());
+            return Err(LimitsError::Zero);
         }
         if self.body_bytes < BODY_BYTES_MIN {
-            return Err(
-                "`body_bytes` must be at least 16 MiB, so that the largest request fits".into(),
-            );
+            return Err(LimitsError::BodyBytesTooSmall);
         }
         Ok(())
     }

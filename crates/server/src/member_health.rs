@@ -35,8 +35,8 @@ impl ApiServer {
             && let Some(network) = self.peers.network()
         {
             // After a start, the view is empty until there is a leader. That is when the list is
-            // needed most, so fall back to the roster.
-            records = network.roster.records();
+            // needed most, so fall back to the peer table.
+            records = network.peer_table.records();
         }
         records.retain(|record| record.wants != Wants::Removed);
         records
@@ -79,14 +79,19 @@ impl HttpServer {
                       }| {
             let votes = voters.contains(&id);
             let role = match votes {
-                _ if self.api.peers.is_away(id) => Role::Away,
+                _ if self.api.peers.is_member_unresponsive(id) => Role::Unreachable,
                 _ if leader == Some(id) => Role::Leader,
                 _ if wants == Wants::Worker => Role::Worker,
                 true => Role::Follower,
                 false => Role::Learner,
             };
-            let lost = self.api.peers.lost_at(id).filter(|_| role == Role::Away);
-            let away_since = lost.map(|lost| (self.replica.now().wall - lost.elapsed()).rfc3339());
+            let lost = self
+                .api
+                .peers
+                .lost_at(id)
+                .filter(|_| role == Role::Unreachable);
+            let unreachable_since =
+                lost.map(|lost| (self.replica.now().wall - lost.elapsed()).rfc3339());
             let address = addresses.into_iter().next();
             let version = None;
             let clock_offset = None;
@@ -99,7 +104,7 @@ impl HttpServer {
                 votes,
                 address,
                 version,
-                away_since,
+                unreachable_since,
                 clock_offset,
                 unreachable_at,
                 is_separate,
@@ -114,10 +119,10 @@ impl HttpServer {
     /// Adds the warnings that follow from the cluster's state, not from the connections.
     fn with_state_warnings(&self, mut members: Members) -> Members {
         let view = self.replica.view();
-        if let Some(why) = self.api.keyring.trust().unreadable {
+        if let Some(reason) = self.api.keyring.trust().unreadable {
             members
                 .warnings
-                .push(format!("Authentication is restricted: {why}."));
+                .push(format!("Authentication is restricted: {reason}."));
         }
         if settings::are_unreadable(&view) {
             let warning = "The cluster's settings cannot be read, so the strictest pod security applies and external IPs are denied. \
@@ -135,7 +140,7 @@ impl HttpServer {
     /// delays the result by two seconds.
     pub(crate) async fn probe_members(&self) -> Members {
         let Members { own, items, .. } = self.member_health();
-        let asked = items.into_iter().map(|member| async move {
+        let probes = items.into_iter().map(|member| async move {
             match self.api.peers.report(MemberId(member.id)).await {
                 Some(MemberReport { version, wall, .. }) => {
                     let offset =
@@ -148,7 +153,7 @@ impl HttpServer {
                 }
                 None if member.id == own => member,
                 None => Member {
-                    role: Role::Away,
+                    role: Role::Unreachable,
                     unreachable_at: self.api.peers.failure(MemberId(member.id)),
                     ..member
                 },
@@ -156,7 +161,7 @@ impl HttpServer {
         });
         self.with_state_warnings(Members::new(
             own,
-            futures_util::future::join_all(asked).await,
+            futures_util::future::join_all(probes).await,
         ))
     }
 
@@ -169,11 +174,11 @@ impl HttpServer {
             ..
         } = &self.origin;
         let (disk_free_bytes, disk_bytes) = data_dir.as_deref().and_then(disk_space).unzip();
-        let ends = [
-            ("authority", self.api.keyring.identity().authority.expires()),
+        let expiries = [
+            ("authority", self.api.keyring.identity().ca.expires()),
             ("server", certificate.get().and_then(|own| own.expires())),
         ];
-        let certificates = ends.into_iter().filter_map(|(name, end)| {
+        let certificates = expiries.into_iter().filter_map(|(name, end)| {
             Some(Certificate {
                 name: name.into(),
                 expires: end?.rfc3339(),
@@ -196,8 +201,8 @@ impl HttpServer {
 }
 
 /// Returns the free and total bytes of the file system that holds a directory.
-pub fn disk_space(folder: &Path) -> Option<(u64, u64)> {
-    coracle_os::disk::space(folder)
+pub fn disk_space(directory: &Path) -> Option<(u64, u64)> {
+    coracle_os::disk::space(directory)
         .ok()
         .map(|space| (space.bytes.available, space.bytes.capacity))
 }

@@ -13,9 +13,10 @@ use coracle_engine::worker::may_dial;
 use coracle_http::headers::set_upgrade;
 use coracle_network::dialer::{self, PodPort};
 use coracle_peers::bulk::{
-    Answered, BODY_BYTES_MAX, Complete, Dial, HEAD_WAIT, PASSAGE, PeerHandler, Piece, USER, user_of,
+    BODY_BYTES_MAX, ChunkHeader, Complete, Dial, HEAD_WAIT, HandlerResult, PASSAGE, PeerHandler,
+    USER, user_of,
 };
-use coracle_peers::snapshot::{PIECE_BYTES, StateId};
+use coracle_peers::snapshot::{CHUNK_BYTES, StateId};
 use coracle_peers::{MemberReport, Network, tunnel, worker};
 use coracle_raft::{MemberId, Message as RaftMessage};
 use coracle_replica::inbox::SentSnapshot;
@@ -32,12 +33,12 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 use tower::ServiceExt as _;
 
 use crate::http::request_body::RequestBody;
-use crate::http::{HttpServer, PassedOn, Trusted, body as http_body_of};
+use crate::http::{Forwarded, HttpServer, Trusted, body as http_body_of};
 use crate::workers;
 
 /// The body size limit for a dial request, or for a query about the addresses of up to a thousand
 /// members.
-const QUESTION_BYTES_MAX: usize = 8 << 10;
+const QUERY_BYTES_MAX: usize = 8 << 10;
 
 impl PeerHandler for HttpServer {
     fn replica(&self) -> &Replica {
@@ -53,7 +54,7 @@ impl PeerHandler for HttpServer {
         network: &Arc<Network>,
         from: MemberId,
         request: Request<Body>,
-    ) -> BoxFuture<'_, Answered> {
+    ) -> BoxFuture<'_, HandlerResult> {
         Box::pin(answer(network, self, from, request))
     }
 }
@@ -63,15 +64,15 @@ async fn answer(
     server: Arc<HttpServer>,
     from: MemberId,
     mut request: Request<Body>,
-) -> Answered {
+) -> HandlerResult {
     // Check this before looking at the user header, which only a full member may be trusted with.
-    if !network.roster.is_full(from) {
-        return Box::pin(answer_worker(network, &server, from, request)).await;
+    if !network.peer_table.is_full(from) {
+        return Box::pin(serve_worker(network, &server, from, request)).await;
     }
     if let Some(user) = request.headers_mut().remove(USER) {
         let user = user_of(&user).ok_or_else(|| bad("the request's user is invalid"))?;
         request.extensions_mut().insert(Trusted(user));
-        request.extensions_mut().insert(PassedOn);
+        request.extensions_mut().insert(Forwarded);
         let router = crate::http::router(server);
         return Ok(router
             .oneshot(request)
@@ -93,23 +94,23 @@ async fn answer(
         }
         (Method::GET, "/usage") => Ok(json(&server.api.nodes.usage.all())),
         (Method::GET, "/traffic") => Ok(json(&server.api.data_plane.traffic.report())),
-        (Method::POST, "/whereabouts") => whereabouts(network, request).await,
+        (Method::POST, "/whereabouts") => locate_members(network, request).await,
         (Method::PUT, "/state") => {
             let head = request
                 .headers()
                 .get("coracle-piece")
                 .and_then(|value| value.to_str().ok())
                 .unwrap_or_default();
-            let Piece { state, offset } = serde_json::from_str(head).map_err(bad)?;
-            sound(&state)?;
-            let piece = read_body(&server, request.into_body(), PIECE_BYTES).await?;
+            let ChunkHeader { state, offset } = serde_json::from_str(head).map_err(bad)?;
+            check_state_id(&state)?;
+            let chunk = read_body(&server, request.into_body(), CHUNK_BYTES).await?;
             let network = Arc::clone(network);
-            blocking(move || network.incoming.add(from, &state, offset, &piece)).await
+            blocking(move || network.incoming.add(from, &state, offset, &chunk)).await
         }
         (Method::POST, "/state") => {
             let body = read_body(&server, request.into_body(), BODY_BYTES_MAX).await?;
             let Complete { state: id, message } = serde_json::from_slice(&body).map_err(bad)?;
-            sound(&id)?;
+            check_state_id(&id)?;
             let message = STANDARD.decode(message).map_err(bad)?;
             let message = RaftMessage::decode(&message).map_err(bad)?;
             if message.snapshot_mark() != Some(id.mark) {
@@ -130,7 +131,7 @@ async fn answer(
                 .deliver(
                     server
                         .replica
-                        .brain
+                        .control_loop
                         .queue(coracle_engine::Priority::Ordinary),
                 )
                 .await
@@ -164,29 +165,30 @@ async fn answer(
 }
 
 /// Serves the only routes that a worker's certificate gives access to.
-async fn answer_worker(
+async fn serve_worker(
     network: &Network,
     server: &Arc<HttpServer>,
     from: MemberId,
     mut request: Request<Body>,
-) -> Answered {
+) -> HandlerResult {
     match request.uri().path() {
         "/dial" => dial(network, server, from, request).await,
         _ if network.is_worker() => Err((StatusCode::FORBIDDEN, workers::refused().message)),
-        "/whereabouts" => whereabouts(network, request).await,
+        "/whereabouts" => locate_members(network, request).await,
         worker::API => {
             let upgrade = upgrade_of(&mut request)?;
             let socket = tokio::net::TcpStream::connect(&server.api.options.advertise)
                 .await
                 .map_err(failed)?;
             socket.set_nodelay(true).map_err(failed)?;
-            Ok(switch(upgrade, Box::pin(socket.compat())))
+            Ok(switch_protocols(upgrade, Box::pin(socket.compat())))
         }
         _ => {
             let replace_feed = || network.replace_feed(from);
             let answer = workers::answer(
                 server,
-                (from, &network.roster.name(from)),
+                from,
+                &network.peer_table.name(from),
                 request,
                 replace_feed,
             )
@@ -196,13 +198,15 @@ async fn answer_worker(
     }
 }
 
-async fn whereabouts(network: &Network, request: Request<Body>) -> Answered {
-    let asked: std::collections::BTreeSet<MemberId> = question(request).await?;
+async fn locate_members(network: &Network, request: Request<Body>) -> HandlerResult {
+    let requested: std::collections::BTreeSet<MemberId> = read_json(request).await?;
     // Leave out unreachable members, because their addresses would mislead the peer.
-    let reached = asked.into_iter().filter(|member| network.reaches(*member));
+    let reached = requested
+        .into_iter()
+        .filter(|member| network.reaches(*member));
     Ok(json(
         &reached
-            .map(|member| (member, network.roster.addresses(member)))
+            .map(|member| (member, network.peer_table.addresses(member)))
             .collect::<Vec<_>>(),
     ))
 }
@@ -212,34 +216,34 @@ async fn dial(
     server: &HttpServer,
     member: MemberId,
     mut request: Request<Body>,
-) -> Answered {
+) -> HandlerResult {
     let upgrade = upgrade_of(&mut request)?;
     let Dial {
         node,
         pod,
         port,
         protocol,
-        while_ending,
+        while_terminating,
         from,
-    } = question(request).await?;
+    } = read_json(request).await?;
     let target = PodPort {
         node,
         pod: Uid::from(pod.as_str()),
         port,
         protocol,
-        while_ending,
+        while_terminating,
         from,
     };
-    if !network.roster.is_full(member)
-        && !may_dial(&server.replica.local_view(), (&target.pod, port), from)
+    if !network.peer_table.is_full(member)
+        && !may_dial(&server.replica.local_view(), &target.pod, port, from)
     {
         return Err((
             StatusCode::FORBIDDEN,
             "connection refused: the pod is gone, or the port is closed to workers".into(),
         ));
     }
-    let opened = dialer::dial_pod_here(&server.api.data_plane, &target).await;
-    Ok(switch(
+    let opened = dialer::dial_local_pod(&server.api.data_plane, &target).await;
+    Ok(switch_protocols(
         upgrade,
         opened.map_err(|error| (StatusCode::BAD_GATEWAY, error.message))?,
     ))
@@ -247,31 +251,31 @@ async fn dial(
 
 /// Reads a small JSON body, which may come from a worker. It is not charged to the full members'
 /// body budget.
-async fn question<T: serde::de::DeserializeOwned>(
+async fn read_json<T: serde::de::DeserializeOwned>(
     request: Request<Body>,
 ) -> Result<T, (StatusCode, String)> {
     let body = timeout(
         HEAD_WAIT,
-        axum::body::to_bytes(request.into_body(), QUESTION_BYTES_MAX),
+        axum::body::to_bytes(request.into_body(), QUERY_BYTES_MAX),
     )
     .await;
     serde_json::from_slice(&body.map_err(bad)?.map_err(bad)?).map_err(bad)
 }
 
 fn upgrade_of(request: &mut Request<Body>) -> Result<OnUpgrade, (StatusCode, String)> {
-    let is_passage = request
+    let is_tunnel = request
         .headers()
         .get(header::UPGRADE)
         .is_some_and(|protocol| protocol == PASSAGE);
-    let upgrade = request.extensions_mut().remove().filter(|_| is_passage);
+    let upgrade = request.extensions_mut().remove().filter(|_| is_tunnel);
     upgrade.ok_or_else(|| bad(format!("the request must upgrade to {PASSAGE}")))
 }
 
 /// Upgrades a request's connection to a [`tunnel`] that carries `stream`.
-fn switch(upgrade: OnUpgrade, stream: ByteStream) -> Response<Body> {
+fn switch_protocols(upgrade: OnUpgrade, stream: ByteStream) -> Response<Body> {
     coracle_network::task::spawn(async move {
         if let Ok(upgraded) = upgrade.await
-            && let Err(error) = tunnel::carry(TokioIo::new(upgraded), stream).await
+            && let Err(error) = tunnel::forward(TokioIo::new(upgraded), stream).await
         {
             tracing::debug!(%error, "a connection of another member's client broke");
         }
@@ -293,7 +297,7 @@ async fn read_body(
     body.read(server, limit).await.map_err(refused)
 }
 
-fn sound(state: &StateId) -> Result<(), (StatusCode, String)> {
+fn check_state_id(state: &StateId) -> Result<(), (StatusCode, String)> {
     if state.is_sound() {
         Ok(())
     } else {
@@ -303,7 +307,7 @@ fn sound(state: &StateId) -> Result<(), (StatusCode, String)> {
 
 async fn blocking<T: Serialize + Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Answered {
+) -> HandlerResult {
     let done = tokio::task::spawn_blocking(work)
         .await
         .map_err(failed)?
@@ -311,12 +315,12 @@ async fn blocking<T: Serialize + Send + 'static>(
     Ok(json(&done))
 }
 
-fn bad(why: impl std::fmt::Display) -> (StatusCode, String) {
-    (StatusCode::BAD_REQUEST, why.to_string())
+fn bad(error: impl std::fmt::Display) -> (StatusCode, String) {
+    (StatusCode::BAD_REQUEST, error.to_string())
 }
 
-fn failed(why: impl std::fmt::Display) -> (StatusCode, String) {
-    (StatusCode::INTERNAL_SERVER_ERROR, why.to_string())
+fn failed(error: impl std::fmt::Display) -> (StatusCode, String) {
+    (StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
 }
 
 fn json(value: &impl Serialize) -> Response<Body> {

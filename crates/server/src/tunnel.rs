@@ -25,7 +25,7 @@ use http::request::Parts;
 use serde_json::Value;
 
 use crate::http::fair::StreamPermit;
-use crate::http::{HttpServer, Outside};
+use crate::http::{HttpServer, RemoteClient};
 
 /// The WebSocket subprotocols for logs: binary, or base64 text for browsers. A client that names
 /// neither gets binary.
@@ -37,7 +37,8 @@ pub(crate) async fn respond(
     server: &Arc<HttpServer>,
     tunnel: TunnelSpec,
     websocket: Option<WebSocketUpgrade>,
-    (parts, permit): (&Parts, Option<Arc<StreamPermit>>),
+    parts: &Parts,
+    permit: Option<Arc<StreamPermit>>,
     body: Body,
 ) -> Result<Response<Body>, Status> {
     let plane = || Arc::clone(&server.api.data_plane);
@@ -120,7 +121,7 @@ pub(crate) async fn respond(
         } => {
             let client = parts
                 .extensions
-                .get::<Outside>()
+                .get::<RemoteClient>()
                 .map(|outside| outside.from);
             let target = proxy::Target {
                 namespace,
@@ -140,16 +141,20 @@ pub(crate) async fn respond(
         } => {
             let client = parts
                 .extensions
-                .get::<Outside>()
+                .get::<RemoteClient>()
                 .map(|outside| outside.from);
             let extensions = &server.api.extensions;
             let plane = &server.api.data_plane;
             let server = extensions.server(backend)?;
-            Box::pin(extensions.client.pass_on(
+            Box::pin(extensions.client.proxy_request(
                 plane,
                 &server,
-                (&user, client),
-                (parts, body),
+                &user,
+                coracle_network::extension::ClientRequest {
+                    address: client,
+                    parts,
+                    body,
+                },
                 permit,
             ))
             .await
@@ -188,7 +193,7 @@ pub(crate) fn node_metrics(
 
 /// Returns the remote member that must serve a tunnel, if any. A proxied request is always served
 /// locally, because the Dialer can reach a pod from every member.
-pub(crate) fn elsewhere(
+pub(crate) fn remote_member(
     server: &HttpServer,
     tunnel: &TunnelSpec,
 ) -> Option<(Arc<Network>, MemberId)> {
@@ -196,7 +201,7 @@ pub(crate) fn elsewhere(
         TunnelSpec::NodeMetrics { node, .. }
         | TunnelSpec::Log { node, .. }
         | TunnelSpec::PortForward { node, .. }
-        | TunnelSpec::Session { node, .. } => server.api.peers.elsewhere(node),
+        | TunnelSpec::Session { node, .. } => server.api.peers.remote_member(node),
         _ => None,
     }
 }
@@ -214,11 +219,12 @@ fn log(
     let LogOptions {
         previous, follow, ..
     } = options;
-    let mut query = LogQuery::new(uid, container, options).map_err(Status::bad_request)?;
+    let mut query = LogQuery::new(uid, container, options)
+        .map_err(|error| Status::bad_request(error.to_string()))?;
     if query.instance == Instance::Previous && is_waiting(server, namespace, name, container) {
         // While a container is waiting to restart, its "previous" log is that of the instance that
         // terminated last.
-        query.instance = Instance::Ended(1);
+        query.instance = Instance::Terminated(1);
     }
     let Some(reader) = LogStore::read(&server.logs, query.clone(), server.replica.now()) else {
         if server.api.data_plane.pods.runtime(node).is_none()
@@ -239,19 +245,19 @@ fn log(
         return Ok(Body::empty()); // it has not written anything yet
     };
     let shutdown = server.replica.shutdown.clone();
-    let pieces = stream::unfold(
+    let chunks = stream::unfold(
         (reader, shutdown),
         move |(mut reader, shutdown)| async move {
-            let piece = tokio::select! {
-                piece = reader.next() => piece?,
+            let chunk = tokio::select! {
+                chunk = reader.next() => chunk?,
                 // Cut off only followed logs. Any other log ends by itself, and its client would
                 // mistake a truncated one for the whole log.
                 () = shutdown.cancelled(), if follow => return None,
             };
-            Some((Ok::<_, std::convert::Infallible>(piece), (reader, shutdown)))
+            Some((Ok::<_, std::convert::Infallible>(chunk), (reader, shutdown)))
         },
     );
-    Ok(Body::from_stream(pieces))
+    Ok(Body::from_stream(chunks))
 }
 
 /// Sends a log over a WebSocket. The first message is empty, and signals that the log exists.
@@ -262,15 +268,15 @@ fn in_messages(
     permit: tunnel::StreamPermit,
 ) -> Result<Response<Body>, Status> {
     let (websocket, protocol) = tunnel::agree(websocket, &LOG_PROTOCOLS)?;
-    let message = move |piece: Bytes| match protocol {
-        BASE64_LOG => Message::Text(STANDARD.encode(piece).into()),
-        _ => Message::Binary(piece),
+    let message = move |chunk: Bytes| match protocol {
+        BASE64_LOG => Message::Text(STANDARD.encode(chunk).into()),
+        _ => Message::Binary(chunk),
     };
-    let pieces = log
+    let chunks = log
         .into_data_stream()
-        .filter_map(|piece| std::future::ready(piece.ok()));
-    let messages = stream::iter([Bytes::new()]).chain(pieces).map(message);
-    Ok(tunnel::tell(websocket, messages, stall, permit))
+        .filter_map(|chunk| std::future::ready(chunk.ok()));
+    let messages = stream::iter([Bytes::new()]).chain(chunks).map(message);
+    Ok(tunnel::send_messages(websocket, messages, stall, permit))
 }
 
 fn text(body: Body) -> Response<Body> {

@@ -30,22 +30,23 @@ use crate::http::{HttpServer, Trusted};
 /// The maximum size of a worker's list of interfaces.
 const INTERFACES_BYTES_MAX: usize = 16 << 10;
 /// After each batch, a stream pauses for this multiple of the time that selecting the batch took,
-/// clamped to `REST`.
-const REST_FACTOR: u32 = 10;
-const REST: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
+/// clamped to `PAUSE`.
+const PAUSE_FACTOR: u32 = 10;
+const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
 
 /// Serves a worker's request. `replace_feed` cancels the worker's previous stream, and returns the
 /// cancellation token for the new one.
 pub(super) async fn answer(
     server: &Arc<HttpServer>,
-    (id, node): (MemberId, &str),
+    id: MemberId,
+    node: &str,
     request: Request<Body>,
     replace_feed: impl FnOnce() -> CancellationToken,
 ) -> Result<Body, Status> {
     let flow = server.access.requests.flow(&UserInfo::node(node));
     let (parts, body) = request.into_parts();
     let mut body = RequestBody::admit(Some(&flow), body)?;
-    let asked = body
+    let payload = body
         .read(
             server,
             if parts.uri.path() == CALL {
@@ -64,60 +65,58 @@ pub(super) async fn answer(
     let path = parts.uri.path();
     let route = coracle_routes::find(&parts.method, path, None).and_then(Found::id);
     // The three transfers have the same parameters.
-    let wanted = ReadImage.parameters(path, &pairs);
-    let holder = &wanted.node;
-    let name = &wanted.name;
-    let checksum = wanted.checksum.as_deref().unwrap_or_default();
+    let parameters = ReadImage.parameters(path, &pairs);
+    let holder = &parameters.node;
+    let name = &parameters.name;
+    let checksum = parameters.checksum.as_deref().unwrap_or_default();
     // A worker may fetch only the images that it needs and the volumes that are moving to it.
     let image = canonical_image_name(name)
         .ok()
         .filter(|image| worker::needs_image(&view, node, image));
     let is_moving = worker::receives_volume(&view, node, name);
     drop(view);
-    let transfer = match (&parts.method, path, route, image) {
+    match (&parts.method, path, route, image) {
         (&Method::POST, FEED, ..) => {
-            return Ok(feed(
-                Arc::clone(server),
-                id,
-                Feed::new(record.name, decode(&asked)?),
-                replace_feed(),
-            ));
+            let objects = Feed::new(record.name, decode(&payload)?);
+            Ok(feed(Arc::clone(server), id, objects, replace_feed()))
         }
         (&Method::POST, CALL, ..) => {
-            let asked = decode(&asked)?;
+            let requested = decode(&payload)?;
             // A key-value write may wait for its account's rate limit, so it must not hold a
             // request slot.
-            let _turn = Some(turn).filter(|_| !matches!(asked, Call::KeyValue(..)));
-            let answer = call(server, record, asked)
+            let _turn = Some(turn).filter(|_| !matches!(requested, Call::KeyValue(..)));
+            let answer = call(server, record, requested)
                 .await
                 .map(Bytes::from)
                 .map_err(|status| status.to_json().into());
             // The worker waits for its own view to reach this revision, so it can read its own
             // write.
             let reply: Reply = (server.replica.view().revision(), answer);
-            return Ok(wire::encode(&reply).into());
+            Ok(wire::encode(&reply).into())
         }
         (_, _, Some(RouteId::OfferImage), Some(image)) => server
             .api
             .copies()
             .offer(&image)
             .await
-            .map(|()| Body::empty()),
+            .map(|()| Body::empty())
+            .map_err(|error| Status::bad_request(error.to_string())),
         (_, _, Some(RouteId::ReadImage), Some(image)) => server
             .api
             .copies()
             .contents(holder, &image, checksum)
             .await
-            .map(Body::from_stream),
+            .map(Body::from_stream)
+            .map_err(|error| Status::bad_request(error.to_string())),
         (_, _, Some(RouteId::ReadVolume), _) if is_moving => server
             .api
             .volumes()
             .files(holder, name)
             .await
-            .map(Body::from_stream),
-        _ => return Err(refused()),
-    };
-    transfer.map_err(Status::bad_request)
+            .map(Body::from_stream)
+            .map_err(|error| Status::bad_request(error.to_string())),
+        _ => Err(refused()),
+    }
 }
 
 /// The error for any request that a worker does not need to make.
@@ -145,7 +144,7 @@ async fn call(
     let node = &record.name;
     match call {
         Call::Read => {}
-        Call::Heartbeat => replica.brain.try_send(Input::Heartbeat(record.name)),
+        Call::Heartbeat => replica.control_loop.try_send(Input::Heartbeat(record.name)),
         Call::Addresses(addresses) => {
             coracle_peers::presence::check_addresses(&addresses)?;
             let transaction = MemberRecord {
@@ -159,8 +158,8 @@ async fn call(
                 .await?
                 .map_err(Status::internal)?;
         }
-        Call::Request(asked) => {
-            return request(server, node, &asked)
+        Call::Request(requested) => {
+            return request(server, node, &requested)
                 .await
                 .map(|answer| wire::encode(&answer));
         }
@@ -168,7 +167,7 @@ async fn call(
             let answer = if worker::is_own_pod(&replica.view(), node, &pod) {
                 server
                     .keys_of_workers
-                    .answer_from_store((&pod, &bucket), &call)
+                    .call_store_backend(&pod, &bucket, &call)
                     .await
             } else {
                 Err(KeyValueError::AccessDenied)
@@ -178,7 +177,7 @@ async fn call(
         Call::ImageCopy(name, copy) => {
             let transaction = worker::record_copy(&replica.view(), node, &name, copy)?;
             return Ok(wire::encode(
-                &replica.propose_to_a_leader(transaction).await?.is_ok(),
+                &replica.propose_with_retry(transaction).await?.is_ok(),
             ));
         }
     }
@@ -190,14 +189,14 @@ async fn call(
 async fn request(
     server: &Arc<HttpServer>,
     node: &str,
-    asked: &ApiCall,
+    requested: &ApiCall,
 ) -> Result<(u16, Bytes), Status> {
     let Permitted {
         request,
-        shows_answer,
-    } = worker::check_request(&server.api.options, &server.replica.view(), node, asked)
+        may_read_response,
+    } = worker::check_request(&server.api.options, &server.replica.view(), node, requested)
         .inspect_err(|status| {
-            tracing::debug!(why = status.message, "a worker's request is refused");
+            tracing::debug!(reason = status.message, "a worker's request is refused");
         })?;
     let query = request
         .param("fieldManager")
@@ -231,7 +230,7 @@ async fn request(
         .to_bytes();
     Ok((
         code.as_u16(),
-        if shows_answer || !code.is_success() {
+        if may_read_response || !code.is_success() {
             body
         } else {
             Bytes::new()
@@ -277,7 +276,7 @@ fn feed(server: Arc<HttpServer>, id: MemberId, feed: Feed, replaced: Cancellatio
                 tokio::task::spawn_blocking(move || (feed.poll(&options, &view), feed))
                     .await
                     .ok()?;
-            let rested = Instant::now() + (began.elapsed() * REST_FACTOR).clamp(REST.0, REST.1);
+            let rested = Instant::now() + (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE.0, PAUSE.1);
             Some((
                 stream::iter(items.into_iter().chain([end])),
                 (server, feed, views, confirmed, rested),

@@ -106,11 +106,11 @@ impl Builder {
     ///
     /// # Panics
     ///
-    /// Panics if `least` exceeds `most`.
+    /// Panics if `min` exceeds `max`.
     #[track_caller]
-    pub fn disk(mut self, least: Duration, most: Duration) -> Self {
-        assert!(least <= most, "{least:?} is longer than {most:?}");
-        self.settings.disk = (least, most);
+    pub fn disk(mut self, min: Duration, max: Duration) -> Self {
+        assert!(min <= max, "{min:?} is longer than {max:?}");
+        self.settings.disk = disk::Latency { min, max };
         self
     }
 

@@ -25,7 +25,7 @@ const RUN_MAX: Duration = Duration::from_hours(24);
 /// after conflicts.
 const QUIET: Duration = Duration::from_secs(5);
 /// How long a client waits for an answer.
-const CLIENT_PATIENCE: Duration = Duration::from_secs(12);
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(12);
 /// How long a cluster has to converge.
 const CONVERGE_MAX: Duration = Duration::from_hours(2);
 
@@ -106,10 +106,10 @@ impl TestCluster {
         while self.world.step(until) {
             assert!(
                 self.world.steps - start < STEPS_MAX,
-                "more events than time can bring"
+                "too many events for the elapsed time"
             );
         }
-        self.world.pass_to(until);
+        self.world.advance_clock_to(until);
     }
 
     /// Runs a number of events, and stops with work still in flight.
@@ -148,7 +148,7 @@ impl TestCluster {
             );
             assert!(
                 self.world.steps - start < STEPS_MAX,
-                "it does not come to that"
+                "the condition is never met"
             );
         }
     }
@@ -207,7 +207,7 @@ impl TestCluster {
             let request = manifest::request(self.view(), object);
             let method = request.method;
             let path = request.path.clone();
-            let mut response = self.answer(request.clone());
+            let mut response = self.send_and_wait(request.clone());
             // A member takes a moment to notice that its majority is back, and an election can lose
             // a write. Retry, as a user would.
             let lacks_majority = |response: &Response| {
@@ -218,7 +218,7 @@ impl TestCluster {
             for _ in 0..APPLY_RETRIES {
                 if response.as_ref().is_none_or(lacks_majority) {
                     self.advance(Duration::from_secs(1));
-                    response = self.answer(request.clone());
+                    response = self.send_and_wait(request.clone());
                 }
             }
             if let Some(status) = response.expect("no attempt got an answer").failure() {
@@ -231,7 +231,7 @@ impl TestCluster {
                     cluster
                         .view()
                         .registry()
-                        .definition_named(name)
+                        .crd_named(name)
                         .is_some_and(|found| found.is_accepted() || found.conflict().is_some())
                 });
             }
@@ -268,13 +268,13 @@ impl TestCluster {
     /// Panics if the member crashes in the meantime. Use [`Self::submit`] for such tests.
     #[track_caller]
     pub fn request(&mut self, request: Request) -> Response {
-        self.answer(request)
+        self.send_and_wait(request)
             .expect("the member crashed before it answered")
     }
 
     /// Makes a request and waits. Returns `None` if its outcome is unknown.
     #[track_caller]
-    fn answer(&mut self, request: Request) -> Option<Response> {
+    fn send_and_wait(&mut self, request: Request) -> Option<Response> {
         let ticket = self.submit(request);
         self.run_until(|cluster| *cluster.history().outcome(ticket) != Outcome::Pending);
         match self.history().outcome(ticket) {
@@ -314,7 +314,7 @@ impl TestCluster {
             .schedule(Duration::ZERO, crate::world::Event::Arrive(Box::new(flow)));
         if self.world.members.len() > 1 {
             self.world
-                .schedule(CLIENT_PATIENCE, crate::world::Event::GiveUp { ticket });
+                .schedule(CLIENT_TIMEOUT, crate::world::Event::GiveUp { ticket });
         }
         ticket
     }
@@ -354,7 +354,7 @@ impl TestCluster {
     ///
     /// When that takes more than a minute.
     #[track_caller]
-    pub fn run_until_told(&mut self) {
+    pub fn run_until_watches_catch_up(&mut self) {
         let changes: Vec<usize> = self
             .world
             .followers
@@ -363,12 +363,12 @@ impl TestCluster {
             .collect();
         for _ in 0..120 {
             let mut all = self.world.followers.iter().zip(&changes);
-            if all.all(|(follower, changes)| follower.cursor.has_heard(*changes)) {
+            if all.all(|(follower, changes)| follower.cursor.has_received(*changes)) {
                 return;
             }
             self.run_for(Duration::from_millis(500));
         }
-        panic!("a watch does not tell of everything");
+        panic!("a watch does not report every change");
     }
 
     /// Every request of the test.
@@ -566,10 +566,7 @@ fn find(view: &View, object: &str) -> (Resource, ObjectKey) {
 }
 
 impl Drop for TestCluster {
-    #[expect(
-        clippy::print_stderr,
-        reason = "a failed test says how to see it fail again"
-    )]
+    #[expect(clippy::print_stderr, reason = "a failed test prints how to replay it")]
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;

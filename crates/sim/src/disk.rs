@@ -10,9 +10,26 @@ use coracle_store::{Store, StoreOptions};
 
 use crate::Mutation;
 
+/// A range of delays.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Latency {
+    pub(crate) min: Duration,
+    pub(crate) max: Duration,
+}
+
+impl Latency {
+    /// Draws a random duration in this range.
+    pub(crate) fn sample(self, rng: &mut Rng) -> Duration {
+        let spread = self.max.saturating_sub(self.min);
+        self.min + Duration::from_micros(rng.below(spread.as_micros() as u64))
+    }
+}
+
 /// The range of write latencies, from a good SSD's to a bad one's.
-pub(crate) const LATENCY: (Duration, Duration) =
-    (Duration::from_micros(100), Duration::from_millis(4));
+pub(crate) const LATENCY: Latency = Latency {
+    min: Duration::from_micros(100),
+    max: Duration::from_millis(4),
+};
 
 /// How many batches a disk that fakes fsync keeps in its cache.
 const CACHED_MAX: usize = 12;
@@ -20,7 +37,7 @@ const CACHED_MAX: usize = 12;
 /// One member's log and snapshots.
 pub(crate) struct Disk {
     /// The minimum and maximum write latency.
-    latency: (Duration, Duration),
+    latency: Latency,
     /// The current slowdown factor, and when it expires.
     slow: (u32, Instant),
     mutation: Option<Mutation>,
@@ -63,7 +80,7 @@ impl fmt::Debug for Disk {
 
 impl Disk {
     /// Creates an empty disk with this range of write latencies.
-    pub(crate) fn new(latency: (Duration, Duration), mutation: Option<Mutation>) -> Self {
+    pub(crate) fn new(latency: Latency, mutation: Option<Mutation>) -> Self {
         Self {
             latency,
             slow: (1, Instant::ZERO),
@@ -85,7 +102,7 @@ impl Disk {
     /// Draws the latency of one write.
     pub(crate) fn latency(&self, now: Instant, rng: &mut Rng) -> Duration {
         let (factor, until) = self.slow;
-        latency(self.latency, rng) * if now < until { factor } else { 1 }
+        self.latency.sample(rng) * if now < until { factor } else { 1 }
     }
 
     /// Queues a batch and returns the time at which it becomes durable. Batches become durable in
@@ -123,7 +140,7 @@ impl Disk {
     /// and all later ones are kept.
     pub(crate) fn keep_snapshot(&mut self, index: u64, bytes: Vec<u8>) {
         let named = self.log.as_ref().map_or(0, |log| log.snapshot.mark.index);
-        self.snapshots.retain(|(kept, _)| *kept != index);
+        self.snapshots.retain(|(stored, _)| *stored != index);
         self.snapshots.push((index, bytes));
         self.snapshots.sort_by_key(|(index, _)| *index);
         let newest = self.snapshots.len().saturating_sub(2);
@@ -143,7 +160,7 @@ impl Disk {
     pub(crate) fn snapshot(&self, index: u64) -> Option<Vec<u8>> {
         self.snapshots
             .iter()
-            .find(|(kept, _)| *kept == index)
+            .find(|(stored, _)| *stored == index)
             .map(|(_, bytes)| bytes.clone())
     }
 
@@ -215,11 +232,6 @@ impl Disk {
     }
 }
 
-/// Draws a random duration in this range.
-pub(crate) fn latency((least, most): (Duration, Duration), rng: &mut Rng) -> Duration {
-    least + Duration::from_micros(rng.below(most.saturating_sub(least).as_micros() as u64))
-}
-
 #[cfg(test)]
 mod tests {
     use coracle_raft::HardState;
@@ -251,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_loses_only_what_was_not_written_and_keeps_the_order() {
+    fn a_crash_loses_only_unsynced_writes_and_keeps_the_order() {
         let mut lost = 0;
         for seed in 0..50 {
             let mut disk = Disk::new(LATENCY, None);
@@ -276,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_come_again_replace_what_was_there() {
+    fn rewritten_entries_replace_the_old_ones() {
         let mut disk = Disk::new(LATENCY, None);
         for index in [1, 2, 3, 2] {
             disk.commit(batch(index));

@@ -58,7 +58,7 @@ impl Record {
             Access::Delete => Some(None),
             Access::Read => None,
         };
-        let (answered, action) = match (&self.outcome, written) {
+        let (returned, action) = match (&self.outcome, written) {
             (Outcome::Acknowledged(_), Some(value)) => (self.ended, Action::Write(value)),
             // A write without a response may take effect at any later time.
             (Outcome::Pending | Outcome::Unknown, Some(value)) => (None, Action::Write(value)),
@@ -71,7 +71,7 @@ impl Record {
         };
         Some(Operation {
             called: self.at,
-            answered,
+            returned,
             action,
         })
     }
@@ -126,7 +126,7 @@ impl History {
         for (name, operations) in registers {
             assert!(
                 is_linearizable(&operations),
-                "register {name} is none: {operations:#?}"
+                "register {name} is not linearizable: {operations:#?}"
             );
         }
     }

@@ -11,9 +11,9 @@ pub(crate) mod lost_machines;
 pub(crate) mod minority;
 mod one_instance;
 mod owners_exist;
-mod replica_bounds;
+mod replica_limits;
 mod revisions_rise;
-mod rollout_bounds;
+mod rollout_limits;
 mod serving;
 pub(crate) mod volume_copies;
 pub(crate) mod volume_writers;
@@ -35,12 +35,12 @@ pub(crate) struct Broken {
     /// The invariant's name.
     pub(crate) property: &'static str,
     /// The description of the violation.
-    pub(crate) why: String,
+    pub(crate) violation: String,
 }
 
 impl std::fmt::Display for Broken {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}: {}", self.property, self.why)
+        write!(f, "{}: {}", self.property, self.violation)
     }
 }
 
@@ -50,11 +50,11 @@ pub(crate) type Checked = Result<(), Broken>;
 /// Every property with its state.
 #[derive(Debug, Default)]
 pub(crate) struct Invariants {
-    replica_bounds: replica_bounds::ReplicaBounds,
+    replica_limits: replica_limits::ReplicaLimits,
     one_instance: one_instance::OneInstance,
     serving: serving::Serving,
     pub(crate) ledger: credentials::Ledger,
-    pub(crate) rollout_bounds: rollout_bounds::RolloutBounds,
+    pub(crate) rollout_limits: rollout_limits::RolloutLimits,
     /// `None` while these checks are off.
     pub(crate) workloads: Option<workloads::Workloads>,
 }
@@ -71,12 +71,12 @@ impl Invariants {
         revisions_rise::check(before, view, changes)?;
         one_instance::changed(changes)?;
         self.ledger.changed(view, changes)?;
-        self.rollout_bounds
+        self.rollout_limits
             .changed(now, view, &self.serving, changes)?;
         if let Some(workloads) = &mut self.workloads {
             workloads.changed(view, changes, &self.one_instance)?;
         }
-        self.replica_bounds.changed(now.mono, view, changes)
+        self.replica_limits.changed(now.mono, view, changes)
     }
 
     /// Checks the invariants after an event from a node's runtime.
@@ -91,9 +91,9 @@ impl Invariants {
         if let Some(workloads) = &self.workloads {
             workloads.runtime(event, &self.one_instance)?;
         }
-        let ended = self.serving.runtime(now.wall, node, event);
-        if ended {
-            self.rollout_bounds.check(now, view, &self.serving)
+        let exited = self.serving.runtime(now.wall, node, event);
+        if exited {
+            self.rollout_limits.check(now, view, &self.serving)
         } else {
             Ok(())
         }
@@ -102,7 +102,7 @@ impl Invariants {
     /// Records that a node has died along with its containers.
     pub(crate) fn node_lost(&mut self, now: Now, node: &str, view: &View) {
         self.one_instance.node_lost(node);
-        self.rollout_bounds
+        self.rollout_limits
             .node_lost(now, node, view, &self.serving);
         self.serving.node_lost(node);
     }

@@ -37,6 +37,6 @@ pub use coracle_raft::{MemberId, Role};
 pub use history::{History, Outcome, Record, Ticket};
 pub use members::{Side, Via, Who};
 pub use mutation::Mutation;
-pub use network::Weather;
+pub use network::NetworkConditions;
 pub use totals::{Class, Totals};
 pub use world::Backup;

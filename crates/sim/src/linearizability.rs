@@ -27,7 +27,7 @@ pub(crate) enum Action {
 pub(crate) struct Operation {
     pub(crate) called: Instant,
     /// `None` if the outcome is unknown.
-    pub(crate) answered: Option<Instant>,
+    pub(crate) returned: Option<Instant>,
     pub(crate) action: Action,
 }
 
@@ -41,7 +41,7 @@ pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
             .any(|operation| operation.action == Action::Read(value))
     };
     let counts = |operation: &&Operation| match operation.action {
-        Action::Write(value) => operation.answered.is_some() || read(value),
+        Action::Write(value) => operation.returned.is_some() || read(value),
         Action::Read(_) => true,
     };
     let operations: Vec<&Operation> = operations.iter().filter(counts).collect();
@@ -53,7 +53,7 @@ pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
     let must = operations
         .iter()
         .enumerate()
-        .filter(|(_, operation)| operation.answered.is_some());
+        .filter(|(_, operation)| operation.returned.is_some());
     let must: u128 = must.map(|(index, _)| 1 << index).sum();
     // A search state is the set of placed operations, as a bit mask, and the register's value.
     let mut tried = BTreeSet::new();
@@ -65,7 +65,7 @@ pub(crate) fn is_linearizable(operations: &[Operation]) -> bool {
         if tried.insert((done, value)) {
             assert!(
                 tried.len() < STATES_MAX,
-                "the history of a register is too tangled to be checked"
+                "the history of a register is too complex to check"
             );
             next(&operations, done, value, &mut stack);
         }
@@ -87,9 +87,9 @@ fn next(
             .enumerate()
             .filter(move |(index, _)| done & (1 << index) == 0)
     };
-    let first_answer = rest().filter_map(|(_, operation)| operation.answered).min();
+    let first_return = rest().filter_map(|(_, operation)| operation.returned).min();
     let is_due = |(_, operation): &(usize, &&Operation)| {
-        first_answer.is_none_or(|answer| operation.called <= answer)
+        first_return.is_none_or(|time| operation.called <= time)
     };
     let candidates = rest().filter(is_due);
     // A matching read changes nothing, so placing it now is never worse than placing it later.
@@ -107,7 +107,7 @@ fn next(
         return;
     }
     let writes = candidates.filter_map(|(index, operation)| match operation.action {
-        Action::Write(written) => Some((index, written, operation.answered)),
+        Action::Write(written) => Some((index, written, operation.returned)),
         Action::Read(_) => None,
     });
     // A write whose reads may all follow at once can begin any valid order. Without this rule, each
@@ -119,10 +119,10 @@ fn next(
         return stack.push((done | (1 << index), written));
     }
     let mut unanswered = BTreeSet::new();
-    for (index, written, answered) in writes {
+    for (index, written, returned) in writes {
         // An unanswered write matters only directly before a read of its value. Unanswered
         // deletions are interchangeable.
-        if answered.is_some()
+        if returned.is_some()
             || (reads(written).any(|read| is_due(&read)) && unanswered.insert(written))
         {
             stack.push((done | (1 << index), written));
@@ -140,10 +140,10 @@ mod tests {
         Instant::ZERO + Duration::from_secs(second)
     }
 
-    fn done(called: u64, answered: u64, action: Action) -> Operation {
+    fn done(called: u64, returned: u64, action: Action) -> Operation {
         Operation {
             called: at(called),
-            answered: Some(at(answered)),
+            returned: Some(at(returned)),
             action,
         }
     }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happens_at_once_may_have_any_order_but_one_order() {
+    fn concurrent_operations_may_take_any_single_order() {
         let writes = [
             done(0, 10, Action::Write(Some(1))),
             done(0, 10, Action::Write(Some(2))),
@@ -185,7 +185,7 @@ mod tests {
     fn a_write_without_an_answer_happens_late_or_never_and_not_twice() {
         let lost = Operation {
             called: at(0),
-            answered: None,
+            returned: None,
             action: Action::Write(Some(1)),
         };
         let write = done(1, 2, Action::Write(Some(2)));
@@ -231,7 +231,7 @@ mod tests {
         let history = |absences: u64| {
             let lost = Operation {
                 called: at(0),
-                answered: None,
+                returned: None,
                 action: Action::Write(None),
             };
             let absence = |n| {
@@ -255,14 +255,14 @@ mod tests {
             let first = others.remove(index);
             let is_preceded = others
                 .iter()
-                .any(|other| other.answered.is_some_and(|answer| answer < first.called));
+                .any(|other| other.returned.is_some_and(|time| time < first.called));
             !is_preceded
                 && match first.action {
                     Action::Write(written) => has_an_order(&others, written),
                     Action::Read(read) => read == value && has_an_order(&others, value),
                 }
         };
-        rest.iter().all(|operation| operation.answered.is_none())
+        rest.iter().all(|operation| operation.returned.is_none())
             || (0..rest.len()).any(may_come_first)
     }
 
@@ -282,7 +282,7 @@ mod tests {
                 let is_answered = matches!(action, Action::Read(_)) || rng.below(2) == 0;
                 Operation {
                     called: at(called),
-                    answered: is_answered.then(|| at(called + rng.below(3))),
+                    returned: is_answered.then(|| at(called + rng.below(3))),
                     action,
                 }
             };

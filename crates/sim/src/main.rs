@@ -2,7 +2,11 @@
 //!
 //! Only this part of the crate has a clock, to report the speed. A run depends on its seed alone.
 
-#![expect(clippy::print_stdout, clippy::print_stderr, reason = "it is a program")]
+#![expect(
+    clippy::print_stdout,
+    clippy::print_stderr,
+    reason = "this is a binary"
+)]
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
@@ -14,13 +18,13 @@ use coracle_sim::{Mutation, Totals};
 const USAGE: &str =
     "usage: coracle-sim [--seeds N] [--first SEED] [--seed SEED] [--trace LINES] [--mutation NAME [--control]] [--steady]
 
-  --seeds N      runs so many seeds (100), prints totals and the rate, and fails at the first seed that fails
-  --first SEED   begins with this one (1)
-  --seed SEED    runs this one again, and prints its plan, what came of it and, when it fails, the last events
-  --trace LINES  with so many of the last events (60)
-  --mutation NAME  with something deliberately wrong, as Mutation names it
+  --seeds N      runs N seeds (default 100), prints totals and the rate, and stops at the first failure
+  --first SEED   starts at this seed (default 1)
+  --seed SEED    replays one seed, and prints its plan, its result and, if it fails, the last events
+  --trace LINES  how many of the last events to print (default 60)
+  --mutation NAME  injects a deliberate bug, named by its Mutation variant
   --control      runs the plan of that mutation without the mutation, which must pass
-  --steady       without pods and faults, ten operations a second: what the simulator itself costs";
+  --steady       runs ten operations a second without pods or faults, to measure the simulator's overhead";
 
 /// The command line.
 #[derive(Debug)]
@@ -84,7 +88,7 @@ fn main() -> ExitCode {
         return ExitCode::from(2);
     };
     let good = match arguments.seed {
-        Some(seed) => again(&arguments.plan(seed)),
+        Some(seed) => replay(&arguments.plan(seed)),
         None => many(&arguments),
     };
     if good {
@@ -99,7 +103,7 @@ fn attempt(plan: &Plan) -> Option<Report> {
     catch_unwind(AssertUnwindSafe(|| plan.run())).ok()
 }
 
-fn again(plan: &Plan) -> bool {
+fn replay(plan: &Plan) -> bool {
     println!("{plan}");
     let report = attempt(plan);
     if let Some(report) = &report {
@@ -110,7 +114,7 @@ fn again(plan: &Plan) -> bool {
 
 /// Runs a range of seeds in sequence, with periodic progress reports.
 fn many(arguments: &Arguments) -> bool {
-    let mut pace = Pace::begin();
+    let mut throughput = Throughput::begin();
     let mut totals = Totals::default();
     for (done, seed) in (1..).zip(arguments.first..arguments.first + arguments.seeds) {
         let Some(report) = attempt(&arguments.plan(seed)) else {
@@ -118,30 +122,30 @@ fn many(arguments: &Arguments) -> bool {
             return false;
         };
         totals = totals.plus(&report.totals);
-        if let Some(rate) = pace.add(report.elapsed) {
+        if let Some(rate) = throughput.add(report.elapsed) {
             println!("{done} seeds, {rate}");
         }
     }
-    println!("{} seeds, {}: {totals}", arguments.seeds, pace.rate());
+    println!("{} seeds, {}: {totals}", arguments.seeds, throughput.rate());
     true
 }
 
 /// Measures virtual time against real time.
 #[derive(Debug)]
-struct Pace {
+struct Throughput {
     begun: Instant,
-    told: Duration,
+    reported: Duration,
     simulated: Duration,
 }
 
 /// The interval between progress reports.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
-impl Pace {
+impl Throughput {
     fn begin() -> Self {
         Self {
             begun: now(),
-            told: Duration::ZERO,
+            reported: Duration::ZERO,
             simulated: Duration::ZERO,
         }
     }
@@ -150,8 +154,8 @@ impl Pace {
     fn add(&mut self, simulated: Duration) -> Option<String> {
         self.simulated += simulated;
         let taken = now() - self.begun;
-        (taken >= self.told + TELL_EVERY).then(|| {
-            self.told = taken;
+        (taken >= self.reported + REPORT_INTERVAL).then(|| {
+            self.reported = taken;
             self.rate()
         })
     }
@@ -166,7 +170,7 @@ impl Pace {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the program says how fast it is")]
+#[expect(clippy::disallowed_methods, reason = "the binary reports its speed")]
 fn now() -> Instant {
     Instant::now()
 }

@@ -9,7 +9,7 @@ use coracle_raft::{MemberId, Role, Status};
 use serde_json::json;
 
 use crate::history::{Access, Outcome, Ticket, value_of};
-use crate::{Backup, Class, TestCluster, Totals, Weather};
+use crate::{Backup, Class, NetworkConditions, TestCluster, Totals};
 
 /// Selects a member by its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -258,8 +258,8 @@ impl TestCluster {
     }
 
     /// Sets the conditions of the network between members.
-    pub fn weather(&mut self, weather: Weather) {
-        self.world.network.weather = weather;
+    pub fn set_network(&mut self, conditions: NetworkConditions) {
+        self.world.network.conditions = conditions;
     }
 
     /// Pauses a member's process for a while. Its inputs are queued.
@@ -295,13 +295,13 @@ impl TestCluster {
 
     /// Starts checking rollout limits. From now on no client may change replica counts, and each
     /// Deployment must keep to its strategy under any fault.
-    pub fn begin_promises(&mut self) {
-        self.world.invariants.rollout_bounds.hold = true;
+    pub fn begin_rollout_checks(&mut self) {
+        self.world.invariants.rollout_limits.hold = true;
     }
 
     /// Stops checking rollout limits, so that Deployments may be scaled again.
-    pub fn end_promises(&mut self) {
-        self.world.invariants.rollout_bounds.hold = false;
+    pub fn end_rollout_checks(&mut self) {
+        self.world.invariants.rollout_limits.hold = false;
     }
 
     /// Counts an occurrence that only the scenario knows of.
@@ -313,7 +313,7 @@ impl TestCluster {
     #[track_caller]
     pub fn transfer_lead(&mut self, to: MemberId) {
         let m = self.world.index_of(self.leader_of(Side::All).unwrap_or(to));
-        self.world.tell_member(m, Input::TransferLead(to));
+        self.world.send_input(m, Input::TransferLead(to));
     }
 
     /// Takes a backup of a member's state.
@@ -353,7 +353,7 @@ impl TestCluster {
                 return;
             }
             let leader = self.who(Who::Leader);
-            self.ask(leader, id, wants);
+            self.request_role(leader, id, wants);
             self.advance(Duration::from_millis(500));
         }
     }
@@ -370,7 +370,7 @@ impl TestCluster {
     ///
     /// When the list is full.
     #[track_caller]
-    pub fn ask(&mut self, via: MemberId, id: MemberId, wants: Wants) {
+    pub fn request_role(&mut self, via: MemberId, id: MemberId, wants: Wants) {
         if wants == Wants::Removed {
             self.world.machines.exits.allow(id);
         }
@@ -389,7 +389,7 @@ impl TestCluster {
             .expect("the list has room");
         let m = self.world.index_of(via);
         self.world
-            .tell_member(m, Input::Submit(ProposalId(u64::MAX), transaction));
+            .send_input(m, Input::Submit(ProposalId(u64::MAX), transaction));
     }
 
     /// Runs until all running members have the same state and one is the leader.

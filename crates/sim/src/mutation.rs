@@ -11,7 +11,7 @@ pub enum Mutation {
     /// A disk reports a batch as durable while it is still only cached.
     SkippedFsync,
     /// A member acknowledges entries before they are durable.
-    WordBeforeFsync,
+    AckBeforeFsync,
     /// A client gets its response when its write is proposed, as if it were already applied.
     AnswerBeforeCommit,
     /// A member starts with a state that is newer than its log says, and applies entries to it
@@ -80,7 +80,7 @@ impl Mutation {
     /// All mutations.
     pub const ALL: [Self; 31] = [
         Self::SkippedFsync,
-        Self::WordBeforeFsync,
+        Self::AckBeforeFsync,
         Self::AnswerBeforeCommit,
         Self::AppliedTwice,
         Self::StaleRead,

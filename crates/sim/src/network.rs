@@ -8,7 +8,7 @@ use coracle_raft::MemberId;
 
 /// The network's conditions. Probabilities are in thousandths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Weather {
+pub struct NetworkConditions {
     /// The probability that a message is lost.
     pub loss: u64,
     /// The probability that a message arrives twice.
@@ -17,7 +17,7 @@ pub struct Weather {
     pub delay: Duration,
 }
 
-impl Default for Weather {
+impl Default for NetworkConditions {
     fn default() -> Self {
         Self {
             loss: 0,
@@ -30,7 +30,7 @@ impl Default for Weather {
 /// The network between members.
 #[derive(Debug)]
 pub(crate) struct Network {
-    pub(crate) weather: Weather,
+    pub(crate) conditions: NetworkConditions,
     /// The cut links, as sender and receiver.
     cuts: BTreeSet<(MemberId, MemberId)>,
     rng: Rng,
@@ -41,7 +41,7 @@ pub(crate) struct Network {
 impl Network {
     pub(crate) fn new(rng: Rng) -> Self {
         Self {
-            weather: Weather::default(),
+            conditions: NetworkConditions::default(),
             cuts: BTreeSet::new(),
             rng,
             lost: 0,
@@ -69,12 +69,12 @@ impl Network {
 
     /// Returns the delay of each delivery of a message: usually one, but sometimes none or two.
     pub(crate) fn send(&mut self, from: MemberId, to: MemberId) -> Vec<Duration> {
-        if self.is_cut(from, to) || self.rng.below(1000) < self.weather.loss {
+        if self.is_cut(from, to) || self.rng.below(1000) < self.conditions.loss {
             self.lost += 1;
             return Vec::new();
         }
         let mut arrivals = vec![self.delay()];
-        if self.rng.below(1000) < self.weather.duplicates {
+        if self.rng.below(1000) < self.conditions.duplicates {
             self.doubled += 1;
             arrivals.push(self.delay());
         }
@@ -82,6 +82,6 @@ impl Network {
     }
 
     fn delay(&mut self) -> Duration {
-        Duration::from_micros(50 + self.rng.below(self.weather.delay.as_micros() as u64))
+        Duration::from_micros(50 + self.rng.below(self.conditions.delay.as_micros() as u64))
     }
 }

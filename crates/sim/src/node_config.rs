@@ -14,7 +14,7 @@ pub(crate) fn node_config(name: &str) -> NodeConfig {
         memory: 8 << 30,
         pods: 110,
     };
-    config.pretends_volumes = true;
+    config.fakes_volumes = true;
     // A client cannot attach to a simulated container.
     config.runtimes.values_mut().for_each(|runtime| {
         runtime

@@ -30,7 +30,7 @@ pub(crate) fn timeline(timeline: &Timeline) -> String {
         } else {
             String::new()
         };
-        let ended = match &run.ended {
+        let exited = match &run.exited {
             None => "running".to_owned(),
             Some((at, reason)) if at.saturating_since(run.started) < Duration::from_secs(1) => {
                 format!("exited reason={reason}")
@@ -43,7 +43,7 @@ pub(crate) fn timeline(timeline: &Timeline) -> String {
         line(
             &mut text,
             format_args!(
-                "{started:<6} {container}started restarts={:<3} {ended}",
+                "{started:<6} {container}started restarts={:<3} {exited}",
                 run.id.instance
             ),
         );
@@ -147,7 +147,7 @@ pub(crate) fn pods(view: &View, owner: Option<&ObjectKey>) -> String {
         } else {
             String::new()
         };
-        let going = if pod.metadata().deletion_timestamp.is_some() {
+        let terminating = if pod.metadata().deletion_timestamp.is_some() {
             " terminating"
         } else {
             ""
@@ -158,7 +158,7 @@ pub(crate) fn pods(view: &View, owner: Option<&ObjectKey>) -> String {
             .to_owned();
         let node = value["spec"]["nodeName"].as_str().unwrap_or("-");
         lines.push(format!(
-            "{name}{image} {node} {}{going}",
+            "{name}{image} {node} {}{terminating}",
             state(&value["status"])
         ));
     }
@@ -192,11 +192,11 @@ fn is_owned(view: &View, pod: &Object, owner: &ObjectKey) -> bool {
 pub(crate) fn is_converged(view: &View) -> bool {
     let rolled_out = |deployment: &Value| {
         let number = |part: &str, field: &str| deployment[part][field].as_i64().unwrap_or(0);
-        let wanted = number("spec", "replicas");
+        let desired = number("spec", "replicas");
         let ready = ["replicas", "updatedReplicas", "availableReplicas"]
             .map(|field| number("status", field));
         number("status", "observedGeneration") == number("metadata", "generation")
-            && ready == [wanted; 3]
+            && ready == [desired; 3]
     };
     view.list(&DEPLOYMENTS, None)
         .all(|deployment| rolled_out(&deployment.value(None)))
@@ -207,5 +207,5 @@ pub(crate) fn is_converged(view: &View) -> bool {
 }
 
 fn line(text: &mut String, what: std::fmt::Arguments<'_>) {
-    writeln!(text, "{what}").expect("a string takes any text");
+    writeln!(text, "{what}").expect("writing to a String cannot fail");
 }

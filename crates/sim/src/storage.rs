@@ -84,13 +84,13 @@ impl TestCluster {
     /// no volume.
     #[track_caller]
     pub fn move_volume(&mut self, via: MemberId, claim: &str, to: MemberId) -> Option<Ticket> {
-        let order = Move {
+        let volume_move = Move {
             id: self.steps().to_string(),
             to: self.node_of(to),
             restores: false,
             force: false,
         };
-        let annotations = json!({MOVE: json!(order).to_string(), MOVE_FAILED: null});
+        let annotations = json!({MOVE: json!(volume_move).to_string(), MOVE_FAILED: null});
         self.annotate_volume(via, claim, &annotations)
     }
 

@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use coracle_base::Rng;
 
-use crate::{MemberId, Script, TestCluster, Ticket, Totals, Weather};
+use crate::{MemberId, NetworkConditions, Script, TestCluster, Ticket, Totals};
 
 use fault::Fault;
 pub use plan::Plan;
@@ -35,7 +35,7 @@ pub const OPERATIONS: u64 = 200;
 /// The minimum number of faults in the first phase.
 pub const FAULTS: u64 = 10;
 /// The salt that separates a run's draws from its world's.
-const DRAWS: u64 = 0x73_7761_726d;
+const SEED_SALT: u64 = 0x73_7761_726d;
 
 /// The result of a run.
 #[derive(Clone, Debug)]
@@ -114,7 +114,7 @@ impl Plan {
         run.begin_workloads();
         run.under_faults();
         run.heal_a_quorum();
-        run.heal_everybody();
+        run.heal_all();
         run.end_storage();
         run.check_keys_spread();
         run.end_workloads();
@@ -192,12 +192,12 @@ impl<'a> Run<'a> {
         }
         c.follow("configmaps", Some("default"));
         c.follow("pods", None);
-        let rng = Rng::seeded(plan.seed ^ DRAWS);
+        let rng = Rng::seeded(plan.seed ^ SEED_SALT);
         Self {
             plan,
             c,
             rng,
-            storage_rng: Rng::seeded(plan.seed ^ storage::RUN_DRAWS),
+            storage_rng: Rng::seeded(plan.seed ^ storage::RUN_SALT),
             admins: admin::Administrators::new(plan.seed),
             faults: 0,
             operations: 0,
@@ -212,7 +212,7 @@ impl<'a> Run<'a> {
     }
 
     fn under_faults(&mut self) {
-        self.c.weather(self.plan.weather);
+        self.c.set_network(self.plan.network_conditions);
         let begun = self.c.elapsed();
         let mut change = if self.plan.workloads.is_empty() {
             Duration::MAX
@@ -230,25 +230,25 @@ impl<'a> Run<'a> {
             if next == operation {
                 self.operate();
                 self.administer();
-                operation = next + self.about(self.plan.operation_every);
+                operation = next + self.jittered(self.plan.operation_every);
             } else if next == fault {
-                self.strike();
-                fault = next + self.about(self.plan.fault_every);
+                self.inject();
+                fault = next + self.jittered(self.plan.fault_every);
             } else if let Some(storage) = self.plan.storage.filter(|_| next == command) {
                 self.use_storage();
-                command = next + self.about(storage.command_every);
+                command = next + self.jittered(storage.command_every);
             } else if next == change {
                 self.change_workload();
-                change = next + self.about(self.plan.change_every);
+                change = next + self.jittered(self.plan.change_every);
             } else {
                 self.work();
-                work = next + self.about(self.plan.work_every);
+                work = next + self.jittered(self.plan.work_every);
             }
         }
     }
 
     /// Draws a duration between half and one and a half times `time`.
-    fn about(&mut self, time: Duration) -> Duration {
+    fn jittered(&mut self, time: Duration) -> Duration {
         time / 2 + Duration::from_micros(self.rng.below(time.as_micros() as u64))
     }
 
@@ -258,7 +258,7 @@ impl<'a> Run<'a> {
 
     /// Injects or ends one fault, chosen by weight. Draws again if the fault is not possible right
     /// now.
-    fn strike(&mut self) {
+    fn inject(&mut self) {
         let sum: u64 = self.plan.faults.iter().map(|(_, weight)| *weight).sum();
         for _ in 0..8 {
             let mut drawn = self.rng.below(sum);
@@ -268,8 +268,8 @@ impl<'a> Run<'a> {
                 here
             });
             let Some((fault, _)) = chosen else { return };
-            if fault.strike(self) {
-                self.faults += u64::from(fault.hurts());
+            if fault.inject(self) {
+                self.faults += u64::from(fault.is_disruptive());
                 return;
             }
         }
@@ -289,6 +289,6 @@ impl<'a> Run<'a> {
 }
 
 /// A healthy home network.
-fn calm() -> Weather {
-    Weather::default()
+fn healthy_network() -> NetworkConditions {
+    NetworkConditions::default()
 }

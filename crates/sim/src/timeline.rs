@@ -15,7 +15,7 @@ pub(crate) struct Run {
     pub(crate) id: ContainerId,
     pub(crate) node: String,
     pub(crate) started: Instant,
-    pub(crate) ended: Option<(Instant, String)>,
+    pub(crate) exited: Option<(Instant, String)>,
 }
 
 /// The history of one pod.
@@ -51,7 +51,7 @@ impl Timelines {
                 .iter()
                 .find(|(_, named)| *named == uid)
                 .map_or("?", |(key, _)| &*key.name);
-            let running = timeline.runs.iter().filter(|run| run.ended.is_none());
+            let running = timeline.runs.iter().filter(|run| run.exited.is_none());
             running.map(move |run| format!("{} {name} {}", run.node, run.id))
         })
     }
@@ -93,7 +93,7 @@ impl Timelines {
                     id: id.clone(),
                     node: node.to_owned(),
                     started: at,
-                    ended: None,
+                    exited: None,
                 };
                 if let Some(timeline) = self.pods.get_mut(&id.pod) {
                     timeline.runs.push(run);
@@ -107,8 +107,8 @@ impl Timelines {
                     .flat_map(|timeline| &mut timeline.runs);
                 // A container that had already exited when it was asked to stop reports its exit
                 // again.
-                for run in runs.filter(|run| run.id == *id && run.ended.is_none()) {
-                    run.ended = Some((at, reason(exit)));
+                for run in runs.filter(|run| run.id == *id && run.exited.is_none()) {
+                    run.exited = Some((at, reason(exit)));
                 }
             }
             _ => {}
@@ -121,8 +121,8 @@ impl Timelines {
             .pods
             .values_mut()
             .flat_map(|timeline| &mut timeline.runs);
-        for run in runs.filter(|run| run.node == node && run.ended.is_none()) {
-            run.ended = Some((at, "lost with its node".into()));
+        for run in runs.filter(|run| run.node == node && run.exited.is_none()) {
+            run.exited = Some((at, "lost with its node".into()));
         }
     }
 }

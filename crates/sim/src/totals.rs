@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_and_what_is_missing() {
+    fn totals_add_up_and_list_missing_classes() {
         let mut totals = Totals::default();
         totals.add(Class::Crashes, 2);
         let both = totals.plus(&totals);

@@ -52,7 +52,7 @@ impl Trace {
             micros / 1_000_000,
             micros % 1_000_000
         )
-        .expect("a string takes any text");
+        .expect("writing to a String cannot fail");
         self.bytes(line.as_bytes());
         self.lines.push_back(line);
         if self.lines.len() > self.keep {

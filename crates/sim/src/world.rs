@@ -35,6 +35,7 @@ use coracle_raft::{Config, MemberId, PersistId};
 use coracle_runtime::RuntimeEvent;
 use coracle_store::{Change, StoreOptions, View};
 
+use crate::disk::Latency;
 use crate::history::History;
 use crate::invariants::{Agreement, Invariants};
 use crate::network::Network;
@@ -66,7 +67,7 @@ type EventKey = (Instant, u64);
 /// A scheduled event.
 pub(crate) enum Event {
     /// An input for a member's control loop.
-    Brain {
+    ControlLoop {
         member: usize,
         boot: u64,
         input: Input,
@@ -141,7 +142,7 @@ pub(crate) enum Event {
         is_work: bool,
     },
     /// A node's agent gets a response.
-    Answer {
+    Response {
         to: node::Requester,
         response: Response,
     },
@@ -160,7 +161,7 @@ pub(crate) enum Event {
         bytes: Vec<u8>,
     },
     /// A member passes the latest changes to its nodes.
-    Look { member: usize },
+    SyncNodes { member: usize },
     /// A task of a member's process continues.
     Task(task::TaskStep),
 }
@@ -198,7 +199,7 @@ impl Event {
     /// The queue in which this event waits while its member is paused.
     fn priority(&self) -> Priority {
         match self {
-            Self::Brain { input, .. } => input.priority(),
+            Self::ControlLoop { input, .. } => input.priority(),
             // These become inputs from the disk and from other members.
             Self::Persisted { .. }
             | Self::Snapshot { .. }
@@ -211,12 +212,12 @@ impl Event {
     /// The member whose process handles this event.
     fn member(&self) -> Option<usize> {
         match self {
-            Self::Brain { member, .. }
+            Self::ControlLoop { member, .. }
             | Self::Persisted { member, .. }
             | Self::Snapshot { member, .. }
-            | Self::Look { member }
+            | Self::SyncNodes { member }
             | Self::Leave { member, .. }
-            | Self::Answer {
+            | Self::Response {
                 to:
                     node::Requester {
                         host: node::Host::Member(member),
@@ -234,17 +235,17 @@ impl Event {
 impl fmt::Debug for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Brain {
-                input: Input::Answered(id, response),
+            Self::ControlLoop {
+                input: Input::Responded(id, response),
                 ..
             } => {
-                write!(f, "brain answered {} {}", id.0, response.status)
+                write!(f, "control loop answered {} {}", id.0, response.status)
             }
-            Self::Brain {
+            Self::ControlLoop {
                 input: Input::Heartbeat(node),
                 ..
-            } => write!(f, "brain heartbeat {node}"),
-            Self::Brain {
+            } => write!(f, "control loop heartbeat {node}"),
+            Self::ControlLoop {
                 input: Input::Submit(id, transaction),
                 ..
             } => {
@@ -253,9 +254,9 @@ impl fmt::Debug for Event {
                     .iter()
                     .map(|write| write.key().to_string())
                     .collect();
-                write!(f, "brain submit {} {}", id.0, writes.join(", "))
+                write!(f, "control loop submit {} {}", id.0, writes.join(", "))
             }
-            Self::Brain { input, .. } => write!(f, "brain {input:?}"),
+            Self::ControlLoop { input, .. } => write!(f, "control loop {input:?}"),
             Self::Persisted { member, id, .. } => {
                 write!(f, "disk {} persisted {}", member + 1, id.0)
             }
@@ -269,9 +270,9 @@ impl fmt::Debug for Event {
             } => write!(f, "state {index} of {} on {}", from + 1, to + 1),
             Self::Leave { member, .. } => write!(f, "member {} leaves", member + 1),
             Self::GiveUp { ticket } => write!(f, "client gives up {}", ticket.0),
-            Self::Follow { follower, .. } => write!(f, "follower {follower} asks"),
+            Self::Follow { follower, .. } => write!(f, "follower {follower} requests"),
             Self::Unfollow { follower, attempt } => {
-                write!(f, "follower {follower} has waited enough in {attempt}")
+                write!(f, "follower {follower} times out in attempt {attempt}")
             }
             Self::Watch { follower, .. } => write!(f, "stream of follower {follower} wakes"),
             Self::Frames {
@@ -282,7 +283,7 @@ impl fmt::Debug for Event {
             } => {
                 write!(
                     f,
-                    "follower {follower} hears {} frames{}",
+                    "follower {follower} receives {} frames{}",
                     frames.len(),
                     if *closed { ", the last" } else { "" }
                 )
@@ -303,15 +304,17 @@ impl fmt::Debug for Event {
                     Waited::Submitted(Ok(ProposalOutcome::Applied(Err(_)))) => "is refused",
                     Waited::Read(Err(_)) | Waited::Submitted(_) => "has no result",
                     Waited::SubmittedAll(_) => "has the outcomes of its round",
-                    _ => "goes on",
+                    _ => "resumes",
                 };
                 write!(f, "flow {flow} {how}")
             }
-            Self::Deadline { flow, .. } => write!(f, "flow {flow} has waited long enough"),
+            Self::Deadline { flow, .. } => write!(f, "flow {flow} times out"),
             Self::Unpause { member, .. } => {
                 write!(f, "member {} takes a waiting input", member + 1)
             }
-            Self::Answer { to, response } => write!(f, "{} answered {}", to.node, response.status),
+            Self::Response { to, response } => {
+                write!(f, "{} answered {}", to.node, response.status)
+            }
             Self::Runtime { node, event, .. } => match event {
                 RuntimeEvent::ContainerStarted { id, result } => {
                     write!(f, "{node} started {id} {}", result.is_ok())
@@ -327,7 +330,7 @@ impl fmt::Debug for Event {
             Self::Checkpoint { node, bytes, .. } => {
                 write!(f, "{node} checkpoint of {} bytes", bytes.len())
             }
-            Self::Look { member } => write!(f, "nodes of {} look", member + 1),
+            Self::SyncNodes { member } => write!(f, "nodes of {} sync", member + 1),
             Self::Task(step) => write!(f, "member {} {}", step.process.member + 1, step.label),
         }
     }
@@ -344,7 +347,7 @@ pub(crate) struct Settings {
     /// The store's limits.
     pub(crate) store: StoreOptions,
     /// The minimum and maximum write latency of a member's disk.
-    pub(crate) disk: (Duration, Duration),
+    pub(crate) disk: Latency,
     /// How many of the last events are printed when a run fails.
     pub(crate) trace_lines: usize,
     /// The deliberate fault of the driver.
@@ -459,7 +462,7 @@ impl World {
     }
 
     /// Whether this mutation is active.
-    fn is_wrong(&self, mutation: Mutation) -> bool {
+    fn has_mutation(&self, mutation: Mutation) -> bool {
         self.settings.mutation == Some(mutation)
     }
 
@@ -552,7 +555,7 @@ impl World {
     }
 
     /// Draws a network latency.
-    fn travel(&mut self) -> Duration {
+    fn network_delay(&mut self) -> Duration {
         Duration::from_micros(self.rng.below(NETWORK_MICROS_MAX))
     }
 
@@ -574,7 +577,7 @@ impl World {
     }
 
     /// Advances the clock without running any events.
-    pub(crate) fn pass_to(&mut self, at: Instant) {
+    pub(crate) fn advance_clock_to(&mut self, at: Instant) {
         self.now = self.now.after(at.saturating_since(self.now.mono));
     }
 
@@ -589,11 +592,11 @@ impl World {
         let Some(due) = self.next_due().filter(|due| *due <= until) else {
             return false;
         };
-        self.pass_to(due);
+        self.advance_clock_to(due);
         self.steps += 1;
         if let Some(event) = self.pop() {
             self.trace.note(due, format_args!("{event:?}"));
-            self.happen(event);
+            self.handle_event(event);
         } else if let Some(host) = self.timers.pop(due) {
             self.trace.note(due, format_args!("{host:?} timer"));
             self.tick_nodes(host);
@@ -605,7 +608,8 @@ impl World {
             };
             let m = (0..self.members.len()).min_by_key(wakeup);
             let m = m.expect("there is a member");
-            self.trace.note(due, format_args!("brain {} timer", m + 1));
+            self.trace
+                .note(due, format_args!("control loop {} timer", m + 1));
             self.step_member(m, Input::Tick);
         }
         self.observe();
@@ -622,7 +626,7 @@ impl World {
         Some(event)
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event
             .member()
             .or_else(|| self.member_of_node_event(&event))
@@ -635,7 +639,7 @@ impl World {
 
     fn dispatch(&mut self, event: Event) {
         match event {
-            Event::Brain {
+            Event::ControlLoop {
                 member,
                 boot,
                 input,
@@ -669,7 +673,7 @@ impl World {
                 index,
                 bytes,
             } => {
-                self.state_arrived((from, to, boot), message, index, bytes);
+                self.snapshot_arrived(from, to, boot, message, index, bytes);
             }
             Event::Leave { member, boot } => self.leave(member, boot),
             Event::GiveUp { ticket } => {
@@ -696,7 +700,7 @@ impl World {
                 boot,
                 is_work,
             } => self.unpause(member, boot, is_work),
-            Event::Answer { to, response } => self.answer_node(to, response),
+            Event::Response { to, response } => self.respond_to_node(to, response),
             Event::Runtime {
                 node, power, event, ..
             } => self.runtime_event(&node, power, event),
@@ -706,7 +710,7 @@ impl World {
                 power,
                 bytes,
             } => self.keep_checkpoint(&node, agent, power, bytes),
-            Event::Look { member } => self.look(member),
+            Event::SyncNodes { member } => self.sync_nodes(member),
             Event::Task(step) => self.run_task(step),
         }
     }
@@ -716,7 +720,7 @@ impl World {
         let Some(m) = self.stepped.take() else { return };
         let is_observed = !self.members[m].is_outside;
         if self.members.len() > 1 && is_observed {
-            self.agree(m);
+            self.check_agreement(m);
         }
         self.wake_controllers(m);
         let Some(view) = self.members[m].serving_view() else {
@@ -725,28 +729,28 @@ impl World {
         let revision = view.revision();
         if revision > self.seen.revision() && is_observed {
             let view = view.clone();
-            self.saw(view);
+            self.record_view(view);
         }
         if std::mem::replace(&mut self.members[m].noted, revision) == revision {
             return;
         }
         self.reached(m, revision);
         self.poll_watches(m);
-        if !self.members[m].looking {
-            let delay = self.travel();
-            self.look_soon(m, delay);
+        if !self.members[m].is_node_sync_scheduled {
+            let delay = self.network_delay();
+            self.schedule_node_sync(m, delay);
         }
     }
 
     /// Lets a member's nodes see its view, unless that is scheduled already.
-    fn look_soon(&mut self, member: usize, delay: Duration) {
-        if !std::mem::replace(&mut self.members[member].looking, true) {
-            self.schedule(delay, Event::Look { member });
+    fn schedule_node_sync(&mut self, member: usize, delay: Duration) {
+        if !std::mem::replace(&mut self.members[member].is_node_sync_scheduled, true) {
+            self.schedule(delay, Event::SyncNodes { member });
         }
     }
 
     /// Records a newer cluster state, and checks the invariants against its changes.
-    fn saw(&mut self, view: View) {
+    fn record_view(&mut self, view: View) {
         let before = self.seen.revision();
         let (changes, missed) = changes_since(&view, &self.seen);
         for change in &changes {
@@ -777,7 +781,7 @@ impl World {
     }
 
     /// Checks that a member agrees with the others after one of its steps.
-    fn agree(&mut self, m: usize) {
+    fn check_agreement(&mut self, m: usize) {
         let member = &self.members[m];
         let Some(plane) = member.plane() else { return };
         let id = member.id;
@@ -787,13 +791,13 @@ impl World {
             .map_or(Ok(()), |term| self.agreement.leads(id, term));
         let moved = match &member.checked {
             // After a start, and after a snapshot, the whole state is checked.
-            None => Some(self.agreement.whole(id, view)),
+            None => Some(self.agreement.check_full_state(id, view)),
             Some(before) if before.revision() != view.revision() => {
                 let (changes, missed) = changes_since(view, before);
                 // If one resource's changes are missing, a transaction that spans several would
                 // hash differently.
                 Some(if missed {
-                    self.agreement.whole(id, view)
+                    self.agreement.check_full_state(id, view)
                 } else {
                     self.agreement.changed(id, view, &changes)
                 })

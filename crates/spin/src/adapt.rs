@@ -6,6 +6,8 @@ use wasi_preview1_component_adapter_provider::{
 use wasmparser::{Parser, Payload};
 use wit_component::ComponentEncoder;
 
+use crate::error::ComponentizeError;
+
 /// The last prerelease of WASI 0.3, which the Spin 4.0 SDKs use. The final release has the same
 /// types and functions.
 const PRERELEASE: &str = "@0.3.0-rc-2026-03-15";
@@ -21,15 +23,13 @@ pub(crate) fn adapt(program: &[u8]) -> Option<Vec<u8>> {
 
 /// Turns a core module into a component, as Spin does before a push. The SDKs store the module's
 /// WIT in a custom section.
-pub(crate) fn componentized(program: Vec<u8>) -> Result<Vec<u8>, String> {
+pub(crate) fn componentized(program: Vec<u8>) -> Result<Vec<u8>, ComponentizeError> {
     if !Parser::is_core_wasm(&program) {
         return Ok(program);
     }
     let is_wit = |payload| matches!(payload, Ok(Payload::CustomSection(section)) if section.name().starts_with("component-type"));
     if !Parser::new(0).parse_all(&program).any(is_wit) {
-        return Err(
-            "it is a core module without a WIT world; build it with a current SDK of Spin".into(),
-        );
+        return Err(ComponentizeError::MissingWorld);
     }
     let encoder = ComponentEncoder::default().validate(true).module(&program);
     let encoder = encoder.and_then(|encoder| {
@@ -40,7 +40,7 @@ pub(crate) fn componentized(program: Vec<u8>) -> Result<Vec<u8>, String> {
     });
     encoder
         .and_then(|mut encoder| encoder.encode())
-        .map_err(|error| format!("cannot make a component of it: {error:#}"))
+        .map_err(|error| ComponentizeError::Encode(format!("{error:#}")))
 }
 
 /// Turns the prerelease suffix of a component's top-level imports and exports into build metadata,
@@ -88,6 +88,7 @@ mod tests {
         assert!(
             componentized(module.clone())
                 .unwrap_err()
+                .to_string()
                 .contains("without a WIT world")
         );
         let world = r#"(component (@custom "wit-component-encoding" "\04\00")

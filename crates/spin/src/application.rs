@@ -1,6 +1,7 @@
 //! The Spin application format. It turns a locked application and its container's settings into
 //! components and a router.
 
+use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
 use std::path::{self, Path, PathBuf};
@@ -10,6 +11,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use coracle_runtime_wasm::{Application, ApplicationFormat, ApplicationSource, Component};
 
+use crate::error::LoadError;
 use crate::hosts::Hosts;
 use crate::locked::{self, Content, Locked};
 use crate::router::{self, Routes, SpinRouter};
@@ -45,12 +47,15 @@ impl ApplicationFormat for Spin {
         "spin"
     }
 
-    fn load(&self, source: &ApplicationSource<'_>) -> Result<Application, String> {
+    fn load(
+        &self,
+        source: &ApplicationSource<'_>,
+    ) -> Result<Application, Box<dyn Error + Send + Sync>> {
         let locked = Locked::parse(source.description)?;
         let mut ignored = Vec::new();
         let runtime_config = match (source.read)(RUNTIME_CONFIG.as_ref()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-            read => read.map_err(|error| format!("{RUNTIME_CONFIG}: {error}"))?,
+            read => read.map_err(LoadError::ReadRuntimeConfig)?,
         };
         let settings = Settings::new(source.env, &runtime_config, &mut ignored)?;
         let unseen = source
@@ -72,13 +77,17 @@ impl ApplicationFormat for Spin {
         let mut loader = Loader {
             source,
             variables: settings.variables(&locked.variables)?,
-            room: FILES_BYTES_MAX,
+            remaining_bytes: FILES_BYTES_MAX,
         };
         let mut components = Vec::new();
         for (index, locked) in served.components.iter().enumerate() {
-            let (component, hosts) = loader
-                .component(index, locked)
-                .map_err(|why| format!("the component {}: {why}", locked.id))?;
+            let (component, hosts) =
+                loader
+                    .component(index, locked)
+                    .map_err(|cause| LoadError::Component {
+                        id: locked.id.clone(),
+                        cause: Box::new(cause),
+                    })?;
             components.push(component);
             router.components.push((locked.id.clone(), hosts));
         }
@@ -99,7 +108,7 @@ struct Loader<'a> {
     source: &'a ApplicationSource<'a>,
     variables: Variables,
     /// The bytes remaining for further files.
-    room: u64,
+    remaining_bytes: u64,
 }
 
 impl Loader<'_> {
@@ -107,7 +116,7 @@ impl Loader<'_> {
         &mut self,
         index: usize,
         locked: &locked::Component,
-    ) -> Result<(Component, Hosts), String> {
+    ) -> Result<(Component, Hosts), LoadError> {
         let hosts = locked
             .metadata
             .allowed_outbound_hosts
@@ -118,7 +127,7 @@ impl Loader<'_> {
             .config
             .iter()
             .map(|(name, template)| Ok((name.clone(), self.variables.fill(template)?)));
-        let variables = variables.collect::<Result<_, String>>()?;
+        let variables = variables.collect::<Result<_, LoadError>>()?;
         // Read errors are ignored here, because the runtime reports a program that it cannot read.
         let mut head = [0; 8];
         if (self.source.content)(&locked.source.digest).is_some_and(|path| {
@@ -127,14 +136,14 @@ impl Loader<'_> {
                 .is_ok()
         }) && wasmparser::Parser::is_core_wasm(&head)
         {
-            return Err(
-                "a core module is not supported in an image; `spin registry push` and `coracle run` convert it".into(),
-            );
+            return Err(LoadError::CoreModule);
         }
-        let root = self.source.folder.join(index.to_string());
+        let root = self.source.directory.join(index.to_string());
         for file in &locked.files {
-            self.place(&root, file)
-                .map_err(|error| format!("its file {:?}: {error}", file.path))?;
+            self.place(&root, file).map_err(|cause| LoadError::File {
+                path: file.path.clone(),
+                cause,
+            })?;
         }
         let component = Component {
             name: locked.id.clone(),
@@ -170,8 +179,8 @@ impl Loader<'_> {
                 "the components' files may have at most {FILES_BYTES_MAX} bytes"
             ))
         };
-        self.room = self
-            .room
+        self.remaining_bytes = self
+            .remaining_bytes
             .checked_sub(size + levels * BLOCK_BYTES)
             .ok_or_else(full)?;
         let place = root.join(path);

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_runtime_wasm::{Caller, ContainerHandle, Getter, Guest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use wasmtime::StoreContextMut;
@@ -44,7 +44,7 @@ pub(crate) struct Bucket {
 /// All keys of a bucket, with the budget that they occupy.
 pub(crate) struct Keys {
     pub(crate) keys: BTreeSet<String>,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Bucket {
@@ -59,7 +59,7 @@ impl Bucket {
 
     /// Reserves budget for bytes that the host holds, until the returned permit is dropped.
     pub(crate) fn hold(&self, bytes: usize) -> Outcome<OwnedSemaphorePermit> {
-        let room = u32::try_from(bytes)
+        let permit = u32::try_from(bytes)
             .ok()
             .and_then(|bytes| Arc::clone(&self.budget).try_acquire_many_owned(bytes).ok());
         let full = || {
@@ -67,20 +67,20 @@ impl Bucket {
                 "a container's open calls and handles may hold at most {HELD_BYTES_MAX} bytes of keys and values"
             )
         };
-        room.ok_or_else(|| KeyValueError::Other(full()))
+        permit.ok_or_else(|| KeyValueError::Other(full()))
     }
 
-    pub(crate) async fn call(&self, call: KeyValueCall) -> Outcome<KeyValueAnswer> {
+    pub(crate) async fn call(&self, call: KeyValueCall) -> Outcome<KeyValueResponse> {
         self.container.key_value(&self.name, call).await
     }
 
     pub(crate) async fn open(self) -> Outcome<Self> {
-        let _room = self.hold(self.name.len())?;
+        let _permit = self.hold(self.name.len())?;
         self.call(KeyValueCall::Open).await?.done().map(|()| self)
     }
 
     pub(crate) async fn get(self, key: String) -> Outcome<Option<Vec<u8>>> {
-        let _room = self.hold(key.len())?;
+        let _permit = self.hold(key.len())?;
         Ok(self
             .call(KeyValueCall::Get(vec![key]))
             .await?
@@ -92,30 +92,33 @@ impl Bucket {
         Ok(self.get(key).await?.is_some())
     }
 
-    pub(crate) async fn set(self, (key, value): (String, Vec<u8>)) -> Outcome<()> {
-        let _room = self.hold(key.len() + value.len())?;
+    pub(crate) async fn set(self, key: String, value: Vec<u8>) -> Outcome<()> {
+        let _permit = self.hold(key.len() + value.len())?;
         self.call(KeyValueCall::Set(vec![(key, value.into())]))
             .await?
             .done()
     }
 
     pub(crate) async fn delete(self, key: String) -> Outcome<()> {
-        let _room = self.hold(key.len())?;
+        let _permit = self.hold(key.len())?;
         self.call(KeyValueCall::Delete(vec![key])).await?.done()
     }
 
     /// Reads all pages. A server may repeat a key, so the result is a set.
     pub(crate) async fn keys(self) -> Outcome<Keys> {
         let mut keys = BTreeSet::new();
-        let mut room = self.hold(0)?;
+        let mut permit = self.hold(0)?;
         let mut after = None;
         for _ in 0..PAGES_MAX {
             let (page, next) = self.call(KeyValueCall::Keys { after }).await?.page()?;
-            room.merge(self.hold(page.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum())?);
+            permit.merge(self.hold(page.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum())?);
             keys.extend(page);
             after = next;
             if after.is_none() {
-                return Ok(Keys { keys, _room: room });
+                return Ok(Keys {
+                    keys,
+                    _permit: permit,
+                });
             }
         }
         Err(KeyValueError::Other(format!(
@@ -151,7 +154,7 @@ impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
         let handle = move |guest: &mut Guest, opened: Outcome<Bucket>| -> wasmtime::Result<_> {
             Ok((opened
                 .map(|bucket| caller(guest).table.push(bucket))
-                .map_or_else(|why| Ok(Err(error(why))), |pushed| pushed.map(Ok))?,))
+                .map_or_else(|reason| Ok(Err(error(reason))), |pushed| pushed.map(Ok))?,))
         };
         if C {
             return self.instance.func_wrap_concurrent(
@@ -223,8 +226,8 @@ impl<const C: bool, E: Lower + 'static> Functions<'_, C, E> {
         self.method(&name("get"), |pair| pair, Bucket::get)?;
         self.method(
             &name("set"),
-            |(bucket, key, value)| (bucket, (key, value)),
-            Bucket::set,
+            |(bucket, key, value): (_, String, Vec<u8>)| (bucket, (key, value)),
+            |bucket, (key, value)| bucket.set(key, value),
         )?;
         self.method(&name("delete"), |pair| pair, Bucket::delete)?;
         self.method(&name("exists"), |pair| pair, Bucket::exists)

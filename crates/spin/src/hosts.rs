@@ -5,6 +5,8 @@ use std::ops::Range;
 
 use ipnet::IpNet;
 
+use crate::error::LoadError;
+
 /// The maximum number of entries per component, since each request is checked against all of them.
 const HOSTS_MAX: usize = 256;
 
@@ -37,20 +39,16 @@ impl Hosts {
     ///
     /// The error gives the index of a malformed entry rather than its text, which may contain a
     /// secret.
-    pub(crate) fn parse(entries: &[String]) -> Result<Self, String> {
+    pub(crate) fn parse(entries: &[String]) -> Result<Self, LoadError> {
         if entries.len() > HOSTS_MAX {
-            return Err(format!(
-                "allowed_outbound_hosts may have at most {HOSTS_MAX} entries"
-            ));
+            return Err(LoadError::TooManyHosts { limit: HOSTS_MAX });
         }
-        let form = "SCHEME://HOST[:PORT], with a port unless the scheme is a known one";
         let entries = entries
             .iter()
             .enumerate()
             .filter(|(_, text)| !matches!(text.as_str(), "" | "http://" | "https://"));
         let parse = |(index, text): (usize, &String)| {
-            Entry::parse(text)
-                .ok_or_else(|| format!("allowed_outbound_hosts[{index}] must have the form {form}"))
+            Entry::parse(text).ok_or(LoadError::InvalidHost { index })
         };
         entries.map(parse).collect::<Result<_, _>>().map(Self)
     }
@@ -177,7 +175,7 @@ fn address(host: &str) -> Option<IpAddr> {
 mod tests {
     use super::*;
 
-    fn hosts(entry: &str) -> Result<Hosts, String> {
+    fn hosts(entry: &str) -> Result<Hosts, LoadError> {
         Hosts::parse(&[entry.to_owned()])
     }
 
@@ -273,6 +271,7 @@ mod tests {
             assert!(
                 hosts(entry)
                     .unwrap_err()
+                    .to_string()
                     .starts_with("allowed_outbound_hosts[0] must"),
                 "{entry}"
             );

@@ -9,6 +9,7 @@
 mod adapt;
 mod application;
 mod bucket;
+mod error;
 mod hosts;
 mod locked;
 mod manifest;
@@ -23,6 +24,7 @@ use wasmtime::component::Linker;
 
 pub use application::Spin;
 use bucket::Budget;
+pub use error::{ComponentizeError, LoadError, PackError, RouteError};
 pub use manifest::{Packed, pack};
 
 /// The state of the interfaces that any engine supports.

@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::error::LoadError;
+
 /// The media type of the layer that contains a locked application.
 pub(crate) const MEDIA_TYPE: &str = "application/vnd.fermyon.spin.application.v1+config";
 
@@ -108,14 +110,10 @@ pub(crate) struct Served<'a> {
 }
 
 impl Locked {
-    pub(crate) fn parse(description: &[u8]) -> Result<Self, String> {
-        let locked: Self = serde_json::from_slice(description)
-            .map_err(|error| format!("its description is no locked Spin application: {error}"))?;
+    pub(crate) fn parse(description: &[u8]) -> Result<Self, LoadError> {
+        let locked: Self = serde_json::from_slice(description).map_err(LoadError::Description)?;
         if locked.spin_lock_version > 1 {
-            return Err(format!(
-                "its spin_lock_version {} is not supported",
-                locked.spin_lock_version
-            ));
+            return Err(LoadError::LockVersion(locked.spin_lock_version));
         }
         let is_known = |name: &&String| {
             matches!(
@@ -124,7 +122,7 @@ impl Locked {
             )
         };
         if let Some(name) = locked.must_understand.iter().find(|name| !is_known(name)) {
-            return Err(lacking(name));
+            return Err(LoadError::UnsupportedFeature(name.clone()));
         }
         check_requirements(&locked.host_requirements)?;
         let bases = [
@@ -132,7 +130,7 @@ impl Locked {
             &locked.metadata["triggers"]["http"]["base"],
         ];
         if bases.iter().any(|base| !base.is_null() && *base != "/") {
-            return Err("its HTTP trigger has a base, which Spin 3 has removed; put the base before each route".into());
+            return Err(LoadError::TriggerBase);
         }
         Ok(locked)
     }
@@ -143,7 +141,7 @@ impl Locked {
         &self,
         retained: Option<&[&str]>,
         ignored: &mut Vec<String>,
-    ) -> Result<Served<'_>, String> {
+    ) -> Result<Served<'_>, LoadError> {
         let by_id: BTreeMap<&str, &Component> = self
             .components
             .iter()
@@ -153,7 +151,7 @@ impl Locked {
             by_id
                 .get(id)
                 .copied()
-                .ok_or_else(|| format!("it has no component {id:?}"))
+                .ok_or_else(|| LoadError::UnknownComponent(id.to_owned()))
         };
         let retained: Option<BTreeSet<&str>> = retained.map(|ids| ids.iter().copied().collect());
         // Fail on an unknown name, rather than silently retaining nothing.
@@ -176,20 +174,19 @@ impl Locked {
                 other_kinds.insert(trigger.kind.as_str());
                 continue;
             }
-            let http = HttpTrigger::deserialize(&trigger.config)
-                .map_err(|error| format!("an HTTP trigger: {error}"))?;
+            let http = HttpTrigger::deserialize(&trigger.config).map_err(LoadError::HttpTrigger)?;
             if http
                 .executor
                 .as_ref()
                 .is_some_and(|executor| executor["type"] != "http" && executor["type"] != "spin")
             {
-                return Err(format!(
-                    "the executor of the route {} is not supported: Coracle has no WAGI",
-                    http.route
-                ));
+                return Err(LoadError::UnsupportedExecutor { route: http.route });
             }
             if !trigger.dependencies.is_empty() {
-                return Err(uncomposed(&format!("the route {}", http.route)));
+                return Err(LoadError::Uncomposed {
+                    kind: "route",
+                    name: http.route.to_string(),
+                });
             }
             if let Some(id) = component {
                 components.insert(id, find(id)?);
@@ -198,11 +195,9 @@ impl Locked {
         }
         let other_kinds = Vec::from_iter(other_kinds).join(", ");
         match (components.is_empty(), other_kinds.is_empty()) {
-            (true, true) => return Err("it has no component with an HTTP trigger".into()),
+            (true, true) => return Err(LoadError::NoHttpTrigger),
             (true, false) => {
-                return Err(format!(
-                    "its triggers are not supported ({other_kinds}): Coracle runs only http"
-                ));
+                return Err(LoadError::UnsupportedTriggers { kinds: other_kinds });
             }
             (false, false) => ignored.push(format!(
                 "Triggers of these types never fire, because Coracle runs only http: {other_kinds}"
@@ -213,7 +208,10 @@ impl Locked {
             let id = &component.id;
             check_requirements(&component.host_requirements)?;
             if !component.dependencies.is_empty() || !component.trigger_dependencies.is_empty() {
-                return Err(uncomposed(&format!("the component {id}")));
+                return Err(LoadError::Uncomposed {
+                    kind: "component",
+                    name: id.clone(),
+                });
             }
             let Metadata {
                 databases,
@@ -238,22 +236,14 @@ impl Locked {
 
 /// Rejects required host features that Coracle lacks. Middleware is accepted, because it needs
 /// nothing from the host once it is composed into its component.
-fn check_requirements(requirements: &Requirements) -> Result<(), String> {
+fn check_requirements(requirements: &Requirements) -> Result<(), LoadError> {
     let is_met = |name: &str, need: &Value| {
         matches!(name, "local_service_chaining" | "middleware") || need == "optional"
     };
     requirements
         .iter()
         .find(|(name, need)| !is_met(name, need))
-        .map_or(Ok(()), |(name, _)| Err(lacking(name)))
-}
-
-fn lacking(feature: &str) -> String {
-    format!("it requires Spin's feature {feature:?}, which is not supported")
-}
-
-fn uncomposed(what: &str) -> String {
-    format!(
-        "{what} has dependencies, which are not supported until `spin registry push` has composed them"
-    )
+        .map_or(Ok(()), |(name, _)| {
+            Err(LoadError::UnsupportedFeature(name.clone()))
+        })
 }

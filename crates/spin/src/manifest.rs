@@ -13,6 +13,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::adapt::componentized;
 use crate::application::inside;
+use crate::error::PackError;
 use crate::locked::{self, Locked};
 use crate::router::Routes;
 
@@ -88,13 +89,11 @@ enum Files {
 ///
 /// # Errors
 ///
-/// Returns a message if a file cannot be read, the manifest is malformed, or Coracle cannot run the
+/// Fails if a file cannot be read, the manifest is malformed, or Coracle cannot run the
 /// application.
-pub fn pack(manifest: &Path) -> Result<Packed, String> {
-    let text = fs::read_to_string(manifest).map_err(|error| error.to_string())?;
-    let table: toml::Table = text
-        .parse()
-        .map_err(|error: toml::de::Error| error.to_string())?;
+pub fn pack(manifest: &Path) -> Result<Packed, PackError> {
+    let text = fs::read_to_string(manifest)?;
+    let table: toml::Table = text.parse()?;
     // Check the version first, so that an old manifest gets a helpful error rather than a schema
     // error.
     if table
@@ -102,10 +101,7 @@ pub fn pack(manifest: &Path) -> Result<Packed, String> {
         .and_then(toml::Value::as_integer)
         != Some(2)
     {
-        return Err(
-            "only spin_manifest_version 2 is supported; `spin doctor` upgrades an older manifest"
-                .into(),
-        );
+        return Err(PackError::ManifestVersion);
     }
     let Manifest {
         application,
@@ -113,10 +109,10 @@ pub fn pack(manifest: &Path) -> Result<Packed, String> {
         trigger,
         mut component,
         ..
-    } = toml::from_str(&text).map_err(|error| error.to_string())?;
+    } = toml::from_str(&text)?;
     let name = application["name"]
         .as_str()
-        .ok_or("[application] has no name")?
+        .ok_or(PackError::MissingName)?
         .to_owned();
     let mut triggers = Vec::new();
     for (kind, mut config) in trigger
@@ -136,36 +132,37 @@ pub fn pack(manifest: &Path) -> Result<Packed, String> {
             );
             let id = format!("{id}-component");
             let read = Component::deserialize(std::mem::replace(inline, id.clone().into()));
-            if component
-                .insert(
-                    id.clone(),
-                    read.map_err(|error| format!("the component {id}: {error}"))?,
-                )
-                .is_some()
-            {
-                return Err(format!("two components have the name {id}"));
+            let read = read.map_err(|cause| PackError::InlineComponent {
+                id: id.clone(),
+                cause,
+            })?;
+            if component.insert(id.clone(), read).is_some() {
+                return Err(PackError::DuplicateComponent(id));
             }
         }
         triggers.push(json!({"trigger_type": kind, "trigger_config": config, "trigger_dependencies": dependencies}));
     }
-    let root = path_of_folder(manifest).map_err(|error| error.to_string())?;
+    let root = path_of_directory(manifest)?;
     let mut packer = Packer {
         root,
         programs: BTreeMap::new(),
         files: BTreeMap::new(),
-        room: PACKED_BYTES_MAX,
+        remaining_bytes: PACKED_BYTES_MAX,
     };
     let components = component.iter().map(|(id, one)| {
         packer
             .component(id, one)
-            .map_err(|why| format!("the component {id}: {why}"))
+            .map_err(|cause| PackError::Component {
+                id: id.clone(),
+                cause: Box::new(cause),
+            })
     });
     let description = json!({
         "spin_lock_version": 0,
         "metadata": {"name": name, "version": application["version"], "triggers": application["trigger"]},
         "variables": if variables.is_null() { json!({}) } else { variables },
         "triggers": triggers,
-        "components": components.collect::<Result<Value, String>>()?,
+        "components": components.collect::<Result<Value, PackError>>()?,
     });
     let description = description.to_string().into_bytes();
     let mut ignored = Vec::new();
@@ -181,14 +178,12 @@ pub fn pack(manifest: &Path) -> Result<Packed, String> {
     }
     Ok(Packed {
         name,
-        archive: packer
-            .archive(&description)
-            .map_err(|error| error.to_string())?,
+        archive: packer.archive(&description)?,
         ignored,
     })
 }
 
-fn path_of_folder(manifest: &Path) -> io::Result<PathBuf> {
+fn path_of_directory(manifest: &Path) -> io::Result<PathBuf> {
     let mut path = std::path::absolute(manifest)?;
     path.pop();
     Ok(path)
@@ -199,25 +194,29 @@ struct Packer {
     root: PathBuf,
     programs: BTreeMap<String, Vec<u8>>,
     files: BTreeMap<String, Vec<u8>>,
-    room: u64,
+    remaining_bytes: u64,
 }
 
 impl Packer {
     /// Converts a component to its form in a locked application.
-    fn component(&mut self, id: &str, component: &Component) -> Result<Value, String> {
+    fn component(&mut self, id: &str, component: &Component) -> Result<Value, PackError> {
         let is_unknown = |(key, value): &(&String, &Value)| {
             !FOR_TOOLS.contains(&key.as_str()) && **value != json!([])
         };
         if let Some((key, _)) = component.others.iter().find(is_unknown) {
-            return Err(format!("its key {key} is not supported"));
+            return Err(PackError::UnsupportedKey(key.clone()));
         }
-        let remote = "a source that is no local file is not supported; publish the application with `spin registry push`";
-        let source = self.root.join(component.source.as_str().ok_or(remote)?);
+        let source = component.source.as_str().ok_or(PackError::RemoteSource)?;
+        let source = self.root.join(source);
         let program = self
             .read(&source, true)
-            .map_err(|why| format!("{why}; `spin build` makes a component's source"))?;
+            .map_err(|cause| PackError::UnusableSource(Box::new(cause)))?;
         let pattern = |text: &String| {
-            Pattern::new(text).map_err(|error| format!("exclude_files {text:?}: {error}"))
+            Pattern::new(text).map_err(|cause| PackError::Pattern {
+                key: "exclude_files",
+                pattern: text.clone(),
+                cause,
+            })
         };
         let excluded = component
             .exclude_files
@@ -227,8 +226,10 @@ impl Packer {
         let mut files = BTreeMap::new();
         for entry in &component.files {
             for (from, to) in self.matches(entry, &excluded)? {
-                let to = inside(&to.to_string_lossy())
-                    .map_err(|error| format!("{}: {error}", to.display()))?;
+                let to = inside(&to.to_string_lossy()).map_err(|cause| PackError::Destination {
+                    path: to.clone(),
+                    cause,
+                })?;
                 files.insert(
                     to.to_string_lossy().replace(std::path::MAIN_SEPARATOR, "/"),
                     self.read(&from, false)?,
@@ -257,7 +258,7 @@ impl Packer {
         &self,
         entry: &Files,
         excluded: &[Pattern],
-    ) -> Result<Vec<(PathBuf, PathBuf)>, String> {
+    ) -> Result<Vec<(PathBuf, PathBuf)>, PackError> {
         let (source, destination) = match entry {
             Files::Pattern(pattern) => (pattern, pattern.as_str()),
             Files::Placed {
@@ -266,54 +267,66 @@ impl Packer {
             } => (source, destination.trim_start_matches('/')),
         };
         let path = self.root.join(source);
-        let (folder, pattern, destination) = match entry {
+        let (directory, pattern, destination) = match entry {
             _ if path.is_file() => return Ok(vec![(path, destination.into())]),
             _ if path.is_dir() => (path.components().collect(), "**/*", Path::new(destination)),
             Files::Pattern(pattern) if Pattern::escape(pattern) != *pattern => {
                 (self.root.clone(), pattern.as_str(), Path::new(""))
             }
-            _ => return Err(format!("its files {source:?} do not exist")),
+            _ => return Err(PackError::MissingFiles(source.clone())),
         };
         let found = glob::glob(&format!(
             "{}/{pattern}",
-            Pattern::escape(&folder.to_string_lossy())
+            Pattern::escape(&directory.to_string_lossy())
         ));
+        let found = found.map_err(|cause| PackError::Pattern {
+            key: "files",
+            pattern: source.clone(),
+            cause,
+        })?;
         let mut files = Vec::new();
-        for file in found.map_err(|error| format!("files {source:?}: {error}"))? {
-            let file = file.map_err(|error| error.to_string())?;
-            let below = |folder| file.strip_prefix(folder).unwrap_or(&file);
+        for file in found {
+            let file = file?;
+            let below = |directory| file.strip_prefix(directory).unwrap_or(&file);
             if file.is_file()
                 && !excluded
                     .iter()
                     .any(|pattern| pattern.matches_path(below(&self.root)))
             {
-                files.push((file.clone(), destination.join(below(&folder))));
+                files.push((file.clone(), destination.join(below(&directory))));
             }
         }
         Ok(files)
     }
 
     /// Adds a file's contents to the image, and returns their digest.
-    fn read(&mut self, path: &Path, is_program: bool) -> Result<String, String> {
-        let failed = |error: io::Error| format!("cannot read {}: {error}", path.display());
-        let full = || format!("the programs and files may have at most {PACKED_BYTES_MAX} bytes");
-        let room = self
-            .room
+    fn read(&mut self, path: &Path, is_program: bool) -> Result<String, PackError> {
+        let failed = |cause: io::Error| PackError::Read {
+            path: path.to_owned(),
+            cause,
+        };
+        let remaining_bytes = self
+            .remaining_bytes
             .checked_sub(path.metadata().map_err(failed)?.len())
-            .ok_or_else(full)?;
+            .ok_or(PackError::TooLarge {
+                limit: PACKED_BYTES_MAX,
+            })?;
         let mut bytes = fs::read(path).map_err(failed)?;
         if is_program {
-            bytes = componentized(bytes).map_err(|why| format!("{}: {why}", path.display()))?;
+            bytes = componentized(bytes).map_err(|cause| PackError::Componentize {
+                path: path.to_owned(),
+                cause,
+            })?;
         }
         let digest = digest(&bytes);
-        let kept = if is_program {
+        let blobs_by_digest = if is_program {
             &mut self.programs
         } else {
             &mut self.files
         };
         // Identical contents are stored once, so they count toward the limit only once.
-        if kept.insert(digest.clone(), bytes).is_none() {
-            self.room = room;
+        if blobs_by_digest.insert(digest.clone(), bytes).is_none() {
+            self.remaining_bytes = remaining_bytes;
         }
         Ok(digest)
     }
@@ -386,10 +399,10 @@ mod tests {
 
     /// Packs an application with the component `a` behind one route. `more` is appended to the
     /// component's table.
-    fn packed(more: &str) -> Result<Packed, String> {
-        let folder = tempfile::tempdir().unwrap();
+    fn packed(more: &str) -> Result<Packed, PackError> {
+        let directory = tempfile::tempdir().unwrap();
         for file in ["a.wasm", "web/index.html", "web/css/a.css", "web/css/a.map"] {
-            let path = folder.path().join(file);
+            let path = directory.path().join(file);
             fs::create_dir_all(path.parent().unwrap())
                 .and_then(|()| fs::write(path, file))
                 .unwrap();
@@ -398,12 +411,12 @@ mod tests {
             "spin_manifest_version = 2\napplication.name = 'shop'\n\
              [[trigger.http]]\nroute = '/...'\ncomponent = 'a'\n[component.a]\nsource = 'a.wasm'\n{more}"
         );
-        fs::write(folder.path().join("spin.toml"), manifest).unwrap();
-        pack(&folder.path().join("spin.toml"))
+        fs::write(directory.path().join("spin.toml"), manifest).unwrap();
+        pack(&directory.path().join("spin.toml"))
     }
 
     #[test]
-    fn files_come_from_patterns_and_placed_folders_without_the_excluded_ones() {
+    fn files_come_from_patterns_and_placed_directories_without_the_excluded_ones() {
         let files = "exclude_files = ['**/*.map']\n\
             files = ['web/css/*', {source = './web/', destination = '/'}, {source = 'web/index.html', destination = '/x/y'}]";
         let archive = packed(files).unwrap().archive;
@@ -416,7 +429,7 @@ mod tests {
         assert_eq!(paths, ["css/a.css", "index.html", "web/css/a.css", "x/y"]);
         assert!(
             archive == packed(files).unwrap().archive,
-            "the same application in another folder is the same image"
+            "the same application in another directory is the same image"
         );
     }
 
@@ -435,7 +448,7 @@ mod tests {
             ("dependencies = {'a:b/c' = '1.0'}", "has dependencies"),
             (
                 "[component.b]\nsource = {url = 'https://example.com/b.wasm'}",
-                "no local file",
+                "not a local file",
             ),
             ("[component.b]\nsource = 'unbuilt.wasm'", "`spin build`"),
             (
@@ -447,8 +460,8 @@ mod tests {
                 "WAGI",
             ),
         ] {
-            let why = packed(more).unwrap_err();
-            assert!(why.contains(wanted), "{more}: {why}");
+            let reason = packed(more).unwrap_err().to_string();
+            assert!(reason.contains(wanted), "{more}: {reason}");
         }
         let ignored = packed("sqlite_databases = ['default']\n[[trigger.redis]]\ncomponent = 'a'")
             .unwrap()

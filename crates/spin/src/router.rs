@@ -1,6 +1,7 @@
 //! Routes requests as Spin's HTTP trigger does, both from clients and from components to their own
 //! application.
 
+use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use http::uri::{Authority, PathAndQuery};
 use http::{HeaderName, HeaderValue, Response, StatusCode, Uri};
 use serde_json::{Value, json};
 
+use crate::error::{LoadError, OutboundError, RouteError};
 use crate::hosts::{Hosts, default_port};
 use crate::locked::{HttpTrigger, Served, StaticResponse};
 
@@ -55,7 +57,7 @@ struct Found<'a> {
 #[derive(Debug)]
 enum Target {
     Component(usize),
-    Answer(Response<Bytes>),
+    Respond(Response<Bytes>),
 }
 
 /// The router of one container.
@@ -72,9 +74,9 @@ pub(crate) struct SpinRouter {
 
 impl Routes {
     /// Builds the routes, and adds a message to `ignored` for each one that can never match.
-    pub(crate) fn new(served: &Served<'_>, ignored: &mut Vec<String>) -> Result<Self, String> {
+    pub(crate) fn new(served: &Served<'_>, ignored: &mut Vec<String>) -> Result<Self, LoadError> {
         if served.triggers.len() > ROUTES_MAX {
-            return Err(format!("it may have at most {ROUTES_MAX} routes"));
+            return Err(LoadError::TooManyRoutes { limit: ROUTES_MAX });
         }
         let mut rules: Vec<Rule> = Vec::new();
         for trigger in served
@@ -82,8 +84,10 @@ impl Routes {
             .iter()
             .filter(|trigger| trigger.route != json!({"private": true}))
         {
-            let rule = Rule::new(trigger, served)
-                .map_err(|why| format!("the route {} {why}", trigger.route))?;
+            let rule = Rule::new(trigger, served).map_err(|cause| LoadError::Route {
+                route: trigger.route.clone(),
+                cause,
+            })?;
             if rule.normal.starts_with(WELL_KNOWN) {
                 ignored.push(format!(
                     "The route {} gets no request, because {WELL_KNOWN} is reserved",
@@ -119,14 +123,12 @@ impl Segment {
 }
 
 impl Rule {
-    /// The error is phrased to follow "the route X".
-    fn new(trigger: &HttpTrigger, served: &Served<'_>) -> Result<Self, String> {
-        let raw = trigger
-            .route
-            .as_str()
-            .ok_or("must be a pattern or { private = true }")?;
+    fn new(trigger: &HttpTrigger, served: &Served<'_>) -> Result<Self, RouteError> {
+        let raw = trigger.route.as_str().ok_or(RouteError::NotAPattern)?;
         if raw.len() > ROUTE_BYTES_MAX {
-            return Err(format!("may have at most {ROUTE_BYTES_MAX} bytes"));
+            return Err(RouteError::TooLong {
+                limit: ROUTE_BYTES_MAX,
+            });
         }
         let absolute = if raw.starts_with('/') {
             raw.to_owned()
@@ -147,9 +149,7 @@ impl Rule {
                 Some(header) => Segment::Named(header),
                 None if matches!(text, "..." | "*") && texts.peek().is_none() => Segment::Rest,
                 None if text.split('.').any(|part| part.starts_with([':', '*'])) => {
-                    return Err(
-                        "has a wildcard that is not supported; use :NAME for a whole segment, or a final /...".into()
-                    );
+                    return Err(RouteError::UnsupportedWildcard);
                 }
                 None => Segment::Exact(text.to_owned()),
             });
@@ -160,14 +160,12 @@ impl Rule {
                 .iter()
                 .position(|one| one.id == *id)
                 .map(Target::Component),
-            (None, Some(response)) => {
-                Some(Target::Answer(prepared(response).map_err(|why| {
-                    format!("has an invalid static_response: {why}")
-                })?))
-            }
+            (None, Some(response)) => Some(Target::Respond(
+                prepared(response).map_err(RouteError::StaticResponse)?,
+            )),
             _ => None,
         };
-        let target = target.ok_or("must have either a component or a static_response")?;
+        let target = target.ok_or(RouteError::InvalidTarget)?;
         Ok(Self {
             raw: raw.to_owned(),
             normal,
@@ -230,19 +228,19 @@ impl Router for SpinRouter {
                 .clone()
                 .any(|host| internal_name(host.host()).is_some())
         {
-            return answer(StatusCode::BAD_REQUEST, "invalid Host header\n".into());
+            return respond(StatusCode::BAD_REQUEST, "invalid Host header\n".into());
         }
         let path = request.uri.path().to_owned();
         match path.strip_prefix(WELL_KNOWN) {
-            Some("health") => return answer(StatusCode::OK, "OK".into()),
+            Some("health") => return respond(StatusCode::OK, "OK".into()),
             Some("info") => {
                 let mut response = Response::new(self.info.clone());
                 response
                     .headers_mut()
                     .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
-                return Route::Answer(response);
+                return Route::Respond(response);
             }
-            Some(_) => return answer(StatusCode::NOT_FOUND, Bytes::new()),
+            Some(_) => return respond(StatusCode::NOT_FOUND, Bytes::new()),
             None => {}
         }
         let found = self
@@ -251,11 +249,11 @@ impl Router for SpinRouter {
             .iter()
             .find_map(|rule| Some((rule, rule.matches(&path)?)));
         let Some((rule, Found { named, rest })) = found else {
-            return answer(StatusCode::NOT_FOUND, Bytes::new());
+            return respond(StatusCode::NOT_FOUND, Bytes::new());
         };
         let component = match &rule.target {
             Target::Component(index) => *index,
-            Target::Answer(response) => return Route::Answer(response.clone()),
+            Target::Respond(response) => return Route::Respond(response.clone()),
         };
         let end = if path.ends_with('/') { "/" } else { "" };
         let rest = match rest {
@@ -263,14 +261,18 @@ impl Router for SpinRouter {
             Some("") => end.to_owned(),
             Some(rest) => format!("/{rest}{end}"),
         };
-        describe(request, (&rule.raw, &rule.normal), &rest, client);
+        describe(request, &rule.raw, &rule.normal, &rest, client);
         for (header, value) in named {
             set(request, header.clone(), value);
         }
         Route::Component(component)
     }
 
-    fn outgoing(&self, component: usize, request: &mut Parts) -> Result<Option<Route>, String> {
+    fn outgoing(
+        &self,
+        component: usize,
+        request: &mut Parts,
+    ) -> Result<Option<Route>, Box<dyn Error + Send + Sync>> {
         let (own, hosts) = &self.components[component];
         let scheme = request.uri.scheme_str().unwrap_or("http");
         let host = request.uri.host().unwrap_or_default();
@@ -278,7 +280,7 @@ impl Router for SpinRouter {
         // application.
         if matches!(host, "" | "self.alt") {
             if !hosts.allow_own() {
-                return Err(refusal(own, "http://self"));
+                return Err(denied(own, "http://self"));
             }
             let authority = format!("localhost:{}", self.port);
             let path = path_and_query(&request.uri);
@@ -287,8 +289,9 @@ impl Router for SpinRouter {
                 .authority(authority.as_str())
                 .path_and_query(path)
                 .build();
-            request.uri = uri.map_err(|error| {
-                format!("the component {own} asked for an invalid path: {error}")
+            request.uri = uri.map_err(|cause| OutboundError::InvalidPath {
+                component: own.clone(),
+                cause,
             })?;
             set(request, HOST, &authority);
             return Ok(Some(
@@ -301,7 +304,7 @@ impl Router for SpinRouter {
             .or_else(|| default_port(scheme))
             .unwrap_or_default();
         if !hosts.allow(scheme, host, port) {
-            return Err(refusal(own, &format!("{scheme}://{host:.255}:{port}")));
+            return Err(denied(own, &format!("{scheme}://{host:.255}:{port}")));
         }
         let Some(name) = internal_name(host) else {
             return Ok(None);
@@ -310,39 +313,46 @@ impl Router for SpinRouter {
             .components
             .iter()
             .position(|(other, _)| other.eq_ignore_ascii_case(&name));
-        let absent = || {
-            format!(
-                "the component {own} called {name:.255}{INTERNAL}, but no such component has an HTTP trigger here"
-            )
+        let absent = || OutboundError::UnknownComponent {
+            component: own.clone(),
+            host: format!("{name:.255}{INTERNAL}"),
         };
         let index = index.ok_or_else(absent)?;
         let path = request.uri.path().to_owned();
         describe(
             request,
-            ("/...", "/..."),
+            "/...",
+            "/...",
             &path,
             (Ipv4Addr::UNSPECIFIED, 0).into(),
         );
         Ok(Some(Route::Component(index)))
     }
 
-    fn socket(&self, component: usize, wanted: SocketUse<'_>) -> Result<(), String> {
+    fn socket(
+        &self,
+        component: usize,
+        socket_use: SocketUse<'_>,
+    ) -> Result<(), Box<dyn Error + Send + Sync>> {
         let (own, hosts) = &self.components[component];
-        let (scheme, host, port) = match wanted {
+        let (scheme, host, port) = match socket_use {
             SocketUse::Tcp(host, port) => ("tcp", host, port),
             SocketUse::Udp(host, port) => ("udp", host, port),
             SocketUse::Lookup(name) if hosts.allow_lookup(name) => return Ok(()),
-            SocketUse::Lookup(name) => return Err(refusal(own, &format!("a socket to {name:?}"))),
+            SocketUse::Lookup(name) => return Err(denied(own, &format!("a socket to {name:?}"))),
         };
         hosts
             .allow(scheme, host, port)
             .then_some(())
-            .ok_or_else(|| refusal(own, &format!("{scheme}://{host}:{port}")))
+            .ok_or_else(|| denied(own, &format!("{scheme}://{host}:{port}")))
     }
 }
 
-fn refusal(component: &str, what: &str) -> String {
-    format!("allowed_outbound_hosts of the component {component} does not allow {what}")
+fn denied(component: &str, target: &str) -> Box<dyn Error + Send + Sync> {
+    Box::new(OutboundError::Denied {
+        component: component.to_owned(),
+        target: target.to_owned(),
+    })
 }
 
 /// Returns the component name in a `*.spin.internal` host.
@@ -357,15 +367,15 @@ fn path_and_query(uri: &Uri) -> &str {
     uri.path_and_query().map_or("/", PathAndQuery::as_str)
 }
 
-fn answer(status: StatusCode, body: Bytes) -> Route {
+fn respond(status: StatusCode, body: Bytes) -> Route {
     let mut response = Response::new(body);
     *response.status_mut() = status;
-    Route::Answer(response)
+    Route::Respond(response)
 }
 
 /// Adds the headers that tell a component about its route. `rest` is the part of the path that a
 /// trailing wildcard matched.
-fn describe(request: &mut Parts, (raw, normal): (&str, &str), rest: &str, client: SocketAddr) {
+fn describe(request: &mut Parts, raw: &str, normal: &str, rest: &str, client: SocketAddr) {
     let of_header = || request.headers.get(HOST)?.to_str().ok();
     let host = request
         .uri

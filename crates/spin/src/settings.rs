@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use crate::error::LoadError;
 use crate::locked::Variable;
 use crate::variables::PREFIX;
 
@@ -28,7 +29,7 @@ pub(crate) struct Settings<'a> {
 /// The values of an application's variables.
 pub(crate) struct Variables {
     values: BTreeMap<String, String>,
-    room: usize,
+    remaining_bytes: usize,
 }
 
 impl<'a> Settings<'a> {
@@ -38,14 +39,14 @@ impl<'a> Settings<'a> {
         env: &'a [(String, String)],
         runtime_config: &[u8],
         ignored: &mut Vec<String>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, LoadError> {
         let env: BTreeMap<&str, &str> = env
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_str()))
             .collect();
         if env.contains_key("SPIN_MAX_INSTANCE_MEMORY") {
             ignored.push(
-                "SPIN_MAX_INSTANCE_MEMORY has no effect; the container's memory limit holds for all instances together"
+                "SPIN_MAX_INSTANCE_MEMORY has no effect; the container's memory limit applies to all instances together"
                     .into(),
             );
         }
@@ -58,12 +59,10 @@ impl<'a> Settings<'a> {
             );
         }
         // Report only the position, because the parser's message could quote a secret.
-        let config: toml::Table = toml::from_slice(runtime_config).map_err(|error| {
-            format!(
-                "{RUNTIME_CONFIG} is no TOML at byte {}",
-                error.span().unwrap_or_default().start
-            )
-        })?;
+        let config: toml::Table =
+            toml::from_slice(runtime_config).map_err(|error| LoadError::InvalidRuntimeConfig {
+                offset: error.span().unwrap_or_default().start,
+            })?;
         let mut prefixes = Vec::new();
         for (section, value) in &config {
             match section.as_str() {
@@ -85,9 +84,9 @@ impl<'a> Settings<'a> {
             }
         }
         if prefixes.len() > PROVIDERS_MAX {
-            return Err(format!(
-                "{RUNTIME_CONFIG} may have at most {PROVIDERS_MAX} providers of variables"
-            ));
+            return Err(LoadError::TooManyProviders {
+                limit: PROVIDERS_MAX,
+            });
         }
         // The shim copies a variable's bare name over its prefixed one, so the bare name takes
         // precedence.
@@ -110,7 +109,7 @@ impl<'a> Settings<'a> {
     }
 
     /// Returns the ports to serve. There is always at least one.
-    pub(crate) fn ports(&self, of_container: &[u16]) -> Result<Vec<u16>, String> {
+    pub(crate) fn ports(&self, of_container: &[u16]) -> Result<Vec<u16>, LoadError> {
         let Some(address) = self.env.get("SPIN_HTTP_LISTEN_ADDR") else {
             return Ok(if of_container.is_empty() {
                 vec![DEFAULT_PORT]
@@ -126,17 +125,17 @@ impl<'a> Settings<'a> {
             .filter(|at| at.ip().is_unspecified() && at.port() != 0);
         address
             .map(|at| vec![at.port()])
-            .ok_or_else(|| "SPIN_HTTP_LISTEN_ADDR must have the form 0.0.0.0:PORT".into())
+            .ok_or(LoadError::ListenAddress)
     }
 
     /// Resolves the declared variables. Fails if a required one has no value.
     pub(crate) fn variables(
         &self,
         declared: &BTreeMap<String, Variable>,
-    ) -> Result<Variables, String> {
+    ) -> Result<Variables, LoadError> {
         let mut variables = Variables {
             values: BTreeMap::new(),
-            room: FILLED_BYTES_MAX,
+            remaining_bytes: FILLED_BYTES_MAX,
         };
         for (name, variable) in declared {
             let upper = name.to_ascii_uppercase();
@@ -144,13 +143,9 @@ impl<'a> Settings<'a> {
                 .prefixes
                 .iter()
                 .find_map(|prefix| self.env.get(format!("{prefix}{upper}").as_str()).copied());
-            let missing = || {
-                format!(
-                    "its variable {name} is required; set {PREFIX}{upper} in the container's environment"
-                )
-            };
+            let missing = || LoadError::MissingVariable { name: name.clone() };
             let value = given.or(variable.default.as_deref()).ok_or_else(missing)?;
-            take(&mut variables.room, value)?;
+            take(&mut variables.remaining_bytes, value)?;
             variables.values.insert(name.clone(), value.to_owned());
         }
         Ok(variables)
@@ -159,21 +154,14 @@ impl<'a> Settings<'a> {
 
 impl Variables {
     /// Replaces each `{{ name }}` in a template. The substituted values are not expanded again.
-    pub(crate) fn fill(&mut self, template: &str) -> Result<String, String> {
+    pub(crate) fn fill(&mut self, template: &str) -> Result<String, LoadError> {
         let mut filled = String::new();
         let mut rest = template;
         while let Some((before, after)) = rest.split_once("{{") {
-            let (name, after) = after
-                .split_once("}}")
-                .ok_or("a template has {{ without }}")?;
-            let unknown = || {
-                format!(
-                    "a template names the variable {:?}, which the application lacks",
-                    name.trim()
-                )
-            };
+            let (name, after) = after.split_once("}}").ok_or(LoadError::UnclosedTemplate)?;
+            let unknown = || LoadError::UnknownVariable(name.trim().to_owned());
             let value = self.values.get(name.trim()).ok_or_else(unknown)?;
-            take(&mut self.room, value)?;
+            take(&mut self.remaining_bytes, value)?;
             filled.extend([before, value]);
             rest = after;
         }
@@ -181,13 +169,13 @@ impl Variables {
     }
 }
 
-fn take(room: &mut usize, value: &str) -> Result<(), String> {
-    let full = || {
-        format!(
-            "its variables may have at most {FILLED_BYTES_MAX} bytes, with each use in a template"
-        )
-    };
-    *room = room.checked_sub(value.len()).ok_or_else(full)?;
+fn take(remaining_bytes: &mut usize, value: &str) -> Result<(), LoadError> {
+    *remaining_bytes =
+        remaining_bytes
+            .checked_sub(value.len())
+            .ok_or(LoadError::VariablesTooLarge {
+                limit: FILLED_BYTES_MAX,
+            })?;
     Ok(())
 }
 
@@ -239,13 +227,18 @@ mod tests {
             "own bare {{a}} default."
         );
         assert!(
-            variables.fill("{{e}}").unwrap_err().contains("\"e\"")
+            variables
+                .fill("{{e}}")
+                .unwrap_err()
+                .to_string()
+                .contains("\"e\"")
                 && variables.fill("{{a").is_err()
         );
         assert!(
             variables
                 .fill(&"{{d}}".repeat(1 << 20))
                 .unwrap_err()
+                .to_string()
                 .contains("at most")
         );
     }
@@ -272,7 +265,10 @@ mod tests {
         let refused = Settings::new(&env, b"token = hush", &mut ignored)
             .err()
             .unwrap();
-        assert_eq!(refused, "/runtime-config.toml is no TOML at byte 8");
+        assert_eq!(
+            refused.to_string(),
+            "/runtime-config.toml is invalid TOML at byte 8"
+        );
     }
 
     #[test]

@@ -34,7 +34,7 @@ fn error(error: KeyValueError) -> Error {
     match error {
         KeyValueError::NoSuchStore => Error::NoSuchStore,
         KeyValueError::AccessDenied => Error::AccessDenied,
-        KeyValueError::Other(why) => Error::Other(why),
+        KeyValueError::Other(reason) => Error::Other(reason),
     }
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn link_v3(
                     .with(|mut guest| caller(guest.data_mut()).table.get(&bucket).cloned())?;
                 let (keys, outcome) = match bucket.keys().await {
                     Ok(keys) => (Some(keys), Ok(())),
-                    Err(why) => (None, Err(error(why))),
+                    Err(reason) => (None, Err(error(reason))),
                 };
                 accessor.with(|mut guest| {
                     let stream = StreamReader::new(&mut guest, KeyStream(keys))?;

@@ -88,14 +88,15 @@ fn variable(environment: &Environment, name: &str) -> Result<String, Error> {
 
 /// Returns the environment, followed by Spin's variables under their unprefixed names.
 fn all(environment: &Environment) -> Vec<(String, String)> {
-    let of_spin = environment.iter().filter_map(|(name, value)| {
+    let spin_variables = environment.iter().filter_map(|(name, value)| {
         Some((
             name.strip_prefix(PREFIX)?.to_ascii_lowercase(),
             value.clone(),
         ))
     });
-    let of_spin = of_spin.filter(|(name, _)| environment.iter().all(|(own, _)| own != name));
-    environment.iter().cloned().chain(of_spin).collect()
+    let spin_variables =
+        spin_variables.filter(|(name, _)| environment.iter().all(|(own, _)| own != name));
+    environment.iter().cloned().chain(spin_variables).collect()
 }
 
 pub(crate) fn link_single(

@@ -1,7 +1,7 @@
 //! The second draft of `wasi:keyvalue`, which adds compare-and-swap and negative numbers.
 
 use bytes::Bytes;
-use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_runtime_wasm::{Getter, Guest, WasiKeyValueError as Error};
 use tokio::sync::OwnedSemaphorePermit;
 use wasmtime::StoreContextMut;
@@ -38,18 +38,18 @@ struct Cas {
     bucket: Bucket,
     key: String,
     current: Option<Bytes>,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Cas {
-    fn new(bucket: Bucket, key: String, answer: KeyValueAnswer) -> Outcome<Self> {
-        let current = answer.value()?;
-        let room = bucket.hold(key.len() + current.as_ref().map_or(0, Bytes::len))?;
+    fn new(bucket: Bucket, key: String, response: KeyValueResponse) -> Outcome<Self> {
+        let current = response.value()?;
+        let permit = bucket.hold(key.len() + current.as_ref().map_or(0, Bytes::len))?;
         Ok(Self {
             bucket,
             key,
             current,
-            _room: room,
+            _permit: permit,
         })
     }
 
@@ -62,7 +62,7 @@ impl Cas {
             value: value.into(),
         };
         match self.bucket.call(call).await? {
-            KeyValueAnswer::Done => Ok(None),
+            KeyValueResponse::Done => Ok(None),
             found => Self::new(self.bucket, self.key, found).map(Some),
         }
     }
@@ -108,7 +108,7 @@ async fn delete_many(bucket: Bucket, keys: Vec<String>) -> Outcome<()> {
     bucket.call(KeyValueCall::Delete(keys)).await?.done()
 }
 
-async fn increment(bucket: Bucket, (key, delta): (String, i64)) -> Outcome<i64> {
+async fn increment(bucket: Bucket, key: String, delta: i64) -> Outcome<i64> {
     bucket
         .call(KeyValueCall::Increment { key, delta })
         .await?
@@ -142,7 +142,7 @@ pub(crate) fn link(linker: &mut Linker<Guest>, caller: Getter<Single>) -> wasmti
     atomics.method(
         "increment",
         |(bucket, key, delta)| (bucket, (key, delta)),
-        increment,
+        |bucket, (key, delta)| increment(bucket, key, delta),
     )?;
     atomics.resource::<Cas>("cas")?;
     let atomics = &mut atomics.instance;
@@ -155,7 +155,7 @@ pub(crate) fn link(linker: &mut Linker<Guest>, caller: Getter<Single>) -> wasmti
                 Ok(
                     (match found.and_then(|found| Cas::new(bucket, key, found)) {
                         Ok(cas) => Ok(caller(guest.data_mut()).table.push(cas)?),
-                        Err(why) => Err(Error::from(why)),
+                        Err(reason) => Err(Error::from(reason)),
                     },),
                 )
             })
@@ -184,7 +184,7 @@ pub(crate) fn link(linker: &mut Linker<Guest>, caller: Getter<Single>) -> wasmti
                     Ok(Some(next)) => {
                         Err(CasError::Failed(caller(guest.data_mut()).table.push(next)?))
                     }
-                    Err(why) => Err(CasError::Store(why.into())),
+                    Err(reason) => Err(CasError::Store(reason.into())),
                 },))
             })
         },

@@ -36,11 +36,11 @@ pub(crate) fn attempt(
     transaction: &Transaction,
 ) -> Result<Outcome, Refused> {
     // A transaction that is tied to a term must not take effect in a later one.
-    if let Some(made) = transaction.term
-        && made != term
+    if let Some(created_in) = transaction.term
+        && created_in != term
     {
         return Err(Refused::Term {
-            made,
+            created_in,
             applied: term,
         });
     }

@@ -5,12 +5,13 @@
 use std::any::{Any, TypeId};
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::{Object, Revision};
 use coracle_base::Timestamp;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -18,8 +19,8 @@ use crate::registries::Registries;
 
 /// The estimated size of a cache entry as a multiple of its body, for a whole object and for a
 /// partial type respectively.
-const WHOLE_FACTOR: usize = 4;
-const READ_FACTOR: usize = 1;
+const FULL_FACTOR: usize = 4;
+const PARTIAL_FACTOR: usize = 1;
 /// How long a value stays cached without being read. Most values belong to objects that have since
 /// been replaced, and would fill the cache over hours.
 const UNREAD_MAX: Duration = Duration::from_mins(1);
@@ -79,6 +80,7 @@ impl TypedCache {
         // Two slices of one buffer can start at the same address, so compare the length too.
         let same_body = |typed: &&mut Typed| typed.body.len() == object.body().len();
         let cached = self
+            .entries
             .lock()
             .typed
             .get_mut(&key)
@@ -95,9 +97,9 @@ impl TypedCache {
             Ok(value) => {
                 let value = Arc::new(value);
                 let factor = if TypeId::of::<T>() == TypeId::of::<Value>() {
-                    WHOLE_FACTOR
+                    FULL_FACTOR
                 } else {
-                    READ_FACTOR
+                    PARTIAL_FACTOR
                 };
                 let body = object.body().clone();
                 self.insert(
@@ -123,7 +125,7 @@ impl TypedCache {
 
     /// Evicts some of the values that have not been read recently.
     pub(crate) fn expire(&self, now: Timestamp) {
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         entries.now = now;
         for _ in 0..EXAMINED_MAX {
             let Some((key, _)) = entries
@@ -147,11 +149,11 @@ impl TypedCache {
 
     /// The estimated total size of all values.
     pub(crate) fn bytes(&self) -> usize {
-        self.lock().bytes
+        self.entries.lock().bytes
     }
 
     fn insert(&self, key: Key, typed: Typed) {
-        let mut entries = self.lock();
+        let mut entries = self.entries.lock();
         entries.bytes += typed.cost;
         let now = entries.now;
         match entries.typed.insert(key, typed) {
@@ -167,20 +169,15 @@ impl TypedCache {
             }
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, Entries> {
-        // Ignoring poison is safe, because nothing can panic halfway through a change.
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl fmt::Debug for TypedCache {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let entries = self.lock();
+        let entries = self.entries.lock();
         f.debug_struct("TypedCache")
             .field("entries", &entries.typed.len())
             .field("bytes", &entries.bytes)
-            .finish()
+            .finish_non_exhaustive()
     }
 }
 
@@ -215,14 +212,14 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_leaves_when_the_cache_is_full() {
+    fn the_oldest_entry_is_evicted_when_the_cache_is_full() {
         let objects: Vec<Object> = (0..10).map(|n| object(&n.to_string(), 1)).collect();
-        let cache = TypedCache::new(objects[0].body().len() * WHOLE_FACTOR * 2);
+        let cache = TypedCache::new(objects[0].body().len() * FULL_FACTOR * 2);
         let decoded: Vec<_> = objects
             .iter()
             .map(|o| cache.decode::<Value>(o).unwrap())
             .collect();
-        assert_eq!(cache.lock().order.len(), 2);
+        assert_eq!(cache.entries.lock().order.len(), 2);
         assert!(Arc::ptr_eq(
             &decoded[9],
             &cache.decode::<Value>(&objects[9]).unwrap()

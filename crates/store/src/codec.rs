@@ -3,7 +3,7 @@
 mod snapshot;
 
 use bytes::Bytes;
-use coracle_base::wire::{self, Damage};
+use coracle_base::wire::{self, WireError};
 
 use crate::{CodecError, Entry};
 
@@ -35,10 +35,10 @@ impl Entry {
     }
 }
 
-fn error(what: &'static str) -> impl FnOnce(Damage) -> CodecError {
-    move |why| CodecError {
+fn error(what: &'static str) -> impl FnOnce(WireError) -> CodecError {
+    move |cause| CodecError {
         what,
-        why: why.to_string(),
+        cause: cause.to_string(),
     }
 }
 

@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pointer_that_leads_nowhere_is_refused() {
+    fn an_unresolvable_pointer_is_rejected() {
         for pointer in ["", "a", "/a/b", "/l/5", "/l/x"] {
             assert_eq!(
                 written(json!({"a": "text", "l": [1]}), pointer),

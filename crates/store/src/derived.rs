@@ -1,8 +1,9 @@
 //! Caches a value that is computed from all objects of some resources, until one of them changes.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use coracle_api::{GroupResource, Revision};
+use parking_lot::Mutex;
 
 use crate::View;
 
@@ -20,7 +21,7 @@ impl<T, const N: usize> Derived<T, N> {
         compute: impl FnOnce() -> T,
     ) -> Arc<T> {
         let changes = sources.map(|resource| view.last_change(resource));
-        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.0.lock();
         if let Some((_, value)) = cached.as_ref().filter(|(known, _)| *known == changes) {
             return Arc::clone(value);
         }

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn values_go_round_and_are_given_again_late() {
+    fn values_are_allocated_round_robin_and_reused_late() {
         let mut pools = Pools::default();
         let p = pool(10, 12);
         let any = |pools: &mut Pools| take(pools, &p, 1, "a", Want::Any);
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_that_is_asked_for_is_in_the_range_and_free_or_the_owners_own() {
+    fn a_requested_value_must_be_in_range_and_free_or_already_owned() {
         let mut pools = Pools::default();
         let p = pool(10, 12);
         assert_eq!(take(&mut pools, &p, 1, "a", Want::Exactly(11)), Ok(11));
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_are_given_in_steps_of_their_size() {
+    fn ranges_are_allocated_in_steps_of_their_size() {
         let mut pools = Pools::default();
         let p = pool(0, 1023);
         let mut take = |name, want| take(&mut pools, &p, 256, name, want);

@@ -3,10 +3,10 @@
 //! The cache never affects results. A new registry shares all unchanged CRDs with an earlier one.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use coracle_api::resources::CUSTOM_RESOURCE_DEFINITIONS;
 use coracle_api::{Registry, Revision};
+use parking_lot::Mutex;
 
 use crate::View;
 
@@ -24,14 +24,14 @@ impl Registries {
         if changed == Revision(0) {
             return Registry::builtin();
         }
-        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lock = || self.0.lock();
         // Start from the nearest cached registry, and build the new one without holding the lock.
         let nearest = {
-            let kept = lock();
-            let nearest = kept
+            let cached = lock();
+            let nearest = cached
                 .range(..=changed)
                 .next_back()
-                .or_else(|| kept.first_key_value());
+                .or_else(|| cached.first_key_value());
             nearest.map(|(revision, registry)| (*revision, registry.clone()))
         };
         let (revision, mut registry) =
@@ -49,15 +49,15 @@ impl Registries {
                     .iter()
                     .filter_map(|change| change.new.as_ref().or(change.old.as_ref()))
                 {
-                    registry.define(&object.key().name, view.object(object.key()));
+                    registry.set_crd(&object.key().name, view.object(object.key()));
                 }
             }
-            _ => registry.define_all(&mut view.list(&CUSTOM_RESOURCE_DEFINITIONS, None)),
+            _ => registry.replace_crds(&mut view.list(&CUSTOM_RESOURCE_DEFINITIONS, None)),
         }
-        let mut kept = lock();
-        kept.insert(changed, registry.clone());
-        if kept.len() > KEPT_MAX {
-            kept.pop_first();
+        let mut cached = lock();
+        cached.insert(changed, registry.clone());
+        if cached.len() > KEPT_MAX {
+            cached.pop_first();
         }
         registry
     }

@@ -11,7 +11,7 @@ pub struct SortKey<const WORDS: usize> {
     /// Big-endian, padded with zeros.
     head: [u64; WORDS],
     /// The whole string, if `head` alone does not determine it.
-    whole: Option<Arc<str>>,
+    full: Option<Arc<str>>,
 }
 
 /// The key for an object's name. Most generated names fit inline.
@@ -28,7 +28,7 @@ impl<const WORDS: usize> SortKey<WORDS> {
         Self::with(text, || text.into())
     }
 
-    fn with(text: &str, whole: impl FnOnce() -> Arc<str>) -> Self {
+    fn with(text: &str, full: impl FnOnce() -> Arc<str>) -> Self {
         let mut head = [[0_u8; 8]; WORDS];
         let length = text.len().min(WORDS * 8);
         head.as_flattened_mut()[..length].copy_from_slice(&text.as_bytes()[..length]);
@@ -36,7 +36,7 @@ impl<const WORDS: usize> SortKey<WORDS> {
         let is_ambiguous = length < text.len() || text.as_bytes().last() == Some(&0);
         Self {
             head: head.map(u64::from_be_bytes),
-            whole: is_ambiguous.then(whole),
+            full: is_ambiguous.then(full),
         }
     }
 }

@@ -184,11 +184,11 @@ impl Store {
 
 /// An error for a snapshot or entry that is corrupt or has an unsupported format version.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the {what} cannot be read: {why}")]
+#[error("the {what} cannot be read: {cause}")]
 pub struct CodecError {
     /// `snapshot` or `entry`.
     pub what: &'static str,
-    pub why: String,
+    pub cause: String,
 }
 
 impl View {

@@ -35,24 +35,24 @@ impl Sweep {
 
     /// Returns the next objects, at most `budget` of them.
     pub fn next<'a>(&mut self, view: &'a View, budget: usize) -> Vec<&'a Arc<Object>> {
-        let mut slice: Vec<&Arc<Object>> = Vec::new();
-        while let Some(resource) = self.resources.front().filter(|_| slice.len() < budget) {
-            let left = match &self.after {
-                Some((namespace, name)) => view.list_after(resource, None, (namespace, name)),
+        let mut batch: Vec<&Arc<Object>> = Vec::new();
+        while let Some(resource) = self.resources.front().filter(|_| batch.len() < budget) {
+            let remaining = match &self.after {
+                Some((namespace, name)) => view.list_after(resource, None, namespace, name),
                 None => view.list(resource, None),
             };
-            slice.extend(left.take(budget - slice.len()));
+            batch.extend(remaining.take(budget - batch.len()));
             // A full batch may have stopped in the middle of the resource. Anything less means that
             // the resource is finished.
-            let last = slice
+            let last = batch
                 .last()
-                .filter(|_| slice.len() == budget)
+                .filter(|_| batch.len() == budget)
                 .map(|last| last.key());
             self.after = last.map(|key| (Arc::clone(&key.namespace), Arc::clone(&key.name)));
             if self.after.is_none() {
                 self.resources.pop_front();
             }
         }
-        slice
+        batch
     }
 }

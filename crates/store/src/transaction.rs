@@ -119,10 +119,10 @@ pub enum Refused {
     #[error("the write of {0} is malformed")]
     Malformed(ObjectKey),
     /// The transaction was created in another term.
-    #[error("made in term {made}, applied in term {applied}")]
+    #[error("made in term {created_in}, applied in term {applied}")]
     Term {
         /// The term in which the transaction was created.
-        made: u64,
+        created_in: u64,
         /// The term in which it was appended to the log.
         applied: u64,
     },
@@ -131,7 +131,7 @@ pub enum Refused {
 impl Refused {
     /// Whether the state has changed since the transaction was prepared. If so, preparing it again
     /// either succeeds or reveals the real problem.
-    pub fn moved_on(&self) -> bool {
+    pub fn is_conflict(&self) -> bool {
         matches!(
             self,
             Self::Exists(_) | Self::Gone(_) | Self::Modified(_) | Self::Taken { .. }

@@ -17,10 +17,10 @@ use crate::{Applied, Refused, Transaction};
 
 /// An error for a revision that is no longer retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too old resource version: {asked} ({oldest})")]
+#[error("too old resource version: {requested} ({oldest})")]
 pub struct Expired {
     /// The requested revision.
-    pub asked: Revision,
+    pub requested: Revision,
     /// The oldest revision that is still retained.
     pub oldest: Revision,
 }
@@ -110,9 +110,10 @@ impl View {
         &'a self,
         resource: &GroupResource,
         namespace: Option<&str>,
-        after: (&str, &str),
+        after_namespace: &str,
+        after_name: &str,
     ) -> Box<dyn Iterator<Item = &'a Arc<Object>> + 'a> {
-        self.list_from(resource, namespace, Some(after))
+        self.list_from(resource, namespace, Some((after_namespace, after_name)))
     }
 
     fn list_from<'a>(
@@ -290,7 +291,7 @@ impl View {
     }
 
     /// Applies a transaction to this state as a dry run, without checking the leader's term.
-    pub fn try_out(&self, transaction: &Transaction) -> Result<Applied, Refused> {
+    pub fn try_apply(&self, transaction: &Transaction) -> Result<Applied, Refused> {
         let term = transaction.term.unwrap_or_default();
         attempt(&self.root, term, transaction).map(|outcome| outcome.applied)
     }

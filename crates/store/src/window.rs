@@ -143,7 +143,7 @@ impl Window {
     pub(crate) fn trim(
         &mut self,
         now: Timestamp,
-        kept: Duration,
+        retention: Duration,
         bytes_max: usize,
         through: Revision,
     ) {
@@ -151,7 +151,7 @@ impl Window {
         // changes that leave the window.
         while let Some(next) = self.steps.get(1).cloned()
             && next.revision <= through
-            && (self.bytes > bytes_max || next.time + kept < now)
+            && (self.bytes > bytes_max || next.time + retention < now)
         {
             self.bytes -= next.bytes;
             let revision = next.revision;
@@ -194,21 +194,21 @@ impl Window {
         let found = self
             .steps
             .binary_search_by_key(&revision, |step| step.revision);
-        let wanted = found.map_err(|_| Expired {
-            asked: revision,
+        let target = found.map_err(|_| Expired {
+            requested: revision,
             oldest,
         })?;
-        let kept = (wanted..self.steps.len())
+        let nearest = (target..self.steps.len())
             .find_map(|index| Some((index, self.steps[index].root.as_ref()?)));
-        let (from, root) = kept.unwrap_or((self.steps.len() - 1, latest));
+        let (from, root) = nearest.unwrap_or((self.steps.len() - 1, latest));
         let mut root = root.clone();
-        for replaced in (wanted + 1..=from)
+        for replaced in (target + 1..=from)
             .flat_map(|index| &self.steps[index].replaced)
             .rev()
         {
             root.undo(&replaced.key, replaced.object.clone(), replaced.last_change);
         }
-        let step = &self.steps[wanted];
+        let step = &self.steps[target];
         root.revision = revision;
         root.pools = step.pools.clone();
         Ok((root, step.time))
@@ -223,7 +223,7 @@ impl Window {
         let oldest = self.floor(resource);
         if after < oldest {
             return Err(Expired {
-                asked: after,
+                requested: after,
                 oldest,
             });
         }

@@ -2,8 +2,8 @@
 
 use std::fmt;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -11,14 +11,15 @@ use coracle_member::member_set::Connector;
 use coracle_replica::{ClusterResult, Error, ErrorKind};
 use coracle_server::fault::injector::{Injector, Record};
 use coracle_server::fault::{Fault, Subject};
-use coracle_server::http::faults::{Broken, Tested};
+use coracle_server::http::faults::{Broken, TestClientInfo};
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::compare::Comparison;
-use super::quiet;
+use super::quiet::{self, NeverQuiet};
 
 /// The simulated latency of each request. Without it, a loop of requests would keep a virtual clock
 /// from advancing.
@@ -188,7 +189,7 @@ impl TestClient {
     /// Fails if the fault could never happen, because its resource is unknown, its verb does not
     /// apply, or it would crash a client that has no controller. Also fails beyond 256 faults.
     pub fn inject(&self, fault: Fault) -> ClusterResult<()> {
-        let invalid = |why: String| Error::new(ErrorKind::Invalid, why);
+        let invalid = |message: String| Error::new(ErrorKind::Invalid, message);
         if fault.effect() == coracle_server::fault::Effect::Crash && self.controller.is_none() {
             return Err(invalid(
                 "only a client of `Cluster::controller` can crash".into(),
@@ -197,10 +198,10 @@ impl TestClient {
         if fault.steps.is_some() {
             return Err(invalid("only a search has steps".into()));
         }
-        let fault = fault
+        fault
             .checked(&self.link.connector.view().registry())
-            .map_err(invalid)?;
-        self.injector().inject(vec![fault]).map_err(invalid)
+            .and_then(|fault| self.injector().inject(vec![fault]))
+            .map_err(|error| invalid(error.to_string()))
     }
 
     /// Removes all faults, including those that currently affect watches.
@@ -212,10 +213,7 @@ impl TestClient {
     /// Does nothing if there is no controller.
     pub fn restart(&self) {
         if let Some((current, _)) = &self.controller {
-            current
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .cancel();
+            current.lock().cancel();
         }
     }
 
@@ -262,14 +260,14 @@ impl TestClient {
     pub async fn until_quiet(&self, period: Duration) -> ClusterResult<()> {
         self.until_quiet_by(period, &Comparison::default())
             .await
-            .map_err(|why| Error::new(ErrorKind::Timeout, why))
+            .map_err(|error| Error::new(ErrorKind::Timeout, error.to_string()))
     }
 
     pub(super) async fn until_quiet_by(
         &self,
         period: Duration,
         comparison: &Comparison,
-    ) -> Result<(), String> {
+    ) -> Result<(), NeverQuiet> {
         quiet::wait(&self.link.connector, self.injector(), period, comparison).await
     }
 }
@@ -289,7 +287,7 @@ impl Link {
         controller: Option<CancellationToken>,
     ) -> std::io::Result<http::Response<Body>> {
         let ended = controller.clone().unwrap_or_default();
-        request.extensions_mut().insert(Tested {
+        request.extensions_mut().insert(TestClientInfo {
             injector: Arc::clone(&self.injector),
             controller,
         });
@@ -328,10 +326,7 @@ impl Link {
     ) {
         let mut back_off = RESTART_MIN;
         loop {
-            let process = current
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .clone();
+            let process = current.lock().clone();
             let began = Instant::now();
             let run = AssertUnwindSafe(async { start(self.client(Some(process.clone()))).await })
                 .catch_unwind();
@@ -353,7 +348,7 @@ impl Link {
             }
             self.injector.wait(back_off).await;
             back_off = (2 * back_off).min(RESTART_MAX);
-            *current.lock().unwrap_or_else(PoisonError::into_inner) = stop.child_token();
+            *current.lock() = stop.child_token();
             self.injector.note("the controller starts again".into());
         }
     }

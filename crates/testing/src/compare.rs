@@ -278,16 +278,16 @@ impl Comparison {
                 .collect()
         };
         let found = pairs(self);
-        let [mine, theirs] = [0, 1].map(|run| {
+        let [first_run, second_run] = [0, 1].map(|run| {
             found
                 .iter()
                 .flat_map(|pair| pair[run].keys())
                 .collect::<BTreeSet<_>>()
         });
         // A name that only one run has must be random.
-        for key in mine.symmetric_difference(&theirs) {
-            let fixed = mine
-                .intersection(&theirs)
+        for key in first_run.symmetric_difference(&second_run) {
+            let fixed = first_run
+                .intersection(&second_run)
                 .filter(|fixed| fixed.resource == key.resource);
             self.drawn.insert(
                 key.resource.clone(),

@@ -110,11 +110,11 @@ impl Placeholders {
     /// Returns the length and placeholder of the variable value at the start of `text`, if any.
     fn at_start(&self, text: &str) -> Option<(usize, &str)> {
         let has_form = |at: usize, form: &str| {
-            let fits = |(wanted, found): (u8, u8)| match wanted {
+            let fits = |(expected, found): (u8, u8)| match expected {
                 b'#' => found.is_ascii_digit(),
                 b'%' => found.is_ascii_hexdigit(),
                 b'?' => found.is_ascii_alphanumeric(),
-                _ => wanted == found,
+                _ => expected == found,
             };
             let found = text.as_bytes().get(at..at + form.len())?;
             form.bytes()

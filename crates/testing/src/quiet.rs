@@ -13,7 +13,7 @@ use super::compare::{Changes, Comparison};
 use super::fields::describe;
 
 /// The polling interval. Checking every change would compare many states that are soon replaced.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout is three quiet periods plus this.
 const QUIET_WAIT: Duration = Duration::from_mins(10);
 /// The shortest gap that counts as a pause. Without one, a client is considered to be looping after
@@ -23,6 +23,30 @@ const REPEATS_MAX: usize = 500;
 const BURST_MAX: usize = 20_000;
 /// How many objects or fields a failure names.
 const NAMES_SHOWN: usize = 5;
+
+/// The reason why no quiet period came. `detail` is empty, or names the last activity.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NeverQuiet {
+    #[error("the controller never becomes quiet: {cause}{detail}")]
+    Looping { cause: RequestLoop, detail: String },
+    #[error(
+        "the cluster never becomes quiet: it has no pause of {period:?} in {timeout:?}{detail}"
+    )]
+    TimedOut {
+        period: Duration,
+        timeout: Duration,
+        detail: String,
+    },
+}
+
+/// The evidence that a client is in a hot loop.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RequestLoop {
+    #[error("it sends `{0}` {REPEATS_MAX} times without a pause")]
+    SameRequest(Subject),
+    #[error("it sends {BURST_MAX} requests without a pause, such as `{0}`")]
+    TooManyRequests(Subject),
+}
 
 /// The requests of a client since its last pause.
 #[derive(Default)]
@@ -34,7 +58,7 @@ struct Burst {
 
 impl Burst {
     /// Counts a record. Fails if the client is looping.
-    fn add(&mut self, record: &Record) -> Result<(), String> {
+    fn add(&mut self, record: &Record) -> Result<(), RequestLoop> {
         let Some(request) = record
             .exchange()
             .filter(|exchange| !exchange.subject.is_event())
@@ -49,14 +73,8 @@ impl Burst {
         let count = self.counts.entry(request.subject.clone()).or_default();
         *count += 1;
         match (*count, self.total) {
-            (REPEATS_MAX.., _) => Err(format!(
-                "it sends `{}` {REPEATS_MAX} times without a pause",
-                request.subject
-            )),
-            (_, BURST_MAX..) => Err(format!(
-                "it sends {BURST_MAX} requests without a pause, such as `{}`",
-                request.subject
-            )),
+            (REPEATS_MAX.., _) => Err(RequestLoop::SameRequest(request.subject.clone())),
+            (_, BURST_MAX..) => Err(RequestLoop::TooManyRequests(request.subject.clone())),
             _ => Ok(()),
         }
     }
@@ -68,7 +86,7 @@ pub(super) async fn wait(
     injector: &Injector,
     period: Duration,
     comparison: &Comparison,
-) -> Result<(), String> {
+) -> Result<(), NeverQuiet> {
     let began = Instant::now();
     let timeout = period.saturating_mul(3).saturating_add(QUIET_WAIT);
     let mut changes = Changes::after(&connector.view());
@@ -76,18 +94,18 @@ pub(super) async fn wait(
     let mut burst = Burst::default();
     let mut active = began;
     let mut latest = Vec::new();
-    let mut ending = None;
+    let mut last_note = None;
     loop {
         tokio::time::sleep(
             period
                 .saturating_sub(active.elapsed())
-                .min(LOOK_EVERY)
+                .min(POLL_INTERVAL)
                 .max(Duration::from_millis(1)),
         )
         .await;
-        let (view, records);
-        view = connector.view();
-        (records, place) = injector.journal(place);
+        let view = connector.view();
+        let (records, end) = injector.journal(place);
+        place = end;
         let new = changes.next(&view);
         if new
             .iter()
@@ -95,19 +113,17 @@ pub(super) async fn wait(
         {
             active = Instant::now();
             latest = new;
-            ending = None;
+            last_note = None;
         }
         active = active.max(injector.disturbed().unwrap_or(began));
         for record in &records {
-            if let Err(why) = burst.add(record) {
-                return Err(format!(
-                    "the controller never becomes quiet: {why}{}",
-                    changing(&view, &latest, comparison)
-                ));
+            if let Err(cause) = burst.add(record) {
+                let detail = changing(&view, &latest, comparison);
+                return Err(NeverQuiet::Looping { cause, detail });
             }
             match &record.what {
                 Recorded::Note(note) if !note.ends_with("starts again") => {
-                    ending = Some(note.clone());
+                    last_note = Some(note.clone());
                 }
                 _ => {}
             }
@@ -116,13 +132,15 @@ pub(super) async fn wait(
             return Ok(());
         }
         if began.elapsed() >= timeout {
-            let last = ending.map_or_else(
+            let detail = last_note.map_or_else(
                 || changing(&view, &latest, comparison),
                 |note| format!("; last, {note}"),
             );
-            return Err(format!(
-                "the cluster never becomes quiet: it has no pause of {period:?} in {timeout:?}{last}"
-            ));
+            return Err(NeverQuiet::TimedOut {
+                period,
+                timeout,
+                detail,
+            });
         }
     }
 }

@@ -24,7 +24,7 @@ const LINES_SHOWN: usize = 30;
 /// that run.
 pub fn report(steps: &[Step], run: &Run, problems: &[Problem], usual: Option<&Run>) -> String {
     let faults: Vec<_> = exchanges(&run.journal)
-        .filter_map(|(_, exchange)| fault_words(exchange))
+        .filter_map(|(_, exchange)| describe_fault(exchange))
         .collect();
     let mut text = match &faults[..] {
         [] if run.is_compared => {
@@ -35,7 +35,7 @@ pub fn report(steps: &[Step], run: &Run, problems: &[Problem], usual: Option<&Ru
         [] => "The controller fails without any fault.\n".to_owned(),
         faults => format!("The controller fails when {}.\n", faults.join(",\nand then ")),
     };
-    let _ = writeln!(text, "\nAfter {}:", step_words(steps, run.step));
+    let _ = writeln!(text, "\nAfter {}:", describe_step(steps, run.step));
     for problem in problems.iter().take(PROBLEMS_SHOWN) {
         let _ = writeln!(text, "  {}", problem.words);
     }
@@ -95,7 +95,7 @@ pub fn plan_text(plan: &[Fault]) -> String {
     )
 }
 
-fn step_words(steps: &[Step], step: usize) -> String {
+fn describe_step(steps: &[Step], step: usize) -> String {
     if step == 0 {
         steps[0].name.clone()
     } else {
@@ -104,7 +104,7 @@ fn step_words(steps: &[Step], step: usize) -> String {
 }
 
 /// Describes the fault at a request or event, as a clause.
-fn fault_words(exchange: &Exchange) -> Option<String> {
+fn describe_fault(exchange: &Exchange) -> Option<String> {
     let fault = exchange.fault.as_ref()?;
     let subject = &exchange.subject;
     Some(describe(fault, subject))
@@ -199,7 +199,7 @@ fn timeline(steps: &[Step], run: &Run) -> String {
         let (words, is_kept) = match &record.what {
             Recorded::Step(step) => {
                 step_line = lines.len();
-                (step_words(steps, *step), true)
+                (describe_step(steps, *step), true)
             }
             Recorded::Note(note) => (format!("  {note}"), false),
             Recorded::Exchange(exchange) => match line(exchange) {

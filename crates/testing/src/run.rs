@@ -27,6 +27,7 @@ use super::client::{Start, TestClient, panic_text};
 use super::compare::{Comparison, Problem, State, is_derived};
 use super::objects::Objects;
 use super::plans::exchanges;
+use super::quiet::NeverQuiet;
 
 /// How long a run must be quiet before it moves to the next step, provided that its state is as
 /// expected.
@@ -90,6 +91,12 @@ impl From<String> for Verdict {
     }
 }
 
+impl From<NeverQuiet> for Verdict {
+    fn from(error: NeverQuiet) -> Self {
+        error.to_string().into()
+    }
+}
+
 /// A run in progress.
 struct Running<'a> {
     scenario: &'a Scenario,
@@ -111,12 +118,12 @@ impl Scenario {
             .start_paused(true)
             .build();
         let runtime = runtime.map_err(|source| {
-            Error::new(ErrorKind::Runtime, "cannot make a runtime").because(source)
+            Error::new(ErrorKind::Runtime, "cannot create a runtime").because(source)
         })?;
         runtime.block_on(Box::pin(async {
             let cluster = (self.start_cluster)(seed).await?;
             let controller = TestClient::new(cluster.connector(), "controller").running(self.controller.clone());
-            controller.injector().inject(plan.to_vec()).map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+            controller.injector().inject(plan.to_vec()).map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
             let began = Instant::now();
             let state = State::new(cluster.connector().view()).into();
             let running = Running { scenario: self, cluster: &cluster, controller: &controller, state };
@@ -124,7 +131,7 @@ impl Scenario {
             let verdict = tokio::select! {
                 biased;
                 broken = running.follow() => broken.into(),
-                ended = running.steps(expected, &mut states) => ended.err().unwrap_or(Verdict::Passed),
+                outcome = running.steps(expected, &mut states) => outcome.err().unwrap_or(Verdict::Passed),
             };
             let journal = controller.injector().journal(0).0;
             let rules = controller.injector().rules();
@@ -189,7 +196,7 @@ impl Running<'_> {
             })
     }
 
-    async fn quiet(&self, period: Duration) -> Result<State, String> {
+    async fn quiet(&self, period: Duration) -> Result<State, NeverQuiet> {
         self.controller
             .until_quiet_by(period, &self.scenario.comparison)
             .await?;

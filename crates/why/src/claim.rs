@@ -5,46 +5,50 @@ use coracle_api::storage;
 use coracle_api::typed::{Event, Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
 
 use crate::finding::Finding;
-use crate::value::{Reported, scope, word};
-use crate::{Role, Sight};
+use crate::value::{HasMessage, scope, shell_safe};
+use crate::{AuthorizedView, Role};
 
-pub(crate) fn find(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
+pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
     let name = claim.metadata().name();
     let volume = claim.spec().volume_name();
     if claim.metadata().deletion_timestamp().is_some()
-        && let Some(user) = user(sight, claim)
+        && let Some(user) = user(view, claim)
     {
         return Finding::waiting(format!(
-            "The deletion of claim {name} waits for pod {user}, which uses it."
+            "The deletion of claim {name} is waiting for pod {user}, which uses it."
         ))
         .run(
-            "The claim's files may go with it. To keep them, save a backup first.",
+            "The claim's files may be deleted with it. To keep them, save a backup first.",
             "coracle snapshot save BACKUP",
         )
         .run(
-            "Delete the pod, if its data may go.",
-            format!("kubectl delete pod/{}{}", word(&user), scope(claim.json())),
+            "Delete the pod if you no longer need its data.",
+            format!(
+                "kubectl delete pod/{}{}",
+                shell_safe(&user),
+                scope(claim.json())
+            ),
         );
     }
     Finding::of_finalizers(claim.json()).unwrap_or_else(|| match claim.status().phase() {
-        "Bound" => out_of_reach(sight, claim)
-            .or_else(|| unfinished_restore(sight, claim))
+        "Bound" => on_lost_node(view, claim)
+            .or_else(|| unfinished_restore(view, claim))
             .unwrap_or_else(|| Finding::healthy(format!("Claim {name} is bound to the volume {volume}."))),
         "Lost" => Finding::failing(format!("Claim {name} has lost its volume {volume}."))
             .advise("Create the PersistentVolume again, if its files still exist.")
             .advise("Otherwise delete the claim. Then `coracle volume restore` creates it from a backup, or you create an empty one."),
-        _ if !volume.is_empty() && matches!(sight.object(PERSISTENT_VOLUMES, "", volume), Ok(None)) => {
+        _ if !volume.is_empty() && matches!(view.object(PERSISTENT_VOLUMES, "", volume), Ok(None)) => {
             Finding::failing(format!("Claim {name} needs the PersistentVolume {volume}, which does not exist."))
-                .run("Create the volume, or name an existing one.", "kubectl get pv")
+                .run("Create the volume, or use an existing one.", "kubectl get pv")
         }
-        _ => pending(sight, claim),
+        _ => pending(view, claim),
     })
 }
 
 /// Explains a local volume whose node is lost or removed. The advice is ordered from the option
 /// that loses no data to the one that loses all of it.
-fn out_of_reach(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
-    let volume = sight
+fn on_lost_node(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
+    let volume = view
         .object(PERSISTENT_VOLUMES, "", claim.spec().volume_name())
         .ok()??;
     let name = claim.metadata().name();
@@ -55,32 +59,32 @@ fn out_of_reach(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<F
         ))
         .detail("Coracle does not replicate volumes.")
     };
-    let mut finding = match sight.object(NODES, "", node).ok()? {
+    let mut finding = match view.object(NODES, "", node).ok()? {
         None => failing("no longer in the cluster").advise(format!(
             "If that machine still has its disk, nothing is lost: rename its data directory, let it join again as {node}, \
              and move the contents of its old `volumes` into the new one."
         )),
-        Some(object) if sight.away(node).is_some() || Node(&object).ready().status() == "Unknown" => {
-            failing("lost").advise("Start the member on that machine. Its files are then back.")
+        Some(object) if view.unreachable_member(node).is_some() || Node(&object).ready().status() == "Unknown" => {
+            failing("lost").advise("Start the member on that machine. That brings the files back.")
         }
         Some(_) => return None,
     };
-    if let Some(member) = sight.away(node) {
+    if let Some(member) = view.unreachable_member(node) {
         finding = finding.run(
-            "If the machine is gone for good, remove its member, so that the pods are replaced. That deletes no files.",
+            "If the machine is permanently lost, remove its member, so that the pods are replaced. That deletes no files.",
             format!("coracle members remove {}", member.id),
         );
     }
     let scope = scope(claim.json());
-    let target = spare_node(sight).unwrap_or_else(|| "NODE".into());
+    let target = spare_node(view).unwrap_or_else(|| "NODE".into());
     let finding = finding
         .run(
-            "Without that machine, restore the claim from a file of `coracle snapshot save`. Later writes are missing there.",
+            "Without that machine, restore the claim from a backup made by `coracle snapshot save`. Later writes are lost.",
             restore_command(claim, &target),
         )
         .run(
-            "Only if you have no backup: delete the claim and its pod, and create the claim anew, empty. A StatefulSet does the last step itself.",
-            format!("kubectl delete pvc/{}{scope} --wait=false", word(name)),
+            "Only if you have no backup: delete the claim and its pod, and recreate the claim empty. A StatefulSet does the last step itself.",
+            format!("kubectl delete pvc/{}{scope} --wait=false", shell_safe(name)),
         );
     Some(Finding {
         is_advice_complete: true,
@@ -90,8 +94,11 @@ fn out_of_reach(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<F
 
 /// Explains a volume whose restore has failed or is still running. Its pods wait until a restore
 /// succeeds.
-fn unfinished_restore(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
-    let object = sight
+fn unfinished_restore(
+    view: &AuthorizedView<'_>,
+    claim: PersistentVolumeClaim<'_>,
+) -> Option<Finding> {
+    let object = view
         .object(PERSISTENT_VOLUMES, "", claim.spec().volume_name())
         .ok()??;
     let volume = PersistentVolume(&object);
@@ -114,52 +121,52 @@ fn unfinished_restore(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Op
 }
 
 fn restore_command(claim: PersistentVolumeClaim<'_>, node: &str) -> String {
-    let name = word(claim.metadata().name());
+    let name = shell_safe(claim.metadata().name());
     format!(
         "coracle volume restore {name}{} --from BACKUP --to {}",
         scope(claim.json()),
-        word(node)
+        shell_safe(node)
     )
 }
 
 /// Returns a full member's node that can take a restored claim. Workers are not suggested, because
 /// only the user can decide to trust one with the files.
-fn spare_node(sight: &Sight<'_>) -> Option<String> {
-    let full = sight
+fn spare_node(view: &AuthorizedView<'_>) -> Option<String> {
+    let full = view
         .members?
         .items
         .iter()
-        .filter(|member| !matches!(member.role, Role::Away | Role::Worker));
+        .filter(|member| !matches!(member.role, Role::Unreachable | Role::Worker));
     let takes_pods = |name: &&String| {
-        let node = sight.object(NODES, "", name).ok().flatten();
+        let node = view.object(NODES, "", name).ok().flatten();
         node.is_some_and(|node| Node(&node).is_ready() && !Node(&node).spec().unschedulable())
     };
     full.map(|member| &member.name).find(takes_pods).cloned()
 }
 
-fn pending(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
+fn pending(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
     let name = claim.metadata().name();
     let class_name = claim.spec().storage_class_name().unwrap_or_default();
     match (
-        sight.object(STORAGE_CLASSES, "", class_name),
-        sight.warning(claim.json()),
+        view.object(STORAGE_CLASSES, "", class_name),
+        view.warning(claim.json()),
     ) {
         (Ok(None), _) if !class_name.is_empty() => Finding::failing(format!(
             "Claim {name} needs the StorageClass {class_name}, which does not exist."
         ))
         .run(
-            "Create the claim anew with an existing class, or with none for the default.",
+            "Recreate the claim with an existing class, or with none for the default.",
             "kubectl get storageclass",
         ),
         (_, Some(event)) => Finding::failing(format!(
-            "Claim {name} gets no volume: {}.",
-            Event(&event).said()
+            "Claim {name} cannot get a volume: {}.",
+            Event(&event).message_or_reason()
         )),
         (Ok(None), None) => Finding::failing(format!(
             "Claim {name} has no StorageClass, and no PersistentVolume fits it."
         ))
         .run(
-            "Create a volume of its size and access modes, or name a class.",
+            "Create a volume of its size and access modes, or set a StorageClass.",
             "kubectl get pv,storageclass",
         ),
         (Ok(Some(class)), None) => {
@@ -170,18 +177,22 @@ fn pending(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
                 .is_some();
             if !StorageClass(&class).waits_for_consumer() || has_node {
                 return Finding::waiting(format!(
-                    "Claim {name} waits for the provisioner {}.",
+                    "Claim {name} is waiting for the provisioner {}.",
                     StorageClass(&class).provisioner()
                 ))
-                .advise("Check that this provisioner runs in the cluster.");
+                .advise("Check that this provisioner is running in the cluster.");
             }
             let finding = Finding::waiting(format!(
                 "Claim {name} gets its volume when the scheduler places a pod that uses it."
             ));
-            match user(sight, claim) {
+            match user(view, claim) {
                 Some(user) => finding.run(
-                    "Ask about that pod.",
-                    format!("coracle why pod/{}{}", word(&user), scope(claim.json())),
+                    "Check that pod.",
+                    format!(
+                        "coracle why pod/{}{}",
+                        shell_safe(&user),
+                        scope(claim.json())
+                    ),
                 ),
                 None => finding,
             }
@@ -193,8 +204,8 @@ fn pending(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
 }
 
 /// The name of a pod that mounts the claim.
-fn user(sight: &Sight<'_>, claim: PersistentVolumeClaim<'_>) -> Option<String> {
-    let pods = sight.list(PODS, claim.metadata().namespace()).ok()?;
+fn user(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) -> Option<String> {
+    let pods = view.list(PODS, claim.metadata().namespace()).ok()?;
     let user = pods
         .iter()
         .find(|pod| storage::claims_of(pod).any(|used| *used.name == *claim.metadata().name()))?;

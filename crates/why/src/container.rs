@@ -13,19 +13,20 @@ use coracle_api::typed::{
 use coracle_base::Timestamp;
 use serde_json::Value;
 
-use crate::finding::{Finding, Weight};
-use crate::value::{Reported, counted, scope, target, word};
-use crate::{Log, Sight, crash};
+use crate::finding::{Finding, Relevance};
+use crate::value::{HasMessage, pluralize, scope, shell_safe, target};
+use crate::{AuthorizedView, Log, crash};
 
 /// The maximum number of containers to examine in one pod.
 const EXAMINED_MAX: usize = 16;
 /// The number of terminated instances whose logs a node keeps, in addition to the first failure.
-const ENDED_KEPT: i64 = 5;
+const TERMINATED_RETAINED: i64 = 5;
 /// A kubelet forgets a container's crashes after it has run for this long.
 const STABLE_AFTER: Duration = Duration::from_mins(10);
 /// How much the durations of two runs may differ if they crash for the same reason.
 const RUN_SLACK: Duration = Duration::from_secs(5);
-/// How long the outcome of a start is undecided: the program may still begin to listen, or crash.
+/// How long a container counts as starting. During this time, the program may still start listening
+/// or crash.
 const STARTING_FOR: Duration = Duration::from_secs(5);
 /// The maximum number of parts to show from the message of a failed pull.
 const PULL_ERRORS_MAX: usize = 4;
@@ -35,7 +36,7 @@ const RESTARTING_ALL: &str = "RestartingAllContainers";
 pub(crate) const HANDLER_FAILED: &str = "HandlerFailed";
 /// How long a `HandlerFailed` Event stays relevant. A node repeats it after five minutes if the
 /// guest keeps trapping.
-const HANDLER_FAILURE_COUNTS_FOR: Duration = Duration::from_mins(10);
+const HANDLER_FAILURE_WINDOW: Duration = Duration::from_mins(10);
 /// The exit code of a guest that trapped.
 const TRAPPED: i64 = 134;
 
@@ -53,7 +54,7 @@ pub(crate) fn events_of<'a>(
 
 /// Returns whether a container has crashed repeatedly and has not yet run longer than its previous
 /// instance. It may be ready in the meantime.
-pub(crate) fn is_between_crashes(sight: &Sight<'_>, status: ContainerStatus<'_>) -> bool {
+pub(crate) fn is_between_crashes(view: &AuthorizedView<'_>, status: ContainerStatus<'_>) -> bool {
     let last = status.last_state().terminated();
     let times = [
         last.started_at(),
@@ -67,36 +68,36 @@ pub(crate) fn is_between_crashes(sight: &Sight<'_>, status: ContainerStatus<'_>)
     status.restart_count() > 1
         && last.reason() != "ContainerStatusUnknown"
         && lasted < STABLE_AFTER
-        && sight.now.saturating_since(running) < lasted + RUN_SLACK
+        && view.now.saturating_since(running) < lasted + RUN_SLACK
 }
 
 /// Returns whether a [`HANDLER_FAILED`] Event is recent enough to be relevant.
-pub(crate) fn still_counts(sight: &Sight<'_>, failure: Event<'_>) -> bool {
+pub(crate) fn is_still_relevant(view: &AuthorizedView<'_>, failure: Event<'_>) -> bool {
     failure
         .last_timestamp()
-        .is_some_and(|at| sight.now.saturating_since(at) < HANDLER_FAILURE_COUNTS_FOR)
+        .is_some_and(|at| view.now.saturating_since(at) < HANDLER_FAILURE_WINDOW)
 }
 
 /// Returns the Event for a recent trap while the container's running instance handled a request or
 /// call.
 fn handler_failure<'a>(
-    sight: &Sight<'_>,
+    view: &AuthorizedView<'_>,
     status: ContainerStatus<'_>,
     events: &'a [Value],
 ) -> Option<Event<'a>> {
     let started = status.state().running().started_at()?;
     let newest = events_of(status, events).find(|event| event.reason() == HANDLER_FAILED)?;
-    (newest.last_timestamp() >= Some(started) && still_counts(sight, newest)).then_some(newest)
+    (newest.last_timestamp() >= Some(started) && is_still_relevant(view, newest)).then_some(newest)
 }
 
-/// Whether something has only just begun.
-pub(crate) fn is_recent(sight: &Sight<'_>, start: Option<Timestamp>) -> bool {
-    start.is_some_and(|start| sight.now.saturating_since(start) < STARTING_FOR)
+/// Returns whether `start` is recent.
+pub(crate) fn is_recent(view: &AuthorizedView<'_>, start: Option<Timestamp>) -> bool {
+    start.is_some_and(|start| view.now.saturating_since(start) < STARTING_FOR)
 }
 
 /// Returns the finding for the first failing container, or else for the first one that is still
 /// starting.
-pub(crate) fn worst(sight: &Sight<'_>, pod: Pod<'_>, events: &[Value]) -> Option<Finding> {
+pub(crate) fn worst(view: &AuthorizedView<'_>, pod: Pod<'_>, events: &[Value]) -> Option<Finding> {
     let is_done = |status: ContainerStatus<'_>| {
         status
             .state()
@@ -104,35 +105,35 @@ pub(crate) fn worst(sight: &Sight<'_>, pod: Pod<'_>, events: &[Value]) -> Option
             .present()
             .is_some_and(|end| end.exit_code() == 0)
     };
-    let troubled = pod.status().init_and_main_statuses().filter(|status| {
+    let unhealthy = pod.status().init_and_main_statuses().filter(|status| {
         (!status.ready() && !is_done(*status))
-            || is_between_crashes(sight, *status)
-            || handler_failure(sight, *status, events).is_some()
+            || is_between_crashes(view, *status)
+            || handler_failure(view, *status, events).is_some()
     });
-    let findings = troubled.take(EXAMINED_MAX).filter_map(|status| {
+    let findings = unhealthy.take(EXAMINED_MAX).filter_map(|status| {
         let spec = pod
             .spec()
             .init_and_main_containers()
             .find(|spec| spec.name() == status.name())?;
         Some(
-            Examined {
-                sight,
+            ContainerCheck {
+                view,
                 pod,
                 spec,
                 status,
                 events,
-                name: word(spec.name()),
+                name: shell_safe(spec.name()),
             }
             .find(),
         )
     });
     // `min_by_key` returns the first of several equal elements, whereas `max_by_key` would return
     // the last.
-    findings.min_by_key(|finding| std::cmp::Reverse(finding.weight))
+    findings.min_by_key(|finding| std::cmp::Reverse(finding.relevance))
 }
 
-struct Examined<'a> {
-    sight: &'a Sight<'a>,
+struct ContainerCheck<'a> {
+    view: &'a AuthorizedView<'a>,
     pod: Pod<'a>,
     spec: Container<'a>,
     status: ContainerStatus<'a>,
@@ -140,18 +141,18 @@ struct Examined<'a> {
     name: &'a str,
 }
 
-impl Examined<'_> {
+impl ContainerCheck<'_> {
     fn find(&self) -> Finding {
         let state = self.status.state();
         let finding = if state.terminated().exists() {
-            self.ended(state.terminated())
+            self.terminated(state.terminated())
         } else if matches!(
             state.waiting().reason(),
             "CrashLoopBackOff" | RESTARTING_ALL
-        ) || is_between_crashes(self.sight, self.status)
+        ) || is_between_crashes(self.view, self.status)
         {
-            self.ended(self.status.last_state().terminated())
-        } else if let Some(failure) = handler_failure(self.sight, self.status, self.events) {
+            self.terminated(self.status.last_state().terminated())
+        } else if let Some(failure) = handler_failure(self.view, self.status, self.events) {
             self.fails_requests(failure)
         } else if state.running().exists() {
             self.running()
@@ -162,7 +163,7 @@ impl Examined<'_> {
             0 => finding,
             restarts => finding.detail(format!(
                 "The node has restarted it {}.",
-                counted(restarts, "time")
+                pluralize(restarts, "time")
             )),
         };
         Finding {
@@ -173,19 +174,19 @@ impl Examined<'_> {
 
     fn waiting(&self, waiting: ContainerStateWaiting<'_>) -> Finding {
         let name = self.name;
-        let said = waiting.said();
+        let message = waiting.message_or_reason();
         match waiting.reason() {
             "ErrImagePull" | "ImagePullBackOff" | "ErrImageNeverPull" | "InvalidImageName" => {
-                self.without_image(said)
+                self.image_problem(message)
             }
             "CreateContainerConfigError"
             | "CreateContainerError"
             | "RunContainerError"
-            | "PostStartHookError" => self.cannot_start(said),
+            | "PostStartHookError" => self.cannot_start(message),
             "Compiling" | "ContainerCreating" | "PodInitializing"
                 if !waiting.message().is_empty() =>
             {
-                Finding::waiting(format!("Container {name} is starting: {said}."))
+                Finding::waiting(format!("Container {name} is starting: {message}."))
             }
             "ContainerCreating" | "PodInitializing" | "" => {
                 // Events are newest first, so a later step hides a failure that has been resolved.
@@ -202,24 +203,29 @@ impl Examined<'_> {
                     .map(Event)
                     .find(|event| steps.contains(&event.reason()))
                 {
-                    Some(event) if event.r#type() == "Warning" => self.cannot_start(event.said()),
-                    Some(event) if event.reason() == "Pulling" => {
-                        Finding::waiting(format!("Container {name} is starting: {}.", event.said()))
+                    Some(event) if event.r#type() == "Warning" => {
+                        self.cannot_start(event.message_or_reason())
                     }
+                    Some(event) if event.reason() == "Pulling" => Finding::waiting(format!(
+                        "Container {name} is starting: {}.",
+                        event.message_or_reason()
+                    )),
                     _ => Finding::waiting(format!("Container {name} is starting.")),
                 }
             }
-            reason => Finding::unknown(format!("container {name} waits with the reason {reason}"))
-                .detail(said),
+            reason => Finding::unknown(format!(
+                "container {name} is waiting with the reason {reason}"
+            ))
+            .detail(message),
         }
     }
 
-    fn without_image(&self, said: &str) -> Finding {
+    fn image_problem(&self, message: &str) -> Finding {
         // The node reports the failed pull of an image volume in each container that mounts it.
-        let of_volume = said
+        let of_volume = message
             .strip_prefix("volume \"")
             .and_then(|rest| rest.split_once("\": "));
-        let (image, owner, said) = match of_volume {
+        let (image, owner, message) = match of_volume {
             Some((name, cause)) => {
                 let volume = self
                     .pod
@@ -232,35 +238,39 @@ impl Examined<'_> {
                     cause,
                 )
             }
-            None => (self.spec.image(), format!("container {}", self.name), said),
+            None => (
+                self.spec.image(),
+                format!("container {}", self.name),
+                message,
+            ),
         };
-        let said = said
+        let message = message
             .split_once("ErrImagePull: ")
-            .map_or(said, |(_, cause)| cause);
+            .map_or(message, |(_, cause)| cause);
         // Remove the image's name, so that words in it cannot match the phrases below.
-        let rest = said
+        let rest = message
             .split(' ')
             .filter(|part| !part.contains(image) || !part.contains(['/', ':', '"']));
         let rest = rest.collect::<Vec<_>>().join(" ");
-        let says = |parts: &[&str]| parts.iter().any(|part| rest.contains(part));
-        let (fault, remedy) = if says(&["policy of Never"]) {
+        let mentions = |parts: &[&str]| parts.iter().any(|part| rest.contains(part));
+        let (fault, remedy) = if mentions(&["policy of Never"]) {
             (
                 "is not on the node, and imagePullPolicy is Never",
                 "Check the image's name and imagePullPolicy.",
             )
-        } else if says(&["invalid reference"]) {
+        } else if mentions(&["invalid reference"]) {
             ("has an invalid name", "Correct the image's name.")
-        } else if says(&[phrases::IMPORT_AGAIN]) {
+        } else if mentions(&[phrases::IMPORT_AGAIN]) {
             (
                 "is damaged on the node, which found no other copy",
                 "Import the image again.",
             )
-        } else if says(&[phrases::NO_NODE_SENT_IMAGE]) {
+        } else if mentions(&[phrases::NO_NODE_SENT_IMAGE]) {
             (
                 "was imported or built on another node, which cannot send it",
                 "Start a node that has the image.",
             )
-        } else if says(&[
+        } else if mentions(&[
             phrases::OTHER_ARCHITECTURE,
             "no matching manifest",
             "no match for platform",
@@ -269,35 +279,35 @@ impl Examined<'_> {
                 "is not built for the node's architecture",
                 "Build it for that architecture, or run the pod on another node.",
             )
-        } else if says(&[phrases::NOT_WEBASSEMBLY]) {
+        } else if mentions(&[phrases::NOT_WEBASSEMBLY]) {
             (
                 "is not WebAssembly, and the node cannot run it",
                 "Start Docker Engine on the node, or use a WebAssembly image.",
             )
-        } else if says(&["denied", "unauthorized"]) {
+        } else if mentions(&["denied", "unauthorized"]) {
             (
                 "does not exist or needs a login",
                 "Check the image's name, and the pod's imagePullSecrets.",
             )
-        } else if says(&["not found", "manifest unknown"]) {
+        } else if mentions(&["not found", "manifest unknown"]) {
             ("does not exist", "Correct the image's name or tag.")
         } else {
             (
                 "cannot be pulled",
-                "Check the image's name, and that the node reaches the registry.",
+                "Check the image's name, and that the node can reach the registry.",
             )
         };
         // Each runtime adds its own error. Show them separately, because a single line would be
         // truncated.
-        let errors = said
+        let errors = message
             .splitn(PULL_ERRORS_MAX, "; ")
-            .map(|error| format!("The node says: {error}."));
+            .map(|error| format!("The node reports: {error}."));
         let finding = errors.fold(
             Finding::failing(format!("The image {image} of {owner} {fault}.")),
             Finding::detail,
         );
-        if says(&["denied", "unauthorized"]) && self.lacks_accounts_secrets() {
-            return finding.detail("Its ServiceAccount has imagePullSecrets that the pod lacks. A pod gets them only at its creation.").run(
+        if mentions(&["denied", "unauthorized"]) && self.lacks_service_account_secrets() {
+            return finding.detail("Its ServiceAccount has imagePullSecrets that the pod lacks. A pod only gets them when it is created.").run(
                 "Restart the workload, or create the pod again. A pod that names its own imagePullSecrets gets no others.",
                 format!("kubectl delete {}", target(self.pod.json())),
             );
@@ -309,15 +319,15 @@ impl Examined<'_> {
         }
         finding.run(
             "Or import the image on any member.",
-            format!("coracle image import {} FILE", word(image)),
+            format!("coracle image import {} FILE", shell_safe(image)),
         )
     }
 
-    fn lacks_accounts_secrets(&self) -> bool {
+    fn lacks_service_account_secrets(&self) -> bool {
         let namespace = self.pod.metadata().namespace();
         let spec = self.pod.spec();
         let Ok(Some(account)) =
-            self.sight
+            self.view
                 .object(SERVICE_ACCOUNTS, namespace, spec.service_account_name())
         else {
             return false;
@@ -329,12 +339,12 @@ impl Examined<'_> {
 
     /// Explains why a container cannot start. The node's message names any missing object, so there
     /// is no need to read a Secret.
-    fn cannot_start(&self, said: &str) -> Finding {
+    fn cannot_start(&self, message: &str) -> Finding {
         let name = self.name;
         let scope = scope(self.pod.json());
         for (kind, create) in [("Secret", "secret generic"), ("ConfigMap", "configmap")] {
             let lower = kind.to_lowercase();
-            let missing = said
+            let missing = message
                 .split_once(&format!("{lower} \""))
                 .and_then(|(_, rest)| rest.strip_suffix("\" not found"));
             if let Some(missing) = missing {
@@ -343,15 +353,15 @@ impl Examined<'_> {
                 ))
                 .run(
                     format!(
-                        "Correct the name, or create the {kind}: the pod then starts by itself."
+                        "Correct the name, or create the {kind}: the pod then starts automatically."
                     ),
                     format!(
                         "kubectl create {create} {}{scope} --from-literal=KEY=VALUE",
-                        word(missing)
+                        shell_safe(missing)
                     ),
                 );
             }
-            let key = said
+            let key = message
                 .strip_prefix("couldn't find key ")
                 .and_then(|rest| rest.split_once(&format!(" in {kind} ")));
             if let Some((key, path)) = key {
@@ -360,12 +370,12 @@ impl Examined<'_> {
                     "Container {name} needs the key {key}, which the {kind} {source} does not have."
                 ))
                 .run(
-                    "Add the key, or name an existing one.",
-                    format!("kubectl describe {lower} {}{scope}", word(source)),
+                    "Add the key, or use an existing one.",
+                    format!("kubectl describe {lower} {}{scope}", shell_safe(source)),
                 );
             }
         }
-        Finding::failing(format!("Container {name} cannot start: {said}."))
+        Finding::failing(format!("Container {name} cannot start: {message}."))
             .advise("Correct the part of the pod that this message names.")
     }
 
@@ -376,14 +386,14 @@ impl Examined<'_> {
             "startup"
         };
         // A probe failure right after the start is normal and not worth reporting.
-        let is_new = is_recent(self.sight, self.status.state().running().started_at());
+        let is_new = is_recent(self.view, self.status.state().running().started_at());
         let Some(failure) = self.probe_failure(probe).filter(|_| !is_new) else {
             let finding = Finding::waiting(format!(
-                "Container {} runs and is not ready yet.",
+                "Container {} is running but not ready yet.",
                 self.name
             ));
             return if is_new {
-                finding.weighs(Weight::Starting)
+                finding.with_relevance(Relevance::Starting)
             } else {
                 finding
             };
@@ -397,14 +407,14 @@ impl Examined<'_> {
         };
         finding
             .detail(failure)
-            .advise("Check that the probe names the port and path that the program serves.")
+            .advise("Check that the probe uses the port and path that the program serves.")
     }
 
     /// Explains a container that is running, and may be ready, but whose guest traps in requests or
     /// calls.
     fn fails_requests(&self, failure: Event<'_>) -> Finding {
         let name = self.name;
-        let trap = failure.said();
+        let trap = failure.message_or_reason();
         let quote = self.log("").and_then(|log| crash::before_trap(&log.lines));
         let fails = format!("The handler of container {name} fails");
         // The log also has output from other requests, so quote only a line that reports an error.
@@ -426,7 +436,7 @@ impl Examined<'_> {
     /// Returns the log that the driver has read for this value of the `instance` parameter.
     fn log(&self, parameter: &str) -> Option<&Log> {
         let pod = self.pod.metadata().name();
-        self.sight
+        self.view
             .logs
             .iter()
             .find(|log| log.pod == pod && log.container == self.name && log.parameter == parameter)
@@ -435,7 +445,7 @@ impl Examined<'_> {
     fn logs_command(&self) -> String {
         format!(
             "coracle logs {}{} -c {}",
-            word(self.pod.metadata().name()),
+            shell_safe(self.pod.metadata().name()),
             scope(self.pod.json()),
             self.name
         )
@@ -444,10 +454,10 @@ impl Examined<'_> {
     fn probe_failure(&self, kind: &str) -> Option<String> {
         let mut failures = events_of(self.status, self.events)
             .filter(|event| event.reason() == "Unhealthy")
-            .map(Event::said);
+            .map(Event::message_or_reason);
         failures
-            .find(|said| said.to_lowercase().contains(&format!("{kind} probe")))
-            .map(|said| format!("{said}."))
+            .find(|message| message.to_lowercase().contains(&format!("{kind} probe")))
+            .map(|message| format!("{message}."))
     }
 
     /// Describes a probe, as in `readiness probe (GET /healthz on port 80)`.
@@ -470,13 +480,13 @@ impl Examined<'_> {
         format!("{kind} probe ({action})")
     }
 
-    fn ended(&self, end: ContainerStateTerminated<'_>) -> Finding {
+    fn terminated(&self, end: ContainerStateTerminated<'_>) -> Finding {
         let name = self.name;
         match end.reason() {
-            "OOMKilled" if end.said().starts_with(phrases::NODE_MEMORY) => {
-                Finding::failing(format!("Container {name} ran out of memory: {}.", end.said()))
-                    .detail("The node ends the guest that is furthest above its memory request.")
-                    .advise("Set resources.requests.memory to the program's need, or make the program use less.")
+            "OOMKilled" if end.message_or_reason().starts_with(phrases::NODE_MEMORY) => {
+                Finding::failing(format!("Container {name} ran out of memory: {}.", end.message_or_reason()))
+                    .detail("The node kills the guest that is furthest above its memory request.")
+                    .advise("Set resources.requests.memory to what the program needs, or make the program use less.")
             }
             "OOMKilled" => {
                 let limit = StringMap(self.spec.resources().limits().json()).get("memory");
@@ -484,11 +494,11 @@ impl Examined<'_> {
                 Finding::failing(format!("Container {name} ran out of memory: it needs more than {limit}."))
                     .advise("Raise resources.limits.memory, or make the program use less.")
             }
-            "FuelExhausted" => Finding::failing(format!("Container {name} used up its limit of instructions."))
-                .advise("Raise coracle.dev/fuel, or look for an endless loop."),
+            "FuelExhausted" => Finding::failing(format!("Container {name} used up its instruction limit."))
+                .advise("Raise coracle.dev/fuel, or look for an infinite loop."),
             RESTARTING_ALL => self.restarted_with_all(end),
-            "StartError" => self.cannot_start(end.said()),
-            "ContainerStatusUnknown" => Finding::failing(format!("The node lost container {name}: {}.", end.said())),
+            "StartError" => self.cannot_start(end.message_or_reason()),
+            "ContainerStatusUnknown" => Finding::failing(format!("The node lost container {name}: {}.", end.message_or_reason())),
             _ => self.killed(end).unwrap_or_else(|| self.exited(end)),
         }
     }
@@ -520,7 +530,7 @@ impl Examined<'_> {
         Finding::failing(format!(
             "Container {name} exits with code {code}, and its rule restarts all containers."
         ))
-        .advise("Remove the cause of the exit, or change restartPolicyRules.")
+        .advise("Fix the cause of the exit, or change restartPolicyRules.")
     }
 
     /// Explains an instance that the node killed because a probe or hook failed.
@@ -531,12 +541,13 @@ impl Examined<'_> {
         let kill = events_of(self.status, self.events)
             .find(|event| event.reason() == "Killing")
             .filter(|event| was_stopped || event.last_timestamp() > end.started_at())?;
-        if kill.said().contains("PostStartHook") {
+        if kill.message_or_reason().contains("PostStartHook") {
             return Some(self.cannot_start("its postStart hook fails"));
         }
-        let kind = ["liveness", "startup"]
-            .into_iter()
-            .find(|kind| kill.said().contains(&format!("failed {kind} probe")))?;
+        let kind = ["liveness", "startup"].into_iter().find(|kind| {
+            kill.message_or_reason()
+                .contains(&format!("failed {kind} probe"))
+        })?;
         let finding = Finding::failing(format!(
             "Container {} fails its {}, so the node kills it.",
             self.name,
@@ -555,9 +566,9 @@ impl Examined<'_> {
         let code = end.exit_code();
         if code == 0 {
             return Finding::failing(format!(
-                "Container {container} ends successfully, and its restart policy starts it again each time."
+                "Container {container} exits successfully, and its restart policy restarts it each time."
             ))
-            .advise("Keep a server in the foreground. Run a program that ends as a Job.");
+            .advise("Keep a server in the foreground. Use a Job for a program that runs to completion.");
         }
         // Instance "1" is the most recently terminated one. Its log is absent until the driver has
         // read it.
@@ -575,7 +586,7 @@ impl Examined<'_> {
             Some(quote) if has_trapped && has_message && !quote.explains(end.message()) => {
                 Finding::failing(format!(
                     "Container {exits} ({}) after it prints: {}",
-                    end.said(),
+                    end.message_or_reason(),
                     quote.text
                 ))
             }
@@ -588,10 +599,12 @@ impl Examined<'_> {
                     finding
                 }
             }
-            None if has_message => Finding::failing(format!("Container {exits}: {}.", end.said())),
+            None if has_message => {
+                Finding::failing(format!("Container {exits}: {}.", end.message_or_reason()))
+            }
             None if log.is_some() => {
                 return Finding::unknown(format!("container {exits}, and its log is empty"))
-                    .advise("Look the code up in the program's manual, or make the program print its error.");
+                    .advise("Look up the exit code in the program's documentation, or make the program print its error.");
             }
             None => Finding::failing(format!("Container {exits}.")),
         };
@@ -612,13 +625,13 @@ impl Examined<'_> {
             parameter: parameter.into(),
             lines: Vec::new(),
         };
-        let kept = (1..=ended.min(ENDED_KEPT))
+        let retained = (1..=ended.min(TERMINATED_RETAINED))
             .rev()
             .map(|back| log(&back.to_string(), &format!("run {}", ended - back + 1)));
         (ended > 0)
             .then(|| log("first", "first failure"))
             .into_iter()
-            .chain(kept)
+            .chain(retained)
             .chain(runs.then(|| log("", "running now")))
             .collect()
     }

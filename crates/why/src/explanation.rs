@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::finding::Finding;
 use crate::value::title;
-use crate::{Sight, claim, crash, history, node, pod, service, workload};
+use crate::{AuthorizedView, claim, crash, history, node, pod, service, workload};
 
 /// The kinds that [`explain`] supports.
 pub const KINDS: [&str; 11] = [
@@ -64,9 +64,9 @@ pub struct Explanation {
     /// recovery options are listed.
     pub advice: Vec<Advice>,
     /// The changes made around the time of the first failure, oldest first.
-    pub changes: Vec<Moment>,
+    pub changes: Vec<TimelineEntry>,
     /// Status changes and Events, oldest first.
-    pub timeline: Vec<Moment>,
+    pub timeline: Vec<TimelineEntry>,
     /// The last log lines of the failing container's instances, oldest first. Instances with
     /// identical lines appear only once.
     pub logs: Vec<Log>,
@@ -88,7 +88,7 @@ pub struct Advice {
 
 /// An entry in a timeline.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Moment {
+pub struct TimelineEntry {
     /// When it happened, in RFC 3339 format.
     pub time: String,
     /// The object that it happened to, such as `pod/web`.
@@ -121,8 +121,8 @@ pub struct Log {
 ///
 /// Returns a 403 status if the caller may not get the object, and a 404 status if it does not
 /// exist.
-pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status> {
-    let object = sight
+pub fn explain(view: &AuthorizedView<'_>, key: &ObjectKey) -> Result<Explanation, Status> {
+    let object = view
         .object(key.resource.clone(), &key.namespace, &key.name)
         .map_err(|_| Status::forbidden(&key.resource, &key.name, "the caller may not get it"))?
         .ok_or_else(|| Status::not_found(&key.resource, &key.name))?;
@@ -135,7 +135,7 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
         mut involved,
         logs: wanted,
         ..
-    } = find(sight, &object);
+    } = find(view, &object);
     let subject = title(&object);
     involved.insert(0, object);
     let mut changes = Vec::new();
@@ -143,7 +143,7 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
         .iter()
         .find(|object| AnyObject(object).kind() == "Pod");
     if let (Verdict::Failing | Verdict::Unknown, Some(pod)) = (verdict, pod) {
-        let found = history::changes(sight, Pod(pod));
+        let found = history::changes(view, Pod(pod));
         // A configuration change can only explain the failure of a program that has actually run.
         let suspects = found
             .review
@@ -156,13 +156,13 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
             let place = advice.len().min(1);
             advice.splice(place..place, suspects);
         }
-        changes = found.moments;
+        changes = found.entries;
     }
     if !is_advice_complete {
         advice.truncate(ADVICE_MAX);
     }
     let mut logs: Vec<Log> = Vec::new();
-    for log in sight.logs.iter().filter(|log| !log.lines.is_empty()) {
+    for log in view.logs.iter().filter(|log| !log.lines.is_empty()) {
         let lines = crash::excerpt(&log.lines);
         if logs.iter().all(|earlier| earlier.lines != lines) {
             logs.push(Log {
@@ -171,10 +171,10 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
             });
         }
     }
-    let timeline = history::timeline(sight, &involved);
+    let timeline = history::timeline(view, &involved);
     let namespace = (!key.namespace.is_empty()).then(|| key.namespace.to_string());
-    let now = sight.now.rfc3339();
-    let unread = sight.unread();
+    let now = view.now.rfc3339();
+    let unread = view.unread();
     Ok(Explanation {
         subject,
         namespace,
@@ -191,17 +191,17 @@ pub fn explain(sight: &Sight<'_>, key: &ObjectKey) -> Result<Explanation, Status
     })
 }
 
-pub(crate) fn find(sight: &Sight<'_>, object: &Value) -> Finding {
+pub(crate) fn find(view: &AuthorizedView<'_>, object: &Value) -> Finding {
     let held = Finding::of_finalizers(object);
     match (AnyObject(object).kind(), held) {
         // These two kinds can explain a pending deletion better than their finalizers do.
-        ("Pod", _) => pod::find(sight, Pod(object)),
-        ("PersistentVolumeClaim", _) => claim::find(sight, PersistentVolumeClaim(object)),
+        ("Pod", _) => pod::find(view, Pod(object)),
+        ("PersistentVolumeClaim", _) => claim::find(view, PersistentVolumeClaim(object)),
         (_, Some(held)) => held,
-        ("Node", _) => node::find(sight, Node(object)),
-        ("Service", _) => service::find(sight, Service(object)),
-        ("Job", _) => workload::job(sight, Job(object)),
-        ("CronJob", _) => workload::cron_job(sight, CronJob(object)),
-        _ => workload::replicated(sight, Workload(object)),
+        ("Node", _) => node::find(view, Node(object)),
+        ("Service", _) => service::find(view, Service(object)),
+        ("Job", _) => workload::job(view, Job(object)),
+        ("CronJob", _) => workload::cron_job(view, CronJob(object)),
+        _ => workload::replicated(view, Workload(object)),
     }
 }

@@ -19,51 +19,50 @@ pub(crate) struct Finding {
     pub(crate) involved: Vec<Value>,
     /// The logs that hold evidence. Their lines have not been read yet.
     pub(crate) logs: Vec<Log>,
-    pub(crate) weight: Weight,
+    pub(crate) relevance: Relevance,
 }
 
 /// How relevant a pod's finding is to its workload. The highest weight explains the workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Weight {
+pub(crate) enum Relevance {
     /// The pod is terminating normally.
-    Leaving,
+    Terminating,
     /// The pod is making progress toward being ready.
-    Coming,
+    Progressing,
     /// The pod is waiting for resources, which another unhealthy pod may be holding.
-    Crowded,
+    Unschedulable,
     /// The pod has only just started. If it crashes in the next few seconds, that explains why the
     /// others are waiting.
     Starting,
     /// The pod is still holding its resources after receiving its stop signal.
     Lingering,
-    Broken,
+    Failing,
 }
 
 impl Finding {
-    fn new(verdict: Verdict, weight: Weight, cause: &str) -> Self {
-        let (details, advice, involved, logs) = Default::default();
+    fn new(verdict: Verdict, relevance: Relevance, cause: &str) -> Self {
         Self {
             verdict,
             cause: line(cause),
-            details,
-            advice,
+            details: Vec::new(),
+            advice: Vec::new(),
             is_advice_complete: false,
-            involved,
-            logs,
-            weight,
+            involved: Vec::new(),
+            logs: Vec::new(),
+            relevance,
         }
     }
 
     pub(crate) fn healthy(cause: impl AsRef<str>) -> Self {
-        Self::new(Verdict::Healthy, Weight::Leaving, cause.as_ref())
+        Self::new(Verdict::Healthy, Relevance::Terminating, cause.as_ref())
     }
 
     pub(crate) fn waiting(cause: impl AsRef<str>) -> Self {
-        Self::new(Verdict::Waiting, Weight::Coming, cause.as_ref())
+        Self::new(Verdict::Waiting, Relevance::Progressing, cause.as_ref())
     }
 
     pub(crate) fn failing(cause: impl AsRef<str>) -> Self {
-        Self::new(Verdict::Failing, Weight::Broken, cause.as_ref())
+        Self::new(Verdict::Failing, Relevance::Failing, cause.as_ref())
     }
 
     /// Reports a symptom with no known cause. `seen` completes the sentence "The cause is unknown:
@@ -71,7 +70,7 @@ impl Finding {
     pub(crate) fn unknown(seen: impl AsRef<str>) -> Self {
         Self::new(
             Verdict::Unknown,
-            Weight::Broken,
+            Relevance::Failing,
             &format!("The cause is unknown: {}.", seen.as_ref()),
         )
     }
@@ -82,14 +81,14 @@ impl Finding {
         let finalizers: Vec<&str> = metadata.finalizers().collect();
         (metadata.deletion_timestamp().is_some() && !finalizers.is_empty()).then(|| {
             Self::waiting(format!(
-                "The deletion waits for the finalizers {}.",
+                "The deletion is waiting for the finalizers {}.",
                 finalizers.join(", ")
             ))
             .run(
-                "Remove a finalizer only if its controller is gone for good.",
+                "Remove a finalizer only if its controller is permanently gone.",
                 format!("kubectl edit {}", target(object)),
             )
-            .weighs(Weight::Leaving)
+            .with_relevance(Relevance::Terminating)
         })
     }
 
@@ -107,7 +106,7 @@ impl Finding {
     }
 
     /// Adds advice with a command. Any names in the command must have gone through
-    /// [`crate::value::word`].
+    /// [`crate::value::shell_safe`].
     pub(crate) fn run(mut self, text: impl AsRef<str>, command: impl Into<String>) -> Self {
         self.advice.push(Advice {
             text: line(text.as_ref()),
@@ -121,7 +120,7 @@ impl Finding {
         self
     }
 
-    pub(crate) fn weighs(self, weight: Weight) -> Self {
-        Self { weight, ..self }
+    pub(crate) fn with_relevance(self, relevance: Relevance) -> Self {
+        Self { relevance, ..self }
     }
 }

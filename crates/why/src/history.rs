@@ -20,9 +20,9 @@ use coracle_api::well_known::{
 use coracle_base::{Timestamp, human_duration};
 use serde_json::Value;
 
-use crate::sight::whole;
-use crate::value::{Reported, line, name, namespace, target, title};
-use crate::{Advice, Moment, Sight};
+use crate::value::{HasMessage, line, name, namespace, target, title};
+use crate::view::to_json;
+use crate::{Advice, AuthorizedView, TimelineEntry};
 
 /// The maximum number of entries in a timeline. A longer one keeps its start, with the first
 /// failure, and its end.
@@ -36,8 +36,8 @@ const SUSPECT_FOR: Duration = Duration::from_hours(1);
 /// count as a change.
 const NODE_START: Duration = Duration::from_secs(10);
 
-fn moment(at: Timestamp, object: &Value, text: &str, warning: bool) -> Moment {
-    Moment {
+fn entry(at: Timestamp, object: &Value, text: &str, warning: bool) -> TimelineEntry {
+    TimelineEntry {
         time: at.rfc3339(),
         object: title(object),
         text: line(text),
@@ -51,18 +51,18 @@ fn first_seen(event: Event<'_>) -> Option<Timestamp> {
         .or_else(|| event.metadata().creation_timestamp())
 }
 
-pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
-    let mut moments = Vec::new();
+pub(crate) fn timeline(view: &AuthorizedView<'_>, objects: &[Value]) -> Vec<TimelineEntry> {
+    let mut entries = Vec::new();
     for object in objects {
         let mut add = |at: Option<Timestamp>, text: &str, warning| {
-            moments.extend(at.map(|at| moment(at, object, text, warning)));
+            entries.extend(at.map(|at| entry(at, object, text, warning)));
         };
         add(
             AnyObject(object).metadata().creation_timestamp(),
             "created",
             false,
         );
-        let mut events = sight.events(object);
+        let mut events = view.events(object);
         // An Event's name ends with the time of its first occurrence in nanoseconds, so this orders
         // Events within the same second.
         events.sort_by(|one, other| name(one).cmp(name(other)));
@@ -75,7 +75,7 @@ pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
             };
             add(
                 first_seen(event),
-                &format!("{}{repeats}: {}", event.reason(), event.said()),
+                &format!("{}{repeats}: {}", event.reason(), event.message_or_reason()),
                 event.r#type() == "Warning",
             );
         }
@@ -88,13 +88,13 @@ pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
                 status.last_state().terminated(),
                 status.state().terminated(),
             ] {
-                let said = format!(
-                    "container {} ended with code {} ({})",
+                let message = format!(
+                    "container {} exited with code {} ({})",
                     status.name(),
                     end.exit_code(),
                     end.reason()
                 );
-                add(end.finished_at(), &said, end.exit_code() != 0);
+                add(end.finished_at(), &message, end.exit_code() != 0);
             }
         }
         for kind in [READY, "Available", "Complete"] {
@@ -106,31 +106,31 @@ pub(crate) fn timeline(sight: &Sight<'_>, objects: &[Value]) -> Vec<Moment> {
             );
         }
     }
-    moments.sort_by(|one, other| one.time.cmp(&other.time));
+    entries.sort_by(|one, other| one.time.cmp(&other.time));
     // Drop the oldest routine entries first. Once only warnings remain, drop from the middle.
-    while moments.len() > TIMELINE_MAX {
-        moments.remove(
-            moments
+    while entries.len() > TIMELINE_MAX {
+        entries.remove(
+            entries
                 .iter()
-                .position(|moment| !moment.warning)
+                .position(|entry| !entry.warning)
                 .unwrap_or(TIMELINE_MAX / 2),
         );
     }
-    moments
+    entries
 }
 
 /// The changes around a pod's first failure, and the advice that follows from them.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
-    pub(crate) moments: Vec<Moment>,
+    pub(crate) entries: Vec<TimelineEntry>,
     /// Set if a ConfigMap or Secret changed before the failure.
     pub(crate) review: Option<Advice>,
     /// Set if a rollout changed the containers before the failure.
     pub(crate) undo: Option<Advice>,
 }
 
-pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
-    let warned = sight
+pub(crate) fn changes(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Changes {
+    let warned = view
         .events(pod.json())
         .iter()
         .map(Event)
@@ -139,7 +139,7 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
         .min();
     let ready = pod.status().ready();
     let unready = ready.last_transition_time().filter(|_| !ready.is_true());
-    let began = warned.into_iter().chain(unready).min().unwrap_or(sight.now);
+    let began = warned.into_iter().chain(unready).min().unwrap_or(view.now);
     let mut changes = Changes::default();
     // Records a change, and returns whether it came before the failure and so may have caused it.
     let mut add = |at: Option<Timestamp>, object: &Value, change: &str| {
@@ -151,7 +151,7 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
         } else {
             (at.saturating_since(began), "after")
         };
-        changes.moments.push(moment(
+        changes.entries.push(entry(
             at,
             object,
             &format!("{change}, {} {side} the first failure", human_duration(gap)),
@@ -166,7 +166,7 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
     for (resource, names) in [CONFIG_MAPS, SECRETS].into_iter().zip(names) {
         for source in names.into_iter().take(EXAMINED_MAX) {
             let Ok(Some(source)) =
-                sight.object(resource.clone(), pod.metadata().namespace(), source)
+                view.object(resource.clone(), pod.metadata().namespace(), source)
             else {
                 continue;
             };
@@ -187,7 +187,7 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
             }
         }
     }
-    if let Some((workload, before, own)) = revisions(sight, pod) {
+    if let Some((workload, before, own)) = revisions(view, pod) {
         let difference = difference(template(&before), template(&own));
         let change = format!(
             "revision {} {}",
@@ -206,12 +206,12 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
                 revision(&before)
             );
             changes.undo = Some(Advice {
-                text: "Or go back to the revision before.".into(),
+                text: "Or roll back to the previous revision.".into(),
                 command: Some(command),
             });
         }
     }
-    if let Ok(Some(node)) = sight.object(NODES, "", pod.spec().node_name()) {
+    if let Ok(Some(node)) = view.object(NODES, "", pod.spec().node_name()) {
         let ready = Node(&node).ready();
         let created = Node(&node).metadata().creation_timestamp();
         let at = ready
@@ -220,12 +220,12 @@ pub(crate) fn changes(sight: &Sight<'_>, pod: Pod<'_>) -> Changes {
         add(at, &node, &format!("Ready became {}", ready.status()));
     }
     changes
-        .moments
+        .entries
         .sort_by(|one, other| one.time.cmp(&other.time));
     changes
 }
 
-fn controller(sight: &Sight<'_>, object: &Value) -> Option<Value> {
+fn controller(view: &AuthorizedView<'_>, object: &Value) -> Option<Value> {
     let owner = AnyObject(object)
         .metadata()
         .owner_references()
@@ -237,18 +237,17 @@ fn controller(sight: &Sight<'_>, object: &Value) -> Option<Value> {
         "DaemonSet" => DAEMON_SETS,
         _ => return None,
     };
-    sight
-        .object(resource, namespace(object), owner.name())
+    view.object(resource, namespace(object), owner.name())
         .ok()?
 }
 
 /// Returns a pod's workload, the previous revision, and the pod's own revision. Revisions are
 /// ReplicaSets or ControllerRevisions.
-fn revisions(sight: &Sight<'_>, pod: Pod<'_>) -> Option<(Value, Value, Value)> {
-    let owner = controller(sight, pod.json())?;
+fn revisions(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Option<(Value, Value, Value)> {
+    let owner = controller(view, pod.json())?;
     let (workload, resource, label) = if AnyObject(&owner).kind() == "ReplicaSet" {
         (
-            controller(sight, &owner)?,
+            controller(view, &owner)?,
             REPLICA_SETS,
             POD_TEMPLATE_HASH_LABEL,
         )
@@ -256,12 +255,12 @@ fn revisions(sight: &Sight<'_>, pod: Pod<'_>) -> Option<(Value, Value, Value)> {
         (owner, CONTROLLER_REVISIONS, CONTROLLER_REVISION_LABEL)
     };
     let hash = pod.metadata().labels().get(label)?;
-    let mut all: Vec<Value> = sight
+    let mut all: Vec<Value> = view
         .owned(resource, &workload)
         .iter()
         .rev()
         .take(EXAMINED_MAX)
-        .map(|one| whole(one))
+        .map(|one| to_json(one))
         .collect();
     all.sort_by_key(revision);
     all.truncate(all.iter().position(|one| name(one).ends_with(hash))? + 1);

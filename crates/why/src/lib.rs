@@ -1,10 +1,10 @@
 //! Explains a cluster in plain words: why an object is unhealthy, and the health of members, nodes
 //! and pods.
 //!
-//! Every result is a function of a [`Sight`], which combines the cluster's state, the time and the
-//! caller's permissions. The crate reads objects only through it, and never reads logs itself.
-//! Instead, an [`Explanation`] lists the logs that it needs, and the driver calls again with their
-//! contents.
+//! Every result is a function of an [`AuthorizedView`], which combines the cluster's state, the
+//! time and the caller's permissions. The crate reads objects only through it, and never reads logs
+//! itself. Instead, an [`Explanation`] lists the logs that it needs, and the driver calls again
+//! with their contents.
 
 mod claim;
 mod container;
@@ -17,13 +17,15 @@ mod node;
 mod overview;
 mod pod;
 mod service;
-mod sight;
 mod value;
+mod view;
 mod workload;
 
-pub use explanation::{Advice, Explanation, KINDS, Log, Moment, Verdict, explain};
+pub use explanation::{Advice, Explanation, KINDS, Log, TimelineEntry, Verdict, explain};
 pub use members::{Member, Members, Role};
-pub use overview::{Certificate, Machine, NodePort, Overview, Tally, Unwell, overview};
-pub use sight::{Permission, Sight};
+pub use overview::{
+    Certificate, HealthSummary, Machine, NodePort, Overview, UnhealthyObject, overview,
+};
 pub use value::relative;
+pub use view::{AuthorizedView, Permission};
 pub use workload::is_rolled_out;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use coracle_base::human_duration;
 use serde::{Deserialize, Serialize};
 
-use crate::value::counted;
+use crate::value::pluralize;
 
 /// The clock skew, in seconds, that triggers a warning. Tokens tolerate one minute.
 const CLOCK_SKEW_MIN: u64 = 30;
@@ -23,7 +23,8 @@ pub enum Role {
     /// The member only runs pods and is not part of the Raft group.
     Worker,
     /// The member is not responding.
-    Away,
+    #[serde(rename = "Away")]
+    Unreachable,
 }
 
 /// A cluster member, as seen by the observer.
@@ -44,7 +45,8 @@ pub struct Member {
     pub version: Option<String>,
     /// When the observer lost contact with the member, in RFC 3339 format. This is also `None` if
     /// the member was already unreachable when the observer started.
-    pub away_since: Option<String>,
+    #[serde(rename = "awaySince")]
+    pub unreachable_since: Option<String>,
     /// How many seconds the member's clock is ahead of the observer's (negative if it is behind),
     /// if it was queried and responded.
     pub clock_offset: Option<i64>,
@@ -78,36 +80,38 @@ impl Members {
     /// is reported as a follower.
     pub fn new(own: u64, mut items: Vec<Member>) -> Self {
         let voters = items.iter().filter(|member| member.votes).count();
-        let is_there = |member: &&Member| member.role != Role::Away;
+        let is_reachable = |member: &&Member| member.role != Role::Unreachable;
         let voting: Vec<&str> = items
             .iter()
-            .filter(is_there)
+            .filter(is_reachable)
             .filter(|member| member.votes)
             .map(|member| &*member.name)
             .collect();
         let needed = voters / 2 + 1;
         let spare = voting.len().checked_sub(needed);
         let summary = match spare {
-            _ if items.len() == 1 => "The cluster has one member and stops with it.".into(),
+            _ if items.len() == 1 => {
+                "The cluster has one member, so it stops if that member fails.".into()
+            }
             None => {
-                let alone = items.iter().filter(is_there).count() == 1;
+                let alone = items.iter().filter(is_reachable).count() == 1;
                 let state = if alone {
-                    "This machine is alone"
+                    "No other member is reachable"
                 } else {
-                    "No majority is there"
+                    "The cluster has no quorum"
                 };
                 format!(
-                    "{state}: pods run on, but changes need {}.",
-                    counted(needed - voting.len(), "more voter")
+                    "{state}: pods keep running, but changes need {}.",
+                    pluralize(needed - voting.len(), "more voter")
                 )
             }
             Some(0) => format!(
-                "If {} goes, the other pods run on, but nothing can be changed.",
+                "If {} fails, the other pods keep running, but nothing can be changed.",
                 voting.join(" or ")
             ),
             Some(spare) => format!(
                 "The cluster survives the loss of {}.",
-                counted(spare, "voter")
+                pluralize(spare, "voter")
             ),
         };
         for member in items
@@ -120,7 +124,7 @@ impl Members {
             .iter()
             .find(|member| member.role == Role::Leader)
             .map(|member| member.id);
-        let warnings = wrong_clocks(&items).chain(unreachable(own, &items));
+        let warnings = clock_skew_warnings(&items).chain(unreachable(own, &items));
         let warnings = warnings.chain(separate_clusters(&items, spare.is_some()));
         // Removing a member takes a leader, so suggest it only if there is one.
         let warnings = warnings
@@ -140,7 +144,7 @@ impl Members {
         let voters = self.items.iter().filter(|member| member.votes);
         let present = voters
             .clone()
-            .filter(|member| member.role != Role::Away)
+            .filter(|member| member.role != Role::Unreachable)
             .count();
         self.items.len() == 1 || present > voters.count() / 2
     }
@@ -156,16 +160,16 @@ impl Members {
         // A new member is listed before it is running. Report it only once it responds.
         newer
             .items
-            .retain(|member| member.role != Role::Away || known(member.id).is_some());
-        let mut news = Vec::new();
+            .retain(|member| member.role != Role::Unreachable || known(member.id).is_some());
+        let mut changes = Vec::new();
         for Member { id, name, role, .. } in &newer.items {
             match (
-                known(*id).map(|before| before.role == Role::Away),
-                *role == Role::Away,
+                known(*id).map(|before| before.role == Role::Unreachable),
+                *role == Role::Unreachable,
             ) {
-                (None, _) => news.push(format!("Member {name} has joined.")),
-                (Some(false), true) => news.push(format!("Member {name} is lost.")),
-                (Some(true), false) => news.push(format!("Member {name} is back.")),
+                (None, _) => changes.push(format!("Member {name} has joined.")),
+                (Some(false), true) => changes.push(format!("Member {name} is lost.")),
+                (Some(true), false) => changes.push(format!("Member {name} is back.")),
                 _ => {}
             }
         }
@@ -173,11 +177,11 @@ impl Members {
             .items
             .iter()
             .filter(|before| newer.items.iter().all(|member| member.id != before.id));
-        news.extend(removed.map(|member| format!("Member {} was removed.", member.name)));
+        changes.extend(removed.map(|member| format!("Member {} was removed.", member.name)));
         if newer.summary != self.summary {
-            news.push(newer.summary.clone());
+            changes.push(newer.summary.clone());
         }
-        news.extend(
+        changes.extend(
             newer
                 .warnings
                 .iter()
@@ -188,15 +192,15 @@ impl Members {
             .items
             .iter()
             .find(|member| member.role == Role::Leader && Some(member.id) != self.leader);
-        news.extend(leader.map(|leader| format!("Member {} leads now.", leader.name)));
+        changes.extend(leader.map(|leader| format!("Member {} is now the leader.", leader.name)));
         *self = newer;
-        news
+        changes
     }
 }
 
 /// Warns about each clock that differs from the median. With only two clocks, either could be the
 /// wrong one.
-fn wrong_clocks(members: &[Member]) -> impl Iterator<Item = String> {
+fn clock_skew_warnings(members: &[Member]) -> impl Iterator<Item = String> {
     let mut clocks: Vec<(i64, &str)> = members
         .iter()
         .filter_map(|member| Some((member.clock_offset?, &*member.name)))
@@ -206,9 +210,9 @@ fn wrong_clocks(members: &[Member]) -> impl Iterator<Item = String> {
     clocks.retain(|(offset, _)| offset.abs_diff(median) >= CLOCK_SKEW_MIN);
     clocks.into_iter().map(move |(offset, name)| {
         let amount = human_duration(Duration::from_secs(offset.abs_diff(median)));
-        let way = if offset > median { "ahead of" } else { "behind" };
+        let direction = if offset > median { "ahead of" } else { "behind" };
         format!(
-            "The clock of {name} is {amount} {way} that of {reference}. Correct it: tokens and schedules depend on it."
+            "The clock of {name} is {amount} {direction} that of {reference}. Correct it: tokens and schedules depend on it."
         )
     })
 }
@@ -226,8 +230,8 @@ fn unreachable(own: u64, members: &[Member]) -> impl Iterator<Item = String> {
                   ..
               }| {
             Some(format!(
-                "{observer} cannot reach {name} at {}, and no other member relays. \
-             If {name} runs, let one of the two machines accept TCP connections at its port.",
+                "{observer} cannot reach {name} at {}, and no other member can relay. \
+             If {name} is running, let one of the two machines accept TCP connections on its port.",
                 unreachable_at.as_ref()?
             ))
         },
@@ -248,7 +252,7 @@ fn separate_clusters(members: &[Member], has_majority: bool) -> impl Iterator<It
             )
         };
         format!(
-            "{name} has become a separate cluster by `coracle recover`. \
+            "{name} has become a separate cluster through `coracle recover`. \
              Each cluster may have writes that the other lacks, so keep the data of both. {remedy}"
         )
     })
@@ -259,20 +263,20 @@ fn separate_clusters(members: &[Member], has_majority: bool) -> impl Iterator<It
 fn wasted_vote(members: &[Member]) -> Option<String> {
     let Member { id, name, .. } = members
         .iter()
-        .find(|member| member.votes && member.role == Role::Away)?;
-    let heir = &members
+        .find(|member| member.votes && member.role == Role::Unreachable)?;
+    let learner = &members
         .iter()
         .find(|member| member.role == Role::Learner)?
         .name;
     Some(format!(
-        "Member {name} is silent and keeps its vote, while {heir} has none. \
-         If {name} or its data is gone for good, pass the vote on: coracle members remove {id}"
+        "Member {name} is unreachable but keeps its vote, while {learner} has none. \
+         If {name} or its data is permanently lost, transfer the vote: coracle members remove {id}"
     ))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Role::{Away, Follower, Leader, Learner};
+    use super::Role::{Follower, Leader, Learner, Unreachable};
     use super::*;
 
     fn members(voters: u64, roles: &[Role]) -> Members {
@@ -283,7 +287,7 @@ mod tests {
             votes: id <= voters,
             address: None,
             version: None,
-            away_since: None,
+            unreachable_since: None,
             clock_offset: None,
             unreachable_at: None,
             is_separate: false,
@@ -299,22 +303,25 @@ mod tests {
     }
 
     #[test]
-    fn each_loss_return_and_new_leader_is_told_once() {
+    fn each_loss_return_and_new_leader_is_reported_once() {
         let mut known = members(3, &[Follower, Follower, Leader]);
-        let mut news = |roles: [Role; 3]| known.update(members(3, &roles)).join(" ");
+        let mut changes = |roles: [Role; 3]| known.update(members(3, &roles)).join(" ");
         assert_eq!(
-            news([Follower, Follower, Away]),
-            "Member kitchen is lost. If desk or laptop goes, the other pods run on, but nothing can be changed."
-        );
-        assert_eq!(news([Leader, Follower, Away]), "Member desk leads now.");
-        assert_eq!(news([Leader, Follower, Away]), "");
-        assert_eq!(
-            news([Leader, Away, Away]),
-            "Member laptop is lost. This machine is alone: pods run on, but changes need 1 more voter."
+            changes([Follower, Follower, Unreachable]),
+            "Member kitchen is lost. If desk or laptop fails, the other pods keep running, but nothing can be changed."
         );
         assert_eq!(
-            news([Leader, Follower, Follower]),
-            "Member laptop is back. Member kitchen is back. The cluster survives the loss of 1 voter. Member desk leads now."
+            changes([Leader, Follower, Unreachable]),
+            "Member desk is now the leader."
+        );
+        assert_eq!(changes([Leader, Follower, Unreachable]), "");
+        assert_eq!(
+            changes([Leader, Unreachable, Unreachable]),
+            "Member laptop is lost. No other member is reachable: pods keep running, but changes need 1 more voter."
+        );
+        assert_eq!(
+            changes([Leader, Follower, Follower]),
+            "Member laptop is back. Member kitchen is back. The cluster survives the loss of 1 voter. Member desk is now the leader."
         );
     }
 
@@ -323,7 +330,7 @@ mod tests {
         let mut known = members(1, &[Leader]);
         assert!(
             known
-                .update(members(1, &[Leader, Away]))
+                .update(members(1, &[Leader, Unreachable]))
                 .iter()
                 .all(|line| !line.contains("laptop"))
         );
@@ -338,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn the_short_list_of_a_restarting_member_is_no_news() {
+    fn the_short_list_of_a_restarting_member_is_ignored() {
         let mut known = members(3, &[Follower, Follower, Leader]);
         assert!(known.update(members(1, &[Follower])).is_empty());
     }
@@ -373,17 +380,17 @@ mod tests {
             items[2].is_separate = true;
             Members::new(1, items)
         };
-        let majority = with_separate([Leader, Follower, Away]);
+        let majority = with_separate([Leader, Follower, Unreachable]);
         assert!(
             majority.has_majority() && majority.warnings[0].ends_with("coracle members remove 3")
         );
-        let alone = with_separate([Follower, Away, Away]);
+        let alone = with_separate([Follower, Unreachable, Unreachable]);
         assert!(!alone.has_majority() && alone.warnings[0].contains("start its other voters"));
     }
 
     #[test]
-    fn a_silent_voter_beside_a_member_that_could_vote_is_told_with_the_remedy() {
-        let mut items = members(3, &[Leader, Follower, Away]).items;
+    fn an_unreachable_voter_gets_a_warning_if_a_learner_could_replace_it() {
+        let mut items = members(3, &[Leader, Follower, Unreachable]).items;
         assert_eq!(Members::new(1, items.clone()).warnings, [""; 0]);
         items.push(Member {
             id: 4,

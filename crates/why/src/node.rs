@@ -4,8 +4,8 @@ use coracle_api::typed::Node;
 use coracle_base::Timestamp;
 
 use crate::finding::Finding;
-use crate::value::{Reported, word};
-use crate::{Sight, relative};
+use crate::value::{HasMessage, shell_safe};
+use crate::{AuthorizedView, relative};
 
 /// The node conditions that indicate a problem when true, each with its remedy.
 const FAULTS: [(&str, &str); 4] = [
@@ -33,19 +33,22 @@ pub(crate) fn fault(node: Node<'_>) -> Option<Finding> {
         .into_iter()
         .filter(|(fault, _)| node.status().conditions().of_type(fault).is_true())
         .collect();
-    let told: Vec<_> = faults
+    let reports: Vec<_> = faults
         .iter()
         .map(|(fault, _)| {
             format!(
                 "{fault}: {}",
-                node.status().conditions().of_type(fault).said()
+                node.status()
+                    .conditions()
+                    .of_type(fault)
+                    .message_or_reason()
             )
         })
         .collect();
     let mut finding = Finding::failing(format!(
         "Node {} reports {}.",
         node.metadata().name(),
-        told.join("; and ")
+        reports.join("; and ")
     ));
     if faults.first()?.0.ends_with("Pressure") {
         finding = finding
@@ -61,24 +64,26 @@ pub(crate) fn fault(node: Node<'_>) -> Option<Finding> {
 
 /// Explains an outage that affects all pods on a node. `node` is null if the caller may not read
 /// it.
-pub(crate) fn outage(sight: &Sight<'_>, name: &str, node: Node<'_>) -> Option<Finding> {
+pub(crate) fn outage(view: &AuthorizedView<'_>, name: &str, node: Node<'_>) -> Option<Finding> {
     let ready = node.ready();
     let transition = ready
         .last_transition_time()
         .filter(|_| !ready.is_true())
         .map(Timestamp::rfc3339);
     // Check the member first, because its loss is noticed long before the node's grace period ends.
-    let (finding, since) = if let Some(member) = sight.away(name) {
-        let finding = Finding::failing(format!("Node {name} is lost: its member does not answer."))
-            .run(
-                format!("Check the power and network of {name}, and start the member there."),
-                "coracle up",
-            )
-            .run(
-                "If the machine is gone for good, remove the member.",
-                format!("coracle members remove {}", member.id),
-            );
-        (finding, member.away_since.clone().or(transition))
+    let (finding, since) = if let Some(member) = view.unreachable_member(name) {
+        let finding = Finding::failing(format!(
+            "Node {name} is lost: its member is not responding."
+        ))
+        .run(
+            format!("Check the power and network of {name}, and start the member there."),
+            "coracle up",
+        )
+        .run(
+            "If the machine is permanently lost, remove the member.",
+            format!("coracle members remove {}", member.id),
+        );
+        (finding, member.unreachable_since.clone().or(transition))
     } else if ready.status() == "Unknown" {
         let finding = Finding::failing(format!("Node {name} is lost: it sends no heartbeats."));
         (
@@ -87,7 +92,10 @@ pub(crate) fn outage(sight: &Sight<'_>, name: &str, node: Node<'_>) -> Option<Fi
         )
     } else if ready.status() == "False" {
         (
-            Finding::failing(format!("Node {name} is not ready: {}.", ready.said())),
+            Finding::failing(format!(
+                "Node {name} is not ready: {}.",
+                ready.message_or_reason()
+            )),
             transition,
         )
     } else {
@@ -95,25 +103,27 @@ pub(crate) fn outage(sight: &Sight<'_>, name: &str, node: Node<'_>) -> Option<Fi
     };
     let since = since.map(|since| {
         format!(
-            "The cluster noticed it {}.",
-            relative(&since, &sight.now.rfc3339())
+            "The cluster detected this {}.",
+            relative(&since, &view.now.rfc3339())
         )
     });
     let finding = since.into_iter().fold(finding, Finding::detail);
-    Some(finding.detail("The cluster evicts its pods when their tolerations end; `coracle settings` shows the times."))
+    Some(finding.detail("The cluster evicts its pods when their tolerations expire; `coracle settings` shows the times."))
 }
 
-pub(crate) fn find(sight: &Sight<'_>, node: Node<'_>) -> Finding {
+pub(crate) fn find(view: &AuthorizedView<'_>, node: Node<'_>) -> Finding {
     let name = node.metadata().name();
-    if let Some(finding) = outage(sight, name, node).or_else(|| fault(node)) {
+    if let Some(finding) = outage(view, name, node).or_else(|| fault(node)) {
         return finding;
     }
     if !node.ready().exists() {
         return Finding::waiting(format!("Node {name} has not reported its status yet."));
     }
     if node.spec().unschedulable() {
-        return Finding::waiting(format!("Node {name} is cordoned and takes no new pods."))
-            .run("Open it again.", format!("kubectl uncordon {}", word(name)));
+        return Finding::waiting(format!("Node {name} is cordoned and accepts no new pods.")).run(
+            "Uncordon it.",
+            format!("kubectl uncordon {}", shell_safe(name)),
+        );
     }
     let mut finding = Finding::healthy(format!("Node {name} is ready."));
     // A machine without Docker Engine is still a healthy node.
@@ -122,7 +132,10 @@ pub(crate) fn find(sight: &Sight<'_>, node: Node<'_>) -> Finding {
         .conditions()
         .of_type("ContainerRuntimeUnhealthy");
     if runtime.is_true() {
-        finding = finding.detail(format!("It runs WebAssembly only: {}.", runtime.said()));
+        finding = finding.detail(format!(
+            "It runs WebAssembly only: {}.",
+            runtime.message_or_reason()
+        ));
     }
     let taints: Vec<String> = node.spec().taints().map(|taint| taint.key).collect();
     if taints.is_empty() {

@@ -9,12 +9,12 @@ use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::explanation::find;
-use crate::sight::whole;
 use crate::value::{namespace, title};
-use crate::{Log, Members, Sight, Verdict, pod};
+use crate::view::to_json;
+use crate::{AuthorizedView, Log, Members, Verdict, pod};
 
 /// The maximum number of unhealthy nodes, and of unhealthy pods, that an overview explains.
-const UNWELL_MAX: usize = 10;
+const UNHEALTHY_MAX: usize = 10;
 /// The maximum number of node ports that an overview lists.
 const PORTS_MAX: usize = 100;
 
@@ -34,9 +34,9 @@ pub struct Overview {
     /// The machine of the responding member.
     pub machine: Option<Machine>,
     /// The health of the nodes.
-    pub nodes: Option<Tally>,
+    pub nodes: Option<HealthSummary>,
     /// The health of the pods. A completed pod counts as healthy.
-    pub pods: Option<Tally>,
+    pub pods: Option<HealthSummary>,
     /// The first hundred node ports.
     pub services: Vec<NodePort>,
     /// The sources that could not be read, each with the reason.
@@ -76,18 +76,20 @@ pub struct Certificate {
 
 /// The health of all objects of a kind.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Tally {
+pub struct HealthSummary {
     /// The number of objects.
     pub total: usize,
     /// The number of healthy objects.
-    pub well: usize,
+    #[serde(rename = "well")]
+    pub healthy: usize,
     /// The first ten unhealthy objects.
-    pub unwell: Vec<Unwell>,
+    #[serde(rename = "unwell")]
+    pub unhealthy: Vec<UnhealthyObject>,
 }
 
 /// An unhealthy object.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Unwell {
+pub struct UnhealthyObject {
     /// The object's kind and name, such as `pod/web`.
     pub subject: String,
     /// The object's namespace, or `None` for a node.
@@ -99,14 +101,14 @@ pub struct Unwell {
     pub wanted: Option<Log>,
 }
 
-impl Unwell {
-    /// Recomputes the cause from a [`Sight`] that includes the wanted log, so that it can quote the
-    /// log.
-    pub fn quote(&mut self, sight: &Sight<'_>) {
+impl UnhealthyObject {
+    /// Recomputes the cause from an [`AuthorizedView`] that includes the wanted log, so that it can
+    /// quote the log.
+    pub fn quote(&mut self, view: &AuthorizedView<'_>) {
         if let (Some(namespace), Some(log)) = (&self.namespace, &self.wanted)
-            && let Ok(Some(pod)) = sight.object(PODS, namespace, &log.pod)
+            && let Ok(Some(pod)) = view.object(PODS, namespace, &log.pod)
         {
-            self.cause = find(sight, &pod).cause;
+            self.cause = find(view, &pod).cause;
         }
     }
 }
@@ -128,64 +130,64 @@ pub struct NodePort {
 
 /// Summarizes the cluster. Pods and Services come from `namespace`, or from all namespaces if it is
 /// empty.
-pub fn overview(sight: &Sight<'_>, namespace: &str, machine: Option<Machine>) -> Overview {
+pub fn overview(view: &AuthorizedView<'_>, namespace: &str, machine: Option<Machine>) -> Overview {
     // The cluster is as old as its `kube-system` namespace.
-    let system = sight
+    let system = view
         .object(NAMESPACES, "", "kube-system")
         .unwrap_or_default()
         .unwrap_or_default();
-    let is_healthy = |node: &Object| find(sight, &whole(node)).verdict == Verdict::Healthy;
-    let services = sight.list(SERVICES, namespace).unwrap_or_default();
+    let is_healthy = |node: &Object| find(view, &to_json(node)).verdict == Verdict::Healthy;
+    let services = view.list(SERVICES, namespace).unwrap_or_default();
     Overview {
-        now: sight.now.rfc3339(),
+        now: view.now.rfc3339(),
         version: env!("CARGO_PKG_VERSION").into(),
         created: AnyObject(&system)
             .metadata()
             .creation_timestamp()
             .map(Timestamp::rfc3339),
-        members: sight.members.cloned(),
+        members: view.members.cloned(),
         machine,
-        nodes: sight
+        nodes: view
             .list(NODES, "")
             .ok()
-            .map(|nodes| tally(sight, nodes, is_healthy)),
-        pods: sight
+            .map(|nodes| summarize(view, nodes, is_healthy)),
+        pods: view
             .list(PODS, namespace)
             .ok()
-            .map(|pods| tally(sight, pods, |pod| pod::is_well(sight, pod))),
+            .map(|pods| summarize(view, pods, |pod| pod::is_healthy(view, pod))),
         services: services
             .iter()
             .flat_map(|service| node_ports(service))
             .take(PORTS_MAX)
             .collect(),
-        unread: sight.unread(),
+        unread: view.unread(),
     }
 }
 
-fn tally(
-    sight: &Sight<'_>,
+fn summarize(
+    view: &AuthorizedView<'_>,
     mut objects: Vec<&Arc<Object>>,
-    is_well: impl Fn(&Object) -> bool,
-) -> Tally {
+    is_healthy: impl Fn(&Object) -> bool,
+) -> HealthSummary {
     let total = objects.len();
-    objects.retain(|object| !is_well(object));
-    let unwell = objects.iter().take(UNWELL_MAX).map(|object| {
-        let object = whole(object);
+    objects.retain(|object| !is_healthy(object));
+    let unhealthy = objects.iter().take(UNHEALTHY_MAX).map(|object| {
+        let object = to_json(object);
         let namespace =
             Some(namespace(&object).to_owned()).filter(|namespace| !namespace.is_empty());
-        let finding = find(sight, &object);
+        let finding = find(view, &object);
         let wanted = finding.logs.into_iter().find(|log| log.parameter == "1");
-        Unwell {
+        UnhealthyObject {
             subject: title(&object),
             namespace,
             cause: finding.cause,
             wanted,
         }
     });
-    Tally {
+    HealthSummary {
         total,
-        well: total - objects.len(),
-        unwell: unwell.collect(),
+        healthy: total - objects.len(),
+        unhealthy: unhealthy.collect(),
     }
 }
 

@@ -10,26 +10,26 @@ use coracle_api::typed::{
 use serde_json::{Value, json};
 
 use crate::finding::Finding;
-use crate::sight::whole;
-use crate::value::{Reported, counted, pairs, scope, target};
-use crate::{Sight, pod, workload};
+use crate::value::{HasMessage, pairs, pluralize, scope, target};
+use crate::view::to_json;
+use crate::{AuthorizedView, pod, workload};
 
 /// The maximum number of ready pods to sample for the ports behind a Service.
 const SAMPLE_MAX: usize = 16;
 
-pub(crate) fn find(sight: &Sight<'_>, service: Service<'_>) -> Finding {
+pub(crate) fn find(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
     let spec = service.spec();
     if spec.r#type() == "ExternalName" {
         return Finding::healthy(format!(
-            "The Service is another name for {}.",
+            "The Service is an alias for {}.",
             spec.external_name()
         ));
     }
     let selector = LabelSelector::from_map(spec.selector().json());
     if selector.is_everything() {
-        return without_selector(sight, service);
+        return without_selector(view, service);
     }
-    let Ok(mut pods) = sight.list(PODS, service.metadata().namespace()) else {
+    let Ok(mut pods) = view.list(PODS, service.metadata().namespace()) else {
         return Finding::unknown("you may not list the pods behind the Service");
     };
     pods.retain(|pod| {
@@ -38,33 +38,36 @@ pub(crate) fn find(sight: &Sight<'_>, service: Service<'_>) -> Finding {
     let ready: Vec<_> = pods
         .iter()
         .copied()
-        .filter(|pod| pod::is_well(sight, pod))
+        .filter(|pod| pod::is_healthy(view, pod))
         .collect();
-    let worst = pod::worst(sight, &pods);
+    let worst = pod::worst(view, &pods);
     if ready.is_empty() {
         return match worst {
             Some(finding) => finding.detail(format!(
-                "The Service selects {}, and none is well.",
-                counted(pods.len(), "pod")
+                "The Service selects {}, and none is healthy.",
+                pluralize(pods.len(), "pod")
             )),
-            None => without_pods(sight, service),
+            None => without_pods(view, service),
         };
     }
     let sample: Vec<Value> = ready
         .iter()
         .take(SAMPLE_MAX)
-        .map(|pod| whole(pod))
+        .map(|pod| to_json(pod))
         .collect();
-    let fault = wrong_port(service, &sample).or_else(|| pod::with_failing_handler(sight, &ready));
+    let fault = wrong_port(service, &sample).or_else(|| pod::with_failing_handler(view, &ready));
     fault.unwrap_or_else(|| {
         let finding = Finding::healthy(format!(
-            "The Service leads to {}.",
-            counted(ready.len(), "ready pod")
+            "The Service routes to {}.",
+            pluralize(ready.len(), "ready pod")
         ));
-        let other = worst.map(|other| format!("Another of its pods is not well: {}", other.cause));
-        let warning = sight
-            .warning(service.json())
-            .map(|event| format!("Its last warning was: {}.", Event(&event).said()));
+        let other = worst.map(|other| format!("Another of its pods is unhealthy: {}", other.cause));
+        let warning = view.warning(service.json()).map(|event| {
+            format!(
+                "Its last warning was: {}.",
+                Event(&event).message_or_reason()
+            )
+        });
         other
             .into_iter()
             .chain(warning)
@@ -74,7 +77,7 @@ pub(crate) fn find(sight: &Sight<'_>, service: Service<'_>) -> Finding {
 
 /// Explains a Service without pods. Its selector is wrong, unless it matches a Deployment that has
 /// scaled to zero.
-fn without_pods(sight: &Sight<'_>, service: Service<'_>) -> Finding {
+fn without_pods(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
     let selector = service.spec().selector();
     let is_selected = |deployment: &Value| {
         let labels = Workload(deployment).spec().template().metadata().labels();
@@ -84,12 +87,12 @@ fn without_pods(sight: &Sight<'_>, service: Service<'_>) -> Finding {
     };
     // A connection to a headless Service does not wake a Deployment that has scaled to zero.
     if !service.is_headless() {
-        let deployments = sight
+        let deployments = view
             .list(DEPLOYMENTS, service.metadata().namespace())
             .unwrap_or_default();
         let mut fitting = deployments
             .iter()
-            .map(|deployment| whole(deployment))
+            .map(|deployment| to_json(deployment))
             .filter(is_selected);
         if let Some(finding) =
             fitting.find_map(|deployment| workload::scaled_to_zero(Workload(&deployment)))
@@ -140,8 +143,8 @@ fn wrong_port(service: Service<'_>, pods: &[Value]) -> Option<Finding> {
     ))
 }
 
-fn without_selector(sight: &Sight<'_>, service: Service<'_>) -> Finding {
-    let Ok(mut slices) = sight.list(ENDPOINT_SLICES, service.metadata().namespace()) else {
+fn without_selector(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
+    let Ok(mut slices) = view.list(ENDPOINT_SLICES, service.metadata().namespace()) else {
         return Finding::unknown("you may not list the EndpointSlices of the Service");
     };
     slices.retain(|slice| {
@@ -155,7 +158,7 @@ fn without_selector(sight: &Sight<'_>, service: Service<'_>) -> Finding {
     match slices
         .iter()
         .map(|slice| {
-            EndpointSlice(&whole(slice))
+            EndpointSlice(&to_json(slice))
                 .endpoints()
                 .filter(|one| one.is_ready())
                 .count()
@@ -165,8 +168,8 @@ fn without_selector(sight: &Sight<'_>, service: Service<'_>) -> Finding {
         0 => Finding::failing("The Service has no selector and no ready endpoint.")
             .advise("Add spec.selector, or create an EndpointSlice for the Service."),
         ready => Finding::healthy(format!(
-            "The Service leads to {}.",
-            counted(ready, "ready endpoint")
+            "The Service routes to {}.",
+            pluralize(ready, "ready endpoint")
         )),
     }
 }

@@ -26,21 +26,21 @@ pub(crate) fn title(object: &Value) -> String {
 
 /// The arguments that name an object for kubectl: `pod/web -n shop`.
 pub(crate) fn target(object: &Value) -> String {
-    format!("{}{}", word(&title(object)), scope(object))
+    format!("{}{}", shell_safe(&title(object)), scope(object))
 }
 
 /// Returns the namespace flag, as in ` -n shop`, or an empty string for the default namespace.
 pub(crate) fn scope(object: &Value) -> String {
     match namespace(object) {
         "" | "default" => String::new(),
-        namespace => format!(" -n {}", word(namespace)),
+        namespace => format!(" -n {}", shell_safe(namespace)),
     }
 }
 
 /// Returns a name that is safe to put in a command, or the placeholder `NAME`. The reader pastes
 /// the command into a shell, and a pod's author controls the name, so this prevents command
 /// injection.
-pub(crate) fn word(name: &str) -> &str {
+pub(crate) fn shell_safe(name: &str) -> &str {
     // A leading dash would turn the name into a flag.
     let is_plain = name.starts_with(|c: char| c.is_ascii_alphanumeric())
         && name.len() <= LINE_MAX
@@ -51,17 +51,17 @@ pub(crate) fn word(name: &str) -> &str {
 }
 
 /// A condition, container state or Event, which has a message and a reason.
-pub(crate) trait Reported<'a>: Copy {
+pub(crate) trait HasMessage<'a>: Copy {
     /// Returns the message, or else the reason, trimmed to fit at the end of a sentence.
-    fn said(self) -> &'a str;
+    fn message_or_reason(self) -> &'a str;
 }
 
 macro_rules! reported {
     ($($type:ident)*) => {$(
-        impl<'a> Reported<'a> for typed::$type<'a> {
-            fn said(self) -> &'a str {
-                let said = [self.message(), self.reason()].into_iter().find(|text| !text.is_empty());
-                said.unwrap_or("it gives no reason").trim_end_matches(['.', ' ', '\n'])
+        impl<'a> HasMessage<'a> for typed::$type<'a> {
+            fn message_or_reason(self) -> &'a str {
+                let message = [self.message(), self.reason()].into_iter().find(|text| !text.is_empty());
+                message.unwrap_or("no reason given").trim_end_matches(['.', ' ', '\n'])
             }
         }
     )*};
@@ -78,7 +78,7 @@ pub(crate) fn pairs(map: StringMap<'_>) -> String {
 }
 
 /// Formats a count with its noun, as in `1 pod` or `2 pods`.
-pub(crate) fn counted(count: impl ToString, noun: &str) -> String {
+pub(crate) fn pluralize(count: impl ToString, noun: &str) -> String {
     let count = count.to_string();
     format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
 }
@@ -109,12 +109,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_from_a_pod_commands_neither_the_terminal_nor_the_shell() {
+    fn text_from_a_pod_is_sanitized_for_the_terminal_and_the_shell() {
         assert_eq!(line("a\u{1b}[2Jb\r\n"), "a [2Jb  ");
         assert_eq!(line(&"é".repeat(10_000)).chars().count(), LINE_MAX + 1);
-        assert_eq!(word("example.com/web:1"), "example.com/web:1");
+        assert_eq!(shell_safe("example.com/web:1"), "example.com/web:1");
         for hostile in ["a; reboot", "$(id)", "--server", "a --server x", ""] {
-            assert_eq!(word(hostile), "NAME");
+            assert_eq!(shell_safe(hostile), "NAME");
         }
     }
 }

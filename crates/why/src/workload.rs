@@ -7,10 +7,10 @@ use coracle_api::resources::{JOBS, PODS, REPLICA_SETS};
 use coracle_api::typed::{AnyObject, CronJob, Event, Job, Pod, Workload};
 use serde_json::Value;
 
-use crate::finding::{Finding, Weight};
-use crate::sight::whole;
-use crate::value::{Reported, counted, name, target};
-use crate::{Sight, pod};
+use crate::finding::{Finding, Relevance};
+use crate::value::{HasMessage, name, pluralize, target};
+use crate::view::to_json;
+use crate::{AuthorizedView, pod};
 
 /// Returns a workload's desired, current, available and up-to-date pod counts.
 fn counts(kind: &str, workload: Workload<'_>) -> [i64; 4] {
@@ -38,16 +38,16 @@ fn counts(kind: &str, workload: Workload<'_>) -> [i64; 4] {
     }
 }
 
-fn is_complete(workload: Workload<'_>, [wanted, present, available, updated]: [i64; 4]) -> bool {
+fn is_complete(workload: Workload<'_>, [desired, present, available, updated]: [i64; 4]) -> bool {
     let strategy = workload.spec().update_strategy();
     // `OnDelete` and partitions keep pods on the old revision on purpose, so those do not count as
     // pending.
     let held_back = if strategy.r#type() == "OnDelete" {
-        wanted
+        desired
     } else {
         strategy.rolling_update().partition().unwrap_or(0)
     };
-    available >= wanted && present == wanted && updated.saturating_add(held_back) >= wanted
+    available >= desired && present == desired && updated.saturating_add(held_back) >= desired
 }
 
 /// Returns whether a workload of this kind has finished rolling out: its controller has observed
@@ -59,7 +59,7 @@ pub fn is_rolled_out(kind: &str, object: &Value) -> bool {
 }
 
 /// Explains a Deployment, ReplicaSet, ReplicationController, StatefulSet or DaemonSet.
-pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
+pub(crate) fn replicated(view: &AuthorizedView<'_>, workload: Workload<'_>) -> Finding {
     let kind = AnyObject(workload.json()).kind();
     let spec = workload.spec();
     let status = workload.status();
@@ -69,14 +69,14 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
                 "The controller has not acted on the last change of the {kind} yet."
             ))
         };
-        return refusal(sight, workload.json()).unwrap_or_else(waiting);
+        return rejection(view, workload.json()).unwrap_or_else(waiting);
     }
-    let counts @ [wanted, present, available, updated] = counts(kind, workload);
+    let counts @ [desired, present, available, updated] = counts(kind, workload);
     let is_complete = is_complete(workload, counts);
-    let mut pods = sight.owned(PODS, workload.json());
+    let mut pods = view.owned(PODS, workload.json());
     if kind == "Deployment" {
-        for set in sight.owned(REPLICA_SETS, workload.json()) {
-            pods.extend(sight.owned(
+        for set in view.owned(REPLICA_SETS, workload.json()) {
+            pods.extend(view.owned(
                 PODS,
                 &set.fields(Fields::Only(&[("metadata", Fields::All)])),
             ));
@@ -85,52 +85,53 @@ pub(crate) fn replicated(sight: &Sight<'_>, workload: Workload<'_>) -> Finding {
     // The status keeps counting the pods on a lost machine until its node's grace period ends, so
     // subtract them.
     let lost = pods.iter().filter(|pod| {
-        sight.away(pod.attribute("spec.nodeName")).is_some()
+        view.unreachable_member(pod.attribute("spec.nodeName"))
+            .is_some()
             && !pod.is_terminating()
-            && Pod(&whole(pod)).is_ready()
+            && Pod(&to_json(pod)).is_ready()
     });
     let available = available
         .saturating_sub_unsigned(lost.count() as u64)
         .max(0);
-    let tally = format!(
+    let summary = format!(
         "The {kind} wants {}: {available} available, {updated} up to date.",
-        counted(wanted, "pod")
+        pluralize(desired, "pod")
     );
     // An evicted pod remains after it has been replaced, and is no problem once the rollout is
     // complete.
     pods.retain(|pod| !is_complete || pod.attribute("status.phase") != "Failed");
-    let refused = if present < wanted || updated < wanted {
-        refusal(sight, workload.json())
+    let rejected = if present < desired || updated < desired {
+        rejection(view, workload.json())
     } else {
         None
     };
-    let finding = match (pod::worst(sight, &pods), refused) {
-        (Some(finding), _) if finding.weight == Weight::Broken => finding,
+    let finding = match (pod::worst(view, &pods), rejected) {
+        (Some(finding), _) if finding.relevance == Relevance::Failing => finding,
         (worst, _) if is_complete => {
-            if let Some(finding) = pod::with_failing_handler(sight, &pods) {
-                return finding.detail(tally);
+            if let Some(finding) = pod::with_failing_handler(view, &pods) {
+                return finding.detail(summary);
             }
-            let leaving = worst.filter(|finding| finding.weight == Weight::Lingering);
-            let leaving =
-                leaving.map(|finding| format!("An old pod is still there: {}", finding.cause));
-            let healthy = scaled_to_zero(workload).unwrap_or_else(|| Finding::healthy(tally));
-            return leaving.into_iter().fold(healthy, Finding::detail);
+            let terminating = worst.filter(|finding| finding.relevance == Relevance::Lingering);
+            let terminating = terminating
+                .map(|finding| format!("An old pod is still terminating: {}", finding.cause));
+            let healthy = scaled_to_zero(workload).unwrap_or_else(|| Finding::healthy(summary));
+            return terminating.into_iter().fold(healthy, Finding::detail);
         }
         (_, Some(finding)) | (Some(finding), None) => finding,
         _ if spec.paused() => Finding::waiting("The rollout is paused.").run(
             "Resume it.",
             format!("kubectl rollout resume {}", target(workload.json())),
         ),
-        _ if !sight.unread().is_empty()
+        _ if !view.unread().is_empty()
             || status.conditions().of_type("Progressing").status() == "False" =>
         {
             Finding::unknown(
-                "the rollout is incomplete, and no pod that you may read shows a fault",
+                "the rollout is incomplete, and no pod that you may read shows a problem",
             )
         }
-        _ => Finding::waiting("The rollout is under way."),
+        _ => Finding::waiting("The rollout is in progress."),
     };
-    finding.detail(tally)
+    finding.detail(summary)
 }
 
 /// Explains a Deployment that has no replicas until a client connects.
@@ -147,79 +148,79 @@ pub(crate) fn scaled_to_zero(workload: Workload<'_>) -> Option<Finding> {
 
 /// Explains why the API server rejects a workload's pods or Jobs, for example because of a quota, a
 /// policy or a missing ServiceAccount.
-fn refusal(sight: &Sight<'_>, object: &Value) -> Option<Finding> {
+fn rejection(view: &AuthorizedView<'_>, object: &Value) -> Option<Finding> {
     let failure = AnyObject(object).conditions().of_type("ReplicaFailure");
     let events = if failure.is_true() {
         Vec::new()
     } else {
-        sight.events(object)
+        view.events(object)
     };
     let event = events
         .first()
         .map(Event)
         .filter(|event| event.reason() == "FailedCreate");
-    let said = if failure.is_true() {
-        failure.said()
+    let message = if failure.is_true() {
+        failure.message_or_reason()
     } else {
-        event?.said()
+        event?.message_or_reason()
     };
     // A StatefulSet uses the same reason when it is only waiting and has not sent a request.
-    if said.starts_with("Pod ") && said.split(' ').nth(2) == Some(POD_WAITS) {
-        let finding = Finding::waiting(format!("{said}."));
+    if message.starts_with("Pod ") && message.split(' ').nth(2) == Some(POD_WAITS) {
+        let finding = Finding::waiting(format!("{message}."));
         return Some(finding.advise("The StatefulSet creates the pod when that object is gone."));
     }
     let finding = Finding::failing(format!(
-        "The API server refuses the pods of the {}: {said}.",
+        "The API server rejects the pods of the {}: {message}.",
         AnyObject(object).kind()
     ));
     Some(finding.advise("Correct the template, or the object that this message names."))
 }
 
-pub(crate) fn job(sight: &Sight<'_>, job: Job<'_>) -> Finding {
+pub(crate) fn job(view: &AuthorizedView<'_>, job: Job<'_>) -> Finding {
     if job.status().conditions().of_type("Complete").is_true() {
         return Finding::healthy("The Job has completed.");
     }
     let failed = job.status().conditions().of_type("Failed");
-    let worst = pod::worst(sight, &sight.owned(PODS, job.json()));
+    let worst = pod::worst(view, &view.owned(PODS, job.json()));
     if failed.is_true() {
-        let end = format!("The Job has failed for good: {}.", failed.said());
+        let end = format!("The Job has failed: {}.", failed.message_or_reason());
         // A Job that exceeds its deadline kills its pods, so their failures are not the cause.
         return match worst.filter(|finding| {
-            finding.weight == Weight::Broken && failed.reason() != "DeadlineExceeded"
+            finding.relevance == Relevance::Failing && failed.reason() != "DeadlineExceeded"
         }) {
             Some(finding) => finding.detail(end),
-            None => Finding::failing(end).advise("Remove the cause and create the Job anew."),
+            None => Finding::failing(end).advise("Fix the cause and recreate the Job."),
         };
     }
     suspension(job.json(), job.spec().suspend())
         .or(worst)
-        .or_else(|| refusal(sight, job.json()))
+        .or_else(|| rejection(view, job.json()))
         .unwrap_or_else(|| match job.status().ready().unwrap_or(0) {
             0 => Finding::waiting("The Job has no ready pod yet."),
-            ready => Finding::healthy(format!("The Job runs {}.", counted(ready, "pod"))),
+            ready => Finding::healthy(format!("The Job is running {}.", pluralize(ready, "pod"))),
         })
 }
 
-pub(crate) fn cron_job(sight: &Sight<'_>, cron_job: CronJob<'_>) -> Finding {
+pub(crate) fn cron_job(view: &AuthorizedView<'_>, cron_job: CronJob<'_>) -> Finding {
     if let Some(finding) = suspension(cron_job.json(), cron_job.spec().suspend())
-        .or_else(|| refusal(sight, cron_job.json()))
+        .or_else(|| rejection(view, cron_job.json()))
     {
         return finding;
     }
-    if let Some(newest) = sight
+    if let Some(newest) = view
         .owned(JOBS, cron_job.json())
         .last()
-        .map(|job| whole(job))
+        .map(|job| to_json(job))
     {
-        return job(sight, Job(&newest))
+        return job(view, Job(&newest))
             .detail(format!("The newest Job is {}.", name(&newest)))
             .involving(newest);
     }
     let status = cron_job.status();
-    match (status.last_schedule_time(), sight.warning(cron_job.json())) {
+    match (status.last_schedule_time(), view.warning(cron_job.json())) {
         (None, Some(event)) => Finding::failing(format!(
-            "The CronJob starts no Job: {}.",
-            Event(&event).said()
+            "The CronJob cannot start a Job: {}.",
+            Event(&event).message_or_reason()
         )),
         (None, None) => Finding::waiting(format!(
             "The schedule {:?} has not been due yet.",

@@ -16,7 +16,7 @@ mod notebook {
 }
 
 /// A pod on the caller's own member, and one on another.
-async fn near_and_far(cluster: &Cluster, settings: &[(&str, &str)]) -> [ComponentClient; 2] {
+async fn local_and_remote(cluster: &Cluster, settings: &[(&str, &str)]) -> [ComponentClient; 2] {
     let on = |node: &str| {
         let mut pod = pod(node, settings);
         pod["spec"]["nodeName"] = json!(node);
@@ -51,7 +51,7 @@ async fn every_kind_of_value_comes_back_unchanged_from_any_member() {
         plain: Err(()),
         numbers: (true, -8, 16, -32, u64::MAX, f32::INFINITY, 0.1),
     };
-    for client in near_and_far(&cluster, &[]).await {
+    for client in local_and_remote(&cluster, &[]).await {
         let sent = everything.clone();
         let echo = client.call(async move |mut store, instance| {
             Plugin::new(&mut store, &instance)?
@@ -107,9 +107,9 @@ async fn every_kind_of_value_comes_back_unchanged_from_any_member() {
 
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
-async fn resources_and_several_functions_in_one_call_work_only_on_the_callers_member() {
+async fn resources_and_multi_function_calls_work_only_on_the_callers_member() {
     let cluster = virtual_cluster(3).await;
-    let [near, far] = near_and_far(&cluster, &[]).await;
+    let [near, far] = local_and_remote(&cluster, &[]).await;
     let note = async |client: &ComponentClient| {
         let call = client.call(async |mut store, instance| {
             let notebook = notebook::Notebook::new(&mut store, &instance)?;
@@ -144,7 +144,7 @@ async fn resources_and_several_functions_in_one_call_work_only_on_the_callers_me
     assert_fails(
         act(&far, "text", 2 << 20).await,
         CallErrorKind::ResultTooLarge,
-        "may have 1 MiB",
+        "may have at most 1 MiB",
     );
     assert_eq!(act(&near, "text", 2 << 20).await.unwrap().len(), 2 << 20);
     cluster.shutdown().await;
@@ -169,8 +169,14 @@ async fn a_wrong_call_gets_a_clear_error_and_leaves_a_shared_instance_alone() {
             "[constructor]note(\"a\")",
             "has resources, streams or futures",
         ),
-        (&format!("act({})", " ".repeat(2 << 20)), "may have 1 MiB"),
-        (&format!("act({})", " ".repeat(64 << 10)), "may have 65536"),
+        (
+            &format!("act({})", " ".repeat(2 << 20)),
+            "may have at most 1 MiB",
+        ),
+        (
+            &format!("act({})", " ".repeat(64 << 10)),
+            "may have at most 65536",
+        ),
     ] {
         assert_fails(client.call_wave(call).await, CallErrorKind::Invalid, words);
     }
@@ -245,7 +251,7 @@ async fn a_call_beyond_its_time_fuel_or_memory_fails_alone_on_any_member() {
         ("fuel", "1M"),
         ("memory", "8Mi"),
     ];
-    for client in near_and_far(&cluster, &settings).await {
+    for client in local_and_remote(&cluster, &settings).await {
         assert_fails(
             act(&client, "sleep", 6_000).await,
             CallErrorKind::Timeout,
@@ -280,7 +286,7 @@ async fn a_call_beyond_its_time_fuel_or_memory_fails_alone_on_any_member() {
 
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
-async fn five_traps_in_a_row_end_the_container_and_its_log_has_them() {
+async fn five_traps_in_a_row_terminate_the_container_and_are_logged() {
     let cluster = virtual_cluster(1).await;
     let mut web = pod("web", &[]);
     web["spec"]["containers"][0]["terminationMessagePolicy"] = json!("FallbackToLogsOnError");
@@ -390,10 +396,7 @@ async fn a_component_that_cannot_be_instantiated_is_never_ready() {
     })
     .await;
     cluster.add_image("plugin", library("").as_bytes()).unwrap();
-    cluster
-        .wait_for("pod/web", "Ready", PATIENCE)
-        .await
-        .unwrap();
+    cluster.wait_for("pod/web", "Ready", TIMEOUT).await.unwrap();
     cluster.shutdown().await;
 }
 
@@ -485,7 +488,7 @@ async fn a_result_that_is_too_large_or_malformed_is_no_fault_of_the_caller() {
     assert_fails(
         client.call_wave("bytes(400000)").await,
         CallErrorKind::ResultTooLarge,
-        "may have 1 MiB",
+        "may have at most 1 MiB",
     );
     assert_fails(
         client.call_wave("bytes(1000000)").await,

@@ -60,7 +60,7 @@ async fn a_host_function_knows_its_caller_and_has_a_state_that_ends_with_the_con
             UserInfo::default(),
         ))
         .await;
-    at_last("the state ends", PATIENCE, async || {
+    eventually("the state ends", TIMEOUT, async || {
         (seen.alive.load(Ordering::SeqCst) == 1).then_some(())
     })
     .await;
@@ -169,7 +169,7 @@ async fn an_interface_may_have_streams_and_asynchronous_functions_on_any_member(
 
 #[needs_wasm_targets]
 #[tokio::test]
-async fn a_host_function_that_panics_fails_hangs_or_blocks_costs_only_its_guest() {
+async fn a_host_function_that_panics_fails_hangs_or_blocks_affects_only_its_guest() {
     let (interface, seen) = interface();
     let cluster = with_image()
         .interface(interface.unrestricted())
@@ -194,7 +194,7 @@ async fn a_host_function_that_panics_fails_hangs_or_blocks_costs_only_its_guest(
     let many = std::thread::available_parallelism().unwrap().get().min(30) as u32 + 1;
     let blocking =
         tokio::spawn(async move { join_all((0..many).map(|_| act(&victim, "block", 0))).await });
-    at_last("all block", PATIENCE, async || {
+    eventually("all block", TIMEOUT, async || {
         (seen.blocked.load(Ordering::SeqCst) == many).then_some(())
     })
     .await;
@@ -218,9 +218,9 @@ async fn a_host_function_that_panics_fails_hangs_or_blocks_costs_only_its_guest(
 #[needs_wasm_targets]
 #[tokio::test]
 async fn a_later_call_of_an_instance_that_blocks_on_a_file_still_times_out() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("0");
-    let pipe = folder.path().join("1");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("0");
+    let pipe = directory.path().join("1");
     std::fs::write(file, "text").unwrap();
     assert!(
         std::process::Command::new("mkfifo")
@@ -235,12 +235,12 @@ async fn a_later_call_of_an_instance_that_blocks_on_a_file_still_times_out() {
         .await
         .unwrap();
     let mut reader = pod("reader", &[("instances", "shared"), ("timeout", "2s")]);
-    reader["spec"]["volumes"] = json!([{"name": "data", "hostPath": {"path": folder.path()}}]);
+    reader["spec"]["volumes"] = json!([{"name": "data", "hostPath": {"path": directory.path()}}]);
     reader["spec"]["containers"][0]["volumeMounts"] =
         json!([{"name": "data", "mountPath": "/data"}]);
     let reader = ready(&cluster, reader).await;
     assert_eq!(act(&reader, "read", 0).await.unwrap(), "text");
-    let blocked = tokio::time::timeout(PATIENCE, act(&reader, "read", 1)).await;
+    let blocked = tokio::time::timeout(TIMEOUT, act(&reader, "read", 1)).await;
     // A writer frees the guest's thread.
     drop(
         std::fs::File::options()
@@ -258,7 +258,7 @@ async fn a_later_call_of_an_instance_that_blocks_on_a_file_still_times_out() {
 }
 
 #[tokio::test]
-async fn a_start_names_the_mistake_of_an_interface() {
+async fn an_invalid_interface_fails_the_start() {
     let named =
         |name: &str| Interface::new([name], feed::add_to_linker::<_, HasCaller<Feed>>, |_| Feed);
     let feed = || named("test:plugin/feed@1.0.0");

@@ -36,7 +36,7 @@ async fn deploy(cluster: &Cluster, replicas: u32, annotations: Value) -> Compone
         .wait_for(
             "deployment/web",
             &format!("readyReplicas={replicas}"),
-            PATIENCE,
+            TIMEOUT,
         )
         .await
         .unwrap();
@@ -47,7 +47,7 @@ async fn deploy(cluster: &Cluster, replicas: u32, annotations: Value) -> Compone
             .into_iter()
             .flatten()
     };
-    at_last("each pod answers", PATIENCE, async || {
+    eventually("each pod answers", TIMEOUT, async || {
         (pods().await.collect::<BTreeSet<_>>().len() == replicas as usize).then_some(())
     })
     .await;
@@ -72,7 +72,7 @@ async fn roll_under_load(
             .apply(&web(replicas, version, json!({})))
             .await
             .unwrap();
-        at_last("the old pods are gone", PATIENCE, async || {
+        eventually("the old pods are gone", TIMEOUT, async || {
             let pods = read(cluster, "namespaces/default/pods").await;
             let is_new = |pod: &Value| pod["spec"]["containers"][0]["env"][0]["value"] == version;
             pods["items"].as_array()?.iter().all(is_new).then_some(())
@@ -115,7 +115,7 @@ async fn calls_keep_a_deployment_awake_and_start_it_after_it_has_scaled_to_zero(
     let is_empty = async || {
         (read(&cluster, "namespaces/default/pods").await["items"] == json!([])).then_some(())
     };
-    at_last("the pod is gone", PATIENCE, is_empty).await;
+    eventually("the pod is gone", TIMEOUT, is_empty).await;
     assert_ne!(act(&client, "whoami", 0).await.unwrap(), first);
     cluster.shutdown().await;
 }
@@ -152,11 +152,11 @@ async fn a_call_whose_member_dies_has_an_unknown_outcome_and_later_calls_avoid_t
 #[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
 async fn two_host_programs_form_one_cluster_and_pods_run_where_their_interface_is() {
-    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let machine = |builder: ClusterBuilder, at: usize, name: &str| {
         builder
             .name(name)
-            .data_dir(folders[at].path())
+            .data_dir(directories[at].path())
             .listen(([127, 0, 0, 1], 0).into())
     };
     let plain = machine(Cluster::builder(), 0, "plain")
@@ -171,7 +171,7 @@ async fn two_host_programs_form_one_cluster_and_pods_run_where_their_interface_i
             .get("coracle.dev/image-imports")
             .cloned()
     };
-    at_last("the node publishes the image's imports", PATIENCE, is_known).await;
+    eventually("the node publishes the image's imports", TIMEOUT, is_known).await;
     plain.apply(&web(2, "1", json!({}))).await.unwrap();
     let words = format!("1 node(s) didn't offer the interface {HOST}");
     let is_told = async || {
@@ -181,10 +181,10 @@ async fn two_host_programs_form_one_cluster_and_pods_run_where_their_interface_i
             .contains(&words)
             .then_some(())
     };
-    at_last("the scheduler says why the pods wait", PATIENCE, is_told).await;
+    eventually("the scheduler says why the pods wait", TIMEOUT, is_told).await;
 
     let address = plain.address().unwrap().to_string();
-    let token = plain.join_token(PATIENCE).await.unwrap();
+    let token = plain.join_token(TIMEOUT).await.unwrap();
     let offering = machine(trusting(), 1, "offering")
         .join(&address, token)
         .start()
@@ -225,7 +225,7 @@ async fn two_host_programs_form_one_cluster_and_pods_run_where_their_interface_i
             .is_none()
             .then_some(())
     };
-    at_last("the node no longer offers the interface", PATIENCE, is_gone).await;
+    eventually("the node no longer offers the interface", TIMEOUT, is_gone).await;
     changed.shutdown().await;
     plain.shutdown().await;
 }

@@ -43,7 +43,7 @@ async fn a_router_is_a_service_on_every_member_and_the_client_survives_a_failove
     let client = cluster.http_client();
     text(&client, "http://web").await;
     cluster
-        .wait_for("daemonset/web", "numberReady=3", PATIENCE)
+        .wait_for("daemonset/web", "numberReady=3", TIMEOUT)
         .await
         .unwrap();
     let nodes = async || {
@@ -53,7 +53,7 @@ async fn a_router_is_a_service_on_every_member_and_the_client_survives_a_failove
         .await;
         Vec::from_iter(BTreeSet::from_iter(answers))
     };
-    at_last("all three answer", PATIENCE, async || {
+    eventually("all three answer", TIMEOUT, async || {
         (nodes().await.len() == 3).then_some(())
     })
     .await;
@@ -61,7 +61,7 @@ async fn a_router_is_a_service_on_every_member_and_the_client_survives_a_failove
     sleep(Duration::from_secs(1)).await;
     assert_eq!(nodes().await, ["coracle-2", "coracle-3"]);
     cluster.member(1).start().await.unwrap();
-    at_last("all three answer again", PATIENCE, async || {
+    eventually("all three answer again", TIMEOUT, async || {
         (nodes().await.len() == 3).then_some(())
     })
     .await;
@@ -86,7 +86,7 @@ async fn a_rolling_update_under_load_fails_no_request() {
         )
     };
     cluster.apply(&manifest("old")).await.unwrap();
-    at_last("it answers", PATIENCE, async || {
+    eventually("it answers", TIMEOUT, async || {
         cluster.connect("web", 80).await.ok()
     })
     .await;
@@ -102,7 +102,7 @@ async fn a_rolling_update_under_load_fails_no_request() {
     let (answers, ()) = tokio::join!(futures_util::future::join_all(load), update);
     assert_eq!([&answers[0], &answers[199]], ["old", "new"]);
     assert_eq!(
-        ask(&cluster, Method::Get, PODS).await["items"]
+        request_json(&cluster, Method::Get, PODS).await["items"]
             .as_array()
             .unwrap()
             .len(),
@@ -116,12 +116,12 @@ async fn a_client_that_connected_before_the_signal_gets_its_answer() {
     let serve = async |context: Context| context.serve(80, router()).await;
     let cluster = builder().function("web", serve).start().await.unwrap();
     run(&cluster, "web", "web", json!({}), json!({})).await;
-    let mut early = at_last("it listens", PATIENCE, async || {
+    let mut early = eventually("it listens", TIMEOUT, async || {
         cluster.connect("web.default.pod", 80).await.ok()
     })
     .await;
-    ask(&cluster, Method::Delete, &format!("{PODS}/web")).await;
-    at_last("it listens no more", PATIENCE, async || {
+    request_json(&cluster, Method::Delete, &format!("{PODS}/web")).await;
+    eventually("it listens no more", TIMEOUT, async || {
         cluster.connect("web.default.pod", 80).await.err()
     })
     .await;
@@ -169,7 +169,7 @@ async fn any_tower_service_streams_large_bodies_over_both_versions_of_http() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panic_costs_one_request_and_a_wrong_url_says_what_is_wrong() {
+async fn a_panic_fails_one_request_and_a_wrong_url_gets_a_clear_error() {
     let cluster = builder()
         .pod_security(coracle::PodSecurityLevel::Restricted)
         .service("web", router())
@@ -178,8 +178,8 @@ async fn a_panic_costs_one_request_and_a_wrong_url_says_what_is_wrong() {
         .unwrap();
     let client = cluster.http_client();
     assert_eq!(client.get("http://web/broken").await.unwrap().status(), 500);
-    let pod = ask(&cluster, Method::Get, PODS).await["items"][0].take();
-    let service = ask(
+    let pod = request_json(&cluster, Method::Get, PODS).await["items"][0].take();
+    let service = request_json(
         &cluster,
         Method::Get,
         "/api/v1/namespaces/default/services/web",
@@ -230,7 +230,7 @@ async fn the_host_reaches_a_service_that_only_another_machine_has() {
             .data_dir(directories[number].path());
         builder.listen(([127, 0, 0, 1], 0).into())
     };
-    let (first, mut contexts) = lending(machine(0));
+    let (first, mut contexts) = with_context_channel(machine(0));
     let first = first.start().await.unwrap();
     let asked = http::Request::post("/coracle/v1/tokens")
         .body(b"{}".to_vec())
@@ -244,7 +244,7 @@ async fn the_host_reaches_a_service_that_only_another_machine_has() {
         .await
         .unwrap();
     let client = first.http_client();
-    let answer = at_last("the other machine answers", PATIENCE, async || {
+    let answer = eventually("the other machine answers", TIMEOUT, async || {
         client.get("http://web").await.ok()
     })
     .await;
@@ -261,7 +261,7 @@ async fn the_host_reaches_a_service_that_only_another_machine_has() {
         );
     }
     assert_eq!(
-        ask(
+        request_json(
             &first,
             Method::Get,
             "/apis/apps/v1/namespaces/default/daemonsets/web"

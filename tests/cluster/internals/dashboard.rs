@@ -7,7 +7,7 @@ use coracle::{Cluster, ClusterClock};
 use coracle_api::UserInfo;
 use coracle_credentials::keyring::{Credential, Holder};
 use coracle_runtime::Destination;
-use coracle_server::http::Certified;
+use coracle_server::http::CertificateUser;
 use coracle_server::http::dashboard::sessions::{LINK_LIFE, Session, Sessions, TOKEN_PREFIX};
 use http::Response;
 use http::header::AUTHORIZATION;
@@ -61,7 +61,7 @@ async fn send(cluster: &Cluster, request: http::Request<Body>) -> Response<Body>
         .unwrap()
 }
 
-async fn ask(
+async fn fetch(
     cluster: &Cluster,
     token: &str,
     line: &str,
@@ -75,7 +75,7 @@ async fn value(response: Response<Body>) -> Value {
 }
 
 async fn code(cluster: &Cluster, token: &str) -> String {
-    let offer = value(ask(cluster, token, LINKS, &[]).await).await;
+    let offer = value(fetch(cluster, token, LINKS, &[]).await).await;
     offer["links"][0]
         .as_str()
         .unwrap()
@@ -112,7 +112,7 @@ async fn viewer(cluster: &Cluster) -> String {
     // The role `view` is aggregated by a controller.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let answer = value(
-        ask(
+        fetch(
             cluster,
             &cluster.token(),
             &format!("POST {ACCOUNT}/token"),
@@ -127,11 +127,11 @@ async fn viewer(cluster: &Cluster) -> String {
 #[tokio::test(start_paused = true)]
 async fn a_link_works_once_and_for_five_minutes() {
     let cluster = cluster().await;
-    assert_eq!(ask(&cluster, "", LINKS, &[]).await.status(), 403);
+    assert_eq!(fetch(&cluster, "", LINKS, &[]).await.status(), 403);
     let used = code(&cluster, &cluster.token()).await;
     let late = code(&cluster, &cluster.token()).await;
     assert_eq!(
-        ask(&cluster, &format!("{TOKEN_PREFIX}{used}"), PODS, &[])
+        fetch(&cluster, &format!("{TOKEN_PREFIX}{used}"), PODS, &[])
             .await
             .status(),
         401,
@@ -141,9 +141,9 @@ async fn a_link_works_once_and_for_five_minutes() {
     assert_eq!(redeem(&cluster, &used).await, None);
     tokio::time::sleep(LINK_LIFE).await;
     assert_eq!(redeem(&cluster, &late).await, None);
-    assert_eq!(ask(&cluster, &session, PODS, &[]).await.status(), 200);
+    assert_eq!(fetch(&cluster, &session, PODS, &[]).await.status(), 200);
     assert_eq!(
-        ask(&cluster, &session, LINKS, &[OWN]).await.status(),
+        fetch(&cluster, &session, LINKS, &[OWN]).await.status(),
         403,
         "a session cannot renew itself"
     );
@@ -151,12 +151,12 @@ async fn a_link_works_once_and_for_five_minutes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_session_has_the_rights_of_its_token_and_ends_with_it() {
+async fn a_session_has_the_permissions_of_its_token_and_expires_with_it() {
     let cluster = cluster().await;
     let session = sign_in(&cluster, &viewer(&cluster).await).await;
-    assert_eq!(ask(&cluster, &session, PODS, &[]).await.status(), 200);
+    assert_eq!(fetch(&cluster, &session, PODS, &[]).await.status(), 200);
     assert_eq!(
-        ask(
+        fetch(
             &cluster,
             &session,
             "GET /api/v1/namespaces/default/secrets",
@@ -167,7 +167,7 @@ async fn a_session_has_the_rights_of_its_token_and_ends_with_it() {
         403
     );
     assert_eq!(
-        ask(
+        fetch(
             &cluster,
             &cluster.token(),
             &format!("DELETE {ACCOUNT}"),
@@ -177,7 +177,7 @@ async fn a_session_has_the_rights_of_its_token_and_ends_with_it() {
         .status(),
         200
     );
-    assert_eq!(ask(&cluster, &session, PODS, &[]).await.status(), 401);
+    assert_eq!(fetch(&cluster, &session, PODS, &[]).await.status(), 401);
     cluster.shutdown().await;
 }
 
@@ -186,7 +186,7 @@ async fn a_session_and_its_watches_end_with_its_certificate_or_at_sign_out() {
     let cluster = cluster().await;
     let mut certified = request("", LINKS, &[], &json!({}));
     let expires = cluster.server().replica.now().wall + Duration::from_mins(1);
-    certified.extensions_mut().insert(Certified {
+    certified.extensions_mut().insert(CertificateUser {
         user: UserInfo::admin("joe"),
         expires,
     });
@@ -204,10 +204,10 @@ async fn a_session_and_its_watches_end_with_its_certificate_or_at_sign_out() {
     .unwrap();
     for (session, seconds) in [(sign_in(&cluster, &cluster.token()).await, 0), (short, 60)] {
         let began = tokio::time::Instant::now();
-        let watch = ask(&cluster, &session, &format!("{PODS}?watch=1"), &[]).await;
+        let watch = fetch(&cluster, &session, &format!("{PODS}?watch=1"), &[]).await;
         if seconds == 0 {
             assert_eq!(
-                ask(
+                fetch(
                     &cluster,
                     &session,
                     "DELETE /coracle/v1/dashboard/session",
@@ -220,7 +220,7 @@ async fn a_session_and_its_watches_end_with_its_certificate_or_at_sign_out() {
         }
         watch.into_body().collect().await.unwrap();
         assert_eq!(began.elapsed().as_secs(), seconds);
-        assert_eq!(ask(&cluster, &session, PODS, &[]).await.status(), 401);
+        assert_eq!(fetch(&cluster, &session, PODS, &[]).await.status(), 401);
     }
     cluster.shutdown().await;
 }
@@ -237,31 +237,34 @@ async fn other_origins_and_the_proxy_cannot_use_a_session() {
         ("upgrade", "websocket"),
     ] {
         assert_eq!(
-            ask(&cluster, &session, PODS, &[header]).await.status(),
+            fetch(&cluster, &session, PODS, &[header]).await.status(),
             403,
             "{header:?}"
         );
     }
-    assert_eq!(ask(&cluster, "", SIGN_IN, &[node_port]).await.status(), 403);
     assert_eq!(
-        ask(&cluster, &session, &format!("DELETE {ACCOUNT}"), &[])
+        fetch(&cluster, "", SIGN_IN, &[node_port]).await.status(),
+        403
+    );
+    assert_eq!(
+        fetch(&cluster, &session, &format!("DELETE {ACCOUNT}"), &[])
             .await
             .status(),
         403
     );
     assert_eq!(
-        ask(&cluster, &session, &format!("DELETE {ACCOUNT}"), &[OWN])
+        fetch(&cluster, &session, &format!("DELETE {ACCOUNT}"), &[OWN])
             .await
             .status(),
         404
     );
     let proxy = "GET /api/v1//namespaces/default/services/kubernetes:443/%70roxy/";
-    assert_eq!(ask(&cluster, &session, proxy, &[OWN]).await.status(), 403);
+    assert_eq!(fetch(&cluster, &session, proxy, &[OWN]).await.status(), 403);
     cluster.shutdown().await;
 }
 
 #[test]
-fn a_users_new_links_push_out_only_that_users_old_ones() {
+fn a_users_new_links_evict_only_that_users_old_ones() {
     let sessions = Sessions::default();
     let now = coracle_base::Timestamp::EPOCH;
     let offer = |user: &str| {
@@ -335,7 +338,7 @@ async fn a_user_sees_only_the_calls_within_readable_namespaces() {
     }
     let admin = cluster.token();
     let calls = async |token| {
-        value(ask(&cluster, token, "GET /coracle/v1/dashboard/calls", &[]).await).await["items"]
+        value(fetch(&cluster, token, "GET /coracle/v1/dashboard/calls", &[]).await).await["items"]
             .take()
     };
     assert_eq!(calls(&admin).await.as_array().unwrap().len(), 4);
@@ -357,7 +360,7 @@ async fn a_session_ends_with_the_revocation_of_the_certificate_that_made_it() {
         name: "joe".into(),
         signed_at: server.replica.view().revision(),
     };
-    certified.extensions_mut().insert(Certified {
+    certified.extensions_mut().insert(CertificateUser {
         user: UserInfo::admin("joe"),
         expires,
     });
@@ -376,9 +379,9 @@ async fn a_session_ends_with_the_revocation_of_the_certificate_that_made_it() {
     )
     .await
     .unwrap();
-    assert_eq!(ask(&cluster, &session, PODS, &[]).await.status(), 200);
+    assert_eq!(fetch(&cluster, &session, PODS, &[]).await.status(), 200);
     assert_eq!(
-        ask(
+        fetch(
             &cluster,
             &cluster.token(),
             "POST /coracle/v1/users/revoke?name=joe",
@@ -388,5 +391,5 @@ async fn a_session_ends_with_the_revocation_of_the_certificate_that_made_it() {
         .status(),
         200
     );
-    assert_eq!(ask(&cluster, &session, PODS, &[]).await.status(), 401);
+    assert_eq!(fetch(&cluster, &session, PODS, &[]).await.status(), 401);
 }

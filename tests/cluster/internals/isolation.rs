@@ -8,7 +8,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use coracle::{Cluster, ClusterClock, Limits};
 use coracle_api::UserInfo;
-use coracle_server::http::{Outside, Trusted, router};
+use coracle_server::http::{RemoteClient, Trusted, router};
 use futures_util::future::{BoxFuture, select_all};
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use http::Response;
@@ -75,8 +75,8 @@ fn send(
         .header("content-type", "application/json");
     let mut request = request.body(body).unwrap();
     request.extensions_mut().insert(Trusted(user));
-    request.extensions_mut().insert(Outside {
-        movement: Arc::default(),
+    request.extensions_mut().insert(RemoteClient {
+        stall_tracker: Arc::default(),
         from: [192, 0, 2, 1].into(),
     });
     Box::pin(
@@ -125,7 +125,7 @@ async fn the_paths_of_health_and_version_read_no_body() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_bodies_of_one_namespace_are_bounded_in_bytes_and_leave_room_for_others() {
+async fn the_bodies_of_one_namespace_are_limited_in_bytes_and_leave_room_for_others() {
     let cluster = cluster(Limits::default()).await;
     let large = Bytes::from(vec![b' '; 2 << 20]);
     let names = (0..40).map(|number| number.to_string());
@@ -246,7 +246,7 @@ async fn status_line(cluster: &Cluster, header: &str) -> String {
 }
 
 #[tokio::test]
-async fn the_administrator_connects_while_strangers_hold_all_connections() {
+async fn the_administrator_connects_while_anonymous_clients_hold_all_connections() {
     let mut limits = Limits::default();
     limits.connections = 4;
     limits.connections_per_address = 4;

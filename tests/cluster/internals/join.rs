@@ -21,7 +21,7 @@ use tempfile::TempDir;
 
 use super::Internals as _;
 
-const PATIENCE: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 const SECRET: &str = "0123456789abcdef";
 
@@ -112,7 +112,7 @@ fn records(cluster: &Cluster, ids: impl Iterator<Item = usize>, wants: Wants) ->
 async fn after_an_interrupted_join_a_single_use_token_admits_the_same_machine_and_no_other() {
     let directory = tempfile::tempdir().unwrap();
     let desk = machine(&directory, "desk").start().await.unwrap();
-    let token = desk.worker_token(PATIENCE).await.unwrap();
+    let token = desk.worker_token(TIMEOUT).await.unwrap();
     let key =
         member_key(&DataDirectory::open(&directory.path().join("shed"), None).unwrap()).unwrap();
     let id = apply(&desk, credential_of(&token), &key).await.unwrap();
@@ -171,7 +171,7 @@ async fn a_thousand_spent_tokens_leave_room_for_a_new_one() {
         )
     };
     write(&desk, (0..1000).map(spent).collect()).await;
-    let token = desk.worker_token(PATIENCE).await.unwrap();
+    let token = desk.worker_token(TIMEOUT).await.unwrap();
     apply_as_new_machine(&desk, credential_of(&token))
         .await
         .unwrap();
@@ -185,7 +185,7 @@ async fn a_machine_joins_after_any_number_of_removals_and_gets_an_unused_id() {
     let last_id = MEMBERS_MAX + 200;
     write(&desk, records(&desk, 2..=last_id, Wants::Removed)).await;
 
-    let token = desk.worker_token(PATIENCE).await.unwrap();
+    let token = desk.worker_token(TIMEOUT).await.unwrap();
     let joining = machine(&directory, "shed")
         .join(desk.address().unwrap().to_string(), token)
         .worker();
@@ -193,7 +193,7 @@ async fn a_machine_joins_after_any_number_of_removals_and_gets_an_unused_id() {
     assert_eq!(shed.members(), [last_id as u64 + 1]);
     let mut views = desk.server().replica.views.clone();
     let shrunk = views.wait_for(|view| view.count(&MEMBERS, None) == 1002);
-    let has_shrunk = tokio::time::timeout(PATIENCE, shrunk).await.is_ok();
+    let has_shrunk = tokio::time::timeout(TIMEOUT, shrunk).await.is_ok();
     assert!(
         has_shrunk,
         "the list keeps both members and the last 1,000 removed ones"
@@ -206,7 +206,7 @@ async fn a_machine_joins_after_any_number_of_removals_and_gets_an_unused_id() {
 async fn a_join_that_a_full_cluster_refuses_does_not_spend_the_token() {
     let directory = tempfile::tempdir().unwrap();
     let desk = machine(&directory, "desk").start().await.unwrap();
-    let token = desk.worker_token(PATIENCE).await.unwrap();
+    let token = desk.worker_token(TIMEOUT).await.unwrap();
     let removal = records(&desk, 2..3, Wants::Removed);
     write(&desk, records(&desk, 2..=MEMBERS_MAX, Wants::Worker)).await;
     let refusal = apply_as_new_machine(&desk, credential_of(&token))

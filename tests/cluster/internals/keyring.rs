@@ -43,7 +43,7 @@ fn certificate(cluster: &Cluster, user: &str) -> Client {
 }
 
 /// Sends `METHOD PATH`, and returns the body on success or the error message.
-async fn ask(cluster: &Cluster, client: &Client, line: &str) -> Result<Value, String> {
+async fn send_as(cluster: &Cluster, client: &Client, line: &str) -> Result<Value, String> {
     let (method, path) = line.split_once(' ').unwrap();
     let request = http::Request::builder()
         .method(method)
@@ -100,12 +100,12 @@ async fn an_unreadable_revocation_list_refuses_all_certificates_until_the_keys_a
         .unwrap();
     let admin = administrator_of(&cluster);
     let jane = certificate(&cluster, "jane");
-    ask(&cluster, &admin, "POST /coracle/v1/users/revoke?name=jane")
+    send_as(&cluster, &admin, "POST /coracle/v1/users/revoke?name=jane")
         .await
         .unwrap();
     damage(&cluster, REVOCATIONS).await;
     assert!(
-        ask(&cluster, &jane, NAMESPACES)
+        send_as(&cluster, &jane, NAMESPACES)
             .await
             .unwrap_err()
             .contains(REMEDY)
@@ -113,15 +113,15 @@ async fn an_unreadable_revocation_list_refuses_all_certificates_until_the_keys_a
     assert!(cluster.member_health().warnings.concat().contains(REMEDY));
 
     // Neither write may start a new list, which would lack Jane.
-    let refusal = ask(&cluster, &admin, "POST /coracle/v1/users/revoke?name=joe")
+    let refusal = send_as(&cluster, &admin, "POST /coracle/v1/users/revoke?name=joe")
         .await
         .unwrap_err();
     assert!(refusal.contains(REMEDY), "{refusal}");
-    ask(&cluster, &admin, "POST /coracle/v1/members/remove?id=3")
+    send_as(&cluster, &admin, "POST /coracle/v1/members/remove?id=3")
         .await
         .unwrap();
     assert!(
-        ask(&cluster, &jane, NAMESPACES)
+        send_as(&cluster, &jane, NAMESPACES)
             .await
             .unwrap_err()
             .contains(REMEDY)
@@ -129,16 +129,16 @@ async fn an_unreadable_revocation_list_refuses_all_certificates_until_the_keys_a
 
     // The replacement is rejected until the removed member has left the Raft group.
     tokio::time::sleep(std::time::Duration::from_mins(1)).await;
-    ask(&cluster, &admin, REPLACE_KEYS).await.unwrap();
-    ask(&cluster, &jane, NAMESPACES).await.unwrap_err();
-    ask(&cluster, &certificate(&cluster, "joe"), NAMESPACES)
+    send_as(&cluster, &admin, REPLACE_KEYS).await.unwrap();
+    send_as(&cluster, &jane, NAMESPACES).await.unwrap_err();
+    send_as(&cluster, &certificate(&cluster, "joe"), NAMESPACES)
         .await
         .unwrap();
     assert_eq!(cluster.member_health().warnings, [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn unreadable_new_keys_end_the_credentials_of_the_old_ones() {
+async fn unreadable_new_keys_invalidate_the_old_credentials() {
     let cluster = Cluster::builder()
         .clock(ClusterClock::Virtual)
         .nodes(0)
@@ -150,7 +150,7 @@ async fn unreadable_new_keys_end_the_credentials_of_the_old_ones() {
         .await
         .unwrap();
     let admin = administrator_of(&cluster);
-    let issued = ask(
+    let issued = send_as(
         &cluster,
         &admin,
         "POST /api/v1/namespaces/default/serviceaccounts/robot/token",
@@ -162,14 +162,14 @@ async fn unreadable_new_keys_end_the_credentials_of_the_old_ones() {
     damage(&cluster, KEYS).await;
     for client in [&robot, &jane] {
         assert!(
-            ask(&cluster, client, "GET /api")
+            send_as(&cluster, client, "GET /api")
                 .await
                 .unwrap_err()
                 .contains(REMEDY)
         );
     }
-    ask(&cluster, &admin, REPLACE_KEYS).await.unwrap();
-    ask(&cluster, &certificate(&cluster, "jane"), NAMESPACES)
+    send_as(&cluster, &admin, REPLACE_KEYS).await.unwrap();
+    send_as(&cluster, &certificate(&cluster, "jane"), NAMESPACES)
         .await
         .unwrap();
 }

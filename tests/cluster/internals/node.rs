@@ -7,7 +7,7 @@ use coracle_engine::NodeFeed;
 use super::Internals as _;
 
 #[tokio::test]
-async fn only_a_real_node_hears_of_services() {
+async fn only_a_real_node_receives_services() {
     let cluster = coracle::Cluster::builder().nodes(0).start().await.unwrap();
     let mut feed = NodeFeed::default();
     let view = cluster.server().replica.view();

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use coracle::{Cluster, Limits};
 use coracle_api::UserInfo;
 use coracle_server::http::request_body::RequestBody;
-use coracle_server::http::{Outside, Trusted, router};
+use coracle_server::http::{RemoteClient, Trusted, router};
 use futures_util::future::{BoxFuture, FutureExt as _};
 use http::{HeaderValue, Response};
 use tower::ServiceExt as _;
@@ -25,15 +25,15 @@ fn outside(
     move |uri| {
         let mut request = http::Request::get(uri).body(Body::empty()).unwrap();
         request.extensions_mut().insert(trusted.clone());
-        request.extensions_mut().insert(Outside {
-            movement: Arc::default(),
+        request.extensions_mut().insert(RemoteClient {
+            stall_tracker: Arc::default(),
             from: [192, 0, 2, 1].into(),
         });
         Box::pin(router.clone().oneshot(request).map(Result::unwrap))
     }
 }
 
-fn narrow() -> Limits {
+fn tight_limits() -> Limits {
     let mut limits = Limits::default();
     limits.requests = 4;
     limits.requests_per_client = 3;
@@ -45,7 +45,7 @@ fn narrow() -> Limits {
 async fn a_client_that_floods_does_not_slow_another() {
     let cluster = Cluster::builder()
         .nodes(0)
-        .limits(narrow())
+        .limits(tight_limits())
         .start()
         .await
         .unwrap();
@@ -80,8 +80,8 @@ async fn a_client_that_floods_does_not_slow_another() {
 }
 
 #[tokio::test]
-async fn a_client_beyond_its_bounds_is_told_when_to_try_again_and_health_is_always_told() {
-    let mut limits = narrow();
+async fn a_throttled_client_gets_retry_after_and_health_checks_are_exempt() {
+    let mut limits = tight_limits();
     limits.rate_per_client = 1;
     limits.streams_per_client = 1;
     let cluster = Cluster::builder()
@@ -123,11 +123,11 @@ async fn a_client_beyond_its_bounds_is_told_when_to_try_again_and_health_is_alwa
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_wait_for_a_webhook_leave_their_turns_to_others_and_are_bounded() {
+async fn requests_that_wait_for_a_webhook_release_their_slots_and_are_limited() {
     let hanging = coracle::WebhookScript::allow().after(std::time::Duration::from_hours(1));
     let builder = Cluster::builder()
         .clock(coracle::ClusterClock::Virtual)
-        .limits(narrow());
+        .limits(tight_limits());
     let cluster = builder
         .webhook("a.example.com", hanging)
         .start()
@@ -154,8 +154,8 @@ async fn requests_that_wait_for_a_webhook_leave_their_turns_to_others_and_are_bo
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_manifest_holds_no_slot_while_its_objects_take_turns_at_the_rate_of_its_client() {
-    let mut limits = narrow();
+async fn a_manifest_holds_no_slot_while_its_objects_are_rate_limited() {
+    let mut limits = tight_limits();
     limits.requests = 1;
     limits.requests_per_client = 1;
     limits.rate_per_client = 2;
@@ -173,8 +173,8 @@ async fn a_manifest_holds_no_slot_while_its_objects_take_turns_at_the_rate_of_it
     request
         .extensions_mut()
         .insert(Trusted(UserInfo::admin("jane")));
-    request.extensions_mut().insert(Outside {
-        movement: Arc::default(),
+    request.extensions_mut().insert(RemoteClient {
+        stall_tracker: Arc::default(),
         from: [192, 0, 2, 1].into(),
     });
     assert_eq!(
@@ -190,8 +190,8 @@ async fn a_manifest_holds_no_slot_while_its_objects_take_turns_at_the_rate_of_it
 }
 
 #[tokio::test]
-async fn a_body_that_does_not_come_is_not_waited_for() {
-    let mut limits = narrow();
+async fn a_stalled_body_times_out() {
+    let mut limits = tight_limits();
     limits.stall = std::time::Duration::from_millis(50);
     let cluster = Cluster::builder()
         .nodes(0)
@@ -221,8 +221,8 @@ async fn a_body_that_a_client_may_not_send_is_not_read() {
         ..UserInfo::default()
     };
     request.extensions_mut().insert(Trusted(jane));
-    request.extensions_mut().insert(Outside {
-        movement: Arc::default(),
+    request.extensions_mut().insert(RemoteClient {
+        stall_tracker: Arc::default(),
         from: [192, 0, 2, 1].into(),
     });
     assert_eq!(
@@ -241,10 +241,7 @@ async fn a_member_that_lost_a_task_is_not_healthy() {
     let cluster = Cluster::builder().nodes(0).start().await.unwrap();
     let ask = outside(&cluster, "monitor");
     assert_eq!(ask("/healthz").await.status(), 200);
-    cluster
-        .server()
-        .supervisor
-        .fail("a defect ended the node".into());
+    cluster.server().supervisor.fail("the node panicked".into());
     for path in ["/healthz", "/livez", "/readyz"] {
         assert_eq!(ask(path).await.status(), 500, "{path}");
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use coracle::{Cluster, ClusterBuilder, ClusterClock};
 use coracle_member::start;
 use coracle_node::{NodeAgent, NodeConfig};
-use coracle_node_driver::node::{Joining, News};
+use coracle_node_driver::node::{NewNode, NodeMessage};
 use coracle_runtime::{Connecting, Opening, Runtime, RuntimeCommand, SessionSpec, StreamSpec};
 use futures_util::future::BoxFuture;
 
@@ -46,7 +46,6 @@ async fn with_a_slow_runtime(builder: ClusterBuilder) -> (Cluster, Arc<Slow>) {
             .member_set()
             .running
             .write()
-            .unwrap()
             .values_mut()
             .next()
             .unwrap(),
@@ -57,12 +56,12 @@ async fn with_a_slow_runtime(builder: ClusterBuilder) -> (Cluster, Arc<Slow>) {
         None,
         cluster.server().api.fork_rng(),
     );
-    let joining = Joining {
+    let joining = NewNode {
         agent,
         runtime: slow.clone(),
-        keeper: None,
+        checkpoint_store: None,
     };
-    news.send(News::Join(Box::new(joining))).unwrap();
+    news.send(NodeMessage::Join(Box::new(joining))).unwrap();
     while cluster.member_set().process.nodes.runtime("slow").is_none() {
         tokio::task::yield_now().await;
     }

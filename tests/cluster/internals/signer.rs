@@ -93,7 +93,7 @@ async fn an_approved_request_gets_a_certificate_that_the_api_server_accepts_with
         .decode(status["certificate"].as_str().unwrap())
         .unwrap();
     let der = CertificateDer::from_pem_slice(&pem).unwrap();
-    let roots = server.api.keyring.identity().authority.roots().unwrap();
+    let roots = server.api.keyring.identity().ca.roots().unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(roots, tls::provider())
         .build()
         .unwrap();
@@ -135,7 +135,7 @@ async fn an_approved_request_gets_a_certificate_that_the_api_server_accepts_with
 }
 
 #[tokio::test]
-async fn the_client_signer_makes_no_master_and_no_authority() {
+async fn the_client_signer_issues_no_master_and_no_ca_certificate() {
     let cluster = Cluster::builder().nodes(0).start().await.unwrap();
     assert_eq!(
         approved(

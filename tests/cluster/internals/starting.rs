@@ -86,10 +86,10 @@ async fn is_found(server: &Arc<HttpServer>, tokens: [&str; 2]) -> bool {
 
 #[tokio::test]
 async fn a_single_member_that_replays_its_log_never_answers_from_an_empty_store() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let cluster = Cluster::builder()
         .nodes(0)
-        .data_dir(folder.path())
+        .data_dir(directory.path())
         .start()
         .await
         .unwrap();
@@ -115,8 +115,7 @@ async fn a_single_member_that_replays_its_log_never_answers_from_an_empty_store(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_member_that_has_not_heard_a_leader_since_its_start_answers_nothing_from_an_empty_store()
-{
+async fn a_member_without_a_leader_since_its_start_never_serves_an_empty_store() {
     let cluster = Cluster::builder()
         .clock(ClusterClock::Virtual)
         .nodes(0)
@@ -162,9 +161,9 @@ async fn a_member_that_has_not_heard_a_leader_since_its_start_answers_nothing_fr
 }
 
 #[tokio::test]
-async fn an_orderly_stop_keeps_the_token_that_a_new_pod_needs_to_start_alone() {
-    let folder = tempfile::tempdir().unwrap();
-    let builder = Cluster::builder().name("own").data_dir(folder.path());
+async fn a_graceful_stop_keeps_the_token_that_a_new_pod_needs_to_start_offline() {
+    let temporary = tempfile::tempdir().unwrap();
+    let builder = Cluster::builder().name("own").data_dir(temporary.path());
     let (started, mut starts) = tokio::sync::mpsc::unbounded_channel();
     let idle = move |_| {
         started.send(()).unwrap();
@@ -178,7 +177,7 @@ async fn an_orderly_stop_keeps_the_token_that_a_new_pod_needs_to_start_alone() {
         .unwrap();
     let directory = cluster.member_set().process.directory.clone().unwrap();
     cluster.shutdown().await;
-    let pods = coracle_node_driver::node::Keeper::open(directory, "own")
+    let pods = coracle_node_driver::node::CheckpointStore::open(directory, "own")
         .1
         .unwrap_or_default()
         .pods;

@@ -7,7 +7,7 @@ use coracle_server::http::upload::image;
 use super::Internals as _;
 
 #[tokio::test]
-async fn an_archive_is_no_webassembly_and_is_refused_where_no_engine_takes_it() {
+async fn an_archive_is_rejected_without_docker_engine() {
     let cluster = Cluster::builder().nodes(0).start().await.unwrap();
     let refused = image(
         &cluster.server(),

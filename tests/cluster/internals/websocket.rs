@@ -21,7 +21,7 @@ const CONFIG_MAPS: &str =
 /// The close code for a normal closure.
 const NORMAL: [u8; 2] = 1000_u16.to_be_bytes();
 
-fn asking(protocols: &str) -> HeaderMap {
+fn upgrade_request(protocols: &str) -> HeaderMap {
     let lines = [
         ("connection", "keep-alive, Upgrade"),
         ("upgrade", "WebSocket"),
@@ -52,7 +52,7 @@ async fn open(cluster: &Cluster, path: &str, origin: &str, protocols: &str) -> R
     tokio::spawn(connection.with_upgrades());
     let token = format!("{TOKEN}{}", URL_SAFE_NO_PAD.encode(cluster.token()));
     let mut request = Request::get(path).body(Body::empty()).unwrap();
-    *request.headers_mut() = asking(&format!("{token}, {protocols}"));
+    *request.headers_mut() = upgrade_request(&format!("{token}, {protocols}"));
     let more = [
         ("origin", origin),
         ("sec-websocket-version", "13"),
@@ -70,13 +70,13 @@ async fn socket(mut response: Response<Incoming>) -> impl AsyncRead + Unpin {
 }
 
 #[derive(Debug, PartialEq)]
-enum Said {
+enum Frame {
     Text(String),
     Bytes(Vec<u8>),
     End(Vec<u8>),
 }
 
-async fn hear(socket: &mut (impl AsyncRead + Unpin)) -> Said {
+async fn read_frame(socket: &mut (impl AsyncRead + Unpin)) -> Frame {
     let kind = socket.read_u8().await.unwrap() & 0x0f;
     let length = match socket.read_u8().await.unwrap() {
         126 => socket.read_u16().await.unwrap().into(),
@@ -85,15 +85,15 @@ async fn hear(socket: &mut (impl AsyncRead + Unpin)) -> Said {
     let mut said = vec![0; length];
     socket.read_exact(&mut said).await.unwrap();
     match kind {
-        1 => Said::Text(String::from_utf8(said).unwrap()),
-        2 => Said::Bytes(said),
-        8 => Said::End(said),
+        1 => Frame::Text(String::from_utf8(said).unwrap()),
+        2 => Frame::Bytes(said),
+        8 => Frame::End(said),
         other => panic!("a message of kind {other}: {said:?}"),
     }
 }
 
 async fn event(socket: &mut (impl AsyncRead + Unpin)) -> (Value, Value) {
-    let Said::Text(text) = hear(socket).await else {
+    let Frame::Text(text) = read_frame(socket).await else {
         panic!("no text")
     };
     let event: Value = serde_json::from_str(&text).unwrap();
@@ -109,7 +109,7 @@ fn config_map(value: &str) -> String {
 }
 
 #[tokio::test]
-async fn a_watch_over_a_websocket_tells_each_event_in_a_message_and_ends_in_good_order() {
+async fn a_watch_over_a_websocket_sends_one_message_per_event_and_closes_cleanly() {
     let cluster = Cluster::builder().nodes(0).start().await.unwrap();
     cluster.apply(&config_map("first")).await.unwrap();
     let response = open(
@@ -134,7 +134,7 @@ async fn a_watch_over_a_websocket_tells_each_event_in_a_message_and_ends_in_good
     let short = format!("{CONFIG_MAPS}&timeoutSeconds=1");
     let mut watch = socket(open(&cluster, &short, "https://localhost", "any").await).await;
     assert_eq!(event(&mut watch).await, ("ADDED".into(), "second".into()));
-    assert_eq!(hear(&mut watch).await, Said::End(NORMAL.into()));
+    assert_eq!(read_frame(&mut watch).await, Frame::End(NORMAL.into()));
     cluster.shutdown().await;
 }
 
@@ -178,18 +178,18 @@ async fn a_log_over_a_websocket_is_bytes_or_text_as_the_subprotocol_says() {
     for (protocol, said) in [
         (
             "binary.k8s.io",
-            [Said::Bytes(Vec::new()), Said::Bytes(b"hello\n".into())],
+            [Frame::Bytes(Vec::new()), Frame::Bytes(b"hello\n".into())],
         ),
         (
             "base64.binary.k8s.io",
-            [Said::Text(String::new()), Said::Text("aGVsbG8K".into())],
+            [Frame::Text(String::new()), Frame::Text("aGVsbG8K".into())],
         ),
     ] {
         let mut socket = socket(open(&cluster, log, "", protocol).await).await;
         for expected in said {
-            assert_eq!(hear(&mut socket).await, expected);
+            assert_eq!(read_frame(&mut socket).await, expected);
         }
-        assert_eq!(hear(&mut socket).await, Said::End(NORMAL.into()));
+        assert_eq!(read_frame(&mut socket).await, Frame::End(NORMAL.into()));
     }
     assert_eq!(
         open(&cluster, log, "", "v4.channel.k8s.io").await.status(),

@@ -11,31 +11,31 @@ use coracle_engine::{MemberRecord, PeerMessage, Wants, worker};
 use coracle_peers::credentials::CONTROL;
 use coracle_peers::{Network, bulk, frame};
 use coracle_raft::MemberId;
-use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::Instant;
 
 use super::Internals as _;
 
-const PATIENCE: Duration = Duration::from_mins(1);
+const TIMEOUT: Duration = Duration::from_mins(1);
 
 const DESK: MemberId = MemberId(1);
 
 const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {nodeName: desk, containers: [{name: c, image: web}]}}";
 
 /// A full member, and two workers.
-async fn start(folder: &tempfile::TempDir) -> [Cluster; 3] {
+async fn start(directory: &tempfile::TempDir) -> [Cluster; 3] {
     let machine = |name| {
         Cluster::builder()
             .nodes(0)
             .name(name)
-            .data_dir(folder.path().join(name))
+            .data_dir(directory.path().join(name))
             .listen(([127, 0, 0, 1], 0).into())
     };
     let desk = machine("desk").start().await.unwrap();
     let join = async |name| {
-        let token = desk.worker_token(PATIENCE).await.unwrap();
+        let token = desk.worker_token(TIMEOUT).await.unwrap();
         machine(name)
             .join(desk.address().unwrap().to_string(), token)
             .worker()
@@ -57,14 +57,14 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
     let began = Instant::now();
     let mut looks = tokio::time::interval(Duration::from_millis(20));
     while !holds() {
-        assert!(looks.tick().await < began + PATIENCE, "{what}");
+        assert!(looks.tick().await < began + TIMEOUT, "{what}");
     }
 }
 
 #[tokio::test]
 async fn the_certificate_of_a_worker_opens_no_route_of_full_members() {
-    let folder = tempfile::tempdir().unwrap();
-    let [desk, hostile, _other] = start(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let [desk, hostile, _other] = start(&directory).await;
     desk.apply(POD).await.unwrap();
     let network = network(&hostile);
     for to in [DESK, MemberId(3)] {
@@ -95,7 +95,7 @@ async fn the_certificate_of_a_worker_opens_no_route_of_full_members() {
             let admin = UserInfo::admin("admin");
             let (mut parts, body) = request().into_parts();
             let as_admin = network
-                .pass_on(to, &admin, &mut parts, Body::new(body), ())
+                .proxy_request(to, &admin, &mut parts, Body::new(body), ())
                 .await
                 .unwrap();
             assert_eq!(
@@ -118,14 +118,14 @@ async fn the_certificate_of_a_worker_opens_no_route_of_full_members() {
         String::new(),
         KeyValueCall::Open,
     );
-    let answer: Result<KeyValueAnswer, _> = hostile.server().replica.call(call).await.unwrap();
+    let answer: Result<KeyValueResponse, _> = hostile.server().replica.call(call).await.unwrap();
     assert_eq!(answer, Err(KeyValueError::AccessDenied));
 }
 
 #[tokio::test]
 async fn a_worker_can_neither_send_a_message_of_the_group_nor_tell_a_member_that_it_is_removed() {
-    let folder = tempfile::tempdir().unwrap();
-    let [desk, hostile, _other] = start(&folder).await;
+    let directory = tempfile::tempdir().unwrap();
+    let [desk, hostile, _other] = start(&directory).await;
     let of_desk = network(&desk);
     let network = network(&hostile);
     let mut stream = network.connect(DESK, CONTROL).await.unwrap();
@@ -140,7 +140,7 @@ async fn a_worker_can_neither_send_a_message_of_the_group_nor_tell_a_member_that
         .unwrap();
     stream.flush().await.unwrap();
     let _ = tokio::time::timeout(
-        PATIENCE,
+        TIMEOUT,
         tokio::io::copy(&mut stream, &mut tokio::io::sink()),
     )
     .await
@@ -149,11 +149,11 @@ async fn a_worker_can_neither_send_a_message_of_the_group_nor_tell_a_member_that
 
     // The worker now responds to each hello from the desk with "removed".
     until("the worker is reached", || of_desk.reaches(network.me)).await;
-    network.roster.update(vec![MemberRecord {
+    network.peer_table.update(vec![MemberRecord {
         wants: Wants::Removed,
         ..MemberRecord::voter(DESK)
     }]);
-    network.roster.regroup(vec![network.me]);
+    network.peer_table.set_group(vec![network.me]);
     let is_refused = || {
         of_desk
             .failure(network.me)

@@ -23,7 +23,7 @@ async fn recorded_kinds(cluster: &Cluster) -> Value {
 #[tokio::test(start_paused = true)]
 async fn the_objects_that_left_the_file_are_pruned_and_no_others() {
     let cluster = cluster().await;
-    let first = file(&[SHOP, DEFINITION, BOAT, &map("a", "1"), &map("b", "1")]);
+    let first = file(&[SHOP, CRD, BOAT, &map("a", "1"), &map("b", "1")]);
     let (code, text) = post(&cluster, &format!("{PRUNE}&dryRun=true"), &first).await;
     assert_eq!(code, 200, "{text}");
     assert_eq!(post(&cluster, PRUNE, &first).await.0, 200);
@@ -101,7 +101,7 @@ async fn pruning_spares_what_holds_the_files_objects_and_what_a_controller_owns(
     let cluster = cluster().await;
     let kept = map("a", "1");
     assert_eq!(
-        post(&cluster, PRUNE, &file(&[SHOP, DEFINITION, BOAT, &kept]))
+        post(&cluster, PRUNE, &file(&[SHOP, CRD, BOAT, &kept]))
             .await
             .0,
         200
@@ -151,7 +151,7 @@ async fn pruning_spares_the_endpoints_that_the_controller_keeps_for_a_service() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn pruning_has_only_the_rights_of_its_caller() {
+async fn pruning_has_only_the_permissions_of_its_caller() {
     let cluster = cluster().await;
     assert_eq!(
         post(
@@ -199,17 +199,14 @@ async fn a_parent_that_is_not_this_sets_own_is_refused_before_any_write() {
     let helm = secret("helm", "applyset.kubernetes.io/tooling: helm/v3");
     let copied = secret("copied", "applyset.kubernetes.io/tooling: kubectl/v1.36");
     cluster
-        .apply(file(&[
-            SHOP,
-            DEFINITION,
-            &secret("plain", ""),
-            &helm,
-            &copied,
-        ]))
+        .apply(file(&[SHOP, CRD, &secret("plain", ""), &helm, &copied]))
         .await
         .unwrap();
     for (query, part) in [
-        ("namespace=shop&prune=true&applySet=plain", "is no ApplySet"),
+        (
+            "namespace=shop&prune=true&applySet=plain",
+            "is not an ApplySet",
+        ),
         (
             "namespace=shop&prune=true&applySet=helm",
             "belongs to the tool \"helm\"",
@@ -256,7 +253,7 @@ async fn a_parent_that_is_not_this_sets_own_is_refused_before_any_write() {
 async fn a_cluster_scoped_parent_prunes_in_every_namespace_that_it_has_recorded() {
     let cluster = cluster().await;
     let label = "{name: boats.example.com, labels: {applyset.kubernetes.io/is-parent-type: ''}}";
-    let definition = DEFINITION
+    let definition = CRD
         .replace("Namespaced", "Cluster")
         .replace("{name: boats.example.com}", label);
     cluster.apply(file(&[SHOP, &definition])).await.unwrap();

@@ -22,7 +22,7 @@ const ARK: &str = "/apis/example.com/v1/namespaces/shop/boats/ark";
 #[tokio::test(start_paused = true)]
 async fn an_object_whose_webhook_is_down_does_not_hold_back_the_service_of_the_webhook() {
     let cluster = cluster().await;
-    let operator = file(&[SHOP, DEFINITION, WEBHOOK, BOAT, OPERATOR]);
+    let operator = file(&[SHOP, CRD, WEBHOOK, BOAT, OPERATOR]);
     // In the second round the webhook is already stored, so the dry run fails too.
     for _ in 0..2 {
         let (code, text) = post(&cluster, "apply", &operator).await;
@@ -38,10 +38,7 @@ async fn an_object_whose_webhook_is_down_does_not_hold_back_the_service_of_the_w
 #[tokio::test(start_paused = true)]
 async fn one_post_repairs_a_webhook_and_another_deletes_the_objects_behind_a_broken_one() {
     let cluster = cluster().await;
-    cluster
-        .apply(file(&[SHOP, DEFINITION, WEBHOOK]))
-        .await
-        .unwrap();
+    cluster.apply(file(&[SHOP, CRD, WEBHOOK])).await.unwrap();
     let repaired = WEBHOOK.replace("sideEffects", "failurePolicy: Ignore\n  sideEffects");
     let (code, text) = post(&cluster, "apply", &file(&[BOAT, &repaired])).await;
     assert!(
@@ -56,7 +53,7 @@ async fn one_post_repairs_a_webhook_and_another_deletes_the_objects_behind_a_bro
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_object_may_stand_above_the_objects_that_it_needs() {
+async fn an_object_may_precede_its_dependencies() {
     let cluster = cluster().await;
     let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p},
         spec: {serviceAccountName: clerk, priorityClassName: high, containers: [{name: c, image: c}]}}";
@@ -103,10 +100,7 @@ async fn a_webhook_that_answers_like_validation_holds_nothing_back_and_still_fai
         .clock(ClusterClock::Virtual)
         .webhook("boats.example.com", script);
     let cluster = builder.start().await.unwrap();
-    cluster
-        .apply(file(&[SHOP, DEFINITION, WEBHOOK]))
-        .await
-        .unwrap();
+    cluster.apply(file(&[SHOP, CRD, WEBHOOK])).await.unwrap();
     let both = file(&[BOAT, &map("settings", "1")]);
     assert_eq!(post(&cluster, "apply?dryRun=true", &both).await.0, 422);
     let (code, text) = post(&cluster, "apply", &both).await;

@@ -39,7 +39,7 @@ async fn a_claim_that_a_pod_or_a_missing_class_leaves_unbound_is_not_at_rest() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_that_is_deleted_as_soon_as_it_ends_counts_as_it_ended() {
+async fn a_job_that_is_deleted_as_soon_as_it_finishes_keeps_its_outcome() {
     let cluster = cluster().await;
     let brief = |image| {
         job(image).replace(

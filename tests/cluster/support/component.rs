@@ -40,8 +40,8 @@ pub(crate) fn program(name: &str, target: &str) -> Vec<u8> {
         "{}/../crates/runtime-wasm/tests/programs/{name}.rs",
         env!("CARGO_MANIFEST_DIR")
     );
-    let folder = tempfile::tempdir().unwrap();
-    let built = folder.path().join("program.wasm");
+    let directory = tempfile::tempdir().unwrap();
+    let built = directory.path().join("program.wasm");
     let flags = [
         "--edition",
         "2024",

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 /// The polling interval.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Polls until `look` returns a value, and fails after `patience`.
-pub(crate) async fn at_last<T>(
+/// Polls until `look` returns a value, and fails after `limit`.
+pub(crate) async fn eventually<T>(
     what: &str,
-    patience: Duration,
+    limit: Duration,
     mut look: impl AsyncFnMut() -> Option<T>,
 ) -> T {
     let seen = async {
@@ -16,9 +16,9 @@ pub(crate) async fn at_last<T>(
             if let Some(seen) = look().await {
                 return seen;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    let seen = tokio::time::timeout(patience, seen).await;
-    seen.unwrap_or_else(|_| panic!("it takes longer than {patience:?} until {what}"))
+    let seen = tokio::time::timeout(limit, seen).await;
+    seen.unwrap_or_else(|_| panic!("it takes longer than {limit:?} until {what}"))
 }

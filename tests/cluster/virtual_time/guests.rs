@@ -119,7 +119,7 @@ async fn a_guest_sleeps_for_an_hour_of_the_tests_time() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guest_that_spins_takes_time_and_can_be_ended() {
+async fn a_guest_that_spins_takes_time_and_can_be_killed() {
     let cluster = cluster().await;
     let probe = json!({"tcpSocket": {"port": 80}, "periodSeconds": 1, "failureThreshold": 3});
     let limits = json!({"limits": {"cpu": "100m"}});
@@ -147,7 +147,7 @@ async fn a_guest_that_spins_takes_time_and_can_be_ended() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn used_up_instructions_end_a_guest_at_their_time() {
+async fn a_guest_is_terminated_when_its_fuel_runs_out() {
     let cluster = cluster().await;
     let started = cluster.now();
     apply(
@@ -182,7 +182,7 @@ async fn a_command_component_succeeds() {
 /// Runs a program from `tests/guests` that exits with 1 on termination, or never if it is `deaf`.
 /// Its pod runs for 100 seconds, followed by a 40-second grace period. Returns how and when it
 /// exited.
-async fn steadfast(words: Value) -> (Value, u64) {
+async fn run_and_terminate(words: Value) -> (Value, u64) {
     let cluster = virtual_cluster()
         .nodes(1)
         .image("example.com/steadfast:1", component("steadfast"));
@@ -209,23 +209,23 @@ async fn steadfast(words: Value) -> (Value, u64) {
 
 #[coracle_test_targets::needs_wasm_targets]
 #[tokio::test(start_paused = true)]
-async fn a_guest_that_hears_of_its_termination_ends_in_its_own_way() {
-    let (code, passed) = steadfast(json!([])).await;
+async fn a_guest_that_handles_termination_exits_gracefully() {
+    let (code, passed) = run_and_terminate(json!([])).await;
     assert_eq!(code, 1);
     assert!((100..105).contains(&passed), "{passed}");
 }
 
 #[coracle_test_targets::needs_wasm_targets]
 #[tokio::test(start_paused = true)]
-async fn a_guest_that_hears_of_its_termination_and_goes_on_is_killed_after_its_grace() {
-    let (code, passed) = steadfast(json!(["deaf"])).await;
+async fn a_guest_that_ignores_termination_is_killed_after_its_grace_period() {
+    let (code, passed) = run_and_terminate(json!(["deaf"])).await;
     assert_eq!(code, 137);
     assert!((140..145).contains(&passed), "{passed}");
 }
 
 #[coracle_test_targets::needs_wasm_targets]
 #[tokio::test(start_paused = true)]
-async fn a_guest_that_says_that_it_is_not_ready_is_not() {
+async fn a_guest_can_report_that_it_is_not_ready() {
     let cluster = virtual_cluster()
         .nodes(1)
         .image("example.com/steadfast:1", component("steadfast"));
@@ -270,7 +270,7 @@ async fn a_guest_reads_a_config_map_as_its_configuration() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn guests_of_a_cluster_that_is_gone_run_no_more() {
+async fn guests_stop_with_their_cluster() {
     let one = cluster().await;
     apply(&one, "spin", "Always", json!({})).await;
     one.wait_for("pod/spin", "Ready", Duration::from_mins(1))

@@ -174,7 +174,7 @@ async fn containers_share_an_empty_dir() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_config_map_is_only_read() {
+async fn a_config_map_is_read_only() {
     let cluster = start(&[("writes", WRITES)]).await;
     cluster.apply(WORDS).await.unwrap();
     let spec = "volumes: [{name: words, configMap: {name: words}}],

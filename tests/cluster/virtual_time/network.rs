@@ -49,7 +49,7 @@ async fn serve(cluster: &Cluster, name: &str, args: &[&str], protocol: &str) {
 }
 
 /// Waits until a pod has terminated, and returns its last message.
-async fn said(cluster: &Cluster, name: &str, phase: &str) -> String {
+async fn last_message(cluster: &Cluster, name: &str, phase: &str) -> String {
     let ended = cluster
         .wait_for(
             &format!("pod/{name}"),
@@ -68,11 +68,11 @@ async fn said(cluster: &Cluster, name: &str, phase: &str) -> String {
 
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
-async fn guests_find_a_service_by_name_and_are_told_who_asks() {
+async fn guests_find_a_service_by_name_and_see_the_client_address() {
     let cluster = cluster().await;
     serve(&cluster, "web", &["serve", "0.0.0.0:7000"], "TCP").await;
     run(&cluster, "client", &["insist", "web:80", "hello"], "Never").await;
-    let heard = said(&cluster, "client", "Succeeded").await;
+    let heard = last_message(&cluster, "client", "Succeeded").await;
     let address =
         read(&cluster, "/api/v1/namespaces/default/pods/client").await["status"]["podIP"].clone();
     let expected = format!("web heard \"hello\" from {}", address.as_str().unwrap());
@@ -92,7 +92,7 @@ async fn guests_send_datagrams_to_a_service() {
         "Never",
     )
     .await;
-    let heard = said(&cluster, "client", "Succeeded").await;
+    let heard = last_message(&cluster, "client", "Succeeded").await;
     assert!(
         heard.starts_with("heard \"hello\", 5 bytes, from 10."),
         "{heard}"
@@ -106,7 +106,7 @@ async fn a_policy_refuses_a_guests_connection() {
     let cluster = cluster().await;
     serve(&cluster, "web", &["serve", "0.0.0.0:7000"], "TCP").await;
     run(&cluster, "before", &["insist", "web:80", "hello"], "Never").await;
-    said(&cluster, "before", "Succeeded").await;
+    last_message(&cluster, "before", "Succeeded").await;
     let policy = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": {"name": "closed"},
         "spec": {"podSelector": {"matchLabels": {"app": "client"}}, "policyTypes": ["Egress"]},
@@ -114,11 +114,11 @@ async fn a_policy_refuses_a_guests_connection() {
     cluster.apply(&policy.to_string()).await.unwrap();
     run(&cluster, "client", &["ask", "web:80", "hello"], "Never").await;
     assert_eq!(
-        said(&cluster, "client", "Failed").await,
+        last_message(&cluster, "client", "Failed").await,
         "error ConnectionRefused"
     );
     run(&cluster, "after", &["ask", "web:80", "hello"], "Never").await;
-    said(&cluster, "after", "Succeeded").await;
+    last_message(&cluster, "after", "Succeeded").await;
     cluster.shutdown().await;
 }
 
@@ -182,7 +182,7 @@ async fn guests_of_the_newest_wasi_sleep_for_an_hour_of_the_tests_time_and_find_
         "Never",
     )
     .await;
-    said(&cluster, "client", "Succeeded").await;
+    last_message(&cluster, "client", "Succeeded").await;
     let probe = json!({"httpGet": {"path": "/count", "port": 8080}, "periodSeconds": 1});
     let service = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "service"},

@@ -7,10 +7,10 @@ use fastrand::Rng;
 use serde_json::Value;
 use tokio::runtime::Handle;
 
-use super::greedy::{self, Greed};
+use super::greedy::{self, Hog};
 use super::members::Members;
 use super::shared::{JSON, Phase, Shared, clock};
-use super::{NAMES, say, say_figures};
+use super::{NAMES, print_line, print_stats};
 
 /// How long a member is suspended, in seconds. A short run uses a fraction of this.
 const ASLEEP: std::ops::RangeInclusive<u64> = 5..=60;
@@ -25,7 +25,7 @@ const CHANGE: Duration = Duration::from_mins(2);
 /// The interval between reports, so that an interrupted run still leaves its figures.
 const REPORT: Duration = Duration::from_mins(5);
 /// The interval between checks of the processes.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The faults of one round, each listed as often as it occurs.
 const ROUND: [Fault; 14] = [
@@ -39,9 +39,9 @@ const ROUND: [Fault; 14] = [
     Fault::PowerCut,
     Fault::PowerCut,
     Fault::DiskFull,
-    Fault::Greedy(Greed::Memory),
-    Fault::Greedy(Greed::Disk),
-    Fault::Greedy(Greed::Descriptors),
+    Fault::Greedy(Hog::Memory),
+    Fault::Greedy(Hog::Disk),
+    Fault::Greedy(Hog::Descriptors),
     Fault::Stopped,
 ];
 
@@ -59,7 +59,7 @@ enum Fault {
     /// Another program fills a member's disk, and the member restarts meanwhile.
     DiskFull,
     /// A DaemonSet consumes all that it can, and a member restarts meanwhile.
-    Greedy(Greed),
+    Greedy(Hog),
     /// A member is stopped gracefully, as for an upgrade.
     Stopped,
 }
@@ -78,10 +78,10 @@ impl Faults<'_> {
     pub(super) fn run(mut self) -> Result<(), String> {
         let mut round = Vec::new();
         let mut report = REPORT;
-        while self.goes_on() {
+        while self.should_continue() {
             if self.shared.elapsed() >= report {
                 report += REPORT;
-                say_figures(self.shared, &self.members.figures().table().0);
+                print_stats(self.shared, &self.members.stats().table().0);
             }
             self.rest(QUIET)?;
             if round.is_empty() {
@@ -90,25 +90,25 @@ impl Faults<'_> {
             }
             if let Some(fault) = round
                 .pop()
-                .filter(|fault| self.goes_on() && self.suits(*fault))
+                .filter(|fault| self.should_continue() && self.is_applicable(*fault))
             {
-                self.let_happen(fault)?;
+                self.inject(fault)?;
             }
         }
         Ok(())
     }
 
-    fn goes_on(&self) -> bool {
+    fn should_continue(&self) -> bool {
         self.shared.phase() == Phase::Load && self.shared.elapsed() < self.time
     }
 
     /// Returns whether a fault may happen now. A node under disk pressure rejects pods for five
     /// minutes, so disks only fill up in the middle of a run.
-    fn suits(&self, fault: Fault) -> bool {
+    fn is_applicable(&self, fault: Fault) -> bool {
         let is_middle = (self.time / 3..self.time * 2 / 3).contains(&self.shared.elapsed());
         match fault {
             Fault::FollowerKilled | Fault::Alone => !self.is_single(),
-            Fault::DiskFull | Fault::Greedy(Greed::Disk) => is_middle,
+            Fault::DiskFull | Fault::Greedy(Hog::Disk) => is_middle,
             _ => true,
         }
     }
@@ -117,7 +117,7 @@ impl Faults<'_> {
         self.shared.servers.len() == 1
     }
 
-    fn let_happen(&mut self, fault: Fault) -> Result<(), String> {
+    fn inject(&mut self, fault: Fault) -> Result<(), String> {
         // The first of three is never killed.
         let other = if self.is_single() {
             0
@@ -131,16 +131,16 @@ impl Faults<'_> {
                 } else {
                     self.leader_to_kill()?
                 };
-                self.tell(leader, "which leads, is killed");
+                self.log(leader, "which leads, is killed");
                 self.shared.count("leaders killed");
                 self.members.kill(leader)?;
-                self.back(leader)
+                self.bring_back(leader)
             }
             Fault::FollowerKilled => {
-                self.tell(other, "is killed");
-                self.shared.count("members killed, whatever they were");
+                self.log(other, "is killed");
+                self.shared.count("members killed in any role");
                 self.members.kill(other)?;
-                self.back(other)
+                self.bring_back(other)
             }
             Fault::Asleep => {
                 let index = self.rng.usize(..self.shared.servers.len());
@@ -148,55 +148,52 @@ impl Faults<'_> {
             }
             Fault::Alone => self.asleep(3 - other, Some(other)),
             Fault::PowerCut => {
-                self.tell(other, "loses its power");
+                self.log(other, "loses power");
                 self.shared.count("power cuts");
                 self.members.kill(other)?;
                 self.members.machine(other).cut_power()?;
-                self.back(other)
+                self.bring_back(other)
             }
-            Fault::Greedy(greed) => self.greedy(other, greed),
+            Fault::Greedy(hog) => self.greedy(other, hog),
             Fault::DiskFull => {
-                self.tell(other, "has a full disk");
-                self.shared.count("disks full");
+                self.log(other, "has a full disk");
+                self.shared.count("full disks");
                 self.members.machine(other).fill_disk()?;
                 self.rest(SHORTAGE)?;
                 self.members.kill(other)?;
                 self.members.machine(other).fill_disk()?;
-                self.back(other)?;
+                self.bring_back(other)?;
                 self.rest(SHORTAGE)?;
                 self.members.machine(other).free_disk()
             }
             Fault::Stopped => {
-                self.tell(other, "is stopped");
+                self.log(other, "is stopped");
                 self.shared.count("members stopped");
                 self.members.stop(other)?;
-                self.back(other)
+                self.bring_back(other)
             }
         }
     }
 
     /// Restarts a member, immediately or after a while.
-    fn back(&mut self, index: usize) -> Result<(), String> {
+    fn bring_back(&mut self, index: usize) -> Result<(), String> {
         if self.rng.bool() {
             self.rest(1..=10)?;
         }
-        self.members.begin_again(index);
+        self.members.restart(index);
         self.members.until_up(index)
     }
 
     /// Runs a DaemonSet of greedy guests, restarts a member under it, and deletes it.
-    fn greedy(&mut self, index: usize, greed: Greed) -> Result<(), String> {
-        self.tell(
+    fn greedy(&mut self, index: usize, hog: Hog) -> Result<(), String> {
+        self.log(
             index,
-            &format!("restarts while guests take all {}", greed.name()),
+            &format!("restarts while guests take all {}", hog.name()),
         );
-        self.members.figures().pause(true);
-        self.until(
-            "POST",
-            greedy::DAEMON_SETS,
-            &greed.daemon_set(),
-            |code, _| matches!(code, 201 | 409),
-        )?;
+        self.members.stats().pause(true);
+        self.until("POST", greedy::DAEMON_SETS, &hog.daemon_set(), |code, _| {
+            matches!(code, 201 | 409)
+        })?;
         self.rest(SHORTAGE)?;
         let has_run =
             |pod: &Value| pod["status"]["containerStatuses"][0]["containerID"].is_string();
@@ -209,16 +206,16 @@ impl Faults<'_> {
             .count();
         self.shared.add("greedy guests seen running", ran as u64);
         self.members.kill(index)?;
-        self.back(index)?;
+        self.bring_back(index)?;
         self.rest(SHORTAGE)?;
-        let path = format!("{}/{}", greedy::DAEMON_SETS, greed.name());
+        let path = format!("{}/{}", greedy::DAEMON_SETS, hog.name());
         self.until("DELETE", &path, &Value::Null, |code, _| {
             matches!(code, 200 | 404)
         })?;
         self.until("GET", greedy::PODS, &Value::Null, |_, list| {
             list["items"].as_array().is_some_and(Vec::is_empty)
         })?;
-        self.members.figures().pause(false);
+        self.members.stats().pause(false);
         Ok(())
     }
 
@@ -238,36 +235,36 @@ impl Faults<'_> {
         };
         let deadline = Instant::now() + CHANGE;
         loop {
-            let answer =
+            let response =
                 self.runtime
                     .block_on(self.shared.servers[0].ask(method, path, JSON, body.clone()));
-            if let Ok(answer) = &answer {
-                let value = serde_json::from_str(&answer.text).unwrap_or_default();
-                if is_right(answer.code, &value) {
+            if let Ok(response) = &response {
+                let value = serde_json::from_str(&response.text).unwrap_or_default();
+                if is_right(response.code, &value) {
                     return Ok(value);
                 }
             }
             self.members.check()?;
             if Instant::now() > deadline {
                 return Err(format!(
-                    "{method} {path} has not succeeded within {CHANGE:?}: {answer:?}"
+                    "{method} {path} has not succeeded within {CHANGE:?}: {response:?}"
                 ));
             }
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
     }
 
     fn asleep(&mut self, index: usize, killed: Option<usize>) -> Result<(), String> {
         let longest = (self.time.as_secs() / 12).clamp(*ASLEEP.start(), *ASLEEP.end());
         let time = self.rng.u64(*ASLEEP.start()..=longest);
-        self.tell(index, &format!("sleeps for {time} s"));
-        self.shared.count("members asleep");
+        self.log(index, &format!("is suspended for {time} s"));
+        self.shared.count("members suspended");
         self.members.sleep(index);
         if let Some(killed) = killed {
-            self.tell(killed, "is killed meanwhile");
-            self.shared.count("times without a majority");
+            self.log(killed, "is killed meanwhile");
+            self.shared.count("periods without a majority");
             self.members.kill(killed)?;
-            self.members.begin_again(killed);
+            self.members.restart(killed);
         }
         let rested = self.rest(time..=time);
         self.members.wake(index);
@@ -299,16 +296,16 @@ impl Faults<'_> {
                     "while all members run, none of the two that may be killed leads for {ELECTION:?}"
                 ));
             }
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
     }
 
     fn leader(&self) -> Option<usize> {
-        let answer = self
+        let response = self
             .runtime
             .block_on(self.shared.servers[0].get("/coracle/v1/members"))
             .ok()?;
-        let list: Value = serde_json::from_str(&answer.text).ok()?;
+        let list: Value = serde_json::from_str(&response.text).ok()?;
         let leader = list["members"]
             .as_array()?
             .iter()
@@ -321,13 +318,13 @@ impl Faults<'_> {
         let end = Instant::now() + Duration::from_secs(self.rng.u64(seconds));
         while Instant::now() < end && self.shared.phase() == Phase::Load {
             self.members.check()?;
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    fn tell(&self, index: usize, what: &str) {
-        say(&format!(
+    fn log(&self, index: usize, what: &str) {
+        print_line(&format!(
             "{}  {} {what}",
             clock(self.shared.elapsed()),
             NAMES[index]

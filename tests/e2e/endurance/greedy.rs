@@ -9,13 +9,13 @@ pub(super) const PODS: &str = "/api/v1/namespaces/default/pods?labelSelector=app
 
 /// The resource that a guest exhausts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Greed {
+pub(super) enum Hog {
     Memory,
     Disk,
     Descriptors,
 }
 
-impl Greed {
+impl Hog {
     pub(super) const ALL: [Self; 3] = [Self::Memory, Self::Disk, Self::Descriptors];
 
     /// The name of the DaemonSet and of the image.
@@ -35,7 +35,7 @@ impl Greed {
         let write =
             "(call $write (i32.load (i32.const 20)) (i32.const 0) (i32.const 1) (i32.const 16))";
         let (first, again) = match self {
-            Self::Memory => return Guest::new().grow_and_touch(16).for_ever().wat(),
+            Self::Memory => return Guest::new().grow_and_touch(16).forever().wat(),
             Self::Disk => (open, write),
             Self::Descriptors => (open, open),
         };

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::shared::{JSON, Phase, Server, Shared};
-use crate::harness::http::Answer;
+use crate::harness::http::HttpResponse;
 
 /// The namespace of these clients' objects, which are too few to fill the store.
 pub(super) const NAMESPACE: &str = "hostile";
@@ -54,15 +54,19 @@ pub(super) async fn ask(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String>
             format!("{}/{name}", collection())
         };
         match server.ask(method, &path, kind, body).await {
-            Ok(answer) if answer.code == 500 => {
-                return Err(format!("{what} was answered with a defect: {answer:?}"));
+            Ok(response) if response.code == 500 => {
+                return Err(format!(
+                    "{what} caused an internal server error: {response:?}"
+                ));
             }
-            Ok(answer) if answer.code > 500 => shared.count("hostile requests without an answer"),
-            Ok(answer) if answer.code >= 400 => shared.count("hostile requests refused"),
-            Ok(_) => shared.count("hostile requests within the bounds"),
-            Err(_) => shared.count("hostile requests without an answer"),
+            Ok(response) if response.code > 500 => {
+                shared.count("hostile requests without a response");
+            }
+            Ok(response) if response.code >= 400 => shared.count("hostile requests refused"),
+            Ok(_) => shared.count("hostile requests within the limits"),
+            Err(_) => shared.count("hostile requests without a response"),
         }
-        if let Ok(Answer { code: 200, text }) = server.get(&collection()).await {
+        if let Ok(HttpResponse { code: 200, text }) = server.get(&collection()).await {
             serde_json::from_str::<Value>(&text)
                 .map_err(|error| format!("after {what} a list cannot be read: {error}"))?;
         }
@@ -110,7 +114,7 @@ fn request(rng: &mut Rng, name: &str) -> (&'static str, &'static str, &'static s
                 r#"{{"kind":"ConfigMap","metadata":{{"name":"{name}","annotations":{}"#,
                 "[".repeat(LEVELS)
             );
-            ("a body that nests", "POST", JSON, body.into_bytes())
+            ("a deeply nested body", "POST", JSON, body.into_bytes())
         }
         3 => {
             let body = format!(
@@ -118,7 +122,7 @@ fn request(rng: &mut Rng, name: &str) -> (&'static str, &'static str, &'static s
                 "{a: ".repeat(LEVELS)
             );
             (
-                "YAML that nests",
+                "deeply nested YAML",
                 "POST",
                 "application/yaml",
                 body.into_bytes(),
@@ -132,7 +136,7 @@ fn request(rng: &mut Rng, name: &str) -> (&'static str, &'static str, &'static s
                 aliases.collect::<String>()
             );
             (
-                "YAML whose aliases double",
+                "YAML with exponential aliases",
                 "POST",
                 "application/yaml",
                 body.into_bytes(),
@@ -141,7 +145,7 @@ fn request(rng: &mut Rng, name: &str) -> (&'static str, &'static str, &'static s
         5 => {
             let body = managed(nested(rng.usize(80..120)));
             (
-                "managed fields that nest",
+                "deeply nested managed fields",
                 "PATCH",
                 "application/merge-patch+json",
                 body.to_string().into_bytes(),
@@ -154,7 +158,7 @@ fn request(rng: &mut Rng, name: &str) -> (&'static str, &'static str, &'static s
                 .map(|field| (format!("f:{field:015}"), json!({})))
                 .collect();
             (
-                "managed fields without end",
+                "oversized managed fields",
                 "PUT",
                 JSON,
                 managed(json!({ "f:data": fields }))
@@ -178,7 +182,7 @@ pub(super) async fn connect(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Str
             else {
                 break;
             };
-            shared.count("connections that said nothing of use");
+            shared.count("connections without a valid request");
             // Send the start of a handshake, the start of a request that this port does not accept,
             // or nothing.
             let begin: &[u8] = [

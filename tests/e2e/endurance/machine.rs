@@ -33,15 +33,15 @@ pub(crate) struct Machine {
 impl Machine {
     /// Mounts a new file system at `home`.
     pub(crate) fn new(home: &Path) -> Result<Self, String> {
-        let outside =
-            tempfile::tempdir().map_err(|error| format!("no folder can be made: {error}"))?;
-        let cgroup = MemoryCgroup::new(MEMORY_BYTES).ok_or("no memory cgroup can be made")?;
+        let outside = tempfile::tempdir()
+            .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
+        let cgroup = MemoryCgroup::new(MEMORY_BYTES).ok_or("cannot create a memory cgroup")?;
         let machine = Self {
             home: home.to_owned(),
             outside,
             cgroup,
         };
-        let failed = |error| format!("the disk cannot be made: {error}");
+        let failed = |error| format!("cannot create the disk: {error}");
         File::create(machine.image())
             .and_then(|image| image.set_len(DISK_BYTES))
             .map_err(failed)?;
@@ -75,9 +75,9 @@ impl Machine {
             .args(["-c", SHUTDOWN])
             .arg(&self.home))?;
         let deadline = Instant::now() + UNMOUNT;
-        while let Err(why) = run(Command::new("umount").arg(&self.home)) {
+        while let Err(failure) = run(Command::new("umount").arg(&self.home)) {
             if Instant::now() > deadline {
-                return Err(why);
+                return Err(failure);
             }
             std::thread::sleep(Duration::from_millis(100));
         }

@@ -9,29 +9,29 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::NAMES;
-use super::figures::Figures;
 use super::machine::Machine;
-use crate::harness::{Cluster, Ran};
+use super::stats::Stats;
+use crate::harness::{Cluster, CommandOutput};
 
 /// How long a start or a stop may take.
 const START: Duration = Duration::from_mins(2);
 const END: Duration = Duration::from_mins(1);
 /// The polling interval.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The text in the binary's log that marks an internal error.
-const DEFECT: &str = "a defect";
+const PANIC_MARKER: &str = "panic: ";
 
 pub(super) struct Members {
     clusters: Vec<Cluster>,
     machines: Vec<Machine>,
     program: PathBuf,
-    figures: Figures,
+    stats: Stats,
 }
 
 impl Members {
     /// Starts this many voting members.
     pub(super) fn start(program: &Path, count: usize) -> Result<Self, String> {
-        let clusters: Vec<_> = (0..count).map(|_| Cluster::elsewhere()).collect();
+        let clusters: Vec<_> = (0..count).map(|_| Cluster::not_started()).collect();
         let machines = clusters
             .iter()
             .map(|cluster| Machine::new(cluster.directory()))
@@ -40,7 +40,7 @@ impl Members {
             clusters,
             machines,
             program: program.to_owned(),
-            figures: Figures::begin(),
+            stats: Stats::begin(),
         };
         let listen: Vec<_> = members
             .clusters
@@ -75,7 +75,7 @@ impl Members {
                     "the members do not all vote within {START:?}: {table}"
                 ));
             }
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
     }
 
@@ -87,18 +87,18 @@ impl Members {
         &self.machines[index]
     }
 
-    pub(super) fn figures(&self) -> &Figures {
-        &self.figures
+    pub(super) fn stats(&self) -> &Stats {
+        &self.stats
     }
 
     fn begin(&mut self, index: usize, arguments: &[&str]) {
         let cluster = &mut self.clusters[index];
         cluster.begin(self.machines[index].command(&self.program), arguments);
-        self.figures.note(index, cluster.pid());
+        self.stats.note(index, cluster.pid());
     }
 
     /// Restarts a member, which then waits for quorum.
-    pub(super) fn begin_again(&mut self, index: usize) {
+    pub(super) fn restart(&mut self, index: usize) {
         self.begin(index, &["up"]);
     }
 
@@ -120,7 +120,7 @@ impl Members {
                     NAMES[index]
                 ));
             }
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
     }
 
@@ -128,10 +128,10 @@ impl Members {
     /// internal error.
     pub(super) fn check(&mut self) -> Result<(), String> {
         for (cluster, name) in self.clusters.iter_mut().zip(NAMES) {
-            if let Some(status) = cluster.has_ended() {
+            if let Some(status) = cluster.has_exited() {
                 let output = cluster.output();
                 return Err(format!(
-                    "{name} ended by itself ({status}): {}",
+                    "{name} exited unexpectedly ({status}): {}",
                     last_lines(&output)
                 ));
             }
@@ -142,39 +142,39 @@ impl Members {
     /// Checks that a member's output reports no internal error.
     fn check_output(&self, index: usize) -> Result<(), String> {
         let output = self.clusters[index].output();
-        match output.lines().find(|line| line.contains(DEFECT)) {
-            Some(line) => Err(format!(
-                "{} found a defect of its own: {line}",
-                NAMES[index]
-            )),
+        match output.lines().find(|line| line.contains(PANIC_MARKER)) {
+            Some(line) => Err(format!("{} panicked: {line}", NAMES[index])),
             None => Ok(()),
         }
     }
 
     /// Waits for a process to exit after it was stopped or killed.
-    fn end(&mut self, index: usize, why: &str) -> Result<ExitStatus, String> {
+    fn end(&mut self, index: usize, reason: &str) -> Result<ExitStatus, String> {
         let deadline = Instant::now() + END;
         loop {
-            if let Some(status) = self.clusters[index].has_ended() {
-                self.figures.note(index, 0);
+            if let Some(status) = self.clusters[index].has_exited() {
+                self.stats.note(index, 0);
                 self.check_output(index)?;
                 return Ok(status);
             }
             if Instant::now() > deadline {
-                return Err(format!("{} still runs {END:?} after {why}", NAMES[index]));
+                return Err(format!(
+                    "{} still runs {END:?} after {reason}",
+                    NAMES[index]
+                ));
             }
-            sleep(LOOK);
+            sleep(POLL_INTERVAL);
         }
     }
 
     pub(super) fn kill(&mut self, index: usize) -> Result<(), String> {
-        self.clusters[index].tell("KILL");
+        self.clusters[index].send_signal("KILL");
         self.end(index, "it was killed").map(drop)
     }
 
     /// Asks a member to stop, and checks that it exits cleanly.
     pub(super) fn stop(&mut self, index: usize) -> Result<(), String> {
-        self.clusters[index].tell("INT");
+        self.clusters[index].send_signal("INT");
         let status = self.end(index, "it was asked to stop")?;
         if status.success() {
             return Ok(());
@@ -188,11 +188,11 @@ impl Members {
     }
 
     pub(super) fn sleep(&self, index: usize) {
-        self.clusters[index].tell("STOP");
+        self.clusters[index].send_signal("STOP");
     }
 
     pub(super) fn wake(&self, index: usize) {
-        self.clusters[index].tell("CONT");
+        self.clusters[index].send_signal("CONT");
     }
 
     /// Stops all members, one at a time.
@@ -224,7 +224,7 @@ impl Drop for Members {
 }
 
 /// The output of a command that must succeed.
-pub(super) fn done(ran: &Ran) -> Result<String, String> {
+pub(super) fn done(ran: &CommandOutput) -> Result<String, String> {
     if ran.code == Some(0) {
         Ok(ran.stdout.clone())
     } else {

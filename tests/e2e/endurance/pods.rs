@@ -11,10 +11,10 @@ use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::greedy::Greed;
+use super::greedy::Hog;
 use super::shared::{JSON, Phase, Server, Shared};
 use crate::harness::Guest;
-use crate::harness::http::Answer;
+use crate::harness::http::HttpResponse;
 use crate::sessions::PROGRAM;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -29,7 +29,7 @@ const CRASHING: [&str; 3] = ["ends", "traps", "grows"];
 const FOLLOWED_MAX: Duration = Duration::from_secs(30);
 const COMMAND_MAX: Duration = Duration::from_secs(30);
 /// How long it may take for every replica to be ready once the faults have stopped.
-const HEALING: Duration = Duration::from_mins(3);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(3);
 /// How long a node may reject pods before that. Node pressure lasts for five minutes after its
 /// cause.
 const PRESSURE_MAX: Duration = Duration::from_mins(6);
@@ -38,14 +38,14 @@ const PRESSURE_MAX: Duration = Duration::from_mins(6);
 pub(super) fn images() -> Vec<(String, String)> {
     let ends = Guest::new().print("it begins\n").sleep(300).exit(1).wat();
     let traps = r#"(module (func (export "_start") unreachable))"#.to_owned();
-    let grows = Guest::new().grow_for_ever().wat();
+    let grows = Guest::new().grow_forever().wat();
     let own = [
         (STEADY, PROGRAM.to_owned()),
         (CRASHING[0], ends),
         (CRASHING[1], traps),
         (CRASHING[2], grows),
     ];
-    let greedy = Greed::ALL.map(|greed| (greed.name(), greed.module()));
+    let greedy = Hog::ALL.map(|hog| (hog.name(), hog.module()));
     own.into_iter()
         .chain(greedy)
         .map(|(name, module)| (image(name), module))
@@ -118,11 +118,11 @@ pub(super) async fn change(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Stri
             },
         };
         match asked {
-            Ok(answer) if answer.code < 300 => shared.count("changes of pods"),
-            Ok(answer) if answer.code < 500 && !matches!(answer.code, 404 | 409 | 429) => {
-                return Err(format!("a change of pods was refused: {answer:?}"));
+            Ok(response) if response.code < 300 => shared.count("pod changes"),
+            Ok(response) if response.code < 500 && !matches!(response.code, 404 | 409 | 429) => {
+                return Err(format!("a pod change was rejected: {response:?}"));
             }
-            _ => shared.count("changes of pods without an answer"),
+            _ => shared.count("pod changes without a response"),
         }
     }
     Ok(())
@@ -168,18 +168,18 @@ pub(super) async fn command(
             .stdin(Stdio::null())
             .kill_on_drop(true);
         let Ok(ran) = timeout(COMMAND_MAX, kubectl.output()).await else {
-            shared.count("commands that broke off");
+            shared.count("commands interrupted");
             continue;
         };
         let ran = ran.map_err(|error| format!("kubectl cannot be run: {error}"))?;
         if !ran.status.success() {
-            shared.count("commands that broke off");
+            shared.count("commands interrupted");
         } else if ran.stdout == b"say\nhello\n" {
             shared.count("commands run");
         } else {
-            let said = String::from_utf8_lossy(&ran.stdout);
+            let output = String::from_utf8_lossy(&ran.stdout);
             return Err(format!(
-                "a command in {pod} succeeded through {}, and said {said:?}",
+                "a command in {pod} succeeded through {}, but printed {output:?}",
                 server.address
             ));
         }
@@ -224,7 +224,7 @@ pub(super) async fn follow(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Stri
                         server.address
                     ));
                 }
-                shared.count("lines of logs");
+                shared.count("log lines");
             }
         }
     }
@@ -234,15 +234,15 @@ pub(super) async fn follow(shared: Arc<Shared>, mut rng: Rng) -> Result<(), Stri
 /// Waits until every replica of the long-running Deployment is ready.
 pub(super) async fn heal(shared: &Shared) -> Result<(), String> {
     let began = Instant::now();
-    let mut deadline = began + HEALING;
+    let mut deadline = began + RECOVERY_TIMEOUT;
     let path = format!("{DEPLOYMENTS}/{STEADY}");
     loop {
-        let answer = shared.servers[0].get(&path).await;
-        let found = answer
+        let response = shared.servers[0].get(&path).await;
+        let found = response
             .as_ref()
             .ok()
-            .and_then(|answer| serde_json::from_str::<Value>(&answer.text).ok());
-        let is_whole = found.is_some_and(|found| {
+            .and_then(|response| serde_json::from_str::<Value>(&response.text).ok());
+        let is_complete = found.is_some_and(|found| {
             let spec = &found["spec"];
             let status = &found["status"];
             let copies = [
@@ -253,21 +253,21 @@ pub(super) async fn heal(shared: &Shared) -> Result<(), String> {
             status["observedGeneration"] == found["metadata"]["generation"]
                 && copies.iter().all(|copies| **copies == spec["replicas"])
         });
-        if is_whole || shared.phase() == Phase::End {
+        if is_complete || shared.phase() == Phase::End {
             return Ok(());
         }
-        let is_tainted = |nodes: Answer| nodes.text.contains("-pressure\"");
+        let is_tainted = |nodes: HttpResponse| nodes.text.contains("-pressure\"");
         if began.elapsed() < PRESSURE_MAX
             && shared.servers[0]
                 .get("/api/v1/nodes")
                 .await
                 .is_ok_and(is_tainted)
         {
-            deadline = Instant::now() + HEALING;
+            deadline = Instant::now() + RECOVERY_TIMEOUT;
         }
         if Instant::now() > deadline {
             return Err(format!(
-                "not every copy of {STEADY} was ready within {HEALING:?} of the last failure: {answer:?}"
+                "not every copy of {STEADY} was ready within {RECOVERY_TIMEOUT:?} of the last failure: {response:?}"
             ));
         }
         tokio::time::sleep(Duration::from_millis(500)).await;

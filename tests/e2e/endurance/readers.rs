@@ -23,14 +23,16 @@ pub(super) async fn read(shared: Arc<Shared>, mut rng: Rng) -> Result<(), String
         let server = shared.server(&mut rng);
         let path = &paths[rng.usize(..paths.len())];
         match server.get(path).await {
-            Ok(answer) if answer.code == 200 && answer.text.contains(NAME) => shared.count("reads"),
-            Ok(answer) if answer.code < 500 && answer.code != 429 => {
+            Ok(response) if response.code == 200 && response.text.contains(NAME) => {
+                shared.count("reads");
+            }
+            Ok(response) if response.code < 500 && response.code != 429 => {
                 return Err(format!(
-                    "{} has a wrong answer for {path}: {answer:?}",
+                    "{} returned a wrong response for {path}: {response:?}",
                     server.address
                 ));
             }
-            _ => shared.count("reads without an answer"),
+            _ => shared.count("reads without a response"),
         }
     }
     Ok(())

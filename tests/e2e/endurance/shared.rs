@@ -1,7 +1,7 @@
 //! The shared state of a run: the members' clients, the phase, the first failure and the counters.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use kube::Client;
@@ -9,11 +9,11 @@ use kube::client::Body;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::harness::http::{self, Answer};
+use crate::harness::http::{self, HttpResponse};
 
 /// How long a client waits for a response. It is shorter than the server's timeout, so that some
 /// responses are lost.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// The content type of most requests.
 pub(super) const JSON: &str = "application/json";
 
@@ -56,27 +56,23 @@ impl Server {
         path: &str,
         kind: &str,
         body: Vec<u8>,
-    ) -> Result<Answer, String> {
-        let asked = timeout(PATIENCE, http::ask(&self.client, method, path, kind, body)).await;
-        asked.unwrap_or_else(|_| {
-            Err(format!(
-                "{method} {path} was not answered within {PATIENCE:?}"
-            ))
-        })
+    ) -> Result<HttpResponse, String> {
+        let asked = timeout(TIMEOUT, http::ask(&self.client, method, path, kind, body)).await;
+        asked.unwrap_or_else(|_| Err(format!("{method} {path} timed out after {TIMEOUT:?}")))
     }
 
-    pub(super) async fn get(&self, path: &str) -> Result<Answer, String> {
+    pub(super) async fn get(&self, path: &str) -> Result<HttpResponse, String> {
         self.ask("GET", path, "", Vec::new()).await
     }
 
     /// Starts a long-running request, and returns the response with a streaming body.
     pub(super) async fn stream(&self, path: &str) -> Result<::http::Response<Body>, String> {
         let begun = timeout(
-            PATIENCE,
+            TIMEOUT,
             http::begin(&self.client, "GET", path, "", Vec::new()),
         )
         .await;
-        begun.unwrap_or_else(|_| Err(format!("GET {path} did not begin within {PATIENCE:?}")))
+        begun.unwrap_or_else(|_| Err(format!("GET {path} did not begin within {TIMEOUT:?}")))
     }
 }
 
@@ -137,33 +133,19 @@ impl Shared {
     }
 
     pub(super) fn add(&self, what: &'static str, more: u64) {
-        *self
-            .counts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(what)
-            .or_default() += more;
+        *self.counts.lock().unwrap().entry(what).or_default() += more;
     }
 
     pub(super) fn counts(&self) -> BTreeMap<&'static str, u64> {
-        self.counts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.counts.lock().unwrap().clone()
     }
 
     /// Records an acknowledged write, and tracks the longest gap between two.
     pub(super) fn acknowledge(&self) {
         let now = Instant::now();
-        let before = std::mem::replace(
-            &mut *self
-                .acknowledged
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner),
-            now,
-        );
+        let before = std::mem::replace(&mut *self.acknowledged.lock().unwrap(), now);
         let pause = now.saturating_duration_since(before).as_millis() as u64;
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock().unwrap();
         *counts.entry("writes acknowledged").or_default() += 1;
         let longest = counts.entry("longest time without one, ms").or_default();
         *longest = pause.max(*longest);

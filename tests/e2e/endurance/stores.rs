@@ -6,9 +6,9 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::figures::number;
-use super::say;
+use super::print_line;
 use super::shared::{Phase, Shared, clock};
+use super::stats::number;
 
 /// The pause between two lines.
 const INTERVAL: Duration = Duration::from_mins(1);
@@ -36,8 +36,8 @@ pub(super) async fn report(shared: Arc<Shared>, process: impl Fn() -> u32) {
     while shared.phase() == Phase::Load {
         let mut text =
             fs::read_to_string(format!("/proc/{}/status", process())).unwrap_or_default();
-        if let Ok(answer) = shared.servers[0].get("/metrics").await {
-            text.push_str(&answer.text);
+        if let Ok(response) = shared.servers[0].get("/metrics").await {
+            text.push_str(&response.text);
         }
         let mut line = format!("{}  MiB of first:", clock(shared.elapsed()));
         for (label, field, divisor) in FIGURES {
@@ -45,7 +45,7 @@ pub(super) async fn report(shared: Arc<Shared>, process: impl Fn() -> u32) {
                 let _ = write!(line, "  {label} {:.1}", value / divisor);
             }
         }
-        say(&line);
+        print_line(&line);
         shared.rest(INTERVAL).await;
     }
 }

@@ -25,9 +25,9 @@ const KEPT: Duration = Duration::from_mins(2);
 /// event.
 const REMEMBERED: usize = 50_000;
 /// How long a watch may take to reach the last write once the faults have stopped.
-const HEALING: Duration = Duration::from_mins(1);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(1);
 /// The delay before a retry.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) struct Watcher {
     shared: Arc<Shared>,
@@ -39,7 +39,7 @@ pub(super) struct Watcher {
     /// All events up to this revision have been received.
     position: u64,
     heard: Instant,
-    told: BTreeSet<u64>,
+    delivered: BTreeSet<u64>,
     /// Acknowledged revisions whose events have not arrived yet.
     due: BTreeSet<u64>,
     /// The existing objects, according to the events.
@@ -55,7 +55,7 @@ impl Watcher {
             begin: 0,
             position: 0,
             heard: Instant::now(),
-            told: BTreeSet::new(),
+            delivered: BTreeSet::new(),
             due: BTreeSet::new(),
             objects: BTreeMap::new(),
         }
@@ -78,13 +78,15 @@ impl Watcher {
             if end.is_some_and(|end| self.position >= end) {
                 return Ok(self.objects);
             }
-            if end.is_some() && Instant::now() > *deadline.get_or_insert(Instant::now() + HEALING) {
+            if end.is_some()
+                && Instant::now() > *deadline.get_or_insert(Instant::now() + RECOVERY_TIMEOUT)
+            {
                 return Err(format!(
-                    "a watch came to revision {} only, and the last write is {end:?}",
+                    "a watch only reached revision {}, but the last write is {end:?}",
                     self.position
                 ));
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
         Ok(self.objects)
     }
@@ -92,16 +94,16 @@ impl Watcher {
     /// Starts over with a list.
     async fn list(&mut self) -> Result<(), String> {
         let shared = Arc::clone(&self.shared);
-        let answer = shared.server(&mut self.rng).get(&collection()).await;
-        let Some(answer) = answer.ok().filter(|answer| answer.code == 200) else {
+        let reply = shared.server(&mut self.rng).get(&collection()).await;
+        let Some(reply) = reply.ok().filter(|reply| reply.code == 200) else {
             return Ok(());
         };
-        let list: Value = serde_json::from_str(&answer.text)
-            .map_err(|error| format!("a list is no JSON: {error}"))?;
+        let list: Value = serde_json::from_str(&reply.text)
+            .map_err(|error| format!("a list is not valid JSON: {error}"))?;
         let revision = revision(&list).ok_or("a list has no revision")?;
         if revision < self.position {
             return Err(format!(
-                "a list is of revision {revision}, after a watch had told of {}",
+                "a list has revision {revision}, but a watch had already delivered {}",
                 self.position
             ));
         }
@@ -113,7 +115,7 @@ impl Watcher {
         self.position = revision;
         self.heard = Instant::now();
         self.due = self.due.split_off(&(revision + 1));
-        self.told.clear();
+        self.delivered.clear();
         Ok(())
     }
 
@@ -139,7 +141,7 @@ impl Watcher {
         if response.status() != 200 {
             return Ok(());
         }
-        shared.count("watches begun");
+        shared.count("watches started");
         let mut body = response.into_body();
         let mut text = Vec::new();
         while shared.phase() < Phase::End {
@@ -157,7 +159,7 @@ impl Watcher {
             while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = text.drain(..=end).collect();
                 let event = serde_json::from_slice(&line)
-                    .map_err(|error| format!("an event is no JSON: {error}"))?;
+                    .map_err(|error| format!("an event is not valid JSON: {error}"))?;
                 self.take_written(&server.address)?;
                 if !self.take(&event, &server.address)? {
                     return Ok(());
@@ -176,10 +178,10 @@ impl Watcher {
             let position = self.position;
             let ago = self.heard.elapsed();
             return Err(format!(
-                "{address} has forgotten what came behind revision {position}, told {ago:?} ago"
+                "{address} has compacted the events after revision {position}, delivered {ago:?} ago"
             ));
         }
-        self.shared.count("watches that had to list anew");
+        self.shared.count("watches that had to relist");
         self.begin = 0;
         Ok(())
     }
@@ -200,15 +202,15 @@ impl Watcher {
         let is_bookmark = kind == "BOOKMARK";
         if revision < position || (revision == position && !is_bookmark) {
             return Err(format!(
-                "{address} told of revision {revision} after {position}: {kind} {:?}",
+                "{address} delivered revision {revision} after {position}: {kind} {:?}",
                 name(object)
             ));
         }
         if !is_bookmark {
-            self.shared.count("events of watches");
-            self.told.insert(revision);
-            if self.told.len() > REMEMBERED {
-                self.told.pop_first();
+            self.shared.count("watch events");
+            self.delivered.insert(revision);
+            if self.delivered.len() > REMEMBERED {
+                self.delivered.pop_first();
             }
             self.due.remove(&revision);
             if let Some(name) = name(object) {
@@ -219,7 +221,7 @@ impl Watcher {
                 };
                 if (kind == "ADDED") != before.is_none() {
                     return Err(format!(
-                        "{address} told {kind} of {name} at {revision}, which was at {before:?} before"
+                        "{address} delivered {kind} for {name} at {revision}, previously at {before:?}"
                     ));
                 }
             }
@@ -228,7 +230,7 @@ impl Watcher {
         self.heard = Instant::now();
         match self.due.first() {
             Some(missed) if *missed <= revision => Err(format!(
-                "{address} told of revision {revision} and not of {missed} before, behind {position}"
+                "{address} delivered revision {revision} after {position}, but skipped {missed}"
             )),
             _ => Ok(true),
         }
@@ -238,13 +240,16 @@ impl Watcher {
     fn take_written(&mut self, address: &str) -> Result<(), String> {
         while let Ok(revision) = self.written.try_recv() {
             let may_be_forgotten =
-                self.told.len() >= REMEMBERED && self.told.first() > Some(&revision);
+                self.delivered.len() >= REMEMBERED && self.delivered.first() > Some(&revision);
             if revision > self.position {
                 self.due.insert(revision);
-            } else if revision > self.begin && !self.told.contains(&revision) && !may_be_forgotten {
+            } else if revision > self.begin
+                && !self.delivered.contains(&revision)
+                && !may_be_forgotten
+            {
                 let position = self.position;
                 return Err(format!(
-                    "a watch was told all up to {position}, at last by {address}, and not of {revision}"
+                    "a watch reached {position}, most recently on {address}, but missed {revision}"
                 ));
             }
         }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::shared::{JSON, Phase, Server, Shared};
-use crate::harness::http::Answer;
+use crate::harness::http::HttpResponse;
 
 /// The namespace of the objects.
 pub(super) const NAMESPACE: &str = "written";
@@ -26,14 +26,14 @@ const LARGE: (u32, usize) = (200, 200 << 10);
 const DELETIONS: u32 = 20;
 /// How long a create without a response may stay in flight. A member can be suspended for 60 s,
 /// proposals wait for 30 s, and forwarding adds 10 s.
-const UNDER_WAY: Duration = Duration::from_mins(2);
+const IN_FLIGHT: Duration = Duration::from_mins(2);
 /// How long it may take for writes to be acknowledged again once the faults have stopped.
-const HEALING: Duration = Duration::from_mins(2);
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(2);
 /// The content type of an apply. It may create a missing object, so a late one must not follow a
 /// deletion.
 const APPLY: &str = "application/apply-patch+yaml";
 /// The delay before retrying a request that got no response.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The last acknowledged state of an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,12 +85,12 @@ pub(super) fn read(object: &Value) -> Option<Written> {
     })
 }
 
-fn read_answer(answer: &Answer) -> Result<Written, String> {
-    let object = serde_json::from_str(&answer.text).ok();
+fn read_answer(response: &HttpResponse) -> Result<Written, String> {
+    let object = serde_json::from_str(&response.text).ok();
     object
         .as_ref()
         .and_then(read)
-        .ok_or_else(|| format!("an answer is no object of the clients: {answer:?}"))
+        .ok_or_else(|| format!("a response is not one of the clients' objects: {response:?}"))
 }
 
 impl Writer {
@@ -137,17 +137,17 @@ impl Writer {
             let rest = pause.mul_f64(2.0 * self.rng.f64());
             self.shared.rest(rest).await;
         }
-        let deadline = Instant::now() + HEALING;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         for index in 0..self.items.len() {
             while self.shared.phase() == Phase::Resolve && !self.items[index].open.is_empty() {
                 if Instant::now() > deadline {
                     let name = &self.items[index].name;
                     return Err(format!(
-                        "no write of {name} was acknowledged within {HEALING:?} of the last failure"
+                        "no write of {name} was acknowledged within {RECOVERY_TIMEOUT:?} of the last failure"
                     ));
                 }
                 self.write(index).await?;
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
         Ok(self
@@ -172,23 +172,23 @@ impl Writer {
                 let name = &self.items[index].name;
                 let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name},
                     "data": {"count": self.count.to_string(), "text": text}});
-                let answer = server
+                let response = server
                     .ask("POST", &collection(), JSON, object.to_string().into_bytes())
                     .await;
-                self.take(index, Open::Put(self.count), answer)
+                self.take(index, Open::Put(self.count), response)
             }
             Some(written) if may_go && self.rng.u32(..DELETIONS) == 0 => {
                 let options = json!({"apiVersion": "v1", "kind": "DeleteOptions",
                     "preconditions": {"resourceVersion": written.revision.to_string()}});
                 let path = format!("{}/{}", collection(), item.name);
-                let answer = server
+                let response = server
                     .ask("DELETE", &path, JSON, options.to_string().into_bytes())
                     .await;
-                self.take(index, Open::Deletion, answer)
+                self.take(index, Open::Deletion, response)
             }
             Some(written) => {
-                let answer = self.change(server, index, written.revision).await;
-                self.take(index, Open::Put(self.count), answer)
+                let response = self.change(server, index, written.revision).await;
+                self.take(index, Open::Put(self.count), response)
             }
         }
     }
@@ -199,7 +199,7 @@ impl Writer {
         server: &Server,
         index: usize,
         revision: u64,
-    ) -> Result<Answer, String> {
+    ) -> Result<HttpResponse, String> {
         let text = self.text();
         let item = &self.items[index];
         let path = format!("{}/{}", collection(), item.name);
@@ -222,17 +222,17 @@ impl Writer {
             3 if !item.open.contains(&Open::Deletion) => ("PATCH", applied, APPLY, change),
             _ => ("PATCH", path, "application/json-patch+json", operations),
         };
-        let answer = server
+        let response = server
             .ask(method, &path, kind, body.to_string().into_bytes())
             .await;
-        let may_come_late = match &answer {
-            Ok(answer) => answer.code >= 500,
-            Err(why) => !why.contains("ConnectionRefused"),
+        let may_come_late = match &response {
+            Ok(response) => response.code >= 500,
+            Err(error) => !error.contains("ConnectionRefused"),
         };
         if kind == APPLY && may_come_late {
-            self.items[index].kept_until = Instant::now() + UNDER_WAY;
+            self.items[index].kept_until = Instant::now() + IN_FLIGHT;
         }
-        answer
+        response
     }
 
     fn text(&mut self) -> String {
@@ -250,22 +250,22 @@ impl Writer {
         &mut self,
         index: usize,
         sent: Open,
-        answer: Result<Answer, String>,
+        response: Result<HttpResponse, String>,
     ) -> Result<(), String> {
         let item = &mut self.items[index];
-        match answer {
-            Ok(answer) if matches!(answer.code, 200 | 201) => match sent {
+        match response {
+            Ok(response) if matches!(response.code, 200 | 201) => match sent {
                 Open::Deletion => {
                     self.shared.acknowledge();
                     self.items[index] = self.item();
                 }
                 Open::Put(count) => {
-                    let written = read_answer(&answer)?;
+                    let written = read_answer(&response)?;
                     let before = item.written.map_or(0, |before| before.revision);
                     if written.count != count || written.revision <= before {
                         let name = &item.name;
                         return Err(format!(
-                            "{name} was written with count {count} after revision {before}, and the answer has {written:?}"
+                            "{name} was written with count {count} after revision {before}, but the response has {written:?}"
                         ));
                     }
                     self.shared.acknowledge();
@@ -273,19 +273,19 @@ impl Writer {
                 }
             },
             // An earlier write without a response took effect. The next read shows which one.
-            Ok(answer) if matches!(answer.code, 404 | 409) && !item.open.is_empty() => {}
-            Ok(answer) if answer.code == 429 => self.shared.count("writes told to come back later"),
-            Ok(answer) if answer.code < 500 => {
+            Ok(response) if matches!(response.code, 404 | 409) && !item.open.is_empty() => {}
+            Ok(response) if response.code == 429 => self.shared.count("writes throttled (429)"),
+            Ok(response) if response.code < 500 => {
                 let Item { name, written, .. } = item;
                 return Err(format!(
-                    "{sent:?} of {name}, which was acknowledged as {written:?}, was refused: {answer:?}"
+                    "{sent:?} of {name}, which was acknowledged as {written:?}, was refused: {response:?}"
                 ));
             }
             Ok(_) | Err(_) => {
-                self.shared.count("writes without an answer");
+                self.shared.count("writes without a response");
                 item.open.push(sent);
                 if item.written.is_none() {
-                    item.kept_until = Instant::now() + UNDER_WAY;
+                    item.kept_until = Instant::now() + IN_FLIGHT;
                 }
             }
         }
@@ -297,29 +297,29 @@ impl Writer {
         let shared = Arc::clone(&self.shared);
         let server = shared.server(&mut self.rng);
         let item = &self.items[index];
-        let answer = server.get(&format!("{}/{}", collection(), item.name)).await;
+        let response = server.get(&format!("{}/{}", collection(), item.name)).await;
         let Item {
             name,
             written,
             open,
             ..
         } = item;
-        match answer {
-            Ok(answer) if answer.code == 200 => {
-                let found = read_answer(&answer)?;
+        match response {
+            Ok(response) if response.code == 200 => {
+                let found = read_answer(&response)?;
                 if Some(found) != *written {
                     let is_later = written.is_none_or(|written| written.revision < found.revision);
                     if !is_later || !open.contains(&Open::Put(found.count)) {
                         let address = &server.address;
                         return Err(format!(
-                            "{address} has {name} as {found:?}; acknowledged was {written:?}, and open are {open:?}"
+                            "{address} has {name} as {found:?}; acknowledged: {written:?}, pending: {open:?}"
                         ));
                     }
                     self.note(index, found);
                 }
                 Ok(true)
             }
-            Ok(answer) if answer.code == 404 => {
+            Ok(response) if response.code == 404 => {
                 if open.contains(&Open::Deletion) {
                     self.items[index] = self.item();
                 } else if let Some(written) = written {

@@ -99,7 +99,7 @@ impl Browser {
 
     /// Waits until the page shows the given text.
     #[track_caller]
-    pub(crate) fn sees(&mut self, words: &str) {
+    pub(crate) fn expect_text(&mut self, words: &str) {
         eventually(&format!("the page shows {words:?}"), || {
             let text = self.run("document.body.innerText");
             if text.contains(words) {
@@ -111,7 +111,7 @@ impl Browser {
     }
 
     /// Presses a key for each character.
-    pub(crate) fn types(&mut self, keys: &str) {
+    pub(crate) fn type_keys(&mut self, keys: &str) {
         for text in keys.chars().map(String::from) {
             let (key, code) = match text.as_str() {
                 "\r" => ("Enter", 13),

@@ -47,7 +47,7 @@ impl Cluster {
 
     #[track_caller]
     pub(crate) fn with(options: &Options<'_>) -> Self {
-        let mut cluster = Self::elsewhere();
+        let mut cluster = Self::not_started();
         cluster.memory = options.memory;
         if let Some(kubeconfig) = options.kubeconfig {
             cluster.write("kubeconfig", kubeconfig);
@@ -59,7 +59,7 @@ impl Cluster {
 
     /// Creates a place for the files of a cluster or member. The test starts the process itself.
     #[track_caller]
-    pub(crate) fn elsewhere() -> Self {
+    pub(crate) fn not_started() -> Self {
         Self {
             user: User::new(),
             address: Address::claim(),
@@ -77,7 +77,7 @@ impl Cluster {
     /// Starts another process that joins this cluster.
     #[track_caller]
     pub(crate) fn joined(&self, token: &str, arguments: &[&str]) -> Self {
-        let mut member = Self::elsewhere();
+        let mut member = Self::not_started();
         let address = self.address();
         let listen = member.address.any_port();
         let all = [
@@ -108,7 +108,7 @@ impl Cluster {
     /// Starts a program without waiting for it.
     #[track_caller]
     pub(crate) fn begin(&mut self, mut command: Command, arguments: &[&str]) {
-        assert!(self.process.is_none(), "the cluster runs already");
+        assert!(self.process.is_none(), "the cluster is already running");
         command.args(arguments);
         // A test must not depend on whether the machine has Docker.
         if matches!(arguments.first(), Some(&("up" | "join"))) && !arguments.contains(&"--docker") {
@@ -125,8 +125,7 @@ impl Cluster {
         } else {
             command.arg("--data-dir").arg(self.data_dir());
         }
-        let file =
-            |name: &str| File::create(self.path(name)).expect("a file for the output is made");
+        let file = |name: &str| File::create(self.path(name)).expect("the output file is created");
         command
             .stdin(Stdio::null())
             .stdout(file("stdout"))
@@ -185,33 +184,33 @@ impl Cluster {
     /// Sends the process a signal such as `INT` or `KILL`, and waits for it to exit.
     #[track_caller]
     pub(crate) fn signal(&mut self, signal: &str) -> ExitStatus {
-        self.tell(signal);
-        self.ended()
+        self.send_signal(signal);
+        self.wait_for_exit()
     }
 
     /// Sends the process a signal that does not terminate it, such as `STOP` or `CONT`.
     #[track_caller]
-    pub(crate) fn tell(&self, signal: &str) {
+    pub(crate) fn send_signal(&self, signal: &str) {
         let sent = Command::new("kill")
             .arg(format!("-{signal}"))
             .arg(self.pid().to_string())
             .status();
-        assert!(sent.expect("there is a program `kill`").success());
+        assert!(sent.expect("`kill` is installed").success());
     }
 
     /// Waits for the process to exit after something else has stopped it.
     #[track_caller]
-    pub(crate) fn ended(&mut self) -> ExitStatus {
+    pub(crate) fn wait_for_exit(&mut self) -> ExitStatus {
         // Keep the process handle, so that we can still kill it if it never exits.
         assert!(self.process.is_some(), "the cluster runs");
-        eventually("the process has ended", || {
-            self.has_ended().ok_or("it still runs")
+        eventually("the process has exited", || {
+            self.has_exited().ok_or("it still runs")
         })
     }
 
     /// Returns the exit status if the process has exited, after which it can be started again.
     #[track_caller]
-    pub(crate) fn has_ended(&mut self) -> Option<ExitStatus> {
+    pub(crate) fn has_exited(&mut self) -> Option<ExitStatus> {
         let status = self
             .process
             .as_mut()?

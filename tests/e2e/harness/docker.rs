@@ -4,9 +4,9 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::kubectl::{Ran, finish};
+use super::concurrency::lock;
+use super::kubectl::{CommandOutput, finish};
 use super::names::unique;
-use super::turns::lock;
 
 /// The tests' image: busybox with its applets. It is built locally, because nothing can be pulled.
 pub(crate) const IMAGE: &str = "coracle.test/busybox:1";
@@ -68,18 +68,18 @@ impl Docker {
     /// Builds an image with a program from this machine, its libraries and an environment variable.
     #[track_caller]
     pub(crate) fn program(&self, name: &str, program: &str, variable: &str) {
-        let folder = tempfile::tempdir().expect("there is room for a temporary directory");
+        let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let copy = |from: &Path, to: &str| {
-            let to = folder.path().join(to.trim_start_matches('/'));
-            std::fs::create_dir_all(to.parent().expect("it is in a folder"))
-                .expect("a folder is made");
+            let to = directory.path().join(to.trim_start_matches('/'));
+            std::fs::create_dir_all(to.parent().expect("it is in a directory"))
+                .expect("cannot create a directory");
             std::fs::copy(from, to).expect("a file is copied");
         };
         copy(Path::new(program), "/bin/program");
         let needed = Command::new("ldd")
             .arg(program)
             .output()
-            .expect("there is a program `ldd`");
+            .expect("`ldd` is installed");
         let needed = String::from_utf8_lossy(&needed.stdout).into_owned();
         // Keep each library's path, because the program looks for it there in the container too.
         for library in needed
@@ -88,10 +88,10 @@ impl Docker {
         {
             copy(Path::new(library), library);
         }
-        std::fs::create_dir_all(folder.path().join("etc")).expect("a folder is made");
+        std::fs::create_dir_all(directory.path().join("etc")).expect("cannot create a directory");
         pack(
             &self.host,
-            folder.path(),
+            directory.path(),
             name,
             &["CMD [\"/bin/program\"]", &format!("ENV {variable}")],
         );
@@ -115,7 +115,7 @@ impl Docker {
         if self.run(&["image", "inspect", name]).code == Some(0) {
             return;
         }
-        let folder = tempfile::tempdir().expect("there is room for a temporary directory");
+        let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let script = r#"
             version=$(ls /usr/lib/postgresql | tail -1) && cd "/usr/lib/postgresql/$version"
             programs=$(realpath bin/initdb bin/postgres bin/psql lib/plpgsql.so lib/dict_snowball.so)
@@ -127,21 +127,21 @@ impl Docker {
         let mut command = Command::new("sh");
         command
             .args(["-ec", script, "sh"])
-            .arg(folder.path())
+            .arg(directory.path())
             .args(busybox());
         finish(command).ok();
         let start =
             r#"CMD ["/bin/sh", "-c", "[ -d $PGDATA ] || initdb --no-sync; exec postgres -k ''"]"#;
         pack(
             &self.host,
-            folder.path(),
+            directory.path(),
             name,
             &[start, "USER 999", "ENV PATH=/postgresql PGDATA=/data/db"],
         );
     }
 
     /// Runs the Docker client.
-    pub(crate) fn run(&self, arguments: &[&str]) -> Ran {
+    pub(crate) fn run(&self, arguments: &[&str]) -> CommandOutput {
         let mut command = Command::new("docker");
         command.args(["-H", &self.host]).args(arguments);
         finish(command)
@@ -183,13 +183,13 @@ impl Docker {
     /// Watches one kind of event of the node's containers.
     #[track_caller]
     pub(crate) fn events(&self, kind: &str) -> Events {
-        let heard = tempfile::NamedTempFile::new().expect("there is room for a temporary file");
+        let heard = tempfile::NamedTempFile::new().expect("a temporary file can be created");
         let node = format!("label=coracle.dev/node={}", self.node);
         let event = format!("event={kind}");
         // Ask for events since now, because the client takes a moment to start.
         let now = SystemTime::now()
             .duration_since(UNIX_EPOCH)
-            .expect("it is later than 1970");
+            .expect("the clock is after the Unix epoch");
         let since = format!("{:.3}", now.as_secs_f64());
         let listener = Command::new("docker")
             .args([
@@ -209,9 +209,9 @@ impl Docker {
                 "--format",
                 "{{.Actor.Attributes.name}}",
             ])
-            .stdout(heard.reopen().expect("the file is there"))
+            .stdout(heard.reopen().expect("the file exists"))
             .spawn()
-            .expect("there is a program `docker`");
+            .expect("`docker` is installed");
         Events { listener, heard }
     }
 
@@ -262,22 +262,25 @@ pub(super) fn busybox() -> Option<&'static str> {
 /// Builds the image by importing a directory with busybox and its applet links.
 #[track_caller]
 fn import(engine: &str, name: &str, script: &str, program: Option<&Path>) {
-    let folder = tempfile::tempdir().expect("there is room for a temporary directory");
-    let bin = folder.path().join("bin");
+    let directory = tempfile::tempdir().expect("a temporary directory can be created");
+    let bin = directory.path().join("bin");
     for made in ["bin", "tmp", "etc"] {
-        std::fs::create_dir(folder.path().join(made)).expect("a folder is made");
+        std::fs::create_dir(directory.path().join(made)).expect("cannot create a directory");
     }
-    std::fs::copy(busybox().expect("it was looked for"), bin.join("busybox"))
-        .expect("the program is copied");
+    std::fs::copy(
+        busybox().expect("the requirement was checked"),
+        bin.join("busybox"),
+    )
+    .expect("the program is copied");
     for applet in APPLETS {
-        std::os::unix::fs::symlink("busybox", bin.join(applet)).expect("a link is made");
+        std::os::unix::fs::symlink("busybox", bin.join(applet)).expect("a link is created");
     }
     if let Some(program) = program {
-        add(folder.path(), program);
+        add(directory.path(), program);
     }
     pack(
         engine,
-        folder.path(),
+        directory.path(),
         name,
         &[
             &format!("CMD [\"/bin/sh\", \"-c\", \"{script}\"]"),
@@ -288,12 +291,12 @@ fn import(engine: &str, name: &str, script: &str, program: Option<&Path>) {
 
 /// Imports a directory as the file system of an image.
 #[track_caller]
-fn pack(engine: &str, folder: &Path, name: &str, changes: &[&str]) {
+fn pack(engine: &str, directory: &Path, name: &str, changes: &[&str]) {
     let mut tar = Command::new("tar")
-        .args(["-C", &folder.to_string_lossy(), "-c", "."])
+        .args(["-C", &directory.to_string_lossy(), "-c", "."])
         .stdout(Stdio::piped())
         .spawn()
-        .expect("there is a program `tar`");
+        .expect("`tar` is installed");
     let archive = tar.stdout.take().expect("it is piped");
     let imported = Command::new("docker")
         .args(["-H", engine, "import"])
@@ -319,7 +322,7 @@ fn add(root: &Path, program: &Path) {
     use std::os::unix::fs::PermissionsExt as _;
 
     let opt = root.join("opt");
-    std::fs::create_dir(&opt).expect("a folder is made");
+    std::fs::create_dir(&opt).expect("cannot create a directory");
     let name = program
         .file_name()
         .expect("it has a name")
@@ -336,7 +339,8 @@ fn add(root: &Path, program: &Path) {
     let starter = root.join("bin").join(&*name);
     let script = format!("#!/bin/sh\nexec /opt/{loader} --library-path /opt /opt/{name} \"$@\"\n");
     std::fs::write(&starter, script).expect("a script is written");
-    std::fs::set_permissions(&starter, std::fs::Permissions::from_mode(0o755)).expect("it may run");
+    std::fs::set_permissions(&starter, std::fs::Permissions::from_mode(0o755))
+        .expect("the file is made executable");
 }
 
 /// Returns the shared libraries of a program, including its loader.
@@ -362,9 +366,9 @@ pub(crate) struct Events {
 
 impl Events {
     /// Returns the names of the containers that have had the event so far.
-    pub(crate) fn so_far(&self) -> Vec<String> {
+    pub(crate) fn received(&self) -> Vec<String> {
         std::fs::read_to_string(self.heard.path())
-            .expect("the file is there")
+            .expect("the file exists")
             .lines()
             .map(str::to_owned)
             .collect()

@@ -9,7 +9,7 @@ use super::kubectl::finish;
 
 /// A private Docker Engine that shares nothing with the machine's. It is stopped on drop.
 pub(crate) struct Engine {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     namespace: Option<String>,
     process: Option<Child>,
 }
@@ -19,10 +19,10 @@ impl Engine {
     /// can reach its containers.
     #[track_caller]
     pub(crate) fn new(namespace: Option<&str>) -> Self {
-        let folder = tempfile::tempdir().expect("there is room for a temporary directory");
-        std::fs::write(folder.path().join("daemon.json"), "{}").expect("a file is written");
+        let directory = tempfile::tempdir().expect("a temporary directory can be created");
+        std::fs::write(directory.path().join("daemon.json"), "{}").expect("a file is written");
         let mut engine = Self {
-            folder,
+            directory,
             namespace: namespace.map(str::to_owned),
             process: None,
         };
@@ -31,7 +31,11 @@ impl Engine {
     }
 
     fn path(&self, name: &str) -> String {
-        self.folder.path().join(name).to_string_lossy().into_owned()
+        self.directory
+            .path()
+            .join(name)
+            .to_string_lossy()
+            .into_owned()
     }
 
     /// Returns the Engine's address, in the form that `docker -H` takes.
@@ -70,7 +74,7 @@ impl Engine {
         ] {
             dockerd.args([option, &value]);
         }
-        let log = std::fs::File::create(self.path("log")).expect("a file for the log is made");
+        let log = std::fs::File::create(self.path("log")).expect("the log file is created");
         let errors = log.try_clone().expect("a file can be shared");
         self.process = Some(
             dockerd
@@ -99,7 +103,7 @@ impl Engine {
             &[&format!("-{signal}"), &process.id().to_string()],
         ))
         .ok();
-        eventually("the test's own Engine has ended", || {
+        eventually("the test's own Engine has exited", || {
             match process.try_wait() {
                 Ok(Some(_)) => Ok(()),
                 other => Err(other),
@@ -130,7 +134,7 @@ impl Drop for Engine {
         }
         self.end_containerd();
         let mounts = std::fs::read_to_string("/proc/mounts").unwrap_or_default();
-        let own = self.folder.path().to_string_lossy().into_owned();
+        let own = self.directory.path().to_string_lossy().into_owned();
         for mounted in mounts
             .lines()
             .filter_map(|line| line.split(' ').nth(1))

@@ -23,8 +23,8 @@ pub(super) fn notes_program() -> &'static [u8] {
 /// Builds a program without dependencies. The path is relative to this crate.
 fn compile(source: &str) -> Vec<u8> {
     let source = format!("{}/{source}", env!("CARGO_MANIFEST_DIR"));
-    let folder = tempfile::tempdir().expect("there is room for a temporary directory");
-    let built = folder.path().join("program.wasm");
+    let directory = tempfile::tempdir().expect("a temporary directory can be created");
+    let built = directory.path().join("program.wasm");
     let flags = [
         "--edition",
         "2024",
@@ -45,7 +45,7 @@ fn compile(source: &str) -> Vec<u8> {
         status.expect("rustc runs").success(),
         "the program does not build"
     );
-    std::fs::read(built).expect("it is there")
+    std::fs::read(built).expect("it exists")
 }
 
 /// A program of `tests/guests/programs`.
@@ -104,7 +104,7 @@ pub(crate) fn wasi3_service() -> Vec<u8> {
     std::fs::read(format!(
         "{target}/wasm32-wasip2/release/examples/service.wasm"
     ))
-    .expect("it is there")
+    .expect("it exists")
 }
 
 /// A builder for a command, step by step.
@@ -152,7 +152,7 @@ impl Guest {
     }
 
     /// Exits with this code if the file exists.
-    pub(crate) fn exit_if_there(mut self, file: &str, code: u32) -> Self {
+    pub(crate) fn exit_if_exists(mut self, file: &str, code: u32) -> Self {
         let at = self.text(file);
         let open = format!("(call $open {at} (i32.const 0) (i64.const 2))");
         let _ = writeln!(
@@ -163,7 +163,7 @@ impl Guest {
     }
 
     /// Keeps allocating memory in steps of 1 MiB, and prints a line each time.
-    pub(crate) fn grow_for_ever(mut self) -> Self {
+    pub(crate) fn grow_forever(mut self) -> Self {
         let at = self.text("one more\n");
         let grow = "(drop (memory.grow (i32.const 16)))";
         let _ = writeln!(
@@ -198,7 +198,7 @@ impl Guest {
     }
 
     /// Repeats the steps so far forever.
-    pub(crate) fn for_ever(mut self) -> Self {
+    pub(crate) fn forever(mut self) -> Self {
         self.steps = format!("(loop $over\n{}(br $over))\n", self.steps);
         self
     }

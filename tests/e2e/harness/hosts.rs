@@ -4,7 +4,7 @@
 use std::ffi::OsStr;
 use std::process::{Child, Command, Stdio};
 
-use super::{Cluster, Ran, finish, unique};
+use super::{Cluster, CommandOutput, finish, unique};
 
 /// The hosts, which are removed on drop.
 pub(crate) struct Hosts {
@@ -66,19 +66,20 @@ impl Hosts {
     /// Starts a web server with an empty page on the hub. It is stopped on drop.
     #[track_caller]
     pub(crate) fn serve_on_hub(&self, port: u16) -> Server {
-        let folder = tempfile::tempdir().expect("there is room for a temporary directory");
-        std::fs::write(folder.path().join("index.html"), "outside\n").expect("a file is written");
+        let directory = tempfile::tempdir().expect("a temporary directory can be created");
+        std::fs::write(directory.path().join("index.html"), "outside\n")
+            .expect("a file is written");
         let mut httpd = Command::new("busybox");
         httpd
             .args(["httpd", "-f", "-p", &port.to_string(), "-h"])
-            .arg(folder.path());
+            .arg(directory.path());
         let process = within(&self.hub, &httpd)
             .stdin(Stdio::null())
             .spawn()
             .expect("it starts");
         Server {
             process,
-            _folder: folder,
+            _directory: directory,
         }
     }
 
@@ -108,17 +109,17 @@ impl Hosts {
 
     /// Runs kubectl or another command with a cluster's kubeconfig on the hub, which can reach
     /// every host.
-    pub(crate) fn run(&self, cluster: &Cluster, command: &[&str]) -> Ran {
+    pub(crate) fn run(&self, cluster: &Cluster, command: &[&str]) -> CommandOutput {
         finish(within(&self.hub, &tool(cluster, command)))
     }
 
     /// Like `run`, but on a host.
-    pub(crate) fn run_on(&self, host: usize, cluster: &Cluster, command: &[&str]) -> Ran {
+    pub(crate) fn run_on(&self, host: usize, cluster: &Cluster, command: &[&str]) -> CommandOutput {
         finish(within(&self.names[host], &tool(cluster, command)))
     }
 
     /// Runs any program on a host.
-    pub(crate) fn exec(&self, host: usize, arguments: &[&str]) -> Ran {
+    pub(crate) fn exec(&self, host: usize, arguments: &[&str]) -> CommandOutput {
         let mut command = Command::new(arguments[0]);
         command.args(&arguments[1..]);
         finish(within(&self.names[host], &command))
@@ -248,7 +249,7 @@ impl Hosts {
 
     /// Drops the packets from one host to another, in that direction only.
     #[track_caller]
-    pub(crate) fn deafen(&self, host: usize, to: usize) {
+    pub(crate) fn drop_packets_from(&self, host: usize, to: usize) {
         let mut rule = Command::new("iptables");
         rule.args(["-A", "INPUT", "-s", &Self::address(to), "-j", "DROP"]);
         finish(within(&self.names[host], &rule)).ok();
@@ -258,7 +259,7 @@ impl Hosts {
 /// A server that a test has started.
 pub(crate) struct Server {
     process: Child,
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
 }
 
 impl Drop for Server {

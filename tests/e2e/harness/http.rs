@@ -18,12 +18,12 @@ pub(crate) struct Http {
 
 /// The server's response.
 #[derive(Clone)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) code: u16,
     pub(crate) text: String,
 }
 
-impl fmt::Debug for Answer {
+impl fmt::Debug for HttpResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -34,7 +34,7 @@ impl fmt::Debug for Answer {
     }
 }
 
-impl Answer {
+impl HttpResponse {
     /// Asserts that the request succeeded, and returns the response.
     #[track_caller]
     pub(crate) fn ok(self) -> Self {
@@ -59,7 +59,7 @@ impl Answer {
         assert_eq!(status["kind"], "Status", "{self:?}");
         assert_eq!(
             status["code"], self.code,
-            "the Status says what the answer's first line says"
+            "the Status matches the HTTP status code"
         );
         let text = |field: &str| status[field].as_str().unwrap_or("-").to_owned();
         format!("{} {}: {}", self.code, text("reason"), text("message"))
@@ -69,7 +69,7 @@ impl Answer {
 /// Creates a client for a kubeconfig's cluster, with the kubeconfig's token, another one or none.
 /// The client is tied to the runtime that creates it.
 async fn connect(kubeconfig: &Path, token: Token<'_>) -> Client {
-    Client::try_from(config(kubeconfig, token).await).expect("a client is made")
+    Client::try_from(config(kubeconfig, token).await).expect("a client is built")
 }
 
 /// Creates an admin client that never retries. By default, kube retries a write after a 504, and
@@ -77,7 +77,7 @@ async fn connect(kubeconfig: &Path, token: Token<'_>) -> Client {
 pub(crate) async fn connect_without_retries(kubeconfig: &Path) -> Client {
     let mut config = config(kubeconfig, Token::Admin).await;
     config.default_retry = false;
-    Client::try_from(config).expect("a client is made")
+    Client::try_from(config).expect("a client is built")
 }
 
 async fn config(kubeconfig: &Path, token: Token<'_>) -> Config {
@@ -111,7 +111,9 @@ pub(crate) async fn begin(
     } else {
         request.header("content-type", kind)
     };
-    let request = request.body(Body::from(body)).expect("a request is made");
+    let request = request
+        .body(Body::from(body))
+        .expect("the request is valid");
     client
         .send(request)
         .await
@@ -125,7 +127,7 @@ pub(crate) async fn ask(
     path: &str,
     kind: &str,
     body: Vec<u8>,
-) -> Result<Answer, String> {
+) -> Result<HttpResponse, String> {
     let response = begin(client, method, path, kind, body).await?;
     let code = response.status().as_u16();
     let body = response
@@ -133,7 +135,7 @@ pub(crate) async fn ask(
         .collect()
         .await
         .map_err(|error| format!("{error:?}"))?;
-    Ok(Answer {
+    Ok(HttpResponse {
         code,
         text: String::from_utf8_lossy(&body.to_bytes()).into_owned(),
     })
@@ -165,14 +167,14 @@ impl Http {
         path: &str,
         kind: &str,
         body: Vec<u8>,
-    ) -> Result<Answer, String> {
+    ) -> Result<HttpResponse, String> {
         self.runtime
             .block_on(ask(&self.client, method, path, kind, body))
     }
 
     /// Sends a request with a JSON body.
     #[track_caller]
-    pub(crate) fn json(&self, method: &str, path: &str, body: &Value) -> Answer {
+    pub(crate) fn json(&self, method: &str, path: &str, body: &Value) -> HttpResponse {
         self.send(
             method,
             path,
@@ -216,7 +218,7 @@ impl Http {
     }
 
     #[track_caller]
-    pub(crate) fn get(&self, path: &str) -> Answer {
+    pub(crate) fn get(&self, path: &str) -> HttpResponse {
         self.send("GET", path, "", Vec::new())
             .expect("the server answers")
     }

@@ -10,7 +10,7 @@ const LIMIT: Duration = Duration::from_secs(90);
 
 /// The result of a command.
 #[derive(Clone)]
-pub(crate) struct Ran {
+pub(crate) struct CommandOutput {
     pub(crate) command: String,
     /// The exit code, or `None` if the command was killed.
     pub(crate) code: Option<i32>,
@@ -18,7 +18,7 @@ pub(crate) struct Ran {
     pub(crate) stderr: String,
 }
 
-impl fmt::Debug for Ran {
+impl fmt::Debug for CommandOutput {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
             command,
@@ -30,7 +30,7 @@ impl fmt::Debug for Ran {
     }
 }
 
-impl Ran {
+impl CommandOutput {
     /// Asserts that the command succeeded, and returns its stdout.
     #[track_caller]
     pub(crate) fn ok(self) -> String {
@@ -48,12 +48,12 @@ impl Ran {
 }
 
 /// Runs a command to completion without input.
-pub(crate) fn finish(command: Command) -> Ran {
+pub(crate) fn finish(command: Command) -> CommandOutput {
     run(command, None)
 }
 
 /// Runs a command until it exits or times out.
-pub(crate) fn run(mut command: Command, input: Option<&str>) -> Ran {
+pub(crate) fn run(mut command: Command, input: Option<&str>) -> CommandOutput {
     let program = command.get_program().to_string_lossy().into_owned();
     let arguments = command
         .get_args()
@@ -81,7 +81,7 @@ pub(crate) fn run(mut command: Command, input: Option<&str>) -> Ran {
     let code = end(&mut child);
     let text_of =
         |reader: std::thread::JoinHandle<String>| reader.join().expect("a reader does not panic");
-    Ran {
+    CommandOutput {
         command: text,
         code,
         stdout: text_of(stdout),

@@ -8,7 +8,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 /// The timeout after which a request counts as failed.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// How many more requests a client may send after it is told to stop, because the expected response
 /// may not have arrived yet.
 const MORE_MAX: u32 = 1000;
@@ -19,12 +19,12 @@ const PAUSE: Duration = Duration::from_millis(10);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Connections {
     /// The client opens a new connection for each request.
-    OneARequest,
+    OnePerRequest,
     /// The client keeps the connection, and counts an unannounced close as a failure.
     KeptAlive,
     /// The client keeps the connection, and reopens it if the server closed it while idle, as HTTP
     /// clients do.
-    MadeAnew,
+    Reconnecting,
 }
 
 #[derive(Clone, Debug)]
@@ -39,12 +39,12 @@ pub(crate) struct Client {
 pub(crate) struct Load {
     /// The text that each client's last response must contain.
     end: Arc<OnceLock<String>>,
-    clients: Vec<JoinHandle<Answers>>,
+    clients: Vec<JoinHandle<Responses>>,
 }
 
 /// The responses that one client received.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Answers {
+pub(crate) struct Responses {
     pub(crate) first: String,
     pub(crate) last: String,
     pub(crate) count: u64,
@@ -69,15 +69,15 @@ impl Load {
             .collect();
         for _ in &clients {
             answered
-                .recv_timeout(PATIENCE)
-                .expect("every client has an answer");
+                .recv_timeout(TIMEOUT)
+                .expect("every client gets a response");
         }
         Self { end, clients }
     }
 
     /// Stops the load. Each client continues until a response contains this text.
     #[track_caller]
-    pub(crate) fn end(self, text: &str) -> Vec<Answers> {
+    pub(crate) fn end(self, text: &str) -> Vec<Responses> {
         let _ = self.end.set(text.to_owned());
         self.clients
             .into_iter()
@@ -87,27 +87,28 @@ impl Load {
 }
 
 impl Client {
-    fn ask_until(&self, end: &OnceLock<String>, answered: &mpsc::Sender<()>) -> Answers {
-        let mut answers = Answers::default();
+    fn ask_until(&self, end: &OnceLock<String>, answered: &mpsc::Sender<()>) -> Responses {
+        let mut answers = Responses::default();
         let began = Instant::now();
         let mut connection = None;
         let mut more = MORE_MAX;
         loop {
             let asked = Instant::now();
             match self.ask(&mut connection) {
-                Ok(answer) if answer.starts_with("HTTP/1.1 200 ") => {
+                Ok(response) if response.starts_with("HTTP/1.1 200 ") => {
                     if answers.first.is_empty() {
-                        answers.first.clone_from(&answer);
+                        answers.first.clone_from(&response);
                         let _ = answered.send(());
                     }
-                    answers.last = answer;
+                    answers.last = response;
                     answers.count += 1;
                 }
                 other => {
-                    let why = other.unwrap_or_else(|error| error.to_string());
-                    answers
-                        .failures
-                        .push(format!("after {:?}: {why}", asked.duration_since(began)));
+                    let failure = other.unwrap_or_else(|error| error.to_string());
+                    answers.failures.push(format!(
+                        "after {:?}: {failure}",
+                        asked.duration_since(began)
+                    ));
                     connection = None;
                     thread::sleep(PAUSE);
                 }
@@ -125,12 +126,13 @@ impl Client {
     fn ask(&self, connection: &mut Option<TcpStream>) -> std::io::Result<String> {
         if let Some(stream) = connection.take() {
             match self.ask_over(stream, connection) {
-                Err(Broken { began: false, .. }) if self.connections == Connections::MadeAnew => {}
+                Err(Broken { began: false, .. })
+                    if self.connections == Connections::Reconnecting => {}
                 asked => return asked.map_err(|broken| broken.error),
             }
         }
         let stream = TcpStream::connect(&self.address)?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         self.ask_over(stream, connection)
             .map_err(|broken| broken.error)
     }
@@ -140,7 +142,7 @@ impl Client {
         mut stream: TcpStream,
         connection: &mut Option<TcpStream>,
     ) -> Result<String, Broken> {
-        let closes = if self.connections == Connections::OneARequest {
+        let closes = if self.connections == Connections::OnePerRequest {
             "connection: close\r\n"
         } else {
             ""
@@ -155,31 +157,33 @@ impl Client {
                 began: false,
                 error,
             })?;
-        let mut answer = Vec::new();
+        let mut response = Vec::new();
         let mut piece = [0; 1024];
-        while !is_whole(&answer) {
-            let began = !answer.is_empty();
+        while !is_complete(&response) {
+            let began = !response.is_empty();
             let count = stream
                 .read(&mut piece)
                 .map_err(|error| Broken { began, error })?;
             if count == 0 {
                 let text = format!(
-                    "the answer ends after {:?}",
-                    String::from_utf8_lossy(&answer)
+                    "the response is truncated after {:?}",
+                    String::from_utf8_lossy(&response)
                 );
                 return Err(Broken {
                     began,
                     error: std::io::Error::other(text),
                 });
             }
-            answer.extend_from_slice(&piece[..count]);
+            response.extend_from_slice(&piece[..count]);
         }
-        let answer = String::from_utf8_lossy(&answer).into_owned();
-        let is_closed = answer.to_lowercase().contains("\r\nconnection: close\r\n");
-        if self.connections != Connections::OneARequest && !is_closed {
+        let response = String::from_utf8_lossy(&response).into_owned();
+        let is_closed = response
+            .to_lowercase()
+            .contains("\r\nconnection: close\r\n");
+        if self.connections != Connections::OnePerRequest && !is_closed {
             *connection = Some(stream);
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -191,8 +195,8 @@ struct Broken {
 }
 
 /// Returns whether a response is complete, going by its length or its final chunk.
-fn is_whole(answer: &[u8]) -> bool {
-    let text = String::from_utf8_lossy(answer);
+fn is_complete(response: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(response);
     let Some((head, body)) = text.split_once("\r\n\r\n") else {
         return false;
     };
@@ -210,7 +214,7 @@ fn is_whole(answer: &[u8]) -> bool {
 /// Spreads requests over the addresses, each on a new connection. Returns the number of responses
 /// from each pod.
 #[track_caller]
-pub(crate) fn count_answers(addresses: &[String], requests: usize) -> BTreeMap<String, usize> {
+pub(crate) fn count_responses(addresses: &[String], requests: usize) -> BTreeMap<String, usize> {
     let asking = addresses.iter().enumerate().map(|(index, address)| {
         let address = address.clone();
         let share = (requests + index) / addresses.len();

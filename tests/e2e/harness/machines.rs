@@ -58,7 +58,7 @@ pub(crate) fn row(cluster: &Cluster, id: u64) -> Vec<String> {
 /// Returns the index of the leader among the members, according to a running member.
 #[track_caller]
 pub(crate) fn leader(members: &[Cluster], asked: usize) -> usize {
-    eventually("somebody leads", || {
+    eventually("there is a leader", || {
         let table = table(&members[asked]);
         let leader = table
             .iter()

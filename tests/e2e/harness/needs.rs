@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
@@ -76,7 +76,7 @@ impl Need {
             }
             Self::Docker => missing(
                 succeeds("docker", &["version"]),
-                "Docker Engine does not answer",
+                "Docker Engine does not respond",
             )
             .or_else(|| {
                 missing(
@@ -96,7 +96,7 @@ impl Need {
             Self::Root => missing(is_root(), "the tests do not run as root"),
             Self::Cgroups => missing(
                 MemoryCgroup::new(1 << 30).is_some(),
-                "this user cannot make a memory cgroup",
+                "this user cannot create a memory cgroup",
             ),
             Self::Registry => missing(
                 succeeds("docker-registry", &["--version"]),
@@ -116,7 +116,7 @@ impl Need {
             .or_else(|| {
                 missing(
                     may_have_namespaces(),
-                    "only root can make network namespaces",
+                    "only root can create network namespaces",
                 )
             }),
             Self::Terminal => missing(
@@ -124,8 +124,8 @@ impl Need {
                 "script is not installed (Debian: bsdutils)",
             ),
             Self::WasmTargets => {
-                let why = coracle_test_targets::wasm_targets_missing!();
-                missing(why.is_empty(), why)
+                let reason = coracle_test_targets::wasm_targets_missing!();
+                missing(reason.is_empty(), reason)
             }
             Self::PinnedRust => {
                 let pinned = include_str!("../../../rust-toolchain.toml")
@@ -176,7 +176,7 @@ pub(super) fn check_kubectl_is_declared() {
 /// Describes the unmet requirements, or returns `None` if all are met.
 pub(crate) fn missing(needs: &[Need]) -> Option<String> {
     static LOOKED: Mutex<BTreeMap<Need, Option<String>>> = Mutex::new(BTreeMap::new());
-    let mut looked = LOOKED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut looked = LOOKED.lock().unwrap();
     needs
         .iter()
         .find_map(|need| looked.entry(*need).or_insert_with(|| need.look()).clone())
@@ -194,7 +194,7 @@ pub(crate) fn slots(needs: &[Need]) -> u32 {
 
 /// Raises this process's open-file limit to the maximum, because clusters and their clients run in
 /// it.
-pub(crate) fn allow_all_files() {
+pub(crate) fn raise_open_file_limit() {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).expect("a process may raise its limit to the maximum");
@@ -224,7 +224,7 @@ fn succeeds(program: &str, arguments: &[&str]) -> bool {
 /// Returns whether a program is on the `PATH`. Not all programs can print their version.
 fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    std::env::split_paths(&path).any(|folder| folder.join(program).is_file())
+    std::env::split_paths(&path).any(|directory| directory.join(program).is_file())
 }
 
 /// Returns whether a cluster outside the tests has changed this machine's network. The tests only

@@ -52,11 +52,11 @@ impl Notes {
     #[track_caller]
     pub(crate) fn until_served(self, cluster: &User, words: &[&str]) {
         eventually(&format!("{} serves {words:?}", self.0), || {
-            let answer = cluster.read(&self.url(""));
-            if answer.code == 200 && answer.text.lines().eq(words.iter().copied()) {
+            let response = cluster.read(&self.url(""));
+            if response.code == 200 && response.text.lines().eq(words.iter().copied()) {
                 Ok(())
             } else {
-                Err(answer)
+                Err(response)
             }
         });
     }

@@ -7,14 +7,14 @@ use coracle_api::json::items;
 use coracle_api::{Registry, Resource};
 use serde_json::{Value, json};
 
-use super::http::{Answer, Http};
+use super::http::{Http, HttpResponse};
 use super::{User, eventually, kubectl};
 
 fn resource(what: &str) -> Resource {
     let kind = what.split(['/', '?']).next().unwrap_or_default();
     Registry::builtin()
         .by_name(kind)
-        .unwrap_or_else(|| panic!("{kind} is no kind"))
+        .unwrap_or_else(|| panic!("{kind} is not a known kind"))
         .clone()
 }
 
@@ -37,7 +37,7 @@ fn each(found: Value) -> Vec<Value> {
 impl User {
     /// Sends one request on a new connection, as a command would. The code is 0 if there is no
     /// response.
-    pub(crate) fn request(&self, method: &str, what: &str, body: &Value) -> Answer {
+    pub(crate) fn request(&self, method: &str, what: &str, body: &Value) -> HttpResponse {
         let kind = if method == "PATCH" {
             "application/strategic-merge-patch+json"
         } else {
@@ -48,12 +48,12 @@ impl User {
         } else {
             body.to_string().into_bytes()
         };
-        let answer =
+        let response =
             Http::without_retries(&self.kubeconfig()).send(method, &path(what), kind, body);
-        answer.unwrap_or_else(|text| Answer { code: 0, text })
+        response.unwrap_or_else(|text| HttpResponse { code: 0, text })
     }
 
-    pub(crate) fn read(&self, what: &str) -> Answer {
+    pub(crate) fn read(&self, what: &str) -> HttpResponse {
         self.request("GET", what, &Value::Null)
     }
 
@@ -115,7 +115,7 @@ impl User {
         .ok()
     }
 
-    pub(crate) fn try_create(&self, what: &str, mut object: Value) -> Answer {
+    pub(crate) fn try_create(&self, what: &str, mut object: Value) -> HttpResponse {
         let (kind, name) = what.split_once('/').expect("it is KIND/NAME");
         object["metadata"]["name"] = name.into();
         self.request("POST", kind, &object)
@@ -171,7 +171,7 @@ impl User {
         let uids = self.fields(what, "/metadata/uid");
         self.request("DELETE", what, &Value::Null).ok();
         eventually(&format!("{what} is gone"), || match self.read(what) {
-            Answer {
+            HttpResponse {
                 code: 200 | 404,
                 text,
             } if !uids.iter().any(|uid| text.contains(uid)) => Ok(()),
@@ -182,7 +182,7 @@ impl User {
     #[track_caller]
     pub(crate) fn until_gone(&self, what: &str) {
         eventually(&format!("{what} is gone"), || match self.read(what) {
-            Answer { code: 404, .. } => Ok(()),
+            HttpResponse { code: 404, .. } => Ok(()),
             other => Err(other),
         });
     }
@@ -192,19 +192,19 @@ impl User {
     pub(crate) fn until_ready(&self, what: &str) {
         let resource = resource(what).group_resource;
         eventually(&format!("{what} is ready"), || {
-            let answer = self.read(what);
-            let objects = if answer.code == 200 {
-                each(answer.json())
+            let response = self.read(what);
+            let objects = if response.code == 200 {
+                each(response.json())
             } else {
                 Vec::new()
             };
             let is_ready = objects
                 .iter()
-                .all(|object| coracle::program::is_ready(&resource, object));
+                .all(|object| coracle::cli::is_ready(&resource, object));
             if is_ready && !objects.is_empty() {
                 Ok(())
             } else {
-                Err(answer)
+                Err(response)
             }
         });
     }

@@ -1,7 +1,7 @@
 //! Detects panics in clusters that run in this process. The names of Coracle's threads start with
 //! its name, and so do those of threads that a test gives to a cluster.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::{panic, thread};
 
 /// The name prefix of a cluster's threads.
@@ -10,7 +10,7 @@ pub(crate) const CLUSTER: &str = "coracle-";
 static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 fn panics() -> MutexGuard<'static, Vec<String>> {
-    PANICS.lock().unwrap_or_else(PoisonError::into_inner)
+    PANICS.lock().unwrap()
 }
 
 /// Starts recording the panics of cluster threads. Panics are still printed as before.

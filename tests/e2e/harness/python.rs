@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use super::concurrency::lock;
 use super::kubectl::finish;
-use super::turns::lock;
 
 /// Lets `build` write `file`, unless the last build of this name had the same inputs and the same
 /// componentize-py.

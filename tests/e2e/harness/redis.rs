@@ -41,7 +41,7 @@ impl Redis {
             process: None,
         };
         let made = rcgen::generate_simple_self_signed(["redis".to_owned()])
-            .expect("a certificate is made");
+            .expect("a certificate is generated");
         redis.files.write("ca.crt", &made.cert.pem());
         redis
             .files

@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
-use super::{Docker, Ran, eventually, program};
+use super::{CommandOutput, Docker, eventually, program};
 
 /// The user of a private registry and the password, both as `docker login` stores them, and their
 /// htpasswd line.
@@ -47,7 +47,7 @@ impl Registry {
 
     #[track_caller]
     fn start(auth: &str) -> Self {
-        let directory = tempfile::tempdir().expect("there is room for a temporary directory");
+        let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let path = |name: &str| directory.path().join(name);
         let passwords = path("passwords");
         fs::write(&passwords, HTPASSWD).expect("a file is written");
@@ -58,7 +58,7 @@ impl Registry {
             auth.replace("PASSWORDS", &passwords.display().to_string())
         );
         fs::write(path("config.yml"), config).expect("a file is written");
-        let log = fs::File::create(path("log")).expect("a file for the output is made");
+        let log = fs::File::create(path("log")).expect("the output file is created");
         let process = Command::new("docker-registry")
             .args(["serve", "config.yml"])
             .current_dir(directory.path())
@@ -86,12 +86,12 @@ impl Registry {
 
     /// Runs `coracle image push` for a module in text format, as the registry's user. The cluster
     /// does not know these credentials.
-    pub(crate) fn push(&self, name: &str, module: &str) -> Ran {
+    pub(crate) fn push(&self, name: &str, module: &str) -> CommandOutput {
         self.push_wasm(name, module.as_bytes())
     }
 
     /// Like `push`, for a module or component in binary or text format.
-    pub(crate) fn push_wasm(&self, name: &str, module: &[u8]) -> Ran {
+    pub(crate) fn push_wasm(&self, name: &str, module: &[u8]) -> CommandOutput {
         let home = self.home();
         fs::write(home.join("pushed"), module).expect("a file is written");
         let mut command = program(&home);
@@ -166,7 +166,7 @@ impl Registry {
     /// The home of the registry's logged-in user.
     fn home(&self) -> PathBuf {
         let home = self.directory.path().join("home");
-        fs::create_dir_all(home.join(".docker")).expect("a folder is made");
+        fs::create_dir_all(home.join(".docker")).expect("cannot create a directory");
         let login = serde_json::json!({"auths": {&self.host: {"auth": AUTH}}});
         fs::write(home.join(".docker/config.json"), login.to_string()).expect("a file is written");
         home

@@ -7,7 +7,7 @@ use super::{Cluster, Docker, Registry, eventually, machines, unique};
 const PROGRAM: &str = env!("CARGO_BIN_EXE_express-in-a-container");
 
 /// The runtime of three machines.
-pub(crate) enum Runs {
+pub(crate) enum RuntimeKind {
     Wasm,
     Containers(Containers),
 }
@@ -21,7 +21,7 @@ pub(crate) struct Containers {
     image: String,
 }
 
-impl Runs {
+impl RuntimeKind {
     /// Containers of the machine's Engine.
     #[track_caller]
     pub(crate) fn containers() -> Self {

@@ -9,15 +9,15 @@ use std::io::Write as _;
 use std::panic::resume_unwind;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver, Sender};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
 
+use super::concurrency::Limiter;
 use super::needs::Need;
-use super::turns::Turns;
 use super::{needs, panics};
 
 /// With the value `all`, an unmet requirement fails a test. Otherwise the runner ignores that test.
@@ -73,7 +73,7 @@ struct CommandLine {
 /// The settings and state of one run.
 #[derive(Debug)]
 struct Run {
-    turns: Turns,
+    turns: Limiter,
     /// Whether an unmet requirement fails a test instead of ignoring it.
     is_strict: bool,
     /// The full names of the tests that run by default.
@@ -110,7 +110,7 @@ pub(crate) fn run(modules: &[&'static [Test]], smoke_tests: &'static [&'static s
         }
     };
     panics::watch();
-    needs::allow_all_files();
+    needs::raise_open_file_limit();
     let mut tests: Vec<(usize, &'static Test)> = modules
         .iter()
         .copied()
@@ -145,7 +145,7 @@ pub(crate) fn run(modules: &[&'static [Test]], smoke_tests: &'static [&'static s
         (test.needs.contains(&Need::Alone), !is_busy, round)
     });
     let run = Arc::new(Run {
-        turns: Turns::new(usual.test_threads),
+        turns: Limiter::new(usual.test_threads),
         is_strict,
         smoke_tests,
         running: Mutex::default(),
@@ -223,18 +223,18 @@ impl Run {
         self.running().remove(&name);
         self.ended
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+            .unwrap()
             .push((began.elapsed(), began, name));
         drop(turn);
         match ended {
             Ok(Ok(())) => Ok(Completion::Completed),
             Ok(Err(panic)) => resume_unwind(panic),
-            Err(error) => Err(format!("no thread can be started: {error}").into()),
+            Err(error) => Err(format!("cannot spawn a thread: {error}").into()),
         }
     }
 
     fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Instant>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock().unwrap()
     }
 
     /// Reports each slow test once, for as long as the process runs.
@@ -262,7 +262,7 @@ impl Run {
 
     /// Prints each test's duration and start, the slowest first.
     fn print_times(&self) {
-        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ended = self.ended.lock().unwrap();
         if let Some(first) = ended.iter().map(|(_, began, _)| *began).min() {
             ended.sort_unstable_by(|a, b| b.cmp(a));
             let _ = writeln!(std::io::stdout(), "    took  began at  test");

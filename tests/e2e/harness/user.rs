@@ -10,7 +10,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::http::{Http, Token};
-use super::kubectl::{self, Ran};
+use super::kubectl::{self, CommandOutput};
 use super::wait::eventually;
 
 /// A user with a temporary home directory.
@@ -32,7 +32,7 @@ pub(crate) fn program(home: &Path) -> Command {
 impl User {
     pub(crate) fn new() -> Self {
         Self {
-            home: tempfile::tempdir().expect("there is room for a temporary directory"),
+            home: tempfile::tempdir().expect("a temporary directory can be created"),
             http: OnceCell::new(),
         }
     }
@@ -77,7 +77,7 @@ impl User {
     }
 
     /// Runs `coracle` with these arguments and this kubeconfig.
-    pub(crate) fn coracle(&self, arguments: &[&str]) -> Ran {
+    pub(crate) fn coracle(&self, arguments: &[&str]) -> CommandOutput {
         kubectl::run(self.coracle_command(arguments), None)
     }
 
@@ -91,7 +91,7 @@ impl User {
     }
 
     /// Runs kubectl in the test's directory.
-    pub(crate) fn run(&self, arguments: &[&str]) -> Ran {
+    pub(crate) fn run(&self, arguments: &[&str]) -> CommandOutput {
         self.run_with(arguments, &[], None)
     }
 
@@ -101,7 +101,7 @@ impl User {
         arguments: &[&str],
         environment: &[(&str, &str)],
         input: Option<&str>,
-    ) -> Ran {
+    ) -> CommandOutput {
         let mut command = self.kubectl_command(arguments);
         command.envs(environment.iter().copied());
         kubectl::run(command, input)
@@ -163,20 +163,20 @@ impl User {
     /// An object or list, read without kubectl.
     #[track_caller]
     pub(crate) fn get(&self, path: &str) -> Value {
-        let answer = self.http().get(path);
-        assert_eq!(answer.code, 200, "{path}: {answer:?}");
-        answer.json()
+        let response = self.http().get(path);
+        assert_eq!(response.code, 200, "{path}: {response:?}");
+        response.json()
     }
 
     /// Waits until an object satisfies `holds`, and returns it.
     #[track_caller]
     pub(crate) fn wait(&self, what: &str, path: &str, holds: impl Fn(&Value) -> bool) -> Value {
         eventually(what, || {
-            let answer = self.http().get(path);
-            if answer.code == 200 && holds(&answer.json()) {
-                Ok(answer.json())
+            let response = self.http().get(path);
+            if response.code == 200 && holds(&response.json()) {
+                Ok(response.json())
             } else {
-                Err(answer.text)
+                Err(response.text)
             }
         })
     }

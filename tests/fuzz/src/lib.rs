@@ -19,13 +19,13 @@ const SEEDS: &str = "CORACLE_FUZZ_SEEDS";
 /// Writes a target's seeds if that was requested. libFuzzer reads its corpus directories
 /// afterwards.
 pub fn plant(target: &str, seeds: &[Vec<u8>]) {
-    let Some(folder) = std::env::var_os(SEEDS) else {
+    let Some(directory) = std::env::var_os(SEEDS) else {
         return;
     };
-    let folder = std::path::Path::new(&folder).join(target);
-    std::fs::create_dir_all(&folder).expect("the folder of seeds is made");
+    let directory = std::path::Path::new(&directory).join(target);
+    std::fs::create_dir_all(&directory).expect("cannot create the seed directory");
     for (number, seed) in seeds.iter().enumerate() {
-        std::fs::write(folder.join(format!("seed-{number}")), seed).expect("a seed is written");
+        std::fs::write(directory.join(format!("seed-{number}")), seed).expect("a seed is written");
     }
 }
 

@@ -1,7 +1,7 @@
 //! The decrypted contents of a log: its entries, the Raft group, and whether a member can start
 //! from them.
 
-use coracle_base::wire::{self, Damage};
+use coracle_base::wire::{self, WireError};
 use coracle_base::{Now, Rng};
 use coracle_raft::{
     Config, EntryKind, HardState, Input, LogEntry, Member, MemberId, Membership, Output, Restored,
@@ -52,7 +52,7 @@ fn begin(restored: Restored) {
     }
 }
 
-fn read(bytes: &[u8]) -> Result<Restored, Damage> {
+fn read(bytes: &[u8]) -> Result<Restored, WireError> {
     let (hard_state, snapshot, base, entries) = wire::decode(bytes)?;
     Ok(Restored {
         hard_state,

@@ -67,15 +67,15 @@ fn fill() {
 fn escape() {
     link("/etc", "/data/absolute");
     link(UP, "/data/up");
-    fs::create_dir("/data/folder").unwrap();
-    link(&format!("../{UP}"), "/data/folder/up");
+    fs::create_dir("/data/directory").unwrap();
+    link(&format!("../{UP}"), "/data/directory/up");
     for path in [
         "/etc/passwd",
         "/data/../../../../../secret",
-        "/data/folder/../../../../../../secret",
+        "/data/directory/../../../../../../secret",
         "/data/absolute/passwd",
         "/data/up/secret",
-        "/data/folder/up/secret",
+        "/data/directory/up/secret",
         "../../../../secret",
         "/tmp/../../secret",
     ] {

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 /// How long to wait for a reply, and how many times to ask.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 const TRIES: usize = 5;
 
 fn main() -> io::Result<()> {
@@ -37,7 +37,7 @@ fn serve(port: u16) -> io::Result<()> {
 
 fn ask(address: &str, text: &str) -> io::Result<()> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.set_read_timeout(Some(PATIENCE))?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
     let mut buffer = [0; 2048];
     let mut last = io::Error::other("nobody was asked");
     for _ in 0..TRIES {

@@ -35,11 +35,11 @@ const ACCOUNT: (&str, &str) = ("express", "correct-horse");
 async fn main() -> ExitCode {
     if var("EXTENSION").is_ok() {
         let Err(error) = extension::serve().await;
-        say(&error.to_string());
+        log_line(&error.to_string());
         return ExitCode::FAILURE;
     }
     let version = var("VERSION").unwrap_or_default();
-    say(&format!("express-api {version} is starting"));
+    log_line(&format!("express-api {version} is starting"));
     let setting =
         |name| var(name).map_err(|_| format!("the environment variable {name} is not set"));
     let connected = setting("DB_HOST").and_then(|host| {
@@ -54,23 +54,23 @@ async fn main() -> ExitCode {
         }
     });
     match connected {
-        Ok(connected) => say(&connected),
-        Err(why) => {
-            say(&format!("DatabaseConnectionError: {why}"));
+        Ok(connected) => log_line(&connected),
+        Err(reason) => {
+            log_line(&format!("DatabaseConnectionError: {reason}"));
             return ExitCode::FAILURE;
         }
     }
     match serve(&version).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            say(&format!("cannot listen: {error}"));
+            log_line(&format!("cannot listen: {error}"));
             ExitCode::FAILURE
         }
     }
 }
 
 /// Writes a line to the log.
-fn say(line: &str) {
+fn log_line(line: &str) {
     use std::io::Write as _;
     // Ignore a closed standard output.
     let _ = writeln!(std::io::stdout(), "{line}");

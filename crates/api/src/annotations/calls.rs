@@ -28,6 +28,20 @@ pub enum InstanceReuse {
     Shared,
 }
 
+/// The value of a call annotation is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CallSettingError {
+    /// The value of [`INSTANCES`].
+    #[error("must be per-call, pooled or shared")]
+    InstanceReuse,
+    /// The value of [`TIMEOUT`].
+    #[error("must be a duration from 1ms to 1h, such as 500ms")]
+    Timeout,
+    /// The value of [`FUEL`] or [`MEMORY`].
+    #[error("must be a positive quantity, such as 50M or 32Mi")]
+    Quantity,
+}
+
 /// The settings of a pod's calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallSettings {
@@ -57,8 +71,8 @@ impl CallSettings {
     ///
     /// # Errors
     ///
-    /// Returns a validation message if the value is invalid.
-    pub fn set(&mut self, annotation: &str, value: &str) -> Result<(), &'static str> {
+    /// Fails if the value is invalid.
+    pub fn set(&mut self, annotation: &str, value: &str) -> Result<(), CallSettingError> {
         let amount = || {
             let units = value
                 .parse::<Quantity>()
@@ -66,7 +80,7 @@ impl CallSettings {
                 .and_then(|amount| u64::try_from(amount.units()).ok());
             units
                 .filter(|units| *units > 0)
-                .ok_or("must be a positive quantity, such as 50M or 32Mi")
+                .ok_or(CallSettingError::Quantity)
         };
         match annotation {
             INSTANCES => {
@@ -74,7 +88,7 @@ impl CallSettings {
                     "per-call" => InstanceReuse::PerCall,
                     "pooled" => InstanceReuse::Pooled,
                     "shared" => InstanceReuse::Shared,
-                    _ => return Err("must be per-call, pooled or shared"),
+                    _ => return Err(CallSettingError::InstanceReuse),
                 };
             }
             TIMEOUT => {
@@ -85,7 +99,7 @@ impl CallSettings {
                 let time = time.filter(|time| {
                     (Duration::from_millis(1)..=Duration::from_hours(1)).contains(time)
                 });
-                self.timeout = time.ok_or("must be a duration from 1ms to 1h, such as 500ms")?;
+                self.timeout = time.ok_or(CallSettingError::Timeout)?;
             }
             FUEL => self.fuel = Some(amount()?),
             MEMORY => self.memory = Some(amount()?),
@@ -100,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_annotation_takes_its_values_and_refuses_others() {
+    fn each_annotation_accepts_only_its_valid_values() {
         let mut settings = CallSettings::default();
         for (annotation, good, bad) in [
             (INSTANCES, "shared", "one"),

@@ -61,15 +61,16 @@ pub fn compatible_part(version: &str) -> Option<&str> {
 /// Returns the value of [`IMAGE_IMPORTS`], omitting images that would exceed its size limit.
 /// Returns `None` if no image remains.
 pub fn annotation(imports: &ImageImports) -> Option<String> {
-    let mut room = IMAGE_IMPORTS_BYTES_MAX;
+    let mut remaining = IMAGE_IMPORTS_BYTES_MAX;
     let fits = |entry: &(&String, &Vec<String>)| {
         let size = serde_json::json!(entry).to_string().len();
-        room.checked_sub(size)
-            .inspect(|left| room = *left)
+        remaining
+            .checked_sub(size)
+            .inspect(|left| remaining = *left)
             .is_some()
     };
-    let kept: BTreeMap<_, _> = imports.iter().filter(fits).collect();
-    (!kept.is_empty()).then(|| serde_json::json!(kept).to_string())
+    let retained: BTreeMap<_, _> = imports.iter().filter(fits).collect();
+    (!retained.is_empty()).then(|| serde_json::json!(retained).to_string())
 }
 
 #[cfg(test)]
@@ -79,7 +80,7 @@ mod tests {
     #[test]
     fn compatible_versions_of_an_interface_have_one_label() {
         let suffix = |name: &str| Some(label(name)?.strip_prefix(LABEL_PREFIX)?.to_owned());
-        for (version, wanted) in [
+        for (version, expected) in [
             ("", ""),
             ("@12.3.4+b", ".v12"),
             ("@0.10.1", ".v0.10"),
@@ -88,7 +89,7 @@ mod tests {
         ] {
             assert_eq!(
                 suffix(&format!("a:b/c-d{version}")),
-                Some(format!("a.b.c-d{wanted}"))
+                Some(format!("a.b.c-d{expected}"))
             );
         }
         for name in [
@@ -105,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn the_annotation_leaves_out_the_images_beyond_its_bound() {
+    fn the_annotation_omits_images_beyond_its_size_limit() {
         let imports: ImageImports = (0..9_000)
             .map(|n| (format!("image-{n}"), vec!["a:b/c".to_owned()]))
             .collect();

@@ -8,8 +8,8 @@ use crate::{ObjectKey, name};
 
 /// The only hosts that the pod's guests may call. Parsed by [`AllowedHosts::parse`].
 pub const ALLOWED_HOSTS: &str = "coracle.dev/allowed-hosts";
-/// The objects whose `ca.crt` holds additional CAs for HTTPS requests. Parsed by [`authorities`].
-pub const AUTHORITIES: &str = "coracle.dev/tls-authorities";
+/// The objects whose `ca.crt` holds additional CAs for HTTPS requests. Parsed by [`parse_tls_cas`].
+pub const TLS_CAS: &str = "coracle.dev/tls-authorities";
 /// The name of the Secret whose `tls.crt` and `tls.key` the node presents to HTTPS servers.
 pub const CLIENT_CERTIFICATE: &str = "coracle.dev/tls-client-certificate";
 /// The name of the Secret whose `url` points to the Valkey or Redis server that stores the guests'
@@ -21,7 +21,7 @@ pub const KEY_VALUE_SCOPE: &str = "coracle.dev/key-value-scope";
 /// All annotations in this module. They cannot change after the pod is created.
 pub const ANNOTATIONS: [&str; 5] = [
     ALLOWED_HOSTS,
-    AUTHORITIES,
+    TLS_CAS,
     CLIENT_CERTIFICATE,
     KEY_VALUE_SERVER,
     KEY_VALUE_SCOPE,
@@ -29,38 +29,51 @@ pub const ANNOTATIONS: [&str; 5] = [
 
 /// The maximum number of entries in [`ALLOWED_HOSTS`]. Each request is compared with all of them.
 const HOSTS_MAX: usize = 256;
-/// The maximum number of entries in [`AUTHORITIES`]. Each new connection reads all of them.
-const AUTHORITIES_MAX: usize = 8;
+/// The maximum number of entries in [`TLS_CAS`]. Each new connection reads all of them.
+const TLS_CAS_MAX: usize = 8;
+
+/// An invalid value of one of the annotations in this module.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AnnotationError {
+    #[error("must be the name of a Secret")]
+    InvalidSecretName,
+    #[error("must be empty or a lowercase RFC 1123 subdomain, as in deployment.web")]
+    InvalidScope,
+    #[error("may have at most {max} entries")]
+    TooManyEntries { max: usize },
+    #[error("entry {entry:?} must have the form {form}")]
+    MalformedEntry { entry: String, form: &'static str },
+}
 
 /// Validates the value of an annotation. Annotations from other modules always pass.
 ///
 /// # Errors
 ///
-/// Returns a validation message if the value is invalid.
-pub fn check(annotation: &str, value: &str) -> Result<(), String> {
+/// Fails if the value is invalid.
+pub fn check(annotation: &str, value: &str) -> Result<(), AnnotationError> {
     match annotation {
         ALLOWED_HOSTS => AllowedHosts::parse(value).map(drop),
-        AUTHORITIES => authorities("", value).map(drop),
+        TLS_CAS => parse_tls_cas("", value).map(drop),
         CLIENT_CERTIFICATE | KEY_VALUE_SERVER if !name::dns_subdomain(value).is_empty() => {
-            Err("must be the name of a Secret".into())
+            Err(AnnotationError::InvalidSecretName)
         }
         KEY_VALUE_SCOPE if !value.is_empty() && !name::dns_subdomain(value).is_empty() => {
-            Err("must be empty or a lowercase RFC 1123 subdomain, as in deployment.web".into())
+            Err(AnnotationError::InvalidScope)
         }
         _ => Ok(()),
     }
 }
 
-/// Parses the value of [`AUTHORITIES`]: a comma-separated list of `configmap/NAME` or `secret/NAME`
+/// Parses the value of [`TLS_CAS`]: a comma-separated list of `configmap/NAME` or `secret/NAME`
 /// in the pod's namespace.
 ///
 /// # Errors
 ///
-/// Returns a validation message if the list is malformed or too long.
-pub fn authorities(namespace: &str, text: &str) -> Result<Vec<ObjectKey>, String> {
+/// Fails if the list is malformed or too long.
+pub fn parse_tls_cas(namespace: &str, text: &str) -> Result<Vec<ObjectKey>, AnnotationError> {
     list(
         text,
-        AUTHORITIES_MAX,
+        TLS_CAS_MAX,
         "configmap/NAME or secret/NAME",
         |entry| {
             let (resource, name) = match entry.split_once('/')? {
@@ -78,20 +91,23 @@ pub fn authorities(namespace: &str, text: &str) -> Result<Vec<ObjectKey>, String
 fn list<T>(
     text: &str,
     max: usize,
-    form: &str,
+    form: &'static str,
     parse: impl Fn(&str) -> Option<T>,
-) -> Result<Vec<T>, String> {
+) -> Result<Vec<T>, AnnotationError> {
     let entries = || {
         text.split(',')
             .map(str::trim)
             .filter(|entry| !entry.is_empty())
     };
     if entries().count() > max {
-        return Err(format!("may have at most {max} entries"));
+        return Err(AnnotationError::TooManyEntries { max });
     }
     entries()
         .map(|entry| {
-            parse(entry).ok_or_else(|| format!("entry {entry:?} must have the form {form}"))
+            parse(entry).ok_or_else(|| AnnotationError::MalformedEntry {
+                entry: entry.to_owned(),
+                form,
+            })
         })
         .collect()
 }
@@ -126,7 +142,7 @@ enum Host {
     Address(IpAddr),
     Name(String),
     /// Any subdomain of a domain. The string starts with a dot.
-    Below(String),
+    Subdomain(String),
 }
 
 impl AllowedHosts {
@@ -138,15 +154,15 @@ impl AllowedHosts {
     ///
     /// # Errors
     ///
-    /// Returns a validation message if the list is malformed or too long.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Fails if the list is malformed or too long.
+    pub fn parse(text: &str) -> Result<Self, AnnotationError> {
         let form = "[http://|https://]HOST[:PORT], where HOST is a name, *.DOMAIN, an address or *";
         list(text, HOSTS_MAX, form, Entry::parse).map(Self)
     }
 
     /// Whether a guest may call `host`, which is the name or address as the guest wrote it.
     pub fn allow(&self, transport: Transport, host: &str, port: u16) -> bool {
-        self.naming(host).any(|entry| {
+        self.entries_for(host).any(|entry| {
             entry.transport.is_none_or(|own| own == transport)
                 && entry.port.is_none_or(|own| own == port)
         })
@@ -155,10 +171,11 @@ impl AllowedHosts {
     /// Whether a guest may resolve a name for a socket. Unrestricted lookups could leak data to any
     /// name server.
     pub fn allow_lookup(&self, name: &str) -> bool {
-        self.naming(name).any(|entry| entry.transport.is_none())
+        self.entries_for(name)
+            .any(|entry| entry.transport.is_none())
     }
 
-    fn naming(&self, host: &str) -> impl Iterator<Item = &Entry> {
+    fn entries_for(&self, host: &str) -> impl Iterator<Item = &Entry> {
         let address = address(host);
         let name = host.to_ascii_lowercase();
         self.0.iter().filter(move |entry| match &entry.host {
@@ -166,7 +183,7 @@ impl AllowedHosts {
             Host::Address(own) => address == Some(*own),
             Host::Name(own) => name == *own,
             // An IP address must not match a wildcard such as `*.0.0.1`.
-            Host::Below(domain) => address.is_none() && name.ends_with(domain),
+            Host::Subdomain(domain) => address.is_none() && name.ends_with(domain),
         })
     }
 }
@@ -191,7 +208,9 @@ impl Entry {
         let host = match (address(host), host.strip_prefix("*.")) {
             _ if host == "*" => Host::Any,
             (Some(address), _) => Host::Address(address),
-            (None, Some(domain)) => is_name(domain).then(|| Host::Below(format!(".{domain}")))?,
+            (None, Some(domain)) => {
+                is_name(domain).then(|| Host::Subdomain(format!(".{domain}")))?
+            }
             (None, None) => is_name(host).then(|| Host::Name(host.to_owned()))?,
         };
         Some(Self {
@@ -250,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_malformed_entry_is_named() {
+    fn the_error_names_the_malformed_entry() {
         for entry in [
             "ftp://a",
             "https://a/path",
@@ -262,16 +281,21 @@ mod tests {
             "a b",
             "10.0.0.0/8",
         ] {
-            let why = check(ALLOWED_HOSTS, &format!("fine, {entry}")).unwrap_err();
-            assert!(why.starts_with(&format!("entry {entry:?} must")), "{why}");
+            let message = check(ALLOWED_HOSTS, &format!("fine, {entry}"))
+                .unwrap_err()
+                .to_string();
+            assert!(
+                message.starts_with(&format!("entry {entry:?} must")),
+                "{message}"
+            );
         }
         assert_eq!(
-            check(ALLOWED_HOSTS, &"a,".repeat(HOSTS_MAX + 1)).unwrap_err(),
+            check(ALLOWED_HOSTS, &"a,".repeat(HOSTS_MAX + 1))
+                .unwrap_err()
+                .to_string(),
             "may have at most 256 entries"
         );
-        assert!(
-            check(AUTHORITIES, "configmap/a, secret/b").is_ok() && check(AUTHORITIES, "a").is_err()
-        );
+        assert!(check(TLS_CAS, "configmap/a, secret/b").is_ok() && check(TLS_CAS, "a").is_err());
         assert!(
             check(CLIENT_CERTIFICATE, "a").is_ok()
                 && check(CLIENT_CERTIFICATE, "secret/a").is_err()

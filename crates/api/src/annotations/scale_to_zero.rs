@@ -19,18 +19,23 @@ pub const ANNOTATION: &str = "coracle.dev/scale-to-zero";
 /// Coracle's annotation on a stopped Deployment: the replicas that the next connection restores.
 pub const STOPPED_REPLICAS: &str = "coracle.dev/stopped-replicas";
 
+/// The value of [`ANNOTATION`] is invalid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("must be a duration from 1s to 24h, such as 30s or 5m")]
+pub struct ParseIdleTimeError;
+
 /// Parses the value of [`ANNOTATION`].
 ///
 /// # Errors
 ///
-/// Returns a validation message unless the value is a duration from one second to one day.
-pub fn idle_time(text: &str) -> Result<Duration, &'static str> {
+/// Fails unless the value is a duration from one second to one day.
+pub fn idle_time(text: &str) -> Result<Duration, ParseIdleTimeError> {
     let time = text
         .parse::<jiff::SignedDuration>()
         .ok()
         .and_then(|time| Duration::try_from(time).ok());
     time.filter(|time| (Duration::from_secs(1)..=Duration::from_hours(24)).contains(time))
-        .ok_or("must be a duration from 1s to 24h, such as 30s or 5m")
+        .ok_or(ParseIdleTimeError)
 }
 
 /// The time since each Service's last connection on any member, keyed by namespace and name.

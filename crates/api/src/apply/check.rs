@@ -13,20 +13,20 @@ use crate::schema::{Schema, Shape};
 
 /// A mismatch with the schema, and its path.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Misfit {
+pub struct SchemaMismatch {
     /// The path as it appears in messages.
     path: String,
     message: String,
 }
 
-impl Misfit {
+impl SchemaMismatch {
     /// The path of the field, such as `.spec.replicas`; empty for the whole object.
     pub fn path(&self) -> &str {
         &self.path
     }
 }
 
-impl fmt::Display for Misfit {
+impl fmt::Display for SchemaMismatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let colon = if self.path.is_empty() { "" } else { ": " };
         write!(f, "{}{colon}{}", self.path, self.message)
@@ -35,33 +35,33 @@ impl fmt::Display for Misfit {
 
 /// Returns all mismatches with the schema. Checking a map stops at an undeclared field, and
 /// checking a list stops at an item without keys.
-pub(super) fn check(schema: &Schema, spec: Spec<'_>, value: &Value) -> Vec<Misfit> {
+pub(super) fn check(schema: &Schema, spec: Spec<'_>, value: &Value) -> Vec<SchemaMismatch> {
     let mut checker = Checker {
         schema,
         path: Vec::new(),
-        misfits: Vec::new(),
+        mismatches: Vec::new(),
         bytes: 0,
     };
     checker.check(spec, value);
-    checker.misfits
+    checker.mismatches
 }
 
 struct Checker<'s> {
     schema: &'s Schema,
     path: Vec<PathElement>,
-    misfits: Vec<Misfit>,
-    /// The total size of the strings in `misfits`.
+    mismatches: Vec<SchemaMismatch>,
+    /// The total size of the strings in `mismatches`.
     bytes: usize,
 }
 
 impl<'s> Checker<'s> {
-    fn refuse(&mut self, message: String) {
+    fn report(&mut self, message: String) {
         if self.bytes >= super::LISTED_BYTES_MAX {
             return;
         }
         let path: String = self.path.iter().map(ToString::to_string).collect();
         self.bytes += path.len() + message.len();
-        self.misfits.push(Misfit { path, message });
+        self.mismatches.push(SchemaMismatch { path, message });
     }
 
     fn within(&mut self, element: PathElement, check: impl FnOnce(&mut Self)) {
@@ -89,10 +89,10 @@ impl<'s> Checker<'s> {
             }
             (Shape::List(items), Value::Array(list)) => self.list(spec, items, list),
             (Shape::Object(_) | Shape::Map(_), other) => {
-                self.refuse(format!("expected map, got {}", go_value(other)));
+                self.report(format!("expected map, got {}", go_value(other)));
             }
             (Shape::List(_), other) => {
-                self.refuse(format!("expected list, got {}", go_value(other)));
+                self.report(format!("expected list, got {}", go_value(other)));
             }
             (shape, scalar) => self.scalar(shape, scalar),
         }
@@ -107,7 +107,7 @@ impl<'s> Checker<'s> {
                 if declared {
                     this.check(child.spec, value);
                 } else {
-                    this.refuse("field not declared in schema".to_owned());
+                    this.report("field not declared in schema".to_owned());
                 }
             });
             if !declared {
@@ -123,12 +123,12 @@ impl<'s> Checker<'s> {
             let element = match parts {
                 Parts::Members | Parts::Items(..) => match parts.element(self.schema, item) {
                     Ok(element) => element,
-                    Err(why) => return self.refuse(format!("element {index}: {why}")),
+                    Err(error) => return self.report(format!("element {index}: {error}")),
                 },
                 _ => PathElement::Index(index),
             };
             if !seen.insert(element.clone()) {
-                self.refuse(format!("duplicate entries for key {element}"));
+                self.report(format!("duplicate entries for key {element}"));
             }
             self.within(element, |this| this.check(Spec::of_type(items), item));
         }
@@ -153,7 +153,7 @@ impl<'s> Checker<'s> {
             }
             _ => return,
         };
-        self.refuse(message);
+        self.report(message);
     }
 }
 

@@ -201,7 +201,7 @@ impl FieldSet {
     }
 
     fn filter(&self, keep: impl Fn(&Node) -> Option<(bool, Self)>) -> Self {
-        let kept = self.nodes.iter().filter_map(|node| {
+        let retained = self.nodes.iter().filter_map(|node| {
             let (member, children) = keep(node)?;
             Some(Node {
                 element: node.element.clone(),
@@ -211,7 +211,7 @@ impl FieldSet {
             .filter(Node::is_needed)
         });
         Self {
-            nodes: kept.collect(),
+            nodes: retained.collect(),
         }
     }
 

@@ -17,7 +17,7 @@ use crate::schema::Schema;
 use crate::well_known::LAST_APPLIED_ANNOTATION;
 
 /// A configuration that is applied in kubectl's place.
-pub(super) struct Handover<'a> {
+pub(super) struct KubectlTakeover<'a> {
     schema: &'a Schema,
     spec: Spec<'a>,
     /// The configuration as the client sent it.
@@ -27,7 +27,7 @@ pub(super) struct Handover<'a> {
     pub(super) config: Value,
 }
 
-impl<'a> Handover<'a> {
+impl<'a> KubectlTakeover<'a> {
     pub(super) fn new(schema: &'a Schema, spec: Spec<'a>, sent: &'a Value) -> Self {
         let mut config = sent.clone();
         remove_nulls(&mut config);
@@ -68,8 +68,8 @@ impl<'a> Handover<'a> {
         // annotations at once.
         let annotation =
             FieldSet::of_fields(&[&["metadata", "annotations", LAST_APPLIED_ANNOTATION]]);
-        let kept = field_set(self.schema, self.spec, &self.config).union(annotation);
-        let dropped = previous.fields.branches_outside(&kept);
+        let retained = field_set(self.schema, self.spec, &self.config).union(annotation);
+        let dropped = previous.fields.branches_outside(&retained);
 
         let mut of_kubectl = FieldSet::new();
         let mut of_others = FieldSet::new();
@@ -88,7 +88,7 @@ impl<'a> Handover<'a> {
 
     /// The fields that kubectl would remove unless the configuration sets them.
     fn inherited(&self, live: &Value, managed: &Managed, options: &ApplyOptions<'_>) -> FieldSet {
-        let mut fields = displaced(self.schema, self.spec, live, &self.config, Keys::Merged);
+        let mut fields = replaced_fields(self.schema, self.spec, live, &self.config, Keys::Merged);
         // A null removes only what kubectl has set. Otherwise, a second apply of
         // `storageClassName: null` would remove the value that admission filled in, and fail.
         let named = field_set(self.schema, self.spec, self.sent);
@@ -162,7 +162,7 @@ enum Keys {
 
 /// Returns the live fields that an alternative in the configuration replaces. For example,
 /// `type: Recreate` replaces the default `rollingUpdate`.
-fn displaced(
+fn replaced_fields(
     schema: &Schema,
     spec: Spec<'_>,
     live: &Value,
@@ -191,7 +191,7 @@ fn displaced(
                 found.add(
                     element,
                     false,
-                    displaced(schema, child.spec, live, config, inner_keys),
+                    replaced_fields(schema, child.spec, live, config, inner_keys),
                 );
             }
         }
@@ -202,7 +202,7 @@ fn displaced(
                     found.add(
                         element,
                         false,
-                        displaced(schema, item, live[index].1, config, keys),
+                        replaced_fields(schema, item, live[index].1, config, keys),
                     );
                 }
             }

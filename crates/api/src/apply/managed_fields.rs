@@ -147,13 +147,15 @@ pub(super) struct Changes {
     /// The changes in the request's version.
     pub(super) own: Comparison,
     /// The changes in versions that have different paths, keyed by `apiVersion`.
-    pub(super) elsewhere: BTreeMap<String, Comparison>,
+    pub(super) other_versions: BTreeMap<String, Comparison>,
 }
 
 impl Changes {
     /// Returns the changes in the version that `entry` uses.
     pub(super) fn of(&self, entry: &Entry) -> &Comparison {
-        self.elsewhere.get(&entry.api_version).unwrap_or(&self.own)
+        self.other_versions
+            .get(&entry.api_version)
+            .unwrap_or(&self.own)
     }
 }
 
@@ -211,7 +213,7 @@ impl Managed {
     }
 
     /// Compares the objects before and after a write in each other version that a manager has used.
-    pub(super) fn compare_elsewhere(
+    pub(super) fn compare_other_versions(
         &self,
         objects: [&Value; 2],
         options: &UpdateOptions<'_>,
@@ -261,12 +263,12 @@ impl Managed {
         });
         mine.fields = std::mem::take(&mut mine.fields).union(changed);
         mine.time = Some(options.time.truncate_to_secs());
-        self.throw_old_updates_together();
+        self.merge_old_updates();
     }
 
     /// Merges the oldest `Update` entries of each version until at most [`UPDATE_ENTRIES_MAX`]
     /// remain.
-    fn throw_old_updates_together(&mut self) {
+    fn merge_old_updates(&mut self) {
         if self.entries.len() <= UPDATE_ENTRIES_MAX {
             return;
         }
@@ -449,12 +451,13 @@ pub fn track_update_across(
     let mut managed = given.unwrap_or_else(|| Managed::decode(before).unwrap_or_default());
     // An existing object without entries stays untracked until its first apply.
     if live.is_none() || !managed.entries.is_empty() {
-        let elsewhere = live.map(|live| managed.compare_elsewhere([live, new], options, versions));
-        let elsewhere = elsewhere.unwrap_or_default();
+        let other_versions =
+            live.map(|live| managed.compare_other_versions([live, new], options, versions));
+        let other_versions = other_versions.unwrap_or_default();
         managed.update(
             Changes {
                 own: comparison,
-                elsewhere,
+                other_versions,
             },
             options,
         );
@@ -482,7 +485,7 @@ pub(super) fn synthetic(
     managed.update(
         Changes {
             own: comparison,
-            elsewhere: BTreeMap::new(),
+            other_versions: BTreeMap::new(),
         },
         options,
     );
@@ -592,10 +595,10 @@ fn same_metadata(old: &Value, new: &Value) -> bool {
             .keys()
             .filter(|name| compared(name))
             .all(|name| old.contains_key(name))
-        && same_but_times(old.get("managedFields"), new.get("managedFields"))
+        && equal_ignoring_times(old.get("managedFields"), new.get("managedFields"))
 }
 
-fn same_but_times(old: Option<&Value>, new: Option<&Value>) -> bool {
+fn equal_ignoring_times(old: Option<&Value>, new: Option<&Value>) -> bool {
     match (Managed::decode(old), Managed::decode(new)) {
         (Ok(mut old), Ok(mut new)) => {
             for entry in old.entries.values_mut().chain(new.entries.values_mut()) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 use super::path::PathElement;
-use super::typed::{Parts, Spec};
+use super::typed::{ElementError, Parts, Spec};
 use crate::schema::Schema;
 
 /// Returns the live value with the configuration merged in. Nulls are left for the decoder, which
@@ -21,7 +21,7 @@ pub(super) fn merge(
     config: &Value,
 ) -> Value {
     if config.is_null() {
-        return nothing_given(schema, spec, live);
+        return merge_null(schema, spec, live);
     }
     let parts = spec.parts(schema, config);
     match (parts, config) {
@@ -43,7 +43,7 @@ pub(super) fn merge(
 
 /// Merges an explicit null. It replaces a leaf or an empty value, but does not change a value with
 /// mergeable parts.
-fn nothing_given(schema: &Schema, spec: Spec<'_>, live: Option<&Value>) -> Value {
+fn merge_null(schema: &Schema, spec: Spec<'_>, live: Option<&Value>) -> Value {
     let is_empty = |live: &Value| {
         live.as_object().is_some_and(Map::is_empty) || live.as_array().is_some_and(Vec::is_empty)
     };
@@ -80,7 +80,7 @@ fn merge_maps(
 }
 
 fn merge_lists(schema: &Schema, parts: Parts<'_>, live: &[Value], config: &[Value]) -> Vec<Value> {
-    let keys = |list: &[Value]| -> Result<Vec<PathElement>, String> {
+    let keys = |list: &[Value]| -> Result<Vec<PathElement>, ElementError> {
         list.iter()
             .map(|item| parts.element(schema, item))
             .collect()

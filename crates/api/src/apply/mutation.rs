@@ -4,38 +4,40 @@
 use serde_json::Value;
 
 use super::typed::{Parts, Spec};
-use super::{check, merge, misfit_message};
+use super::{SchemaMismatch, check, merge, mismatch_message};
 use crate::schema::{Schema, Shape, TypeId};
+
+/// The reason why a policy's configuration was not merged. The messages match those of Kubernetes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MutationError {
+    #[error("failed to convert patch object to typed object: {}", mismatch_message(.0))]
+    SchemaMismatches(Vec<SchemaMismatch>),
+    #[error("invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}", .0.join(", "))]
+    AtomicPaths(Vec<String>),
+}
 
 /// Returns `live` with a policy's configuration merged in.
 ///
 /// # Errors
 ///
-/// Returns Kubernetes' message if the configuration does not match the schema, or sets an atomic
-/// list, map or struct. The merge would replace such a value as a whole and drop the client's part
-/// of it.
+/// Fails if the configuration does not match the schema, or sets an atomic list, map or struct. The
+/// merge would replace such a value as a whole and drop the client's part of it.
 pub fn mutate(
     schema: &Schema,
     type_id: TypeId,
     live: &Value,
     config: &Value,
-) -> Result<Value, String> {
+) -> Result<Value, MutationError> {
     let shape = Shape::Object(type_id);
     let spec = Spec::of_type(&shape);
-    let misfits = check::check(schema, spec, config);
-    if !misfits.is_empty() {
-        return Err(format!(
-            "failed to convert patch object to typed object: {}",
-            misfit_message(&misfits)
-        ));
+    let mismatches = check::check(schema, spec, config);
+    if !mismatches.is_empty() {
+        return Err(MutationError::SchemaMismatches(mismatches));
     }
     let mut atomic = Vec::new();
     find_atomic(schema, spec, config, "", &mut atomic);
     if !atomic.is_empty() {
-        return Err(format!(
-            "invalid ApplyConfiguration: may not mutate atomic arrays, maps or structs: {}",
-            atomic.join(", ")
-        ));
+        return Err(MutationError::AtomicPaths(atomic));
     }
     Ok(merge::merge(schema, spec, Some(live), config))
 }

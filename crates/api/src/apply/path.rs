@@ -59,7 +59,7 @@ impl Scalar {
             Value::Bool(flag) => Self::Bool(*flag),
             Value::String(text) => Self::Text(text.clone()),
             Value::Number(number) => match (number.as_i64(), number.as_f64()) {
-                (Some(whole), _) => Self::Integer(whole),
+                (Some(integer), _) => Self::Integer(integer),
                 // Beyond 2^53, a float does not identify a single integer, so it stays a float.
                 (None, Some(float)) if float.fract() == 0.0 && float.abs() < 9e15 => {
                     Self::Integer(float as i64)
@@ -72,7 +72,7 @@ impl Scalar {
 
     fn to_value(&self) -> Value {
         match self {
-            Self::Integer(whole) => Value::from(*whole),
+            Self::Integer(integer) => Value::from(*integer),
             Self::Float(float) => Value::from(float.0),
             Self::Text(text) => Value::from(text.as_str()),
             Self::Bool(flag) => Value::from(*flag),

@@ -44,28 +44,28 @@ pub(super) fn prune_across(
         let (schema, type_id, mut objects) = versions.convert(&[object], version)?;
         Some(((schema, Shape::Object(type_id)), objects.pop()?))
     };
-    let ((schema, shape), whole) = convert(merged, &last.api_version)?;
+    let ((schema, shape), unpruned) = convert(merged, &last.api_version)?;
     let table = Table {
         schema: &schema,
         spec: Spec::of_type(&shape),
     };
-    let mut pruned = table.remove(&whole, &last.fields);
+    let mut pruned = table.remove(&unpruned, &last.fields);
     // Paths are only valid in their own version, so convert before restoring each owner's fields.
     for (version, owned) in managed {
-        let ((schema, shape), whole) = convert(merged, version)?;
+        let ((schema, shape), unpruned) = convert(merged, version)?;
         let other = Table {
             schema: &schema,
             spec: Spec::of_type(&shape),
         };
-        pruned = other.restore(&whole, &convert(&pruned, version)?.1, owned);
+        pruned = other.restore(&unpruned, &convert(&pruned, version)?.1, owned);
     }
     let pruned = table.finish(
-        &whole,
+        &unpruned,
         &convert(&pruned, &last.api_version)?.1,
         &last.fields,
     );
     // A conversion may lose fields, so return the original if pruning removed nothing.
-    if pruned == whole {
+    if pruned == unpruned {
         Some(merged.clone())
     } else {
         Some(convert(&pruned, merged["apiVersion"].as_str()?)?.1)
@@ -95,12 +95,12 @@ impl Table<'_> {
 
     /// Step 2: puts back the owned fields and their parents.
     fn restore(self, merged: &Value, pruned: &Value, owned: &FieldSet) -> Value {
-        let kept = self.paths(pruned).union(self.named(owned));
+        let retained = self.paths(pruned).union(self.named(owned));
         without(
             self.schema,
             self.spec,
             merged,
-            &self.paths(merged).difference(&kept),
+            &self.paths(merged).difference(&retained),
         )
     }
 

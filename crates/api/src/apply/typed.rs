@@ -7,6 +7,30 @@ use super::field_set::FieldSet;
 use super::path::{PathElement, Scalar};
 use crate::schema::{Field, ListType, Schema, Shape, Type};
 
+/// The reason why a list item has no key. The messages match those of Kubernetes.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ElementError {
+    #[error("associative list without keys has an element that's a map type")]
+    MapInSet,
+    #[error("not supported: associative list with lists as elements")]
+    ListInSet,
+    #[error("associative list without keys has an element that's an explicit null")]
+    NullInSet,
+    #[error("associative list with keys may not have a null element")]
+    NullInKeyedList,
+    #[error("associative list with keys may not have non-map elements")]
+    NonMapInKeyedList,
+    #[error("the key {0} is not a scalar")]
+    KeyNotScalar(String),
+    #[error("associative list with keys has an element that omits all key fields [{}] (and doesn't have default values for any key fields)", quote_all(.0))]
+    MissingKeys(Vec<String>),
+}
+
+fn quote_all(keys: &[String]) -> String {
+    let quoted: Vec<String> = keys.iter().map(|key| format!("{key:?}")).collect();
+    quoted.join(" ")
+}
+
 /// The shape of a value, together with the merge options of its field.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Spec<'s> {
@@ -117,21 +141,18 @@ impl<'s> Parts<'s> {
         }
     }
 
-    /// Returns the key of an item in a set or keyed list, or a message that says why it has none.
-    pub(super) fn element(self, schema: &Schema, item: &Value) -> Result<PathElement, String> {
+    /// Returns the key of an item in a set or keyed list.
+    pub(super) fn element(
+        self,
+        schema: &Schema,
+        item: &Value,
+    ) -> Result<PathElement, ElementError> {
         match self {
             Parts::Items(keys, spec) => keyed_element(schema, keys, spec, item),
             _ => match item {
-                Value::Object(_) => {
-                    Err("associative list without keys has an element that's a map type".to_owned())
-                }
-                Value::Array(_) => {
-                    Err("not supported: associative list with lists as elements".to_owned())
-                }
-                Value::Null => Err(
-                    "associative list without keys has an element that's an explicit null"
-                        .to_owned(),
-                ),
+                Value::Object(_) => Err(ElementError::MapInSet),
+                Value::Array(_) => Err(ElementError::ListInSet),
+                Value::Null => Err(ElementError::NullInSet),
                 scalar => Ok(PathElement::Value(
                     Scalar::of(scalar).unwrap_or(Scalar::Null),
                 )),
@@ -147,13 +168,11 @@ fn keyed_element(
     keys: &[String],
     spec: Spec<'_>,
     item: &Value,
-) -> Result<PathElement, String> {
+) -> Result<PathElement, ElementError> {
     let map = match item {
         Value::Object(map) => map,
-        Value::Null => {
-            return Err("associative list with keys may not have a null element".to_owned());
-        }
-        _ => return Err("associative list with keys may not have non-map elements".to_owned()),
+        Value::Null => return Err(ElementError::NullInKeyedList),
+        _ => return Err(ElementError::NonMapInKeyedList),
     };
     let default = |key: &str| match spec.shape {
         Shape::Object(id) => schema
@@ -167,16 +186,12 @@ fn keyed_element(
     for key in keys {
         if let Some(value) = map.get(key).or_else(|| default(key)) {
             let scalar =
-                Scalar::of(value).ok_or_else(|| format!("the key {key} is not a scalar"))?;
+                Scalar::of(value).ok_or_else(|| ElementError::KeyNotScalar(key.clone()))?;
             found.push((key.clone(), scalar));
         }
     }
     if found.is_empty() {
-        let quoted: Vec<String> = keys.iter().map(|key| format!("{key:?}")).collect();
-        return Err(format!(
-            "associative list with keys has an element that omits all key fields [{}] (and doesn't have default values for any key fields)",
-            quoted.join(" ")
-        ));
+        return Err(ElementError::MissingKeys(keys.to_vec()));
     }
     found.sort();
     Ok(PathElement::Key(found))
@@ -265,7 +280,7 @@ pub(super) fn without(schema: &Schema, spec: Spec<'_>, value: &Value, gone: &Fie
     let parts = spec.parts(schema, value);
     match (parts, value) {
         (Parts::Fields(_) | Parts::Entries(_), Value::Object(map)) => {
-            let kept = map.iter().filter_map(|(name, value)| {
+            let retained = map.iter().filter_map(|(name, value)| {
                 match gone.under(&PathElement::Field(name.clone())) {
                     (true, _) => None,
                     (false, Some(inner)) => Some((
@@ -275,10 +290,10 @@ pub(super) fn without(schema: &Schema, spec: Spec<'_>, value: &Value, gone: &Fie
                     (false, None) => Some((name.clone(), value.clone())),
                 }
             });
-            Value::Object(kept.collect())
+            Value::Object(retained.collect())
         }
         (Parts::Members | Parts::Items(..), Value::Array(list)) => {
-            let kept = list.iter().filter_map(|item| {
+            let retained = list.iter().filter_map(|item| {
                 let found = parts
                     .element(schema, item)
                     .map_or((false, None), |element| gone.under(&element));
@@ -290,7 +305,7 @@ pub(super) fn without(schema: &Schema, spec: Spec<'_>, value: &Value, gone: &Fie
                     _ => Some(item.clone()),
                 }
             });
-            Value::Array(kept.collect())
+            Value::Array(retained.collect())
         }
         _ => value.clone(),
     }

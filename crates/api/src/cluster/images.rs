@@ -20,12 +20,12 @@ pub const CONTAINER_IMAGES: &str = "coracle.dev/container-images";
 pub const CONTAINER_HANDLER: &str = "docker";
 
 /// The images that turned out to be container images when a node pulled them, by canonical name.
-pub type ContainerImages = BTreeMap<String, Pulled>;
+pub type ContainerImages = BTreeMap<String, PullOutcome>;
 
 /// The result of a node's pull of a container image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub enum Pulled {
+pub enum PullOutcome {
     /// The image needs a container runtime.
     Container,
     /// The registry has no variant for this node's architecture.

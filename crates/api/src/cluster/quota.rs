@@ -289,8 +289,8 @@ fn crosses_namespaces(affinity: &Value) -> bool {
 pub fn pod_total(spec: &Value, status: &Value, list: &str) -> Amounts {
     let spec = PodSpec(spec);
     let status = PodStatus(status);
-    let larger = |wanted: ResourceRequirements<'_>, actual: ResourceRequirements<'_>| {
-        let mut larger = amounts(ResourceList(&wanted.json()[list]));
+    let larger = |requested: ResourceRequirements<'_>, actual: ResourceRequirements<'_>| {
+        let mut larger = amounts(ResourceList(&requested.json()[list]));
         for (name, amount) in &mut larger {
             *amount = ResourceList(&actual.json()[list])
                 .get(name)

@@ -106,6 +106,19 @@ impl Default for ClusterSettings {
     }
 }
 
+/// A setting that is out of range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SettingsError {
+    #[error("the node grace period must be between 2 seconds and 1 hour")]
+    NodeGrace,
+    #[error("the pod toleration period must be at most 1 day")]
+    PodToleration,
+    #[error("the timeout for an unresponsive voter must be between 5 seconds and 30 days")]
+    VoterTimeout,
+    #[error("the store quota must be at least {} MiB", STORE_QUOTA_MIN >> 20)]
+    StoreQuota,
+}
+
 /// The stored object that holds the settings.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
@@ -139,23 +152,20 @@ impl ClusterSettings {
     ///
     /// # Errors
     ///
-    /// Returns a message that names the setting that is out of range.
-    pub fn check(&self) -> Result<(), String> {
+    /// Returns the first setting that is out of range.
+    pub fn check(&self) -> Result<(), SettingsError> {
         if !(2..=3_600).contains(&self.node_grace_seconds) {
-            return Err("a node's grace is 2 seconds to an hour".into());
+            return Err(SettingsError::NodeGrace);
         }
         if self.pod_toleration_seconds > 86_400 {
-            return Err("pods tolerate the loss of their node for a day at most".into());
+            return Err(SettingsError::PodToleration);
         }
         if !(5..=2_592_000).contains(&self.voter_silence_seconds) {
-            return Err("a voter is replaced after 5 seconds to 30 days of silence".into());
+            return Err(SettingsError::VoterTimeout);
         }
         // Zero is valid: it selects the automatic quota.
         if (1..STORE_QUOTA_MIN).contains(&self.store_quota_bytes) {
-            return Err(format!(
-                "the store's quota is at least {} MiB",
-                STORE_QUOTA_MIN >> 20
-            ));
+            return Err(SettingsError::StoreQuota);
         }
         Ok(())
     }
@@ -166,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_kubernetes_own_and_what_is_not_said_keeps_them() {
+    fn omitted_settings_use_the_kubernetes_defaults() {
         let object: SettingsObject =
             serde_json::from_value(json!({"spec": {"nodeGraceSeconds": 8}})).unwrap();
         assert_eq!(

@@ -46,7 +46,7 @@ pub(crate) fn write_value(value: &Value, out: &mut Vec<u8>) {
             out.push(b']');
         }
         Value::String(text) => write_text(text, out),
-        scalar => serde_json::to_writer(out, scalar).expect("a scalar is written to memory"),
+        scalar => serde_json::to_writer(out, scalar).expect("writing to memory cannot fail"),
     }
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn write_text(text: &str, out: &mut Vec<u8>) {
         found | u8::from(matches!(byte, ..b' ' | b'"' | b'\\'))
     }) != 0
     {
-        return serde_json::to_writer(out, text).expect("a text is written to memory");
+        return serde_json::to_writer(out, text).expect("writing to memory cannot fail");
     }
     out.push(b'"');
     out.extend_from_slice(text.as_bytes());

@@ -75,9 +75,9 @@ pub struct TypeMeta {
 }
 
 /// Returns Go's error message if the bytes are not a JSON object.
-pub fn json_object_fault(bytes: &[u8]) -> Option<String> {
-    if let Err(fault) = go_json::check(bytes) {
-        return Some(fault);
+pub fn json_object_error(bytes: &[u8]) -> Option<String> {
+    if let Err(error) = go_json::check(bytes) {
+        return Some(error.to_string());
     }
     let found = match serde_json::from_slice::<Value>(bytes) {
         // Go unmarshals `null` into a map without an error.
@@ -136,7 +136,7 @@ impl TypeMeta {
             .deserialize_any(visitor)
             .and_then(|meta| deserializer.end().map(|()| meta));
         result.map_err(|error| match (go_json::check(bytes), failure) {
-            (Err(text), _) => DecodeError::Syntax(text),
+            (Err(syntax), _) => DecodeError::Syntax(syntax.to_string()),
             (Ok(()), Some(text)) => DecodeError::Type(text),
             (Ok(()), None) => DecodeError::Syntax(error.to_string()),
         })

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn text_with_quotes_and_brackets_in_it_ends_where_it_ends() {
+    fn quotes_and_brackets_inside_a_string_do_not_end_it() {
         let value = json!({
             "skipped": [{"}": "]"}, "a \" and a \\", "", "exactly8", "a text that is longer than a word \\\""],
             "taken": {"\"": "\\", "long": "another text that is longer than a word, with a \" in it"},
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_ends_early_is_an_error_wherever_it_ends() {
+    fn input_truncated_at_any_point_is_an_error() {
         let text = json!({"a": {"x": [1, "two\""]}, "b": [true, null, {"n": "1"}]}).to_string();
         for fields in [
             Fields::Only(&[("b", Fields::All)]),

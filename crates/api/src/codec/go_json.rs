@@ -7,8 +7,25 @@
 /// The maximum nesting depth of arrays and objects, as in Go.
 const DEPTH_MAX: usize = 10_000;
 
-/// Returns Go's message for the first syntax error in the input, or `Ok` if Go would find none.
-pub(crate) fn check(bytes: &[u8]) -> Result<(), String> {
+/// A syntax error, with Go's message.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum SyntaxError {
+    #[error("unexpected end of JSON input")]
+    UnexpectedEnd,
+    #[error("exceeded max depth")]
+    TooDeep,
+    #[error("invalid character {} {context}", quote(*.byte))]
+    InvalidCharacter { byte: u8, context: &'static str },
+    #[error("invalid character {} in literal {word} (expecting {expected:?})", quote(*.byte))]
+    InvalidLiteral {
+        byte: u8,
+        word: &'static str,
+        expected: char,
+    },
+}
+
+/// Returns the first syntax error in the input, or `Ok` if Go would find none.
+pub(crate) fn check(bytes: &[u8]) -> Result<(), SyntaxError> {
     let mut scanner = Scanner {
         bytes,
         at: 0,
@@ -35,14 +52,14 @@ struct Scanner<'a> {
 }
 
 impl Scanner<'_> {
-    fn peek(&self) -> Result<u8, String> {
+    fn peek(&self) -> Result<u8, SyntaxError> {
         self.bytes
             .get(self.at)
             .copied()
-            .ok_or_else(|| "unexpected end of JSON input".to_owned())
+            .ok_or(SyntaxError::UnexpectedEnd)
     }
 
-    fn next(&mut self) -> Result<u8, String> {
+    fn next(&mut self) -> Result<u8, SyntaxError> {
         let byte = self.peek()?;
         self.at += 1;
         Ok(byte)
@@ -54,14 +71,14 @@ impl Scanner<'_> {
         }
     }
 
-    fn next_after_space(&mut self) -> Result<u8, String> {
+    fn next_after_space(&mut self) -> Result<u8, SyntaxError> {
         self.skip_space();
         self.next()
     }
 
     /// Returns `true` after reading a scalar or an empty container, and `false` after opening a
     /// container in which another value begins.
-    fn begin_value(&mut self) -> Result<bool, String> {
+    fn begin_value(&mut self) -> Result<bool, SyntaxError> {
         match self.next_after_space()? {
             b'{' => {
                 self.push(Open::Object)?;
@@ -89,7 +106,7 @@ impl Scanner<'_> {
 
     /// Reads what follows a value. Returns `true` at the end of the input, and `false` if another
     /// value begins.
-    fn end_value(&mut self) -> Result<bool, String> {
+    fn end_value(&mut self) -> Result<bool, SyntaxError> {
         loop {
             self.skip_space();
             let Some(&open) = self.open.last() else {
@@ -110,15 +127,15 @@ impl Scanner<'_> {
         }
     }
 
-    fn push(&mut self, open: Open) -> Result<(), String> {
+    fn push(&mut self, open: Open) -> Result<(), SyntaxError> {
         if self.open.len() >= DEPTH_MAX {
-            return Err("exceeded max depth".to_owned());
+            return Err(SyntaxError::TooDeep);
         }
         self.open.push(open);
         Ok(())
     }
 
-    fn key(&mut self) -> Result<(), String> {
+    fn key(&mut self) -> Result<(), SyntaxError> {
         match self.next_after_space()? {
             b'"' => self.string()?,
             other => return Err(invalid(other, "looking for beginning of object key string")),
@@ -129,7 +146,7 @@ impl Scanner<'_> {
         }
     }
 
-    fn string(&mut self) -> Result<(), String> {
+    fn string(&mut self) -> Result<(), SyntaxError> {
         loop {
             match self.next()? {
                 b'"' => return Ok(()),
@@ -151,20 +168,21 @@ impl Scanner<'_> {
         }
     }
 
-    fn literal(&mut self, word: &str) -> Result<(), String> {
+    fn literal(&mut self, word: &'static str) -> Result<(), SyntaxError> {
         for expected in word.chars().skip(1) {
             let found = self.next()?;
             if char::from(found) != expected {
-                return Err(invalid(
-                    found,
-                    &format!("in literal {word} (expecting {expected:?})"),
-                ));
+                return Err(SyntaxError::InvalidLiteral {
+                    byte: found,
+                    word,
+                    expected,
+                });
             }
         }
         Ok(())
     }
 
-    fn number(&mut self, first: u8) -> Result<(), String> {
+    fn number(&mut self, first: u8) -> Result<(), SyntaxError> {
         let first = if first == b'-' {
             self.digit("in numeric literal")?
         } else {
@@ -189,7 +207,7 @@ impl Scanner<'_> {
         Ok(())
     }
 
-    fn digit(&mut self, context: &str) -> Result<u8, String> {
+    fn digit(&mut self, context: &'static str) -> Result<u8, SyntaxError> {
         let byte = self.next()?;
         if byte.is_ascii_digit() {
             Ok(byte)
@@ -205,8 +223,13 @@ impl Scanner<'_> {
     }
 }
 
-fn invalid(byte: u8, context: &str) -> String {
-    let quoted = match byte {
+fn invalid(byte: u8, context: &'static str) -> SyntaxError {
+    SyntaxError::InvalidCharacter { byte, context }
+}
+
+/// Quotes a byte as Go does.
+fn quote(byte: u8) -> String {
+    match byte {
         b'"' => "'\"'".to_owned(),
         b'\'' => "'\\''".to_owned(),
         b'\\' => "'\\\\'".to_owned(),
@@ -221,8 +244,7 @@ fn invalid(byte: u8, context: &str) -> String {
         0x80..=0xa0 | 0xad => format!("'\\u{byte:04x}'"),
         // Go interprets the byte as a code point.
         other => format!("'{}'", char::from(other)),
-    };
-    format!("invalid character {quoted} {context}")
+    }
 }
 
 #[cfg(test)]
@@ -230,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn syntax_errors_are_worded_as_go_words_them() {
+    fn syntax_errors_match_go() {
         for (text, expected) in [
             ("", "unexpected end of JSON input"),
             ("{\"metadata\":", "unexpected end of JSON input"),
@@ -279,7 +301,8 @@ mod tests {
                 "invalid character 'g' in \\u hexadecimal character escape",
             ),
         ] {
-            assert_eq!(check(text.as_bytes()), Err(expected.to_owned()), "{text}");
+            let error = check(text.as_bytes()).unwrap_err();
+            assert_eq!(error.to_string(), expected, "{text}");
         }
         for text in [
             "{}",

@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_escape_is_named() {
+    fn the_error_names_the_invalid_escape() {
         for escape in ["%", "%4", "%+4", "%zz", "%é"] {
             let error = decode(&format!("%20a{escape}")).unwrap_err();
             assert_eq!(

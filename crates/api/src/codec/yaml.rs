@@ -195,20 +195,20 @@ fn read_all(
     let mut budget = Budget::new(nodes, text.len());
     let mut next = Position::START;
     let mut number = 1;
-    let pieces = parts(&text).flat_map(|part| match json_objects(part) {
+    let documents = parts(&text).flat_map(|part| match json_objects(part) {
         Some(objects) => objects.into_iter().map(|object| (object, true)).collect(),
         None => vec![(part, false)],
     });
-    for (index, (piece, is_json)) in pieces.enumerate() {
+    for (index, (document_text, is_json)) in documents.enumerate() {
         let origin = next;
-        next = origin.after(piece);
+        next = origin.after(document_text);
         let document = match index {
             DOCUMENTS_MAX.. => Err(YamlError::new(
                 origin,
                 format!("the text has more than {DOCUMENTS_MAX} documents"),
             )),
-            _ if is_json => read::json(piece, origin, &mut budget),
-            _ => read::yaml(piece, origin, duplicates, &mut budget),
+            _ if is_json => read::json(document_text, origin, &mut budget),
+            _ => read::yaml(document_text, origin, duplicates, &mut budget),
         };
         let numbered = |error| YamlError {
             document: number,

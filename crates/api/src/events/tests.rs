@@ -88,7 +88,7 @@ fn equal_events_are_counted_up_until_they_may_have_expired() {
 }
 
 #[test]
-fn an_event_that_is_gone_is_created_anew() {
+fn a_deleted_event_is_recreated() {
     let mut r = Recording::new();
     let Some(EventWrite::Create { object, .. }) = r.record("web", "again") else {
         panic!()
@@ -110,7 +110,7 @@ fn many_similar_events_are_combined() {
 }
 
 #[test]
-fn a_flood_about_one_object_is_dropped_and_let_through_again_slowly() {
+fn events_about_one_object_are_rate_limited() {
     let mut r = Recording::new();
     for _ in 0..25 {
         assert!(r.record("web", "again").is_some());
@@ -123,15 +123,15 @@ fn a_flood_about_one_object_is_dropped_and_let_through_again_slowly() {
 }
 
 #[test]
-fn what_is_remembered_is_bounded() {
-    let mut recent = Recent::default();
-    for n in 0..REMEMBERED_MAX + 10 {
+fn the_caches_have_a_size_limit() {
+    let mut recent = LruCache::default();
+    for n in 0..CACHE_ENTRIES_MAX + 10 {
         recent.insert(n, ());
         recent.get(&0);
     }
     assert_eq!(
         (recent.entries.len(), recent.by_use.len()),
-        (REMEMBERED_MAX, REMEMBERED_MAX)
+        (CACHE_ENTRIES_MAX, CACHE_ENTRIES_MAX)
     );
     assert!(recent.get(&0).is_some());
     assert!(recent.get(&1).is_none());

@@ -89,8 +89,8 @@ impl Metadata {
 
     /// Reads the metadata from an object's JSON. The rest of the object is only checked for syntax.
     pub(crate) fn of_json(object: &str) -> Result<Self, serde_json::Error> {
-        match serde_json::from_str::<Regular>(object) {
-            Ok(Regular { metadata }) => Ok(metadata.into()),
+        match serde_json::from_str::<WellTyped>(object) {
+            Ok(WellTyped { metadata }) => Ok(metadata.into()),
             // Either a field has the wrong type or the input is not JSON. The tolerant parser tells
             // the two apart.
             Err(_) => Ok(Self::of(&serde_json::from_str(object)?)),
@@ -99,10 +99,10 @@ impl Metadata {
 
     /// Parses the raw metadata before and after its managed fields. Returns `None` if a field has
     /// the wrong type.
-    pub(crate) fn around_managed([before, behind]: [&[u8]; 2]) -> Option<Self> {
+    pub(crate) fn around_managed([before, after]: [&[u8]; 2]) -> Option<Self> {
         // An empty list stands in for the managed fields, which saves parsing them.
-        let gap: &[u8] = if behind.is_empty() { b"" } else { b"[]" };
-        parse::<RegularMetadata>(&[before, gap, behind].concat())
+        let gap: &[u8] = if after.is_empty() { b"" } else { b"[]" };
+        parse::<WellTypedMetadata>(&[before, gap, after].concat())
             .ok()
             .map(Self::from)
     }
@@ -142,13 +142,13 @@ impl Metadata {
 /// An object whose metadata has the expected types. It is read in one pass that skips all other
 /// fields.
 #[derive(Deserialize)]
-struct Regular {
-    metadata: RegularMetadata,
+struct WellTyped {
+    metadata: WellTypedMetadata,
 }
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct RegularMetadata {
+struct WellTypedMetadata {
     uid: Option<Uid>,
     generation: Option<i64>,
     labels: Option<BTreeMap<String, String>>,
@@ -159,8 +159,8 @@ struct RegularMetadata {
     deletion_grace_period_seconds: Option<i64>,
 }
 
-impl From<RegularMetadata> for Metadata {
-    fn from(meta: RegularMetadata) -> Self {
+impl From<WellTypedMetadata> for Metadata {
+    fn from(meta: WellTypedMetadata) -> Self {
         let time = |text: Option<String>| text.and_then(|text| Timestamp::parse(&text).ok());
         Self {
             uid: meta.uid,
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_of_another_type_counts_as_absent() {
+    fn a_field_of_the_wrong_type_counts_as_absent() {
         let read = both_ways(
             &json!({"metadata": {"uid": "u", "labels": {"a": 1, "b": "c"}, "generation": "x",
             "ownerReferences": [{"name": "incomplete"}], "finalizers": [1, "f"], "deletionTimestamp": "soon"}}),

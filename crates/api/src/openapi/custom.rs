@@ -4,7 +4,7 @@ use serde_json::{Map, Value, json};
 
 use super::paths::key;
 use super::{Descriptions, group_version_kind, reference};
-use crate::registry::Definition;
+use crate::registry::Crd;
 use crate::{Fields, GroupVersion, Resource};
 
 pub(super) const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
@@ -33,15 +33,13 @@ pub(super) fn type_name(GroupVersion { group, version }: &GroupVersion, kind: &s
 }
 
 pub(super) fn add(
-    definition: &Definition,
+    crd: &Crd,
     resource: &Resource,
-    about: Descriptions<'_>,
+    descriptions: Descriptions<'_>,
     schemas: &mut Map<String, Value>,
 ) {
     let [group, version, kind] = key(&resource.gvk);
-    let mut stored = definition
-        .object
-        .fields(Fields::Only(&[("spec", Fields::All)]));
+    let mut stored = crd.object.fields(Fields::Only(&[("spec", Fields::All)]));
     let mut versions = stored["spec"]["versions"]
         .as_array_mut()
         .into_iter()
@@ -50,8 +48,8 @@ pub(super) fn add(
         return;
     };
     let mut schema = declared["schema"]["openAPIV3Schema"].take();
-    unfold(&mut schema, about);
-    add_implicit(&mut schema, OBJECT_META, about);
+    expand_extensions(&mut schema, descriptions);
+    add_implicit(&mut schema, OBJECT_META, descriptions);
     if let Some(fields) = declared["selectableFields"].as_array() {
         let paths = fields
             .iter()
@@ -60,7 +58,7 @@ pub(super) fn add(
             paths.map(|path| json!({"fieldPath": path})).collect();
     }
     let name = |kind: &str| type_name(&resource.gvk.group_version, kind);
-    let list_kind = definition.accepted_name("listKind");
+    let list_kind = crd.accepted_name("listKind");
     let plural = &resource.group_resource.resource;
     let mut list = json!({
         "description": format!("{list_kind} is a list of {kind}"),
@@ -68,7 +66,7 @@ pub(super) fn add(
         "required": ["items"],
         "properties": {"items": {"description": format!("List of {plural}."), "type": "array", "items": reference(&name(&kind))}},
     });
-    add_implicit(&mut list, LIST_META, about);
+    add_implicit(&mut list, LIST_META, descriptions);
     for (kind, mut schema) in [(kind.as_str(), schema), (list_kind, list)] {
         let gvk = group_version_kind(&[group.clone(), version.clone(), kind.to_owned()]);
         schema["x-kubernetes-group-version-kind"] = json!([gvk]);
@@ -76,14 +74,14 @@ pub(super) fn add(
     }
 }
 
-fn add_implicit(schema: &mut Value, metadata: &str, about: Descriptions<'_>) {
+fn add_implicit(schema: &mut Value, metadata: &str, descriptions: Descriptions<'_>) {
     for name in ["apiVersion", "kind", "metadata"] {
         let mut property = if name == "metadata" {
             json!({"allOf": [reference(metadata)]})
         } else {
             json!({"type": "string"})
         };
-        if let Some(text) = about(MODEL, Some(name)) {
+        if let Some(text) = descriptions(MODEL, Some(name)) {
             property["description"] = text.into();
         }
         schema["properties"][name] = property;
@@ -91,15 +89,15 @@ fn add_implicit(schema: &mut Value, metadata: &str, about: Descriptions<'_>) {
 }
 
 /// Expands Kubernetes' extensions into plain OpenAPI, for clients that do not understand them.
-fn unfold(schema: &mut Value, about: Descriptions<'_>) {
+fn expand_extensions(schema: &mut Value, descriptions: Descriptions<'_>) {
     for child in children(schema) {
-        unfold(child, about);
+        expand_extensions(child, descriptions);
     }
     if schema["x-kubernetes-int-or-string"] == true && schema.get("anyOf").is_none() {
         schema["anyOf"] = json!([{"type": "integer"}, {"type": "string"}]);
     }
     if schema["x-kubernetes-embedded-resource"] == true {
-        add_implicit(schema, OBJECT_META, about);
+        add_implicit(schema, OBJECT_META, descriptions);
         let others = schema["required"]
             .as_array()
             .into_iter()

@@ -101,7 +101,7 @@ fn types_of(
     kinds: &mut Kinds,
 ) -> (String, Option<String>) {
     let schema = registry.schema();
-    if let Some(definition) = registry.definition(&resource.group_resource) {
+    if let Some(crd) = registry.crd(&resource.group_resource) {
         // `custom::add` generates the custom types. Only the metadata types that they refer to come
         // from the built-in table.
         kinds.named.extend(
@@ -109,8 +109,7 @@ fn types_of(
                 .into_iter()
                 .filter_map(|name| schema.find(name)),
         );
-        let name =
-            |field| custom::type_name(&resource.gvk.group_version, definition.accepted_name(field));
+        let name = |field| custom::type_name(&resource.gvk.group_version, crd.accepted_name(field));
         return (name("kind"), Some(name("listKind")));
     }
     let name = &schema.get(resource.type_id).name;
@@ -141,7 +140,7 @@ fn add_subresource(
         .map(|id| registry.schema().get(id).name.as_str())
         .or(own.as_deref());
     let path = format!("{parent}/{}", subresource.name);
-    let suffix = capitalised(&subresource.name);
+    let suffix = capitalized(&subresource.name);
     let target = Target {
         resource,
         gvk: &subresource.gvk,
@@ -282,15 +281,15 @@ fn item(mut operations: Map<String, Value>, parameters: Vec<Value>) -> Value {
 }
 
 fn operation(target: &Target<'_>, verb: &str, action: &str, bodies: Bodies<'_>) -> Value {
-    let answer = bodies
+    let response = bodies
         .response
         .map_or_else(|| json!({"type": "string"}), reference);
     let mut operation = json!({
         "operationId": format!("{}{}", operation_word(verb), target.id),
         "responses": {
             "200": {"description": "OK", "content": {
-                "application/json": {"schema": answer},
-                "application/yaml": {"schema": answer},
+                "application/json": {"schema": response},
+                "application/yaml": {"schema": response},
             }},
             "401": {"description": "Unauthorized"},
         },
@@ -387,19 +386,19 @@ fn operation_word(verb: &str) -> &str {
 fn operation_id(resource: &Resource, in_namespace: bool) -> String {
     let GroupVersion { group, version } = &resource.gvk.group_version;
     let group: String = match group.split('.').next() {
-        _ if resource.type_id.is_custom() => group.split(['.', '-']).map(capitalised).collect(),
+        _ if resource.type_id.is_custom() => group.split(['.', '-']).map(capitalized).collect(),
         None | Some("") => "Core".to_owned(),
-        Some(first) => capitalised(first),
+        Some(first) => capitalized(first),
     };
     let namespaced = if in_namespace { "Namespaced" } else { "" };
     format!(
         "{group}{}{namespaced}{}",
-        capitalised(version),
+        capitalized(version),
         resource.gvk.kind
     )
 }
 
-fn capitalised(word: &str) -> String {
+fn capitalized(word: &str) -> String {
     let mut chars = word.chars();
     chars
         .next()

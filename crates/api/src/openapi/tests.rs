@@ -58,7 +58,7 @@ fn every_persisted_kind_of_every_document_can_be_validated_by_the_server() {
             &|_, _| None,
         );
         let document: Value = serde_json::from_slice(&bytes).unwrap();
-        let wanted = group_version_kind(&[
+        let expected = group_version_kind(&[
             resource.gvk.group_version.group.to_string(),
             resource.gvk.group_version.version.to_string(),
             resource.gvk.kind.to_string(),
@@ -66,12 +66,12 @@ fn every_persisted_kind_of_every_document_can_be_validated_by_the_server() {
         let paths = document["paths"].as_object().unwrap();
         assert!(
             paths.values().any(
-                |item| item["patch"]["x-kubernetes-group-version-kind"] == wanted
+                |item| item["patch"]["x-kubernetes-group-version-kind"] == expected
                     && item["patch"]["parameters"]
                         .to_string()
                         .contains("fieldValidation")
             ),
-            "{wanted}"
+            "{expected}"
         );
         let schemas = document["components"]["schemas"].as_object().unwrap();
         let kinds = |schema: &Value| {
@@ -83,10 +83,10 @@ fn every_persisted_kind_of_every_document_can_be_validated_by_the_server() {
         assert_eq!(
             schemas
                 .values()
-                .filter(|schema| kinds(schema).contains(&wanted))
+                .filter(|schema| kinds(schema).contains(&expected))
                 .count(),
             1,
-            "{wanted}"
+            "{expected}"
         );
     }
 }
@@ -134,7 +134,7 @@ fn operation_ids_are_unique() {
 }
 
 #[test]
-fn a_schema_says_how_its_fields_merge() {
+fn a_schema_includes_the_merge_strategies_of_its_fields() {
     let schemas = &of("apps")["components"]["schemas"];
     let containers = &schemas["io.k8s.api.core.v1.PodSpec"]["properties"]["containers"];
     assert_eq!(
@@ -164,7 +164,7 @@ fn a_schema_says_how_its_fields_merge() {
 }
 
 #[test]
-fn descriptions_come_from_outside() {
+fn descriptions_come_from_the_caller() {
     let describe = |name: &str, field: Option<&str>| {
         name.ends_with(".Deployment")
             .then(|| field.map_or("a deployment".to_owned(), |field| format!("its {field}")))

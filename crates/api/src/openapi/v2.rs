@@ -119,7 +119,8 @@ fn lower_path(item: &mut Value) {
         let mut body = take(operation, "requestBody");
         if body.is_object() {
             (operation["consumes"], body["schema"]) = lower_content(&mut body);
-            (body["name"], body["in"]) = ("body".into(), "body".into());
+            body["name"] = "body".into();
+            body["in"] = "body".into();
             let others = operation["parameters"]
                 .as_array()
                 .into_iter()

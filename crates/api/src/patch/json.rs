@@ -61,7 +61,7 @@ pub fn json_patch_traced<'p>(
     for given in operations {
         let operation =
             PatchOperation::deserialize(given).map_err(|_| (PatchError::Rejected, None))?;
-        if let Some(operation) = as_kubernetes(&patched, operation) {
+        if let Some(operation) = adapt_to_kubernetes(&patched, operation) {
             budget
                 .take(&patched, &operation)
                 .ok_or((PatchError::Rejected, Some(given)))?;
@@ -77,7 +77,7 @@ pub fn json_patch_traced<'p>(
 /// Adapts an operation to match the library that Kubernetes uses, which treats an absent member as
 /// null. A test for null then passes, `replace` sets the member, and `copy` copies a null. Returns
 /// `None` if there is nothing left to do.
-fn as_kubernetes(value: &Value, operation: PatchOperation) -> Option<PatchOperation> {
+fn adapt_to_kubernetes(value: &Value, operation: PatchOperation) -> Option<PatchOperation> {
     let is_member = |path: &str| value.pointer(parent(path)).is_some_and(Value::is_object);
     let is_absent = |path: &str| value.pointer(path).is_none();
     match operation {

@@ -191,7 +191,7 @@ impl<'a> Merger<'a> {
         name: &str,
     ) -> Result<Vec<Value>, PatchError> {
         self.charge(&[&original, patch], 0)?;
-        let Some(maps) = order::hold_maps(&original, patch)? else {
+        let Some(maps) = order::contain_maps(&original, patch)? else {
             return Ok(original);
         };
         if !maps {
@@ -202,7 +202,7 @@ impl<'a> Merger<'a> {
                     merged.push(value.clone());
                 }
             }
-            return order::arrange(merged, patch, &original, "");
+            return order::order_items(merged, patch, &original, "");
         }
         if field.key.is_empty() {
             return Err(PatchError::NoKeyDeclared {
@@ -217,10 +217,10 @@ impl<'a> Merger<'a> {
         };
         let mut merged = original.clone();
         for item_patch in patch.iter() {
-            let wanted = key_of(item_patch, field.key)?;
+            let target = key_of(item_patch, field.key)?;
             let found = merged
                 .iter()
-                .position(|old| old.get(field.key) == Some(wanted));
+                .position(|old| old.get(field.key) == Some(target));
             match found {
                 Some(index) => {
                     let old = std::mem::take(&mut merged[index]);
@@ -232,7 +232,7 @@ impl<'a> Merger<'a> {
                 None => merged.extend(cleaned(item_patch.clone())),
             }
         }
-        order::arrange(merged, &patch, &original, field.key)
+        order::order_items(merged, &patch, &original, field.key)
     }
 
     /// Applies every `$setElementOrder/<field>` together with that field's list. Returns the patch
@@ -248,7 +248,7 @@ impl<'a> Merger<'a> {
             .iter()
             .filter(|(key, _)| key.starts_with(SET_ELEMENT_ORDER))
         {
-            let wanted =
+            let target =
                 list_of(done.insert(directive.as_str()).then(|| list.clone()))?.unwrap_or_default();
             let name = directive
                 .split_once('/')
@@ -264,14 +264,14 @@ impl<'a> Merger<'a> {
             )?;
             self.charge(
                 &[
-                    &wanted,
+                    &target,
                     old.as_deref().unwrap_or_default(),
                     new.as_deref().unwrap_or_default(),
                 ],
                 0,
             )?;
             if let Some(new) = &new {
-                order::check(new, &wanted, field.key)?;
+                order::check(new, &target, field.key)?;
             }
             let before = old.clone().unwrap_or_default();
             let merged = match (old, new) {
@@ -286,7 +286,7 @@ impl<'a> Merger<'a> {
             done.insert(name);
             original.insert(
                 name.to_owned(),
-                Value::Array(order::arrange(merged, &wanted, &before, field.key)?),
+                Value::Array(order::order_items(merged, &target, &before, field.key)?),
             );
         }
         Ok(done)

@@ -41,7 +41,7 @@ fn refused(original: Value, patch: Value, code: u16, reason: Option<Reason>, mes
 }
 
 #[test]
-fn json_patch_carries_out_every_operation() {
+fn json_patch_supports_every_operation() {
     let cases = [
         (
             json!([{"op": "add", "path": "/a/-", "value": 3}]),
@@ -172,7 +172,7 @@ fn a_patch_that_shifts_a_long_list_again_and_again_is_refused() {
 }
 
 #[test]
-fn a_failing_operation_is_a_422_that_keeps_its_cause_to_itself() {
+fn a_failing_operation_is_a_422_without_its_cause() {
     for patch in [
         json!([{"op": "test", "path": "/spec/replicas", "value": 9}]),
         json!([{"op": "remove", "path": "/spec/nope"}]),
@@ -253,7 +253,7 @@ fn merge_patch_merges_objects_deletes_by_null_and_replaces_the_rest() {
 }
 
 #[test]
-fn containers_merge_by_name_and_keep_what_the_patch_does_not_say() {
+fn containers_merge_by_name_and_keep_unpatched_fields() {
     check(
         json!({"containers": [{"name": "a", "image": "a:1", "tty": true}, {"name": "b", "image": "b:1"}]}),
         json!({"containers": [{"name": "a", "image": "a:2", "tty": null}]}),
@@ -262,7 +262,7 @@ fn containers_merge_by_name_and_keep_what_the_patch_does_not_say() {
 }
 
 #[test]
-fn a_new_item_stands_before_the_items_the_patch_does_not_name() {
+fn a_new_item_precedes_the_items_that_the_patch_omits() {
     check(
         json!({"containers": [{"name": "a"}, {"name": "b"}]}),
         json!({"containers": [{"name": "c"}]}),
@@ -320,7 +320,7 @@ fn a_list_of_scalars_merges_as_a_set() {
 }
 
 #[test]
-fn the_delete_directive_takes_an_item_or_a_map_away() {
+fn the_delete_directive_removes_an_item_or_a_map() {
     check(
         json!({"containers": [{"name": "a"}, {"name": "b"}], "securityContext": {"runAsUser": 1}}),
         json!({"containers": [{"name": "a", "$patch": "delete"}], "securityContext": {"$patch": "delete"}}),
@@ -477,7 +477,7 @@ fn an_item_without_its_merge_key_is_a_500_without_a_reason() {
 }
 
 #[test]
-fn contradictory_and_malformed_directives_are_refused_in_kubernetes_words() {
+fn contradictory_and_malformed_directives_are_rejected_like_in_kubernetes() {
     let pod = || json!({"containers": [{"name": "a"}], "volumes": [{"name": "v", "emptyDir": {}}], "securityContext": {}});
     let bad = Some(Reason::BadRequest);
     refused(

@@ -12,7 +12,7 @@ use crate::resources::HORIZONTAL_POD_AUTOSCALERS;
 
 const PREFIX: &str = "autoscaling.alpha.kubernetes.io/";
 /// The fields that are carried in annotations, as parent, field and annotation suffix.
-const CARRIED: [(&str, &str, &str); 4] = [
+const ANNOTATED_FIELDS: [(&str, &str, &str); 4] = [
     ("spec", "metrics", "metrics"),
     ("spec", "behavior", "behavior"),
     ("status", "currentMetrics", "current-metrics"),
@@ -26,7 +26,7 @@ const METRICS: [(&str, &str, &str); 2] = [
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum To {
+enum TargetVersion {
     V1,
     V2,
 }
@@ -57,13 +57,13 @@ pub(super) fn to_v1(object: &mut Value) {
         }
         object[parent][format!("{side}CPUUtilizationPercentage")] = percent;
     }
-    for (parent, field, name) in CARRIED {
+    for (parent, field, name) in ANNOTATED_FIELDS {
         // Discard any stored annotation, so that it always reflects the field.
         take_annotation(object, name);
         let value = take(object, parent, field);
         if value.is_object() || !list(&value).is_empty() {
             object["metadata"]["annotations"][format!("{PREFIX}{name}")] =
-                convert(field, value, To::V1).to_string().into();
+                convert(field, value, TargetVersion::V1).to_string().into();
         }
     }
     if object["status"]["currentReplicas"].is_null() {
@@ -75,7 +75,7 @@ pub(super) fn to_v2(object: &mut Value) {
     if !object["spec"].is_object() {
         return;
     }
-    for (parent, field, name) in CARRIED {
+    for (parent, field, name) in ANNOTATED_FIELDS {
         if let Some(value) =
             take_annotation(object, name).and_then(|text| read(parent, field, text.as_str()?))
         {
@@ -88,7 +88,7 @@ pub(super) fn to_v2(object: &mut Value) {
         // A status annotation already includes the CPU metric. The spec annotation does not.
         if !percent.is_null() && (parent == "spec" || metrics.is_empty()) {
             let cpu = json!({"type": "Resource", "resource": {"name": "cpu", format!("{side}AverageUtilization"): percent}});
-            metrics.push(convert_metric(&cpu, side, To::V2));
+            metrics.push(convert_metric(&cpu, side, TargetVersion::V2));
             object[parent][field] = metrics.into();
         }
     }
@@ -100,7 +100,7 @@ pub(super) fn to_v2(object: &mut Value) {
 /// Parses an annotation. It can hold any string, so it is decoded against the schema like a
 /// request. Kubernetes drops an annotation that fails to decode.
 fn read(parent: &str, field: &str, text: &str) -> Option<Value> {
-    let value = convert(field, serde_json::from_str(text).ok()?, To::V2);
+    let value = convert(field, serde_json::from_str(text).ok()?, TargetVersion::V2);
     let registry = Registry::builtin();
     let type_id = registry
         .by_group_resource(&HORIZONTAL_POD_AUTOSCALERS)?
@@ -133,36 +133,39 @@ fn take_annotation(object: &mut Value, name: &str) -> Option<Value> {
     Some(taken)
 }
 
-fn convert(field: &str, value: Value, to: To) -> Value {
+fn convert(field: &str, value: Value, to: TargetVersion) -> Value {
     match METRICS.iter().find(|(_, list, _)| *list == field) {
         Some((.., side)) => list(&value)
             .iter()
             .map(|metric| convert_metric(metric, side, to))
             .collect(),
-        None if field == "behavior" => recased(value, to),
+        None if field == "behavior" => convert_case(value, to),
         None => value,
     }
 }
 
 /// Converts the case of field names. The behavior annotation uses Go's field names, which are
 /// capitalized.
-fn recased(value: Value, to: To) -> Value {
+fn convert_case(value: Value, to: TargetVersion) -> Value {
     let field = |(mut name, value): (String, Value)| {
         match (name.get_mut(..1), to) {
-            (Some(first), To::V1) => first.make_ascii_uppercase(),
-            (Some(first), To::V2) => first.make_ascii_lowercase(),
+            (Some(first), TargetVersion::V1) => first.make_ascii_uppercase(),
+            (Some(first), TargetVersion::V2) => first.make_ascii_lowercase(),
             (None, _) => {}
         }
-        (name, recased(value, to))
+        (name, convert_case(value, to))
     };
     match value {
-        Value::Array(list) => list.into_iter().map(|item| recased(item, to)).collect(),
+        Value::Array(list) => list
+            .into_iter()
+            .map(|item| convert_case(item, to))
+            .collect(),
         Value::Object(fields) => fields.into_iter().map(field).collect::<Map<_, _>>().into(),
         other => other,
     }
 }
 
-fn convert_metric(metric: &Value, side: &str, to: To) -> Value {
+fn convert_metric(metric: &Value, side: &str, to: TargetVersion) -> Value {
     let mut converted = json!({"type": metric["type"]});
     for source in [
         "resource",
@@ -203,7 +206,11 @@ fn convert_metric(metric: &Value, side: &str, to: To) -> Value {
         let into = &mut converted[source];
         for (v2, v1) in names {
             let v1: &[&str] = &[v1];
-            let (read, write) = if to == To::V1 { (v2, v1) } else { (v1, v2) };
+            let (read, write) = if to == TargetVersion::V1 {
+                (v2, v1)
+            } else {
+                (v1, v2)
+            };
             if let Some(value) = read.iter().try_fold(from, |value, name| value.get(name)) {
                 *write
                     .iter()
@@ -211,7 +218,7 @@ fn convert_metric(metric: &Value, side: &str, to: To) -> Value {
             }
         }
         // Version 1 has no target type, so infer it from the value that is set.
-        if to == To::V2 && side == "target" {
+        if to == TargetVersion::V2 && side == "target" {
             let types = [
                 ("averageUtilization", "Utilization"),
                 ("averageValue", "AverageValue"),

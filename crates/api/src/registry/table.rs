@@ -110,7 +110,7 @@ fn list(text: &str, separator: char) -> Vec<String> {
 fn subresource(entry: &str, parent: &GroupVersion) -> Subresource {
     let (name, rest) = entry
         .split_once('=')
-        .unwrap_or_else(|| panic!("{entry:?} is no subresource"));
+        .unwrap_or_else(|| panic!("{entry:?} is not a subresource"));
     let (kind, verbs) = rest
         .split_once(':')
         .unwrap_or_else(|| panic!("{entry:?} has no verbs"));

@@ -53,12 +53,12 @@ impl Builder {
         // Reserve the slot before visiting nested objects, so that the root gets the first ID.
         let index = self.types.len();
         self.types.push(Type::default());
-        let mut made = Type {
+        let mut object_type = Type {
             atomic: node["x-kubernetes-map-type"] == "atomic",
             ..Type::default()
         };
         for (name, property) in node["properties"].as_object().into_iter().flatten() {
-            made.fields.insert(self.field(name, property));
+            object_type.fields.insert(self.field(name, property));
         }
         if is_resource {
             let metadata = self.metadata.clone();
@@ -67,16 +67,16 @@ impl Builder {
                 ("kind", Shape::String),
                 ("metadata", metadata),
             ] {
-                made.fields.insert(optional(name, shape));
+                object_type.fields.insert(optional(name, shape));
             }
         }
-        made.additional = match &node["additionalProperties"] {
+        object_type.additional = match &node["additionalProperties"] {
             values @ Value::Object(_) => Some(Box::new(self.field("", values))),
             // Keep the entries even with `false`, so that validation can reject them.
             values if preserves || values.is_boolean() => Some(Box::new(optional("", Shape::Any))),
             _ => None,
         };
-        self.types[index] = made;
+        self.types[index] = object_type;
         Shape::Object(TypeId(Schema::CUSTOM_ROOT.0 + index as u32))
     }
 

@@ -28,8 +28,8 @@ fn prefix(name: &str) -> u64 {
 impl FieldTable {
     /// Looks up a field by name.
     pub fn get(&self, name: &str) -> Option<&Field> {
-        let wanted = prefix(name);
-        let found = &self.fields[self.prefixes.binary_search(&wanted).ok()?];
+        let target = prefix(name);
+        let found = &self.fields[self.prefixes.binary_search(&target).ok()?];
         if found.name == name {
             return Some(found);
         }
@@ -89,7 +89,7 @@ mod tests {
     use crate::schema::Shape;
 
     #[test]
-    fn names_that_begin_alike_are_told_apart() {
+    fn names_with_a_common_prefix_are_distinguished() {
         let names = [
             "containers",
             "b",

@@ -106,7 +106,7 @@ pub fn full_name(short: &str) -> String {
 
 fn number(text: &str) -> u32 {
     text.parse()
-        .unwrap_or_else(|_| panic!("{text:?} is no field number"))
+        .unwrap_or_else(|_| panic!("{text:?} is not a field number"))
 }
 
 fn members(text: &str) -> BTreeMap<u32, String> {
@@ -114,7 +114,7 @@ fn members(text: &str) -> BTreeMap<u32, String> {
         .map(|member| {
             let (of, name) = member
                 .split_once('=')
-                .unwrap_or_else(|| panic!("{member:?} is no member"));
+                .unwrap_or_else(|| panic!("{member:?} is not a member"));
             (number(of), name.to_owned())
         })
         .collect()
@@ -136,7 +136,7 @@ fn field(name: &str, cells: [&str; 7], schema: &Schema) -> Field {
         shape: shape(shape_text, schema),
         required: flags.contains('r'),
         default: (!default.is_empty()).then(|| {
-            serde_json::from_str(default).unwrap_or_else(|_| panic!("{default:?} is no JSON"))
+            serde_json::from_str(default).unwrap_or_else(|_| panic!("{default:?} is not JSON"))
         }),
         list_type: match list.split_once(':') {
             Some((_, keys)) => ListType::Map(keys.split(',').map(str::to_owned).collect()),

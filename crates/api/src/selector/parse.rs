@@ -64,7 +64,7 @@ impl Parser {
             other => return Err(found(&other, "identifier")),
         };
         crate::selector::check_label_key(&key)
-            .map_err(|why| ParseSelectorError(format!("key: Invalid value: {key:?}: {why}")))?;
+            .map_err(|error| ParseSelectorError(format!("key: Invalid value: {key:?}: {error}")))?;
         let plain = |operator| {
             Ok(Requirement {
                 key: key.clone(),

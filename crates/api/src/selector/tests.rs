@@ -10,7 +10,7 @@ fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn label_selectors_match_as_kubernetes_says() {
+fn label_selectors_match_like_in_kubernetes() {
     let web = labels(&[("app", "web"), ("size", "5")]);
     for (text, expected) in [
         ("", true),

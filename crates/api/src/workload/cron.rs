@@ -12,7 +12,7 @@ use jiff::tz::TimeZone;
 
 /// The range of a search in minutes: five years, as in Kubernetes. It stops the search for an
 /// impossible date such as February 31.
-const HORIZON: i64 = 5 * 366 * DAY;
+const SEARCH_MINUTES_MAX: i64 = 5 * 366 * DAY;
 const DAY: i64 = 24 * 60;
 /// The shortest period of `@every`, in seconds. A Job's name contains the minute of its run, so
 /// there can be only one run per minute.
@@ -58,6 +58,43 @@ fn timestamp(second: i64) -> Timestamp {
     Timestamp::from_nanos(second.saturating_mul(1_000_000_000))
 }
 
+/// An invalid schedule. The messages match those of Kubernetes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseScheduleError {
+    #[error("failed to parse duration @every {0}: time: invalid duration {0:?}")]
+    InvalidDuration(String),
+    #[error("unrecognized descriptor: {0}")]
+    UnknownDescriptor(String),
+    #[error("expected exactly 5 fields, found {}: [{}]", .0.len(), .0.join(" "))]
+    FieldCount(Vec<String>),
+    #[error("too many hyphens: {0}")]
+    TooManyHyphens(String),
+    #[error("too many slashes: {0}")]
+    TooManySlashes(String),
+    #[error("beginning of range ({first}) below minimum ({min}): {item}")]
+    BelowMinimum {
+        first: usize,
+        min: usize,
+        item: String,
+    },
+    #[error("end of range ({last}) above maximum ({max}): {item}")]
+    AboveMaximum {
+        last: usize,
+        max: usize,
+        item: String,
+    },
+    #[error("beginning of range ({first}) beyond end of range ({last}): {item}")]
+    ReversedRange {
+        first: usize,
+        last: usize,
+        item: String,
+    },
+    #[error("step of range should be a positive number: {0}")]
+    ZeroStep(String),
+    #[error("failed to parse int from {0}: strconv.Atoi: parsing {0:?}: invalid syntax")]
+    NotAnInteger(String),
+}
+
 /// A parsed `spec.schedule`.
 #[derive(Clone, Debug)]
 pub struct Schedule(Form);
@@ -74,12 +111,11 @@ impl Schedule {
     ///
     /// # Errors
     ///
-    /// Returns Kubernetes' message for the first error.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    /// Returns the first error in the schedule.
+    pub fn parse(text: &str) -> Result<Self, ParseScheduleError> {
         if let Some(period) = text.strip_prefix("@every ") {
-            let wrong =
-                |_| format!("failed to parse duration {text}: time: invalid duration {period:?}");
-            let seconds = period.parse::<SignedDuration>().map_err(wrong)?.as_secs();
+            let invalid = |_| ParseScheduleError::InvalidDuration(period.to_owned());
+            let seconds = period.parse::<SignedDuration>().map_err(invalid)?.as_secs();
             return Ok(Self(Form::Every(
                 seconds.clamp(PERIOD_MIN, i32::MAX.into()),
             )));
@@ -90,16 +126,15 @@ impl Schedule {
             "@weekly" => "0 0 * * 0",
             "@daily" | "@midnight" => "0 0 * * *",
             "@hourly" => "0 * * * *",
-            _ if text.starts_with('@') => return Err(format!("unrecognized descriptor: {text}")),
+            _ if text.starts_with('@') => {
+                return Err(ParseScheduleError::UnknownDescriptor(text.to_owned()));
+            }
             _ => text,
         };
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minute, hour, day, month, weekday] = fields[..] else {
-            return Err(format!(
-                "expected exactly 5 fields, found {}: [{}]",
-                fields.len(),
-                fields.join(" ")
-            ));
+            let found = fields.iter().copied().map(str::to_owned).collect();
+            return Err(ParseScheduleError::FieldCount(found));
         };
         Ok(Self(Form::Calendar(Calendar {
             minute: Field::parse(minute, 0, 59, &[])?,
@@ -118,7 +153,7 @@ impl Schedule {
             Form::Every(period) => after - (after - last.as_secs()) % period + period,
             Form::Calendar(calendar) => {
                 let first = after.div_euclid(60) + 1;
-                calendar.find(zone, first, first + HORIZON, 1)? * 60
+                calendar.find(zone, first, first + SEARCH_MINUTES_MAX, 1)? * 60
             }
         };
         Some(timestamp(second))
@@ -134,7 +169,7 @@ impl Schedule {
     ) -> impl Iterator<Item = Timestamp> {
         let last = last.as_secs();
         let now = now.as_secs();
-        let oldest = (last.div_euclid(60) + 1).max(now.div_euclid(60) - HORIZON);
+        let oldest = (last.div_euclid(60) + 1).max(now.div_euclid(60) - SEARCH_MINUTES_MAX);
         let up_to = move |second: i64| match &self.0 {
             Form::Every(period) => {
                 Some(second - (second - last).rem_euclid(*period)).filter(|run| *run > last)
@@ -176,17 +211,17 @@ impl Calendar {
                 _ => return Some(minute),
             };
             let within = (i64::from(local.hour()) * 60 + i64::from(local.minute())) % unit;
-            let mut leap = if direction > 0 {
+            let mut skip = if direction > 0 {
                 unit - within
             } else {
                 within + 1
             };
             // A clock change shifts the day and hour boundaries, so shorten the step until it
             // avoids the change or crosses it by a single minute.
-            while leap > 1 && offset_at(minute + leap * direction) != offset {
-                leap /= 2;
+            while skip > 1 && offset_at(minute + skip * direction) != offset {
+                skip /= 2;
             }
-            minute += leap * direction;
+            minute += skip * direction;
         }
         None
     }
@@ -217,14 +252,19 @@ impl Field {
         self.values & (1 << value) != 0
     }
 
-    /// Parses a field with values from `least` to `most`. `names` are aliases for the values,
-    /// starting at `least`.
-    fn parse(text: &str, least: usize, most: usize, names: &[&str]) -> Result<Self, String> {
+    /// Parses a field with values from `min` to `max`. `names` are aliases for the values,
+    /// starting at `min`.
+    fn parse(
+        text: &str,
+        min: usize,
+        max: usize,
+        names: &[&str],
+    ) -> Result<Self, ParseScheduleError> {
         let value = |word: &str| match names
             .iter()
             .position(|name| name.eq_ignore_ascii_case(word))
         {
-            Some(index) => Ok(least + index),
+            Some(index) => Ok(min + index),
             None => number(word),
         };
         let mut field = Self::default();
@@ -234,36 +274,42 @@ impl Field {
                 .map_or((item, None), |(range, step)| (range, Some(step)));
             let is_wildcard = matches!(range, "*" | "?");
             let (first, last) = match range.split_once('-') {
-                _ if is_wildcard => (least, most),
+                _ if is_wildcard => (min, max),
                 Some((_, last)) if last.contains('-') => {
-                    return Err(format!("too many hyphens: {item}"));
+                    return Err(ParseScheduleError::TooManyHyphens(item.to_owned()));
                 }
                 Some((first, last)) => (value(first)?, value(last)?),
                 // `N/step` is short for the range from `N` to the maximum.
-                None if step.is_some() => (value(range)?, most),
+                None if step.is_some() => (value(range)?, max),
                 None => (value(range)?, value(range)?),
             };
             if step.is_some_and(|step| step.contains('/')) {
-                return Err(format!("too many slashes: {item}"));
+                return Err(ParseScheduleError::TooManySlashes(item.to_owned()));
             }
             let step = step.map_or(Ok(1), number)?;
-            if first < least {
-                return Err(format!(
-                    "beginning of range ({first}) below minimum ({least}): {item}"
-                ));
+            if first < min {
+                return Err(ParseScheduleError::BelowMinimum {
+                    first,
+                    min,
+                    item: item.to_owned(),
+                });
             }
-            if last > most {
-                return Err(format!(
-                    "end of range ({last}) above maximum ({most}): {item}"
-                ));
+            if last > max {
+                return Err(ParseScheduleError::AboveMaximum {
+                    last,
+                    max,
+                    item: item.to_owned(),
+                });
             }
             if first > last {
-                return Err(format!(
-                    "beginning of range ({first}) beyond end of range ({last}): {item}"
-                ));
+                return Err(ParseScheduleError::ReversedRange {
+                    first,
+                    last,
+                    item: item.to_owned(),
+                });
             }
             if step == 0 {
-                return Err(format!("step of range should be a positive number: {item}"));
+                return Err(ParseScheduleError::ZeroStep(item.to_owned()));
             }
             field.values = (first..=last)
                 .step_by(step)
@@ -275,10 +321,9 @@ impl Field {
     }
 }
 
-fn number(word: &str) -> Result<usize, String> {
-    word.parse().map_err(|_| {
-        format!("failed to parse int from {word}: strconv.Atoi: parsing {word:?}: invalid syntax")
-    })
+fn number(word: &str) -> Result<usize, ParseScheduleError> {
+    word.parse()
+        .map_err(|_| ParseScheduleError::NotAnInteger(word.to_owned()))
 }
 
 #[cfg(test)]
@@ -346,7 +391,7 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn no_schedule_and_no_time_makes_a_search_panic(text in "((\\*|[0-7]|[0-9*,/-]{1,4}) ){5}|@every -?[0-9]{1,16}h", last: i64, now: i64) {
+        fn a_search_never_panics_for_any_schedule_or_time(text in "((\\*|[0-7]|[0-9*,/-]{1,4}) ){5}|@every -?[0-9]{1,16}h", last: i64, now: i64) {
             if let Ok(schedule) = Schedule::parse(&text) {
                 let last = Timestamp::from_nanos(last);
                 let now = Timestamp::from_nanos(now);

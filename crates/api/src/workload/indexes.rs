@@ -5,6 +5,21 @@
 
 use std::fmt;
 
+/// An invalid list of indexes. The messages match those of Kubernetes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseIndexesError {
+    #[error("cannot convert string to integer for index: {0:?}")]
+    NotAnInteger(String),
+    #[error("too large index: {0:?}")]
+    TooLarge(String),
+    #[error("non-increasing order, previous: {previous}, current: {current}")]
+    NotIncreasing { previous: i64, current: i64 },
+    #[error(
+        "the fragment {0:?} violates the requirement that an index interval can have at most two parts separated by '-'"
+    )]
+    TooManyParts(String),
+}
+
 /// A set of indexes from 0 to `i32::MAX`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes {
@@ -17,9 +32,9 @@ impl Indexes {
     ///
     /// # Errors
     ///
-    /// Returns Kubernetes' message if the string is malformed, is not ascending, or has an index
-    /// that is not below `completions`.
-    pub fn parse(text: &str, completions: i64) -> Result<Self, String> {
+    /// Fails if the string is malformed, is not ascending, or has an index that is not below
+    /// `completions`.
+    pub fn parse(text: &str, completions: i64) -> Result<Self, ParseIndexesError> {
         if text.is_empty() {
             return Ok(Self::default());
         }
@@ -28,14 +43,15 @@ impl Indexes {
         let mut next = |word: &str| {
             let index: i64 = word
                 .parse()
-                .map_err(|_| format!("cannot convert string to integer for index: {word:?}"))?;
+                .map_err(|_| ParseIndexesError::NotAnInteger(word.to_owned()))?;
             if index >= completions.min(i32::MAX.into()) {
-                return Err(format!("too large index: {word:?}"));
+                return Err(ParseIndexesError::TooLarge(word.to_owned()));
             }
             if index <= previous {
-                return Err(format!(
-                    "non-increasing order, previous: {previous}, current: {index}"
-                ));
+                return Err(ParseIndexesError::NotIncreasing {
+                    previous,
+                    current: index,
+                });
             }
             previous = index;
             Ok(index)
@@ -43,7 +59,7 @@ impl Indexes {
         for fragment in text.split(',') {
             intervals.push(match fragment.split_once('-') {
                 Some((_, last)) if last.contains('-') => {
-                    return Err(format!("the fragment {fragment:?} violates the requirement that an index interval can have at most two parts separated by '-'"));
+                    return Err(ParseIndexesError::TooManyParts(fragment.to_owned()));
                 }
                 Some((first, last)) => (next(first)?, next(last)?),
                 None => next(fragment).map(|index| (index, index))?,
@@ -54,10 +70,10 @@ impl Indexes {
 
     fn joined(mut intervals: Vec<(i64, i64)>) -> Self {
         intervals.sort_unstable();
-        intervals.dedup_by(|next, kept| {
-            let touches = next.0 <= kept.1 + 1;
+        intervals.dedup_by(|next, retained| {
+            let touches = next.0 <= retained.1 + 1;
             if touches {
-                kept.1 = kept.1.max(next.1);
+                retained.1 = retained.1.max(next.1);
             }
             touches
         });
@@ -148,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_neighbours_are_an_interval_and_two_are_a_list() {
+    fn three_consecutive_indexes_are_an_interval_and_two_are_a_list() {
         assert_eq!(
             Indexes::default().with([7, 0, 1, 3, 5, 4]).to_string(),
             "0,1,3-5,7"

@@ -80,16 +80,16 @@ pub fn requests(spec: &Value) -> Amounts {
     )
 }
 
-/// Like [`requests`], with amounts from the caller. `of` returns those of a container, and `whole`
-/// replaces `spec.resources.requests`.
+/// Like [`requests`], with amounts from the caller. `of` returns those of a container, and
+/// `pod_level` replaces `spec.resources.requests`.
 pub fn requests_by(
     spec: PodSpec<'_>,
     of: impl Fn(Container<'_>) -> Amounts,
-    whole: ResourceList<'_>,
+    pod_level: ResourceList<'_>,
 ) -> Amounts {
     let mut sum = peak(spec, of);
     // Pod-level requests replace the containers' total instead of adding to it.
-    sum.extend(amounts(whole));
+    sum.extend(amounts(pod_level));
     combine(&mut sum, amounts(spec.overhead()), Quantity::plus);
     sum
 }

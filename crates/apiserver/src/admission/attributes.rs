@@ -192,7 +192,7 @@ impl Attributes {
         context: &mut Context<'_>,
         matched: &Resource,
     ) -> Result<Versioned<'_>, Status> {
-        let asked = context.resource;
+        let requested = context.resource;
         let kind = |resource: &Resource| {
             let Gvk {
                 group_version,
@@ -216,8 +216,8 @@ impl Attributes {
             "kind": kind(matched),
             "resource": named(matched),
             "subResource": stated(&context.path.subresource),
-            "requestKind": kind(asked),
-            "requestResource": named(asked),
+            "requestKind": kind(requested),
+            "requestResource": named(requested),
             "requestSubResource": stated(&context.path.subresource),
             "name": stated(&self.name),
             "namespace": stated(&self.namespace),
@@ -227,8 +227,9 @@ impl Attributes {
         }));
         // Set after `without_nulls`, so that `options` is present even when it is null.
         request["options"] = self.options.clone();
-        let object = self.convert(context, Cow::Borrowed(&self.object), asked, matched)?;
-        let old_object = self.convert(context, Cow::Borrowed(&self.old_object), asked, matched)?;
+        let object = self.convert(context, Cow::Borrowed(&self.object), requested, matched)?;
+        let old_object =
+            self.convert(context, Cow::Borrowed(&self.old_object), requested, matched)?;
         Ok(Versioned {
             object,
             old_object,
@@ -315,7 +316,11 @@ impl Attributes {
     }
 
     /// Returns a 403 for this object, worded like those of Kubernetes' admission plugins.
-    pub(crate) fn forbidden(&self, context: &Context<'_>, why: impl std::fmt::Display) -> Status {
+    pub(crate) fn forbidden(
+        &self,
+        context: &Context<'_>,
+        message: impl std::fmt::Display,
+    ) -> Status {
         let names = [
             self.name.as_str(),
             self.object["metadata"]["generateName"]
@@ -326,7 +331,7 @@ impl Attributes {
             .into_iter()
             .find(|name| !name.is_empty())
             .unwrap_or("Unknown");
-        Status::forbidden(&context.resource.published(), name, why)
+        Status::forbidden(&context.resource.published(), name, message)
     }
 }
 

@@ -28,7 +28,7 @@ impl coracle_cel::Authorizer for Context<'_> {
         } = *check;
         let fields = coracle_api::FieldSelector::parse(check.field_selector).unwrap_or_default();
         let node_name = fields.exact("spec.nodeName").unwrap_or_default();
-        let asked = if path.is_empty() {
+        let attributes = if path.is_empty() {
             Attributes::Resource(ResourceAttributes {
                 verb,
                 group,
@@ -44,7 +44,7 @@ impl coracle_cel::Authorizer for Context<'_> {
         let decision = self
             .options
             .access(self.view)
-            .decide(account.as_ref().unwrap_or(&self.request.user), &asked);
+            .decide(account.as_ref().unwrap_or(&self.request.user), &attributes);
         Decision {
             allowed: decision.allowed,
             reason: decision.reason,

@@ -220,16 +220,16 @@ impl Matcher {
         operation: Operation,
         name: Option<&str>,
     ) -> Option<&'a Resource> {
-        let asked = target.resource;
+        let requested = target.resource;
         let subresource = &target.path.subresource;
         let is_equivalent = |other: &&Resource| {
-            other.group_resource == asked.group_resource
+            other.group_resource == requested.group_resource
                 && (subresource.is_empty() || other.subresource(subresource).is_some())
         };
         let equivalents = || {
             target
                 .registry
-                .equivalents(&asked.group_resource)
+                .equivalents(&requested.group_resource)
                 .filter(is_equivalent)
         };
         let find = |rules: &[Rule], if_unnamed: bool| {
@@ -247,8 +247,8 @@ impl Matcher {
             };
             // The requested version wins over an equivalent one, even if an earlier rule names the
             // latter.
-            if covering().any(|rule| rule.names_version(asked)) {
-                return Some(asked);
+            if covering().any(|rule| rule.names_version(requested)) {
+                return Some(requested);
             }
             covering()
                 .filter(|_| self.equivalent)
@@ -257,7 +257,7 @@ impl Matcher {
         let matched = self
             .rules
             .as_deref()
-            .map_or(Some(asked), |rules| find(rules, true));
+            .map_or(Some(requested), |rules| find(rules, true));
         matched.filter(|_| find(&self.excluded, false).is_none())
     }
 

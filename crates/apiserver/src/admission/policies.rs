@@ -18,7 +18,7 @@ use coracle_cel::{
     Activation, Admission, BUDGET, CompileError, Env, Error, MATCH_CONDITIONS_BUDGET, Program,
     Variable,
 };
-use coracle_kinds::match_conditions::Conditions;
+use coracle_kinds::match_conditions::{Conditions, MatchError};
 use coracle_kinds::policy::{compose, env_of};
 use serde::Deserialize;
 use serde_json::Value;
@@ -62,7 +62,7 @@ impl From<Value> for Policy {
         let mut env = env_of(spec);
         let conditions = Conditions::compile(&env, &spec["matchConditions"]);
         // Validation has already checked which expressions may use initializers.
-        env = env.with_initialisers();
+        env = env.with_initializers();
         let variables = compose(&mut env, spec);
         let annotation = |one| {
             (
@@ -125,6 +125,17 @@ struct Expression {
     program: Result<Program, CompileError>,
 }
 
+/// The reason why an expression of a policy has no value.
+#[derive(Debug, thiserror::Error)]
+enum EvalError {
+    #[error("compilation error: {0}")]
+    Compile(CompileError),
+    #[error("{}", Error::OutOfBudget)]
+    OutOfBudget,
+    #[error("expression '{expression}' resulted in error: {cause}")]
+    Failed { expression: String, cause: Error },
+}
+
 impl Expression {
     fn new(env: &Env, source: &str) -> Self {
         Self {
@@ -133,19 +144,26 @@ impl Expression {
         }
     }
 
-    fn eval<'a>(&'a self, activation: &Activation<'a>, budget: &mut u64) -> Result<Value, String> {
+    fn eval<'a>(
+        &'a self,
+        activation: &Activation<'a>,
+        budget: &mut u64,
+    ) -> Result<Value, EvalError> {
         let program = self
             .program
             .as_ref()
-            .map_err(|error| format!("compilation error: {error}"))?;
+            .map_err(|error| EvalError::Compile(error.clone()))?;
         let result = if *budget == 0 {
             Err(Error::OutOfBudget)
         } else {
             activation.eval(program, budget)
         };
         result.map_err(|error| match error {
-            Error::OutOfBudget => error.to_string(),
-            _ => format!("expression '{}' resulted in error: {error}", self.source),
+            Error::OutOfBudget => EvalError::OutOfBudget,
+            cause => EvalError::Failed {
+                expression: self.source.clone(),
+                cause,
+            },
         })
     }
 }
@@ -260,9 +278,9 @@ impl<'a> Pass<'a> {
         &self,
         policy: &Policy,
         variables: Admission<'_>,
-    ) -> Result<Result<bool, String>, Status> {
+    ) -> Result<Result<bool, MatchError>, Status> {
         let mut budget = MATCH_CONDITIONS_BUDGET;
-        let hold = policy.conditions.hold_within(
+        let hold = policy.conditions.evaluate_with_budget(
             &Admission {
                 namespace_object: &Value::Null,
                 ..variables

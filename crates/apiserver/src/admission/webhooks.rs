@@ -27,7 +27,7 @@ use crate::extension::webhook::{Reply, WebhookCall};
 
 /// The maximum size of a response. It has room for both objects, which many webhooks echo, and a
 /// base64 patch that replaces one of them.
-const ANSWER_BYTES_MAX: usize = 12 << 20;
+const RESPONSE_BYTES_MAX: usize = 12 << 20;
 const MUTATION_ANNOTATION: &str = "mutation.webhook.admission.k8s.io";
 
 /// A mutating or validating webhook configuration. The view caches it with its compiled conditions.
@@ -104,7 +104,7 @@ pub(super) fn mutate(
         let place = format!("round_{}_index_{index}", reinvocation.round());
         let named = json!({"configuration": webhook.configuration, "webhook": webhook.name});
         let failed_open = format!("failed-open.{MUTATION_ANNOTATION}/{place}");
-        let changed = match webhook.judge(context, &reply, Phase::Mutating, failed_open) {
+        let changed = match webhook.process_reply(context, &reply, Phase::Mutating, failed_open) {
             Ok(Some(patch)) => {
                 let patched = webhook.patched(&versioned.object, &patch);
                 let mut note = named.clone();
@@ -164,7 +164,7 @@ pub(super) fn validate(context: &mut Context<'_>, attributes: &Attributes) -> Re
             format!("failed-open.validating.webhook.admission.k8s.io/round_0_index_{index}");
         outcome = outcome.and(
             webhook
-                .judge(context, &*reply?, Phase::Validating, failed_open)
+                .process_reply(context, &*reply?, Phase::Validating, failed_open)
                 .map(drop),
         );
     }
@@ -190,12 +190,12 @@ impl Webhook {
             params: &Value::Null,
             authorizer: &*context,
         };
-        match self.conditions.hold(&variables) {
+        match self.conditions.evaluate(&variables) {
             Ok(hold) => Ok(hold.then_some((matched, versioned))),
             Err(_) if self.fails_open(context) => Ok(None),
-            Err(why) => Err(attributes.forbidden(
+            Err(error) => Err(attributes.forbidden(
                 context,
-                format!("{why} (a match condition of webhook {:?})", self.name),
+                format!("{error} (a match condition of webhook {:?})", self.name),
             )),
         }
     }
@@ -217,13 +217,13 @@ impl Webhook {
             client: Arc::clone(&self.client),
             timeout: self.timeout,
             body: review::request(self.version, uid, versioned),
-            answer_bytes_max: ANSWER_BYTES_MAX,
+            response_bytes_max: RESPONSE_BYTES_MAX,
         })
     }
 
     /// Processes a reply and returns its patch. `failed_open` is the annotation key that records an
     /// ignored failure.
-    fn judge(
+    fn process_reply(
         &self,
         context: &mut Context<'_>,
         reply: &Reply,
@@ -236,9 +236,9 @@ impl Webhook {
                 annotate(context, failed_open, &self.name);
                 return Ok(None);
             }
-            Err(why) => {
+            Err(error) => {
                 return Err(Status::internal(format!(
-                    "failed calling webhook {:?}: {why}",
+                    "failed calling webhook {:?}: {error}",
                     self.name
                 )));
             }
@@ -254,9 +254,10 @@ impl Webhook {
 
     fn patched(&self, object: &Value, operations: &Value) -> Result<Value, Status> {
         if object.is_null() {
-            let why = "attempted to modify the object, which is not supported for this operation";
+            let message =
+                "attempted to modify the object, which is not supported for this operation";
             return Err(Status::internal(format!(
-                "admission webhook {:?} {why}",
+                "admission webhook {:?} {message}",
                 self.name
             )));
         }
@@ -270,10 +271,10 @@ impl Webhook {
 
     /// Builds the error for a patch that cannot be applied. As in Kubernetes, it fails the request
     /// under either failure policy.
-    fn bad_patch(&self, why: &str) -> Status {
-        let why = why.trim_start_matches("Internal error occurred: ");
+    fn bad_patch(&self, message: &str) -> Status {
+        let message = message.trim_start_matches("Internal error occurred: ");
         Status::internal(format!(
-            "the patch of admission webhook {:?} cannot be applied: {why}",
+            "the patch of admission webhook {:?} cannot be applied: {message}",
             self.name
         ))
     }

@@ -113,6 +113,30 @@ pub(super) struct Recorded {
     pub(super) omits_managed_fields: bool,
 }
 
+/// The reason why an audit policy is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum PolicyError {
+    #[error(transparent)]
+    Yaml(#[from] yaml::YamlError),
+    #[error(transparent)]
+    Schema(#[from] serde_json::Error),
+    #[error("it is a {kind:?} of {api_version:?}, not a Policy of \"audit.k8s.io/v1\"")]
+    WrongKind { api_version: String, kind: String },
+    #[error("rules[{index}]: {cause}")]
+    Rule { index: usize, cause: RuleError },
+}
+
+/// The reason why a rule of an audit policy is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum RuleError {
+    #[error("rules cannot apply to both regular resources and non-resource URLs")]
+    ResourcesAndUrls,
+    #[error("nonResourceURLs {0:?} must begin with '/', with a '*' at its end only")]
+    InvalidUrl(String),
+    #[error("using resourceNames requires at least one resource")]
+    NamesWithoutResource,
+}
+
 impl Policy {
     /// Returns the default policy, which records the metadata of every request.
     pub fn metadata() -> Self {
@@ -141,21 +165,19 @@ impl Policy {
     ///
     /// # Errors
     ///
-    /// Returns a one-line description of what is wrong with the policy.
-    pub fn parse(text: &[u8]) -> Result<Self, String> {
-        let value = yaml::parse(text).map_err(|error| error.to_string())?;
-        let policy: Self = serde_json::from_value(value).map_err(|error| error.to_string())?;
+    /// Fails if the text is not a valid `audit.k8s.io/v1` Policy.
+    pub fn parse(text: &[u8]) -> Result<Self, PolicyError> {
+        let value = yaml::parse(text)?;
+        let policy: Self = serde_json::from_value(value)?;
         if policy.kind != "Policy" || policy.api_version != "audit.k8s.io/v1" {
-            let Self {
-                api_version, kind, ..
-            } = &policy;
-            return Err(format!(
-                "it is a {kind:?} of {api_version:?}, not a Policy of \"audit.k8s.io/v1\""
-            ));
+            return Err(PolicyError::WrongKind {
+                api_version: policy.api_version,
+                kind: policy.kind,
+            });
         }
         for (index, rule) in policy.rules.iter().enumerate() {
             rule.check()
-                .map_err(|why| format!("rules[{index}]: {why}"))?;
+                .map_err(|cause| PolicyError::Rule { index, cause })?;
         }
         Ok(policy)
     }
@@ -181,19 +203,15 @@ impl Policy {
 }
 
 impl Rule {
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), RuleError> {
         let for_resources = !self.resources.is_empty() || !self.namespaces.is_empty();
         if for_resources && !self.non_resource_urls.is_empty() {
-            return Err(
-                "rules cannot apply to both regular resources and non-resource URLs".into(),
-            );
+            return Err(RuleError::ResourcesAndUrls);
         }
         for url in &self.non_resource_urls {
             let star = url.find('*');
             if url != "*" && (!url.starts_with('/') || star.is_some_and(|at| at + 1 < url.len())) {
-                return Err(format!(
-                    "nonResourceURLs {url:?} must begin with '/', with a '*' at its end only"
-                ));
+                return Err(RuleError::InvalidUrl(url.clone()));
             }
         }
         match self
@@ -201,7 +219,7 @@ impl Rule {
             .iter()
             .find(|set| set.resources.is_empty() && !set.resource_names.is_empty())
         {
-            Some(_) => Err("using resourceNames requires at least one resource".into()),
+            Some(_) => Err(RuleError::NamesWithoutResource),
             None => Ok(()),
         }
     }

@@ -48,7 +48,7 @@ fn level(user: &UserInfo, method: Method, path: &str) -> &'static str {
 }
 
 #[test]
-fn the_first_rule_that_fits_says_how_much_is_recorded() {
+fn the_first_matching_rule_sets_the_audit_level() {
     let get = |path| level(&jane(), Method::Get, path);
     assert_eq!(get("/api"), "-");
     assert_eq!(get("/version"), "-");
@@ -86,8 +86,8 @@ fn the_first_rule_that_fits_says_how_much_is_recorded() {
 }
 
 #[test]
-fn a_policy_that_makes_no_sense_is_refused_with_what_is_wrong() {
-    let refused = |text: &str| Policy::parse(text.as_bytes()).unwrap_err();
+fn an_invalid_policy_is_refused_with_the_reason() {
+    let refused = |text: &str| Policy::parse(text.as_bytes()).unwrap_err().to_string();
     let policy = |rule: &str| {
         format!(
             "{{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{{level: Metadata, {rule}}}]}}"
@@ -111,7 +111,7 @@ fn a_policy_that_makes_no_sense_is_refused_with_what_is_wrong() {
     assert!(refused("{").contains("line 1"));
 }
 
-fn events(policy: &Policy, request: &Request, answered: Answered) -> Vec<Value> {
+fn events(policy: &Policy, request: &Request, response: AuditedResponse) -> Vec<Value> {
     let view = Store::new(StoreOptions::default()).view();
     let options = ServerOptions::default();
     let Some(mut record) = Record::begin(policy, request, &arrival()) else {
@@ -120,7 +120,7 @@ fn events(policy: &Policy, request: &Request, answered: Answered) -> Vec<Value> 
     let now = Timestamp::from_secs(2);
     let mut lines = vec![record.line(Stage::RequestReceived, None, now)];
     record.arrived(&options, &view, request);
-    lines.push(record.line(Stage::ResponseComplete, Some(answered), now));
+    lines.push(record.line(Stage::ResponseComplete, Some(response), now));
     lines
         .into_iter()
         .flatten()
@@ -141,7 +141,7 @@ fn an_event_says_who_did_what_to_which_object_and_how_it_ended() {
     let found = events(
         &Policy::metadata(),
         &request,
-        Answered::Code(201, Some(object.clone())),
+        AuditedResponse::Code(201, Some(object.clone())),
     );
     assert_eq!(found[0]["stage"], "RequestReceived");
     let expected = json!({
@@ -159,7 +159,11 @@ fn an_event_says_who_did_what_to_which_object_and_how_it_ended() {
         b"{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: RequestResponse}]}",
     )
     .unwrap();
-    let found = events(&all, &request, Answered::Code(201, Some(object.clone())));
+    let found = events(
+        &all,
+        &request,
+        AuditedResponse::Code(201, Some(object.clone())),
+    );
     assert_eq!(
         (&found[1]["requestObject"], &found[1]["responseObject"]),
         (&object, &object)
@@ -167,13 +171,13 @@ fn an_event_says_who_did_what_to_which_object_and_how_it_ended() {
 }
 
 #[test]
-fn a_refusal_and_an_impersonation_are_written_down() {
+fn a_rejection_and_an_impersonation_are_audited() {
     let request = Request::new(
         Method::Delete,
         "/api/v1/namespaces/default/secrets/s",
         jane(),
     );
-    let refused = Answered::Failed(Status::failure(
+    let refused = AuditedResponse::Failed(Status::failure(
         403,
         Some(coracle_api::Reason::Forbidden),
         "no",
@@ -191,13 +195,17 @@ fn a_refusal_and_an_impersonation_are_written_down() {
     request
         .headers
         .push(("impersonate-user".into(), "jane".into()));
-    let found = events(&Policy::metadata(), &request, Answered::Code(200, None));
+    let found = events(
+        &Policy::metadata(),
+        &request,
+        AuditedResponse::Code(200, None),
+    );
     assert_eq!(found[1]["user"]["username"], "admin");
     assert_eq!(found[1]["impersonatedUser"]["username"], "jane");
 }
 
 #[test]
-fn what_admission_says_stands_beside_what_authorization_says() {
+fn admission_annotations_are_recorded_with_those_of_authorization() {
     let request = Request::new(
         Method::Post,
         "/api/v1/namespaces/default/pods",
@@ -216,7 +224,7 @@ fn what_admission_says_stands_beside_what_authorization_says() {
     let line = record
         .line(
             Stage::ResponseComplete,
-            Some(Answered::Code(201, None)),
+            Some(AuditedResponse::Code(201, None)),
             Timestamp::from_secs(2),
         )
         .unwrap();
@@ -232,7 +240,7 @@ fn what_admission_says_stands_beside_what_authorization_says() {
 }
 
 #[test]
-fn what_is_too_long_is_left_out_and_managed_fields_where_the_policy_says_so() {
+fn oversized_bodies_are_omitted_and_managed_fields_follow_the_policy() {
     let all = "{apiVersion: audit.k8s.io/v1, kind: Policy, omitManagedFields: true, rules: [{level: RequestResponse}]}";
     let all = Policy::parse(all.as_bytes()).unwrap();
     let path = "/api/v1/namespaces/default/configmaps/a";
@@ -240,7 +248,7 @@ fn what_is_too_long_is_left_out_and_managed_fields_where_the_policy_says_so() {
         |data: &str| json!({"metadata": {"name": "a", "managedFields": [{}]}, "data": {"k": data}});
     let request = Request::new(Method::Put, path, jane()).json(object("v"));
     let list = json!({"items": [object("v")], "rows": [{"object": object("v")}]});
-    let found = events(&all, &request, Answered::Code(200, Some(list)));
+    let found = events(&all, &request, AuditedResponse::Code(200, Some(list)));
     assert!(
         !found[1].to_string().contains("managedFields"),
         "{}",
@@ -248,7 +256,7 @@ fn what_is_too_long_is_left_out_and_managed_fields_where_the_policy_says_so() {
     );
     let request =
         Request::new(Method::Put, path, jane()).json(object(&"x".repeat(EVENT_BYTES_MAX)));
-    let found = events(&all, &request, Answered::Code(200, None));
+    let found = events(&all, &request, AuditedResponse::Code(200, None));
     assert_eq!(found[1]["requestObject"], Value::Null);
     assert_eq!(found[1]["annotations"]["audit.k8s.io/truncated"], "true");
     assert!(shortened(&"é".repeat(1000)).ends_with("é...TRUNCATED"));

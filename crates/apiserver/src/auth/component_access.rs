@@ -9,26 +9,43 @@ use coracle_store::View;
 use crate::ServerOptions;
 use crate::auth::service_account::user_named;
 
+/// The reason why a pod may not import the interfaces that its component needs.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ImportError {
+    #[error("the pod is gone")]
+    PodNotFound,
+    #[error(
+        "ServiceAccount {account:?} may not import {}; bind it in namespace {namespace:?} to a Role with the rule \
+         {{apiGroups: [coracle.dev], resources: [interfaces], verbs: [use], resourceNames: {interfaces:?}}}",
+        .interfaces.join(", ")
+    )]
+    Forbidden {
+        account: String,
+        namespace: String,
+        interfaces: Vec<String>,
+    },
+}
+
 /// Checks that a pod's ServiceAccount may `use` each interface. The interface's name, without its
 /// version, is the resource name under `interfaces.coracle.dev`.
 ///
 /// # Errors
 ///
-/// Returns a message that spells out the missing rule.
+/// The error spells out the missing rule.
 pub fn check_imports(
     options: &ServerOptions,
     view: &View,
     pod: &Uid,
     interfaces: &[String],
-) -> Result<(), String> {
-    let pod = view.by_uid(pod).ok_or("the pod is gone")?;
+) -> Result<(), ImportError> {
+    let pod = view.by_uid(pod).ok_or(ImportError::PodNotFound)?;
     let namespace = &*pod.key().namespace;
     let account = Some(pod.attribute("spec.serviceAccountName"))
         .filter(|name| !name.is_empty())
         .unwrap_or("default");
     let access = options.access(view);
     let user = user_named(namespace, account);
-    let asked = ResourceAttributes {
+    let attributes = ResourceAttributes {
         verb: "use",
         group: "coracle.dev",
         resource: "interfaces",
@@ -42,19 +59,19 @@ pub fn check_imports(
         !access
             .decide(
                 &user,
-                &Attributes::Resource(ResourceAttributes { name, ..asked }),
+                &Attributes::Resource(ResourceAttributes { name, ..attributes }),
             )
             .allowed
     };
-    let refused: Vec<&str> = names.filter(is_refused).collect();
+    let refused: Vec<String> = names.filter(is_refused).map(str::to_owned).collect();
     if refused.is_empty() {
         return Ok(());
     }
-    Err(format!(
-        "ServiceAccount {account:?} may not import {}; bind it in namespace {namespace:?} to a Role with the rule \
-         {{apiGroups: [coracle.dev], resources: [interfaces], verbs: [use], resourceNames: {refused:?}}}",
-        refused.join(", ")
-    ))
+    Err(ImportError::Forbidden {
+        account: account.to_owned(),
+        namespace: namespace.to_owned(),
+        interfaces: refused,
+    })
 }
 
 /// Checks that a request's user has the verb `create` on the subresource `call` of an object.
@@ -69,7 +86,7 @@ pub fn check_call(
     target: &ObjectKey,
 ) -> Result<(), Status> {
     let access = options.access(view);
-    let asked = ResourceAttributes {
+    let attributes = ResourceAttributes {
         verb: "create",
         group: &target.resource.group,
         resource: &target.resource.resource,
@@ -80,7 +97,7 @@ pub fn check_call(
     };
     access.check(
         &effective_user(access, request)?,
-        &Attributes::Resource(asked),
+        &Attributes::Resource(attributes),
     )
 }
 
@@ -95,13 +112,14 @@ pub fn check_key_values(
     view: &View,
     request: &Request,
     verb: &str,
-    (namespace, name): (&str, &str),
+    namespace: &str,
+    name: &str,
 ) -> Result<(), Status> {
     let access = options.access(view);
     let of = KEY_VALUES;
     let group = &*of.group;
     let resource = &*of.resource;
-    let asked = ResourceAttributes {
+    let attributes = ResourceAttributes {
         verb,
         group,
         resource,
@@ -111,6 +129,6 @@ pub fn check_key_values(
     };
     access.check(
         &effective_user(access, request)?,
-        &Attributes::Resource(asked),
+        &Attributes::Resource(attributes),
     )
 }

@@ -13,7 +13,7 @@ const CONFIGURATION: &str = "/.well-known/openid-configuration";
 const KEYS: &str = "/openid/v1/jwks";
 
 /// Serves the discovery document or the keys. Returns `None` for any other path.
-pub(crate) fn answer(
+pub(crate) fn respond(
     options: &ServerOptions,
     view: &View,
     request: &Request,

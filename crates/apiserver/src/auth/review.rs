@@ -8,17 +8,17 @@ use coracle_kinds::validation::field::{Causes, FieldPath};
 use coracle_kinds::validation::go_value::shown;
 use serde_json::{Value, json};
 
-use crate::answer::value_response;
 use crate::context::Run;
-use crate::extension::callout::{Asked, Callout, Purpose};
+use crate::extension::callout::{Callout, PendingCallout, Purpose};
 use crate::managed_fields::track_unstored;
-use crate::request::negotiate::{Shown, negotiate};
+use crate::request::negotiate::{ResponseShape, negotiate};
 use crate::request::options::WriteOptions;
 use crate::request::{ResourcePath, Verb, decode};
+use crate::response::value_response;
 use crate::step::Step;
 
 /// Handles a review. Returns `None` if the path does not name one.
-pub(crate) fn answer(
+pub(crate) fn respond(
     run: &mut Run<'_>,
     path: &ResourcePath,
     verb: Verb,
@@ -47,7 +47,7 @@ pub(crate) fn answer(
 }
 
 fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Status> {
-    let encoding = negotiate(run.request, Shown::Plain)?;
+    let encoding = negotiate(run.request, ResponseShape::Plain)?;
     let type_id = decode::type_of(run.registry, &gvk)?;
     let options = WriteOptions::parse(run.request, "CreateOptions", false)?;
     let decoded = decode::read(run.registry, run.request, &gvk, type_id, options.validation)?;
@@ -57,7 +57,8 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
         run.registry,
         &gvk,
         "",
-        (&options.manager, run.now.wall),
+        &options.manager,
+        run.now.wall,
         &mut value,
     )?;
     if gvk.kind == "TokenReview" {
@@ -71,33 +72,33 @@ fn review(run: &mut Run<'_>, path: &ResourcePath, gvk: Gvk) -> Result<Step, Stat
             ));
         }
         // Only the driver can verify a signature, so the response waits for a callout.
-        let asked = Asked {
+        let pending = PendingCallout {
             object: value,
             encoding,
             purpose: Purpose::Review(run.options.issuer.clone()),
         };
-        return Ok(Step::Call(Callout::CheckToken { token }, Box::new(asked)));
+        return Ok(Step::Call(Callout::CheckToken { token }, Box::new(pending)));
     }
     let user = &run.request.user;
-    let authority = run.options.access(run.view);
+    let authorizer = run.options.access(run.view);
     value["status"] = match &*gvk.kind {
         "SelfSubjectReview" => {
             value["metadata"]["creationTimestamp"] = run.now.wall.rfc3339().into();
             json!({ "userInfo": user.to_value() })
         }
-        "SelfSubjectRulesReview" => rules(authority, user, &value["spec"])?,
+        "SelfSubjectRulesReview" => rules(authorizer, user, &value["spec"])?,
         kind => {
             let own = kind == "SelfSubjectAccessReview";
             let namespace = (kind == "LocalSubjectAccessReview").then_some(path.namespace.as_str());
-            let causes = wrong(&value["spec"], own, namespace);
+            let causes = validate_spec(&value["spec"], own, namespace);
             if !causes.is_empty() {
                 // Kubernetes names no kind here.
                 return Err(Status::invalid("authorization.k8s.io", "", "", causes));
             }
             if own {
-                access(authority, user, &value["spec"])
+                access(authorizer, user, &value["spec"])
             } else {
-                access(authority, &subject(&value["spec"]), &value["spec"])
+                access(authorizer, &subject(&value["spec"]), &value["spec"])
             }
         }
     };
@@ -118,7 +119,7 @@ fn subject(spec: &Value) -> UserInfo {
 
 /// Validates the spec of an access review. `own` is set for a review of the client itself, and
 /// `namespace` for a local review.
-fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
+fn validate_spec(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
     let mut causes = Causes::new();
     let path = FieldPath::new("spec");
     let of_resource = &spec["resourceAttributes"];
@@ -133,8 +134,9 @@ fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
         );
     }
     if !of_resource.is_object() && !of_path.is_object() {
-        let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
-        causes.invalid(&path.child("resourceAttributes"), Value::Null, why);
+        let message =
+            "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+        causes.invalid(&path.child("resourceAttributes"), Value::Null, message);
     }
     if !own && text(spec, "user").is_empty() && items(spec, "groups").is_empty() {
         causes.invalid(
@@ -157,8 +159,8 @@ fn wrong(spec: &Value, own: bool, namespace: Option<&str>) -> Vec<Cause> {
 }
 
 /// Returns the review status that says whether the user may perform the action in `spec`.
-fn access(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Value {
-    let asked = if let Some(at) = spec
+fn access(authorizer: Access<'_>, user: &UserInfo, spec: &Value) -> Value {
+    let requested = if let Some(at) = spec
         .get("nonResourceAttributes")
         .filter(|at| at.is_object())
     {
@@ -188,7 +190,7 @@ fn access(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Value {
             node_name,
         })
     };
-    let decision = authority.decide(user, &asked);
+    let decision = authorizer.decide(user, &requested);
     let mut status = json!({ "allowed": decision.allowed });
     if !decision.reason.is_empty() {
         status["reason"] = decision.reason.into();
@@ -212,12 +214,12 @@ fn selected_node(selector: &Value) -> &str {
 }
 
 /// Returns the review status that lists the user's rules in a namespace.
-fn rules(authority: Access<'_>, user: &UserInfo, spec: &Value) -> Result<Value, Status> {
+fn rules(authorizer: Access<'_>, user: &UserInfo, spec: &Value) -> Result<Value, Status> {
     let namespace = spec["namespace"].as_str().unwrap_or_default();
     if namespace.is_empty() {
         return Err(Status::bad_request("no namespace on request"));
     }
-    let (rules, errors) = authority.rules_for(user, namespace);
+    let (rules, errors) = authorizer.rules_for(user, namespace);
     let mut resources = Vec::new();
     let mut paths = Vec::new();
     for rule in rules {

@@ -32,14 +32,45 @@ const USER_PREFIX: &str = "system:serviceaccount:";
 /// the claims.
 pub(crate) type Bound<'a> = (&'static str, &'a Object);
 
-/// Builds the claims of a token for an account and audiences, valid for `seconds` from now. `id`
-/// uniquely identifies the token. Use of the token after `warn_after` seconds indicates a client
-/// that does not reload it.
+/// The reason why a correctly signed token is not accepted.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    #[error("token has been invalidated")]
+    Invalidated,
+    #[error("the token has a different issuer")]
+    WrongIssuer,
+    #[error("the token has no {0}")]
+    MissingClaim(&'static str),
+    #[error("service account token has expired")]
+    Expired,
+    #[error("service account token is not valid yet")]
+    NotYetValid,
+    #[error("token audiences {found} is invalid for the target audiences {expected:?}")]
+    WrongAudience { found: Value, expected: Vec<String> },
+    #[error("{0} of the token is gone")]
+    ObjectNotFound(ObjectKey),
+    #[error("{0} has a different uid than the token names")]
+    UidMismatch(ObjectKey),
+    #[error("{0} of the token has been deleted")]
+    ObjectDeleted(ObjectKey),
+}
+
+/// When a token is valid.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Validity {
+    pub(crate) issued_at: Timestamp,
+    pub(crate) seconds: i64,
+    /// Use of the token after this many seconds indicates a client that does not reload it.
+    pub(crate) warn_after: Option<i64>,
+}
+
+/// Builds the claims of a token for an account and audiences. `id` uniquely identifies the token.
 pub(crate) fn claims(
     account: &Object,
     bound: &[Bound<'_>],
-    (issuer, audiences): (&str, &[String]),
-    (now, seconds, warn_after): (Timestamp, i64, Option<i64>),
+    issuer: &str,
+    audiences: &[String],
+    validity: Validity,
     id: &str,
 ) -> Value {
     let key = account.key();
@@ -47,13 +78,13 @@ pub(crate) fn claims(
     for (kind, object) in bound {
         private[kind] = reference(object);
     }
-    let issued = now.as_secs();
-    if let Some(after) = warn_after {
+    let issued = validity.issued_at.as_secs();
+    if let Some(after) = validity.warn_after {
         private["warnafter"] = (issued + after).into();
     }
     json!({
         "aud": audiences,
-        "exp": issued + seconds,
+        "exp": issued + validity.seconds,
         "iat": issued,
         "iss": issuer,
         "jti": id,
@@ -81,7 +112,7 @@ pub fn claims_for_secret(account: &Object, secret: &Object) -> Value {
     })
 }
 
-fn user_of_secret(claims: &Value, view: &View) -> Result<UserInfo, String> {
+fn user_of_secret(claims: &Value, view: &View) -> Result<UserInfo, TokenError> {
     let claim = |name: &str| {
         claims[format!("{SECRET_CLAIM}{name}")]
             .as_str()
@@ -107,7 +138,7 @@ fn user_of_secret(claims: &Value, view: &View) -> Result<UserInfo, String> {
     named(SERVICE_ACCOUNTS, "service-account.name")
         .map(|account| user(claim("namespace"), account, claims))
         .filter(|user| user.uid == claim("service-account.uid") && held.as_ref() == Some(claims))
-        .ok_or_else(|| "token has been invalidated".into())
+        .ok_or(TokenError::Invalidated)
 }
 
 fn reference(object: &Object) -> Value {
@@ -132,26 +163,27 @@ pub fn user_of(
     claims: &Value,
     view: &View,
     now: Timestamp,
-    (issuer, audiences): (&str, &[&str]),
-) -> Result<(UserInfo, Vec<String>), String> {
+    issuer: &str,
+    audiences: &[&str],
+) -> Result<(UserInfo, Vec<String>), TokenError> {
     // A legacy token has no audience, so it is valid only for the API server itself.
     if claims["iss"] == SECRET_ISSUER && audiences.contains(&issuer) {
         return Ok((user_of_secret(claims, view)?, vec![issuer.to_owned()]));
     }
     if claims["iss"] != issuer {
-        return Err("the token is of another issuer".into());
+        return Err(TokenError::WrongIssuer);
     }
-    let seconds = |claim: &str| {
+    let seconds = |claim: &'static str| {
         claims[claim]
             .as_i64()
-            .ok_or_else(|| format!("the token has no {claim}"))
+            .ok_or(TokenError::MissingClaim(claim))
     };
     if seconds("exp")? < now.as_secs() {
-        return Err("service account token has expired".into());
+        return Err(TokenError::Expired);
     }
     // Another member may have issued the token, and its clock may be a little ahead.
     if seconds("nbf")? > (now + LEEWAY).as_secs() {
-        return Err("service account token is not valid yet".into());
+        return Err(TokenError::NotYetValid);
     }
     let stated = claims["aud"]
         .as_array()
@@ -163,17 +195,21 @@ pub fn user_of(
         .map(str::to_owned)
         .collect();
     if shared.is_empty() {
-        return Err(format!(
-            "token audiences {} is invalid for the target audiences {audiences:?}",
-            claims["aud"]
-        ));
+        return Err(TokenError::WrongAudience {
+            found: claims["aud"].clone(),
+            expected: audiences
+                .iter()
+                .map(|&audience| audience.to_owned())
+                .collect(),
+        });
     }
     let private = &claims["kubernetes.io"];
     let namespace = private["namespace"].as_str().unwrap_or_default();
-    let account = alive(
+    let account = live_object(
         view,
         now,
-        (&SERVICE_ACCOUNTS, namespace),
+        &SERVICE_ACCOUNTS,
+        namespace,
         &private["serviceaccount"],
     )?;
     let mut user = user(namespace, account, claims);
@@ -187,7 +223,7 @@ pub fn user_of(
         };
         // A pod's token also names the pod's node, but stays valid if that Node is deleted.
         if kind != "node" || private.get("pod").is_none() {
-            alive(view, now, (resource, namespace), reference)?;
+            live_object(view, now, resource, namespace, reference)?;
         }
         if kind != "secret" {
             for field in ["name", "uid"] {
@@ -238,28 +274,29 @@ fn user(namespace: &str, account: &Object, claims: &Value) -> UserInfo {
 
 /// Returns the object that a claim refers to, provided that it exists, has the same uid, and is not
 /// more than `LEEWAY` past its deletion timestamp.
-fn alive<'a>(
+fn live_object<'a>(
     view: &'a View,
     now: Timestamp,
-    (resource, namespace): (&GroupResource, &str),
+    resource: &GroupResource,
+    namespace: &str,
     reference: &Value,
-) -> Result<&'a Object, String> {
+) -> Result<&'a Object, TokenError> {
     let text = |field: &str| reference[field].as_str().unwrap_or_default();
     let key = ObjectKey::new(resource.clone(), namespace, text("name"));
     let object = view
         .object(&key)
-        .ok_or_else(|| format!("{key} of the token is gone"))?;
+        .ok_or_else(|| TokenError::ObjectNotFound(key.clone()))?;
     let metadata = object.metadata();
     if metadata
         .uid
         .as_ref()
         .is_none_or(|uid| uid.to_string() != text("uid"))
     {
-        return Err(format!("{key} has another uid than the token names"));
+        return Err(TokenError::UidMismatch(key));
     }
     let deleted = metadata.deletion_timestamp;
     if deleted.is_some_and(|deleted| deleted + LEEWAY < now) {
-        return Err(format!("{key} of the token has been deleted"));
+        return Err(TokenError::ObjectDeleted(key));
     }
     Ok(object)
 }
@@ -271,17 +308,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_of_a_clock_that_is_up_to_a_minute_ahead_has_begun() {
-        let has_begun = |seconds: i64| {
+    fn a_token_from_a_clock_up_to_a_minute_ahead_is_valid() {
+        let is_valid_yet = |seconds: i64| {
             let claims = json!({"iss": ISSUER, "aud": [ISSUER], "nbf": seconds, "exp": 3600});
             let user = user_of(
                 &claims,
                 &Store::new(StoreOptions::default()).view(),
                 Timestamp::EPOCH,
-                (ISSUER, &[ISSUER]),
+                ISSUER,
+                &[ISSUER],
             );
-            !user.unwrap_err().contains("not valid yet")
+            user.unwrap_err() != TokenError::NotYetValid
         };
-        assert_eq!([60, 61].map(has_begun), [true, false]);
+        assert_eq!([60, 61].map(is_valid_yet), [true, false]);
     }
 }

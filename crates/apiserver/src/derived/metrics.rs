@@ -16,12 +16,12 @@ use coracle_store::View;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::answer::{ListMeta, Presenter};
 use crate::context::Context;
-use crate::extension::callout::{Asked, Callout, Purpose};
+use crate::extension::callout::{Callout, PendingCallout, Purpose};
 use crate::request::Verb;
 use crate::request::negotiate::Encoding;
 use crate::request::options::ListOptions;
+use crate::response::{ListMeta, Presenter};
 use crate::step::Step;
 
 /// The usage over a time window.
@@ -68,7 +68,7 @@ pub(crate) struct Question {
 }
 
 /// Returns the callout that asks the nodes for their usage.
-pub(crate) fn ask(context: &Context<'_>, verb: Verb) -> Result<Step, Status> {
+pub(crate) fn request_usage(context: &Context<'_>, verb: Verb) -> Result<Step, Status> {
     let options = match verb {
         Verb::Get => None,
         _ => Some(ListOptions::parse(
@@ -86,17 +86,17 @@ pub(crate) fn ask(context: &Context<'_>, verb: Verb) -> Result<Step, Status> {
         name: context.path.name.clone(),
         options,
     };
-    let asked = Asked {
+    let pending = PendingCallout {
         object: Value::Null,
         encoding: context.encoding,
         purpose: Purpose::Usage(Box::new(question)),
     };
-    Ok(Step::Call(Callout::Usage, Box::new(asked)))
+    Ok(Step::Call(Callout::Usage, Box::new(pending)))
 }
 
 impl Question {
     /// Builds the response from the nodes' reports, which are a list of [`NodeUsage`].
-    pub(crate) fn answer(&self, reports: Value, view: &View, now: Now) -> Response {
+    pub(crate) fn respond(&self, reports: Value, view: &View, now: Now) -> Response {
         let usages: Vec<NodeUsage> = match serde_json::from_value(reports) {
             Ok(usages) => usages,
             Err(error) => {

@@ -5,12 +5,13 @@
 //! takes precedence. Writes do not see derived Leases.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use coracle_api::resources::{LEASES, NODES};
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey};
 use coracle_base::Timestamp;
 use coracle_store::View;
+use parking_lot::RwLock;
 use serde_json::json;
 
 const NAMESPACE: &str = "kube-node-lease";
@@ -18,7 +19,7 @@ const NAMESPACE: &str = "kube-node-lease";
 const DURATION_SECONDS: i64 = 40;
 
 /// Whether a list or a watch of a resource in a namespace (`None`: all) includes the nodes' Leases.
-pub(crate) fn are_among(resource: &GroupResource, namespace: Option<&str>) -> bool {
+pub(crate) fn selects_node_leases(resource: &GroupResource, namespace: Option<&str>) -> bool {
     *resource == LEASES && namespace.is_none_or(|namespace| namespace == NAMESPACE)
 }
 
@@ -35,11 +36,13 @@ impl Heartbeats {
         if !exists(node) {
             return;
         }
-        let mut heard = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        if heard.insert(node.to_owned(), now).is_none() && heard.len().is_power_of_two() {
+        let mut last_heartbeat = self.0.write();
+        if last_heartbeat.insert(node.to_owned(), now).is_none()
+            && last_heartbeat.len().is_power_of_two()
+        {
             // Forget deleted nodes only when the size reaches a power of two. Doing so for every
             // new node would take quadratic time.
-            heard.retain(|node, _| exists(node));
+            last_heartbeat.retain(|node, _| exists(node));
         }
     }
 
@@ -49,20 +52,20 @@ impl Heartbeats {
         if key.resource != LEASES || &*key.namespace != NAMESPACE {
             return None;
         }
-        let heard = *self
-            .0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&*key.name)?;
+        let last_heartbeat = *self.0.read().get(&*key.name)?;
         Self::lease_of(
             view,
             view.object(&ObjectKey::new(NODES, "", &key.name))?,
-            heard,
+            last_heartbeat,
         )
     }
 
-    /// Builds the Lease of a Node whose last heartbeat was at `heard`.
-    pub(crate) fn lease_of(view: &View, node: &Object, heard: Timestamp) -> Option<Arc<Object>> {
+    /// Builds the Lease of a Node whose last heartbeat was at `last_heartbeat`.
+    pub(crate) fn lease_of(
+        view: &View,
+        node: &Object,
+        last_heartbeat: Timestamp,
+    ) -> Option<Arc<Object>> {
         let key = ObjectKey::new(LEASES, NAMESPACE, &node.key().name);
         let name = &*key.name;
         let metadata = node.metadata();
@@ -77,7 +80,7 @@ impl Heartbeats {
             "spec": {
                 "holderIdentity": name,
                 "leaseDurationSeconds": DURATION_SECONDS,
-                "renewTime": heard.rfc3339_micro(),
+                "renewTime": last_heartbeat.rfc3339_micro(),
             },
         });
         if let Some(created) = metadata.creation_timestamp {
@@ -98,7 +101,7 @@ impl Heartbeats {
         resource: &GroupResource,
         namespace: Option<&str>,
     ) -> Vec<Arc<Object>> {
-        if !are_among(resource, namespace) {
+        if !selects_node_leases(resource, namespace) {
             return Vec::new();
         }
         let keys = view

@@ -5,12 +5,13 @@
 //! CRDs, so serving the index does not require building any of them.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use bytes::Bytes;
 use coracle_api::openapi::{DescriptionTable, v2};
 use coracle_api::{GroupVersion, Method, Registry, Request, Response, Status, openapi};
 use coracle_store::View;
+use parking_lot::Mutex;
 
 use crate::extension::aggregator;
 use crate::options::ServerOptions;
@@ -96,16 +97,15 @@ impl Documents {
             return builtin.hash.clone();
         }
         let mut sources = format!("{path} {}", self.version).into_bytes();
-        for definition in registry.definitions_of(&group_version.group) {
+        for crd in registry.crds_of(&group_version.group) {
             sources.extend(
-                definition
-                    .object
+                crd.object
                     .metadata()
                     .uid
                     .iter()
                     .flat_map(|uid| uid.as_str().bytes()),
             );
-            sources.extend(definition.object.revision().0.to_le_bytes());
+            sources.extend(crd.object.revision().0.to_le_bytes());
         }
         openapi::hash(&sources)
     }
@@ -147,12 +147,8 @@ impl Documents {
         // The v3 index covers the hash of every document, so it changes whenever the v2 document
         // would.
         let hash = openapi::hash(&[&self.index(registry, Vec::new()), media.as_bytes()].concat());
-        Ok(answer_with(request, media, &hash, &|| {
-            let last = || {
-                self.version_2
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-            };
+        Ok(respond_with(request, media, &hash, &|| {
+            let last = || self.version_2.lock();
             if let Some(document) = last().as_ref().filter(|document| document.hash == hash) {
                 return document.body.clone();
             }
@@ -172,7 +168,7 @@ impl Documents {
 }
 
 /// Serves a path under `/openapi/`.
-pub(crate) fn answer(
+pub(crate) fn respond(
     options: &ServerOptions,
     view: &View,
     request: &Request,
@@ -207,7 +203,7 @@ pub(crate) fn answer(
     if !accepts_json(request) {
         return Err(not_acceptable());
     }
-    Ok(answer_with(
+    Ok(respond_with(
         request,
         "application/json",
         &documents.hash(registry, found),
@@ -223,7 +219,7 @@ fn accepts_json(request: &Request) -> bool {
 
 /// Responds with a document. A URL with the current hash can be cached forever, and one with
 /// another hash is redirected.
-fn answer_with(
+fn respond_with(
     request: &Request,
     media: &str,
     current: &str,

@@ -114,7 +114,7 @@ impl ApiService {
 /// # Errors
 ///
 /// Returns 503 while that server is unavailable.
-pub(crate) fn pass_on(view: &View, request: &Request) -> Result<Option<TunnelSpec>, Status> {
+pub(crate) fn proxy_target(view: &View, request: &Request) -> Result<Option<TunnelSpec>, Status> {
     if view.count(&API_SERVICES, None) == 0 {
         return Ok(None);
     }
@@ -141,10 +141,13 @@ pub(crate) fn pass_on(view: &View, request: &Request) -> Result<Option<TunnelSpe
         return Ok(None);
     };
     if !service.is_available() {
-        let why = service.condition["message"]
+        let reason = service.condition["message"]
             .as_str()
             .unwrap_or("it has not been checked yet");
-        let message = format!("service unavailable: APIService {:?}: {why}", service.name);
+        let message = format!(
+            "service unavailable: APIService {:?}: {reason}",
+            service.name
+        );
         return Err(Status::failure(
             503,
             Some(Reason::ServiceUnavailable),

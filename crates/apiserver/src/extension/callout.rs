@@ -8,10 +8,10 @@ use coracle_base::Now;
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use crate::answer::value_response;
 use crate::auth::service_account;
 use crate::derived::metrics::Question;
 use crate::request::negotiate::Encoding;
+use crate::response::value_response;
 
 /// An operation that a request needs from the driver, such as signing or verifying a token.
 #[derive(Clone, Debug, PartialEq)]
@@ -28,13 +28,13 @@ pub enum Callout {
     /// [`NodeUsage`](crate::NodeUsage).
     Usage,
     /// Call these webhooks in parallel. The machine is resumed with
-    /// [`Resume::Answered`](crate::Resume::Answered).
+    /// [`Resume::WebhooksCalled`](crate::Resume::WebhooksCalled).
     Webhooks(Vec<crate::extension::webhook::WebhookCall>),
 }
 
 /// A request that waits for a callout, with its unfinished response.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct PendingCallout {
     /// The response object, without the callout's part.
     pub(crate) object: Value,
     /// How the response is encoded.
@@ -53,23 +53,23 @@ pub(crate) enum Purpose {
     Usage(Box<Question>),
 }
 
-impl Asked {
+impl PendingCallout {
     /// Completes the response with the outcome of the callout.
-    pub(crate) fn answer(
+    pub(crate) fn respond(
         mut self,
         outcome: Result<Value, Status>,
         view: &View,
         now: Now,
     ) -> Response {
-        let answer = match outcome {
-            Ok(answer) => answer,
+        let reply = match outcome {
+            Ok(reply) => reply,
             Err(status) => return status.into(),
         };
         match self.purpose {
-            Purpose::Token => self.object["status"]["token"] = answer,
-            Purpose::Usage(question) => return question.answer(answer, view, now),
+            Purpose::Token => self.object["status"]["token"] = reply,
+            Purpose::Usage(question) => return question.respond(reply, view, now),
             Purpose::Review(issuer) => {
-                self.object["status"] = review(&self.object["spec"], &answer, &issuer, view, now);
+                self.object["status"] = review(&self.object["spec"], &reply, &issuer, view, now);
             }
         }
         value_response(self.encoding, 201, &self.object)
@@ -77,7 +77,7 @@ impl Asked {
 }
 
 /// The status of a TokenReview.
-fn review(spec: &Value, answer: &Value, issuer: &str, view: &View, now: Now) -> Value {
+fn review(spec: &Value, reply: &Value, issuer: &str, view: &View, now: Now) -> Value {
     let stated: Vec<&str> = spec["audiences"]
         .as_array()
         .into_iter()
@@ -89,21 +89,21 @@ fn review(spec: &Value, answer: &Value, issuer: &str, view: &View, now: Now) -> 
     } else {
         stated
     };
-    if answer["user"].is_object() {
+    if reply["user"].is_object() {
         // Tokens other than ServiceAccount tokens are valid only for the API server.
         return if audiences.contains(&issuer) {
-            json!({ "authenticated": true, "user": answer["user"], "audiences": [issuer] })
+            json!({ "authenticated": true, "user": reply["user"], "audiences": [issuer] })
         } else {
             json!({ "user": {}, "error": "the token is not for these audiences" })
         };
     }
-    if answer["claims"].is_null() {
+    if reply["claims"].is_null() {
         return json!({ "user": {}, "error": "invalid bearer token" });
     }
-    match service_account::user_of(&answer["claims"], view, now.wall, (issuer, &audiences)) {
+    match service_account::user_of(&reply["claims"], view, now.wall, issuer, &audiences) {
         Ok((user, shared)) => {
             json!({ "authenticated": true, "user": user.to_value(), "audiences": shared })
         }
-        Err(why) => json!({ "user": {}, "error": format!("[invalid bearer token, {why}]") }),
+        Err(error) => json!({ "user": {}, "error": format!("[invalid bearer token, {error}]") }),
     }
 }

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use coracle_api::codec::decode::{Strictness, TypeMeta, decode_value};
 use coracle_api::json::{items, set_kind, text};
-use coracle_api::registry::{Definition, version_priority};
+use coracle_api::registry::{Crd, version_priority};
 use coracle_api::schema::Schema;
 use coracle_api::{Fields, Gvk, Registry, Resource, Status, openapi};
 use coracle_kinds::custom::ScalePaths;
@@ -21,13 +21,13 @@ use coracle_store::{DeferredOp, View};
 use serde_json::Value;
 
 use self::conversion::Webhook;
-use crate::error::definition_terminating;
+use crate::error::crd_terminating;
 use crate::request::ResourcePath;
 
 /// One version of a custom resource. It is cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct Custom {
-    pub(crate) definition: Arc<Definition>,
+    pub(crate) crd: Arc<Crd>,
     compiled: Arc<Compiled>,
     /// The index of the version in the CRD.
     index: usize,
@@ -53,17 +53,13 @@ pub(crate) struct Version {
 impl Custom {
     /// Returns the custom resource for a registry entry, or `None` if the resource is built in.
     pub(crate) fn of(registry: &Registry, resource: &Resource) -> Option<Self> {
-        let definition = Arc::clone(registry.definition(&resource.group_resource)?);
-        let compiled = definition.compiled(|| Compiled {
-            versions: definition
-                .versions
-                .iter()
-                .map(|_| OnceLock::new())
-                .collect(),
+        let crd = Arc::clone(registry.crd(&resource.group_resource)?);
+        let compiled = crd.compiled(|| Compiled {
+            versions: crd.versions.iter().map(|_| OnceLock::new()).collect(),
             webhook: OnceLock::new(),
         });
         Self {
-            definition,
+            crd,
             compiled,
             index: 0,
         }
@@ -72,7 +68,7 @@ impl Custom {
 
     pub(crate) fn in_version(&self, name: &str) -> Option<Self> {
         let index = self
-            .definition
+            .crd
             .versions
             .iter()
             .position(|one| one.resource.gvk.group_version.version == name)?;
@@ -83,17 +79,17 @@ impl Custom {
     }
 
     pub(crate) fn resource(&self) -> &Resource {
-        &self.definition.versions[self.index].resource
+        &self.crd.versions[self.index].resource
     }
 
     pub(crate) fn is_storage(&self) -> bool {
-        self.definition.versions[self.index].storage
+        self.crd.versions[self.index].storage
     }
 
     pub(crate) fn version(&self) -> &Version {
         self.compiled.versions[self.index].get_or_init(|| {
             let stored = self
-                .definition
+                .crd
                 .object
                 .fields(Fields::Only(&[("spec", Fields::All)]));
             let version = &stored["spec"]["versions"][self.index];
@@ -132,29 +128,18 @@ impl Custom {
 
     /// Returns the precondition for storing a new object: its CRD must not be terminating.
     pub(crate) fn admit_creation(&self, name: &str) -> Result<DeferredOp, Status> {
-        if self
-            .definition
-            .object
-            .metadata()
-            .deletion_timestamp
-            .is_some()
-        {
-            return Err(definition_terminating(
-                &self.definition.group_resource,
-                name,
-            ));
+        if self.crd.object.metadata().deletion_timestamp.is_some() {
+            return Err(crd_terminating(&self.crd.group_resource, name));
         }
         // The CRD may start terminating before this write is applied, so the store checks again.
-        Ok(DeferredOp::NotTerminating(
-            self.definition.object.key().clone(),
-        ))
+        Ok(DeferredOp::NotTerminating(self.crd.object.key().clone()))
     }
 
     /// Whether the CRD has been deleted from `view`, or has a different `spec` there.
     pub(crate) fn is_outdated(&self, view: &View) -> bool {
-        let known = self.definition.object.metadata();
+        let known = self.crd.object.metadata();
         let found = view
-            .object(self.definition.object.key())
+            .object(self.crd.object.key())
             .map(|object| object.metadata());
         found.is_none_or(|found| found.uid != known.uid || found.generation != known.generation)
     }
@@ -190,10 +175,10 @@ pub(crate) fn check_kind(meta: &TypeMeta, gvk: &Gvk, name: &str) -> Result<(), S
     let stated = &meta.api_version;
     let expected = gvk.api_version();
     if *stated != expected {
-        let why = format!(
+        let message = format!(
             "the API version in the data ({stated}) does not match the expected API version ({expected})"
         );
-        return Err(Status::bad_request(why));
+        return Err(Status::bad_request(message));
     }
     if meta.kind != gvk.kind {
         let cause = invalid_cause(
@@ -224,17 +209,14 @@ pub(crate) fn unserved<'a>(
     user: &str,
 ) -> Result<&'a Resource, Status> {
     let mut status = Status::unknown_path();
-    if !registry.may_define(&path.group) {
-        if let Some(why) = registry.why_unserved(&path.resource) {
-            status.message = format!("{}: {why}", status.message);
+    if !registry.is_valid_crd_group(&path.group) {
+        if let Some(message) = registry.unserved_reason(&path.resource) {
+            status.message = format!("{}: {message}", status.message);
         }
         return Err(status);
     }
     let name = format!("{}.{}", path.resource, path.group);
-    let why = match registry
-        .definition_named(&name)
-        .map(|definition| definition.storage())
-    {
+    let message = match registry.crd_named(&name).map(|crd| crd.storage()) {
         Some(Some(stored))
             if user.starts_with("system:controller:")
                 && stored.gvk.group_version.version == path.version =>
@@ -246,7 +228,7 @@ pub(crate) fn unserved<'a>(
         None => "does not exist; install it first".to_owned(),
     };
     status.message = format!(
-        "{}: CustomResourceDefinition {name:?} {why}",
+        "{}: CustomResourceDefinition {name:?} {message}",
         status.message
     );
     Err(status)

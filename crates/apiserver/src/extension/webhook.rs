@@ -20,7 +20,7 @@ use serde_json::Value;
 pub use self::script::WebhookScript;
 
 /// The maximum total size of the responses that one run of a request keeps, in bytes.
-const ANSWERS_BYTES_MAX: usize = 128 << 20;
+const RESPONSES_BYTES_MAX: usize = 128 << 20;
 /// The maximum total size of the reviews in flight for one request, in bytes. Further calls wait
 /// for the next round.
 const REVIEWS_BYTES_MAX: usize = 32 << 20;
@@ -40,21 +40,42 @@ pub struct WebhookCall {
     /// The webhook's address and the CAs to trust.
     pub client: Arc<ClientConfig>,
     /// The timeout of the whole call, in whole seconds. When it expires, the outcome is
-    /// [`WebhookCall::TIMED_OUT`].
+    /// [`WebhookError::TimedOut`].
     pub timeout: Duration,
     /// The AdmissionReview or ConversionReview, as JSON.
     pub body: Bytes,
     /// The driver fails the call if the response body has more bytes than this.
-    pub answer_bytes_max: usize,
+    pub response_bytes_max: usize,
 }
 
 /// A webhook's response, with any status code, or the reason why the driver received none.
-pub type WebhookOutcome = Result<Response, String>;
+pub type WebhookOutcome = Result<Response, WebhookError>;
+
+/// The reason why a call to a webhook or an aggregated API server got no response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum WebhookError {
+    /// The call timed out. The message uses Go's wording, which clients match on.
+    #[error("context deadline exceeded")]
+    TimedOut,
+    /// The HTTP client failed with this message.
+    #[error("{0}")]
+    Transport(String),
+    /// This member could not make the call, for example because it has no leader.
+    #[error("{}", .0.message)]
+    NotSent(Box<Status>),
+    /// The APIService no longer points to an aggregated API server.
+    #[error("the APIService changed during the sweep")]
+    ApiServiceChanged,
+}
+
+impl From<Status> for WebhookError {
+    fn from(status: Status) -> Self {
+        Self::NotSent(Box::new(status))
+    }
+}
 
 impl WebhookCall {
-    /// The error of a call that timed out. It uses Go's wording, which clients match on.
-    pub const TIMED_OUT: &str = "context deadline exceeded";
-
     /// The path and query of the request. The query tells the webhook how much time it has.
     pub fn path_and_query(&self) -> String {
         format!("{}?timeout={}s", self.client.path, self.timeout.as_secs())
@@ -75,9 +96,34 @@ impl WebhookCall {
 pub(crate) struct Reply {
     /// The uid that the review was sent with.
     pub(crate) uid: String,
-    /// The JSON body of a successful response, or an error worded like that of Kubernetes' client,
-    /// as in `Post "https://...": ...`.
-    pub(crate) body: Result<Value, String>,
+    /// The JSON body of a successful response.
+    pub(crate) body: Result<Value, ReplyError>,
+}
+
+/// The reason why a call has no usable response, in the wording of Kubernetes' client.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum ReplyError {
+    #[error("Post {url:?}: {cause}")]
+    NoResponse { url: String, cause: WebhookError },
+    #[error("the response is larger than {limit} bytes")]
+    TooLarge { limit: usize },
+    #[error("couldn't get version/kind; json parse error: {0}")]
+    InvalidJson(String),
+    /// The webhook responded with a `Status` that has this message.
+    #[error("{0}")]
+    Status(String),
+    #[error("the server rejected our request for an unknown reason")]
+    BadRequest,
+    #[error("the server has asked for the client to provide credentials")]
+    Unauthorized,
+    #[error("the server could not find the requested resource")]
+    NotFound,
+    #[error("the server is currently unable to handle the request")]
+    Unavailable,
+    #[error("an error on the server ({body:?}) has prevented the request from succeeding")]
+    ServerError { body: String },
+    #[error("the server responded with the status code {0} but did not return more information")]
+    UnexpectedCode(u16),
 }
 
 /// The calls of one run of a request, in the order in which the verb makes them.
@@ -90,7 +136,7 @@ pub(crate) struct Calls {
     /// How many replies the verb has taken since it started over.
     taken: usize,
     /// The calls without a reply, with their uids.
-    wanted: Vec<(String, WebhookCall)>,
+    pending: Vec<(String, WebhookCall)>,
 }
 
 impl Calls {
@@ -100,12 +146,12 @@ impl Calls {
             replies: Vec::new(),
             reply_bytes: 0,
             taken: 0,
-            wanted: Vec::new(),
+            pending: Vec::new(),
         }
     }
 
-    /// Returns the reply to the call that `make` builds around a fresh uid. `make` runs only while
-    /// the reply is missing.
+    /// Returns the reply to the call that `build_call` builds around a fresh uid. `build_call` runs
+    /// only while the reply is missing.
     ///
     /// If a verb makes several calls before returning the first error, the driver carries them out
     /// in parallel.
@@ -116,7 +162,7 @@ impl Calls {
     /// sees. Returns 500 beyond [`CALLS_MAX`] calls.
     pub(crate) fn call(
         &mut self,
-        make: impl FnOnce(&str) -> WebhookCall,
+        build_call: impl FnOnce(&str) -> WebhookCall,
     ) -> Result<Arc<Reply>, Status> {
         // Replies are matched to calls by position alone, which is why every run must make the same
         // calls in the same order.
@@ -124,47 +170,50 @@ impl Calls {
             self.taken += 1;
             return Ok(Arc::clone(reply));
         }
-        if self.replies.len() + self.wanted.len() >= CALLS_MAX {
+        if self.replies.len() + self.pending.len() >= CALLS_MAX {
             return Err(Status::internal(format!(
                 "the request needs more than {CALLS_MAX} calls of webhooks"
             )));
         }
-        let bytes: usize = self.wanted.iter().map(|(_, call)| call.body.len()).sum();
-        if self.wanted.len() < CALLS_AT_ONCE_MAX && bytes < REVIEWS_BYTES_MAX {
+        let bytes: usize = self.pending.iter().map(|(_, call)| call.body.len()).sum();
+        if self.pending.len() < CALLS_AT_ONCE_MAX && bytes < REVIEWS_BYTES_MAX {
             let uid = self.rng.uuid();
-            let call = make(&uid);
-            self.wanted.push((uid, call));
+            let call = build_call(&uid);
+            self.pending.push((uid, call));
         }
         Err(Status::internal("the request waits for a webhook"))
     }
 
     /// Whether the verb has made a call that has no reply yet.
     pub(crate) fn is_waiting(&self) -> bool {
-        !self.wanted.is_empty()
+        !self.pending.is_empty()
     }
 
-    /// The calls that the driver has to carry out.
-    pub(crate) fn wanted(&self) -> Vec<WebhookCall> {
-        self.wanted.iter().map(|(_, call)| call.clone()).collect()
+    /// The calls that the driver has to execute.
+    pub(crate) fn pending(&self) -> Vec<WebhookCall> {
+        self.pending.iter().map(|(_, call)| call.clone()).collect()
     }
 
-    /// Records the outcomes of [`Self::wanted`], in the same order. The verb then starts over.
-    pub(crate) fn answered(&mut self, outcomes: Vec<WebhookOutcome>) {
+    /// Records the outcomes of [`Self::pending`], in the same order. The verb then starts over.
+    pub(crate) fn on_responses(&mut self, outcomes: Vec<WebhookOutcome>) {
         assert_eq!(
-            self.wanted.len(),
+            self.pending.len(),
             outcomes.len(),
             "each call has one outcome"
         );
-        for ((uid, call), outcome) in std::mem::take(&mut self.wanted).into_iter().zip(outcomes) {
+        for ((uid, call), outcome) in std::mem::take(&mut self.pending).into_iter().zip(outcomes) {
             let body = outcome
-                .map_err(|why| format!("Post {:?}: {why}", call.url()))
+                .map_err(|cause| ReplyError::NoResponse {
+                    url: call.url(),
+                    cause,
+                })
                 .and_then(|response| {
-                    let room = call
-                        .answer_bytes_max
-                        .min(ANSWERS_BYTES_MAX - self.reply_bytes);
+                    let remaining = call
+                        .response_bytes_max
+                        .min(RESPONSES_BYTES_MAX - self.reply_bytes);
                     let bytes = response.bytes();
-                    if bytes.len() > room {
-                        return Err(format!("the answer is larger than {room} bytes"));
+                    if bytes.len() > remaining {
+                        return Err(ReplyError::TooLarge { limit: remaining });
                     }
                     self.reply_bytes += bytes.len();
                     read(response.status, &bytes)
@@ -180,36 +229,26 @@ impl Calls {
     }
 }
 
-/// Parses a response as JSON, or returns an error worded like that of Kubernetes' client.
-fn read(status: u16, body: &[u8]) -> Result<Value, String> {
+/// Parses a response as JSON.
+fn read(status: u16, body: &[u8]) -> Result<Value, ReplyError> {
     let value = serde_json::from_slice::<Value>(body);
     if (200..=206).contains(&status) {
-        return value
-            .map_err(|error| format!("couldn't get version/kind; json parse error: {error}"));
+        return value.map_err(|error| ReplyError::InvalidJson(error.to_string()));
     }
-    let shown = |text: &str| text.trim().chars().take(SHOWN_MAX).collect::<String>();
+    let truncated = |text: &str| text.trim().chars().take(SHOWN_MAX).collect::<String>();
     let value = value.unwrap_or_default();
-    Err(
-        match (
-            value["message"]
-                .as_str()
-                .filter(|_| value["kind"] == "Status"),
-            status,
-        ) {
-            (Some(message), _) => shown(message),
-            (None, 400) => "the server rejected our request for an unknown reason".into(),
-            (None, 401) => "the server has asked for the client to provide credentials".into(),
-            (None, 404) => "the server could not find the requested resource".into(),
-            (None, 503) => "the server is currently unable to handle the request".into(),
-            (None, 500..) => {
-                let body = shown(&String::from_utf8_lossy(body));
-                format!(
-                    "an error on the server ({body:?}) has prevented the request from succeeding"
-                )
-            }
-            (None, _) => format!(
-                "the server responded with the status code {status} but did not return more information"
-            ),
+    let message = value["message"]
+        .as_str()
+        .filter(|_| value["kind"] == "Status");
+    Err(match (message, status) {
+        (Some(message), _) => ReplyError::Status(truncated(message)),
+        (None, 400) => ReplyError::BadRequest,
+        (None, 401) => ReplyError::Unauthorized,
+        (None, 404) => ReplyError::NotFound,
+        (None, 503) => ReplyError::Unavailable,
+        (None, 500..) => ReplyError::ServerError {
+            body: truncated(&String::from_utf8_lossy(body)),
         },
-    )
+        (None, _) => ReplyError::UnexpectedCode(status),
+    })
 }

@@ -8,7 +8,7 @@ use coracle_store::Refused;
 
 /// How long a write keeps retrying while other writes to the same object win. The limit is a
 /// duration because one concurrent writer wins each round, so no small retry count would be enough.
-const OVERTAKEN_MAX: Duration = Duration::from_secs(30);
+const RACE_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum number of retries after other conflicts. Such a conflict does not prove that another
 /// writer has made progress.
 const RETRIES_MAX: u32 = 5;
@@ -19,7 +19,7 @@ const NAME_RETRIES_MAX: u32 = 8;
 #[derive(Debug, Default)]
 pub(super) struct Retries {
     /// When this write first lost to another write of the same object.
-    overtaken_since: Option<Instant>,
+    first_lost_race: Option<Instant>,
     others: u32,
 }
 
@@ -33,10 +33,11 @@ impl Retries {
         refused: &Refused,
     ) -> bool {
         if matches!(refused, Refused::Modified(modified) if modified == key) {
-            return now.saturating_since(*self.overtaken_since.get_or_insert(now)) < OVERTAKEN_MAX;
+            return now.saturating_since(*self.first_lost_race.get_or_insert(now))
+                < RACE_RETRY_TIMEOUT;
         }
         self.others += 1;
-        refused.moved_on()
+        refused.is_conflict()
             && self.others
                 <= if generated_name {
                     NAME_RETRIES_MAX
@@ -62,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overtaken_write_runs_again_for_thirty_seconds_and_another_conflict_five_times() {
+    fn a_lost_race_is_retried_for_thirty_seconds_and_another_conflict_five_times() {
         let key = ObjectKey::new(CONFIG_MAPS, "default", "a");
         assert_eq!(runs(&key, &Refused::Modified(key.clone())), 30);
         assert_eq!(

@@ -190,11 +190,11 @@ fn read_custom(
     })?;
     let meta = meta_of(&decoded.value);
     if meta.kind.is_empty() {
-        let why = format!(
+        let message = format!(
             "Object 'Kind' is missing in '{}'",
             String::from_utf8_lossy(bytes)
         );
-        return Err(unrecognized_because(gvk, &why, bytes));
+        return Err(unrecognized_because(gvk, &message, bytes));
     }
     crate::extension::custom::check_kind(
         &meta,
@@ -259,7 +259,7 @@ pub(crate) fn check_kind(registry: &Registry, meta: &TypeMeta, gvk: &Gvk) -> Res
     let known = parsed
         .as_ref()
         .is_some_and(|gv| registry.by_gvk(&gv.group, &gv.version, &kind).is_some());
-    let why = match parsed.as_ref().filter(|_| known) {
+    let message = match parsed.as_ref().filter(|_| known) {
         None => {
             format!("no kind {kind:?} is registered for version {stated:?} in scheme \"builtin\"")
         }
@@ -275,7 +275,7 @@ pub(crate) fn check_kind(registry: &Registry, meta: &TypeMeta, gvk: &Gvk) -> Res
         ),
     };
     Err(Status::bad_request(format!(
-        "{kind} in version {version:?} cannot be handled as a {}: {why}",
+        "{kind} in version {version:?} cannot be handled as a {}: {message}",
         gvk.kind
     )))
 }
@@ -296,7 +296,7 @@ fn unrecognized(gvk: &Gvk, error: &DecodeError, body: &[u8]) -> Status {
     )
 }
 
-fn unrecognized_because(gvk: &Gvk, why: &str, body: &[u8]) -> Status {
+fn unrecognized_because(gvk: &Gvk, message: &str, body: &[u8]) -> Status {
     let shown = match body {
         [] => "<empty>".to_owned(),
         [b'{', ..] => {
@@ -318,7 +318,7 @@ fn unrecognized_because(gvk: &Gvk, why: &str, body: &[u8]) -> Status {
         }
     };
     Status::bad_request(format!(
-        "the object provided is unrecognized (must be of type {}): {why} ({shown})",
+        "the object provided is unrecognized (must be of type {}): {message} ({shown})",
         gvk.kind
     ))
 }

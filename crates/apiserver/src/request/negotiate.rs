@@ -109,7 +109,7 @@ pub(crate) fn clauses(accept: &str) -> Vec<Clause<'_>> {
 
 /// The content of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Shown {
+pub(crate) enum ResponseShape {
     /// An object of a resource.
     Object,
     /// A list of objects.
@@ -119,7 +119,7 @@ pub(crate) enum Shown {
 }
 
 /// Picks the representation of a response.
-pub(crate) fn negotiate(request: &Request, shown: Shown) -> Result<Encoding, Status> {
+pub(crate) fn negotiate(request: &Request, shown: ResponseShape) -> Result<Encoding, Status> {
     let pretty = pretty(request);
     let include = match request.param("includeObject") {
         Some("None") => IncludeObject::None,
@@ -146,9 +146,9 @@ pub(crate) fn negotiate(request: &Request, shown: Shown) -> Result<Encoding, Sta
         let meta = clause.param("g") == "meta.k8s.io" && clause.param("v") == "v1";
         let form = match clause.param("as") {
             "" => Form::Object,
-            "Table" if meta && shown != Shown::Plain => Form::Table,
-            "PartialObjectMetadata" if meta && shown != Shown::List => Form::Partial,
-            "PartialObjectMetadataList" if meta && shown == Shown::List => Form::Partial,
+            "Table" if meta && shown != ResponseShape::Plain => Form::Table,
+            "PartialObjectMetadata" if meta && shown != ResponseShape::List => Form::Partial,
+            "PartialObjectMetadataList" if meta && shown == ResponseShape::List => Form::Partial,
             _ => continue,
         };
         return Ok(Encoding {
@@ -223,7 +223,7 @@ mod tests {
 
     use super::*;
 
-    fn asked(accept: &str, shown: Shown) -> Result<(Media, Form), u16> {
+    fn negotiated(accept: &str, shown: ResponseShape) -> Result<(Media, Form), u16> {
         let mut request = Request::new(Method::Get, "/", UserInfo::anonymous());
         request.accept = Some(accept.into());
         negotiate(&request, shown)
@@ -232,37 +232,52 @@ mod tests {
     }
 
     #[test]
-    fn a_clause_that_cannot_be_honoured_is_skipped() {
+    fn a_clause_that_cannot_be_honored_is_skipped() {
         let table = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
-        assert_eq!(asked(table, Shown::List), Ok((Media::Json, Form::Table)));
         assert_eq!(
-            asked(
+            negotiated(table, ResponseShape::List),
+            Ok((Media::Json, Form::Table))
+        );
+        assert_eq!(
+            negotiated(
                 "application/json;as=Table;v=v9;g=meta.k8s.io,application/json",
-                Shown::List
+                ResponseShape::List
             ),
             Ok((Media::Json, Form::Object))
         );
         assert_eq!(
-            asked(
+            negotiated(
                 "application/json;as=PartialObjectMetadataList;v=v1;g=meta.k8s.io",
-                Shown::Object
+                ResponseShape::Object
             ),
             Err(406)
         );
         assert_eq!(
-            asked("application/json;as=Table;v=v1;g=meta.k8s.io", Shown::Plain),
+            negotiated(
+                "application/json;as=Table;v=v1;g=meta.k8s.io",
+                ResponseShape::Plain
+            ),
             Err(406)
         );
-        assert_eq!(asked(table, Shown::Plain), Ok((Media::Json, Form::Object)));
-        assert_eq!(asked("text/html", Shown::Object), Err(406));
+        assert_eq!(
+            negotiated(table, ResponseShape::Plain),
+            Ok((Media::Json, Form::Object))
+        );
+        assert_eq!(negotiated("text/html", ResponseShape::Object), Err(406));
     }
 
     #[test]
     fn quality_orders_the_clauses() {
         assert_eq!(
-            asked("application/json;q=0.5, application/yaml", Shown::Object),
+            negotiated(
+                "application/json;q=0.5, application/yaml",
+                ResponseShape::Object
+            ),
             Ok((Media::Yaml, Form::Object))
         );
-        assert_eq!(asked("*/*", Shown::Object), Ok((Media::Json, Form::Object)));
+        assert_eq!(
+            negotiated("*/*", ResponseShape::Object),
+            Ok((Media::Json, Form::Object))
+        );
     }
 }

@@ -108,7 +108,7 @@ impl ListOptions {
     /// Source: `ValidateListOptions` of `k8s.io/apimachinery`.
     fn versions(&mut self, request: &Request, watch: bool) -> Result<(), Status> {
         let mut causes = Vec::new();
-        let forbidden = |why| forbidden_cause("resourceVersionMatch", why);
+        let forbidden = |message| forbidden_cause("resourceVersionMatch", message);
         let version = request.param("resourceVersion").unwrap_or_default();
         let matching = request.param("resourceVersionMatch").unwrap_or_default();
         if watch && self.send_initial_events.is_some() {

@@ -43,9 +43,9 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
         .unwrap_or_default()
         .to_owned();
     add_topology(context.view, &node, &mut binding);
-    let answer = Response::from(Status::success(201));
+    let response = Response::from(Status::success(201));
     if options.dry_run {
-        return Ok(Step::Respond(answer));
+        return Ok(Step::Respond(response));
     }
     spec.set("nodeName", &Value::from(node.as_str()));
     copy_metadata(&binding, &mut metadata)?;
@@ -74,7 +74,7 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
     Ok(Step::Propose(Proposal::of_change(
         old,
         transaction,
-        Finish::Answer(answer),
+        Finish::Respond(response),
     )))
 }
 
@@ -103,7 +103,7 @@ fn check(context: &Context<'_>, binding: &Value) -> Result<String, Status> {
 
 fn check_pod(pod: &Arc<Object>, spec: &Outline<'_>, binding: &Value) -> Result<(), Status> {
     let name = &*pod.key().name;
-    let conflict = |why: String| Err(Status::conflict(&BINDINGS, name, why));
+    let conflict = |message: String| Err(Status::conflict(&BINDINGS, name, message));
     let stated = |field: &str| {
         binding["metadata"][field]
             .as_str()
@@ -155,8 +155,8 @@ fn check_pod(pod: &Arc<Object>, spec: &Outline<'_>, binding: &Value) -> Result<(
 fn check_claims(view: &View, pod: &Object) -> Result<Vec<Precondition>, Status> {
     let unchanged = |key: ObjectKey| match view.object(&key) {
         Some(claim) if claim.is_terminating() => {
-            let why = format!("persistentvolumeclaim {:?} is being deleted", key.name);
-            Err(Status::conflict(&BINDINGS, &pod.key().name, why))
+            let message = format!("persistentvolumeclaim {:?} is being deleted", key.name);
+            Err(Status::conflict(&BINDINGS, &pod.key().name, message))
         }
         Some(claim) => Ok(Precondition::At(key, claim.revision())),
         // As in Kubernetes, the pod then waits on its node for the claim.

@@ -38,14 +38,14 @@ pub(super) fn evict(context: &mut Context<'_>) -> Result<Step, Status> {
     let spent = budget::spend(context.view, pod)?;
     Ok(match delete::plan(context, pod, &options)? {
         // Nothing is written, so the budget is not spent either.
-        Plan::Answer(_) => Step::Respond(Status::success(201).into()),
+        Plan::Respond(_) => Step::Respond(Status::success(201).into()),
         Plan::Write(mut proposal) => {
             proposal
                 .transaction
                 .preconditions
                 .extend(spent.preconditions);
             proposal.transaction.writes.extend(spent.writes);
-            proposal.finish = Finish::Answer(Status::success(201).into());
+            proposal.finish = Finish::Respond(Status::success(201).into());
             Step::Propose(proposal)
         }
     })

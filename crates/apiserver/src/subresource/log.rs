@@ -113,7 +113,7 @@ fn parse(request: &Request) -> Result<LogOptions, Status> {
 }
 
 /// Returns the container that the request names, or the pod's only container if it names none.
-pub(super) fn container(pod: &Value, asked: &str) -> Result<String, Status> {
+pub(super) fn container(pod: &Value, requested: &str) -> Result<String, Status> {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let names = |list: &str| -> Vec<String> {
         let containers = pod["spec"][list].as_array().into_iter().flatten();
@@ -124,7 +124,7 @@ pub(super) fn container(pod: &Value, asked: &str) -> Result<String, Status> {
     let main = names("containers");
     let init = names("initContainers");
     let ephemeral = names("ephemeralContainers");
-    if asked.is_empty() {
+    if requested.is_empty() {
         if let [only] = main.as_slice() {
             return Ok(only.clone());
         }
@@ -143,12 +143,12 @@ pub(super) fn container(pod: &Value, asked: &str) -> Result<String, Status> {
         .iter()
         .chain(&init)
         .chain(&ephemeral)
-        .any(|one| one == asked)
+        .any(|one| one == requested)
     {
-        return Ok(asked.to_owned());
+        return Ok(requested.to_owned());
     }
     Err(Status::bad_request(format!(
-        "container {asked} is not valid for pod {name}"
+        "container {requested} is not valid for pod {name}"
     )))
 }
 
@@ -166,39 +166,39 @@ fn check_state(pod: &Value, container: &str, options: &LogOptions) -> Result<(),
         .flat_map(|list| pod["status"][*list].as_array().into_iter().flatten())
         .find(|status| status["name"] == container);
     let Some(status) = found else {
-        let why = format!("container {container:?} in pod {name:?} is not available");
-        return Err(Status::bad_request(why));
+        let message = format!("container {container:?} in pod {name:?} is not available");
+        return Err(Status::bad_request(message));
     };
-    let ended_before = !status["lastState"]["terminated"].is_null();
+    let has_terminated_before = !status["lastState"]["terminated"].is_null();
     if options.previous || options.instance.is_some() {
-        let kept = ended_before
+        let has_previous_log = has_terminated_before
             || (options.instance.is_some() && !status["state"]["terminated"].is_null());
-        return if kept {
+        return if has_previous_log {
             Ok(())
         } else {
-            let why =
+            let message =
                 format!("previous terminated container {container:?} in pod {name:?} not found");
-            Err(Status::bad_request(why))
+            Err(Status::bad_request(message))
         };
     }
     let state = &status["state"];
     // A waiting container that has run before, as in a crash loop, still has a log to show.
     let Some(reason) = state["waiting"]["reason"]
         .as_str()
-        .filter(|_| !ended_before)
+        .filter(|_| !has_terminated_before)
     else {
         return Ok(());
     };
     if !state["running"].is_null() || !state["terminated"].is_null() {
         return Ok(());
     }
-    let why = match reason {
+    let message = match reason {
         "ErrImagePull" => "image can't be pulled".to_owned(),
         "ImagePullBackOff" => "trying and failing to pull image".to_owned(),
         other => other.to_owned(),
     };
     Err(Status::bad_request(format!(
-        "container {container:?} in pod {name:?} is waiting to start: {why}"
+        "container {container:?} in pod {name:?} is waiting to start: {message}"
     )))
 }
 

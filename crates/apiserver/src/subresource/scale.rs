@@ -11,16 +11,16 @@ use coracle_kinds::builtin::rules_of;
 use coracle_kinds::validation::field::required_cause;
 use serde_json::{Value, json};
 
-use crate::answer::Shape;
-use crate::answer::scale::{paths_of, scale_of};
 use crate::context::Context;
 use crate::extension::custom::Custom;
 use crate::request::decode;
 use crate::request::options::WriteOptions;
+use crate::response::Shape;
+use crate::response::scale::{paths_of, scale_of};
 use crate::step::Step;
 use crate::verb::create::{metadata_of, value_of};
 use crate::verb::get::current;
-use crate::verb::{apply, patch, update as whole};
+use crate::verb::{apply, patch, update as object_update};
 use crate::{admission, managed_fields};
 
 pub(super) fn get(context: &mut Context<'_>) -> Result<Step, Status> {
@@ -69,22 +69,23 @@ fn apply(
     scale_type: TypeId,
     options: &WriteOptions,
 ) -> Result<(Value, Value), Status> {
-    let wanted = apply::body(context.request)?;
+    let requested = apply::body(context.request)?;
     check_config(
         context.registry.schema(),
         scale_type,
-        &wanted,
-        ("autoscaling/v1", "Scale"),
+        &requested,
+        "autoscaling/v1",
+        "Scale",
     )?;
     let mut config = decode::with_kind(context.resource, json!({}));
-    if let Some(replicas) = wanted["spec"]["replicas"].as_i64() {
+    if let Some(replicas) = requested["spec"]["replicas"].as_i64() {
         set_replicas(context.custom, &mut config, replicas)?;
     }
     let before = value_of(context, old);
     let mut object = apply::applied(context, Some(&before), &config, options)?;
-    managed_fields::forget_times(&mut object);
+    managed_fields::clear_times(&mut object);
     Ok((
-        merge_patch(&scale_of(&object, context.custom), &wanted)?,
+        merge_patch(&scale_of(&object, context.custom), &requested)?,
         object,
     ))
 }
@@ -146,5 +147,5 @@ fn store(
         );
         change = managed_fields::Change::Apply;
     }
-    whole::propose(context, value, old, options, change, Shape::Scale)
+    object_update::propose(context, value, old, options, change, Shape::Scale)
 }

@@ -14,14 +14,14 @@ use coracle_kinds::validation::field::invalid_cause;
 use serde_json::{Value, json};
 
 use crate::admission;
-use crate::answer::value_response;
 use crate::auth::service_account;
 use crate::auth::service_account::Bound;
 use crate::context::Context;
-use crate::extension::callout::{Asked, Callout, Purpose};
+use crate::extension::callout::{Callout, PendingCallout, Purpose};
 use crate::managed_fields::track_unstored;
 use crate::request::decode;
 use crate::request::options::WriteOptions;
+use crate::response::value_response;
 use crate::step::Step;
 use crate::verb::create::metadata_of;
 use crate::verb::get::existing;
@@ -51,7 +51,8 @@ pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
         context.registry,
         &gvk,
         "token",
-        (&options.manager, context.now.wall),
+        &options.manager,
+        context.now.wall,
         &mut request,
     )?;
     admission::mutate(context, &mut request, None)?;
@@ -79,8 +80,13 @@ pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
     let claims = service_account::claims(
         account,
         &bound,
-        (issuer, &audiences),
-        (now, valid, warn_after),
+        issuer,
+        &audiences,
+        service_account::Validity {
+            issued_at: now,
+            seconds: valid,
+            warn_after,
+        },
         &context.rng.uuid(),
     );
     // The status reports the requested lifetime even for an extended token, so that clients still
@@ -94,12 +100,12 @@ pub(super) fn create(context: &mut Context<'_>) -> Result<Step, Status> {
             &request,
         )));
     }
-    let asked = Asked {
+    let pending = PendingCallout {
         object: request,
         encoding: context.encoding,
         purpose: Purpose::Token,
     };
-    Ok(Step::Call(Callout::SignToken { claims }, Box::new(asked)))
+    Ok(Step::Call(Callout::SignToken { claims }, Box::new(pending)))
 }
 
 /// Defaults and validates the request.
@@ -113,8 +119,8 @@ fn complete(context: &mut Context<'_>, request: &mut Value) -> Result<(), Status
             .and_then(Value::as_str)
             .unwrap_or_default();
         if !stated.is_empty() && stated != expected {
-            let why = format!("must match the service account {field} if specified");
-            let cause = invalid_cause(&format!("metadata.{field}"), &stated.into(), &why);
+            let message = format!("must match the service account {field} if specified");
+            let cause = invalid_cause(&format!("metadata.{field}"), &stated.into(), &message);
             return Err(Status::invalid(GROUP, KIND, name, vec![cause]));
         }
         metadata.insert(field.into(), expected.into());
@@ -131,7 +137,7 @@ fn complete(context: &mut Context<'_>, request: &mut Value) -> Result<(), Status
     if spec["audiences"].as_array().is_none_or(Vec::is_empty) {
         spec["audiences"] = json!([context.options.issuer]);
     }
-    let causes = wrong(
+    let causes = validate_expiration(
         spec["expirationSeconds"]
             .as_i64()
             .unwrap_or(SECONDS_DEFAULT),
@@ -143,8 +149,8 @@ fn complete(context: &mut Context<'_>, request: &mut Value) -> Result<(), Status
     }
 }
 
-fn wrong(seconds: i64) -> Vec<Cause> {
-    let why = match seconds {
+fn validate_expiration(seconds: i64) -> Vec<Cause> {
+    let message = match seconds {
         ..SECONDS_MIN => "may not specify a duration less than 10 minutes",
         SECONDS_MIN..=SECONDS_MAX => return Vec::new(),
         _ => "may not specify a duration larger than 2^32 seconds",
@@ -152,7 +158,7 @@ fn wrong(seconds: i64) -> Vec<Cause> {
     vec![invalid_cause(
         "spec.expirationSeconds",
         &seconds.into(),
-        why,
+        message,
     )]
 }
 
@@ -218,11 +224,11 @@ fn bound(
             group: "".into(),
             resource: kind.to_owned().into(),
         };
-        let why = format!(
+        let reason = format!(
             "the UID in the bound object reference ({}) does not match the UID in record. The object might have been deleted and then recreated",
             text("uid")
         );
-        return Err(Status::conflict(&kinds, name, why));
+        return Err(Status::conflict(&kinds, name, reason));
     }
     bound.push((word, object));
     Ok(bound)

@@ -31,7 +31,7 @@ pub(super) fn port_forward(context: &mut Context<'_>) -> Result<Step, Status> {
 pub(super) fn proxy(context: &mut Context<'_>) -> Result<Step, Status> {
     let resource = context.resource.group_resource.resource.to_string();
     if text(&admission::connect(context)?, "path") != context.path.rest {
-        return Err(error::not_here(
+        return Err(error::not_implemented(
             "a mutation of the path of a proxied request",
         ));
     }
@@ -69,7 +69,9 @@ pub(super) fn proxy(context: &mut Context<'_>) -> Result<Step, Status> {
         let own = value_of(context, object)["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"]
             .to_string();
         if port.is_some_and(|port| port != own && port != KUBELET_PORT) {
-            return Err(error::not_here("the proxy to another port of a node"));
+            return Err(error::not_implemented(
+                "the proxy to another port of a node",
+            ));
         }
         return Ok(Step::Tunnel(TunnelSpec::NodeMetrics {
             node: name.to_owned(),

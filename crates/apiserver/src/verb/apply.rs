@@ -7,11 +7,11 @@ use coracle_api::manifest::{REPLACE_KUBECTL, Stage};
 use coracle_api::{Body, Request, Status, apply as applying};
 use serde_json::Value;
 
-use crate::answer::Shape;
 use crate::context::Context;
 use crate::managed_fields::{Change, Converter};
 use crate::request::decode::{not_yaml, unreadable, with_kind};
 use crate::request::options::WriteOptions;
+use crate::response::Shape;
 use crate::step::Step;
 use crate::verb::create::{self, metadata_of, value_of};
 use crate::verb::patch::check_names;
@@ -87,12 +87,12 @@ pub(crate) fn applied(
 }
 
 fn refusal(request: &Request, error: ApplyError) -> Status {
-    let ApplyError::Misfits { misfits, .. } = &error else {
+    let ApplyError::SchemaMismatches { mismatches, .. } = &error else {
         return error.into();
     };
-    let field = misfits
+    let field = mismatches
         .first()
-        .map(|misfit| misfit.path().to_owned())
+        .map(|mismatch| mismatch.path().to_owned())
         .unwrap_or_default();
     Stage::Schema.mark(request, error.into(), &field)
 }

@@ -8,11 +8,11 @@ use coracle_store::{DeferredOp, Precondition, Transaction};
 use serde_json::{Map, Value};
 
 use crate::admission::Operation;
-use crate::answer::Shape;
 use crate::context::Context;
 use crate::proposal::{Finish, Proposal, put};
 use crate::request::decode;
 use crate::request::options::WriteOptions;
+use crate::response::Shape;
 use crate::step::Step;
 use crate::{admission, error, managed_fields, store_quota};
 
@@ -85,7 +85,7 @@ pub(crate) fn propose(
     options: &WriteOptions,
     change: managed_fields::Change,
 ) -> Result<Step, Status> {
-    crate::bounds::admit(context, &value, None)?;
+    crate::limits::admit(context, &value, None)?;
     // Validating a whole manifest dry-runs objects before their namespace exists.
     let assumes_namespace = options.dry_run
         && context
@@ -95,11 +95,11 @@ pub(crate) fn propose(
     let namespace_key = if assumes_namespace {
         None
     } else {
-        check_namespace_is_there(context, &value)?
+        check_namespace_exists(context, &value)?
     };
     // Read this now, because `fill_metadata` removes the field. It is reported only after
     // validation.
-    let stated_version = states_version(&value);
+    let stated_version = specifies_version(&value);
     let mut generated_name = fill_metadata(context, &mut value);
     change.default(context.strategy, &mut value);
     if !assumes_namespace && waits_for_account(context, &value) {
@@ -109,7 +109,7 @@ pub(crate) fn propose(
     if admission::mutates(context, Operation::Create) {
         generated_name = mutate(context, &mut value, generated_name)?;
         // A mutation may have grown the object past its limits.
-        crate::bounds::admit(context, &value, None)?;
+        crate::limits::admit(context, &value, None)?;
     }
     let strategy = context.strategy;
     strategy.prepare_create(&mut context.for_strategy(), &mut value)?;
@@ -163,7 +163,7 @@ pub(crate) fn propose(
         ..put(strategy, &key, value)?
     };
     if options.dry_run {
-        let mut value = tried(context, &key, &transaction)?;
+        let mut value = dry_run_result(context, &key, &transaction)?;
         metadata_of(&mut value).remove("resourceVersion");
         return Ok(Step::Respond(context.presenter().unstored(201, &value)));
     }
@@ -218,7 +218,7 @@ fn mutate(
 
 /// Returns the object that a transaction would store, including the addresses and ports that it
 /// would be allocated.
-pub(crate) fn tried(
+pub(crate) fn dry_run_result(
     context: &Context<'_>,
     key: &ObjectKey,
     transaction: &Transaction,
@@ -226,7 +226,7 @@ pub(crate) fn tried(
     store_quota::admit(context, key, transaction)?;
     let applied = context
         .view
-        .try_out(transaction)
+        .try_apply(transaction)
         .map_err(|refused| error::refused(context.resource, key, refused))?;
     let object = applied.objects.into_iter().next().flatten();
     object
@@ -235,7 +235,7 @@ pub(crate) fn tried(
 }
 
 /// Whether an object specifies a `resourceVersion`. `0` counts as unspecified.
-pub(crate) fn states_version(value: &Value) -> bool {
+pub(crate) fn specifies_version(value: &Value) -> bool {
     value["metadata"]["resourceVersion"]
         .as_str()
         .is_some_and(|version| !matches!(version, "" | "0"))
@@ -248,7 +248,7 @@ pub(crate) fn value_of(context: &Context<'_>, object: &Arc<Object>) -> Value {
 
 /// Checks that the namespace exists and is not terminating, like Kubernetes' `NamespaceLifecycle`
 /// plugin. Returns its key.
-fn check_namespace_is_there(
+fn check_namespace_exists(
     context: &Context<'_>,
     value: &Value,
 ) -> Result<Option<ObjectKey>, Status> {

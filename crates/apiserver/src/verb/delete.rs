@@ -14,11 +14,11 @@ use serde_json::Value;
 
 use self::grace::Grace;
 use crate::admission;
-use crate::answer::Shape;
 use crate::context::Context;
 use crate::proposal::{Finish, Proposal, put, removal};
 use crate::request::decode;
 use crate::request::options::DeleteOptions;
+use crate::response::Shape;
 use crate::step::Step;
 use crate::verb::create::value_of;
 use crate::verb::get::current;
@@ -36,7 +36,7 @@ pub(crate) fn delete(context: &mut Context<'_>) -> Result<Step, Status> {
     let object = &current(context)?;
     match plan(context, object, &options)? {
         Plan::Write(proposal) => Ok(Step::Propose(proposal)),
-        Plan::Answer(response) => Ok(Step::Respond(response)),
+        Plan::Respond(response) => Ok(Step::Respond(response)),
     }
 }
 
@@ -46,7 +46,7 @@ pub(crate) enum Plan {
     /// The deletion needs a write.
     Write(Box<Proposal>),
     /// No write is needed: a dry run, or an object that is already terminating.
-    Answer(Response),
+    Respond(Response),
 }
 
 /// Plans the deletion of an object.
@@ -75,7 +75,7 @@ pub(crate) fn plan(
         grace::begin(context.now, &mut value, options, context.is_core("pods"))
     };
     if grace == Grace::Pending {
-        return Ok(Plan::Answer(context.presenter().object(200, object)));
+        return Ok(Plan::Respond(context.presenter().object(200, object)));
     }
     let orphans = context.strategy.orphans_by_default;
     if context.path.subresource == "eviction" {
@@ -86,19 +86,19 @@ pub(crate) fn plan(
     if held && grace == Grace::None {
         grace::mark(context.now, &mut value, 0);
     }
-    let kept = held || matches!(grace, Grace::Running | Grace::Namespace);
-    if kept && value == before {
-        return Ok(Plan::Answer(context.presenter().object(200, object)));
+    let retained = held || matches!(grace, Grace::Running | Grace::Namespace);
+    if retained && value == before {
+        return Ok(Plan::Respond(context.presenter().object(200, object)));
     }
     if options.dry_run {
-        return Ok(Plan::Answer(if kept {
+        return Ok(Plan::Respond(if retained {
             context.presenter().unstored(200, &value)
         } else {
             gone(context, object, &value)
         }));
     }
     let key = object.key();
-    let (transaction, finish) = if kept {
+    let (transaction, finish) = if retained {
         let code = if options.orphan_false { 202 } else { 200 };
         (
             put(strategy, key, value)?,
@@ -110,7 +110,7 @@ pub(crate) fn plan(
     } else if context.strategy.returns_deleted {
         (removal(key), Finish::Removed(Box::new(value)))
     } else {
-        (removal(key), Finish::Answer(success(context, object)))
+        (removal(key), Finish::Respond(success(context, object)))
     };
     Ok(Plan::Write(Proposal::of_change(
         object,
@@ -162,24 +162,24 @@ fn check_preconditions(
         .as_ref()
         .map(ToString::to_string)
         .unwrap_or_default();
-    if let Some(asked) = options.uid.as_ref().filter(|asked| **asked != have) {
-        let why = format!(
-            "the UID in the precondition ({asked}) does not match the UID in record ({have}). \
+    if let Some(requested) = options.uid.as_ref().filter(|requested| **requested != have) {
+        let message = format!(
+            "the UID in the precondition ({requested}) does not match the UID in record ({have}). \
              The object might have been deleted and then recreated"
         );
-        return Err(Status::conflict(&kind, name, why));
+        return Err(Status::conflict(&kind, name, message));
     }
     let version = object.revision().to_string();
-    if let Some(asked) = options
+    if let Some(requested) = options
         .resource_version
         .as_ref()
-        .filter(|asked| **asked != version)
+        .filter(|requested| **requested != version)
     {
-        let why = format!(
-            "the ResourceVersion in the precondition ({asked}) does not match the ResourceVersion in record ({version}). \
+        let message = format!(
+            "the ResourceVersion in the precondition ({requested}) does not match the ResourceVersion in record ({version}). \
              The object might have been modified"
         );
-        return Err(Status::conflict(&kind, name, why));
+        return Err(Status::conflict(&kind, name, message));
     }
     Ok(())
 }

@@ -20,17 +20,17 @@ pub(crate) fn delete_collection(context: &mut Context<'_>) -> Result<Step, Statu
         Ok(page) => page,
         Err(response) => return Ok(Step::Respond(response)),
     };
-    let answer = context.presenter().list(&page.meta, &page.objects);
+    let reply = context.presenter().list(&page.meta, &page.objects);
     // A dry run still has to visit each object if admission might reject its deletion.
     if deletion.dry_run && !admission::may_see(context, Operation::Delete) {
-        return Ok(Step::Respond(answer));
+        return Ok(Step::Respond(reply));
     }
     let keys = page
         .objects
         .iter()
         .map(|object| object.key().clone())
         .collect();
-    Ok(Step::DeleteAll(keys, answer))
+    Ok(Step::DeleteAll(keys, reply))
 }
 
 /// Proposes the deletion of one object. Returns `None` if no write is needed, as when it is already

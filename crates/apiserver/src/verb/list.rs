@@ -8,10 +8,10 @@ use coracle_api::{Object, ObjectKey, Response, Revision, Status};
 use coracle_store::View;
 
 use self::token::Token;
-use crate::answer::ListMeta;
 use crate::context::Context;
 use crate::error;
 use crate::request::options::{ListOptions, Match};
+use crate::response::ListMeta;
 use crate::step::Step;
 use crate::verb::get::at_least;
 
@@ -117,7 +117,8 @@ pub(crate) fn read(context: &mut Context<'_>, options: &ListOptions) -> Result<P
             let synthetic = synthetic
                 .iter()
                 .filter(|lease| (&*lease.key().namespace, &*lease.key().name) > last);
-            meta.remaining = view.list_after(resource, namespace, last).count() + synthetic.count();
+            let stored = view.list_after(resource, namespace, last_namespace, last_name);
+            meta.remaining = stored.count() + synthetic.count();
         }
     }
     Ok(Page { meta, objects })
@@ -199,7 +200,9 @@ fn candidates<'a>(
         }
     }
     match after {
-        Some(after) => view.list_after(resource, namespace, after),
+        Some((after_namespace, after_name)) => {
+            view.list_after(resource, namespace, after_namespace, after_name)
+        }
         None => view.list(resource, namespace),
     }
 }

@@ -11,12 +11,12 @@ use coracle_api::{Body, Reason, Request, Status, StatusDetails, patch as patches
 use coracle_kinds::validation::field::field_cause;
 use serde_json::Value;
 
-use crate::answer::Shape;
 use crate::context::Context;
 use crate::managed_fields;
 use crate::request::decode;
 use crate::request::negotiate::media_type;
 use crate::request::options::WriteOptions;
+use crate::response::Shape;
 use crate::step::Step;
 use crate::verb::create::{check_name, value_of};
 use crate::verb::get::current;
@@ -88,7 +88,8 @@ pub(crate) fn patch(context: &mut Context<'_>) -> Result<Step, Status> {
     update::propose_from(
         context,
         value,
-        (old, before),
+        old,
+        before,
         &options,
         managed_fields::Change::Update,
         Shape::Object,
@@ -109,7 +110,7 @@ pub(crate) fn patched(
         Kind::Strategic => patches::strategic_merge(schema, type_id, before, &patch)?,
         Kind::Merge => patches::merge_patch(before, &patch)?,
         Kind::Apply => {
-            return Err(crate::error::not_here(
+            return Err(crate::error::not_implemented(
                 "server-side apply of this subresource",
             ));
         }
@@ -133,12 +134,12 @@ pub(crate) fn decoded(
     type_id: TypeId,
     validation: Strictness,
 ) -> Result<Value, Status> {
-    let refuse = |why: &DecodeError| -> Result<Value, Status> {
+    let refuse = |cause: &DecodeError| -> Result<Value, Status> {
         let shown = match kind {
             Kind::Strategic => patches::go_print(body(context.request)?.as_ref()),
             _ => patched.to_string(),
         };
-        let message = format!("Invalid value: {}: {why}", Value::from(shown));
+        let message = format!("Invalid value: {}: {cause}", Value::from(shown));
         Err(Status::invalid(
             "",
             "",

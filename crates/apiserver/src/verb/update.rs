@@ -8,12 +8,12 @@ use coracle_kinds::validation::meta;
 use coracle_store::{Transaction, Write};
 use serde_json::Value;
 
-use crate::answer::Shape;
 use crate::context::Context;
 use crate::extension::custom::Custom;
 use crate::proposal::{Finish, Proposal, put, removal};
 use crate::request::decode;
 use crate::request::options::WriteOptions;
+use crate::response::Shape;
 use crate::step::Step;
 use crate::verb::create::{self, check_name, check_namespace, metadata_of, value_of};
 use crate::{admission, error, managed_fields};
@@ -65,20 +65,21 @@ pub(crate) fn propose(
     shape: Shape,
 ) -> Result<Step, Status> {
     let before = value_of(context, old);
-    propose_from(context, value, (old, before), options, change, shape)
+    propose_from(context, value, old, before, options, change, shape)
 }
 
 /// Like `propose`, for a caller that has already decoded `old` in its stored form.
 pub(crate) fn propose_from(
     context: &mut Context<'_>,
     mut value: Value,
-    (old, before): (&Arc<Object>, Value),
+    old: &Arc<Object>,
+    before: Value,
     options: &WriteOptions,
     change: managed_fields::Change,
     shape: Shape,
 ) -> Result<Step, Status> {
-    take_over(context, &mut value, &before, old)?;
-    crate::bounds::admit(context, &value, Some(&before))?;
+    inherit_server_fields(context, &mut value, &before, old)?;
+    crate::limits::admit(context, &value, Some(&before))?;
     let strategy = context.strategy;
     change.default(strategy, &mut value);
     managed_fields::track(context, &mut value, Some(&before), options, change)?;
@@ -87,8 +88,8 @@ pub(crate) fn propose_from(
         // A mutation is no more trusted than the client, so the same checks run again.
         check_namespace(context, &value)?;
         check_name(context, &value)?;
-        take_over(context, &mut value, &before, old)?;
-        crate::bounds::admit(context, &value, Some(&before))?;
+        inherit_server_fields(context, &mut value, &before, old)?;
+        crate::limits::admit(context, &value, Some(&before))?;
     }
     strategy.prepare_update(&mut context.for_strategy(), &mut value, &before)?;
     raise_generation(context, &mut value, &before);
@@ -100,7 +101,7 @@ pub(crate) fn propose_from(
         // rules can still be updated and deleted. Custom resources ratchet by their schema instead.
         let stored = strategy.validate(&before, Some(&before), subresource);
         // If the list of causes was truncated, the old ones may be hiding a new one.
-        if causes.len() < coracle_kinds::validation::field::KEPT_MAX {
+        if causes.len() < coracle_kinds::validation::field::CAUSES_MAX {
             causes.retain(|cause| !stored.contains(cause));
         }
     }
@@ -133,7 +134,7 @@ pub(crate) fn propose_from(
         ..put(strategy, &key, value)?
     };
     if options.dry_run {
-        let mut value = create::tried(context, &key, &transaction)?;
+        let mut value = create::dry_run_result(context, &key, &transaction)?;
         metadata_of(&mut value).insert("resourceVersion".into(), old.revision().to_string().into());
         return Ok(Step::Respond(shown(context, &value, shape)));
     }
@@ -160,7 +161,7 @@ pub(crate) fn propose_from(
 /// Every update passes through here.
 ///
 /// A patch or apply inherits the stored revision, unless it removes the revision or sets it to `0`.
-fn take_over(
+fn inherit_server_fields(
     context: &Context<'_>,
     value: &mut Value,
     before: &Value,
@@ -173,7 +174,7 @@ fn take_over(
         .as_ref()
         .map(|uid| uid.as_str().to_owned())
         .unwrap_or_default();
-    let states_version = create::states_version(value);
+    let specifies_version = create::specifies_version(value);
     let metadata = metadata_of(value);
     let text = |name: &str| {
         metadata
@@ -184,7 +185,7 @@ fn take_over(
     if !text("uid").is_empty() && text("uid") != have {
         return Err(error::uid_mismatch(key, text("uid"), &have));
     }
-    if !states_version && !context.strategy.unconditional_update {
+    if !specifies_version && !context.strategy.unconditional_update {
         let cause = invalid_cause(
             "metadata.resourceVersion",
             &0.into(),
@@ -198,7 +199,7 @@ fn take_over(
             vec![cause],
         ));
     }
-    if states_version && text("resourceVersion") != old.revision().to_string() {
+    if specifies_version && text("resourceVersion") != old.revision().to_string() {
         return Err(Status::modified(&context.resource.published(), &key.name));
     }
     metadata.remove("selfLink");
@@ -212,7 +213,7 @@ fn take_over(
     }
     for field in SERVER_FIELDS {
         match before["metadata"].get(field) {
-            Some(kept) => metadata.insert(field.into(), kept.clone()),
+            Some(retained) => metadata.insert(field.into(), retained.clone()),
             None => metadata.remove(field),
         };
     }
@@ -265,8 +266,9 @@ fn unchanged(transaction: &Transaction, old: &Arc<Object>) -> bool {
 fn shown(context: &Context<'_>, value: &Value, shape: Shape) -> coracle_api::Response {
     match shape {
         Shape::Object => context.presenter().unstored(200, value),
-        Shape::Scale => context
-            .presenter()
-            .value(200, &crate::answer::scale::scale_of(value, context.custom)),
+        Shape::Scale => context.presenter().value(
+            200,
+            &crate::response::scale::scale_of(value, context.custom),
+        ),
     }
 }

@@ -27,14 +27,14 @@ impl Watcher {
     pub fn calls(&self) -> Vec<WebhookCall> {
         self.converter
             .as_ref()
-            .map(|converter| converter.calls.wanted())
+            .map(|converter| converter.calls.pending())
             .unwrap_or_default()
     }
 
     /// Records the outcomes of [`Self::calls`], in the same order. The driver then polls again.
-    pub fn answered(&mut self, outcomes: Vec<WebhookOutcome>) {
+    pub fn on_responses(&mut self, outcomes: Vec<WebhookOutcome>) {
         if let Some(converter) = &mut self.converter {
-            converter.calls.answered(outcomes);
+            converter.calls.on_responses(outcomes);
         }
     }
 
@@ -70,7 +70,7 @@ impl Watcher {
         } = converter;
         // End the watch if the CRD changed, because the old schema would prune new fields. If it
         // was deleted, the deletions of its objects are still sent.
-        if custom.is_outdated(view) && view.object(custom.definition.object.key()).is_some() {
+        if custom.is_outdated(view) && view.object(custom.crd.object.key()).is_some() {
             output.closed = true;
             return Ok(());
         }
@@ -109,9 +109,9 @@ impl Watcher {
         let mut batch = Vec::new();
         let mut bytes = 0;
         let mut position = self.position;
-        let has_room = |count: usize, bytes: usize| count < EVENTS_MAX && bytes < BYTES_MAX;
+        let has_capacity = |count: usize, bytes: usize| count < EVENTS_MAX && bytes < BYTES_MAX;
         if let Some(initial) = &mut self.initial {
-            while has_room(batch.len(), bytes)
+            while has_capacity(batch.len(), bytes)
                 && let Some(object) = initial.pop_front()
             {
                 bytes += object.body().len();
@@ -128,7 +128,7 @@ impl Watcher {
         }
         let changes = view.changes_after(&self.resource.group_resource, position);
         for change in changes.map_err(|expired| error::expired(&expired))? {
-            if !has_room(batch.len(), bytes) && change.revision > position {
+            if !has_capacity(batch.len(), bytes) && change.revision > position {
                 return Ok((batch, position));
             }
             position = change.revision;

@@ -6,8 +6,8 @@ use coracle_base::Now;
 use serde_json::{Value, json};
 
 use super::Watcher;
-use crate::answer::write_partial;
 use crate::request::negotiate::Form;
+use crate::response::write_partial;
 
 /// Whether a bookmark is the one that ends the initial events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ impl Watcher {
         match self.encoding.form {
             Form::Object => {
                 self.presenter(now)
-                    .write_whole(object, Some(&self.resource.gvk), &mut out);
+                    .write_full(object, Some(&self.resource.gvk), &mut out);
             }
             Form::Partial => write_partial(object, &mut out),
             Form::Table => {

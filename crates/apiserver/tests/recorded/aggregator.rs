@@ -6,7 +6,7 @@ use coracle_api::Method::{Delete, Get, Post};
 use coracle_api::resources::API_SERVICES;
 use coracle_api::{Request, Response, UserInfo};
 use coracle_apiserver::extension::aggregator::Checker;
-use coracle_apiserver::{TunnelSpec, WebhookOutcome};
+use coracle_apiserver::{TunnelSpec, WebhookError, WebhookOutcome};
 use serde_json::{Value, json};
 
 use crate::harness::{Reply, Server, names, request};
@@ -54,7 +54,7 @@ fn check(server: &mut Server, checker: &mut Checker, outcome: WebhookOutcome) ->
         .map(|object| &object.key().name)
     {
         if let Some(probe) = checker.step(&server.view(), name, server.now).0 {
-            checker.answered(&probe, outcome.clone(), server.now);
+            checker.on_response(&probe, outcome.clone(), server.now);
         }
         if let Some(write) = checker.step(&server.view(), name, server.now).1 {
             assert_eq!(server.response(write).failure(), None);
@@ -98,7 +98,11 @@ fn availability_follows_the_service_and_the_answers_of_the_server() {
     assert_eq!(check(&mut server, &mut checker, Ok(document())), "Passed");
     for expected in ["Passed", "Passed", "FailedDiscoveryCheck"] {
         assert_eq!(
-            check(&mut server, &mut checker, Err("refused".into())),
+            check(
+                &mut server,
+                &mut checker,
+                Err(WebhookError::Transport("refused".into()))
+            ),
             expected
         );
     }
@@ -117,7 +121,7 @@ fn availability_follows_the_service_and_the_answers_of_the_server() {
 }
 
 #[test]
-fn only_authorized_requests_are_passed_on_and_never_those_of_a_built_in_version() {
+fn only_authorized_requests_are_proxied_and_never_those_of_a_built_in_version() {
     let (mut server, mut checker) = sea();
     register(&mut server, "apps", "v1");
     register(&mut server, "metrics.k8s.io", "v1beta1");
@@ -187,7 +191,7 @@ fn the_openapi_index_leads_to_the_document_of_a_server_that_has_one() {
     let (mut server, mut checker) = sea();
     deploy(&mut server);
     let probe = checker.step(&server.view(), SEA, server.now).0.unwrap();
-    checker.answered(&probe, Ok(document()), server.now);
+    checker.on_response(&probe, Ok(document()), server.now);
     check(&mut server, &mut checker, Ok(document()));
     let name = "apis/sea.example.com/v1";
     let entry = json!({"serverRelativeURL": "/openapi/v3/apis/sea.example.com/v1?hash=A1"});

@@ -78,7 +78,7 @@ fn concurrent_writes_fill_a_quota_exactly_and_do_not_conflict() {
 }
 
 #[test]
-fn a_limit_range_fills_the_gaps_of_a_container_and_bounds_the_whole_pod() {
+fn a_limit_range_defaults_a_container_and_limits_the_whole_pod() {
     let mut server = Server::new();
     let limits = json!([
         {"type": "Container", "default": {"cpu": "500m", "memory": "500Mi"}, "defaultRequest": {"cpu": "100m", "memory": "200Mi"}},

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use crate::harness::{Server, bytes, names, request};
 
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
-const DEFINITION: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/foos.ex.io";
+const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const CRD: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/foos.ex.io";
 const FOOS: &str = "/apis/ex.io/v1/namespaces/default/foos";
 const FOO: &str = "/apis/ex.io/v1/namespaces/default/foos/a";
 
@@ -60,7 +60,7 @@ impl Server {
             ["NamesAccepted", "Established"].map(|name| json!({"type": name, "status": "True"}));
         let status = json!({"status": {"acceptedNames": definition["spec"]["names"], "conditions": conditions}});
         let path = format!(
-            "{DEFINITIONS}/{}/status",
+            "{CRDS}/{}/status",
             definition["metadata"]["name"].as_str().unwrap()
         );
         assert_eq!(causes(self.merge(&path, status)), ACCEPTED);
@@ -69,7 +69,7 @@ impl Server {
     #[track_caller]
     fn defining(versions: &[Value]) -> Self {
         let mut server = Self::new();
-        let created = server.ok(Method::Post, DEFINITIONS, definition(versions));
+        let created = server.ok(Method::Post, CRDS, definition(versions));
         server.establish(&created);
         server
     }
@@ -77,7 +77,7 @@ impl Server {
     #[track_caller]
     fn redefine(&mut self, versions: &[Value]) {
         assert_eq!(
-            causes(self.merge(DEFINITION, json!({"spec": {"versions": versions}}))),
+            causes(self.merge(CRD, json!({"spec": {"versions": versions}}))),
             ACCEPTED
         );
     }
@@ -176,7 +176,7 @@ fn discovery_and_scale_answer_as_a_real_server_did() {
 }
 
 #[test]
-fn each_keyword_refuses_a_value_in_the_words_of_kubernetes() {
+fn each_keyword_refuses_a_value_with_the_message_of_kubernetes() {
     for (schema, valid, invalid, cause) in [
         (
             "type: integer, format: int32",
@@ -371,7 +371,7 @@ fn rules_see_the_old_value_and_choose_their_message_reason_and_field() {
 }
 
 #[test]
-fn a_definition_that_cannot_be_served_is_refused() {
+fn a_crd_that_cannot_be_served_is_refused() {
     let mut server = Server::new();
     for (schema, cause) in [
         (
@@ -401,7 +401,7 @@ fn a_definition_that_cannot_be_served_is_refused() {
     ] {
         let found = causes(server.send(
             Method::Post,
-            DEFINITIONS,
+            CRDS,
             definition(&[version(&format!("properties: {{x: {{{schema}}}}}"))]),
         ));
         assert!(
@@ -416,7 +416,7 @@ fn a_definition_that_cannot_be_served_is_refused() {
             .replace("ex.io", "coracle.dev"),
     );
     assert!(
-        causes(server.send(Method::Post, DEFINITIONS, own))[0]
+        causes(server.send(Method::Post, CRDS, own))[0]
             .ends_with("is a group of the server itself")
     );
 }
@@ -478,7 +478,7 @@ fn apply_merges_by_the_list_and_map_types_of_the_schema() {
 }
 
 #[test]
-fn the_openapi_documents_follow_the_definition() {
+fn the_openapi_documents_follow_the_crd() {
     let mut server = Server::defining(&[version("")]);
     let address = |server: &mut Server| {
         server.get("/openapi/v3")["paths"]["apis/ex.io/v1"]["serverRelativeURL"]
@@ -522,7 +522,7 @@ fn a_request_for_a_resource_that_is_not_served_says_why() {
             .replace(r#"the server could not find the requested resource: CustomResourceDefinition "foos.ex.io" "#, "")
     };
     assert_eq!(why(&mut server, FOOS), "does not exist; install it first");
-    let created = server.ok(Method::Post, DEFINITIONS, definition(&[version("")]));
+    let created = server.ok(Method::Post, CRDS, definition(&[version("")]));
     assert_eq!(
         why(&mut server, FOOS),
         "is not established; its conditions say why"
@@ -544,7 +544,7 @@ fn of_two_groups_with_the_same_plural_the_first_by_name_wins() {
     let mut server = Server::defining(&[version("")]);
     let younger = server.ok(
         Method::Post,
-        DEFINITIONS,
+        CRDS,
         yaml(
             &definition(&[version("")])
                 .to_string()
@@ -575,9 +575,9 @@ fn of_two_groups_with_the_same_plural_the_first_by_name_wins() {
 }
 
 #[test]
-fn no_object_is_created_once_the_deletion_of_its_definition_is_in_the_log() {
+fn no_object_is_created_once_the_deletion_of_its_crd_is_in_the_log() {
     let mut server = Server::defining(&[version("")]);
-    let deletion = server.proposed(request(Method::Delete, DEFINITION));
+    let deletion = server.proposed(request(Method::Delete, CRD));
     server.meanwhile(deletion);
     let refusal = r#"foos.ex.io "a" is forbidden: create not allowed while custom resource definition is terminating"#;
     for _ in ["racing", "afterwards"] {
@@ -589,7 +589,7 @@ fn no_object_is_created_once_the_deletion_of_its_definition_is_in_the_log() {
 }
 
 #[test]
-fn a_definition_in_protobuf_keeps_its_items_and_additional_properties() {
+fn a_crd_in_protobuf_keeps_its_items_and_additional_properties() {
     // Protobuf allows a two-byte varint even for a small number.
     let varint = |number: usize| [number as u8 | 0x80, (number >> 7) as u8];
     let field = |number: usize, parts: &[&[u8]]| {
@@ -628,8 +628,7 @@ fn a_definition_in_protobuf_keeps_its_items_and_additional_properties() {
         &field(2, &[&field(1, &[&text(1, "foos.ex.io")]), &spec]),
     ]
     .concat();
-    let mut sent =
-        request(Method::Post, DEFINITIONS).content_type("application/vnd.kubernetes.protobuf");
+    let mut sent = request(Method::Post, CRDS).content_type("application/vnd.kubernetes.protobuf");
     sent.body = coracle_api::Body::Bytes(body.into());
     let created = Server::new().response(sent).value();
     assert_eq!(
@@ -736,7 +735,7 @@ fn the_scale_of_a_custom_object_takes_no_strategic_merge_patch() {
 
 /// The expected responses are those of kube-apiserver 1.34.3, and the 1.36 sources agree.
 #[test]
-fn a_whole_number_is_checked_against_the_whole_part_of_a_bound() {
+fn an_integer_is_checked_against_the_integer_part_of_a_bound() {
     let mut server = Server::defining(&[version(
         "properties: {half: {type: number, multipleOf: 0.5}, low: {type: number, maximum: 1.5, exclusiveMaximum: true}, whole: {type: integer, maximum: 1.5}}",
     )]);

@@ -62,7 +62,7 @@ fn a_service_keeps_the_external_addresses_that_it_has_and_may_give_them_up() {
 }
 
 #[test]
-fn every_right_in_a_namespace_gives_no_external_address_until_a_cluster_role_allows_it() {
+fn a_namespace_admin_gets_no_external_ip_until_a_cluster_role_allows_it() {
     let mut server = Server::new();
     let ann = server.user("ann", &["*"], "*", Some("default"));
     let refused = server.send_as(&ann, Method::Post, SERVICES, service("web", &["192.0.2.1"]));

@@ -151,7 +151,7 @@ impl Server {
                     });
                     let (took, outcomes): (Vec<_>, _) = played.unzip();
                     self.advance(took.into_iter().max().unwrap());
-                    resume = Resume::Answered(outcomes);
+                    resume = Resume::WebhooksCalled(outcomes);
                 }
                 Next::Call(callout) => resume = Resume::Called(Ok(answer(callout))),
             }
@@ -323,7 +323,7 @@ impl Server {
             );
             let calls = watcher.calls();
             if !calls.is_empty() {
-                watcher.answered(
+                watcher.on_responses(
                     calls
                         .iter()
                         .map(|call| self.webhooks[&call.name].play(call).1)

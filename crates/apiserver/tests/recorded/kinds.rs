@@ -5,7 +5,7 @@
 //! is checked as soon as its kind is served. `tests/data/different.txt` lists the responses that
 //! differ, each with the reason.
 //!
-//! Set `TRANSCRIPT=<folder>` to regenerate the files from a recording, which consists of
+//! Set `TRANSCRIPT=<directory>` to regenerate the files from a recording, which consists of
 //! `requests.jsonl` and `answers.jsonl`.
 
 mod answer;
@@ -23,7 +23,7 @@ use self::answer::{Answer, Masks};
 use self::case::{Case, Kind};
 use crate::harness::{Server, bytes, request};
 
-const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kinds");
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/data/kinds");
 const DIFFERENT: &str = include_str!("../data/different.txt");
 
 /// The namespace substituted for `$NS`. No other string in a response contains it.
@@ -136,8 +136,8 @@ fn differences(kind: &Kind) -> Vec<(String, String)> {
     reason = "the environment says when the files are made again; there is one a kind"
 )]
 fn every_kind_answers_as_a_real_api_server_does() {
-    if let Ok(folder) = std::env::var("TRANSCRIPT") {
-        for kind in transcript::read(&folder) {
+    if let Ok(directory) = std::env::var("TRANSCRIPT") {
+        for kind in transcript::read(&directory) {
             let text = kind.write();
             assert_eq!(
                 Kind::parse(&kind.name, &text).cases,
@@ -145,14 +145,14 @@ fn every_kind_answers_as_a_real_api_server_does() {
                 "{} reads back equal",
                 kind.name
             );
-            std::fs::write(format!("{FOLDER}/{}.txt", kind.name), text).unwrap();
+            std::fs::write(format!("{DIRECTORY}/{}.txt", kind.name), text).unwrap();
         }
     }
     let mut known = known();
     let mut report = String::new();
     let mut served = 0;
     let mut asked = 0;
-    let mut files: Vec<_> = std::fs::read_dir(FOLDER)
+    let mut files: Vec<_> = std::fs::read_dir(DIRECTORY)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .collect();

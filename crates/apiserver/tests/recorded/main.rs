@@ -4,26 +4,26 @@
 //! test behavior that no recording covers.
 
 mod aggregator;
-mod behaviour;
-mod bounds;
+mod behavior;
 mod budgets;
 mod custom;
 mod default_account;
 mod external_ips;
 mod extras;
+mod fast_paths;
 mod harness;
 mod hostile;
 mod ingress_hosts;
 mod invalid;
 mod jobs;
 mod kinds;
+mod limits;
 mod masking;
 mod metrics;
 mod pod_security;
 mod pods;
 mod policies;
 mod recording;
-mod short_paths;
 mod signing_requests;
 mod store_quota;
 mod subresources;

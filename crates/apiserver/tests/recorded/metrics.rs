@@ -64,7 +64,7 @@ fn names(list: &Value) -> Vec<&str> {
 }
 
 #[test]
-fn nodes_and_pods_have_the_metrics_that_their_nodes_tell() {
+fn nodes_and_pods_have_the_metrics_that_their_nodes_report() {
     let mut server = server();
     let list = server.get(NODES);
     assert_eq!(

@@ -227,7 +227,7 @@ fn the_clusters_level_applies_without_a_label_and_spares_kube_system() {
 }
 
 #[test]
-fn every_right_in_a_namespace_does_not_lower_its_level() {
+fn a_namespace_admin_cannot_lower_its_level() {
     let mut server = server(&[("enforce", "baseline")]);
     let ann = server.user("ann", &["*"], "*", Some("safe"));
     let label = |name: &str, value: Value| json!({"metadata": {"labels": {format!("pod-security.kubernetes.io/{name}"): value}}});

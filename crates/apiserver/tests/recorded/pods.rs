@@ -218,7 +218,7 @@ fn a_pod_that_contradicts_itself_is_invalid() {
 }
 
 #[test]
-fn an_ended_container_may_run_again_only_where_a_rule_restarts_it() {
+fn a_terminated_container_may_run_again_only_where_a_rule_restarts_it() {
     let mut server = Server::new();
     let rules = json!([{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]);
     server.ok(

@@ -224,7 +224,7 @@ fn a_scale_of_something_that_is_no_number_changes_nothing() {
 }
 
 #[test]
-fn what_is_not_here_says_so() {
+fn an_unsupported_feature_says_so() {
     let mut server = Server::new();
     running_pod(&mut server);
     let (code, message) = server.fails(

@@ -37,7 +37,7 @@ fn review(server: &mut Server, spec: &Value) -> Value {
 }
 
 #[test]
-fn a_token_that_is_wrongly_asked_for_is_refused() {
+fn an_invalid_token_request_is_refused() {
     let mut server = Server::new();
     let pod = create_pod(&mut server, "web");
     let mut other = bound(&pod);
@@ -103,7 +103,7 @@ fn a_token_names_its_account_and_its_pod() {
 }
 
 #[test]
-fn a_token_ends_with_its_time_its_pod_and_its_account() {
+fn a_token_is_invalid_once_it_expires_or_its_pod_or_account_is_deleted() {
     let mut server = Server::new();
     let pod = create_pod(&mut server, "web");
     let short = token(&mut server, json!({"expirationSeconds": 600}));
@@ -127,7 +127,7 @@ fn a_token_ends_with_its_time_its_pod_and_its_account() {
     create_pod(&mut server, "web");
     assert_eq!(
         holds(&mut server, &of_pod),
-        "[invalid bearer token, pods default/web has another uid than the token names]"
+        "[invalid bearer token, pods default/web has a different uid than the token names]"
     );
     assert_eq!(holds(&mut server, &long), Value::Null);
     server.ok(
@@ -161,7 +161,7 @@ fn a_token_is_for_its_audiences_only() {
 }
 
 #[test]
-fn what_a_kubelet_asks_for_lives_a_year() {
+fn a_kubelets_token_is_valid_for_a_year() {
     let mut server = Server::new();
     let pod = create_pod(&mut server, "web");
     let token = token(

@@ -22,7 +22,7 @@ fn kinds_of(events: &[Value]) -> Vec<String> {
 }
 
 #[test]
-fn a_watch_tells_when_an_object_begins_and_ceases_to_match() {
+fn a_watch_reports_when_an_object_starts_and_stops_matching() {
     let mut server = Server::new();
     let mut watcher = server.watch(&format!(
         "{MAPS}?watch=true&labelSelector=app%3Dx&resourceVersion={}",
@@ -63,7 +63,7 @@ fn a_watch_sends_bookmarks_each_minute_and_before_its_end() {
 }
 
 #[test]
-fn a_long_backlog_is_told_in_slices() {
+fn a_long_backlog_is_sent_in_batches() {
     let mut server = Server::new();
     let revision = server.view().revision();
     for index in 0..300 {
@@ -81,7 +81,7 @@ fn a_long_backlog_is_told_in_slices() {
 }
 
 #[test]
-fn what_changes_while_a_watch_tells_what_was_there_is_told_next() {
+fn changes_during_the_initial_events_are_sent_next() {
     let mut server = Server::new();
     for index in 0..256 {
         server.ok(Method::Post, MAPS, config_map(&format!("c{index}"), "1"));
@@ -98,7 +98,7 @@ fn what_changes_while_a_watch_tells_what_was_there_is_told_next() {
 }
 
 #[test]
-fn a_watcher_that_falls_out_of_the_window_is_told_to_list_again() {
+fn a_watcher_that_falls_out_of_the_window_must_relist() {
     let mut server = Server::new();
     let mut watcher = server.watch(&format!(
         "{MAPS}?watch=true&resourceVersion={}",

@@ -21,7 +21,8 @@ const PODS: &str = "/api/v1/namespaces/default/pods";
 /// fields.
 pub(crate) fn hook(
     server: &mut Server,
-    (phase, name): (&str, &str),
+    phase: &str,
+    name: &str,
     resource: &str,
     more: Value,
     script: Script,
@@ -48,7 +49,7 @@ pub(crate) fn hook(
 /// A server with the one webhook `a.example.com`.
 fn with(phase: &str, resource: &str, more: Value, script: Script) -> Server {
     let mut server = Server::new();
-    hook(&mut server, (phase, "a"), resource, more, script);
+    hook(&mut server, phase, "a", resource, more, script);
     server
 }
 
@@ -176,7 +177,7 @@ fn a_failed_call_stops_the_request_only_where_the_policy_says_so() {
         ),
         (
             Script::http(|_| Ok(Response::json(200, vec![0; 13 << 20]))),
-            "the answer is larger",
+            "the response is larger",
         ),
         (
             Script::respond(|_| json!({"allowed": true, "uid": "other"})),
@@ -248,21 +249,24 @@ fn mutating_webhooks_run_in_order_and_again_if_needed_and_validating_ones_in_par
     let mut server = Server::new();
     hook(
         &mut server,
-        (MUTATING, "c"),
+        MUTATING,
+        "c",
         "configmaps",
         again.clone(),
         adds("/data/k", json!("c")).after(second),
     );
     hook(
         &mut server,
-        (MUTATING, "b"),
+        MUTATING,
+        "b",
         "configmaps",
         Null,
         adds("/data/k", json!("b")).after(second),
     );
     hook(
         &mut server,
-        (MUTATING, "a"),
+        MUTATING,
+        "a",
         "configmaps",
         again,
         Script::allow().after(second),
@@ -270,7 +274,8 @@ fn mutating_webhooks_run_in_order_and_again_if_needed_and_validating_ones_in_par
     for name in ["v", "w"] {
         hook(
             &mut server,
-            (VALIDATING, name),
+            VALIDATING,
+            name,
             "configmaps",
             Null,
             Script::allow().after(second),
@@ -291,7 +296,8 @@ fn the_server_names_an_object_after_mutation_and_stores_what_validation_saw() {
     let mut server = with(MUTATING, "configmaps", Null, Script::allow());
     hook(
         &mut server,
-        (VALIDATING, "v"),
+        VALIDATING,
+        "v",
         "configmaps",
         Null,
         Script::allow().after(Duration::from_secs(3)),
@@ -348,7 +354,8 @@ fn a_mutation_cannot_move_or_break_an_object() {
         server.ok(Post, MAPS, config_map("m", "1"));
         hook(
             &mut server,
-            (MUTATING, "a"),
+            MUTATING,
+            "a",
             "configmaps",
             json!({"failurePolicy": "Ignore"}),
             adds(path, value),
@@ -374,7 +381,8 @@ fn after_a_conflict_the_webhook_sees_the_newer_object() {
     let other = server.proposed(request(Put, MAP).json(config_map("m", "2")));
     hook(
         &mut server,
-        (VALIDATING, "a"),
+        VALIDATING,
+        "a",
         "configmaps",
         Null,
         Script::allow(),
@@ -408,14 +416,16 @@ fn a_rule_for_deployments_does_not_see_their_scale() {
     server.ok(Post, path, json!({"metadata": {"name": "d"}, "spec": spec}));
     hook(
         &mut server,
-        (VALIDATING, "a"),
+        VALIDATING,
+        "a",
         "deployments",
         Null,
         Script::deny("no"),
     );
     hook(
         &mut server,
-        (MUTATING, "b"),
+        MUTATING,
+        "b",
         "*/scale",
         Null,
         adds("/spec/replicas", json!(3)),
@@ -434,7 +444,8 @@ fn subresources_and_connections_are_admitted_with_their_own_kinds() {
     let mut server = with(VALIDATING, "*/*", Null, Script::allow());
     hook(
         &mut server,
-        (MUTATING, "b"),
+        MUTATING,
+        "b",
         "pods/exec",
         Null,
         adds("/command/0", json!("audit")),
@@ -471,7 +482,8 @@ fn subresources_and_connections_are_admitted_with_their_own_kinds() {
     );
     hook(
         &mut server,
-        (VALIDATING, "c"),
+        VALIDATING,
+        "c",
         "pods/attach",
         Null,
         Script::deny("no"),
@@ -506,7 +518,8 @@ fn selectors_look_at_the_namespace_and_at_both_objects() {
     );
     hook(
         &mut server,
-        (VALIDATING, "o"),
+        VALIDATING,
+        "o",
         "configmaps",
         json!({"objectSelector": selector}),
         Script::allow(),
@@ -533,7 +546,8 @@ fn an_equivalent_resource_is_converted_there_and_back_unless_the_policy_is_exact
     );
     hook(
         &mut server,
-        (VALIDATING, "b"),
+        VALIDATING,
+        "b",
         "",
         json!({"rules": rules, "matchPolicy": "Exact"}),
         Script::deny("no"),
@@ -572,7 +586,7 @@ fn a_false_match_condition_skips_the_webhook_and_a_failing_one_follows_the_polic
 }
 
 #[test]
-fn warnings_and_annotations_arrive_once_and_within_bounds() {
+fn warnings_and_annotations_arrive_once_and_within_limits() {
     let warnings: Vec<String> = (0..1000).map(|number| (number / 2).to_string()).collect();
     let script = Script::respond(
         move |_| json!({"allowed": false, "warnings": warnings, "auditAnnotations": {"k": "v"}}),
@@ -580,7 +594,8 @@ fn warnings_and_annotations_arrive_once_and_within_bounds() {
     let mut server = with(VALIDATING, "configmaps", Null, script);
     hook(
         &mut server,
-        (MUTATING, "b"),
+        MUTATING,
+        "b",
         "configmaps",
         Null,
         adds("/data/k", json!("2")),
@@ -608,7 +623,8 @@ fn a_broken_webhook_for_everything_stops_neither_its_removal_nor_the_bootstrap_n
     let mut server = with(MUTATING, "*/*", Null, Script::unreachable());
     hook(
         &mut server,
-        (VALIDATING, "b"),
+        VALIDATING,
+        "b",
         "*/*",
         Null,
         Script::unreachable(),
@@ -632,7 +648,7 @@ fn a_broken_webhook_for_everything_stops_neither_its_removal_nor_the_bootstrap_n
 
 #[test]
 fn a_custom_resource_is_mutated_in_the_version_of_the_rule_and_pruned_afterwards() {
-    const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
     const FISH: &str = "/apis/sea.example.com/v1/fish";
     let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": {"type": "object",
         "properties": {"name": {"type": "string"}, "fins": {"type": "integer", "default": 2}}}}}});
@@ -647,14 +663,15 @@ fn a_custom_resource_is_mutated_in_the_version_of_the_rule_and_pruned_afterwards
         Null,
         Script::deny("no"),
     );
-    assert_eq!(server.fails(Post, DEFINITIONS, definition.clone()).0, 403);
+    assert_eq!(server.fails(Post, CRDS, definition.clone()).0, 403);
     server.ok(Delete, VALIDATING, Null);
-    let definition = server.ok(Post, DEFINITIONS, definition);
+    let definition = server.ok(Post, CRDS, definition);
     server.establish(&definition);
     let rules = json!([{"operations": ["CREATE"], "apiGroups": ["*"], "apiVersions": ["v2"], "resources": ["fish"]}]);
     hook(
         &mut server,
-        (MUTATING, "b"),
+        MUTATING,
+        "b",
         "",
         json!({"rules": rules}),
         adds("/spec", json!({"name": "nemo", "odd": 1})),
@@ -668,7 +685,8 @@ fn a_custom_resource_is_mutated_in_the_version_of_the_rule_and_pruned_afterwards
     assert_eq!(seen(&server, "/object/apiVersion")[1], "sea.example.com/v2");
     hook(
         &mut server,
-        (VALIDATING, "c"),
+        VALIDATING,
+        "c",
         "fish",
         Null,
         Script::deny("no"),

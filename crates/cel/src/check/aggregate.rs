@@ -11,7 +11,7 @@ use crate::node::{Aggregate, Literal, Node};
 use crate::parse::Expr;
 use crate::types::{Kind, Object};
 
-fn initialiser(name: &str) -> Option<Type> {
+fn initializer(name: &str) -> Option<Type> {
     if name == "JSONPatch" {
         let fields = vec![
             ("op", Type::STRING),
@@ -96,7 +96,7 @@ impl<'e> Checker<'e> {
                 None => (of.clone(), of),
                 Some((first, common)) => {
                     let common = self.inference.join(common, &of);
-                    self.alike.push((expr.at, first.clone(), of));
+                    self.homogeneous.push((expr.at, first.clone(), of));
                     (first, common)
                 }
             });
@@ -106,8 +106,8 @@ impl<'e> Checker<'e> {
 
     /// Checks that the elements of each literal have the same type. Kubernetes requires this, even
     /// for `dyn`.
-    pub(super) fn check_alike(&mut self) {
-        for (at, expected, actual) in std::mem::take(&mut self.alike) {
+    pub(super) fn check_homogeneous(&mut self) {
+        for (at, expected, actual) in std::mem::take(&mut self.homogeneous) {
             let expected = self.inference.finish(&expected);
             let actual = self.inference.finish(&actual);
             if expected != actual {
@@ -133,7 +133,7 @@ impl<'e> Checker<'e> {
         name: &str,
         optional: &[bool],
     ) -> Checked<'e> {
-        let Some(of) = initialiser(name).filter(|_| self.env.has_initialisers) else {
+        let Some(of) = initializer(name).filter(|_| self.env.has_initializers) else {
             return self.undeclared(expr.at, name);
         };
         let mut operands = Vec::new();

@@ -46,8 +46,8 @@ impl<'e> Checker<'e> {
     }
 
     pub(super) fn method(&mut self, name: &str, expr: &'e Expr<'e>) -> Checked<'e> {
-        if let Some(shape) = super::macros::shape(name, expr.operands.len() - 1) {
-            return self.comprehension(shape, expr);
+        if let Some((kind, variables)) = super::macros::shape(name, expr.operands.len() - 1) {
+            return self.comprehension(kind, variables, expr);
         }
         // A namespaced function such as `cel.bind` parses as a method call on an identifier.
         if let Form::Identifier(namespace) = expr.operands[0].form {
@@ -78,7 +78,7 @@ impl<'e> Checker<'e> {
                 };
             }
             if library::find(&qualified).is_some()
-                && (namespace != "jsonpatch" || self.env.has_initialisers)
+                && (namespace != "jsonpatch" || self.env.has_initializers)
             {
                 return self.call(&qualified, false, &expr.operands[1..], expr.at);
             }
@@ -93,11 +93,11 @@ impl<'e> Checker<'e> {
         exprs: &'e [Expr<'e>],
         at: usize,
     ) -> Checked<'e> {
-        let alike = self.alike.len();
+        let homogeneous = self.homogeneous.len();
         let mut operands = self.check_all(exprs);
         if name == "format" {
             // The arguments of `format` may have different types.
-            self.alike.truncate(alike);
+            self.homogeneous.truncate(homogeneous);
         }
         self.prepare_literals(name, &mut operands, exprs, at);
         self.apply(name, is_method, operands, at)
@@ -143,7 +143,7 @@ impl<'e> Checker<'e> {
                     Err(_) if name == "matches" => {
                         drop(self.report(exprs[1].at, "invalid matches argument".into()));
                     }
-                    Err(message) => self.bad_constant = Some(message),
+                    Err(error) => self.bad_constant = Some(error.to_string()),
                 }
             }
             (
@@ -176,8 +176,8 @@ impl<'e> Checker<'e> {
                     },
                 ],
             ) => {
-                if let Err(message) = printf::check(text, list.operands.len()) {
-                    self.report(at, message);
+                if let Err(error) = printf::check(text, list.operands.len()) {
+                    self.report(at, error.to_string());
                 }
             }
             _ => {}
@@ -269,9 +269,9 @@ impl<'e> Checker<'e> {
                 return Node::Alternative(function.name == "orValue", operands);
             }
             // A cost of zero marks a constant list.
-            ("@in", [wanted, Node::List(list)]) if list.cost == 0 => {
-                let wanted = std::mem::replace(wanted, Node::Literal(Literal::Scalar(Val::Null)));
-                return Node::OneOf(Box::new(wanted), std::mem::take(&mut list.operands));
+            ("@in", [target, Node::List(list)]) if list.cost == 0 => {
+                let target = std::mem::replace(target, Node::Literal(Literal::Scalar(Val::Null)));
+                return Node::OneOf(Box::new(target), std::mem::take(&mut list.operands));
             }
             (
                 "bool" | "bytes" | "double" | "duration" | "dyn" | "int" | "string" | "timestamp"

@@ -29,7 +29,8 @@ pub(super) fn shape(name: &str, arguments: usize) -> Option<(Macro, usize)> {
 impl<'e> Checker<'e> {
     pub(super) fn comprehension(
         &mut self,
-        (kind, variables): (Macro, usize),
+        kind: Macro,
+        variables: usize,
         expr: &'e Expr<'e>,
     ) -> Checked<'e> {
         let range = self.check(&expr.operands[0]);

@@ -10,7 +10,7 @@ use crate::value::Val::{self, Bool, Double, Int, Quantity, Semver, Str};
 
 functions! { m;
     "quantity", "(string) Quantity", Parse {
-        [Str(text)] => Quantity(m.keep(text.parse::<Amount>().map_err(|error| fault!(m, "{error}"))?)?),
+        [Str(text)] => Quantity(m.alloc(text.parse::<Amount>().map_err(|error| fault!(m, "{error}"))?)?),
     }
     "isQuantity", "(string) bool", Parse { [Str(text)] => Bool(text.parse::<Amount>().is_ok()) }
     "sign", "(Quantity) int; Quantity.() int", Unit { [Quantity(amount)] => Int(amount.value.nanos().signum() as i64) }
@@ -19,8 +19,8 @@ functions! { m;
         [Quantity(amount)] => Int(amount.integer().ok_or(Fault::Failed("cannot convert value to integer"))?),
     }
     "asApproximateFloat", "Quantity.() double", Unit { [Quantity(amount)] => Double(amount.approximate()) }
-    "add", "T: Quantity int: Quantity.(T) Quantity", Unit { [Quantity(a), b] => Quantity(m.keep(a.plus(amount(b)?))?) }
-    "sub", "T: Quantity int: Quantity.(T) Quantity", Unit { [Quantity(a), b] => Quantity(m.keep(a.minus(amount(b)?))?) }
+    "add", "T: Quantity int: Quantity.(T) Quantity", Unit { [Quantity(a), b] => Quantity(m.alloc(a.plus(amount(b)?))?) }
+    "sub", "T: Quantity int: Quantity.(T) Quantity", Unit { [Quantity(a), b] => Quantity(m.alloc(a.minus(amount(b)?))?) }
 
     "isGreaterThan", "T: Quantity Semver: T.(T) bool", Unit { [a, b] => Bool(compare(m, a, b)?.is_gt()) }
     "isLessThan", "T: Quantity Semver: T.(T) bool", Unit { [a, b] => Bool(compare(m, a, b)?.is_lt()) }
@@ -28,7 +28,7 @@ functions! { m;
 
     "semver", "(string) Semver; (string, bool) Semver", Parse {
         [Str(text)] | [Str(text), Bool(false)] => version(m, text).map(|_| Semver(text))?,
-        [Str(text), Bool(true)] => Semver(m.keep_str(&version(m, &normalize(text))?.to_string())?),
+        [Str(text), Bool(true)] => Semver(m.alloc_str(&version(m, &normalize(text))?.to_string())?),
     }
     "isSemver", "(string) bool; (string, bool) bool", Parse {
         [Str(text)] | [Str(text), Bool(false)] => Bool(Version::parse(text).is_ok()),

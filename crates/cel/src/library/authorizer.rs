@@ -35,13 +35,13 @@ functions! { m;
     "serviceAccount", "Authorizer.(string, string) Authorizer", Unit {
         [_, _, Str(name)] if !name::dns_subdomain(name).is_empty() => Err(Fault::Failed("Invalid service account name"))?,
         [_, Str(name), _] if !name::dns_label(name).is_empty() => Err(Fault::Failed("Invalid service account namespace"))?,
-        [At(Start, c), Str(namespace), Str(name)] => At(Start, m.keep(Check { service_account: Some((namespace, name)), ..*c })?),
+        [At(Start, c), Str(namespace), Str(name)] => At(Start, m.alloc(Check { service_account: Some((namespace, name)), ..*c })?),
     }
     "path", "Authorizer.(string) PathCheck", Unit {
         [_, Str(path)] if path.trim().is_empty() => Err(Fault::Failed("path must not be empty"))?,
-        [At(Start, c), Str(path)] => At(Path, m.keep(Check { path, ..*c })?),
+        [At(Start, c), Str(path)] => At(Path, m.alloc(Check { path, ..*c })?),
     }
-    "group", "Authorizer.(string) GroupCheck", Unit { [At(Start, c), Str(group)] => At(Group, m.keep(Check { group, ..*c })?) }
+    "group", "Authorizer.(string) GroupCheck", Unit { [At(Start, c), Str(group)] => At(Group, m.alloc(Check { group, ..*c })?) }
     "resource", "GroupCheck.(string) ResourceCheck", Unit {
         [_, Str(resource)] if resource.trim().is_empty() => Err(Fault::Failed("resource must not be empty"))?,
         [At(Group, c), Str(resource)] => narrowed(m, Check { resource, ..*c })?,
@@ -54,7 +54,7 @@ functions! { m;
     "check", "T: PathCheck ResourceCheck: T.(string) Decision", Authorize {
         [At(Path | Resource, c), Str(verb)] => {
             let decision = m.authorizer.get().ok_or(NO_OVERLOAD)?.check(&Check { verb, ..*c });
-            Decision(decision.allowed, m.keep_str(&decision.reason)?)
+            Decision(decision.allowed, m.alloc_str(&decision.reason)?)
         },
     }
     "allowed", "Decision.() bool", Unit { [Decision(allowed, _)] => Bool(allowed) }
@@ -65,14 +65,14 @@ functions! { m;
 }
 
 fn narrowed<'a>(m: &Meter<'a>, check: Check<'a>) -> Outcome<'a> {
-    Ok(At(Resource, m.keep(check)?))
+    Ok(At(Resource, m.alloc(check)?))
 }
 
 /// Returns the value of `authorizer`, or of `authorizer.requestResource` if an AdmissionRequest is
 /// given.
 pub(crate) fn begin<'a>(m: &Meter<'a>, request: Option<&'a Value>) -> Outcome<'a, Val<'a>> {
     let Some(request) = request else {
-        return Ok(At(Start, m.keep(Check::default())?));
+        return Ok(At(Start, m.alloc(Check::default())?));
     };
     let text = |value: &'a Value| value.as_str().unwrap_or_default();
     let check = Check {

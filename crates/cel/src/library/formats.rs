@@ -23,7 +23,13 @@ const FORMATS: [(&str, Validator); 13] = [
         NameRule::Dns1035Label.check(text, Prefix::Yes)
     }),
     ("labelValue", name::label_value),
-    ("uri", |text| url::check(text).err().into_iter().collect()),
+    ("uri", |text| {
+        url::check(text)
+            .err()
+            .iter()
+            .map(ToString::to_string)
+            .collect()
+    }),
     ("uuid", |text| {
         unless(is_uuid(text), "does not match the UUID format")
     }),

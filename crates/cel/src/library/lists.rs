@@ -7,7 +7,7 @@ use crate::compare::{order, position};
 use crate::meter::{Fault, Meter, NO_OVERLOAD, Outcome, fault};
 use crate::types::Kind;
 use crate::value::Val::{self, Bool, Double, Duration, Int, List, Optional, Uint};
-use crate::value::{List as Items, deeper, sort_by_first};
+use crate::value::{List as Items, child_depth, sort_by_first};
 
 const OF_SETS: &str = "(list(A), list(A)) bool";
 
@@ -76,13 +76,13 @@ fn compare<'a>(m: &Meter<'a>, a: Val<'a>, b: Val<'a>) -> Outcome<'a, Ordering> {
     order(a, b)
 }
 
-fn extreme<'a>(m: &Meter<'a>, list: Items<'a>, wanted: Ordering, name: &str) -> Outcome<'a> {
+fn extreme<'a>(m: &Meter<'a>, list: Items<'a>, target: Ordering, name: &str) -> Outcome<'a> {
     let mut items = list.iter(m);
     let first = items
         .next()
         .ok_or_else(|| fault!(m, "{name} called on empty list"))??;
     items.try_fold(first, |best, item| {
-        if compare(m, item?, best)? == wanted {
+        if compare(m, item?, best)? == target {
             item
         } else {
             Ok(best)
@@ -135,7 +135,7 @@ fn flatten<'a>(
     for item in list.iter(m) {
         match item? {
             List(inner) if levels > 0 => {
-                flat = flatten(m, inner, levels - 1, deeper(depth)?, flat)?;
+                flat = flatten(m, inner, levels - 1, child_depth(depth)?, flat)?;
             }
             item => flat.push(item),
         }

@@ -29,7 +29,7 @@ functions! { m;
     "_+_", "T: int uint double string bytes duration list(A): (T, T) T; (timestamp, duration) timestamp; \
             (duration, timestamp) timestamp", Concatenate {
         [Str(a), Str(b)] => m.string(&[a, b].concat())?,
-        [Bytes(a), Bytes(b)] => Bytes(m.keep_slice(&[a, b].concat())?),
+        [Bytes(a), Bytes(b)] => Bytes(m.alloc_slice(&[a, b].concat())?),
         [List(a), List(b)] => concatenate(m, a, b)?,
         [Timestamp(at, zone), Duration(by)] | [Duration(by), Timestamp(at, zone)] => time::shift(at, zone, by.into())?,
         [a, b] => add(a, b)?,

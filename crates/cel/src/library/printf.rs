@@ -7,19 +7,34 @@ use crate::meter::{Meter, Outcome, fault};
 use crate::value::Val::{
     self, Bool, Bytes, Double, Duration, Int, Map, Null, Str, Timestamp, Uint,
 };
-use crate::value::{List, deeper};
+use crate::value::{List, child_depth};
 
-enum Piece<'t> {
+/// An invalid format string, or one that does not match its arguments.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FormatError {
+    #[error("could not parse formatting clause: error while parsing precision")]
+    InvalidPrecision,
+    #[error("unexpected end of string")]
+    UnexpectedEnd,
+    #[error("could not parse formatting clause: unrecognized formatting clause \"{0}\"")]
+    UnknownClause(char),
+    #[error("index {index} out of range")]
+    MissingArgument { index: usize },
+    #[error("too many arguments supplied to string.format (expected {clauses}, got {arguments})")]
+    TooManyArguments { clauses: usize, arguments: usize },
+}
+
+enum Segment<'t> {
     Text(&'t str),
     /// The conversion letter and the precision.
     Clause(char, usize),
 }
 
-fn next_piece<'t>(rest: &mut &'t str) -> Result<Piece<'t>, String> {
+fn next_segment<'t>(rest: &mut &'t str) -> Result<Segment<'t>, FormatError> {
     let Some(clause) = rest.strip_prefix('%') else {
         let text;
         (text, *rest) = rest.split_at(rest.find('%').unwrap_or(rest.len()));
-        return Ok(Piece::Text(text));
+        return Ok(Segment::Text(text));
     };
     let (precision, clause) = match clause.strip_prefix('.') {
         None => (Ok(6), clause),
@@ -28,35 +43,29 @@ fn next_piece<'t>(rest: &mut &'t str) -> Result<Piece<'t>, String> {
             (digits[..digits.len() - after.len()].parse::<u8>(), after)
         }
     };
-    let precision = precision.or(Err(
-        "could not parse formatting clause: error while parsing precision",
-    ))?;
-    let letter = clause.chars().next().ok_or("unexpected end of string")?;
+    let precision = precision.map_err(|_| FormatError::InvalidPrecision)?;
+    let letter = clause.chars().next().ok_or(FormatError::UnexpectedEnd)?;
     *rest = &clause[letter.len_utf8()..];
     match letter {
-        '%' => Ok(Piece::Text("%")),
+        '%' => Ok(Segment::Text("%")),
         's' | 'd' | 'f' | 'e' | 'b' | 'x' | 'X' | 'o' => {
-            Ok(Piece::Clause(letter, precision.into()))
+            Ok(Segment::Clause(letter, precision.into()))
         }
-        _ => Err(format!(
-            "could not parse formatting clause: unrecognized formatting clause \"{letter}\""
-        )),
+        _ => Err(FormatError::UnknownClause(letter)),
     }
 }
 
 /// Checks that a constant format string is valid and has one clause per argument.
-pub(crate) fn check(mut text: &str, arguments: usize) -> Result<(), String> {
+pub(crate) fn check(mut text: &str, arguments: usize) -> Result<(), FormatError> {
     let mut clauses = 0;
     while !text.is_empty() {
-        clauses += usize::from(matches!(next_piece(&mut text)?, Piece::Clause(..)));
+        clauses += usize::from(matches!(next_segment(&mut text)?, Segment::Clause(..)));
         if clauses > arguments {
-            return Err(format!("index {arguments} out of range"));
+            return Err(FormatError::MissingArgument { index: arguments });
         }
     }
     if clauses < arguments {
-        return Err(format!(
-            "too many arguments supplied to string.format (expected {clauses}, got {arguments})"
-        ));
+        return Err(FormatError::TooManyArguments { clauses, arguments });
     }
     Ok(())
 }
@@ -65,9 +74,9 @@ pub(super) fn format<'a>(m: &Meter<'a>, mut text: &str, list: List<'a>) -> Outco
     let mut out = String::new();
     let mut arguments = list.iter(m);
     while !text.is_empty() {
-        match next_piece(&mut text).map_err(|message| fault!(m, "{message}"))? {
-            Piece::Text(text) => out.push_str(text),
-            Piece::Clause(letter, precision) => {
+        match next_segment(&mut text).map_err(|error| fault!(m, "{error}"))? {
+            Segment::Text(text) => out.push_str(text),
+            Segment::Clause(letter, precision) => {
                 let value = arguments
                     .next()
                     .ok_or_else(|| fault!(m, "index {} out of range", list.len()))??;
@@ -160,7 +169,9 @@ fn plain<'a>(m: &Meter<'a>, value: Val<'a>, depth: usize) -> Outcome<'a, String>
         Val::Type(name) => name.to_owned(),
         Bytes(bytes) => String::from_utf8_lossy(bytes).into_owned(),
         Val::List(list) => {
-            let items = list.iter(m).map(|item| plain(m, item?, deeper(depth)?));
+            let items = list
+                .iter(m)
+                .map(|item| plain(m, item?, child_depth(depth)?));
             format!("[{}]", items.collect::<Result<Vec<_>, _>>()?.join(", "))
         }
         Map(map) => {
@@ -169,7 +180,7 @@ fn plain<'a>(m: &Meter<'a>, value: Val<'a>, depth: usize) -> Outcome<'a, String>
                 entries.push(format!(
                     "{}:{}",
                     plain(m, key, 1)?,
-                    plain(m, value, deeper(depth)?)?
+                    plain(m, value, child_depth(depth)?)?
                 ));
             }
             format!("{{{}}}", entries.join(", "))

@@ -32,8 +32,8 @@ impl FromStr for Amount {
         let value = text.parse()?;
         let rest = text.trim_start_matches(['+', '-']).trim_start_matches('0');
         let (number, suffix) = rest.split_at(rest.find(char::is_alphabetic).unwrap_or(rest.len()));
-        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-        let digits = whole.len().max(1) + fraction.len();
+        let (integer, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let digits = integer.len().max(1) + fraction.len();
         let position = |suffixes: &[&str]| suffixes.iter().position(|known| *known == suffix);
         let exponent = if let Some(steps) = position(&["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"]) {
             (fraction.is_empty() && digits + 3 * (steps + 1) <= BINARY_DIGITS).then_some(0)

@@ -25,11 +25,42 @@ pub(crate) struct Url<'a> {
     query: &'a str,
 }
 
+/// An invalid URL, with Go's message.
+#[derive(Debug, thiserror::Error)]
+#[error("parse {url:?}: {reason}")]
+pub(crate) struct UrlError {
+    url: String,
+    reason: Reason,
+}
+
+/// The cause of a [`UrlError`].
+#[derive(Debug, thiserror::Error)]
+enum Reason {
+    #[error("net/url: invalid control character in URL")]
+    ControlCharacter,
+    #[error("missing protocol scheme")]
+    MissingScheme,
+    #[error("empty url")]
+    Empty,
+    #[error("invalid URI for request")]
+    NotAbsolute,
+    #[error("missing ']' in host")]
+    UnclosedBracket,
+    #[error("invalid port \":{0}\" after host")]
+    InvalidPort(String),
+    #[error("invalid character {0:?} in host name")]
+    InvalidHostCharacter(String),
+    #[error("net/url: invalid userinfo")]
+    InvalidUserInfo,
+    #[error(transparent)]
+    InvalidEscape(#[from] percent::InvalidEscape),
+}
+
 functions! { m;
     "url", "(string) URL", Copy {
         [Str(text)] => {
             let url = check(text).and_then(|()| parse(text, true)).map_err(|error| fault!(m, "URL parse error during conversion from string: {error}"))?;
-            Val::Url(m.keep(Url { scheme: m.keep_str(&url.scheme.to_ascii_lowercase())?, ..url })?)
+            Val::Url(m.alloc(Url { scheme: m.alloc_str(&url.scheme.to_ascii_lowercase())?, ..url })?)
         },
     }
     "isURL", "(string) bool", Unit { [Str(text)] => m.work(text.len() / 4).map(|()| Bool(check(text).is_ok()))? }
@@ -42,39 +73,36 @@ functions! { m;
 }
 
 /// Validates a URL like Go's `ParseRequestURI`, which does not recognize fragments.
-pub(crate) fn check(text: &str) -> Result<(), String> {
+pub(crate) fn check(text: &str) -> Result<(), UrlError> {
     parse(text, false).map(drop)
 }
 
 /// Parses a URL. With `is_link`, it behaves like Go's `Parse`: `#` starts a fragment, and `//`
 /// starts a host even without a scheme.
-fn parse(text: &str, is_link: bool) -> Result<Url<'_>, String> {
-    parts(text, is_link).map_err(|reason| format!("parse {text:?}: {reason}"))
+fn parse(text: &str, is_link: bool) -> Result<Url<'_>, UrlError> {
+    parts(text, is_link).map_err(|reason| UrlError {
+        url: text.to_owned(),
+        reason,
+    })
 }
 
-fn is_among(c: char, others: &str) -> bool {
+fn is_alphanumeric_or(c: char, others: &str) -> bool {
     c.is_ascii_alphanumeric() || others.contains(c)
 }
 
-fn parts(text: &str, is_link: bool) -> Result<Url<'_>, String> {
+fn parts(text: &str, is_link: bool) -> Result<Url<'_>, Reason> {
     if text.contains(|c: char| c.is_ascii_control()) {
-        return Err("net/url: invalid control character in URL".into());
+        return Err(Reason::ControlCharacter);
     }
     let is_scheme = |word: &str| {
-        word.starts_with(char::is_alphabetic) && word.chars().all(|c| is_among(c, "+-."))
+        word.starts_with(char::is_alphabetic) && word.chars().all(|c| is_alphanumeric_or(c, "+-."))
     };
     let (scheme, after_scheme) = match text.split_once(':') {
-        Some(("", _)) => return Err("missing protocol scheme".into()),
+        Some(("", _)) => return Err(Reason::MissingScheme),
         Some((scheme, rest)) if is_scheme(scheme) => (scheme, rest),
         _ if text.starts_with('/') || text == "*" => ("", text),
-        _ => {
-            return Err(if text.is_empty() {
-                "empty url"
-            } else {
-                "invalid URI for request"
-            }
-            .into());
-        }
+        _ if text.is_empty() => return Err(Reason::Empty),
+        _ => return Err(Reason::NotAbsolute),
     };
     let rest = after_scheme
         .split_once('#')
@@ -98,24 +126,24 @@ fn parts(text: &str, is_link: bool) -> Result<Url<'_>, String> {
     let (user, host) = authority.rsplit_once('@').unwrap_or(("", authority));
     let (name, port) = split_port(host);
     if host.starts_with('[') && !name.ends_with(']') {
-        return Err("missing ']' in host".into());
+        return Err(Reason::UnclosedBracket);
     }
     if !port.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(format!("invalid port \":{port}\" after host"));
+        return Err(Reason::InvalidPort(port.to_owned()));
     }
     if let Some(c) = name
         .chars()
-        .find(|c| c.is_ascii() && !is_among(*c, "-_.~!$&'()*+,;=:[]<>\"%"))
+        .find(|c| c.is_ascii() && !is_alphanumeric_or(*c, "-_.~!$&'()*+,;=:[]<>\"%"))
     {
-        return Err(format!(
-            "invalid character {:?} in host name",
-            c.to_string()
-        ));
+        return Err(Reason::InvalidHostCharacter(c.to_string()));
     }
-    if !user.chars().all(|c| is_among(c, "-._:~!$&'()*+,;=%@")) {
-        return Err("net/url: invalid userinfo".into());
+    if !user
+        .chars()
+        .all(|c| is_alphanumeric_or(c, "-._:~!$&'()*+,;=%@"))
+    {
+        return Err(Reason::InvalidUserInfo);
     }
-    decode(authority).and(decode(path))?;
+    percent::decode(authority).and(percent::decode(path))?;
     Ok(Url {
         length: text.len(),
         scheme,
@@ -133,16 +161,15 @@ fn split_port(host: &str) -> (&str, &str) {
         .unwrap_or((host, ""))
 }
 
-fn decode(text: &str) -> Result<Vec<u8>, String> {
-    percent::decode(text).map_err(|error| error.to_string())
-}
-
 /// Returns the path as written if it is validly encoded, and re-encodes it otherwise.
 fn escaped(path: &str) -> String {
-    if path.chars().all(|c| is_among(c, "-_.~$&+,/:;=@!'()*[]%")) {
+    if path
+        .chars()
+        .all(|c| is_alphanumeric_or(c, "-_.~$&+,/:;=@!'()*[]%"))
+    {
         return path.to_owned();
     }
-    percent::encode(decode(path).unwrap_or_default(), "-_.~$&+,/:;=@")
+    percent::encode(percent::decode(path).unwrap_or_default(), "-_.~$&+,/:;=@")
 }
 
 fn query<'a>(m: &Meter<'a>, query: &str) -> Outcome<'a> {
@@ -154,12 +181,12 @@ fn query<'a>(m: &Meter<'a>, query: &str) -> Outcome<'a> {
         .filter(|pair| !pair.is_empty() && !pair.contains(';'))
     {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        let (Ok(key), Ok(value)) = (decode(key), decode(value)) else {
+        let (Ok(key), Ok(value)) = (percent::decode(key), percent::decode(value)) else {
             continue;
         };
         m.reserve(4 * size_of::<Val<'_>>())?;
         by_key
-            .entry(m.keep_str(&String::from_utf8_lossy(&key))?)
+            .entry(m.alloc_str(&String::from_utf8_lossy(&key))?)
             .or_default()
             .push(m.string(&String::from_utf8_lossy(&value))?);
     }

@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 #[derive(Debug, Args)]
 pub(crate) struct Envtest {
     /// The directory, which is created if needed
-    pub(crate) folder: PathBuf,
+    pub(crate) directory: PathBuf,
     #[command(flatten)]
     pub(crate) options: Options,
 }

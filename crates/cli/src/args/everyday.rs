@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::Which;
+use super::{ClusterSelector, ParseError};
 
 /// A machine-readable output format.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -23,7 +23,7 @@ pub(crate) struct Status {
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, Args)]
@@ -38,7 +38,7 @@ pub(crate) struct Why {
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, Args)]
@@ -55,7 +55,7 @@ pub(crate) struct Call {
     #[arg(short, long, default_value = "default")]
     pub(crate) namespace: String,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, Args)]
@@ -89,13 +89,13 @@ pub(crate) struct Run {
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Service {
-    /// Install and start a service with systemd, launchd or at Windows login. It is system-wide
-    /// when run as root, and per-user otherwise
+    /// Install and start a service that runs under systemd or launchd, or at login on Windows. It
+    /// is system-wide when run as root, and per-user otherwise
     Install {
         /// Print the unit instead of installing it
         #[arg(long)]
@@ -137,15 +137,15 @@ pub(crate) enum Shell {
     Fish,
 }
 
-fn variable(text: &str) -> Result<(String, String), &'static str> {
+fn variable(text: &str) -> Result<(String, String), ParseError> {
     text.split_once('=')
         .map(|(name, value)| (name.into(), value.into()))
-        .ok_or("write NAME=VALUE")
+        .ok_or(ParseError::Variable)
 }
 
 /// Parses a listen address. A bare port binds to localhost, so that exposing the cluster to a
 /// network requires an explicit address.
-pub(super) fn listen(text: &str) -> Result<SocketAddr, &'static str> {
+pub(super) fn listen(text: &str) -> Result<SocketAddr, ParseError> {
     let local = text
         .strip_prefix("localhost:")
         .unwrap_or(text)
@@ -153,7 +153,7 @@ pub(super) fn listen(text: &str) -> Result<SocketAddr, &'static str> {
         .map(|port: u16| (Ipv4Addr::LOCALHOST, port).into());
     local
         .or_else(|_| text.parse())
-        .map_err(|_| "write 6443 or localhost:6443 for this machine alone, 0.0.0.0:6443 for the network, or IP:PORT")
+        .map_err(|_| ParseError::Listen)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{Which, seconds};
+use super::{ClusterSelector, seconds};
 
 #[derive(Debug, Args)]
 pub(crate) struct Files {
@@ -23,7 +23,7 @@ pub(crate) struct Files {
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "5m", value_parser = seconds, conflicts_with = "dry_run")]
     pub(crate) wait: Option<u64>,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }
 
 #[derive(Debug, Args)]
@@ -56,5 +56,5 @@ pub(crate) struct Credentials {
     #[arg(long, value_name = "NAMESPACE/NAME")]
     pub(crate) service_account: Option<String>,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }

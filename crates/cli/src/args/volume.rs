@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::{BackupKey, Which};
+use super::{BackupKey, ClusterSelector};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Volume {
@@ -59,5 +59,5 @@ pub(crate) struct Claim {
     #[arg(short, long, default_value = "default")]
     pub(crate) namespace: String,
     #[command(flatten)]
-    pub(crate) which: Which,
+    pub(crate) selector: ClusterSelector,
 }

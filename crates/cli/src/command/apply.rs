@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use coracle::ApplyOptions;
-use coracle::program::Verb;
+use coracle::cli::Verb;
 
 use crate::args::{Apply, Files};
 use crate::{connection, manifest};
@@ -31,7 +31,7 @@ async fn send(verb: Verb, files: Files, mut options: ApplyOptions) -> Result<()>
     if let Some(seconds) = files.wait {
         options = options.wait(Duration::from_secs(seconds));
     }
-    let connection = connection::connect(&files.which).await?;
+    let connection = connection::connect(&files.selector).await?;
     if verb == Verb::Apply && !files.dry_run {
         super::up::import(&connection, &manifests).await?;
     }

@@ -16,7 +16,7 @@ pub(crate) async fn run(call: Call) -> Result<()> {
         name: name.to_owned(),
         container: call.container,
     };
-    let connection = connection::connect(&call.which).await?;
+    let connection = connection::connect(&call.selector).await?;
     let result = connection
         .call(CallComponent, &target, &call.invocation.into())
         .await?;

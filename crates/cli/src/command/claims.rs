@@ -11,7 +11,7 @@ use crate::connection::Connection;
 use crate::terminal::note;
 
 /// How long a command waits for a list. It must be possible to stop a cluster that has lost quorum.
-const LIST_WAIT: Duration = Duration::from_secs(5);
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Prints a heading and its items to stderr, unless there are no items. Returns whether it printed
 /// anything.
@@ -28,17 +28,15 @@ pub(super) fn warn(heading: &str, items: &[impl Display]) -> bool {
 /// Fetches the items of a list. The list is only informational, so a failure just prints a note.
 pub(super) async fn items(connection: &Connection, path: &str, what: &str) -> Vec<Value> {
     let list: Result<Value> = async {
-        tokio::time::timeout(LIST_WAIT, connection.get(path))
+        tokio::time::timeout(LIST_TIMEOUT, connection.get(path))
             .await
-            .context("no answer")?
+            .context("timed out")?
     }
     .await;
     match list {
         Ok(list) => list["items"].as_array().cloned().unwrap_or_default(),
         Err(error) => {
-            note(&format!(
-                "The cluster did not list the {what} that this affects: {error:#}."
-            ));
+            note(&format!("Could not list the affected {what}: {error:#}."));
             Vec::new()
         }
     }

@@ -12,11 +12,12 @@ use coracle_routes::Operation as _;
 use coracle_routes::table::{ListImages, ListMembers, ListTokens};
 
 use crate::args::{
-    Args, Command, Image, ImageCommand, Members, MembersCommand, Shell, Token, TokenCommand, Which,
+    Args, ClusterSelector, Command, Image, ImageCommand, Members, MembersCommand, Shell, Token,
+    TokenCommand,
 };
 use crate::connection::{self, encode};
 use crate::help;
-use crate::terminal::say;
+use crate::terminal::print_line;
 
 /// A placeholder for the word under the cursor. Parsing the line reveals which argument that is.
 const CURSOR: &str = "\u{1}";
@@ -48,20 +49,20 @@ complete -c coracle -f -n '__coracle_names >/dev/null' -a '(__coracle_names)'
 
 pub(crate) fn script(shell: Shell) -> Result<()> {
     // The generators would offer hidden commands, too.
-    let whole = help::command();
-    let visible = whole
+    let full = help::command();
+    let visible = full
         .get_subcommands()
         .filter(|command| !command.is_hide_set());
     let mut command = clap::Command::new("coracle")
         .version(env!("CARGO_PKG_VERSION"))
-        .args(whole.get_arguments())
+        .args(full.get_arguments())
         .subcommands(visible);
     let mut generated = |shell: clap_complete::Shell| {
         let mut bytes = Vec::new();
         clap_complete::generate(shell, &mut command, "coracle", &mut bytes);
         String::from_utf8(bytes)
     };
-    say(&match shell {
+    print_line(&match shell {
         Shell::Bash => generated(clap_complete::Shell::Bash)?.replacen(
             FUNCTION,
             &format!("{FUNCTION}{BASH}"),
@@ -75,15 +76,15 @@ pub(crate) fn script(shell: Shell) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn man(folder: &Path) -> Result<()> {
-    let written = std::fs::create_dir_all(folder)
-        .and_then(|()| clap_mangen::generate_to(help::command(), folder));
-    written.with_context(|| format!("cannot write to {}", folder.display()))
+pub(crate) fn man(directory: &Path) -> Result<()> {
+    let written = std::fs::create_dir_all(directory)
+        .and_then(|()| clap_mangen::generate_to(help::command(), directory));
+    written.with_context(|| format!("cannot write to {}", directory.display()))
 }
 
 /// A list in the cluster that supplies completions.
 struct Source {
-    which: Which,
+    selector: ClusterSelector,
     path: String,
     /// The JSON pointers to the list, and to the name in an item.
     pointers: [&'static str; 2],
@@ -100,7 +101,7 @@ pub(crate) async fn names(words: &[String]) -> Result<()> {
         return Ok(());
     };
     let Some(Source {
-        which,
+        selector,
         path,
         pointers: [list, name],
         prefix,
@@ -108,11 +109,11 @@ pub(crate) async fn names(words: &[String]) -> Result<()> {
     else {
         return Ok(());
     };
-    let answer = tokio::time::timeout(WAIT, async {
-        connection::connect(&which).await?.get(&path).await
+    let response = tokio::time::timeout(WAIT, async {
+        connection::connect(&selector).await?.get(&path).await
     })
     .await??;
-    let items = answer
+    let items = response
         .pointer(list)
         .and_then(|list| list.as_array())
         .into_iter()
@@ -124,22 +125,22 @@ pub(crate) async fn names(words: &[String]) -> Result<()> {
             .all(|c| c.is_ascii_alphanumeric() || "-._/:@".contains(c))
     };
     for name in names.filter(|name| name.starts_with(typed) && is_plain(name)) {
-        say(&name);
+        print_line(&name);
     }
     Ok(())
 }
 
 fn source(before: &[String], typed: &str) -> Option<Source> {
     use MembersCommand::{Promote, Remove, Start, Stop, TransferLeader};
-    let own = |which, path, pointers| {
+    let own = |selector, path, pointers| {
         Some(Source {
-            which,
+            selector,
             path,
             pointers,
             prefix: String::new(),
         })
     };
-    let members = |which| own(which, ListMembers.target(&()), ["/members", "/name"]);
+    let members = |selector| own(selector, ListMembers.target(&()), ["/members", "/name"]);
     match Args::try_parse_from(before.iter().map(String::as_str).chain([CURSOR]))
         .ok()?
         .command
@@ -154,37 +155,37 @@ fn source(before: &[String], typed: &str) -> Option<Source> {
                     | TransferLeader(one),
                 ),
             ..
-        }) if one.member == CURSOR => members(one.which),
-        Command::Kubeconfig(asked) if asked.server.as_deref() == Some(CURSOR) => {
-            members(asked.which)
+        }) if one.member == CURSOR => members(one.selector),
+        Command::Kubeconfig(args) if args.server.as_deref() == Some(CURSOR) => {
+            members(args.selector)
         }
         Command::Image(Image {
-            command: ImageCommand::Inspect { name, which } | ImageCommand::Rm { name, which },
-        }) if name == CURSOR => own(which, ListImages.target(&()), ["/images", "/name"]),
+            command: ImageCommand::Inspect { name, selector } | ImageCommand::Rm { name, selector },
+        }) if name == CURSOR => own(selector, ListImages.target(&()), ["/images", "/name"]),
         Command::Token(Token {
-            command: TokenCommand::Revoke { token, which },
-        }) if token == CURSOR => own(which, ListTokens.target(&()), ["/tokens", "/id"]),
-        Command::Logs(logs) if logs.pod == CURSOR => objects(logs.which, "pod", &logs.namespace),
+            command: TokenCommand::Revoke { token, selector },
+        }) if token == CURSOR => own(selector, ListTokens.target(&()), ["/tokens", "/id"]),
+        Command::Logs(logs) if logs.pod == CURSOR => objects(logs.selector, "pod", &logs.namespace),
         Command::Why(why) if why.object.last()? == CURSOR => {
             match (&why.object[..], typed.split_once('/')) {
-                ([kind, _], _) => objects(why.which, kind, &why.namespace),
+                ([kind, _], _) => objects(why.selector, kind, &why.namespace),
                 (_, Some((kind, _))) => Some(Source {
                     prefix: format!("{kind}/"),
-                    ..objects(why.which, kind, &why.namespace)?
+                    ..objects(why.selector, kind, &why.namespace)?
                 }),
-                _ => objects(why.which, "pod", &why.namespace),
+                _ => objects(why.selector, "pod", &why.namespace),
             }
         }
         _ => None,
     }
 }
 
-fn objects(which: Which, kind: &str, namespace: &str) -> Option<Source> {
+fn objects(selector: ClusterSelector, kind: &str, namespace: &str) -> Option<Source> {
     let path = coracle::api::Registry::builtin()
         .by_name(kind)?
         .path(&encode(namespace), "");
     Some(Source {
-        which,
+        selector,
         path,
         pointers: ["/items", "/metadata/name"],
         prefix: String::new(),

@@ -2,7 +2,7 @@
 //! ServiceAccount, so it expires and can be revoked.
 
 use anyhow::{Context as _, Result, bail};
-use coracle::{ApplyOptions, Manifest, program};
+use coracle::{ApplyOptions, Manifest, cli};
 use coracle_routes::table::Apply;
 use http::Method;
 use serde_json::json;
@@ -11,7 +11,7 @@ use crate::args::Credentials;
 use crate::connection::{self, Connection, encode};
 use crate::kubeconfig;
 use crate::manifest::fingerprint;
-use crate::terminal::{note, say};
+use crate::terminal::{note, print_line};
 
 /// The allowed token lifetime, in seconds. The API server does not sign tokens for less than ten
 /// minutes.
@@ -27,19 +27,19 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cluster-
 subjects: [{kind: ServiceAccount, name: coracle-admin, namespace: kube-system}]
 ";
 
-pub(crate) async fn run(asked: Credentials) -> Result<()> {
-    if !SECONDS.contains(&asked.ttl) {
-        bail!("--ttl is 10m to 24h");
+pub(crate) async fn run(args: Credentials) -> Result<()> {
+    if !SECONDS.contains(&args.ttl) {
+        bail!("--ttl must be between 10m and 24h");
     }
-    let account = asked.service_account.as_deref().unwrap_or(ADMIN);
+    let account = args.service_account.as_deref().unwrap_or(ADMIN);
     let (namespace, name) = account
         .split_once('/')
-        .context("write the ServiceAccount as NAMESPACE/NAME")?;
-    let entry = connection::entry(&asked.which).await?;
+        .context("expected the ServiceAccount as NAMESPACE/NAME")?;
+    let entry = connection::entry(&args.selector).await?;
     let connection = Connection::to(&entry)?;
-    if asked.service_account.is_none() {
+    if args.service_account.is_none() {
         let manifest = Manifest::parse(ADMIN_MANIFEST)?;
-        let (parameters, body) = program::request(&manifest, &ApplyOptions::new());
+        let (parameters, body) = cli::request(&manifest, &ApplyOptions::new());
         let response = connection.call_unchecked(Apply, &parameters, &body).await?;
         connection::check(&response)
             .with_context(|| format!("cannot create the ServiceAccount {ADMIN}"))?;
@@ -49,16 +49,16 @@ pub(crate) async fn run(asked: Credentials) -> Result<()> {
         encode(namespace),
         encode(name)
     );
-    let request = json!({"spec": {"expirationSeconds": asked.ttl}});
-    let (_, answer) = connection
+    let request = json!({"spec": {"expirationSeconds": args.ttl}});
+    let (_, response) = connection
         .json(Method::POST, &path, "application/json", &request)
         .await?;
-    let token = answer["status"]["token"]
+    let token = response["status"]["token"]
         .as_str()
-        .context("the answer has no token")?;
+        .context("the response has no token")?;
     // curl can only read a CA certificate from a file.
     let keys = connection::key_dir()
-        .context("this user has no configuration directory for the authority's file")?;
+        .context("this user has no configuration directory to store the CA certificate in")?;
     let file = keys.with_file_name(format!(
         "authority-{}.crt",
         fingerprint(entry.ca_certificate.as_bytes())
@@ -69,12 +69,12 @@ pub(crate) async fn run(asked: Credentials) -> Result<()> {
         ("CA", &file.to_string_lossy()),
         ("TOKEN", token),
     ] {
-        say(&format!(
+        print_line(&format!(
             "export CORACLE_{name}={}",
             shlex::try_quote(value)?
         ));
     }
-    let until = answer["status"]["expirationTimestamp"]
+    let until = response["status"]["expirationTimestamp"]
         .as_str()
         .unwrap_or_default();
     // This goes to stderr, because the shell evaluates stdout.

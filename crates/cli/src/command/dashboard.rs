@@ -7,10 +7,10 @@ use anyhow::{Context as _, Result, ensure};
 use coracle_routes::table::CreateLink;
 use coracle_routes::types::{LinkRequest, Links};
 
-use crate::args::Which;
+use crate::args::ClusterSelector;
 use crate::connection::{self, Connection};
 use crate::kubeconfig;
-use crate::terminal::{note, say};
+use crate::terminal::{note, print_line};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Dashboard {
@@ -24,7 +24,7 @@ pub(crate) struct Dashboard {
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=24))]
     hours: u64,
     #[command(flatten)]
-    which: Which,
+    selector: ClusterSelector,
 }
 
 pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
@@ -35,9 +35,9 @@ pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
     };
     ensure!(
         dashboard.namespace.as_deref().is_none_or(is_name),
-        "a namespace's name has letters, digits and '-' only"
+        "a namespace name may only contain letters, digits and '-'"
     );
-    let connection = connect(&dashboard.which).await?;
+    let connection = connect(&dashboard.selector).await?;
     let request = LinkRequest {
         seconds: Some(dashboard.hours * 3600),
     };
@@ -55,8 +55,8 @@ pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
         .iter()
         .filter(|link| link.starts_with("https://"))
         .map(|link| format!("{link}{namespace}"));
-    let link = links.next().context("the answer has no link")?;
-    say(&link);
+    let link = links.next().context("the response has no link")?;
+    print_line(&link);
     for other in links {
         note(&format!("From another device: {other}"));
     }
@@ -64,7 +64,7 @@ pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
         "The link works once, within {} minutes. It signs in {user} until {expires}.",
         link_seconds / 60
     ));
-    note("The browser warns about the certificate, unless it trusts the cluster's own authority.");
+    note("The browser will warn about the certificate unless it trusts the cluster's CA.");
     if !dashboard.print && std::io::stdout().is_terminal() && !open(&link) {
         note("Coracle cannot start a browser here. Open the link yourself.");
     }
@@ -73,15 +73,15 @@ pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
 
 /// Connects as the kubeconfig's user, who may have a certificate from `coracle user add` instead of
 /// a token.
-async fn connect(which: &Which) -> Result<Connection> {
-    if which.data_dir.is_none()
-        && let path = kubeconfig::path(which.kubeconfig.as_deref())?
+async fn connect(selector: &ClusterSelector) -> Result<Connection> {
+    if selector.data_dir.is_none()
+        && let path = kubeconfig::path(selector.kubeconfig.as_deref())?
         && kubeconfig::find(&path)?.is_empty()
         && let Some(endpoint) = kubeconfig::current_endpoint(&path)?
     {
         return Connection::to_endpoints(vec![endpoint]);
     }
-    connection::connect(which).await
+    connection::connect(selector).await
 }
 
 /// Opens the link in the desktop's browser. Returns `false` if that is not possible.

@@ -13,18 +13,18 @@ use super::claims;
 use crate::args::Down;
 use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry};
-use crate::terminal::{ask, say};
+use crate::terminal::{confirm, print_line};
 use crate::{full_disk, server_file};
 use resolve::Target;
 pub(super) use resolve::command;
 
 /// How long the member may take to close its API.
-const STOP_WAIT: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) async fn run(down: Down) -> Result<()> {
-    let path = kubeconfig::path(down.which.kubeconfig.as_deref())?;
+    let path = kubeconfig::path(down.selector.kubeconfig.as_deref())?;
     let default = down
-        .which
+        .selector
         .data_dir
         .clone()
         .map_or_else(connection::default_data_dir, Ok)?;
@@ -33,17 +33,17 @@ pub(crate) async fn run(down: Down) -> Result<()> {
         running,
         context,
     } = resolve::resolve(&down, &path, &default)?;
-    let doomed = data_dir
+    let to_delete = data_dir
         .as_deref()
         .filter(|directory| down.delete_data && directory.exists());
     // Ask before stopping, so that declining leaves the cluster running.
-    if let Some(directory) = doomed {
+    if let Some(directory) = to_delete {
         claims::warn(
             "Deleting the data destroys the files of these claims:",
-            &coracle::program::local_volumes(directory)?,
+            &coracle::cli::local_volumes(directory)?,
         );
         let directory = directory.display();
-        if !down.yes && !ask(&format!("Delete the cluster's data in {directory}?")) {
+        if !down.yes && !confirm(&format!("Delete the cluster's data in {directory}?")) {
             bail!("nothing was done; pass --yes to delete {directory} without confirmation");
         }
     }
@@ -51,7 +51,7 @@ pub(crate) async fn run(down: Down) -> Result<()> {
         if data_dir.is_none() {
             let claims = claims::local(&Connection::to(entry)?, None).await;
             claims::warn(
-                "The cluster is in memory, so its stop destroys the files of these claims:",
+                "The cluster is in memory, so stopping it destroys the files of these claims:",
                 &claims,
             );
         }
@@ -61,15 +61,15 @@ pub(crate) async fn run(down: Down) -> Result<()> {
         full_disk::tolerate(
             kubeconfig::remove(&path, &context),
             &path,
-            "The context stays.",
+            "The context was not removed.",
         )?;
     }
-    say(if running.is_some() {
+    print_line(if running.is_some() {
         "Coracle has stopped on this machine."
     } else {
         "No cluster was running."
     });
-    match doomed {
+    match to_delete {
         Some(directory) => delete(directory).await,
         None => Ok(()),
     }
@@ -99,38 +99,38 @@ async fn until_gone(connection: &Connection) -> Result<()> {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(STOP_WAIT, gone)
+    tokio::time::timeout(STOP_TIMEOUT, gone)
         .await
-        .context("the cluster still answers after the request to stop")
+        .context("the cluster is still responding after the stop request")
 }
 
 /// Deletes a data directory and its keys. Fails if the path is not a data directory.
 async fn delete(directory: &Path) -> Result<()> {
-    let mut left = 50;
+    let mut attempts_left = 50;
     #[cfg(target_os = "linux")]
-    let mut asked = false;
+    let mut has_tried_docker = false;
     // Retry, because the process that held the directory may still be writing to it.
     while let Err(error) = coracle::delete_data(directory) {
-        left -= 1;
-        if left == 0 || error.kind() == coracle::ErrorKind::Invalid {
+        attempts_left -= 1;
+        if attempts_left == 0 || error.kind() == coracle::ErrorKind::Invalid {
             return Err(error.into());
         }
         // A killed cluster leaves its containers' files behind. They belong to other users, so
         // Docker has to delete them.
         #[cfg(target_os = "linux")]
-        if !asked
+        if !has_tried_docker
             && let Some(socket) = super::up::docker_socket(&crate::args::Docker::Auto)
             && ["docker", "volumes"]
                 .iter()
-                .any(|folder| directory.join(folder).exists())
+                .any(|name| directory.join(name).exists())
         {
-            asked = true;
-            if let Err(error) = coracle::program::delete_container_files(directory, &socket).await {
+            has_tried_docker = true;
+            if let Err(error) = coracle::cli::delete_container_files(directory, &socket).await {
                 crate::terminal::note(&error.to_string());
             }
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    say(&format!("Deleted {}.", directory.display()));
+    print_line(&format!("Deleted {}.", directory.display()));
     Ok(())
 }

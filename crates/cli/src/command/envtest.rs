@@ -14,7 +14,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail};
 
 use crate::args::envtest::{Envtest, Options, Program, StandIn};
-use crate::terminal::say;
+use crate::terminal::print_line;
 
 /// The first lines of each script. They distinguish a script from an earlier run from a real
 /// binary.
@@ -22,35 +22,36 @@ const HEAD: &str = "#!/bin/sh\n# Written by `coracle envtest`.\n";
 
 /// Writes the directory and prints its path. The path is absolute because `go test` runs in each
 /// package's directory.
-pub(crate) fn make_folder(asked: &Envtest) -> Result<()> {
+pub(crate) fn make_directory(args: &Envtest) -> Result<()> {
     if !cfg!(unix) {
-        bail!("the folder holds shell scripts, which need Linux or macOS");
+        bail!("the directory contains shell scripts, which need Linux or macOS");
     }
-    let folder = std::path::absolute(&asked.folder).context("the folder needs a name")?;
+    let directory =
+        std::path::absolute(&args.directory).context("the directory name must not be empty")?;
     let names = ["etcd", "kube-apiserver"];
     // Check both names before writing either, so that a real binary is never overwritten.
     if let Some(taken) = names
-        .map(|name| folder.join(name))
+        .map(|name| directory.join(name))
         .into_iter()
         .find(|path| is_foreign(path))
     {
         bail!(
-            "{} is another program; choose an empty folder",
+            "{} is another program; choose an empty directory",
             taken.display()
         );
     }
-    std::fs::create_dir_all(&folder)
-        .with_context(|| format!("cannot create {}", folder.display()))?;
-    let own = std::env::current_exe().context("cannot find this program's file")?;
+    std::fs::create_dir_all(&directory)
+        .with_context(|| format!("cannot create {}", directory.display()))?;
+    let own = std::env::current_exe().context("cannot find the coracle binary")?;
     let own = own
         .to_str()
-        .context("the path of this program is not UTF-8")?;
+        .context("the path of the coracle binary is not UTF-8")?;
     for name in names {
         let Options {
             controllers,
             fake_nodes,
             ignore_flag,
-        } = &asked.options;
+        } = &args.options;
         let mut words = vec![own.to_owned(), "stand-in".into(), name.into()];
         words.extend(controllers.then(|| "--controllers".into()));
         words.extend(fake_nodes.map(|count| format!("--fake-nodes={count}")));
@@ -63,13 +64,12 @@ pub(crate) fn make_folder(asked: &Envtest) -> Result<()> {
             "{HEAD}exec {} -- \"$@\"\n",
             shlex::try_join(words.iter().map(String::as_str))?
         );
-        let path = folder.join(name);
-        write_program(&path, &script)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+        let path = directory.join(name);
+        write_script(&path, &script).with_context(|| format!("cannot write {}", path.display()))?;
     }
     #[cfg(unix)]
-    link_kubectl(&folder).context("cannot link kubectl into the folder")?;
-    say(&folder.display().to_string());
+    link_kubectl(&directory).context("cannot link kubectl into the directory")?;
+    print_line(&directory.display().to_string());
     Ok(())
 }
 
@@ -81,7 +81,7 @@ fn is_foreign(path: &Path) -> bool {
 }
 
 /// Replaces the script atomically, because another test suite may be starting it.
-fn write_program(path: &Path, script: &str) -> std::io::Result<()> {
+fn write_script(path: &Path, script: &str) -> std::io::Result<()> {
     let mut new = coracle_disk::NewFile::begin(path)?;
     new.file().write_all(script.as_bytes())?;
     #[cfg(unix)]
@@ -93,8 +93,8 @@ fn write_program(path: &Path, script: &str) -> std::io::Result<()> {
 /// Links kubectl into the directory, where envtest looks for it too. Few suites run it, so a
 /// missing kubectl is not an error.
 #[cfg(unix)]
-fn link_kubectl(folder: &Path) -> std::io::Result<()> {
-    let link = folder.join("kubectl");
+fn link_kubectl(directory: &Path) -> std::io::Result<()> {
+    let link = directory.join("kubectl");
     let paths = std::env::var_os("PATH").unwrap_or_default();
     match std::env::split_paths(&paths)
         .map(|path| path.join("kubectl"))
@@ -120,31 +120,31 @@ pub(crate) async fn stand_in(
         .iter()
         .any(|flag| matches!(flag.as_str(), "--help" | "-h" | "--version"))
     {
-        say(&format!(
+        print_line(&format!(
             "Coracle {} stands in for this program; see `coracle envtest --help`.",
             env!("CARGO_PKG_VERSION")
         ));
         return Ok(());
     }
-    let ended = async {
+    let result = async {
         let flags = flags::Flags::parse(flags, &options.ignore_flag)?;
         match program {
             Program::Etcd => etcd::run(flags).await,
             Program::KubeApiserver => api_server::run(flags, &options).await,
         }
     };
-    let ended = ended.await;
+    let result = result.await;
     #[cfg(target_os = "linux")]
-    if let Err(error) = &ended {
-        tell_suite(error);
+    if let Err(error) = &result {
+        report_to_suite(error);
     }
-    ended
+    result
 }
 
 /// Writes an error to the test suite's own stderr. envtest discards this process's output and would
 /// only report a timeout.
 #[cfg(target_os = "linux")]
-fn tell_suite(error: &anyhow::Error) {
+fn report_to_suite(error: &anyhow::Error) {
     if std::fs::read_link("/proc/self/fd/2").is_ok_and(|output| output == Path::new("/dev/null")) {
         let output = format!("/proc/{}/fd/2", std::os::unix::process::parent_id());
         let opened = std::fs::OpenOptions::new().append(true).open(output);

@@ -6,18 +6,22 @@ use anyhow::{Context as _, Result};
 use coracle_routes::table::{ImportImage, InspectImage, ListImages, RemoveImage};
 use coracle_routes::types::{ImageDetails, ImageRecord, NameParameters};
 
-use crate::args::{ImageCommand, Which};
+use crate::args::{ClusterSelector, ImageCommand};
 use crate::connection::{self, Connection};
-use crate::terminal::{note, say};
+use crate::terminal::{note, print_line};
 
 pub(crate) async fn run(command: ImageCommand) -> Result<()> {
     match command {
-        ImageCommand::Import { name, file, which } => {
-            if let Some(connection) = reach(&which).await? {
+        ImageCommand::Import {
+            name,
+            file,
+            selector,
+        } => {
+            if let Some(connection) = try_connect(&selector).await? {
                 return import(&connection, &name, &file).await;
             }
-            let record = store(&which)?.import(&name, &read(&file)?)?;
-            imported(&record);
+            let record = store(&selector)?.import(&name, &read(&file)?)?;
+            print_imported(&record);
             Ok(())
         }
         ImageCommand::Push {
@@ -34,32 +38,32 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
                 packed(&file)?.is_none(),
                 "push a Spin application with `spin registry push`"
             );
-            let digest = coracle::program::push_image(&name, &read(&file)?, &registries).await?;
-            say(&format!("image {name} pushed ({digest})"));
+            let digest = coracle::cli::push_image(&name, &read(&file)?, &registries).await?;
+            print_line(&format!("image {name} pushed ({digest})"));
             Ok(())
         }
-        ImageCommand::Inspect { name, which } => {
-            let found = match reach(&which).await? {
+        ImageCommand::Inspect { name, selector } => {
+            let found = match try_connect(&selector).await? {
                 Some(connection) => connection.call(InspectImage, &named(&name), &()).await?,
-                None => store(&which)?.inspect(&name)?,
+                None => store(&selector)?.inspect(&name)?,
             };
-            inspected(&found);
+            print_details(&found);
             Ok(())
         }
-        ImageCommand::Ls { which } => {
-            let images = match reach(&which).await? {
+        ImageCommand::Ls { selector } => {
+            let images = match try_connect(&selector).await? {
                 Some(connection) => stored(&connection).await?,
-                None => store(&which)?.list()?,
+                None => store(&selector)?.list()?,
             };
             list(&images);
             Ok(())
         }
-        ImageCommand::Rm { name, which } => {
-            match reach(&which).await? {
+        ImageCommand::Rm { name, selector } => {
+            match try_connect(&selector).await? {
                 Some(connection) => remove(&connection, &name).await?,
-                None => store(&which)?.remove(&name)?,
+                None => store(&selector)?.remove(&name)?,
             }
-            say(&format!("image {name} removed"));
+            print_line(&format!("image {name} removed"));
             Ok(())
         }
     }
@@ -73,7 +77,7 @@ pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> 
         .await?;
     let result = connection::decode::<ImportImage>(response)
         .with_context(|| format!("cannot import {}", file.display()))?;
-    imported(&result.record);
+    print_imported(&result.record);
     if let Some(warning) = result.warning {
         note(&format!("warning: {warning}"));
     }
@@ -83,8 +87,8 @@ pub(crate) async fn import(connection: &Connection, name: &str, file: &Path) -> 
         .map(|details| details.missing_imports)
         .filter(|missing| !missing.is_empty())
     {
-        say(&format!(
-            "the node lacks these of its imports, and a call of one fails:\n  {}",
+        print_line(&format!(
+            "the node does not provide these imports, so calling them fails:\n  {}",
             missing.join("\n  ")
         ));
     }
@@ -115,7 +119,7 @@ pub(super) fn packed(file: &Path) -> Result<Option<coracle_spin::Packed>> {
         .then(|| coracle_spin::pack(file));
     packed
         .transpose()
-        .map_err(|why| anyhow::anyhow!("cannot use {}: {why}", file.display()))
+        .map_err(|error| anyhow::anyhow!("cannot use {}: {error}", file.display()))
 }
 
 /// The bytes to import for a file.
@@ -128,10 +132,10 @@ pub(super) fn read(file: &Path) -> Result<Vec<u8>> {
 
 /// Connects to the running cluster. Returns `None` if none is running, in which case the caller
 /// uses the data directory directly.
-async fn reach(which: &Which) -> Result<Option<Connection>> {
-    let entry = match &which.data_dir {
+async fn try_connect(selector: &ClusterSelector) -> Result<Option<Connection>> {
+    let entry = match &selector.data_dir {
         Some(directory) => connection::entry_of(directory)?,
-        None => match connection::entry(which).await {
+        None => match connection::entry(selector).await {
             Ok(entry) => Some(entry),
             Err(_) if connection::default_data_dir()?.exists() => None,
             Err(error) => return Err(error),
@@ -142,37 +146,37 @@ async fn reach(which: &Which) -> Result<Option<Connection>> {
     Ok(connection.is_ready().await.then_some(connection))
 }
 
-fn store(which: &Which) -> Result<coracle::program::ImageDirectory> {
-    let directory = match &which.data_dir {
+fn store(selector: &ClusterSelector) -> Result<coracle::cli::ImageDirectory> {
+    let directory = match &selector.data_dir {
         Some(directory) => directory.clone(),
         None => connection::default_data_dir()?,
     };
-    Ok(coracle::program::ImageDirectory::open(&directory)?)
+    Ok(coracle::cli::ImageDirectory::open(&directory)?)
 }
 
-fn imported(record: &ImageRecord) {
-    say(&format!(
+fn print_imported(record: &ImageRecord) {
+    print_line(&format!(
         "image {} imported ({}, {} bytes)",
         record.name, record.digest, record.size
     ));
 }
 
-fn inspected(found: &ImageDetails) {
+fn print_details(found: &ImageDetails) {
     let ImageDetails { record, .. } = found;
-    say(&format!("Name:            {}", record.name));
-    say(&format!("Digest:          {}", record.digest));
+    print_line(&format!("Name:            {}", record.name));
+    print_line(&format!("Digest:          {}", record.digest));
     if let Some(manifest) = &found.manifest {
-        say(&format!("Manifest:        {manifest}"));
+        print_line(&format!("Manifest:        {manifest}"));
     }
-    say(&format!("Created:         {}", created(record)));
-    say(&format!("Size:            {} bytes", record.size));
+    print_line(&format!("Created:         {}", created(record)));
+    print_line(&format!("Size:            {} bytes", record.size));
     let compiled = found.compiled_size;
-    say(&if compiled == 0 {
+    print_line(&if compiled == 0 {
         "Compiled:        not yet".to_owned()
     } else {
         format!("Compiled:        {compiled} bytes")
     });
-    say(&format!("World:           {}", found.world));
+    print_line(&format!("World:           {}", found.world));
     for (title, names) in [
         ("Exports:", &found.exports),
         ("Imports:", &found.imports),
@@ -180,7 +184,7 @@ fn inspected(found: &ImageDetails) {
     ] {
         let mut title = title;
         for name in names {
-            say(&format!("{title:17}{name}"));
+            print_line(&format!("{title:17}{name}"));
             title = "";
         }
     }
@@ -200,14 +204,14 @@ fn list(images: &[ImageRecord]) {
             image.nodes.join(",")
         }
     };
-    let room = images
+    let nodes_width = images
         .iter()
         .map(|image| nodes(image).len())
         .max()
         .unwrap_or(0)
         .max(5);
-    say(&format!(
-        "{:width$}   {:7}   {:19}   {:>10}   {:room$}   CREATED",
+    print_line(&format!(
+        "{:width$}   {:7}   {:19}   {:>10}   {:nodes_width$}   CREATED",
         "NAME", "RUNTIME", "DIGEST", "SIZE", "NODES"
     ));
     for image in images {
@@ -215,8 +219,8 @@ fn list(images: &[ImageRecord]) {
         let name = &image.name;
         let runtime = &image.runtime;
         let size = image.size;
-        say(&format!(
-            "{name:width$}   {runtime:7}   {digest:19}   {size:>10}   {:room$}   {}",
+        print_line(&format!(
+            "{name:width$}   {runtime:7}   {digest:19}   {size:>10}   {:nodes_width$}   {}",
             nodes(image),
             created(image)
         ));

@@ -16,11 +16,11 @@ const TOKEN_BYTES_MAX: u64 = 4096;
 const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 6443);
 
 pub(crate) async fn run(join: Join) -> Result<()> {
-    let data_dir = match &join.which.data_dir {
+    let data_dir = match &join.selector.data_dir {
         Some(directory) => directory.clone(),
         None => connection::default_data_dir()?,
     };
-    let last = coracle::program::last_address(&data_dir)?;
+    let last = coracle::cli::last_address(&data_dir)?;
     let token = match (&join.token, &join.token_file) {
         (Some(token), _) => token.clone(),
         (None, Some(file)) => read(file)?,
@@ -32,7 +32,7 @@ pub(crate) async fn run(join: Join) -> Result<()> {
             )
         }
     };
-    let how = up::Joining {
+    let join_args = up::JoinArgs {
         address: join.address,
         token,
         worker: join.worker,
@@ -43,7 +43,7 @@ pub(crate) async fn run(join: Join) -> Result<()> {
         background: join.background,
         name: join.name,
         lan: join.lan,
-        feature_level: coracle::program::FEATURE_LEVEL,
+        feature_level: coracle::cli::FEATURE_LEVEL,
         memory: false,
         nodes: join.nodes,
         max_pods: join.max_pods,
@@ -61,23 +61,23 @@ pub(crate) async fn run(join: Join) -> Result<()> {
         registries: join.registries,
         network: join.network,
         audit: join.audit,
-        which: join.which,
+        selector: join.selector,
     };
-    up::run_as(up, Some(how)).await
+    up::run_as(up, Some(join_args)).await
 }
 
 fn read(file: &Path) -> Result<String> {
-    let what = || format!("cannot read {}", file.display());
+    let context = || format!("cannot read {}", file.display());
     let mut text = String::new();
     if file == Path::new("-") {
         std::io::stdin()
             .take(TOKEN_BYTES_MAX)
             .read_to_string(&mut text)
-            .with_context(what)?;
+            .with_context(context)?;
     } else {
         std::fs::File::open(file)
             .and_then(|file| file.take(TOKEN_BYTES_MAX).read_to_string(&mut text))
-            .with_context(what)?;
+            .with_context(context)?;
     }
     Ok(text.trim().to_owned())
 }

@@ -8,24 +8,24 @@ use coracle_routes::table::ReplaceKeys;
 use coracle_routes::types::Member;
 
 use super::members;
-use crate::args::{KeysCommand, Which};
+use crate::args::{ClusterSelector, KeysCommand};
 use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Context, Entry};
-use crate::terminal::{self, note, say};
+use crate::terminal::{self, note, print_line};
 
 /// How many times to check whether the members and this machine's contexts have the new keys.
-const LOOKS: u32 = 50;
+const POLLS_MAX: u32 = 50;
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Advice for updating a kubeconfig that no member rewrites.
 const COPY: &str = "`coracle kubeconfig --print` on a member prints a new one";
 
 pub(crate) async fn run(command: KeysCommand) -> Result<()> {
     match command {
-        KeysCommand::Replace { yes, which } => replace(&which, yes).await,
+        KeysCommand::Replace { yes, selector } => replace(&selector, yes).await,
         KeysCommand::Rotate { data_dir } => {
             let directory = data_dir.map_or_else(connection::default_data_dir, Ok)?;
             coracle::rotate_keys(&directory)?;
-            say(&format!(
+            print_line(&format!(
                 "The data in {} is encrypted with a new key.",
                 directory.display()
             ));
@@ -34,12 +34,12 @@ pub(crate) async fn run(command: KeysCommand) -> Result<()> {
     }
 }
 
-async fn replace(which: &Which, yes: bool) -> Result<()> {
-    let old = connection::entry(which).await?;
+async fn replace(selector: &ClusterSelector, yes: bool) -> Result<()> {
+    let old = connection::entry(selector).await?;
     let connection = Connection::to(&old)?;
     if !yes
         && std::io::stdin().is_terminal()
-        && !terminal::ask("End every token and every user's certificate?")
+        && !terminal::confirm("Invalidate all tokens and all user certificates?")
     {
         bail!("nothing was done");
     }
@@ -50,9 +50,9 @@ async fn replace(which: &Which, yes: bool) -> Result<()> {
         token: credentials.token,
         servers: Vec::new(),
     };
-    say("The authorities, the key of ServiceAccounts and all tokens are replaced.");
+    print_line("Replaced the CAs, the ServiceAccount signing key and all tokens.");
     // The keys are already replaced, so a kubeconfig error must not fail the command.
-    if let Err(error) = update_contexts(which, &old, &new).await {
+    if let Err(error) = update_contexts(selector, &old, &new).await {
         note(&format!(
             "The kubeconfig has the old token ({error:#}); {COPY}."
         ));
@@ -62,29 +62,29 @@ async fn replace(which: &Which, yes: bool) -> Result<()> {
     let members = until_saved(&Connection::to(&new)?).await?;
     let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
     if names.len() > 1 {
-        say(&format!(
-            "The new keys go to these members: {}.",
+        print_line(&format!(
+            "These members receive the new keys: {}.",
             names.join(", ")
         ));
-        say("If one of them is lost or unknown, remove it and run this command again.");
+        print_line("If one of them is lost or unknown, remove it and run this command again.");
     }
     for Member { name, .. } in members.iter().filter(|member| !member.has_keys) {
-        say(&format!(
+        print_line(&format!(
             "{name} gets the new keys when it next reaches the cluster. Until then it accepts the old ones."
         ));
     }
-    say(&format!(
+    print_line(&format!(
         "Each member rewrites its own kubeconfig. For a copy elsewhere, {COPY}."
     ));
-    say(
+    print_line(
         "Run `coracle user add` again for each user, and save a new backup: an earlier one restores the old keys.",
     );
     Ok(())
 }
 
 /// Updates the contexts that still have the old credentials.
-async fn update_contexts(which: &Which, old: &Entry, new: &Entry) -> Result<()> {
-    let path = kubeconfig::path(which.kubeconfig.as_deref())?;
+async fn update_contexts(selector: &ClusterSelector, old: &Entry, new: &Entry) -> Result<()> {
+    let path = kubeconfig::path(selector.kubeconfig.as_deref())?;
     let stale = || -> Result<Vec<Context>> {
         let is_old = |context: &Context| {
             context.entry.ca_certificate == old.ca_certificate && context.entry.token == old.token
@@ -95,10 +95,10 @@ async fn update_contexts(which: &Which, old: &Entry, new: &Entry) -> Result<()> 
             .collect())
     };
     // A running member writes its own token into its context, so give it time to do that first.
-    for _ in 0..LOOKS {
+    for _ in 0..POLLS_MAX {
         if stale()?
             .iter()
-            .all(|context| context.running_here().is_none())
+            .all(|context| context.local_entry().is_none())
         {
             break;
         }
@@ -118,7 +118,7 @@ async fn update_contexts(which: &Which, old: &Entry, new: &Entry) -> Result<()> 
 /// Waits until the running members have saved the keys. Returns all full members.
 async fn until_saved(connection: &Connection) -> Result<Vec<Member>> {
     let mut all = Vec::new();
-    for _ in 0..LOOKS {
+    for _ in 0..POLLS_MAX {
         all = members::read(connection).await?;
         all.retain(Member::is_full);
         if all

@@ -7,27 +7,27 @@ use coracle_routes::types::Member;
 use crate::args::Kubeconfig;
 use crate::connection::{self, Connection};
 use crate::kubeconfig;
-use crate::terminal::say;
+use crate::terminal::print_line;
 
-pub(crate) async fn run(asked: Kubeconfig) -> Result<()> {
-    let mut entry = connection::entry(&asked.which).await?;
+pub(crate) async fn run(args: Kubeconfig) -> Result<()> {
+    let mut entry = connection::entry(&args.selector).await?;
     let connection = Connection::to(&entry)?;
     let members = super::members::read(&connection).await?;
     entry.servers = super::members::servers(&members);
-    if let Some(server) = &asked.server {
+    if let Some(server) = &args.server {
         entry.server = find(&members, server)?;
         if !Connection::to_one(&entry)?.is_ready().await {
-            say(&format!("{} does not answer now.", entry.server));
+            print_line(&format!("{} is not responding.", entry.server));
         }
     }
-    if asked.print {
-        say(kubeconfig::text_of(&entry).trim_end());
+    if args.print {
+        print_line(kubeconfig::text_of(&entry).trim_end());
         return Ok(());
     }
-    let path = kubeconfig::path(asked.which.kubeconfig.as_deref())?;
+    let path = kubeconfig::path(args.selector.kubeconfig.as_deref())?;
     let context = kubeconfig::context_of(&path, &entry)?;
     kubeconfig::update(&path, &context, &entry)?;
-    say(&format!(
+    print_line(&format!(
         "The context {context:?} in {} uses {}.",
         path.display(),
         entry.server
@@ -36,18 +36,20 @@ pub(crate) async fn run(asked: Kubeconfig) -> Result<()> {
 }
 
 /// Returns the server URL of the member with this ID, name or address.
-fn find(members: &[Member], asked: &str) -> Result<String> {
-    let address = asked.trim_start_matches("https://").trim_end_matches('/');
+fn find(members: &[Member], requested: &str) -> Result<String> {
+    let address = requested
+        .trim_start_matches("https://")
+        .trim_end_matches('/');
     let named = |member: &&Member| {
-        asked.parse::<u64>().is_ok_and(|id| member.id == id)
-            || member.name == asked
+        requested.parse::<u64>().is_ok_and(|id| member.id == id)
+            || member.name == requested
             || addresses(member).any(|other| other == address || host(other) == Some(address))
     };
     let Some(member) = members.iter().find(named) else {
-        bail!("no member is called {asked:?}; `coracle members` shows them")
+        bail!("no member is named {requested:?}; `coracle members` shows them")
     };
     if !member.is_full() {
-        bail!("{asked} is a worker, which serves no API");
+        bail!("{requested} is a worker, which serves no API");
     }
     let chosen = addresses(member).find(|other| *other == address || host(other) == Some(address));
     match chosen.or_else(|| addresses(member).next()) {
@@ -80,19 +82,19 @@ mod tests {
             member(1, "desk", &["192.0.2.1:6443"]),
             member(2, "laptop", &["192.0.2.2:6443", "198.51.100.2:6443"]),
         ];
-        for (asked, server) in [
+        for (requested, server) in [
             ("1", "https://192.0.2.1:6443"),
             ("laptop", "https://192.0.2.2:6443"),
             ("198.51.100.2", "https://198.51.100.2:6443"),
             ("https://192.0.2.2:6443/", "https://192.0.2.2:6443"),
         ] {
-            assert_eq!(find(&members, asked).unwrap(), server);
+            assert_eq!(find(&members, requested).unwrap(), server);
         }
         assert!(
             find(&members, "phone")
                 .unwrap_err()
                 .to_string()
-                .contains("no member is called")
+                .contains("no member is named")
         );
     }
 }

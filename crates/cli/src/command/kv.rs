@@ -9,9 +9,9 @@ use coracle_routes::table::{ClearBucket, DeleteValue, GetValue, ListBuckets, Lis
 use coracle_routes::types::{BucketParameters, KeyParameters, NamespaceParameters};
 use serde_json::json;
 
-use crate::args::{Output, Which};
+use crate::args::{ClusterSelector, Output};
 use crate::connection::{self, Connection};
-use crate::terminal::{data, note, say, table, write};
+use crate::terminal::{note, print_documents, print_line, table, write};
 
 /// The maximum number of bytes read from a file. The server's limit is much lower, and its error
 /// message states it.
@@ -83,7 +83,7 @@ struct Owner {
     #[arg(short, long, default_value = "default")]
     namespace: String,
     #[command(flatten)]
-    which: Which,
+    selector: ClusterSelector,
 }
 
 pub(crate) async fn run(kv: Kv) -> Result<()> {
@@ -121,7 +121,7 @@ pub(crate) async fn run(kv: Kv) -> Result<()> {
             let cleared = connection
                 .call(ClearBucket, &owner.bucket(&bucket), &())
                 .await?;
-            say(&format!("Keys deleted: {}", cleared.deleted));
+            print_line(&format!("Keys deleted: {}", cleared.deleted));
         }
     }
     Ok(())
@@ -137,7 +137,7 @@ async fn list_buckets(owner: &Owner, output: Option<Output>) -> Result<()> {
         list.items.retain(|item| item.service_account == *name);
     }
     if let Some(output) = output {
-        data(output, &[json!(list)]);
+        print_documents(output, &[json!(list)]);
     } else if list.items.is_empty() {
         note(&format!("No keys found in namespace {}.", owner.namespace));
     } else {
@@ -161,15 +161,15 @@ async fn list_keys(owner: &Owner, bucket: &str, output: Option<Output>) -> Resul
         .call(ListKeys, &owner.bucket(bucket), &())
         .await?;
     if let Some(output) = output {
-        data(output, &[json!(list)]);
+        print_documents(output, &[json!(list)]);
         return Ok(());
     }
     for key in list.keys {
         // Keys come from guests, so escape control characters before they reach a terminal.
         if key.contains(char::is_control) {
-            say(&format!("{key:?}"));
+            print_line(&format!("{key:?}"));
         } else {
-            say(&key);
+            print_line(&key);
         }
     }
     Ok(())
@@ -210,6 +210,6 @@ impl Owner {
     }
 
     async fn connect(&self) -> Result<Connection> {
-        connection::connect(&self.which).await
+        connection::connect(&self.selector).await
     }
 }

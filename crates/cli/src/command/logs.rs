@@ -11,7 +11,7 @@ use crate::connection::{self, Connection, encode};
 use crate::terminal::write;
 
 pub(crate) async fn run(logs: Logs) -> Result<()> {
-    let connection = connection::connect(&logs.which).await?;
+    let connection = connection::connect(&logs.selector).await?;
     let pod = pod_of(&connection, &logs.namespace, &logs.pod).await?;
     let mut query = Vec::new();
     let mut add = |name: &str, value: Option<String>| {
@@ -39,7 +39,7 @@ async fn pod_of(connection: &Connection, namespace: &str, object: &str) -> Resul
     let registry = Registry::builtin();
     let resource = registry
         .by_name(kind)
-        .with_context(|| format!("{kind:?} is no built-in kind"))?;
+        .with_context(|| format!("{kind:?} is not a built-in kind"))?;
     let version = resource.gvk.api_version();
     let plural = &*resource.group_resource.resource;
     if plural == "pods" {

@@ -11,57 +11,59 @@ use coracle_routes::types::{Member, MemberList, MemberParameters, MemberStatus, 
 use coracle_routes::{NoBody, Operation};
 
 use super::claims;
-use crate::args::{Members, MembersCommand, OneMember, Which};
+use crate::args::{ClusterSelector, Members, MembersCommand, OneMember};
 use crate::connection::{self, Connection};
 use crate::kubeconfig;
-use crate::terminal::{self, note, say, table};
+use crate::terminal::{self, note, print_line, table};
 
 /// The path that lists all Secrets except join tokens, which `keys replace` invalidates anyway.
 const SECRETS: &str = "/api/v1/secrets?fieldSelector=type%21%3Dbootstrap.kubernetes.io/token";
 /// The maximum number of Secrets that a removal lists.
 const SECRETS_SHOWN: usize = 40;
 /// How many times to check whether a change has taken effect.
-const LOOKS: u32 = 50;
+const POLLS_MAX: u32 = 50;
 const INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(members: Members) -> Result<()> {
     match members.command {
-        None => list(&members.which).await,
-        Some(MembersCommand::TransferLeader(one)) => transfer(id_of(&one).await?, &one.which).await,
-        Some(MembersCommand::Remove { one, yes }) => {
-            remove(id_of(&one).await?, &one.which, yes).await
+        None => list(&members.selector).await,
+        Some(MembersCommand::TransferLeader(one)) => {
+            transfer(id_of(&one).await?, &one.selector).await
         }
-        Some(MembersCommand::Promote(one)) => promote(id_of(&one).await?, &one.which).await,
+        Some(MembersCommand::Remove { one, yes }) => {
+            remove(id_of(&one).await?, &one.selector, yes).await
+        }
+        Some(MembersCommand::Promote(one)) => promote(id_of(&one).await?, &one.selector).await,
         Some(MembersCommand::Stop(one)) => {
             let id = id_of(&one).await?;
-            let which = one.which;
-            warn_of_stop(&connection::connect(&which).await?, id).await?;
+            let selector = one.selector;
+            warn_of_stop(&connection::connect(&selector).await?, id).await?;
             change(
                 StopMember,
                 id,
-                &which,
+                &selector,
                 &format!("member {id} did not stop"),
                 |member| !member.is_running(),
             )
             .await?;
-            say(&format!("Member {id} is stopped."));
-            if let Some(hint) = switch_hint(id, &which).await {
+            print_line(&format!("Member {id} is stopped."));
+            if let Some(hint) = switch_hint(id, &selector).await {
                 note(&hint);
             }
             Ok(())
         }
         Some(MembersCommand::Start(one)) => {
             let id = id_of(&one).await?;
-            let which = one.which;
+            let selector = one.selector;
             change(
                 StartMember,
                 id,
-                &which,
+                &selector,
                 &format!("member {id} did not start"),
                 Member::is_running,
             )
             .await?;
-            say(&format!("Member {id} runs."));
+            print_line(&format!("Member {id} is running."));
             Ok(())
         }
     }
@@ -69,9 +71,10 @@ pub(crate) async fn run(members: Members) -> Result<()> {
 
 /// Returns a hint if the kubeconfig points at the stopped member. Unlike this CLI, kubectl does not
 /// try other members.
-async fn switch_hint(stopped: u64, which: &Which) -> Option<String> {
-    let cluster = connection::entry(which).await.ok()?;
-    let contexts = kubeconfig::find(&kubeconfig::path(which.kubeconfig.as_deref()).ok()?).ok()?;
+async fn switch_hint(stopped: u64, selector: &ClusterSelector) -> Option<String> {
+    let cluster = connection::entry(selector).await.ok()?;
+    let contexts =
+        kubeconfig::find(&kubeconfig::path(selector.kubeconfig.as_deref()).ok()?).ok()?;
     let (context, entry) = contexts
         .into_iter()
         .find(|(_, entry)| entry.ca_certificate == cluster.ca_certificate)?;
@@ -91,7 +94,7 @@ async fn switch_hint(stopped: u64, which: &Which) -> Option<String> {
         .iter()
         .find(|member| member.id != stopped && member.is_full() && member.is_running())?;
     Some(format!(
-        "kubectl's context {context:?} uses {}, which is down. `coracle kubeconfig --server {}` switches to a member that runs.",
+        "kubectl's context {context:?} uses {}, which is down. `coracle kubeconfig --server {}` switches to a running member.",
         entry.server, other.id
     ))
 }
@@ -101,28 +104,28 @@ async fn id_of(one: &OneMember) -> Result<u64> {
     if let Ok(id) = one.member.parse() {
         return Ok(id);
     }
-    let members = read(&connection::connect(&one.which).await?).await?;
+    let members = read(&connection::connect(&one.selector).await?).await?;
     let id = members
         .iter()
         .find(|member| member.name == one.member)
         .map(|member| member.id);
     id.with_context(|| {
         format!(
-            "no member is called {:?}; `coracle members` shows them",
+            "no member is named {:?}; `coracle members` shows them",
             one.member
         )
     })
 }
 
-async fn list(which: &Which) -> Result<()> {
-    let connection = connection::connect(which).await?;
+async fn list(selector: &ClusterSelector) -> Result<()> {
+    let connection = connection::connect(selector).await?;
     let MemberList {
         members,
         feature_level,
     } = connection.call(ListMembers, &(), &()).await?;
     if members.is_empty() {
-        say(
-            "The cluster has one member. Other machines can join once it listens at an address that they reach: `coracle up --listen 0.0.0.0:6443`.",
+        print_line(
+            "The cluster has one member. Other machines can join once it listens on an address that they can reach: `coracle up --listen 0.0.0.0:6443`.",
         );
         return Ok(());
     }
@@ -140,13 +143,13 @@ async fn list(which: &Which) -> Result<()> {
         .collect();
     table(&rows);
     if !members.iter().any(Member::is_leader) {
-        say(
-            "The cluster has no leader and accepts no writes. A majority of the voters must run and reach each other.",
+        print_line(
+            "The cluster has no leader and accepts no writes. A majority of the voters must be running and able to reach each other.",
         );
-        say("If they are lost for good, `coracle status` shows how to recover.");
+        print_line("If they are permanently lost, `coracle status` shows how to recover.");
     }
     if let Some(line) = upgrade(&members, feature_level) {
-        say(&line);
+        print_line(&line);
     }
     Ok(())
 }
@@ -166,7 +169,7 @@ fn upgrade(members: &[Member], cluster: u32) -> Option<String> {
         .collect();
     (cluster < newest).then(|| {
         if older.is_empty() {
-            return format!("All members understand feature level {newest}, which the cluster is about to use.");
+            return format!("All members support feature level {newest}, which the cluster is about to use.");
         }
         let older = older.join(", ");
         format!("The cluster uses feature level {newest} only after these members are upgraded: {older}.")
@@ -210,12 +213,12 @@ fn cell(value: Option<impl ToString>) -> String {
     value.map_or_else(|| "-".into(), |value| value.to_string())
 }
 
-async fn transfer(id: u64, which: &Which) -> Result<()> {
-    let why = format!(
-        "member {id} did not become the leader; `coracle members` shows whether it runs and how far it is behind"
+async fn transfer(id: u64, selector: &ClusterSelector) -> Result<()> {
+    let message = format!(
+        "member {id} did not become the leader; `coracle members` shows whether it is running and how far behind it is"
     );
-    change(TransferLeader, id, which, &why, Member::is_leader).await?;
-    say(&format!("Member {id} leads."));
+    change(TransferLeader, id, selector, &message, Member::is_leader).await?;
+    print_line(&format!("Member {id} is now the leader."));
     Ok(())
 }
 
@@ -256,7 +259,7 @@ async fn warn_of_stop(connection: &Connection, id: u64) -> Result<()> {
         let claims = claims::local(connection, Some(&member.name)).await;
         if !claims.is_empty() && is_in_memory(connection).await {
             claims::warn(
-                "The member is in memory, so its stop destroys the files of these claims:",
+                "The member is in memory, so stopping it destroys the files of these claims:",
                 &claims,
             );
         }
@@ -295,18 +298,18 @@ async fn warn_of_removal(connection: &Connection, id: u64) -> Result<bool> {
         .filter_map(|pod| claims::name(&pod["metadata"]))
         .collect();
     let heading = format!(
-        "{node} does not answer. If it is only cut off, these pods keep running there beside their replacements. Switch it off first:"
+        "{node} is not responding. If it is only partitioned, these pods keep running there alongside their replacements. Power it off first:"
     );
     Ok(claims::warn(&heading, &pods) || has_claims)
 }
 
-async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
-    let connection = connection::connect(which).await?;
+async fn remove(id: u64, selector: &ClusterSelector, yes: bool) -> Result<()> {
+    let connection = connection::connect(selector).await?;
     // Removal deletes no files, so a script may continue after the warnings.
     if warn_of_removal(&connection, id).await?
         && !yes
         && std::io::stdin().is_terminal()
-        && !terminal::ask(&format!("Remove member {id} permanently?"))
+        && !terminal::confirm(&format!("Remove member {id} permanently?"))
     {
         bail!("nothing was done");
     }
@@ -315,7 +318,7 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
     let removal = connection.call(RemoveMember, &named(id), &()).await?;
     if !removal.is_node_deleted {
         note(
-            "Its Node or some of its pods are not deleted yet. The members keep trying, and log any refusal.",
+            "Its Node or some of its pods are not deleted yet. The members keep retrying, and log any errors.",
         );
     }
     let is_done = if removal.revokes_client {
@@ -325,10 +328,10 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
         has_left(&connection, id).await?
     };
     if is_done {
-        say(&format!("Member {id} is removed."));
+        print_line(&format!("Member {id} is removed."));
     } else {
-        say(&format!(
-            "Member {id} will be removed as soon as a majority of the voters runs."
+        print_line(&format!(
+            "Member {id} will be removed as soon as a majority of the voters is running."
         ));
     }
     for token in &removal.revoked_tokens {
@@ -338,7 +341,7 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
     }
     if removal.has_keys {
         note(
-            "The machine's disk has the cluster's keys. If it is lost or not yours any more, run on a member: coracle keys replace",
+            "The machine's disk has the cluster's keys. If it is lost or no longer yours, run this on a member: coracle keys replace",
         );
         let mut names: Vec<String> = secrets
             .iter()
@@ -364,7 +367,7 @@ async fn remove(id: u64, which: &Which, yes: bool) -> Result<()> {
 
 /// Waits until a member has left the Raft group. Returns `false` on timeout.
 async fn has_left(connection: &Connection, id: u64) -> Result<bool> {
-    for _ in 0..LOOKS {
+    for _ in 0..POLLS_MAX {
         let members = read(connection).await?;
         if let Some(group) = members.iter().find_map(Member::membership) {
             let lists = [&group.voters, &group.learners, &group.outgoing];
@@ -377,22 +380,22 @@ async fn has_left(connection: &Connection, id: u64) -> Result<bool> {
     Ok(false)
 }
 
-async fn promote(id: u64, which: &Which) -> Result<()> {
-    let connection = connection::connect(which).await?;
+async fn promote(id: u64, selector: &ClusterSelector) -> Result<()> {
+    let connection = connection::connect(selector).await?;
     connection.call(PromoteMember, &named(id), &()).await?;
-    for _ in 0..LOOKS * 2 {
+    for _ in 0..POLLS_MAX * 2 {
         let members = read(&connection).await?;
         let groups = members.iter().filter_map(Member::membership);
         if let Some(voters) = groups
             .map(|group| &group.voters)
             .find(|voters| voters.iter().any(|voter| voter.0 == id))
         {
-            say(&format!("Member {id} votes."));
+            print_line(&format!("Member {id} is now a voter."));
             if voters.len().is_multiple_of(2) {
                 let have = voters.len();
                 let survive = (voters.len() - 1) / 2;
-                say(&format!(
-                    "{have} voters survive the loss of {survive}, no more than {} would.",
+                print_line(&format!(
+                    "{have} voters tolerate the loss of {survive}, the same as {} would.",
                     have - 1
                 ));
             }
@@ -400,8 +403,8 @@ async fn promote(id: u64, which: &Which) -> Result<()> {
         }
         tokio::time::sleep(INTERVAL).await;
     }
-    say(&format!(
-        "Member {id} will vote as soon as it runs and has caught up."
+    print_line(&format!(
+        "Member {id} will become a voter as soon as it is running and has caught up."
     ));
     Ok(())
 }
@@ -410,13 +413,13 @@ async fn promote(id: u64, which: &Which) -> Result<()> {
 async fn change(
     operation: impl Operation<Parameters = MemberParameters, Request = NoBody>,
     id: u64,
-    which: &Which,
-    why: &str,
+    selector: &ClusterSelector,
+    message: &str,
     is_done: impl Fn(&Member) -> bool,
 ) -> Result<()> {
-    let connection = connection::connect(which).await?;
+    let connection = connection::connect(selector).await?;
     connection.call(operation, &named(id), &()).await?;
-    for _ in 0..LOOKS {
+    for _ in 0..POLLS_MAX {
         // Ignore errors, because the responding member may be the one that is stopping.
         if let Ok(members) = read(&connection).await
             && members
@@ -427,7 +430,7 @@ async fn change(
         }
         tokio::time::sleep(INTERVAL).await;
     }
-    bail!("{why}")
+    bail!("{message}")
 }
 
 fn named(id: u64) -> MemberParameters {

@@ -3,12 +3,12 @@
 
 use anyhow::{Result, bail};
 use coracle::Recovered;
-use coracle::program::{Recovery, shell_word};
+use coracle::cli::{Recovery, shell_word};
 
 use super::claims;
 use crate::args::Recover;
 use crate::connection;
-use crate::terminal::{ask, note, say};
+use crate::terminal::{confirm, note, print_line};
 
 pub(crate) fn run(recover: &Recover) -> Result<()> {
     if !recover.force_new_cluster {
@@ -20,47 +20,49 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
         .map_or_else(connection::default_data_dir, Ok)?;
     let recovery = Recovery::prepare(&directory, recover.member)?;
     warn(recovery.outcome());
-    if !recover.yes && !ask("Make a new cluster of this member?") {
+    if !recover.yes && !confirm("Start a new cluster from this member?") {
         bail!("nothing was done; pass --yes to recover without confirmation");
     }
     let recovered = recovery.commit()?;
-    say(&format!(
+    print_line(&format!(
         "Member {} continues alone, with everything up to entry {} of term {}, made at {}.",
         recovered.member, recovered.index, recovered.term, recovered.time
     ));
-    say(&format!(
+    print_line(&format!(
         "Its commit index was {}. It keeps the later entries too, because the cluster may have acknowledged some of them.",
         recovered.commit
     ));
-    say(
+    print_line(
         "Later writes of other members are lost. Do not restart those members with their old data.",
     );
     if !recovered.workers.is_empty() {
-        say(&format!(
+        print_line(&format!(
             "These workers stay members, and keep their volumes: {}.",
             recovered.workers.join(", ")
         ));
-        say(
-            "A worker that has been off since before this member joined does not know it, and must join again.",
+        print_line(
+            "A worker that has been offline since before this member joined does not know it, and must join again.",
         );
     }
     if let Some(aside) = &recovered.aside {
-        say(&format!(
+        print_line(&format!(
             "The data of the other members is now in {}.",
             aside.display()
         ));
     }
-    say(&format!(
-        "Revisions begin at {}: clients list again.",
+    print_line(&format!(
+        "Revisions start at {}, so clients will relist.",
         recovered.revision
     ));
-    say(&format!(
+    print_line(&format!(
         "Start it: coracle up --data-dir {}",
         shell_word(&directory)
     ));
     if !recovered.stranded.is_empty() {
-        say("Then `coracle why pvc/NAME` shows how to get the files of each lost claim back.");
-        say(
+        print_line(
+            "Then `coracle why pvc/NAME` shows how to get the files of each lost claim back.",
+        );
+        print_line(
             "A claim that was moved after this member's last write has its files in `volumes` on the node that it moved to.",
         );
     }
@@ -77,7 +79,7 @@ fn warn(outcome: &Recovered) {
         outcome.member, outcome.time
     ));
     claims::warn(
-        "Recovery removes these members for good. If they are only switched off or cut off, bring them back instead:",
+        "Recovery removes these members permanently. If they are only powered off or partitioned, bring them back instead:",
         &outcome.removed,
     );
     claims::warn(

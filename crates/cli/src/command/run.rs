@@ -13,19 +13,19 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{image, status, up, why};
-use crate::args::{Run, Which};
+use crate::args::{ClusterSelector, Run};
 use crate::background;
 use crate::connection::{self, Connection};
 use crate::kubeconfig::Entry;
 use crate::manifest::fingerprint;
-use crate::terminal::{data, note, say};
+use crate::terminal::{note, print_documents, print_line};
 
 /// The label that marks this command's objects. The command never replaces objects without it.
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 const MANAGER: &str = "coracle-run";
 /// How many earlier versions `kubectl rollout undo` can reach. Each keeps its image and its
 /// compiled code.
-const REVISIONS_KEPT: u32 = 2;
+const REVISION_HISTORY_LIMIT: u32 = 2;
 /// The collections whose objects may refer to an image.
 const WORKLOADS: [&str; 9] = [
     "/apis/apps/v1/deployments",
@@ -64,7 +64,7 @@ pub(crate) async fn run(run: Run) -> Result<()> {
         .for_each(|sentence| note(&sentence));
     if !dns_1035_label(&name).is_empty() {
         bail!(
-            "{name:?} cannot name a Service; give --name with lower-case letters, digits and dashes"
+            "{name:?} is not a valid Service name; pass --name with lowercase letters, digits and dashes"
         );
     }
     // The tag is a content hash, so a changed file triggers a rollout and an unchanged one does
@@ -75,7 +75,7 @@ pub(crate) async fn run(run: Run) -> Result<()> {
     };
     let objects = objects(&run, &name, &image, file.is_some());
     if let Some(output) = run.output {
-        data(output, &objects);
+        print_documents(output, &objects);
         if let Some(file) = file {
             note(&format!(
                 "The cluster needs the image first: coracle image import {image} {}",
@@ -84,7 +84,7 @@ pub(crate) async fn run(run: Run) -> Result<()> {
         }
         return Ok(());
     }
-    let entry = running_cluster(&run.which).await?;
+    let entry = running_cluster(&run.selector).await?;
     let connection = Connection::to(&entry)?;
     for object in &objects {
         check_is_ours(&connection, object, &run.namespace, &name).await?;
@@ -122,9 +122,9 @@ pub(crate) async fn run(run: Run) -> Result<()> {
                 run.namespace
             ))
             .await?;
-        up::say_addresses(&connection, connection.host(), &service).await?;
+        up::print_addresses(&connection, connection.host(), &service).await?;
     }
-    say(&format!("Remove it with: {removal}"));
+    print_line(&format!("Remove it with: {removal}"));
     Ok(())
 }
 
@@ -169,7 +169,7 @@ fn objects(run: &Run, name: &str, image: &str, is_imported: bool) -> Vec<Value> 
     let template = json!({"metadata": {"labels": labels}, "spec": {"containers": [container]}});
     let mut spec = json!({"replicas": run.replicas, "selector": {"matchLabels": labels}, "template": template});
     if is_imported {
-        spec["revisionHistoryLimit"] = REVISIONS_KEPT.into();
+        spec["revisionHistoryLimit"] = REVISION_HISTORY_LIMIT.into();
     }
     let mut objects = vec![
         json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": metadata, "spec": spec}),
@@ -186,18 +186,18 @@ fn objects(run: &Run, name: &str, image: &str, is_imported: bool) -> Vec<Value> 
 
 /// Returns the running cluster, and starts one only if none is known. A known cluster that does not
 /// respond is an error, not a reason to start a second one.
-async fn running_cluster(which: &Which) -> Result<Entry> {
-    if let Some(entry) = connection::known_entry(which).await? {
+async fn running_cluster(selector: &ClusterSelector) -> Result<Entry> {
+    if let Some(entry) = connection::known_entry(selector).await? {
         if !Connection::to(&entry)?.is_alive().await {
             bail!(
-                "the cluster at {} does not answer; start it with `coracle up -d`",
+                "the cluster at {} is not responding; start it with `coracle up -d`",
                 entry.server
             );
         }
         return Ok(entry);
     }
-    say("No cluster runs; starting one.");
-    let data_dir = which
+    print_line("No cluster is running; starting one.");
+    let data_dir = selector
         .data_dir
         .clone()
         .map_or_else(connection::default_data_dir, Ok)?;
@@ -207,11 +207,11 @@ async fn running_cluster(which: &Which) -> Result<Entry> {
         "--data-dir".into(),
         data_dir.clone().into(),
     ];
-    if let Some(file) = &which.kubeconfig {
+    if let Some(file) = &selector.kubeconfig {
         arguments.extend(["--kubeconfig".into(), file.into()]);
     }
     background::start(arguments, &data_dir, Stdio::null()).await?;
-    connection::entry(which).await
+    connection::entry(selector).await
 }
 
 async fn check_is_ours(
@@ -232,7 +232,8 @@ async fn check_is_ours(
     let (code, body) = connection
         .send(Method::GET, &path, None, Vec::new())
         .await?;
-    if code != 404 && connection::answer(code, &body)?["metadata"]["labels"][MANAGED_BY] != MANAGER
+    if code != 404
+        && connection::parse_json(code, &body)?["metadata"]["labels"][MANAGED_BY] != MANAGER
     {
         bail!("{kind}/{name} exists, and `coracle run` did not create it; choose another --name");
     }
@@ -266,10 +267,10 @@ async fn remove_unused_images(connection: &Connection, name: &str) -> Result<()>
 
 /// Waits for the Deployment to become ready, and prints an explanation if it does not.
 async fn becomes_ready(connection: &Connection, namespace: &str, name: &str) -> Result<bool> {
-    let began = Instant::now();
+    let start_time = Instant::now();
     let mut failing = Duration::ZERO;
     let mut cause = String::new();
-    let mut untold = None;
+    let mut unreported_since = None;
     loop {
         let explanation = connection.why("deployment", namespace, name).await?;
         match explanation.verdict {
@@ -277,15 +278,18 @@ async fn becomes_ready(connection: &Connection, namespace: &str, name: &str) -> 
             Verdict::Waiting => {}
             Verdict::Failing | Verdict::Unknown => failing += INTERVAL,
         }
-        if failing > FAILING_MAX || began.elapsed() > WAITING_MAX {
+        if failing > FAILING_MAX || start_time.elapsed() > WAITING_MAX {
             why::print(&explanation);
             return Ok(false);
         }
         if explanation.cause != cause {
             cause = explanation.cause;
-            untold = Some(Instant::now());
-        } else if untold.take_if(|since| since.elapsed() > QUIET).is_some() {
-            say(&format!("Waiting: {cause}"));
+            unreported_since = Some(Instant::now());
+        } else if unreported_since
+            .take_if(|since| since.elapsed() > QUIET)
+            .is_some()
+        {
+            print_line(&format!("Waiting: {cause}"));
         }
         tokio::time::sleep(INTERVAL).await;
     }
@@ -308,15 +312,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_damaged_kubeconfig_is_an_error_and_starts_no_cluster() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("config");
-        let which = Which {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config");
+        let selector = ClusterSelector {
             data_dir: None,
             kubeconfig: Some(path.clone()),
         };
-        assert_eq!(connection::known_entry(&which).await.unwrap(), None);
+        assert_eq!(connection::known_entry(&selector).await.unwrap(), None);
         std::fs::write(path, "- a list").unwrap();
-        let error = running_cluster(&which).await.unwrap_err().to_string();
+        let error = running_cluster(&selector).await.unwrap_err().to_string();
         assert!(error.ends_with("is not a kubeconfig"), "{error}");
     }
 }

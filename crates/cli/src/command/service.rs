@@ -22,7 +22,7 @@ use coracle_disk::NewFile;
 
 use crate::args::Service;
 use crate::connection::{self, Connection};
-use crate::terminal::say;
+use crate::terminal::print_line;
 #[cfg(target_os = "macos")]
 use launchd::Manager;
 #[cfg(target_os = "linux")]
@@ -32,7 +32,7 @@ use unit::Unit;
 use windows::Manager;
 
 /// How many times a new service is polled.
-const LOOKS: u32 = 240;
+const POLLS_MAX: u32 = 240;
 const INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn run(service: Service) -> Result<()> {
@@ -54,19 +54,19 @@ pub(crate) async fn run(service: Service) -> Result<()> {
         Service::Install {
             print: true,
             options,
-        } => say(Unit::new(manager, &options, &installed)?.text.trim_end()),
+        } => print_line(Unit::new(manager, &options, &installed)?.text.trim_end()),
         Service::Install { options, .. } => {
             install(manager, &path, &Unit::new(manager, &options, &installed)?).await?;
         }
         Service::Uninstall if path.exists() => {
             manager.uninstall()?;
-            say("The service is stopped and removed. The cluster's data stays.");
+            print_line("The service is stopped and removed. The cluster's data was kept.");
         }
         #[cfg(unix)]
         Service::Uninstall if Manager::System.path()?.exists() => {
             bail!("the service belongs to the system; run the command with sudo")
         }
-        Service::Uninstall => say("No service is installed."),
+        Service::Uninstall => print_line("No service is installed."),
         #[cfg(unix)]
         Service::Status if !path.exists() => status(Manager::System)?,
         Service::Status => status(manager)?,
@@ -78,13 +78,13 @@ pub(crate) async fn run(service: Service) -> Result<()> {
 
 async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
     let own = manager.process()?;
-    if answering(&unit.data_dir)
+    if serving_pid(&unit.data_dir)
         .await
         .is_some_and(|process| process != own)
     {
         bail!(
-            "the cluster runs outside the service; stop it first: coracle down --data-dir {}",
-            coracle::program::shell_word(&unit.data_dir)
+            "the cluster is running outside the service; stop it first: coracle down --data-dir {}",
+            coracle::cli::shell_word(&unit.data_dir)
         );
     }
     write_unit(path, &unit.text).with_context(|| format!("cannot write {}", path.display()))?;
@@ -93,12 +93,12 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
         && std::os::unix::fs::MetadataExt::uid(&fs::metadata(std::env::current_exe()?)?) != 0
     {
         crate::terminal::note(
-            "Root runs a program that another user can replace. Copy it to /usr/local/bin and install the service from there.",
+            "The service runs as root, but another user can replace its binary. Copy it to /usr/local/bin and install the service from there.",
         );
     }
     manager.restart(&unit.data_dir)?;
-    for _ in 0..LOOKS {
-        if answering(&unit.data_dir).await.is_some() {
+    for _ in 0..POLLS_MAX {
+        if serving_pid(&unit.data_dir).await.is_some() {
             return status(manager);
         }
         if !manager.state()?.starts_with("running") {
@@ -107,7 +107,7 @@ async fn install(manager: Manager, path: &Path, unit: &Unit) -> Result<()> {
         tokio::time::sleep(INTERVAL).await;
     }
     bail!(
-        "the service is installed, but the cluster does not answer; `{}` says why",
+        "the service is installed, but the cluster is not responding; see `{}`",
         manager.log(&unit.data_dir)
     )
 }
@@ -123,7 +123,7 @@ fn write_unit(path: &Path, text: &str) -> std::io::Result<()> {
 }
 
 /// Returns the PID of the process that serves a data directory.
-async fn answering(data_dir: &Path) -> Option<String> {
+async fn serving_pid(data_dir: &Path) -> Option<String> {
     let server = crate::server_file::read(data_dir)?;
     let entry = connection::entry_of(data_dir).ok()??;
     Connection::to(&entry)
@@ -140,13 +140,13 @@ fn status(manager: Manager) -> Result<()> {
     };
     let launch = Manager::parse(&text).with_context(|| format!("{} is damaged", path.display()))?;
     let state = manager.state()?;
-    say(&format!("State:    {state}"));
-    say(&format!("Unit:     {}", path.display()));
-    say(&format!("Command:  {}", launch.program_arguments.join(" ")));
-    say(&format!("Log:      {}", manager.log(&launch.data_dir())));
+    print_line(&format!("State:    {state}"));
+    print_line(&format!("Unit:     {}", path.display()));
+    print_line(&format!("Command:  {}", launch.program_arguments.join(" ")));
+    print_line(&format!("Log:      {}", manager.log(&launch.data_dir())));
     if !state.starts_with("running") {
         bail!(
-            "the service does not run; `coracle service install` starts it with the same options"
+            "the service is not running; `coracle service install` starts it with the same options"
         );
     }
     Ok(())
@@ -159,13 +159,13 @@ fn remove_unit(path: &Path) -> Result<()> {
 /// Waits for the service manager to finish a step. Not needed on Linux, where `systemctl` blocks.
 #[cfg(not(target_os = "linux"))]
 fn until(step: &str, is_done: impl Fn() -> Result<bool>) -> Result<()> {
-    for _ in 0..2 * LOOKS {
+    for _ in 0..2 * POLLS_MAX {
         if is_done()? {
             return Ok(());
         }
         std::thread::sleep(INTERVAL);
     }
-    bail!("the service does not {step}; `coracle service status` names its log")
+    bail!("the service did not {step}; `coracle service status` shows where its log is")
 }
 
 #[cfg(unix)]

@@ -7,27 +7,27 @@ use indicatif::HumanBytes;
 
 use crate::args::Settings;
 use crate::connection;
-use crate::terminal::{note, say};
+use crate::terminal::{note, print_line};
 
 /// The note shown when the pod toleration changes.
-pub(super) const TOLERATIONS_STAY: &str = "pods that exist keep the toleration that they were created with; `kubectl rollout restart` replaces them";
+pub(super) const TOLERATION_NOTE: &str = "existing pods keep the toleration that they were created with; `kubectl rollout restart` replaces them";
 
-pub(crate) async fn run(asked: Settings) -> Result<()> {
-    let connection = connection::connect(&asked.which).await?;
+pub(crate) async fn run(args: Settings) -> Result<()> {
+    let connection = connection::connect(&args.selector).await?;
     let change = SettingsChange {
-        node_grace_seconds: asked.node_grace,
-        pod_toleration_seconds: asked.pod_toleration,
-        voter_silence_seconds: asked.voter_silence,
-        deny_service_external_ips: asked.deny_service_external_ips,
-        pod_security: asked.pod_security,
-        store_quota_bytes: asked.store_quota,
+        node_grace_seconds: args.node_grace,
+        pod_toleration_seconds: args.pod_toleration,
+        voter_silence_seconds: args.voter_silence,
+        deny_service_external_ips: args.deny_service_external_ips,
+        pod_security: args.pod_security,
+        store_quota_bytes: args.store_quota,
     };
     let settings = if change == SettingsChange::default() {
         connection.call(GetSettings, &(), &()).await?
     } else {
         connection.call(ChangeSettings, &(), &change).await?
     };
-    let show = |name: &str, value: &str| say(&format!("{name:<27}{value}"));
+    let show = |name: &str, value: &str| print_line(&format!("{name:<27}{value}"));
     let show_seconds = |name, seconds: u64| show(name, &format!("{seconds}s"));
     show_seconds("node-grace", settings.node_grace_seconds);
     show_seconds("pod-toleration", settings.pod_toleration_seconds);
@@ -41,8 +41,8 @@ pub(crate) async fn run(asked: Settings) -> Result<()> {
         0 => show("store-quota", "auto"),
         bytes => show("store-quota", &HumanBytes(bytes).to_string()),
     }
-    if asked.pod_toleration.is_some() {
-        note(TOLERATIONS_STAY);
+    if args.pod_toleration.is_some() {
+        note(TOLERATION_NOTE);
     }
     Ok(())
 }

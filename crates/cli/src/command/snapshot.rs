@@ -6,15 +6,15 @@ use std::io::Write as _;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
-use coracle::program::shell_word;
+use coracle::cli::shell_word;
 use coracle::{BackupSummary, ErrorKind};
 use coracle_disk::NewFile;
 use coracle_routes::table::SaveSnapshot;
 use coracle_routes::types::SnapshotRequest;
 
-use crate::args::{BackupKey, SnapshotCommand, Which};
+use crate::args::{BackupKey, ClusterSelector, SnapshotCommand};
 use crate::connection;
-use crate::terminal::say;
+use crate::terminal::print_line;
 
 pub(crate) async fn run(command: SnapshotCommand) -> Result<()> {
     match command {
@@ -22,8 +22,8 @@ pub(crate) async fn run(command: SnapshotCommand) -> Result<()> {
             file,
             passphrase_file,
             state_only,
-            which,
-        } => save(&file, passphrase_file.as_deref(), state_only, &which).await,
+            selector,
+        } => save(&file, passphrase_file.as_deref(), state_only, &selector).await,
         SnapshotCommand::Inspect { file, key } => inspect(&file, &key),
         SnapshotCommand::Restore {
             file,
@@ -37,13 +37,13 @@ async fn save(
     file: &Path,
     passphrase_file: Option<&Path>,
     state_only: bool,
-    which: &Which,
+    selector: &ClusterSelector,
 ) -> Result<()> {
     if file.exists() {
         bail!("{} already exists", file.display());
     }
     let passphrase = passphrase_file.map(passphrase).transpose()?;
-    let connection = connection::connect(which).await?;
+    let connection = connection::connect(selector).await?;
     let request = SnapshotRequest {
         state_only,
         passphrase: passphrase.clone(),
@@ -51,8 +51,8 @@ async fn save(
     let what = || format!("cannot write {}", file.display());
     let mut new = NewFile::begin(file).with_context(what)?;
     connection
-        .download(SaveSnapshot, &(), &request, |piece| {
-            new.file().write_all(piece).with_context(what)
+        .download(SaveSnapshot, &(), &request, |chunk| {
+            new.file().write_all(chunk).with_context(what)
         })
         .await?;
     new.finish().with_context(what)?;
@@ -61,12 +61,12 @@ async fn save(
     match coracle::inspect_backup(file, &key) {
         Ok(summary) => {
             let objects: usize = summary.objects.values().sum();
-            say(&format!(
+            print_line(&format!(
                 "Saved {objects} objects at revision {} to {}.",
                 summary.revision,
                 file.display()
             ));
-            say(&match &summary.key_file {
+            print_line(&match &summary.key_file {
                 Some(key) => format!(
                     "It is encrypted with the key in {}: keep a copy of the key elsewhere; without it nobody can restore the backup.",
                     key.display()
@@ -76,14 +76,14 @@ async fn save(
                         .into()
                 }
             });
-            say_how_to_restore(file, passphrase_file, summary.key_file.as_deref());
-            say_files(&summary);
+            print_restore_command(file, passphrase_file, summary.key_file.as_deref());
+            print_files(&summary);
             check_is_complete(&summary, "the backup is saved, but it lacks")
         }
         // The key is on another machine, so the backup cannot be verified here.
         Err(error) if error.kind() == ErrorKind::Invalid => {
-            say(&format!(
-                "Saved to {}, and not checked: {error}.",
+            print_line(&format!(
+                "Saved to {}, but not verified: {error}.",
                 file.display()
             ));
             Ok(())
@@ -93,20 +93,20 @@ async fn save(
 }
 
 /// Prints the restore command now, because no member may be left to explain it later.
-fn say_how_to_restore(file: &Path, passphrase_file: Option<&Path>, key_file: Option<&Path>) {
+fn print_restore_command(file: &Path, passphrase_file: Option<&Path>, key_file: Option<&Path>) {
     let key = match (passphrase_file, key_file) {
         (Some(path), _) => format!(" --passphrase-file {}", shell_word(path)),
         (None, Some(path)) => format!(" --key-file {}", shell_word(path)),
         (None, None) => String::new(),
     };
-    say(&format!(
+    print_line(&format!(
         "If all members are lost: coracle snapshot restore {} --data-dir DIR{key}",
         shell_word(file)
     ));
 }
 
 fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
-    let summary = coracle::inspect_backup(file, &opened_by(key)?)?;
+    let summary = coracle::inspect_backup(file, &backup_key(key)?)?;
     let encrypted_by = match &summary.key_file {
         Some(key) => format!("the key in {}", key.display()),
         None => "a passphrase".into(),
@@ -130,17 +130,17 @@ fn inspect(file: &Path, key: &BackupKey) -> Result<()> {
         ("Term", &summary.term.to_string()),
         ("Last change", &summary.time),
     ] {
-        say(&format!("{:<14}{value}", format!("{name}:")));
+        print_line(&format!("{:<14}{value}", format!("{name}:")));
     }
-    say("Objects:");
+    print_line("Objects:");
     for (resource, count) in &summary.objects {
-        say(&format!("  {resource:<52}{count}"));
+        print_line(&format!("  {resource:<52}{count}"));
     }
-    say_files(&summary);
+    print_files(&summary);
     for missing in &summary.missing {
-        say(&format!("It lacks the {missing}"));
+        print_line(&format!("It lacks the {missing}"));
     }
-    say("All checksums are valid.");
+    print_line("All checksums are valid.");
     Ok(())
 }
 
@@ -148,39 +148,41 @@ fn restore(file: &Path, data_dir: &Path, key: &BackupKey) -> Result<()> {
     connection::check_data_dir(data_dir)?;
     let summary = coracle::restore_backup(
         file,
-        &opened_by(key)?,
+        &backup_key(key)?,
         data_dir,
         connection::key_dir().as_deref(),
     )?;
     let BackupSummary {
         revision, saved_at, ..
     } = &summary;
-    say(&format!(
+    print_line(&format!(
         "{} holds the cluster as it was at {saved_at}, revision {revision}.",
         data_dir.display()
     ));
-    say_files(&summary);
-    say("Do not restart the old members: they would form a second cluster with the same keys.");
-    say(
+    print_files(&summary);
+    print_line(
+        "Do not restart the old members: they would form a second cluster with the same keys.",
+    );
+    print_line(
         "Stop the old workers too, and keep every old data directory: its `volumes` may be newer than the backup.",
     );
-    say(&format!(
+    print_line(&format!(
         "Start it: coracle up --data-dir {}",
         shell_word(data_dir)
     ));
     check_is_complete(&summary, "the cluster is restored, but it lacks")
 }
 
-fn say_files(summary: &BackupSummary) {
+fn print_files(summary: &BackupSummary) {
     if !summary.files.is_empty() {
-        say("Images and volumes:");
+        print_line("Images and volumes:");
     }
     for part in &summary.files {
         let changed = summary.changed.contains(part);
-        say(&format!(
+        print_line(&format!(
             "  {part}{}",
             if changed {
-                " (its files changed while they were read, so they may not fit together)"
+                " (its files changed while they were read, so they may be inconsistent)"
             } else {
                 ""
             }
@@ -198,7 +200,7 @@ fn check_is_complete(summary: &BackupSummary, sentence: &str) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn opened_by(key: &BackupKey) -> Result<coracle::BackupKey> {
+pub(super) fn backup_key(key: &BackupKey) -> Result<coracle::BackupKey> {
     Ok(match (&key.key_file, &key.passphrase_file) {
         (Some(file), _) => coracle::BackupKey::File(file.clone()),
         (None, Some(file)) => coracle::BackupKey::Passphrase(passphrase(file)?),

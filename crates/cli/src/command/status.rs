@@ -4,25 +4,25 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use coracle::program::shell_word;
-use coracle::why::{Machine, Members, Overview, Role, Tally, relative};
+use coracle::cli::shell_word;
+use coracle::why::{HealthSummary, Machine, Members, Overview, Role, relative};
 use coracle_routes::table::{GetStatus, ListPorts};
 use coracle_routes::types::StatusParameters;
 use indicatif::HumanBytes;
 
-use crate::args::{Status, Which};
+use crate::args::{ClusterSelector, Status};
 use crate::connection;
-use crate::terminal::{Tone, columns, data, paint, say};
+use crate::terminal::{Tone, columns, paint, print_documents, print_line};
 
 /// The maximum number of node ports shown.
 const PORTS_SHOWN: usize = 8;
 /// A disk gets a warning if its free space is less than its size divided by this.
-const DISK_LOW_PART: u64 = 20;
+const DISK_LOW_DIVISOR: u64 = 20;
 /// How long `version` waits for a cluster.
-const VERSION_WAIT: Duration = Duration::from_secs(2);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(status: Status) -> Result<()> {
-    let connection = connection::connect(&status.which).await?;
+    let connection = connection::connect(&status.selector).await?;
     let parameters = StatusParameters {
         namespace: status.namespace.unwrap_or_default(),
     };
@@ -37,7 +37,7 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     if let Some(output) = status.output {
         // Print the raw JSON, because a newer member may report fields that this binary does not
         // know.
-        data(output, &[serde_json::from_slice(response.body())?]);
+        print_documents(output, &[serde_json::from_slice(response.body())?]);
         return Ok(());
     }
     let Overview {
@@ -54,21 +54,21 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     let created = created
         .map(|created| format!(", created {}", relative(&created, &now)))
         .unwrap_or_default();
-    part(
+    section(
         "Cluster",
         [format!(
             "Coracle {version} at {}{created}",
             connection.server()
         )],
     );
-    part(
+    section(
         "Members",
         members
             .iter()
             .flat_map(|members| member_lines(members, machine.as_ref(), &now)),
     );
-    part("Nodes", nodes.iter().flat_map(tally_lines));
-    part("Pods", pods.iter().flat_map(tally_lines));
+    section("Nodes", nodes.iter().flat_map(health_lines));
+    section("Pods", pods.iter().flat_map(health_lines));
     // If the caller lacks permission to list open ports, show all addresses.
     let open = connection.call(ListPorts, &(), &()).await.ok();
     let ports = services.iter().take(PORTS_SHOWN).map(|port| {
@@ -81,7 +81,7 @@ pub(crate) async fn run(status: Status) -> Result<()> {
             return [
                 name,
                 format!(
-                    "this member has not opened port {}; another program may hold it",
+                    "this member has not opened port {}; another program may be using it",
                     port.port
                 ),
             ];
@@ -98,29 +98,32 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     });
     let more = (services.len() > PORTS_SHOWN)
         .then(|| "`kubectl get services -A` shows the others.".to_owned());
-    part(
+    section(
         "Services",
         columns(&ports.collect::<Vec<_>>()).into_iter().chain(more),
     );
     if let Some(machine) = &machine {
-        part("Data", [disk(machine)]);
-        part("Store", store(machine));
-        let ends = machine
-            .certificates
-            .iter()
-            .map(|one| format!("{} ends {}", one.name, relative(&one.expires, &now)));
-        part("Certificates", [ends.collect::<Vec<_>>().join(", ")]);
+        section("Data", [disk(machine)]);
+        section("Store", store(machine));
+        let expiries = machine.certificates.iter().map(|certificate| {
+            let name = match certificate.name.as_str() {
+                "authority" => "CA",
+                other => other,
+            };
+            format!("{name} expires {}", relative(&certificate.expires, &now))
+        });
+        section("Certificates", [expiries.collect::<Vec<_>>().join(", ")]);
     }
-    part("Not read", unread);
+    section("Not read", unread);
     if let Some(members) = members.filter(|members| !members.has_majority()) {
-        say_how_to_regain_a_majority(&members, machine.as_ref());
+        print_quorum_advice(&members, machine.as_ref());
     }
     if let Some(first) = [&pods, &nodes]
         .into_iter()
         .flatten()
-        .find_map(|tally| tally.unwell.first())
+        .find_map(|summary| summary.unhealthy.first())
     {
-        say(&format!(
+        print_line(&format!(
             "\nMore: coracle why {}{}",
             first.subject,
             scope(first.namespace.as_deref())
@@ -129,15 +132,15 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     Ok(())
 }
 
-/// Prints the lossless way to regain quorum first, and recovery as the last resort.
-fn say_how_to_regain_a_majority(members: &Members, machine: Option<&Machine>) {
+/// Explains how to regain quorum without losing data, and then suggests recovery as a last resort.
+fn print_quorum_advice(members: &Members, machine: Option<&Machine>) {
     // A second recovery would create a third cluster. The warning about the first one already says
     // what to do.
     if members.items.iter().any(|member| member.is_separate) {
         return;
     }
-    say(
-        "\nTo regain a majority, start the missing voters, or repair the network to them. That loses nothing.",
+    print_line(
+        "\nTo regain a majority, start the missing voters or repair the network to them. No data is lost that way.",
     );
     let directory = match machine.map(|machine| &machine.data_dir) {
         Some(Some(directory)) => shell_word(Path::new(directory)),
@@ -151,19 +154,19 @@ fn say_how_to_regain_a_majority(members: &Members, machine: Option<&Machine>) {
         .iter()
         .find(|member| member.id == members.own)
         .map_or("a survivor", |own| &own.name);
-    say(&format!(
-        "Only if they are lost for good, make a new cluster of {own}. It may lack the last writes. Run there:"
+    print_line(&format!(
+        "If they are permanently lost, start a new cluster from {own} as a last resort. It may lack the latest writes. Run there:"
     ));
-    say(&format!("    coracle down --data-dir {directory}"));
-    say(&format!(
+    print_line(&format!("    coracle down --data-dir {directory}"));
+    print_line(&format!(
         "    coracle recover --force-new-cluster --data-dir {directory}"
     ));
 }
 
 /// Prints lines with a title in front of the first one.
-fn part(mut title: &str, lines: impl IntoIterator<Item = String>) {
+fn section(mut title: &str, lines: impl IntoIterator<Item = String>) {
     for line in lines {
-        say(&format!(
+        print_line(&format!(
             "{}{line}",
             paint(Tone::Strong, &format!("{:14}", std::mem::take(&mut title)))
         ));
@@ -172,10 +175,10 @@ fn part(mut title: &str, lines: impl IntoIterator<Item = String>) {
 
 fn member_lines(members: &Members, machine: Option<&Machine>, now: &str) -> Vec<String> {
     let rows = members.items.iter().map(|member| {
-        let remark = match (&member.away_since, machine) {
+        let remark = match (&member.unreachable_since, machine) {
             (Some(since), _) => format!("lost {}", relative(since, now)),
             (None, Some(machine)) if member.id == members.own => {
-                format!("answers here, started {}", relative(&machine.started, now))
+                format!("this member, started {}", relative(&machine.started, now))
             }
             _ => String::new(),
         };
@@ -190,7 +193,7 @@ fn member_lines(members: &Members, machine: Option<&Machine>, now: &str) -> Vec<
         .into_iter()
         .zip(&members.items);
     let lines = lines.map(|(line, member)| {
-        if member.role == Role::Away {
+        if member.role == Role::Unreachable {
             paint(Tone::Bad, &line)
         } else {
             line
@@ -206,25 +209,25 @@ fn member_lines(members: &Members, machine: Option<&Machine>, now: &str) -> Vec<
         .collect()
 }
 
-fn tally_lines(tally: &Tally) -> Vec<String> {
-    let Tally {
+fn health_lines(summary: &HealthSummary) -> Vec<String> {
+    let HealthSummary {
         total,
-        well,
-        unwell,
-    } = tally;
+        healthy,
+        unhealthy,
+    } = summary;
     if *total == 0 {
         return vec!["none".into()];
     }
     let mut lines = vec![paint(
-        if well == total {
+        if healthy == total {
             Tone::Good
         } else {
             Tone::Warning
         },
-        &format!("{well} of {total} well"),
+        &format!("{healthy} of {total} healthy"),
     )];
     for alike in
-        unwell.chunk_by(|one, next| one.cause == next.cause && one.namespace == next.namespace)
+        unhealthy.chunk_by(|one, next| one.cause == next.cause && one.namespace == next.namespace)
     {
         let others = if alike.len() > 1 {
             format!(" and {} more", alike.len() - 1)
@@ -238,7 +241,9 @@ fn tally_lines(tally: &Tally) -> Vec<String> {
             alike[0].cause
         ));
     }
-    let hidden = total.saturating_sub(*well).saturating_sub(unwell.len());
+    let hidden = total
+        .saturating_sub(*healthy)
+        .saturating_sub(unhealthy.len());
     lines.extend((hidden > 0).then(|| format!("and {hidden} more")));
     lines
 }
@@ -263,7 +268,7 @@ fn disk(machine: &Machine) -> String {
         HumanBytes(free),
         HumanBytes(all)
     );
-    if free < all / DISK_LOW_PART {
+    if free < all / DISK_LOW_DIVISOR {
         paint(Tone::Bad, &format!("{line}: the disk is nearly full"))
     } else {
         line
@@ -286,33 +291,33 @@ fn store(machine: &Machine) -> Option<String> {
 }
 
 /// Prints this binary's version, and the cluster's if it responds.
-pub(crate) async fn version(which: &Which) -> Result<()> {
+pub(crate) async fn version(selector: &ClusterSelector) -> Result<()> {
     let version = env!("CARGO_PKG_VERSION");
-    let level = coracle::program::FEATURE_LEVEL;
-    part(
-        "Program",
+    let level = coracle::cli::FEATURE_LEVEL;
+    section(
+        "Client",
         [format!(
             "Coracle {version} for {}/{}, feature level {level}",
             std::env::consts::OS,
             std::env::consts::ARCH
         )],
     );
-    let asked = async {
-        let connection = connection::connect(which).await.ok()?;
-        let answer = connection.get("/version").await.ok()?;
+    let query = async {
+        let connection = connection::connect(selector).await.ok()?;
+        let response = connection.get("/version").await.ok()?;
         Some(format!(
             "Kubernetes {} at {}",
-            answer["gitVersion"].as_str()?,
+            response["gitVersion"].as_str()?,
             connection.server()
         ))
     };
-    let cluster = tokio::time::timeout(VERSION_WAIT, asked)
+    let cluster = tokio::time::timeout(VERSION_TIMEOUT, query)
         .await
         .ok()
         .flatten();
-    part(
+    section(
         "Cluster",
-        [cluster.unwrap_or_else(|| "none answers".into())],
+        [cluster.unwrap_or_else(|| "not reachable".into())],
     );
     Ok(())
 }

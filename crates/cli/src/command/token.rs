@@ -4,9 +4,9 @@ use anyhow::Result;
 use coracle_routes::table::{CreateToken, ListTokens, RevokeToken};
 use coracle_routes::types::{TokenParameters, TokenRequest};
 
-use crate::args::{TokenCommand, Which};
+use crate::args::{ClusterSelector, TokenCommand};
 use crate::connection::{self, Connection};
-use crate::terminal::{note, say, table};
+use crate::terminal::{note, print_line, table};
 
 pub(crate) async fn run(command: TokenCommand) -> Result<()> {
     match command {
@@ -15,7 +15,7 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
             uses,
             worker,
             description,
-            which,
+            selector,
         } => {
             let request = TokenRequest {
                 ttl_seconds: Some(ttl),
@@ -23,31 +23,31 @@ pub(crate) async fn run(command: TokenCommand) -> Result<()> {
                 worker,
                 description,
             };
-            let connection = connection::connect(&which).await?;
+            let connection = connection::connect(&selector).await?;
             // Print only the token to stdout, so that scripts can capture it.
-            say(&connection.call(CreateToken, &(), &request).await?.token);
+            print_line(&connection.call(CreateToken, &(), &request).await?.token);
             let servers = super::members::servers(&super::members::read(&connection).await?);
             if !servers.is_empty()
                 && servers
                     .iter()
-                    .all(|server| crate::kubeconfig::is_here(server))
+                    .all(|server| crate::kubeconfig::is_loopback(server))
             {
                 note(
-                    "no other machine reaches this cluster yet: start it again with `coracle up --listen 0.0.0.0:6443`",
+                    "other machines cannot reach this cluster yet; restart it with `coracle up --listen 0.0.0.0:6443`",
                 );
             }
             Ok(())
         }
-        TokenCommand::List { which } => list(&which).await,
-        TokenCommand::Revoke { token, which } => {
+        TokenCommand::List { selector } => list(&selector).await,
+        TokenCommand::Revoke { token, selector } => {
             // Send only the token's id, so that no secret appears in a URL.
             let id = id_of(&token);
             let parameters = TokenParameters { id: id.to_owned() };
-            connection::connect(&which)
+            connection::connect(&selector)
                 .await?
                 .call(RevokeToken, &parameters, &())
                 .await?;
-            say(&format!("Token {id} is revoked."));
+            print_line(&format!("Token {id} is revoked."));
             Ok(())
         }
     }
@@ -70,8 +70,8 @@ fn id_of(token: &str) -> &str {
         .unwrap_or_default()
 }
 
-async fn list(which: &Which) -> Result<()> {
-    let connection = connection::connect(which).await?;
+async fn list(selector: &ClusterSelector) -> Result<()> {
+    let connection = connection::connect(selector).await?;
     let list = connection.call(ListTokens, &(), &()).await?;
     let mut rows = vec![["ID", "EXPIRES", "USES LEFT", "ADMITS", "DESCRIPTION"].map(str::to_owned)];
     for token in list.tokens {

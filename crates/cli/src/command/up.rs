@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail};
-use coracle::program::{self, ProgramOptions as _, Verb};
+use coracle::cli::{self, CliOptions as _, Verb};
 use coracle::{Applied, ApplyOptions, AuditOptions, Cluster, Manifest};
 use coracle_routes::table::{CreateToken, ListPorts, MeetMember};
 use coracle_routes::types::{AddressParameters, TokenRequest};
@@ -17,7 +17,7 @@ use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry, Owner, Written};
 use crate::manifest::{self, Manifests};
 use crate::server_file::{self, SLOW_STOP, ServerLock};
-use crate::terminal::{interrupted, note, say};
+use crate::terminal::{interrupted, note, print_line};
 use crate::{background, descriptions, full_disk, progress};
 
 /// How many times a node port is checked before it is reported as closed.
@@ -26,12 +26,21 @@ const PORT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How this machine joins an existing cluster.
 #[derive(Debug)]
-pub(super) struct Joining {
+pub(super) struct JoinArgs {
     /// The address of any member.
     pub(super) address: String,
     pub(super) token: String,
     /// Only run pods.
     pub(super) worker: bool,
+}
+
+/// The records through which other commands find this process.
+#[derive(Debug)]
+struct Registration {
+    /// The lock on the data directory's server file.
+    lock: Option<ServerLock>,
+    /// The kubeconfig's path and the context's name, once they are written.
+    context: Option<(PathBuf, String)>,
 }
 
 /// The default address of the API.
@@ -40,17 +49,17 @@ const LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 6443
 #[cfg(target_os = "linux")]
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 /// How long a new member may take to receive the cluster's state.
-const JOIN_WAIT: Duration = Duration::from_mins(10);
+const JOIN_TIMEOUT: Duration = Duration::from_mins(10);
 /// How long a restarting member waits for the others.
-const OTHERS_WAIT: Duration = Duration::from_hours(24 * 365);
+const QUORUM_TIMEOUT: Duration = Duration::from_hours(24 * 365);
 /// How long `up` waits before it reports a slow start. `join` uses `SLOW_JOIN`.
 const SLOW: Duration = Duration::from_secs(3);
 const SLOW_JOIN: Duration = Duration::from_secs(9);
 /// The lifetime of the join token that the first start prints, in seconds.
-const INVITATION_SECONDS: u64 = 24 * 3600;
+const TOKEN_TTL_SECONDS: u64 = 24 * 3600;
 /// The file in the data directory that stores that token. It admits machines, so only the user may
 /// read it.
-const INVITATION: &str = "invitation.token";
+const TOKEN_FILE: &str = "invitation.token";
 /// How often the connections to the other members are checked.
 const MEMBER_HEALTH_INTERVAL: Duration = Duration::from_secs(1);
 /// How often `up` reads the list of members.
@@ -61,7 +70,7 @@ pub(crate) async fn run(up: Up) -> Result<()> {
 }
 
 /// Runs a founding or a joining member.
-pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
+pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
     if up.background.detach && up.manifests.iter().any(|path| path == Path::new("-")) {
         bail!(
             "a cluster in the background has no standard input; start it, and then run `coracle apply -f -`"
@@ -69,7 +78,7 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
     }
     // Read the manifests first, so that a broken file fails before anything starts.
     let manifests = manifest::read(&up.manifests)?;
-    let data_dir = match (&up.which.data_dir, up.memory) {
+    let data_dir = match (&up.selector.data_dir, up.memory) {
         (_, true) => None,
         (Some(directory), _) => Some(directory.clone()),
         (None, _) => Some(connection::default_data_dir()?),
@@ -81,8 +90,8 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
         && let Some((_, connection)) = server_file::running(directory).await?
     {
         return match joining {
-            Some(joining) => meet(&connection, &joining.address).await,
-            None => on_running(&connection, &manifests).await,
+            Some(joining) => introduce_peer(&connection, &joining.address).await,
+            None => apply_to_running(&connection, &manifests).await,
         };
     }
     // Starting and serving share one signal listener, because tokio drops a signal that arrives
@@ -102,34 +111,39 @@ pub(super) async fn run_as(up: Up, joining: Option<Joining>) -> Result<()> {
         interrupt.as_mut(),
     )
     .await?;
-    let mut context = None;
+    let mut registration = Registration {
+        lock,
+        context: None,
+    };
     let result = serve(
         &up,
-        (data_dir.as_deref(), is_first),
+        data_dir.as_deref(),
+        is_first,
         &cluster,
         &manifests,
-        (&mut lock, &mut context),
+        &mut registration,
         interrupt,
     )
     .await;
+    let Registration { lock, context } = registration;
     // An in-memory cluster cannot be restarted, so remove its context.
     let context = context.filter(|_| data_dir.is_none());
-    let forgotten = context.map_or(Ok(()), |(path, context)| {
+    let removed = context.map_or(Ok(()), |(path, context)| {
         kubeconfig::remove(&path, &context)
     });
     let failure = cluster.failure().map(str::to_owned);
     let stopped = stop(cluster).await;
     drop(lock);
     match failure {
-        Some(why) => bail!(why),
-        None => result.and(stopped).and(forgotten),
+        Some(reason) => bail!(reason),
+        None => result.and(stopped).and(removed),
     }
 }
 
 /// Shuts the cluster down. A second signal only takes effect during a slow shutdown, because `sudo`
 /// may repeat the first one.
 async fn stop(cluster: Cluster) -> Result<()> {
-    let impatience = async {
+    let second_signal = async {
         tokio::time::sleep(SLOW_STOP).await;
         note(
             "The node is still stopping. A second Ctrl-C or SIGTERM leaves its containers behind.",
@@ -138,29 +152,29 @@ async fn stop(cluster: Cluster) -> Result<()> {
     };
     tokio::select! {
         () = cluster.shutdown() => Ok(()),
-        () = impatience => bail!("the stop was interrupted; the next `coracle up` takes over the remaining containers"),
+        () = second_signal => bail!("the shutdown was interrupted; the next `coracle up` takes over the remaining containers"),
     }
 }
 
 /// Applies the manifests to a cluster that is already running.
-async fn on_running(connection: &Connection, manifests: &Manifests) -> Result<()> {
-    say(&format!(
+async fn apply_to_running(connection: &Connection, manifests: &Manifests) -> Result<()> {
+    print_line(&format!(
         "The cluster is already running at {}.",
         connection.server()
     ));
     import(connection, manifests).await?;
     let applied = apply(connection, &manifests.objects).await?;
     progress::until_ready(connection, &applied, std::future::pending()).await?;
-    reach(connection, connection.server(), None).await
+    print_access_hints(connection, connection.server(), None).await
 }
 
 /// Gives a running member the address of a peer that it cannot find.
-async fn meet(connection: &Connection, address: &str) -> Result<()> {
+async fn introduce_peer(connection: &Connection, address: &str) -> Result<()> {
     let peer = AddressParameters {
         address: address.to_owned(),
     };
     let met = connection.call(MeetMember, &peer, &()).await?;
-    say(&format!(
+    print_line(&format!(
         "Found {} at {address}; `coracle members` lists the members.",
         met.name
     ));
@@ -178,36 +192,36 @@ fn server_at(address: SocketAddr) -> String {
 }
 
 /// Prints the members that startup is waiting for, and how to help it find them.
-fn say_whom_it_waits_for(data_dir: Option<&Path>) {
+fn print_awaited_members(data_dir: Option<&Path>) {
     let members = data_dir
-        .map(program::last_members)
+        .map(cli::last_members)
         .and_then(Result::ok)
         .unwrap_or_default();
     if members.is_empty() {
-        say("Coracle is still starting.");
+        print_line("Coracle is still starting.");
         return;
     }
-    say(&format!(
-        "Waiting for the other members, because a majority of the voters must run: {}.",
+    print_line(&format!(
+        "Waiting for the other members, because a majority of the voters must be running: {}.",
         members.join(", ")
     ));
-    say("Meanwhile this machine runs the pods that it had.");
-    say(
-        "If those members are lost for good, `coracle status` on a full member shows how to recover.",
+    print_line("Meanwhile, this machine keeps running its pods.");
+    print_line(
+        "If those members are permanently lost, `coracle status` on a full member shows how to recover.",
     );
-    say(
+    print_line(
         "Coracle looks for moved members on the local network. If it finds none, run here with any member's address: coracle join ADDRESS:PORT",
     );
 }
 
 async fn start(
     up: &Up,
-    joining: Option<Joining>,
+    joining: Option<JoinArgs>,
     data_dir: Option<&Path>,
     lock: &mut Option<ServerLock>,
     interrupt: impl Future<Output = ()>,
 ) -> Result<Cluster> {
-    let last = data_dir.map(program::last_address).transpose()?.flatten();
+    let last = data_dir.map(cli::last_address).transpose()?.flatten();
     let listen = up.listen.or(last).unwrap_or(LISTEN);
     let mut builder = Cluster::builder()
         .listen(listen)
@@ -237,7 +251,7 @@ async fn start(
     if let Some(toleration) = up.pod_toleration {
         builder = builder.pod_toleration(Duration::from_secs(toleration));
         if last.is_some() {
-            note(super::settings::TOLERATIONS_STAY);
+            note(super::settings::TOLERATION_NOTE);
         }
     }
     if let Some(deny) = up.deny_service_external_ips {
@@ -253,47 +267,43 @@ async fn start(
         builder = builder.lan();
     }
     let is_joining = joining.is_some();
-    if let Some(Joining {
+    if let Some(JoinArgs {
         address,
         token,
         worker,
     }) = joining
     {
         if last.is_some() {
-            say(&format!(
-                "This machine has a cluster's data already. It looks for that cluster at {address}, too."
+            print_line(&format!(
+                "This machine already has a cluster's data. Looking for that cluster at {address} too."
             ));
         } else {
-            say(&format!("Joining the cluster at {address}."));
+            print_line(&format!("Joining the cluster at {address}."));
         }
-        builder = builder.join(address, token).start_timeout(JOIN_WAIT);
+        builder = builder.join(address, token).start_timeout(JOIN_TIMEOUT);
         if worker {
             builder = builder.worker();
         }
     }
     if last.is_some() {
         // After a power failure the other members may start late, and this one needs them.
-        builder = builder.start_timeout(OTHERS_WAIT);
+        builder = builder.start_timeout(QUORUM_TIMEOUT);
     }
     if let Some(directory) = data_dir {
         builder = builder.data_dir(directory);
-        if let Some(folder) = connection::key_dir() {
-            builder = builder.key_dir(folder);
+        if let Some(key_dir) = connection::key_dir() {
+            builder = builder.key_dir(key_dir);
         }
     }
     for path in credential_paths(up) {
         builder = builder.protect(path);
     }
     builder = with_containers(builder, up);
-    let usual = |port| SocketAddr::new(listen.ip(), port);
-    if let Some(address) =
-        Network::ingress(&up.network.ingress_http, usual(80)).map_err(anyhow::Error::msg)?
-    {
+    let on_port = |port| SocketAddr::new(listen.ip(), port);
+    if let Some(address) = Network::ingress(&up.network.ingress_http, on_port(80))? {
         builder = builder.ingress_http(address);
     }
-    if let Some(address) =
-        Network::ingress(&up.network.ingress_https, usual(443)).map_err(anyhow::Error::msg)?
-    {
+    if let Some(address) = Network::ingress(&up.network.ingress_https, on_port(443))? {
         builder = builder.ingress_https(address);
     }
     if let Some((network, prefix)) = up.network.pod_range {
@@ -325,7 +335,7 @@ async fn start(
     let mut stop = std::pin::pin!(interrupt);
     let slow = tokio::time::sleep(SLOW);
     let mut slow = std::pin::pin!(slow);
-    let mut told = last.is_none();
+    let mut is_reported = last.is_none();
     let mut slow_join = std::pin::pin!(tokio::time::sleep(SLOW_JOIN));
     let mut is_new_member = is_joining && last.is_none();
     loop {
@@ -334,21 +344,21 @@ async fn start(
             () = stop.as_mut() => bail!("interrupted before the cluster had started"),
             () = slow_join.as_mut(), if is_new_member => {
                 is_new_member = false;
-                let members = data_dir.and_then(|directory| program::last_members(directory).ok()).unwrap_or_default();
+                let members = data_dir.and_then(|directory| cli::last_members(directory).ok()).unwrap_or_default();
                 if !members.is_empty() {
                     let members = members.join(", ");
-                    say(&format!("This machine is admitted, and waits for the cluster's state. It dials these members: {members}."));
+                    print_line(&format!("This machine has been admitted and is waiting for the cluster's state. Connecting to these members: {members}."));
                 }
             }
-            () = slow.as_mut(), if !told => {
-                told = true;
-                say_whom_it_waits_for(data_dir);
+            () = slow.as_mut(), if !is_reported => {
+                is_reported = true;
+                print_awaited_members(data_dir);
                 // This member responds before the others arrive, which is when commands are needed
                 // most. Write the server file now, so that they can find it.
                 if let Some(directory) = data_dir.filter(|_| listen.port() != 0) {
                     *lock = Some(ServerLock::take(directory, &[server_at(listen)])?);
                     // The user may need this terminal to start the other members.
-                    if up.background.detach && program::last_members(directory).is_ok_and(|others| !others.is_empty()) {
+                    if up.background.detach && cli::last_members(directory).is_ok_and(|others| !others.is_empty()) {
                         background::release_terminal(&down_command(up, data_dir, None));
                     }
                 }
@@ -364,24 +374,24 @@ fn credential_paths(up: &Up) -> impl Iterator<Item = PathBuf> {
     // whole `.kube` directory.
     let widened = |file: PathBuf| {
         file.parent()
-            .filter(|folder| folder.ends_with(".kube"))
+            .filter(|directory| directory.ends_with(".kube"))
             .map_or(file.clone(), Path::to_owned)
     };
-    let kubeconfigs = [up.which.kubeconfig.as_deref(), None]
+    let kubeconfigs = [up.selector.kubeconfig.as_deref(), None]
         .map(|named| kubeconfig::path(named).ok().map(widened));
-    let folders = [
+    let directories = [
         connection::default_data_dir().ok(),
         connection::key_dir(),
-        crate::background::output_folder().ok(),
+        crate::background::output_directory().ok(),
     ];
-    kubeconfigs.into_iter().chain(folders).flatten()
+    kubeconfigs.into_iter().chain(directories).flatten()
 }
 
 /// Adds Docker Engine and the routes to pods and Services.
 #[cfg(target_os = "linux")]
 fn with_containers(mut builder: coracle::ClusterBuilder, up: &Up) -> coracle::ClusterBuilder {
     if let Some(socket) = docker_socket(&up.docker) {
-        say_without_docker(&up.docker, &socket);
+        warn_without_docker(&up.docker, &socket);
         builder = builder.docker(socket);
     }
     if up.network.host == HostNetwork::Auto {
@@ -395,7 +405,7 @@ fn with_containers(mut builder: coracle::ClusterBuilder, up: &Up) -> coracle::Cl
 #[cfg(not(target_os = "linux"))]
 fn with_containers(builder: coracle::ClusterBuilder, up: &Up) -> coracle::ClusterBuilder {
     if up.docker == Docker::Auto {
-        say(crate::args::NO_CONTAINERS);
+        print_line(crate::args::NO_CONTAINERS);
     }
     builder
 }
@@ -419,14 +429,14 @@ pub(super) fn docker_socket(docker: &Docker) -> Option<PathBuf> {
 /// Warns if the Engine is unusable. A missing socket is only reported if the user asked for an
 /// Engine.
 #[cfg(target_os = "linux")]
-fn say_without_docker(docker: &Docker, socket: &Path) {
+fn warn_without_docker(docker: &Docker, socket: &Path) {
     let Err(error) = std::os::unix::net::UnixStream::connect(socket) else {
         return;
     };
     if *docker != Docker::Auto || error.kind() != std::io::ErrorKind::NotFound {
         let socket = socket.display();
-        say(&format!(
-            "Containers wait until Docker Engine can be reached at {socket} ({error}); WebAssembly pods run."
+        print_line(&format!(
+            "Containers wait until Docker Engine can be reached at {socket} ({error}); WebAssembly pods are not affected."
         ));
     }
 }
@@ -446,17 +456,19 @@ fn audit(audit: &Audit) -> Result<Option<AuditOptions>> {
     Ok(Some(options))
 }
 
-/// Serves until the cluster is told to stop. Sets `context` to the kubeconfig's path and context
-/// name once they are written.
+/// Serves until the cluster is told to stop. Fills in `registration` along the way.
 async fn serve(
     up: &Up,
-    (data_dir, is_first): (Option<&Path>, bool),
+    data_dir: Option<&Path>,
+    is_first: bool,
     cluster: &Cluster,
     manifests: &Manifests,
-    (lock, context): (&mut Option<ServerLock>, &mut Option<(PathBuf, String)>),
+    registration: &mut Registration,
     interrupt: impl Future<Output = ()>,
 ) -> Result<()> {
-    let address = cluster.address().context("the cluster does not listen")?;
+    let address = cluster
+        .address()
+        .context("the cluster has no listen address")?;
     let others = cluster.members().into_iter().skip(1);
     let others: Vec<_> = others
         .filter_map(|id| Some((id, server_at(cluster.member(id).address()?))))
@@ -472,36 +484,36 @@ async fn serve(
     };
     if let Some(directory) = data_dir {
         // Release the old lock first, because Windows does not allow writes to a locked file.
-        *lock = None;
-        *lock = Some(ServerLock::take(directory, &entry.servers)?);
+        registration.lock = None;
+        registration.lock = Some(ServerLock::take(directory, &entry.servers)?);
     }
-    if program::is_worker(cluster) {
+    if cli::is_worker(cluster) {
         return serve_as_worker(up, data_dir, cluster, interrupt).await;
     }
-    let path = kubeconfig::path(up.which.kubeconfig.as_deref())?;
+    let path = kubeconfig::path(up.selector.kubeconfig.as_deref())?;
     let owner = Owner::new(data_dir);
     let advice = "An earlier context still works; without one, use `coracle kubeconfig --print --data-dir DIR`.";
     let written = full_disk::tolerate(kubeconfig::write(&path, &entry, &owner), &path, advice)?;
-    *context = written
+    registration.context = written
         .as_ref()
         .map(|written| (path.clone(), written.context.clone()));
-    say(&format!(
-        "Coracle {} serves Kubernetes at {}.",
+    print_line(&format!(
+        "Coracle {} is serving Kubernetes at {}.",
         env!("CARGO_PKG_VERSION"),
         entry.server
     ));
     for (id, server) in others {
-        say(&format!("Member {id} serves it at {server}."));
+        print_line(&format!("Member {id} is serving at {server}."));
     }
-    say_network(up, cluster);
-    let connection = Connection::inside(cluster);
+    print_network(up, cluster);
+    let connection = Connection::in_process(cluster);
     // Do not print a join token from a service, because other users may read the journal.
     let is_service = up.background.unattended && !up.background.detach;
     // Creating the token needs quorum, which may be lost at any moment. That must not stop the
     // member.
-    if program::can_grow(cluster)
+    if cli::accepts_joins(cluster)
         && !is_service
-        && let Err(error) = invite(
+        && let Err(error) = print_join_command(
             &connection,
             cluster.members()[0],
             address,
@@ -516,7 +528,7 @@ async fn serve(
     }
     let stop = stop_signal(cluster, interrupt);
     let mut stop = std::pin::pin!(stop);
-    let following = follow_cluster(cluster, &path, written.clone(), (&entry, &owner));
+    let following = follow_cluster(cluster, &path, written.clone(), &entry, &owner);
     let mut announcing =
         std::pin::pin!(async { _ = tokio::join!(announce_members(cluster), following) });
     let work = async {
@@ -534,9 +546,9 @@ async fn serve(
             progress::until_ready(&connection, &applied, std::future::pending()).await?;
         }
         let kubectl = written.as_ref().map(|written| (up, &*path, written));
-        if let Err(error) = reach(&connection, &entry.server, kubectl).await {
+        if let Err(error) = print_access_hints(&connection, &entry.server, kubectl).await {
             note(&format!(
-                "The cluster did not list its Services ({error}); `coracle status` shows them."
+                "Could not list the Services ({error}); `coracle status` shows them."
             ));
         }
         anyhow::Ok(())
@@ -549,12 +561,12 @@ async fn serve(
     if up.background.unattended {
         background::release_terminal(&down_command(up, data_dir, written.as_ref()));
     } else {
-        say("Press Ctrl-C to stop.");
+        print_line("Press Ctrl-C to stop.");
     }
     tokio::select! {
         () = stop => {}
         () = announcing => {}
-        () = program::take_orders(cluster) => {}
+        () = cli::handle_member_commands(cluster) => {}
     }
     stopped(cluster, data_dir)
 }
@@ -571,16 +583,16 @@ async fn serve_as_worker(
             "this machine is a worker, which only runs pods; apply the manifests on another member"
         );
     }
-    say(&format!(
-        "Coracle {} runs pods here as a worker.",
+    print_line(&format!(
+        "Coracle {} is running as a worker.",
         env!("CARGO_PKG_VERSION")
     ));
-    say("A worker serves no API and no Ingress: use kubectl with another member.");
-    say_network(up, cluster);
+    print_line("A worker serves no API and no Ingress: use kubectl with another member.");
+    print_network(up, cluster);
     if up.background.unattended {
         background::release_terminal(&down_command(up, data_dir, None));
     } else {
-        say("Press Ctrl-C to stop.");
+        print_line("Press Ctrl-C to stop.");
     }
     tokio::select! {
         () = stop_signal(cluster, interrupt) => {}
@@ -589,23 +601,23 @@ async fn serve_as_worker(
     stopped(cluster, data_dir)
 }
 
-fn say_network(up: &Up, cluster: &Cluster) {
+fn print_network(up: &Up, cluster: &Cluster) {
     if let Some(address) = cluster.dns_address() {
-        say(&format!("The cluster's DNS is served at {address}."));
+        print_line(&format!("The cluster's DNS is served at {address}."));
     }
     if up.network.host == HostNetwork::Auto
         && up.nodes > 0
-        && let Some(why) = cluster.host_network_missing()
+        && let Some(reason) = cluster.host_network_missing()
     {
-        say(&format!(
-            "Only WebAssembly pods reach Services and pods by their addresses: {why}."
+        print_line(&format!(
+            "Only WebAssembly pods reach Services and pods by their addresses: {reason}."
         ));
     }
 }
 
 /// Returns the command that stops this process and no other cluster on the machine.
 fn down_command(up: &Up, data_dir: Option<&Path>, written: Option<&Written>) -> String {
-    let file = kubeconfig::path(up.which.kubeconfig.as_deref()).ok();
+    let file = kubeconfig::path(up.selector.kubeconfig.as_deref()).ok();
     match (data_dir, written) {
         (None, None) => format!("kill {}", std::process::id()),
         _ => super::down::command(
@@ -623,13 +635,13 @@ async fn announce_members(cluster: &Cluster) {
     loop {
         tokio::time::sleep(MEMBER_HEALTH_INTERVAL).await;
         for line in known.update(cluster.member_health()) {
-            say(&line);
+            print_line(&line);
         }
     }
 }
 
 /// Prints how other machines can join, if they can reach this one.
-async fn invite(
+async fn print_join_command(
     connection: &Connection,
     id: u64,
     address: SocketAddr,
@@ -643,28 +655,28 @@ async fn invite(
     let own = members.iter().find(|member| member.id == id);
     let reached = own.and_then(|member| member.addresses.first());
     let Some(reached) = reached else {
-        say("Other machines cannot join: this one has no address that they could reach.");
+        print_line("Other machines cannot join: this one has no address that they could reach.");
         return Ok(());
     };
-    let Some(token) = invitation(connection, data_dir, is_first).await? else {
-        say(&format!(
-            "Another machine joins at {reached}, with a token from `coracle token create`."
+    let Some(token) = startup_token(connection, data_dir, is_first).await? else {
+        print_line(&format!(
+            "Other machines can join at {reached} with a token from `coracle token create`."
         ));
         return Ok(());
     };
-    say("Another machine joins, within a day, with:");
-    say(&format!("    coracle join {reached} --token {token}"));
+    print_line("To add another machine, run this on it within 24 hours:");
+    print_line(&format!("    coracle join {reached} --token {token}"));
     Ok(())
 }
 
 /// Returns the join token to print at startup. Only the cluster's first start creates one, so that
 /// a restart does not undo a revocation.
-async fn invitation(
+async fn startup_token(
     connection: &Connection,
     data_dir: Option<&Path>,
     is_first: bool,
 ) -> Result<Option<String>> {
-    let file = data_dir.map(|directory| directory.join(INVITATION));
+    let file = data_dir.map(|directory| directory.join(TOKEN_FILE));
     if !is_first {
         let Some(token) = file.and_then(|file| fs::read_to_string(file).ok()) else {
             return Ok(None);
@@ -674,7 +686,7 @@ async fn invitation(
             .then(|| token.trim().to_owned()));
     }
     let request = TokenRequest {
-        ttl_seconds: Some(INVITATION_SECONDS),
+        ttl_seconds: Some(TOKEN_TTL_SECONDS),
         description: Some("printed by `coracle up`".into()),
         ..TokenRequest::default()
     };
@@ -691,7 +703,8 @@ async fn follow_cluster(
     cluster: &Cluster,
     path: &Path,
     mut written: Option<Written>,
-    (entry, owner): (&Entry, &Owner),
+    entry: &Entry,
+    owner: &Owner,
 ) {
     let context = loop {
         if let Some(written) = &written {
@@ -700,7 +713,7 @@ async fn follow_cluster(
         tokio::time::sleep(MEMBERS_INTERVAL).await;
         written = kubeconfig::write(path, entry, owner).ok();
     };
-    let connection = Connection::inside(cluster);
+    let connection = Connection::in_process(cluster);
     // A context with a different token was edited by the user, so leave it alone.
     let ours = |token: &str| {
         let contexts = kubeconfig::find(path).unwrap_or_default();
@@ -728,7 +741,7 @@ async fn follow_cluster(
             ) {
                 Ok(()) => {
                     written_token.clone_from(&token);
-                    say(&format!(
+                    print_line(&format!(
                         "The cluster's keys were replaced. The context {context:?} has the new credentials."
                     ));
                 }
@@ -754,24 +767,21 @@ async fn follow_cluster(
             }
         }
         // Wake up early if the keys change, because the kubeconfig's token then stops working.
-        let _ = tokio::time::timeout(
-            MEMBERS_INTERVAL,
-            program::until_keys_change(cluster, &token),
-        )
-        .await;
+        let _ =
+            tokio::time::timeout(MEMBERS_INTERVAL, cli::until_keys_change(cluster, &token)).await;
     }
 }
 
 fn stopped(cluster: &Cluster, data_dir: Option<&Path>) -> Result<()> {
     if cluster.was_removed() {
-        bail!(program::advice_for_removed(cluster));
+        bail!(cli::advice_for_removed(cluster));
     }
     match data_dir {
-        Some(directory) => say(&format!(
-            "Stopping. The cluster's state stays in {}.",
+        Some(directory) => print_line(&format!(
+            "Stopping. The cluster's state is kept in {}.",
             directory.display()
         )),
-        None => say("Stopping. Nothing is kept."),
+        None => print_line("Stopping. The in-memory state is discarded."),
     }
     Ok(())
 }
@@ -819,7 +829,7 @@ async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
 }
 
 /// Prints the address of each node port of a Service.
-pub(super) async fn say_addresses(
+pub(super) async fn print_addresses(
     connection: &Connection,
     host: &str,
     service: &Value,
@@ -836,9 +846,9 @@ pub(super) async fn say_addresses(
         {
             let name = service["metadata"]["name"].as_str().unwrap_or_default();
             if is_open(connection, node_port).await? {
-                say(&format!("Service {name}: http://{host}:{node_port}"));
+                print_line(&format!("Service {name}: http://{host}:{node_port}"));
             } else {
-                say(&format!(
+                print_line(&format!(
                     "Service {name}: node port {node_port} is not open here; `kubectl describe service {name}` says why."
                 ));
             }
@@ -848,28 +858,32 @@ pub(super) async fn say_addresses(
 }
 
 /// Prints how to reach the cluster's Services and how to use kubectl.
-async fn reach(
+async fn print_access_hints(
     connection: &Connection,
     server: &str,
     kubectl: Option<(&Up, &Path, &Written)>,
 ) -> Result<()> {
     let services = connection.get("/api/v1/services").await?;
     for service in services["items"].as_array().into_iter().flatten() {
-        say_addresses(connection, connection::host_of(server), service).await?;
+        print_addresses(connection, connection::host_of(server), service).await?;
     }
     let Some((up, path, Written { context, current })) = kubectl else {
         return Ok(());
     };
-    let named = up.which.kubeconfig.as_ref().map_or_else(String::new, |_| {
-        format!(" --kubeconfig {}", program::shell_word(path))
-    });
+    let named = up
+        .selector
+        .kubeconfig
+        .as_ref()
+        .map_or_else(String::new, |_| {
+            format!(" --kubeconfig {}", cli::shell_word(path))
+        });
     match current {
-        None => say(&format!("Use it: kubectl{named} get pods")),
+        None => print_line(&format!("Use it: kubectl{named} get pods")),
         Some(current) => {
-            say(&format!(
+            print_line(&format!(
                 "Use it: kubectl{named} --context {context} get pods"
             ));
-            say(&format!(
+            print_line(&format!(
                 "The current context is still {current:?}; switch with: kubectl{named} config use-context {context}"
             ));
         }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::args::{UserAdd, UserCommand};
 use crate::connection::{self, Connection, encode};
 use crate::kubeconfig;
-use crate::terminal::{note, say};
+use crate::terminal::{note, print_line};
 
 /// The label that sets a namespace's Pod Security level.
 const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
@@ -21,16 +21,16 @@ const ENFORCE: &str = "pod-security.kubernetes.io/enforce";
 pub(crate) async fn run(command: UserCommand) -> Result<()> {
     match command {
         UserCommand::Add(add) => self::add(add).await,
-        UserCommand::Revoke { name, which } => {
+        UserCommand::Revoke { name, selector } => {
             let user = NameParameters { name: name.clone() };
-            connection::connect(&which)
+            connection::connect(&selector)
                 .await?
                 .call(RevokeUser, &user, &())
                 .await?;
-            say(&format!(
-                "All certificates that name {name:?} are revoked. The user's role bindings stay."
+            print_line(&format!(
+                "All certificates of {name:?} are revoked. The user's role bindings are kept."
             ));
-            note("The cluster keeps no list of users, so it cannot notice a mistyped name.");
+            note("The cluster keeps no list of users, so it cannot detect a mistyped name.");
             Ok(())
         }
     }
@@ -43,7 +43,7 @@ async fn add(add: UserAdd) -> Result<()> {
         .unwrap_or_else(|| PathBuf::from(format!("{}.kubeconfig", add.name)));
     if file.exists() {
         bail!(
-            "{} already exists; name another file with --output",
+            "{} already exists; choose another file with --output",
             file.display()
         );
     }
@@ -52,10 +52,10 @@ async fn add(add: UserAdd) -> Result<()> {
             "the name of a namespace's admin is part of a RoleBinding's name, and may not contain '/' or '%'"
         );
     }
-    let entry = connection::entry(&add.which).await?;
+    let entry = connection::entry(&add.selector).await?;
     let connection = Connection::to(&entry)?;
     // The private key is generated here and never sent to the server.
-    let request = coracle::program::CertificateRequest::generate()?;
+    let request = coracle::cli::CertificateRequest::generate()?;
     let body = UserRequest {
         days: Some(add.days.into()),
         user: Some(add.name.clone()),
@@ -68,21 +68,21 @@ async fn add(add: UserAdd) -> Result<()> {
         "client-key-data": kubeconfig::base64(request.key.as_bytes()),
     });
     if let Some(namespace) = &add.namespace {
-        give(&connection, &add.name, namespace).await?;
+        grant_namespace(&connection, &add.name, namespace).await?;
     }
     kubeconfig::write_new(&file, &entry, &add.name, &user, add.namespace.as_deref())?;
-    say(&format!(
+    print_line(&format!(
         "{} lets {} use the cluster until {}.",
         file.display(),
         add.name,
         signed.expires
     ));
     if add.group.as_deref() != Some("system:masters") && add.namespace.is_none() {
-        say(
+        print_line(
             "Roles decide what the user may do: kubectl create clusterrolebinding, kubectl create rolebinding.",
         );
-        say(
-            "A user that may create pods can reach the nodes' files. `--namespace NAME` gives a namespace that forbids that.",
+        print_line(
+            "A user that may create pods can access the nodes' files. `--namespace NAME` gives the user a namespace that forbids that.",
         );
     }
     Ok(())
@@ -90,9 +90,9 @@ async fn add(add: UserAdd) -> Result<()> {
 
 /// Makes a user the admin of a namespace. The Pod Security level is set before the role is bound,
 /// so that the user never has an unrestricted namespace.
-async fn give(connection: &Connection, user: &str, namespace: &str) -> Result<()> {
+async fn grant_namespace(connection: &Connection, user: &str, namespace: &str) -> Result<()> {
     if ["kube-system", "kube-public", "kube-node-lease"].contains(&namespace) {
-        bail!("the namespace {namespace} belongs to the cluster itself; name another one");
+        bail!("the namespace {namespace} is a system namespace; choose another one");
     }
     let path = format!("/api/v1/namespaces/{}", encode(namespace));
     let (code, body) = connection
@@ -101,7 +101,7 @@ async fn give(connection: &Connection, user: &str, namespace: &str) -> Result<()
     let found = if code == 404 {
         Value::Null
     } else {
-        connection::answer(code, &body)?
+        connection::parse_json(code, &body)?
     };
     let before = match found["metadata"]["labels"][ENFORCE].as_str() {
         // The server enforces the strictest level for an invalid label.
@@ -135,7 +135,7 @@ async fn give(connection: &Connection, user: &str, namespace: &str) -> Result<()
         &binding,
     )
     .await?;
-    say(&format!(
+    print_line(&format!(
         "{user} is the admin of the namespace {namespace}, which enforces the Pod Security level {level}."
     ));
     if !found.is_null() && before == PodSecurityLevel::Privileged {

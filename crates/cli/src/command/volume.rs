@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle::api::storage::{
-    AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, SELECTED_NODE,
+    AWAITS_RESTORE, DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM, Move, SELECTED_NODE,
 };
 use coracle::api::typed::{Node, PersistentVolume};
 use coracle_routes::table::{UPLOAD_PIECE_BYTES_MAX, UploadVolume};
@@ -16,10 +16,10 @@ use http::Method;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::snapshot::opened_by;
+use super::snapshot::backup_key;
 use crate::args::{BackupKey, Claim, Volume};
 use crate::connection::{self, Connection, encode};
-use crate::terminal::{note, say};
+use crate::terminal::{note, print_line};
 
 const MERGE: &str = "application/merge-patch+json";
 const POLL: Duration = Duration::from_millis(200);
@@ -29,31 +29,31 @@ const SHORT_WAIT: Duration = Duration::from_secs(30);
 pub(crate) async fn run(command: Volume) -> Result<()> {
     match command {
         Volume::Move { claim, to, force } => {
-            let connection = connection::connect(&claim.which).await?;
+            let connection = connection::connect(&claim.selector).await?;
             let volume = volume_of(&connection, &claim).await?;
-            let order = match PersistentVolume(&volume).pending_move() {
+            let transfer = match PersistentVolume(&volume).pending_move() {
                 // The same move is already in progress, so just wait for it.
-                Some(order) if order.to == to && !order.restores => order,
+                Some(transfer) if transfer.to == to && !transfer.restores => transfer,
                 None if PersistentVolume(&volume).local_node() == Some(to.as_str()) => {
-                    say(&format!(
-                        "The claim {} is on node {to} already.",
+                    print_line(&format!(
+                        "The claim {} is already on node {to}.",
                         claim.name
                     ));
                     return Ok(());
                 }
                 _ => {
                     check(&connection, &volume, &to).await?;
-                    let order = Move {
+                    let transfer = Move {
                         id: new_id(),
                         to,
                         restores: false,
                         force,
                     };
-                    give(&connection, &volume, &order).await?;
-                    order
+                    request_move(&connection, &volume, &transfer).await?;
+                    transfer
                 }
             };
-            finish_move(&connection, &claim, &order).await
+            finish_move(&connection, &claim, &transfer).await
         }
         Volume::Restore {
             claim,
@@ -61,9 +61,9 @@ pub(crate) async fn run(command: Volume) -> Result<()> {
             to,
             force,
             key,
-        } => restore(&claim, (&from, &key), to, force).await,
+        } => restore(&claim, &from, &key, to, force).await,
         Volume::Cancel { claim } => {
-            let connection = connection::connect(&claim.which).await?;
+            let connection = connection::connect(&claim.selector).await?;
             let volume = volume_of(&connection, &claim).await?;
             ensure!(
                 annotation(&volume, MOVE).is_some(),
@@ -76,7 +76,7 @@ pub(crate) async fn run(command: Volume) -> Result<()> {
                 json!({MOVE: null, MOVE_FAILED: "a user cancelled it"}),
             )
             .await?;
-            say(&format!(
+            print_line(&format!(
                 "The claim {} stays on node {}.",
                 claim.name,
                 node_of(&volume)
@@ -86,16 +86,16 @@ pub(crate) async fn run(command: Volume) -> Result<()> {
     }
 }
 
-async fn finish_move(connection: &Connection, claim: &Claim, order: &Move) -> Result<()> {
-    let mut volume = wait(connection, claim, order).await?;
-    let began = Instant::now();
-    while annotation(&volume, MOVED_FROM).is_some() && began.elapsed() < SHORT_WAIT {
+async fn finish_move(connection: &Connection, claim: &Claim, transfer: &Move) -> Result<()> {
+    let mut volume = wait(connection, claim, transfer).await?;
+    let start_time = Instant::now();
+    while annotation(&volume, MOVED_FROM).is_some() && start_time.elapsed() < SHORT_WAIT {
         tokio::time::sleep(POLL).await;
         volume = volume_of(connection, claim).await?;
     }
-    say(&format!(
+    print_line(&format!(
         "The claim {} is on node {}, and its files are verified.",
-        claim.name, order.to
+        claim.name, transfer.to
     ));
     if let Some(node) = annotation(&volume, MOVED_FROM) {
         note(&format!(
@@ -107,20 +107,21 @@ async fn finish_move(connection: &Connection, claim: &Claim, order: &Move) -> Re
 
 async fn restore(
     claim: &Claim,
-    (file, key): (&Path, &BackupKey),
+    file: &Path,
+    key: &BackupKey,
     to: Option<String>,
     force: bool,
 ) -> Result<()> {
-    let connection = connection::connect(&claim.which).await?;
+    let connection = connection::connect(&claim.selector).await?;
     let name = format!("{}/{}", claim.namespace, claim.name);
-    let (saved, mut archive) = coracle::program::claim_in_backup(file, &opened_by(key)?, &name)?;
+    let (saved, mut archive) = coracle::cli::claim_in_backup(file, &backup_key(key)?, &name)?;
     let (code, body) = connection
         .send(Method::GET, &claim_path(claim), None, Vec::new())
         .await?;
     let present = if code == 404 {
         None
     } else {
-        Some(connection::answer(code, &body)?)
+        Some(connection::parse_json(code, &body)?)
     };
     let is_bound = present
         .as_ref()
@@ -131,9 +132,9 @@ async fn restore(
         Value::Null
     };
     let to = to.or_else(|| PersistentVolume(&before).local_node().map(str::to_owned));
-    let to = to.with_context(|| format!("the claim {name} has no node now; name one with --to"))?;
+    let to = to.with_context(|| format!("the claim {name} has no node; choose one with --to"))?;
     check(&connection, &before, &to).await?;
-    let order = Move {
+    let transfer = Move {
         id: new_id(),
         to,
         restores: true,
@@ -142,52 +143,52 @@ async fn restore(
     // Upload the archive first, so that a failed upload leaves the claim untouched.
     let mut offset = 0;
     loop {
-        let mut piece = Vec::new();
+        let mut chunk = Vec::new();
         let read = (&mut archive)
             .take(UPLOAD_PIECE_BYTES_MAX as u64)
-            .read_to_end(&mut piece);
+            .read_to_end(&mut chunk);
         let length = read.with_context(|| format!("{} cannot be used", file.display()))?;
         if length == 0 {
             break;
         }
-        let place = UploadParameters {
-            node: order.to.clone(),
-            upload: order.id.clone(),
+        let parameters = UploadParameters {
+            node: transfer.to.clone(),
+            upload: transfer.id.clone(),
             offset: Some(offset),
         };
         let response = connection
-            .call_unchecked(UploadVolume, &place, &piece.into())
+            .call_unchecked(UploadVolume, &parameters, &chunk.into())
             .await?;
         connection::check(&response)
-            .with_context(|| format!("node {} does not take the files", order.to))?;
+            .with_context(|| format!("cannot upload the files to node {}", transfer.to))?;
         offset += length as u64;
     }
     if !is_bound {
-        bind(&connection, claim, &saved, present.is_some(), &order.to).await?;
+        bind(&connection, claim, &saved, present.is_some(), &transfer.to).await?;
     }
     // Check again, because the volume or the node may have changed during the upload.
     let volume = volume_of(&connection, claim).await?;
-    check(&connection, &volume, &order.to).await?;
-    give(&connection, &volume, &order).await?;
-    let volume = wait(&connection, claim, &order).await?;
+    check(&connection, &volume, &transfer.to).await?;
+    request_move(&connection, &volume, &transfer).await?;
+    let volume = wait(&connection, claim, &transfer).await?;
     if PersistentVolume(&volume).awaits_restore() {
         // A node running an older version does not know the annotation and leaves it in place.
         annotate(&connection, &volume, json!({AWAITS_RESTORE: null})).await?;
     }
-    say(&format!(
+    print_line(&format!(
         "The claim {} is restored on node {}, and its files are verified.",
-        claim.name, order.to
+        claim.name, transfer.to
     ));
-    if let Some(folder) =
-        annotation(&before, FOLDER).filter(|_| !PersistentVolume(&before).awaits_restore())
+    if let Some(directory) =
+        annotation(&before, DIRECTORY).filter(|_| !PersistentVolume(&before).awaits_restore())
     {
-        let suffix = if node_of(&before) == order.to {
+        let suffix = if node_of(&before) == transfer.to {
             ".replaced-*"
         } else {
             ""
         };
-        say(&format!(
-            "Its earlier files stay in {folder}{suffix} on node {} until you delete them.",
+        print_line(&format!(
+            "Its earlier files stay in {directory}{suffix} on node {} until you delete them.",
             node_of(&before)
         ));
     }
@@ -225,13 +226,13 @@ async fn bind(
             .json(Method::POST, &path, "application/json", &object)
             .await?;
     }
-    let began = Instant::now();
+    let start_time = Instant::now();
     loop {
         match volume_of(connection, claim).await {
             // Wait until the node has finished its own writes to the new volume, which would
             // conflict with the restore request.
             Ok(volume)
-                if annotation(&volume, FOLDER).is_some()
+                if annotation(&volume, DIRECTORY).is_some()
                     && volume["status"]["phase"] == "Bound" =>
             {
                 // The volume has inherited the annotation. Remove it from the claim, so that a copy
@@ -242,9 +243,9 @@ async fn bind(
                     .await
                     .map(drop);
             }
-            _ if began.elapsed() < SHORT_WAIT => tokio::time::sleep(POLL).await,
+            _ if start_time.elapsed() < SHORT_WAIT => tokio::time::sleep(POLL).await,
             _ => bail!(
-                "the claim gets no volume; ask `coracle why pvc/{} -n {}`",
+                "no volume was provisioned for the claim; see `coracle why pvc/{} -n {}`",
                 claim.name,
                 claim.namespace
             ),
@@ -254,10 +255,10 @@ async fn bind(
 
 /// Rejects a node that would never perform a move, and a volume that already has one pending.
 async fn check(connection: &Connection, volume: &Value, to: &str) -> Result<()> {
-    if let Some(order) = PersistentVolume(volume).pending_move() {
+    if let Some(transfer) = PersistentVolume(volume).pending_move() {
         bail!(
             "the claim is being moved to node {}; wait, or run `coracle volume cancel`",
-            order.to
+            transfer.to
         );
     }
     let node = connection
@@ -275,38 +276,38 @@ async fn check(connection: &Connection, volume: &Value, to: &str) -> Result<()> 
     Ok(())
 }
 
-async fn give(connection: &Connection, volume: &Value, order: &Move) -> Result<()> {
+async fn request_move(connection: &Connection, volume: &Value, transfer: &Move) -> Result<()> {
     annotate(
         connection,
         volume,
-        json!({MOVE: json!(order).to_string(), MOVE_FAILED: null}),
+        json!({MOVE: json!(transfer).to_string(), MOVE_FAILED: null}),
     )
     .await
 }
 
 /// Waits until the move or restore has finished, and returns the volume.
-async fn wait(connection: &Connection, claim: &Claim, order: &Move) -> Result<Value> {
+async fn wait(connection: &Connection, claim: &Claim, transfer: &Move) -> Result<Value> {
     let Claim {
         name, namespace, ..
     } = claim;
     note(&format!(
-        "Node {} takes the claim over. To stop it: coracle volume cancel {name} -n {namespace}",
-        order.to
+        "Node {} is taking over the claim. To cancel: coracle volume cancel {name} -n {namespace}",
+        transfer.to
     ));
     loop {
         let volume = volume_of(connection, claim)
             .await
-            .context("the cluster goes on without this command")?;
-        if PersistentVolume(&volume).pending_move().as_ref() != Some(order) {
-            let why = annotation(&volume, MOVE_FAILED)
-                .or((node_of(&volume) != order.to).then_some("it was cancelled"));
-            if let Some(why) = why {
+            .context("the operation continues without this command")?;
+        if PersistentVolume(&volume).pending_move().as_ref() != Some(transfer) {
+            let reason = annotation(&volume, MOVE_FAILED)
+                .or((node_of(&volume) != transfer.to).then_some("it was cancelled"));
+            if let Some(reason) = reason {
                 ensure!(
                     !PersistentVolume(&volume).awaits_restore(),
-                    "the claim {name} is still empty, and its pods wait until a restore succeeds: {why}"
+                    "the claim {name} is still empty, and its pods wait until a restore succeeds: {reason}"
                 );
                 bail!(
-                    "the claim {name} stays on node {} with its files: {why}",
+                    "the claim {name} stays on node {} with its files: {reason}",
                     node_of(&volume)
                 );
             }
@@ -336,7 +337,7 @@ async fn volume_of(connection: &Connection, claim: &Claim) -> Result<Value> {
         .await?;
     ensure!(
         PersistentVolume(&volume).local_node().is_some(),
-        "Coracle did not make the volume {name}, and leaves its files alone"
+        "Coracle did not create the volume {name}, and will not touch its files"
     );
     Ok(volume)
 }

@@ -1,21 +1,21 @@
 //! `coracle why`: prints a member's explanation of an object's state, starting with the cause.
 
 use anyhow::Result;
-use coracle::why::{Explanation, Moment, Verdict, relative};
+use coracle::why::{Explanation, TimelineEntry, Verdict, relative};
 
 use crate::args::Why;
 use crate::connection;
-use crate::terminal::{Tone, data, paint, say};
+use crate::terminal::{Tone, paint, print_documents, print_line};
 
 pub(crate) async fn run(why: Why) -> Result<()> {
     let object = why.object.join("/");
     let (kind, name) = object.split_once('/').unwrap_or(("", &object));
-    let explanation = connection::connect(&why.which)
+    let explanation = connection::connect(&why.selector)
         .await?
         .why(kind, &why.namespace, name)
         .await?;
     match why.output {
-        Some(output) => data(output, &[serde_json::to_value(explanation)?]),
+        Some(output) => print_documents(output, &[serde_json::to_value(explanation)?]),
         None => print(&explanation),
     }
     Ok(())
@@ -39,9 +39,9 @@ pub(super) fn print(explanation: &Explanation) {
         Verdict::Waiting | Verdict::Unknown => Tone::Warning,
         Verdict::Failing => Tone::Bad,
     };
-    say(&paint(tone, cause));
+    print_line(&paint(tone, cause));
     for detail in details {
-        say(detail);
+        print_line(detail);
     }
     let mut steps = Vec::new();
     for step in advice {
@@ -71,7 +71,7 @@ pub(super) fn print(explanation: &Explanation) {
 
 fn section(title: &str, lines: &[String]) {
     if !lines.is_empty() {
-        say(&format!(
+        print_line(&format!(
             "\n{}\n  {}",
             paint(Tone::Strong, &format!("{title}:")),
             lines.join("\n  ")
@@ -81,13 +81,13 @@ fn section(title: &str, lines: &[String]) {
 
 /// Formats a timeline. Pod names are long, so an object is named only when it differs from the
 /// previous line's.
-fn history(moments: &[Moment], now: &str) -> Vec<String> {
+fn history(entries: &[TimelineEntry], now: &str) -> Vec<String> {
     let mut lines = Vec::new();
-    for run in moments.chunk_by(|one, next| one.object == next.object) {
+    for run in entries.chunk_by(|one, next| one.object == next.object) {
         lines.push(run[0].object.clone());
-        lines.extend(run.iter().map(|moment| {
-            let line = format!("{:>11}  {}", relative(&moment.time, now), moment.text);
-            if moment.warning {
+        lines.extend(run.iter().map(|entry| {
+            let line = format!("{:>11}  {}", relative(&entry.time, now), entry.text);
+            if entry.warning {
                 paint(Tone::Warning, &line)
             } else {
                 line

@@ -4,12 +4,11 @@
 //! unknown. Proxy variables do not apply.
 
 use std::error::Error;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use coracle::program::InProcessClient;
+use coracle::cli::InProcessClient;
 use coracle_outbound::TlsClient;
 use http::header::HOST;
 use http::uri::{Authority, Scheme};
@@ -19,6 +18,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tower::ServiceExt as _;
 
@@ -163,7 +163,7 @@ impl HttpClient {
     }
 
     fn replace_idle(&self, sender: Option<Sender>) -> Option<Sender> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         std::mem::replace(&mut idle, sender)
     }
 }

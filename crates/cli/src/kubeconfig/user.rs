@@ -12,7 +12,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use coracle_outbound::{Alpn, Authorities, Pem, TlsClient, Trust, certified_key};
+use coracle_outbound::{Alpn, CaCertificates, Pem, TlsClient, Trust, certified_key};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use serde::Deserialize;
@@ -116,7 +116,7 @@ fn endpoint(config: &Map<String, Value>, directory: &Path) -> Result<Endpoint> {
     )?;
     let trust = match &ca {
         _ if cluster.insecure_skip_tls_verify => Trust::Any,
-        Some(ca) => Trust::Authorities(vec![Authorities::of_pem(ca.as_bytes())?]),
+        Some(ca) => Trust::CaCertificates(vec![CaCertificates::from_pem(ca.as_bytes())?]),
         None => Trust::machine(),
     };
 
@@ -134,7 +134,7 @@ fn endpoint(config: &Map<String, Value>, directory: &Path) -> Result<Endpoint> {
             Some(Arc::new(certified_key(certificate, key)?))
         }
         (None, None) => None,
-        _ => bail!("a client certificate and a client key need each other"),
+        _ => bail!("a client certificate and a client key must be given together"),
     };
     let mut headers = HeaderMap::new();
     if let Some(token) = &credentials.token {
@@ -309,6 +309,6 @@ mod tests {
     fn a_certificate_without_its_key_is_refused() {
         let user = json!({"client-certificate-data": ""});
         let error = endpoint_of(&tempfile::tempdir().unwrap(), user).unwrap_err();
-        assert!(format!("{error:#}").ends_with("need each other"));
+        assert!(format!("{error:#}").ends_with("must be given together"));
     }
 }

@@ -140,20 +140,20 @@ impl<'a> Plan<'a> {
         });
         let is_blocked = pods
             .iter()
-            .any(|entry| entry.is_going() != entry.pod.is_terminal());
+            .any(|entry| entry.is_terminating() != entry.pod.is_terminal());
         let mut slot = Slot {
             node,
             is_blocked,
             ..Slot::default()
         };
         for entry in pods.into_iter().filter(|entry| entry.is_active()) {
-            let has_room = surges || slot.pod().is_none();
+            let can_create = surges || slot.pod().is_none();
             let place = if label(&entry.object, CONTROLLER_REVISION_LABEL) == newest {
                 &mut slot.new
             } else {
                 &mut slot.old
             };
-            if has_room && place.is_none() {
+            if can_create && place.is_none() {
                 *place = Some(entry);
             } else {
                 self.delete.push(entry);
@@ -260,12 +260,12 @@ fn decide(
             limit(strategy.rolling_update().max_unavailable(), slots.len()).max(1),
         );
     }
-    let doomed = round
-        .ended
+    let to_delete = round
+        .terminated
         .iter()
         .chain(plan.delete.into_iter().filter(|entry| entry.is_active()));
     batches.delete(
-        &doomed.cloned().collect::<Vec<_>>(),
+        &to_delete.cloned().collect::<Vec<_>>(),
         round.context.refusals,
         actions,
     );

@@ -50,7 +50,7 @@ impl Controller for DeploymentController {
             return Outcome::default();
         };
         if selector_of(&value).is_everything() {
-            return refuse_to_select_everything(&object, &value);
+            return reject_empty_selector(&object, &value);
         }
         let (sets, claims) = claim(context.view, &object, &value);
         // Settle ownership first. The rollout continues once the view includes these patches.
@@ -90,7 +90,7 @@ fn recreates(deployment: &Value) -> bool {
     Workload(deployment).spec().strategy().r#type() == "Recreate"
 }
 
-fn refuse_to_select_everything(object: &Object, value: &Value) -> Outcome {
+fn reject_empty_selector(object: &Object, value: &Value) -> Outcome {
     let message = "This deployment is selecting all pods. A non-empty selector is required.";
     let mut actions = vec![warning(object, "SelectingAll", message)];
     if Workload(value).status().observed_generation() < object.metadata().generation {
@@ -108,7 +108,7 @@ fn refuse_to_select_everything(object: &Object, value: &Value) -> Outcome {
 fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<Action>) {
     let selector = selector_of(value);
     let own = &object.metadata().uid;
-    let going = object.is_terminating();
+    let is_terminating = object.is_terminating();
     let mut sets = Vec::new();
     let mut claims = Vec::new();
     for set in view.list(&REPLICA_SETS, Some(&object.key().namespace)) {
@@ -124,7 +124,7 @@ fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<A
                 None,
                 json!({"metadata": {"ownerReferences": without_own()}}),
             )),
-            None if !matches() || going || metadata.deletion_timestamp.is_some() => {}
+            None if !matches() || is_terminating || metadata.deletion_timestamp.is_some() => {}
             None => {
                 let own = controller_reference(object, &DEPLOYMENT);
                 let references = owner_references(set, |_| true, Some(own));
@@ -272,11 +272,11 @@ impl<'a> Rollout<'a> {
 
     /// Whether a set with pods was sized for a different replica count than the Deployment now has.
     fn was_scaled(&self) -> bool {
-        let wanted = self.replicas;
+        let desired = self.replicas;
         self.sets.iter().filter(|set| set.replicas > 0).any(|set| {
             set.annotation(revision::DESIRED)
                 .and_then(|text| text.parse::<i64>().ok())
-                .is_some_and(|n| n != wanted)
+                .is_some_and(|n| n != desired)
         })
     }
 

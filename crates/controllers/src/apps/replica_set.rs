@@ -121,7 +121,7 @@ impl Controller for ReplicaSetController {
                 wait.as_secs()
             );
             actions.push(warning(set.object, "BackOff", message));
-            progress.batches.start_over();
+            progress.batches.reset();
         }
         let held = held.map(|(wait, _)| wait);
         let counts = Counts::of(context, &object, &value);
@@ -180,20 +180,21 @@ fn scale(
     rng: &mut Rng,
     actions: &mut Vec<Action>,
 ) -> bool {
-    let wanted = usize::try_from(Workload(set.value).spec().replicas().unwrap_or(1)).unwrap_or(0);
-    if counts.active == wanted {
-        batches.start_over();
+    let desired = usize::try_from(Workload(set.value).spec().replicas().unwrap_or(1)).unwrap_or(0);
+    if counts.active == desired {
+        batches.reset();
         return false;
     }
-    if counts.active > wanted {
-        let surplus = ranking.take(context, set, counts, counts.active - wanted);
+    if counts.active > desired {
+        let surplus = ranking.take(context, set, counts, counts.active - desired);
         batches.delete(&surplus, context.refusals, actions);
         return true;
     }
     if !is_held {
         batches.create(
             set.object,
-            set.new_pods(context.view, rng).take(wanted - counts.active),
+            set.new_pods(context.view, rng)
+                .take(desired - counts.active),
             actions,
         );
     }

@@ -127,7 +127,7 @@ struct Ordinals<'a> {
     pods: BTreeMap<i64, &'a PodEntry>,
     /// The desired ordinals. There may be two billion, so every iteration must stop at the first
     /// missing pods.
-    wanted: Range<i64>,
+    range: Range<i64>,
     /// The ordinals below this one stay at the current revision.
     partition: i64,
     /// The revision of the last complete rollout.
@@ -151,7 +151,7 @@ impl<'a> Ordinals<'a> {
                 .iter()
                 .filter_map(|entry| Some((split(entry.object.key())?.1, entry)))
                 .collect(),
-            wanted: start..start + spec.replicas().unwrap_or(1),
+            range: start..start + spec.replicas().unwrap_or(1),
             partition: start
                 + spec
                     .update_strategy()
@@ -175,7 +175,7 @@ impl<'a> Ordinals<'a> {
     }
 
     fn first_unavailable(&self) -> Option<i64> {
-        self.wanted
+        self.range
             .clone()
             .find(|ordinal| !self.is_available(*ordinal))
     }
@@ -185,7 +185,7 @@ impl<'a> Ordinals<'a> {
             .pods
             .keys()
             .copied()
-            .filter(|ordinal| !self.wanted.contains(ordinal))
+            .filter(|ordinal| !self.range.contains(ordinal))
             .collect();
         let ordinals = if !self.is_ordered {
             surplus.extend(self.next_to_update());
@@ -212,7 +212,7 @@ impl<'a> Ordinals<'a> {
             split(entry.object.key()).is_none_or(|(_, ordinal)| self.has_right_owners(ordinal))
         };
         self.round
-            .ended
+            .terminated
             .iter()
             .chain(pods)
             .filter(may_go)
@@ -226,7 +226,7 @@ impl<'a> Ordinals<'a> {
         if self.spec.update_strategy().r#type() == "OnDelete" {
             return None;
         }
-        for ordinal in (self.partition..self.wanted.end).rev() {
+        for ordinal in (self.partition..self.range.end).rev() {
             if !is_of(self.pods.get(&ordinal)?, &self.round.history.newest) {
                 return Some(ordinal);
             }
@@ -242,18 +242,18 @@ impl<'a> Ordinals<'a> {
         let open = match self.first_unavailable() {
             None => return,
             Some(first) if self.is_ordered => first..first + 1,
-            Some(first) => first..self.wanted.end,
+            Some(first) => first..self.range.end,
         };
-        let mut obstacle = None;
+        let mut blocker = None;
         let mut creations = Vec::new();
         let free = open
             .filter(|ordinal| !self.pods.contains_key(ordinal))
             .filter(|ordinal| {
-                let Some(why) = self.obstacle(*ordinal) else {
+                let Some(reason) = self.blocker(*ordinal) else {
                     return true;
                 };
-                obstacle.get_or_insert_with(|| {
-                    format!("Pod {} {POD_WAITS} {why}", self.pod_key(*ordinal).name)
+                blocker.get_or_insert_with(|| {
+                    format!("Pod {} {POD_WAITS} {reason}", self.pod_key(*ordinal).name)
                 });
                 false
             });
@@ -262,11 +262,11 @@ impl<'a> Ordinals<'a> {
             set.selected(free.map(|ordinal| self.new_pod(ordinal))),
             &mut creations,
         );
-        actions.extend(obstacle.map(|message| warning(set.object, "FailedCreate", message)));
+        actions.extend(blocker.map(|message| warning(set.object, "FailedCreate", message)));
         // An unscheduled pod may be waiting for a claim that was deleted after the pod was created.
         let unplaced = self
             .pods
-            .range(self.wanted.clone())
+            .range(self.range.clone())
             .filter_map(|(ordinal, entry)| {
                 (entry.is_active() && entry.pod.spec.node_name.is_empty()).then_some(*ordinal)
             });
@@ -290,7 +290,7 @@ impl<'a> Ordinals<'a> {
     }
 
     /// Returns the reason why the pod for an ordinal cannot be created now, if any.
-    fn obstacle(&self, ordinal: i64) -> Option<String> {
+    fn blocker(&self, ordinal: i64) -> Option<String> {
         if self
             .round
             .context
@@ -302,7 +302,7 @@ impl<'a> Ordinals<'a> {
         }
         Some(format!(
             "its claim {} is being deleted",
-            self.doomed_claim(ordinal)?.name
+            self.terminating_claim(ordinal)?.name
         ))
     }
 
@@ -355,7 +355,7 @@ impl<'a> Ordinals<'a> {
         let ready = pods(&|entry| entry.pod.is_ready());
         let updated = pods(&|entry| is_of(entry, newest));
         let is_complete =
-            [self.pods.len() as i64, ready, updated] == [self.wanted.end - self.wanted.start; 3];
+            [self.pods.len() as i64, ready, updated] == [self.range.end - self.range.start; 3];
         let current = if is_complete { newest } else { self.current };
         json!({
             "replicas": self.pods.len(),

@@ -46,7 +46,7 @@ struct State {
     spec: Value,
     next_round: Instant,
     /// The metrics responses of this round, by metric index.
-    answers: BTreeMap<usize, Response>,
+    responses: BTreeMap<usize, Response>,
     /// The last change of the scale with its reason, as Events quote it.
     change: String,
     history: History,
@@ -82,7 +82,7 @@ impl Controller for AutoscalerController {
         if state.spec != *spec.json() {
             state.spec = spec.json().clone();
             state.next_round = now;
-            state.answers.clear();
+            state.responses.clear();
         }
         let conditions = conditions_of(&value);
         let mut round = Round {
@@ -111,7 +111,7 @@ impl Controller for AutoscalerController {
                 return questions.into();
             }
             state.next_round = now + PERIOD;
-            state.answers.clear();
+            state.responses.clear();
         }
         if !round.conditions.is_empty() {
             round.status["conditions"] = round.conditions.into();
@@ -134,20 +134,23 @@ impl Controller for AutoscalerController {
 
     fn fetched(&mut self, key: &ObjectKey, index: usize, response: &Response) -> Vec<ObjectKey> {
         if let Some(state) = self.states.get_mut(key) {
-            state.answers.insert(index, response.clone());
+            state.responses.insert(index, response.clone());
         }
         Vec::new()
     }
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
-        let why = &failure.status.message;
+        let message = &failure.status.message;
         if failure.target == *object.key() {
-            return Some(warning(object, "FailedUpdateStatus", why));
+            return Some(warning(object, "FailedUpdateStatus", message));
         }
         Some(warning(
             object,
             "FailedRescale",
-            format!("{}; error: {why}", self.states.get(object.key())?.change),
+            format!(
+                "{}; error: {message}",
+                self.states.get(object.key())?.change
+            ),
         ))
     }
 
@@ -190,12 +193,12 @@ impl Round<'_> {
         );
         let scale = match scale {
             Ok(scale) => scale,
-            Err(why) => {
+            Err(error) => {
                 self.fail(
                     ABLE,
                     "FailedGetScale",
                     &format!(
-                        "the HPA controller was unable to get the target's current scale: {why}"
+                        "the HPA controller was unable to get the target's current scale: {error}"
                     ),
                 );
                 return None;
@@ -218,13 +221,13 @@ impl Round<'_> {
                 "ScalingDisabled",
                 "scaling is disabled since the replica count of the target is zero",
             );
-        } else if let Some(rival) = selectors.rival(self.context.pods, key) {
+        } else if let Some(overlapping) = selectors.overlapping(self.context.pods, key) {
             self.fail(
                 ACTIVE,
                 "AmbiguousSelector",
                 &format!(
                     "the target's pods are controlled by multiple HPAs: {:?} selects some of them, too",
-                    rival.name
+                    overlapping.name
                 ),
             );
         } else if scale.desired > most {
@@ -243,7 +246,7 @@ impl Round<'_> {
             );
         } else if let Some(selector) = &scale.selector {
             let metrics: Vec<Metric<'_>> = spec.metrics().map(Metric::of).collect();
-            if state.answers.len() < metrics.len() {
+            if state.responses.len() < metrics.len() {
                 return Some(
                     metrics
                         .iter()
@@ -271,17 +274,17 @@ impl Round<'_> {
         let mut statuses = Vec::new();
         let mut proposals = Vec::new();
         let mut failure = None;
-        for (metric, answer) in metrics.iter().zip(state.answers.values()) {
-            match target.propose(metric, answer) {
+        for (metric, response) in metrics.iter().zip(state.responses.values()) {
+            match target.propose(metric, response) {
                 Ok((replicas, current)) => {
                     statuses.push(metric.status(current));
                     proposals.push((replicas, metric.describe()));
                 }
-                Err(why) => {
+                Err(error) => {
                     statuses.push(json!({"type": ""}));
                     failure.get_or_insert((
                         metric.failure_reason,
-                        format!("failed to get {}: {why}", metric.describe()),
+                        format!("failed to get {}: {error}", metric.describe()),
                     ));
                 }
             }
@@ -294,17 +297,17 @@ impl Round<'_> {
             .max()
             .filter(|(replicas, _)| failure.is_none() || *replicas >= current);
         let Some((proposal, name)) = largest else {
-            if let Some((reason, why)) = failure {
+            if let Some((reason, error)) = failure {
                 self.fail(
                     ACTIVE,
                     reason,
-                    &format!("the HPA was unable to compute the replica count: {why}"),
+                    &format!("the HPA was unable to compute the replica count: {error}"),
                 );
             }
             return;
         };
         self.actions
-            .extend(failure.map(|(reason, why)| warning(self.object, reason, why)));
+            .extend(failure.map(|(reason, error)| warning(self.object, reason, error)));
         self.set(
             ACTIVE,
             true,
@@ -317,26 +320,26 @@ impl Round<'_> {
                 .history
                 .stabilize(self.spec.behavior(), current, proposal, now);
         self.set(ABLE, true, reason, message);
-        let (wanted, (reason, message)) = state.history.limit(self.spec, current, stable, now);
-        self.set("ScalingLimited", wanted != stable, reason, message);
-        let why = if wanted > current {
+        let (desired, (reason, message)) = state.history.limit(self.spec, current, stable, now);
+        self.set("ScalingLimited", desired != stable, reason, message);
+        let error = if desired > current {
             format!("{name} above target")
         } else {
             "All metrics below target".to_owned()
         };
-        self.rescale(state, target.scale, wanted, &why);
+        self.rescale(state, target.scale, desired, &error);
     }
 
-    fn rescale(&mut self, state: &mut State, scale: &Scale, wanted: i64, why: &str) {
-        self.status["desiredReplicas"] = wanted.into();
-        if wanted == scale.desired {
+    fn rescale(&mut self, state: &mut State, scale: &Scale, desired: i64, message: &str) {
+        self.status["desiredReplicas"] = desired.into();
+        if desired == scale.desired {
             return;
         }
-        state.change = format!("New size: {wanted}; reason: {why}");
+        state.change = format!("New size: {desired}; reason: {message}");
         state
             .history
-            .note_change(wanted - scale.desired, self.context.now.mono);
-        let patch = Patch::Merge(json!({"spec": {"replicas": wanted}}));
+            .note_change(desired - scale.desired, self.context.now.mono);
+        let patch = Patch::Merge(json!({"spec": {"replicas": desired}}));
         let write = Action::Patch {
             key: scale.object.key().clone(),
             subresource: Some("scale"),
@@ -349,7 +352,7 @@ impl Round<'_> {
             ABLE,
             true,
             "SucceededRescale",
-            &format!("the HPA controller was able to update the target scale to {wanted}"),
+            &format!("the HPA controller was able to update the target scale to {desired}"),
         );
     }
 

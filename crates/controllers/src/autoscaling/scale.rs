@@ -3,11 +3,27 @@
 use std::sync::Arc;
 
 use coracle_api::json::{items, text};
-use coracle_api::{LabelSelector, Object, ObjectKey, Status};
+use coracle_api::{GroupResource, LabelSelector, Object, ObjectKey, Status};
 use coracle_store::View;
 use serde_json::Value;
 
 use crate::object::{read, selector_of, value_of};
+
+/// Why an object's scale cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ScaleError {
+    #[error("no matches for kind {kind:?} in group {group:?}")]
+    UnknownKind { group: String, kind: String },
+    #[error("{0} does not implement the scale subresource")]
+    NotScalable(GroupResource),
+    #[error("{}", .status.message)]
+    NotFound { status: Box<Status> },
+    #[error("{resource} {name:?} has no replica count")]
+    NoReplicas {
+        resource: GroupResource,
+        name: String,
+    },
+}
 
 /// An object's replica counts, from 0 to `i32::MAX`, and the selector of its pods.
 #[derive(Debug)]
@@ -20,35 +36,35 @@ pub(crate) struct Scale {
 }
 
 impl Scale {
-    /// Returns the scale of the referenced object. The error is a message for a condition.
+    /// Returns the scale of the referenced object.
     pub(crate) fn of(
         view: &View,
         namespace: &str,
         api_version: &str,
         kind: &str,
         name: &str,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ScaleError> {
         let registry = view.registry();
         let group = api_version.split_once('/').map_or("", |(group, _)| group);
         let served = registry
             .resources_of(group)
             .find(|resource| resource.gvk.kind == kind && resource.namespaced);
         let resource = served.and_then(|served| registry.by_group_resource(&served.group_resource));
-        let resource =
-            resource.ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))?;
+        let resource = resource.ok_or_else(|| ScaleError::UnknownKind {
+            group: group.into(),
+            kind: kind.into(),
+        })?;
         let key = ObjectKey::new(resource.group_resource.clone(), namespace, name);
         if resource.subresource("scale").is_none() {
-            return Err(format!(
-                "{} does not implement the scale subresource",
-                key.resource
-            ));
+            return Err(ScaleError::NotScalable(key.resource));
         }
-        let (object, value) =
-            read(view, &key).ok_or_else(|| Status::not_found(&key.resource, name).message)?;
-        let definition = registry
-            .definition(&key.resource)
-            .and_then(|definition| value_of(view, &definition.object));
-        let stored = definition
+        let (object, value) = read(view, &key).ok_or_else(|| ScaleError::NotFound {
+            status: Box::new(Status::not_found(&key.resource, name)),
+        })?;
+        let crd = registry
+            .crd(&key.resource)
+            .and_then(|crd| value_of(view, &crd.object));
+        let stored = crd
             .iter()
             .flat_map(|one| items(&one["spec"], "versions"))
             .find(|version| version["storage"] == true);
@@ -77,10 +93,10 @@ impl Scale {
             ),
         };
         if !desired.is_i64() {
-            return Err(format!(
-                "{} {name:?} states no number of replicas",
-                key.resource
-            ));
+            return Err(ScaleError::NoReplicas {
+                resource: key.resource.clone(),
+                name: name.into(),
+            });
         }
         let count = |value: &Value| value.as_i64().unwrap_or(0).clamp(0, i32::MAX.into());
         Ok(Self {

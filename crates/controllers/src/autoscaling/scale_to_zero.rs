@@ -18,7 +18,7 @@ use crate::object::{notice, value_of, warning};
 use crate::{Action, Context, Controller, Failure, Outcome, Patch, Watch};
 
 /// The minimum time between two queries to the members, however many timers expire.
-const ASK_REST: Duration = Duration::from_millis(250);
+const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(250);
 /// The maximum number of Deployments decided by one response. Their writes are sent together, while
 /// the response is fresh.
 const BATCH_MAX: usize = 100;
@@ -29,7 +29,7 @@ const FAILED: &str = "FailedScaleToZero";
 pub(crate) struct ScaleToZeroController {
     timers: BTreeMap<ObjectKey, Timer>,
     /// The time of the last query.
-    asked: Option<Instant>,
+    last_query: Option<Instant>,
 }
 
 #[derive(Debug)]
@@ -39,7 +39,7 @@ struct Timer {
     end: Instant,
     /// The response received since the timer expired. The inner value is `None` if a live member
     /// did not respond.
-    answer: Option<Arc<Option<IdleTimes>>>,
+    idle_times: Option<Arc<Option<IdleTimes>>>,
 }
 
 impl Controller for ScaleToZeroController {
@@ -65,28 +65,33 @@ impl Controller for ScaleToZeroController {
         let new = || Timer {
             end: now + scaled.idle_time,
             scaled,
-            answer: None,
+            idle_times: None,
         };
         let timer = old
             .filter(|old| old.scaled.is_current(object))
             .unwrap_or_else(new);
         let timer = self.timers.entry(key.clone()).or_insert(timer);
         let mut actions = Vec::new();
-        if let Some(answer) = timer.answer.take() {
+        if let Some(idle_times) = timer.idle_times.take() {
             let rest;
-            (actions, rest) = decide(context.view, object, &timer.scaled, Option::as_ref(&answer));
+            (actions, rest) = decide(
+                context.view,
+                object,
+                &timer.scaled,
+                Option::as_ref(&idle_times),
+            );
             timer.end = now + rest;
         }
-        let due = self
-            .asked
-            .map_or(timer.end, |asked| timer.end.max(asked + ASK_REST));
+        let due = self.last_query.map_or(timer.end, |last_query| {
+            timer.end.max(last_query + QUERY_INTERVAL_MIN)
+        });
         if due > now {
             return Outcome {
                 requeue_after: Some(due.saturating_since(now)),
                 ..actions.into()
             };
         }
-        self.asked = Some(now);
+        self.last_query = Some(now);
         vec![Action::Get {
             key: key.clone(),
             path: IDLE_TIMES_PATH.into(),
@@ -96,7 +101,7 @@ impl Controller for ScaleToZeroController {
     }
 
     fn fetched(&mut self, _key: &ObjectKey, _index: usize, response: &Response) -> Vec<ObjectKey> {
-        let answer = Arc::new(
+        let idle_times = Arc::new(
             serde_json::from_value(response.value())
                 .ok()
                 .filter(|_| response.is_success()),
@@ -105,11 +110,11 @@ impl Controller for ScaleToZeroController {
         let mut due: Vec<_> = self
             .timers
             .values_mut()
-            .filter(|timer| Some(timer.end) <= self.asked)
+            .filter(|timer| Some(timer.end) <= self.last_query)
             .collect();
         due.sort_by_key(|timer| timer.end);
         let serve = |timer: &mut Timer| {
-            timer.answer = Some(Arc::clone(&answer));
+            timer.idle_times = Some(Arc::clone(&idle_times));
             timer.scaled.key.clone()
         };
         due.into_iter().take(BATCH_MAX).map(serve).collect()
@@ -167,8 +172,8 @@ fn decide(
             stop.then(notice(object, "ScaledToZero", message)).into()
         }
         None => {
-            let why = "No Service with a cluster IP selects the pods, so no connection could start them again";
-            vec![warning(object, FAILED, why)]
+            let reason = "No Service with a cluster IP selects the pods, so no connection could start them again";
+            vec![warning(object, FAILED, reason)]
         }
     };
     (actions, scaled.idle_time)

@@ -96,17 +96,17 @@ impl Controller for CronJobController {
     }
 
     fn report(&self, object: &Object, failure: &Failure) -> Option<Action> {
-        let why = &failure.status.message;
+        let message = &failure.status.message;
         match failure.verb {
             Verb::Create => Some(warning(
                 object,
                 "FailedCreate",
-                format!("Error creating job: {why}"),
+                format!("Error creating job: {message}"),
             )),
             Verb::Delete => Some(warning(
                 object,
                 "FailedDelete",
-                format!("Deleted job: {why}"),
+                format!("Deleted job: {message}"),
             )),
             _ => failure.warning(object),
         }
@@ -264,7 +264,7 @@ impl<'a> Round<'a> {
         delete(job.object, Some("Background")).then(event)
     }
 
-    fn timetable(&self) -> Result<(Schedule, Zone), Action> {
+    fn parsed_schedule(&self) -> Result<(Schedule, Zone), Action> {
         let zone = self
             .spec
             .time_zone()
@@ -279,11 +279,11 @@ impl<'a> Round<'a> {
                     ),
                 )
             })?;
-        let schedule = Schedule::parse(self.spec.schedule()).map_err(|why| {
+        let schedule = Schedule::parse(self.spec.schedule()).map_err(|error| {
             warning(
                 self.owner.object,
                 "UnparseableSchedule",
-                format!("unparseable schedule: {why}"),
+                format!("unparseable schedule: {error}"),
             )
         })?;
         Ok((schedule, zone))
@@ -291,7 +291,10 @@ impl<'a> Round<'a> {
 
     /// Starts the latest run that is due, and returns the time of the next one.
     fn schedule(&self, now: Timestamp, actions: &mut Vec<Action>) -> Option<Timestamp> {
-        let (schedule, zone) = self.timetable().map_err(|event| actions.push(event)).ok()?;
+        let (schedule, zone) = self
+            .parsed_schedule()
+            .map_err(|event| actions.push(event))
+            .ok()?;
         let cron_job = CronJob(self.owner.value);
         let last = cron_job
             .status()
@@ -299,7 +302,7 @@ impl<'a> Round<'a> {
             .or(cron_job.metadata().creation_timestamp())?;
         if last > now + CLOCK_SKEW_MAX {
             let message = format!(
-                "The schedule stands at {last}, in the future: a clock is or was wrong. It goes on from now"
+                "The last schedule time {last} is in the future: a clock is or was wrong. Scheduling continues from now"
             );
             actions.extend(
                 self.record(now)

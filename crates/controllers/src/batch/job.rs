@@ -190,13 +190,13 @@ fn is_abandoned(view: &View, pod: &Object) -> bool {
         && pod.metadata().controller().is_none_or(|owner| {
             owner.kind == "Job"
                 && owner.api_version == "batch/v1"
-                && (!is_counting(view, &owner.uid) || goes_with_namespace(view, pod))
+                && (!is_counting(view, &owner.uid) || is_namespace_terminating(view, pod))
         })
 }
 
 /// Whether a pod is being deleted along with its namespace. A terminating namespace deletes pods
 /// before Jobs and admits no new pods, so a pod that waited for its replacement would stay forever.
-fn goes_with_namespace(view: &View, pod: &Object) -> bool {
+fn is_namespace_terminating(view: &View, pod: &Object) -> bool {
     pod.is_terminating()
         && view
             .object(&ObjectKey::new(NAMESPACES, "", &pod.key().namespace))

@@ -145,7 +145,7 @@ mod tests {
     use crate::testing::Harness;
 
     #[test]
-    fn a_denied_request_goes_after_an_hour_and_a_pending_one_after_a_day() {
+    fn a_denied_request_expires_after_an_hour_and_a_pending_one_after_a_day() {
         let mut h = Harness::new(
             vec![Box::new(ExpiryController::of_signing_requests())],
             "csr/pending",

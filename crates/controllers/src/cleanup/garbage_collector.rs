@@ -23,7 +23,7 @@ use crate::{Action, Context, Controller, Outcome, Watch};
 
 /// How often to recheck that an aggregated server still exists, while an owner waits for the sweep
 /// of such servers.
-const SWEEP_PATIENCE: Duration = Duration::from_secs(30);
+const SWEEP_WAIT: Duration = Duration::from_secs(30);
 /// How often the collector looks again for an owner whose kind is not served. Kubernetes refreshes
 /// discovery at the same interval.
 const DISCOVERY_PERIOD: Duration = Duration::from_secs(30);
@@ -45,7 +45,7 @@ impl Controller for GarbageCollector {
     }
 
     fn watches(&self) -> Vec<Watch> {
-        vec![Watch::every(concerned).when(|old, new| old.metadata() != new.metadata())]
+        vec![Watch::every(affected_keys).when(|old, new| old.metadata() != new.metadata())]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
@@ -85,7 +85,7 @@ impl Controller for GarbageCollector {
 
 /// Returns the objects to check after a change: the object itself unless its owners are intact, its
 /// dependents if it is deleted or waiting for them, and the owners that are waiting for it.
-fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
+fn affected_keys(view: &View, object: &Object) -> Vec<ObjectKey> {
     let metadata = object.metadata();
     let mut keys = Vec::new();
     let is_last = |owner: &Object| is_held_by(owner, FOREGROUND) || is_held_by(owner, ORPHAN);
@@ -123,11 +123,11 @@ fn concerned(view: &View, object: &Object) -> Vec<ObjectKey> {
 #[derive(Clone, Copy, PartialEq)]
 enum Owner {
     /// The owner exists and is not waiting for its dependents.
-    Solid,
+    Present,
     /// The dependent's namespace, or the cluster, has no such object.
     Gone,
     /// The owner is gone for this dependent, but exists in another namespace.
-    Elsewhere,
+    InOtherNamespace,
     /// The owner waits for the deletion of its dependents.
     Waiting,
     /// The cluster does not serve the owner's kind in that version, so the collector cannot look
@@ -149,7 +149,7 @@ fn owner_of(view: &View, dependent: &Object, reference: &OwnerReference) -> Owne
         return if is_held_by(owner, FOREGROUND) {
             Owner::Waiting
         } else {
-            Owner::Solid
+            Owner::Present
         };
     }
     let (group, version) = reference
@@ -159,12 +159,12 @@ fn owner_of(view: &View, dependent: &Object, reference: &OwnerReference) -> Owne
     if aggregated::servers(view).any(|service| service["spec"]["group"] == group) {
         // The objects of an aggregated server are in no view. Leave this reference to the sweep,
         // which asks that server.
-        return Owner::Solid;
+        return Owner::Present;
     }
     match view.registry().by_gvk(group, version, &reference.kind) {
         None => Owner::Unserved,
         Some(resource) if resource.namespaced && namespace.is_empty() => Owner::Namespaced,
-        Some(_) if found.is_some_and(|owner| !is_reachable(owner)) => Owner::Elsewhere,
+        Some(_) if found.is_some_and(|owner| !is_reachable(owner)) => Owner::InOtherNamespace,
         Some(_) => Owner::Gone,
     }
 }
@@ -175,7 +175,7 @@ pub(crate) fn is_garbage(view: &View, object: &Object) -> bool {
     let is_gone = |reference| {
         matches!(
             owner_of(view, object, reference),
-            Owner::Gone | Owner::Elsewhere
+            Owner::Gone | Owner::InOtherNamespace
         )
     };
     !references.is_empty() && references.iter().all(is_gone)
@@ -197,15 +197,15 @@ fn collect(view: &View, object: &Arc<Object>, deleted: &BTreeMap<Uid, Arc<str>>)
         let owner = owner_of(view, object, reference);
         waiting |= owner == Owner::Waiting;
         match owner {
-            Owner::Solid | Owner::Namespaced => {}
+            Owner::Present | Owner::Namespaced => {}
             Owner::Unserved if !was_deleted(reference) => {
                 outcome.requeue_after = Some(DISCOVERY_PERIOD);
             }
-            Owner::Unserved | Owner::Gone | Owner::Elsewhere | Owner::Waiting => {
+            Owner::Unserved | Owner::Gone | Owner::InOtherNamespace | Owner::Waiting => {
                 lost.push(reference);
             }
         }
-        if matches!(owner, Owner::Elsewhere | Owner::Namespaced) {
+        if matches!(owner, Owner::InOtherNamespace | Owner::Namespaced) {
             outcome.actions.push(invalid_namespace(object, reference));
         }
     }
@@ -267,7 +267,7 @@ fn orphan_dependents(Context { view, refusals, .. }: Context<'_>, owner: &Arc<Ob
     // An aggregated server may have dependents too, so the sweep removes the finalizer.
     if aggregated::servers(view).next().is_some() {
         return Outcome {
-            requeue_after: Some(SWEEP_PATIENCE),
+            requeue_after: Some(SWEEP_WAIT),
             ..Outcome::default()
         };
     }
@@ -329,8 +329,12 @@ fn waiting_for(view: &View, object: &Object) -> BTreeSet<Uid> {
 }
 
 fn without_references(object: &Object, drop: impl Fn(&OwnerReference) -> bool) -> Action {
-    let kept = owner_references(object, |reference| !drop(reference), None);
-    patch(object, None, json!({"metadata": {"ownerReferences": kept}}))
+    let retained = owner_references(object, |reference| !drop(reference), None);
+    patch(
+        object,
+        None,
+        json!({"metadata": {"ownerReferences": retained}}),
+    )
 }
 
 #[cfg(test)]

@@ -66,7 +66,7 @@ impl Controller for NamespaceController {
         }
         let batch = context
             .refusals
-            .pick(&content.standing, ACTIONS_MAX, |object| object.key());
+            .pick(&content.not_terminating, ACTIONS_MAX, |object| object.key());
         let deletions = batch
             .iter()
             .map(|object| delete(object, Some("Background")));
@@ -150,7 +150,7 @@ struct Content {
     /// Finalizers, and how many objects wait for each.
     finalizers: BTreeMap<String, usize>,
     /// The objects that are not being deleted yet, pods first.
-    standing: Vec<Arc<Object>>,
+    not_terminating: Vec<Arc<Object>>,
     /// How many of those have not had a deletion rejected. The list ends after one batch of them.
     untried: usize,
     /// For each resource, the API server's reason for the first rejected deletion.
@@ -191,13 +191,13 @@ impl Content {
     fn add<'a>(&mut self, objects: impl Iterator<Item = &'a Arc<Object>>, refusals: &Refusals) {
         for object in objects {
             if !object.is_terminating() {
-                self.standing.push(Arc::clone(object));
+                self.not_terminating.push(Arc::clone(object));
                 match refusals.message(object.key()) {
-                    Some(why) => {
+                    Some(message) => {
                         _ = self
                             .errors
                             .entry(object.key().resource.clone())
-                            .or_insert_with(|| why.to_owned());
+                            .or_insert_with(|| message.to_owned());
                     }
                     None => self.untried += 1,
                 }

@@ -48,16 +48,16 @@ impl PodGarbageCollector {
         }
     }
 
-    fn forget_ended(&mut self, key: &ObjectKey) {
+    fn forget_terminated(&mut self, key: &ObjectKey) {
         if let Some(created) = self.created.remove(key) {
             self.terminated.remove(&(created, key.clone()));
         }
     }
 
-    fn note_ended(&mut self, pod: &Object) {
+    fn note_terminated(&mut self, pod: &Object) {
         let key = pod.key().clone();
         let created = pod.metadata().creation_timestamp;
-        self.forget_ended(&key);
+        self.forget_terminated(&key);
         self.created.insert(key.clone(), created);
         self.terminated
             .insert((created, key), pod.metadata().uid.clone());
@@ -91,17 +91,17 @@ impl Controller for PodGarbageCollector {
             return Outcome::default();
         }
         let Some(entry) = context.pods.pod(key) else {
-            self.forget_ended(key);
+            self.forget_terminated(key);
             return Outcome::default();
         };
-        if entry.pod.is_terminal() && !entry.is_going() {
-            self.note_ended(&entry.object);
+        if entry.pod.is_terminal() && !entry.is_terminating() {
+            self.note_terminated(&entry.object);
         } else {
-            self.forget_ended(key);
+            self.forget_terminated(key);
         }
         let node = &entry.pod.spec.node_name;
         if node.is_empty() {
-            if !entry.is_going() {
+            if !entry.is_terminating() {
                 return self.surplus().into();
             }
             // No node will terminate this pod, and a finalizer's owner may be waiting for a
@@ -145,15 +145,15 @@ impl Controller for PodGarbageCollector {
     }
 
     fn forget(&mut self, key: &ObjectKey) {
-        self.forget_ended(key);
+        self.forget_terminated(key);
     }
 }
 
 /// Returns the pod's key if it has terminated, has lost its node, or is terminating without one.
 fn leftover(view: &View, pod: &Object) -> Vec<ObjectKey> {
-    let is_going = pod.is_terminating();
+    let is_terminating = pod.is_terminating();
     let is_leftover = is_terminal(pod.attribute("status.phase"))
-        || node_key(pod).map_or(is_going, |node| view.object(&node).is_none());
+        || node_key(pod).map_or(is_terminating, |node| view.object(&node).is_none());
     if is_leftover {
         vec![pod.key().clone()]
     } else {

@@ -165,20 +165,21 @@ fn fragile(fixture: &str) -> Harness {
 }
 
 #[test]
-fn an_object_that_makes_a_controller_panic_is_set_aside_and_tried_again_while_the_others_go_on() {
+fn an_object_that_makes_a_controller_panic_is_set_aside_and_tried_again_while_the_others_continue()
+{
     let mut h = fragile("cm/a data.reconcile=panics\ncm/b");
     h.run_until_idle();
     assert_eq!(h.world.field("cm/b", "data.done"), "yes");
-    let told = |h: &Harness| {
+    let reported = |h: &Harness| {
         h.world
             .log
             .matches("event ConfigMap/a Warning ControllerPanicked fragile panicked on this object")
             .count()
     };
-    assert_eq!((told(&h), h.manager.in_flight.len()), (1, 0));
+    assert_eq!((reported(&h), h.manager.in_flight.len()), (1, 0));
     // The retries come after 5, 10 and 20 ms, not continuously.
     h.advance(Duration::from_millis(35));
-    assert_eq!(told(&h), 4);
+    assert_eq!(reported(&h), 4);
     assert_eq!(
         h.manager.next_wakeup(),
         Some(h.world.now.mono + Duration::from_millis(40))
@@ -190,7 +191,7 @@ fn an_object_that_makes_a_controller_panic_is_set_aside_and_tried_again_while_th
 }
 
 #[test]
-fn a_watch_that_panics_on_an_object_is_asked_again_and_misses_nothing() {
+fn a_watch_that_panics_on_an_object_is_retried_and_misses_nothing() {
     let mut h = fragile("cm/a data.watch=panics\ncm/b");
     h.run_until_idle();
     assert_eq!(

@@ -103,9 +103,9 @@ impl Controller for EndpointSliceController {
         let ObjectKey {
             namespace, name, ..
         } = service.key();
-        let why = &failure.status.message;
+        let reason = &failure.status.message;
         let message =
-            format!("Error updating Endpoint Slices for Service {namespace}/{name}: {why}");
+            format!("Error updating Endpoint Slices for Service {namespace}/{name}: {reason}");
         Some(warning(service, "FailedToUpdateEndpointSlices", message))
     }
 }
@@ -238,24 +238,24 @@ impl Plan<'_> {
         changes: &mut Changes,
     ) {
         let uid = |endpoint: &Value| Endpoint(endpoint).target_ref().uid().to_owned();
-        let mut wanted: BTreeMap<String, Value> =
+        let mut desired: BTreeMap<String, Value> =
             endpoints.iter().map(|e| (uid(e), e.clone())).collect();
         for slice in &mut slices {
             let stay = EndpointSlice(&slice.value)
                 .endpoints()
                 .json()
                 .iter()
-                .filter_map(|old| wanted.remove(&uid(old)));
+                .filter_map(|old| desired.remove(&uid(old)));
             slice.endpoints = stay.collect();
         }
-        // Iterate over `endpoints` rather than `wanted`, to keep pod order instead of uid order.
+        // Iterate over `endpoints` rather than `desired`, to keep pod order instead of uid order.
         let mut rest = endpoints
             .into_iter()
-            .filter(|endpoint| wanted.contains_key(&uid(endpoint)))
+            .filter(|endpoint| desired.contains_key(&uid(endpoint)))
             .peekable();
         for slice in &mut slices {
-            let room = SLICE_MAX.saturating_sub(slice.endpoints.len());
-            slice.endpoints.extend(rest.by_ref().take(room));
+            let remaining = SLICE_MAX.saturating_sub(slice.endpoints.len());
+            slice.endpoints.extend(rest.by_ref().take(remaining));
         }
         // One slice is kept, even if it is empty.
         let mut keeps_none =
@@ -309,7 +309,7 @@ impl Plan<'_> {
     fn endpoint(&self, entry: &PodEntry) -> Value {
         let pod = &entry.pod;
         let serving = pod.is_ready();
-        let terminating = entry.is_going();
+        let terminating = entry.is_terminating();
         let ready = self.value.spec().publish_not_ready_addresses() || (serving && !terminating);
         let mut endpoint = json!({
             "addresses": [pod.status.pod_ip],
@@ -336,11 +336,11 @@ impl Plan<'_> {
 
     /// Adds an endpoint's topology hints, if `trafficDistribution` asks for them.
     fn hint(&self, endpoint: &mut Value) {
-        let wanted = self.value.spec().traffic_distribution().unwrap_or_default();
+        let desired = self.value.spec().traffic_distribution().unwrap_or_default();
         let named = |name: Option<&str>| name.map(|name| json!([{ "name": name }]));
         let zones = named(Endpoint(endpoint).zone());
-        let nodes = named(Endpoint(endpoint).node_name()).filter(|_| wanted == "PreferSameNode");
-        let is_near = matches!(wanted, "PreferClose" | "PreferSameZone" | "PreferSameNode");
+        let nodes = named(Endpoint(endpoint).node_name()).filter(|_| desired == "PreferSameNode");
+        let is_near = matches!(desired, "PreferClose" | "PreferSameZone" | "PreferSameNode");
         if let Some(zones) = zones.filter(|_| is_near) {
             endpoint["hints"]["forZones"] = zones;
         }

@@ -204,18 +204,18 @@ fn update(
     slice: &Object,
     value: &Value,
     ports: &[Value],
-    wanted: &[Value],
+    desired: &[Value],
 ) -> Option<Action> {
     let labels = label_patch(slice, &slice_labels(endpoints, MANAGER));
     let value = EndpointSlice(value);
     let same_ports = value.ports().json() == ports;
-    if same_ports && value.endpoints().json() == wanted && labels.is_empty() {
+    if same_ports && value.endpoints().json() == desired && labels.is_empty() {
         return None;
     }
     Some(patch(
         slice,
         None,
-        json!({"metadata": {"labels": labels}, "endpoints": wanted, "ports": ports}),
+        json!({"metadata": {"labels": labels}, "endpoints": desired, "ports": ports}),
     ))
 }
 
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_that_others_keep_are_not_mirrored() {
+    fn endpoints_that_others_manage_are_not_mirrored() {
         let mut h = harness(&format!(
             "service/web\nendpoints/web {SUBSETS}\nendpoints/alone {SUBSETS}"
         ));

@@ -93,11 +93,11 @@ impl Controller for EndpointsController {
         let ObjectKey {
             namespace, name, ..
         } = service.key();
-        let why = &failure.status.message;
+        let message = &failure.status.message;
         Some(warning(
             service,
             reason,
-            format!("Failed to {what} {namespace}/{name}: {why}"),
+            format!("Failed to {what} {namespace}/{name}: {message}"),
         ))
     }
 }
@@ -187,7 +187,7 @@ fn subsets(service: &Object, value: Service<'_>, pods: &[PodEntry]) -> (Vec<Valu
     let unready_counts = value.spec().publish_not_ready_addresses();
     let mut pods: Vec<&PodEntry> = pods
         .iter()
-        .filter(|entry| unready_counts || !entry.is_going())
+        .filter(|entry| unready_counts || !entry.is_terminating())
         .collect();
     let truncated = pods.len() > ADDRESSES_MAX;
     if truncated {

@@ -128,10 +128,10 @@ pub(crate) fn slice_labels(owner: &Object, manager: &str) -> Value {
     labels
 }
 
-/// The merge patch that gives an object exactly the `wanted` labels; empty if it has them.
-pub(crate) fn label_patch(object: &Object, wanted: &Value) -> Map<String, Value> {
+/// The merge patch that gives an object exactly the `desired` labels; empty if it has them.
+pub(crate) fn label_patch(object: &Object, desired: &Value) -> Map<String, Value> {
     let current = &object.metadata().labels;
-    let changed = wanted
+    let changed = desired
         .as_object()
         .into_iter()
         .flatten()
@@ -139,7 +139,7 @@ pub(crate) fn label_patch(object: &Object, wanted: &Value) -> Map<String, Value>
         .map(|(name, value)| (name.clone(), value.clone()));
     let removed = current
         .keys()
-        .filter(|name| wanted.get(name.as_str()).is_none())
+        .filter(|name| desired.get(name.as_str()).is_none())
         .map(|name| (name.clone(), Value::Null));
     changed.chain(removed).collect()
 }

@@ -29,7 +29,7 @@ const CLASS: Fields = Fields::Only(&[(
     Fields::Only(&[("type", Fields::All), ("loadBalancerClass", Fields::All)]),
 )]);
 /// The fields that determine whether a node accepts traffic, and at which addresses.
-const REACH: Fields = Fields::Only(&[(
+const ADDRESS_FIELDS: Fields = Fields::Only(&[(
     "status",
     Fields::Only(&[
         ("addresses", Fields::All),
@@ -50,7 +50,7 @@ impl Controller for ServiceLoadBalancerController {
 
     fn watches(&self) -> Vec<Watch> {
         vec![
-            Watch::of(SERVICES, with_neighbours),
+            Watch::of(SERVICES, with_neighbors),
             Watch::of(NODES, |view, node| {
                 if is_fake(node) {
                     Vec::new()
@@ -89,7 +89,7 @@ impl Controller for ServiceLoadBalancerController {
         let mut actions = Vec::new();
         if before != ingress.as_slice() {
             // A merge patch keeps the fields that it omits, so an empty list must be set to null.
-            let wanted = if ingress.is_empty() {
+            let desired = if ingress.is_empty() {
                 json!({"ingress": null})
             } else {
                 balancer
@@ -97,7 +97,7 @@ impl Controller for ServiceLoadBalancerController {
             actions.extend(patch_status(
                 &object,
                 &value,
-                json!({ "loadBalancer": wanted }),
+                json!({ "loadBalancer": desired }),
             ));
         }
         Outcome {
@@ -107,9 +107,9 @@ impl Controller for ServiceLoadBalancerController {
     }
 
     fn report(&self, service: &Object, failure: &Failure) -> Option<Action> {
-        let why = &failure.status.message;
+        let reason = &failure.status.message;
         let message =
-            format!("Error syncing load balancer: failed to update load balancer status: {why}");
+            format!("Error syncing load balancer: failed to update load balancer status: {reason}");
         Some(warning(service, "SyncLoadBalancerFailed", message))
     }
 }
@@ -136,7 +136,7 @@ fn balanced(view: &View) -> Vec<ObjectKey> {
 
 /// Returns a load-balanced Service together with all the others, which may be competing for its
 /// ports.
-fn with_neighbours(view: &View, service: &Object) -> Vec<ObjectKey> {
+fn with_neighbors(view: &View, service: &Object) -> Vec<ObjectKey> {
     if !is_balanced(service) {
         return Vec::new();
     }
@@ -223,11 +223,11 @@ fn addresses_of(nodes: &[&Object]) -> BTreeSet<String> {
     let nodes: Vec<Value> = nodes
         .iter()
         .filter(|node| !is_fake(node))
-        .map(|node| node.fields(REACH))
+        .map(|node| node.fields(ADDRESS_FIELDS))
         .filter(|node| Node(node).is_ready())
         .collect();
-    let of_type = |wanted: &str| -> BTreeSet<String> {
-        let reported = nodes.iter().flat_map(|node| Node(node).addresses(wanted));
+    let of_type = |desired: &str| -> BTreeSet<String> {
+        let reported = nodes.iter().flat_map(|node| Node(node).addresses(desired));
         // A single invalid address would make the API server reject the Service's whole status.
         reported
             .filter(|address| address.parse::<IpAddr>().is_ok())

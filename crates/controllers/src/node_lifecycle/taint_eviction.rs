@@ -49,7 +49,7 @@ impl Controller for TaintEvictionController {
             self.waiting.remove(key);
             return Outcome::default();
         };
-        if entry.is_going() || entry.pod.is_terminal() {
+        if entry.is_terminating() || entry.pod.is_terminal() {
             self.waiting.remove(key);
             return Outcome::default();
         }
@@ -90,8 +90,8 @@ impl Controller for TaintEvictionController {
 
 /// Returns the pod's key if its node has a `NoExecute` taint.
 fn bound_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
-    let drives = NodeHealth::under(view, pod).is_some_and(|node| node.evicts);
-    if drives {
+    let is_evicting = NodeHealth::under(view, pod).is_some_and(|node| node.evicts);
+    if is_evicting {
         vec![pod.key().clone()]
     } else {
         Vec::new()

@@ -67,7 +67,7 @@ fn a_silent_node_is_unknown_after_its_grace_and_not_before() {
 }
 
 #[test]
-fn after_the_machine_slept_every_node_gets_a_whole_grace() {
+fn after_the_machine_slept_every_node_gets_a_full_grace_period() {
     let mut h = harness("node/a Ready=True\nnode/b Ready=True");
     h.run_until_idle();
     beat(&mut h, &["a", "b"], 40);
@@ -106,14 +106,14 @@ fn a_node_that_reports_again_loses_its_taints() {
 }
 
 #[test]
-fn pods_are_not_driven_off_when_no_node_is_left() {
+fn pods_are_not_evicted_when_no_node_is_left() {
     let mut h = harness("node/a Ready=False");
     h.advance(Duration::from_secs(20));
     assert_eq!(taints(&h, "node/a"), "not-ready:NoSchedule");
 }
 
 #[test]
-fn nodes_are_given_up_one_by_one() {
+fn nodes_are_evicted_one_by_one() {
     let mut h =
         harness("node/a Ready=False\nnode/b Ready=False\nnode/c Ready=True\nnode/d Ready=True");
     h.run_until_idle();
@@ -186,19 +186,19 @@ fn a_leader_that_was_busy_waits_for_one_more_heartbeat() {
 }
 
 #[test]
-fn the_count_of_ill_nodes_follows_their_changes() {
+fn the_count_of_unhealthy_nodes_follows_their_changes() {
     let mut h = harness("node/a Ready=False");
     let mut controller = NodeLifecycleController::default();
-    for (line, ill) in [
+    for (line, unhealthy) in [
         ("node/b Ready=True", 1),
         ("node/b Ready=Unknown", 2),
         ("node/a Ready=True", 1),
     ] {
         h.apply(line);
-        assert_eq!(controller.count_ill(&h.world.view()), ill);
+        assert_eq!(controller.count_unhealthy(&h.world.view()), unhealthy);
     }
     h.world.remove("node/b");
-    assert_eq!(controller.count_ill(&h.world.view()), 0);
+    assert_eq!(controller.count_unhealthy(&h.world.view()), 0);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use coracle_base::Timestamp;
 use coracle_store::View;
 use serde_json::{Map, Value, json};
 
-use crate::autoscaling::scale::Scale;
+use crate::autoscaling::scale::{Scale, ScaleError};
 use crate::object::{
     conditions_of, notice, patch_status, read, selecting, selector_of, set_condition, warning,
 };
@@ -27,7 +27,7 @@ const DELETION_WAIT: Duration = Duration::from_mins(2);
 /// The delay before recomputing a budget whose pods have an owner with no readable scale.
 const RETRY: Duration = Duration::from_secs(30);
 /// The minimum pause after a reconcile, per selected pod.
-const REST_A_POD: Duration = Duration::from_micros(20);
+const REST_PER_POD: Duration = Duration::from_micros(20);
 
 #[derive(Debug)]
 pub(crate) struct DisruptionController;
@@ -69,7 +69,7 @@ impl Controller for DisruptionController {
             .unwrap_or_default();
         let mut healthy = 0;
         let mut waits = Vec::new();
-        for entry in pods.iter().filter(|entry| !entry.is_going()) {
+        for entry in pods.iter().filter(|entry| !entry.is_terminating()) {
             let name = &*entry.object.key().name;
             let since = stale.get(name).and_then(<Option<Timestamp>>::from_json);
             match since
@@ -107,8 +107,8 @@ impl Controller for DisruptionController {
                         .min_available()
                         .is_number()
                 {
-                    let why = "the budget selects pods without a controller, which only a number in minAvailable can count";
-                    Some(warning(&object, "UnmanagedPods", why))
+                    let error = "the budget selects pods without a controller, which only a number in minAvailable can count";
+                    Some(warning(&object, "UnmanagedPods", error))
                 } else {
                     pods.is_empty()
                         .then(|| notice(&object, "NoPods", "No matching pods found"))
@@ -124,14 +124,14 @@ impl Controller for DisruptionController {
                     event,
                 )
             }
-            Err(why) => {
+            Err(error) => {
                 // Without an expected count, fail safe and allow no disruptions.
                 waits.push(RETRY);
-                let message = format!("Failed to calculate the number of expected pods: {why}");
+                let message = format!("Failed to calculate the number of expected pods: {error}");
                 (
                     json!({"disruptionsAllowed": 0}),
                     "SyncFailed",
-                    why,
+                    error.to_string(),
                     Some(warning(&object, "CalculateExpectedPodCountFailed", message)),
                 )
             }
@@ -172,7 +172,7 @@ impl Controller for DisruptionController {
                     .collect()
             }),
             requeue_after: waits.into_iter().min(),
-            rest: REST_A_POD * pods.len() as u32,
+            rest: REST_PER_POD * pods.len() as u32,
         }
     }
 }
@@ -183,7 +183,7 @@ fn counts(
     namespace: &str,
     spec: PodDisruptionBudgetSpec<'_>,
     pods: &[PodEntry],
-) -> Result<(i64, i64), String> {
+) -> Result<(i64, i64), ScaleError> {
     let least = spec.min_available();
     let most = spec.max_unavailable();
     if let Some(least) = least.as_i64() {

@@ -21,7 +21,7 @@ use crate::pod::PodEntry;
 use crate::{Context, Controller, Outcome, PodIndex, Watch};
 
 /// The minimum pause after a recount, per object read.
-const REST_AN_OBJECT: Duration = Duration::from_micros(100);
+const REST_PER_OBJECT: Duration = Duration::from_micros(100);
 
 #[derive(Debug)]
 pub(crate) struct ResourceQuotaController;
@@ -53,7 +53,7 @@ impl Controller for ResourceQuotaController {
             let count = view.count(resource, namespace);
             let mut sums = Amounts::new();
             if [PODS, SERVICES, PERSISTENT_VOLUME_CLAIMS, RESOURCE_CLAIMS].contains(resource) {
-                outcome.rest += REST_AN_OBJECT * count as u32;
+                outcome.rest += REST_PER_OBJECT * count as u32;
                 for one in view.list(resource, namespace) {
                     let Some(usage) = usage_of(view, pods, one).filter(|usage| quota.covers(usage))
                     else {

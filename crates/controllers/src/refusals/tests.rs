@@ -388,7 +388,7 @@ fn many(line: impl Fn(usize) -> String) -> String {
 }
 
 #[test]
-fn a_namespace_loses_all_but_its_protected_objects_and_says_why_it_stays() {
+fn a_namespace_loses_all_but_its_protected_objects_and_reports_why_it_stays() {
     let protected = many(|n| format!("cm/shop/keep{n}"));
     let fixture = format!(
         "namespace/shop going=true phase=Terminating \n {protected} \n cm/shop/z \n sa/shop/z"
@@ -527,7 +527,7 @@ fn a_run_that_the_status_cannot_record_keeps_its_job_and_does_not_repeat() {
 }
 
 #[test]
-fn a_surge_keeps_its_bound_while_an_old_daemon_cannot_be_deleted() {
+fn a_surge_keeps_its_limit_while_an_old_daemon_cannot_be_deleted() {
     let fixture = "node/a \n node/b \n node/c \n ds/d spec.updateStrategy.rollingUpdate.maxSurge=1";
     let mut h = harness("daemonset-controller", fixture, Some("delete Pod"));
     pass(&mut h, 1);

@@ -27,7 +27,7 @@ fn the_certificate_is_restored_when_somebody_changes_it() {
 }
 
 #[test]
-fn nothing_is_created_in_a_namespace_that_goes() {
+fn nothing_is_created_in_a_terminating_namespace() {
     check(
         ServiceAccountController,
         "namespace/test",

@@ -56,12 +56,12 @@ impl Controller for EphemeralVolumeController {
 
     fn report(&self, pod: &Object, failure: &Failure) -> Option<Action> {
         let claim = &failure.target.name;
-        let why = &failure.status.message;
+        let message = &failure.status.message;
         let volume = claim.strip_prefix(&*pod.key().name)?.strip_prefix('-')?;
         Some(warning(
             pod,
             "FailedBinding",
-            format!("ephemeral volume {volume}: create PVC {claim}: {why}"),
+            format!("ephemeral volume {volume}: create PVC {claim}: {message}"),
         ))
     }
 }

@@ -88,15 +88,15 @@ impl Controller for PersistentVolumeController {
         let ObjectKey {
             namespace, name, ..
         } = object.key();
-        let why = &failure.status.message;
+        let reason = &failure.status.message;
         match failure.verb {
             Verb::Create => {
                 let message = format!(
-                    "Error creating provisioned PV object for claim {namespace}/{name}: {why}"
+                    "Error creating provisioned PV object for claim {namespace}/{name}: {reason}"
                 );
                 Some(warning(object, "ProvisioningFailed", message))
             }
-            Verb::Delete => Some(warning(object, "VolumeFailedDelete", why)),
+            Verb::Delete => Some(warning(object, "VolumeFailedDelete", reason)),
             _ => failure.warning(object),
         }
     }

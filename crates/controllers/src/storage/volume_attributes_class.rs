@@ -70,7 +70,7 @@ mod tests {
     use crate::testing::Harness;
 
     #[test]
-    fn a_deleted_class_goes_with_its_last_claim() {
+    fn a_deleted_class_is_removed_with_its_last_claim() {
         let mut h = Harness::new(
             vec![Box::new(VolumeAttributesClassProtection)],
             "pvc/data spec.volumeAttributesClassName=gold",

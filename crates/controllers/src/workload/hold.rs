@@ -12,7 +12,7 @@ use crate::pod::PodEntry;
 
 /// A pod that fails before this age counts as failing immediately. Its replacement would probably
 /// fail too.
-const AT_ONCE: Duration = Duration::from_mins(1);
+const EARLY_FAILURE_WINDOW: Duration = Duration::from_mins(1);
 /// The initial delay. The first pod that fails immediately is replaced without delay; later ones
 /// wait from this long up to `MAX`.
 const INITIAL: Duration = Duration::from_secs(1);
@@ -54,21 +54,23 @@ impl Hold {
                 ..Self::default()
             };
         }
-        let failed_at_once = |entry: &&PodEntry| {
+        let failed_early = |entry: &&PodEntry| {
             let created = entry.object.metadata().creation_timestamp;
             entry.pod.status.phase == "Failed"
-                && !entry.is_going()
-                && created.is_some_and(|created| now.wall.saturating_since(created) <= AT_ONCE)
+                && !entry.is_terminating()
+                && created.is_some_and(|created| {
+                    now.wall.saturating_since(created) <= EARLY_FAILURE_WINDOW
+                })
         };
         let last = pods
             .iter()
-            .filter(failed_at_once)
+            .filter(failed_early)
             .max_by_key(|entry| entry.object.revision());
-        let news = last.filter(|entry| entry.object.revision() > self.seen);
-        self.seen = news.map_or(self.seen, |entry| entry.object.revision());
+        let new_failure = last.filter(|entry| entry.object.revision() > self.seen);
+        self.seen = new_failure.map_or(self.seen, |entry| entry.object.revision());
         // Pods that were created together fail together, so failures during a delay do not extend
         // it.
-        let counts = news.filter(|_| self.until <= now.mono);
+        let counts = new_failure.filter(|_| self.until <= now.mono);
         if counts.is_some() {
             let wait = match &mut self.backoff {
                 Some((backoff, last)) => {

@@ -18,19 +18,19 @@ use crate::pod::PodEntry;
 
 /// Returns the `surplus` pods to delete first. A pod is available once it has been ready for
 /// `min_ready`.
-pub(crate) fn first_to_go(
+pub(crate) fn pods_to_delete(
     context: Context<'_>,
     set: &Object,
     min_ready: Duration,
     active: &[PodEntry],
     surplus: usize,
 ) -> Vec<PodEntry> {
-    let neighbours = neighbours(context, set);
+    let neighbors = neighbors(context, set);
     let mut ranked: Vec<&PodEntry> = active.iter().collect();
     ranked.sort_by_cached_key(|entry| {
         let pod = &entry.pod;
         let metadata = entry.object.metadata();
-        let together = neighbours
+        let together = neighbors
             .get(pod.spec.node_name.as_str())
             .copied()
             .unwrap_or(0);
@@ -73,7 +73,7 @@ fn age_bucket(since: Option<Timestamp>, now: Timestamp) -> u32 {
 }
 
 /// How many pods of the set and of its siblings (other sets of the same owner) run on each node.
-fn neighbours<'a>(context: Context<'a>, set: &Object) -> BTreeMap<&'a str, usize> {
+fn neighbors<'a>(context: Context<'a>, set: &Object) -> BTreeMap<&'a str, usize> {
     let cohorts = match set.metadata().controller() {
         Some(owner) => context
             .view

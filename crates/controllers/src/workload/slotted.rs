@@ -43,7 +43,7 @@ pub(crate) struct Round<'a> {
     /// All pods of the set.
     pub(crate) pods: Vec<PodEntry>,
     /// The terminated pods whose backoff has expired. The kind deletes them.
-    pub(crate) ended: Vec<PodEntry>,
+    pub(crate) terminated: Vec<PodEntry>,
 }
 
 impl Round<'_> {
@@ -122,12 +122,12 @@ impl Slotted {
             Ok(history) => history,
             Err(first) => return [actions, first].concat().into(),
         };
-        let mut ended = Vec::new();
+        let mut terminated = Vec::new();
         let mut waits = Vec::new();
         let mut events = Vec::new();
         for entry in pods
             .iter()
-            .filter(|entry| entry.pod.is_terminal() && !entry.is_going())
+            .filter(|entry| entry.pod.is_terminal() && !entry.is_terminating())
         {
             let hold = progress
                 .holds
@@ -142,7 +142,7 @@ impl Slotted {
                     entry.pod.status.phase
                 );
                 events.push(warning(set.object, kind.failed_reason, message));
-                ended.push(entry.clone());
+                terminated.push(entry.clone());
             }
         }
         progress.holds.retain(|_, hold| hold.is_recent(now));
@@ -151,7 +151,7 @@ impl Slotted {
             set,
             history,
             pods,
-            ended,
+            terminated,
         };
         let mut changes = Vec::new();
         let mut status = decide(&round, &mut progress.batches, &mut changes);
@@ -168,7 +168,7 @@ impl Slotted {
             kind.label_of,
         );
         let rest = if changes.is_empty() {
-            progress.batches.start_over();
+            progress.batches.reset();
             REST_PER_POD * round.pods.len() as u32
         } else {
             Duration::ZERO

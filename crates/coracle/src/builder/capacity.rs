@@ -17,11 +17,30 @@ impl ClusterBuilder {
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
     /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).fake_nodes(1).node_capacity(500, 1 << 30, 10).start().await?;
-    /// cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: big},
-    ///                 spec: {containers: [{name: c, image: big, resources: {requests: {cpu: 1}}}]}}").await?;
-    /// cluster.wait_for("pod/big", "PodScheduled=False", std::time::Duration::from_mins(1)).await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .fake_nodes(1)
+    ///     .node_capacity(500, 1 << 30, 10)
+    ///     .start()
+    ///     .await?;
+    ///
+    /// let pod = "
+    /// apiVersion: v1
+    /// kind: Pod
+    /// metadata:
+    ///   name: big
+    /// spec:
+    ///   containers:
+    ///     - name: c
+    ///       image: big
+    ///       resources:
+    ///         requests:
+    ///           cpu: 1
+    /// ";
+    /// cluster.apply(pod).await?;
+    /// cluster.wait_for("pod/big", "PodScheduled=False", Duration::from_mins(1)).await?;
     /// # Ok(()) }
     /// ```
     #[must_use]

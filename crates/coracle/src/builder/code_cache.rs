@@ -24,14 +24,19 @@ impl ClusterBuilder {
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// # use coracle::{Cluster, ClusterClock};
     /// # let temporary = tempfile::tempdir()?;
-    /// let folder = temporary.path().join("code");
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).nodes(1).code_cache(Some(folder.clone())).start().await?;
-    /// assert!(folder.is_dir());
+    /// let directory = temporary.path().join("code");
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .nodes(1)
+    ///     .code_cache(Some(directory.clone()))
+    ///     .start()
+    ///     .await?;
+    /// assert!(directory.is_dir());
     /// # Ok(()) }
     /// ```
     #[must_use]
-    pub fn code_cache(mut self, folder: Option<PathBuf>) -> Self {
-        self.config.code_cache = folder.map_or(CodeCache::Off, CodeCache::At);
+    pub fn code_cache(mut self, directory: Option<PathBuf>) -> Self {
+        self.config.code_cache = directory.map_or(CodeCache::Off, CodeCache::At);
         self
     }
 }

@@ -26,16 +26,30 @@ impl ClusterBuilder {
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), coracle::Error> {
+    /// # use std::time::Duration;
     /// use coracle::{Cluster, ClusterClock};
     ///
     /// let cluster = Cluster::builder()
     ///     .clock(ClusterClock::Virtual)
-    ///     .function("greeter", async |context| context.log(format_args!("Hello from {}", context.pod_name())))
+    ///     .function("greeter", async |context| {
+    ///         context.log(format_args!("Hello from {}", context.pod_name()));
+    ///     })
     ///     .start()
     ///     .await?;
-    /// cluster.apply("{apiVersion: v1, kind: Pod, metadata: {name: hello},
-    ///                 spec: {restartPolicy: Never, containers: [{name: main, image: greeter}]}}").await?;
-    /// cluster.wait_for("pod/hello", "phase=Succeeded", std::time::Duration::from_secs(10)).await?;
+    ///
+    /// let pod = "
+    /// apiVersion: v1
+    /// kind: Pod
+    /// metadata:
+    ///   name: hello
+    /// spec:
+    ///   restartPolicy: Never
+    ///   containers:
+    ///     - name: main
+    ///       image: greeter
+    /// ";
+    /// cluster.apply(pod).await?;
+    /// cluster.wait_for("pod/hello", "phase=Succeeded", Duration::from_secs(10)).await?;
     /// # Ok(())
     /// # }
     /// ```
@@ -69,8 +83,13 @@ impl ClusterBuilder {
     /// use coracle::{Cluster, ClusterClock};
     ///
     /// let stock = Router::new().route("/apples", get(async || "12"));
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).service("stock", stock).start().await?;
-    /// assert_eq!(cluster.http_client().get("http://stock/apples").await?.body(), "12");
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .service("stock", stock)
+    ///     .start()
+    ///     .await?;
+    /// let response = cluster.http_client().get("http://stock/apples").await?;
+    /// assert_eq!(response.body(), "12");
     /// # Ok(())
     /// # }
     /// ```

@@ -51,7 +51,7 @@ fn present(view: &View, object: &Arc<Object>) -> Vec<String> {
         .filter(|seen| *seen < metadata.generation)
     {
         lines.push(format!(
-            "the status is about generation {observed}, the object is at {}",
+            "the status reflects generation {observed}, the object is at {}",
             metadata.generation
         ));
     }
@@ -63,29 +63,31 @@ fn present(view: &View, object: &Arc<Object>) -> Vec<String> {
     }
     // Collect the dependents breadth-first. Each UID is expanded once, so a cycle of owner
     // references cannot loop.
-    let mut family = vec![object];
+    let mut objects = vec![object];
     let mut uids = BTreeSet::new();
     let mut next = 0;
-    while let Some(&member) = family.get(next) {
+    while let Some(&member) = objects.get(next) {
         if let Some(uid) = member
             .metadata()
             .uid
             .as_ref()
             .filter(|uid| uids.insert(uid.as_str()))
         {
-            family.extend(view.owned_by(uid).take(DEPENDENTS_MAX - family.len()));
+            objects.extend(view.owned_by(uid).take(DEPENDENTS_MAX - objects.len()));
         }
         next += 1;
     }
-    let pods = family.iter().filter(|member| member.key().resource == PODS);
-    let troubled = pods.filter_map(|pod| {
+    let pods = objects
+        .iter()
+        .filter(|member| member.key().resource == PODS);
+    let unhealthy = pods.filter_map(|pod| {
         Some(format!(
             "pod {}: {}",
             pod.key().name,
-            trouble(&pod.value(None)["status"])?
+            pod_problem(&pod.value(None)["status"])?
         ))
     });
-    lines.extend(troubled.take(LISTED_MAX));
+    lines.extend(unhealthy.take(LISTED_MAX));
     let concerns = |event: &&Arc<Object>| {
         event.attribute("type") == "Warning" && uids.contains(event.attribute("involvedObject.uid"))
     };
@@ -111,7 +113,7 @@ fn reason(state: &Value) -> String {
 }
 
 /// Returns why a pod is not ready, or `None` if it is ready or has succeeded.
-fn trouble(status: &Value) -> Option<String> {
+fn pod_problem(status: &Value) -> Option<String> {
     let list = |field: &str| status[field].as_array().into_iter().flatten();
     if PodStatus(status).ready().is_true() || status["phase"] == "Succeeded" {
         return None;
@@ -119,11 +121,12 @@ fn trouble(status: &Value) -> Option<String> {
     let stopped = list("initContainerStatuses")
         .chain(list("containerStatuses"))
         .find_map(|container| {
-            let ended = container["state"]
+            let terminated = container["state"]
                 .get("terminated")
-                .filter(|ended| ended["exitCode"] != 0);
-            let state = container["state"].get("waiting").or(ended)?;
-            let code = ended.unwrap_or(&container["lastState"]["terminated"])["exitCode"].as_i64();
+                .filter(|terminated| terminated["exitCode"] != 0);
+            let state = container["state"].get("waiting").or(terminated)?;
+            let code =
+                terminated.unwrap_or(&container["lastState"]["terminated"])["exitCode"].as_i64();
             let code = code
                 .map(|code| format!(" (exit code {code})"))
                 .unwrap_or_default();
@@ -138,7 +141,7 @@ fn trouble(status: &Value) -> Option<String> {
             .filter(|condition| condition["status"] == "False")
             .chain([status])
             .map(reason)
-            .find(|why| !why.is_empty())
+            .find(|text| !text.is_empty())
     };
     stopped
         .or_else(unmet)

@@ -20,12 +20,17 @@ impl Cluster {
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use std::time::Duration;
     /// # use coracle::{Cluster, ClusterClock};
-    /// let cluster = Cluster::builder().clock(ClusterClock::Virtual).members(3).start().await?;
+    /// let cluster = Cluster::builder()
+    ///     .clock(ClusterClock::Virtual)
+    ///     .members(3)
+    ///     .start()
+    ///     .await?;
     /// cluster.member(3).lead().await?;
     /// cluster.partition(3, 1);
     /// cluster.partition(3, 2);
-    /// tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+    /// tokio::time::sleep(Duration::from_secs(10)).await;
     /// assert!(!cluster.member(3).is_leader());
     /// # Ok(()) }
     /// ```
@@ -76,10 +81,7 @@ impl Cluster {
             .ok()
             .filter(|since| since.as_secs() < SECONDS_UNTIL_2200);
         let since = since.ok_or_else(|| {
-            Error::new(
-                ErrorKind::Invalid,
-                "the time must lie between 1970 and 2200",
-            )
+            Error::new(ErrorKind::Invalid, "the time must be between 1970 and 2200")
         })?;
         if !self
             .members
@@ -173,10 +175,10 @@ impl Cluster {
         };
         let containers: Vec<_> = running.map(id).collect();
         let node = text(&object["spec"]["nodeName"]);
-        if containers.is_empty() || self.members.process.peers.elsewhere(&node).is_some() {
+        if containers.is_empty() || self.members.process.peers.remote_member(&node).is_some() {
             return Err(Error::new(
                 ErrorKind::Invalid,
-                format!("pod {pod} runs no container in this process"),
+                format!("pod {pod} has no running container in this process"),
             ));
         }
         self.members.kill_containers(&node, &containers);

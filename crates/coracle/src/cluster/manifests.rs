@@ -28,17 +28,30 @@ impl Cluster {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> coracle::ClusterResult<()> {
     /// # let cluster = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual).start().await?;
-    /// let applied = cluster.apply("
-    /// {apiVersion: v1, kind: ConfigMap, metadata: {name: prices, namespace: shop}, data: {tea: '3'}}
+    /// let manifest = "
+    /// apiVersion: v1
+    /// kind: ConfigMap
+    /// metadata:
+    ///   name: prices
+    ///   namespace: shop
+    /// data:
+    ///   tea: '3'
     /// ---
-    /// {apiVersion: v1, kind: Namespace, metadata: {name: shop}}
-    /// ").await?;
+    /// apiVersion: v1
+    /// kind: Namespace
+    /// metadata:
+    ///   name: shop
+    /// ";
+    /// let applied = cluster.apply(manifest).await?;
+    ///
+    /// // The Namespace is applied first, although it comes last.
     /// assert_eq!(applied[0].to_string(), "namespace/shop created");
     ///
     /// # #[cfg(feature = "client")] {
-    /// let mut typed = k8s_openapi::api::core::v1::Secret::default();
-    /// typed.metadata.name = Some("keys".into());
-    /// cluster.apply(&typed).await?;
+    /// // A typed object works too.
+    /// let mut secret = k8s_openapi::api::core::v1::Secret::default();
+    /// secret.metadata.name = Some("keys".into());
+    /// cluster.apply(&secret).await?;
     /// # }
     /// # Ok(()) }
     /// ```
@@ -59,10 +72,24 @@ impl Cluster {
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> coracle::ClusterResult<()> {
+    /// # use std::time::Duration;
     /// # let cluster = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual).fake_nodes(1).start().await?;
-    /// let pod = "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {containers: [{name: c, image: web}]}}";
-    /// let options = coracle::ApplyOptions::new().field_manager("shop").wait(std::time::Duration::from_mins(1));
-    /// cluster.apply_with(pod, &options).await?; // the pod is ready now
+    /// let pod = "
+    /// apiVersion: v1
+    /// kind: Pod
+    /// metadata:
+    ///   name: web
+    /// spec:
+    ///   containers:
+    ///     - name: c
+    ///       image: web
+    /// ";
+    /// let options = coracle::ApplyOptions::new()
+    ///     .field_manager("shop")
+    ///     .wait(Duration::from_mins(1));
+    ///
+    /// // This returns once the pod is ready.
+    /// cluster.apply_with(pod, &options).await?;
     /// # Ok(()) }
     /// ```
     ///
@@ -87,10 +114,19 @@ impl Cluster {
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> coracle::ClusterResult<()> {
     /// # let cluster = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual).start().await?;
-    /// let notes = "{apiVersion: v1, kind: ConfigMap, metadata: {name: notes}}";
+    /// let notes = "
+    /// apiVersion: v1
+    /// kind: ConfigMap
+    /// metadata:
+    ///   name: notes
+    /// ";
     /// cluster.apply(notes).await?;
-    /// assert_eq!(cluster.delete(notes).await?[0].to_string(), "configmap/notes deleted");
-    /// assert_eq!(cluster.delete(notes).await?[0].to_string(), "configmap/notes absent");
+    ///
+    /// let first = cluster.delete(notes).await?;
+    /// assert_eq!(first[0].to_string(), "configmap/notes deleted");
+    ///
+    /// let second = cluster.delete(notes).await?;
+    /// assert_eq!(second[0].to_string(), "configmap/notes absent");
     /// # Ok(()) }
     /// ```
     ///
@@ -135,7 +171,7 @@ impl Cluster {
         };
         Box::pin(run.report(&manifest))
             .await
-            .map_err(|why| Error::new(ErrorKind::Invalid, why))?
+            .map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?
             .into_result()
     }
 
@@ -147,9 +183,30 @@ impl Cluster {
     /// # async fn main() -> coracle::ClusterResult<()> {
     /// # use std::time::Duration;
     /// # let cluster = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual).fake_nodes(1).start().await?;
-    /// cluster.apply("{apiVersion: apps/v1, kind: Deployment, metadata: {name: web}, spec: {replicas: 3, selector: {matchLabels: {app: web}},
-    ///                 template: {metadata: {labels: {app: web}}, spec: {containers: [{name: c, image: web}]}}}}").await?;
-    /// cluster.wait_for("deployment/web", coracle::Condition::RolledOut, Duration::from_mins(1)).await?;
+    ///
+    /// let deployment = "
+    /// apiVersion: apps/v1
+    /// kind: Deployment
+    /// metadata:
+    ///   name: web
+    /// spec:
+    ///   replicas: 3
+    ///   selector:
+    ///     matchLabels:
+    ///       app: web
+    ///   template:
+    ///     metadata:
+    ///       labels:
+    ///         app: web
+    ///     spec:
+    ///       containers:
+    ///         - name: c
+    ///           image: web
+    /// ";
+    /// cluster.apply(deployment).await?;
+    /// cluster
+    ///     .wait_for("deployment/web", coracle::Condition::RolledOut, Duration::from_mins(1))
+    ///     .await?;
     /// # Ok(()) }
     /// ```
     ///
@@ -202,8 +259,8 @@ impl Cluster {
                 resource,
                 &first.as_ref().map(|it| it.value(None)).unwrap_or_default(),
             )
-            .map_err(invalid)?;
-        let look = |view: &View| {
+            .map_err(|error| invalid(error.to_string()))?;
+        let check = |view: &View| {
             let found = view.object(&key);
             if matches!(condition, Condition::Deleted) {
                 // Compare UIDs, because the object may already have been recreated under the same
@@ -221,21 +278,21 @@ impl Cluster {
         } else {
             condition.to_string()
         };
-        let began = tokio::time::Instant::now();
-        let mut waited = caller.until(timeout, look).await;
+        let start = tokio::time::Instant::now();
+        let mut waited = caller.until(timeout, check).await;
         // If the member stops, continue on another member of this process.
         while matches!(waited, Err(Interrupted::Stopped))
             && self.server().replica.views.has_changed().is_ok()
         {
             caller = self.caller();
             waited = caller
-                .until(timeout.saturating_sub(began.elapsed()), look)
+                .until(timeout.saturating_sub(start.elapsed()), check)
                 .await;
         }
         let (kind, mut message) = match waited {
-            Ok(Progress::Failed(why)) => (
+            Ok(Progress::Failed(reason)) => (
                 ErrorKind::Failed,
-                format!("{object} will not be {goal}: {why}"),
+                format!("{object} will not be {goal}: {reason}"),
             ),
             Ok(_) => return Ok(()),
             Err(Interrupted::Stopped) => return Err(self.members.why_stopped()),

@@ -43,7 +43,8 @@ impl Cluster {
     /// # let cluster = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual).service("web", router).start().await?;
     /// let request = http::Request::post("http://web/shout").body("hello".to_owned())?;
     /// let response = cluster.http_client().fetch(request).await?;
-    /// assert_eq!((response.status().as_u16(), response.body().as_ref()), (200, b"HELLO".as_slice()));
+    /// assert_eq!(response.status(), 200);
+    /// assert_eq!(response.body(), "HELLO");
     /// # Ok(())
     /// # }
     /// ```

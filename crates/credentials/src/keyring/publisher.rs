@@ -33,7 +33,7 @@ impl TokenPublisher {
                 // Warn only once per run of consecutive failures.
                 if let Some(status) = failure.as_ref().filter(|_| !has_failed) {
                     tracing::warn!(
-                        why = status.message,
+                        reason = status.message,
                         "this member's credentials are not saved or published yet"
                     );
                 }
@@ -61,7 +61,7 @@ impl TokenPublisher {
             return Ok(());
         };
         self.replica
-            .propose_to_a_leader(transaction)
+            .propose_with_retry(transaction)
             .await?
             .map(drop)
             .map_err(Status::internal)

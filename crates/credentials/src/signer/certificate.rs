@@ -16,7 +16,7 @@ use x509_parser::prelude::{ParsedExtension, X509Certificate, X509CertificationRe
 use yasna::models::{GeneralizedTime, ObjectIdentifier, UTCTime};
 use yasna::{DERWriter, DERWriterSeq, Tag, construct_der};
 
-use crate::tls::{Authority, serial_at};
+use crate::tls::{CertificateAuthority, serial_at};
 
 /// How far certificates are backdated, to tolerate clocks that run behind.
 const BACKDATE: Duration = Duration::minutes(5);
@@ -28,24 +28,24 @@ const AUTHORITY_KEY: u64 = 35;
 const EXTENDED_KEY_USAGE: u64 = 37;
 const SERVER_AUTH: &[u64] = &[1, 3, 6, 1, 5, 5, 7, 3, 1];
 const CLIENT_AUTH: &[u64] = &[1, 3, 6, 1, 5, 5, 7, 3, 2];
-/// Every CA has a P-256 key, because `Authority::check` rejects other types.
+/// Every CA has a P-256 key, because `CertificateAuthority::check` rejects other types.
 const ECDSA_WITH_SHA256: &[u64] = &[1, 2, 840, 10045, 4, 3, 2];
 
 /// Issues a PEM-encoded certificate. It is never a CA certificate, and never expires later than its
 /// issuer.
 pub(super) fn issue(
-    authority: &Authority,
+    ca: &CertificateAuthority,
     request: &X509CertificationRequest<'_>,
     usages: &[&str],
     validity: Duration,
     revision: Revision,
 ) -> Result<String, Error> {
-    let issuer = CertificateDer::from_pem_slice(authority.certificate.as_bytes())
-        .map_err(|e| Error::tls(&e))?;
+    let issuer =
+        CertificateDer::from_pem_slice(ca.certificate.as_bytes()).map_err(|e| Error::tls(&e))?;
     let (_, issuer) = x509_parser::parse_x509_certificate(&issuer).map_err(|e| Error::tls(&e))?;
     let serial = serial_at(revision)?;
     let now = OffsetDateTime::now_utc();
-    let asked = &request.certification_request_info;
+    let info = &request.certification_request_info;
     let body = sequence(|w| {
         // X.509 version 3 is encoded as 2.
         w.next()
@@ -60,13 +60,13 @@ pub(super) fn issue(
                 (now + validity).min(issuer.validity().not_after.to_datetime()),
             );
         });
-        w.next().write_der(asked.subject.as_raw());
-        w.next().write_der(asked.subject_pki.raw);
+        w.next().write_der(info.subject.as_raw());
+        w.next().write_der(info.subject_pki.raw);
         w.next().write_tagged(Tag::context(3), |w| {
             w.write_sequence(|w| write_extensions(w, &issuer, request, usages));
         });
     });
-    let signature = KeyPair::from_pem(&authority.key)
+    let signature = KeyPair::from_pem(&ca.key)
         .and_then(|key| key.sign(&body))
         .map_err(Error::certificate)?;
     let der = sequence(|w| {

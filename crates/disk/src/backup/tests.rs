@@ -5,11 +5,11 @@ use super::*;
 const STATE: Bytes = Bytes::from_static(b"state");
 
 fn source() -> (tempfile::TempDir, BackupSource) {
-    let folder = tempfile::tempdir().unwrap();
-    let sealer = Sealer::open_file(&Machine, &folder.path().join("data.key"), true).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let sealer = Sealer::open_file(&Machine, &directory.path().join("data.key"), true).unwrap();
     let identity = vec![("ca.key".to_owned(), "hush".to_owned())];
     (
-        folder,
+        directory,
         BackupSource {
             identity,
             sealer: Some(sealer),
@@ -21,7 +21,8 @@ fn saved(source: &BackupSource, passphrase: Option<&str>) -> Vec<u8> {
     source
         .save(
             STATE,
-            (7, 3),
+            7,
+            3,
             "uid".into(),
             Timestamp::from_secs(1),
             passphrase,
@@ -41,8 +42,8 @@ fn opened(file: &[u8], key: &BackupKey) -> Result<BackupContents, String> {
 }
 
 #[test]
-fn what_was_saved_is_read_with_the_key_and_not_without() {
-    let (folder, source) = source();
+fn a_backup_is_readable_only_with_its_key() {
+    let (directory, source) = source();
     let file = saved(&source, None);
     let contents = opened(&file, &BackupKey::Found).unwrap();
     let expected = BackupContents {
@@ -53,27 +54,27 @@ fn what_was_saved_is_read_with_the_key_and_not_without() {
     };
     assert_eq!(contents, expected);
     assert!(!file.windows(4).any(|window| window == b"hush"));
-    let other = folder.path().join("other.key");
+    let other = directory.path().join("other.key");
     Sealer::open_file(&Machine, &other, true).unwrap();
     let error = opened(&file, &BackupKey::File(other)).unwrap_err();
     assert_eq!(error, "piece 0 cannot be opened");
     let error = opened(&file, &BackupKey::Passphrase("long enough".into())).unwrap_err();
     assert!(
-        error.starts_with("the backup is sealed with the cluster's keys, not a passphrase"),
+        error.starts_with("the backup is encrypted with the cluster's keys, not a passphrase"),
         "{error}"
     );
-    std::fs::remove_file(folder.path().join("data.key")).unwrap();
+    std::fs::remove_file(directory.path().join("data.key")).unwrap();
     let error = opened(&file, &BackupKey::Found).unwrap_err();
     assert!(error.ends_with("name a copy of that file"), "{error}");
 }
 
 #[test]
 fn a_backup_that_was_saved_survives_a_power_cut() {
-    let (_folder, source) = source();
+    let (_directory, source) = source();
     for seed in 0..20 {
-        let disk = crate::faults::Forgetful::new(seed);
+        let disk = crate::faults::FaultyDisk::new(seed);
         let pieces = source
-            .save(STATE, (7, 3), "uid".into(), Timestamp::EPOCH, None)
+            .save(STATE, 7, 3, "uid".into(), Timestamp::EPOCH, None)
             .unwrap();
         write_backup_on(
             &*disk.files(),
@@ -88,28 +89,28 @@ fn a_backup_that_was_saved_survives_a_power_cut() {
 
 #[test]
 fn a_passphrase_opens_what_it_sealed() {
-    let (_folder, source) = source();
+    let (_directory, source) = source();
     let file = saved(&source, Some("correct horse"));
     opened(&file, &BackupKey::Passphrase("correct horse".into())).unwrap();
     opened(&file, &BackupKey::Passphrase("correct house".into())).unwrap_err();
     let error = opened(&file, &BackupKey::Found).unwrap_err();
-    assert_eq!(error, "the backup is sealed with a passphrase: give it");
+    assert_eq!(error, "the backup is encrypted with a passphrase: give it");
     let in_memory = BackupSource {
         sealer: None,
         ..source
     };
     for (passphrase, why) in [(None, "has no key"), (Some("short"), "at least 8 bytes")] {
         let error = in_memory
-            .save(STATE, (1, 1), "uid".into(), Timestamp::EPOCH, passphrase)
+            .save(STATE, 1, 1, "uid".into(), Timestamp::EPOCH, passphrase)
             .unwrap_err();
         assert!(error.to_string().contains(why), "{error}");
     }
 }
 
 #[test]
-fn a_flipped_bit_anywhere_a_missing_end_and_something_behind_it_are_noticed() {
-    let (folder, source) = source();
-    let key = BackupKey::File(folder.path().join("data.key"));
+fn bit_flips_truncation_and_trailing_bytes_are_detected() {
+    let (directory, source) = source();
+    let key = BackupKey::File(directory.path().join("data.key"));
     let file = saved(&source, None);
     opened(&file, &key).unwrap();
     for index in 0..file.len() {
@@ -124,15 +125,15 @@ fn a_flipped_bit_anywhere_a_missing_end_and_something_behind_it_are_noticed() {
 
 #[test]
 fn pieces_cannot_be_left_out_exchanged_or_taken_from_another_backup() {
-    let (folder, source) = source();
-    let key = BackupKey::File(folder.path().join("data.key"));
+    let (directory, source) = source();
+    let key = BackupKey::File(directory.path().join("data.key"));
     let large = BackupSource {
         identity: vec![("a".into(), "x".repeat(3 * PIECE_BYTES))],
         ..source
     };
     let pieces = || -> Vec<Bytes> {
         large
-            .save(STATE, (1, 1), "uid".into(), Timestamp::EPOCH, None)
+            .save(STATE, 1, 1, "uid".into(), Timestamp::EPOCH, None)
             .unwrap()
             .finish()
     };
@@ -189,8 +190,8 @@ fn the_format_stays_as_it_is() {
 }
 
 #[test]
-fn a_file_of_another_kind_or_of_a_newer_version_is_said_to_be_so() {
-    let (_folder, source) = source();
+fn a_foreign_or_newer_file_is_reported_as_such() {
+    let (_directory, source) = source();
     let mut file = saved(&source, None);
     file[MAGIC.len()] = BackupHead::FORMAT + 1;
     let error = opened(&file, &BackupKey::Found).unwrap_err();

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::{DataDirectory, LOG, MARK, POINTER, key_file};
-use crate::files::{Files, UNFINISHED, folder_of, machine, make_folders};
+use crate::files::{Files, UNFINISHED, create_directories, directory_of, machine};
 use crate::wal::{LogLock, SNAPSHOTS, lock, lock_at};
 use crate::{Error, ErrorKind, durable};
 
@@ -26,13 +26,13 @@ impl DataDirectory {
     /// # Errors
     ///
     /// Fails if the directory cannot be read.
-    pub fn member_folders(&self) -> Result<Vec<String>, Error> {
+    pub fn member_directories(&self) -> Result<Vec<String>, Error> {
         let mut names = self
             .files
             .list(&self.path)
             .map_err(|source| Error::file("read", &self.path, source))?;
         names.retain(|name| {
-            name.starts_with(MEMBER) && self.files.is_there(&self.path.join(name).join(LOG))
+            name.starts_with(MEMBER) && self.files.exists(&self.path.join(name).join(LOG))
         });
         names.sort();
         Ok(if names.is_empty() {
@@ -59,18 +59,19 @@ impl DataDirectory {
         };
         let synced = |path: &Path| {
             files
-                .sync_folder(path)
+                .sync_directory(path)
                 .map_err(|source| Error::file("write", path, source))
         };
         let others: Vec<String> = self
-            .member_folders()?
+            .member_directories()?
             .into_iter()
-            .filter(|folder| folder != survivor)
+            .filter(|directory| directory != survivor)
             .collect();
         let aside = self.path.join(aside);
         let rest = self.path.join(format!("{UNFINISHED}-{survivor}"));
         if !others.is_empty() {
-            make_folders(files, &aside).map_err(|source| Error::file("create", &aside, source))?;
+            create_directories(files, &aside)
+                .map_err(|source| Error::file("create", &aside, source))?;
         }
         for other in &others {
             renamed(&self.path.join(other), &aside.join(other))?;
@@ -88,7 +89,7 @@ impl DataDirectory {
         synced(&self.path)?;
         // The rename below is the commit point. It removes the last member subdirectory in one
         // step, which makes this a single-member directory.
-        if files.is_there(&rest) {
+        if files.exists(&rest) {
             files
                 .remove(&rest)
                 .map_err(|source| Error::file("delete", &rest, source))?;
@@ -98,7 +99,7 @@ impl DataDirectory {
         files
             .remove(&rest)
             .map_err(|source| Error::file("delete", &rest, source))?;
-        Ok(files.is_there(&aside).then_some(aside))
+        Ok(files.exists(&aside).then_some(aside))
     }
 }
 
@@ -115,15 +116,15 @@ pub fn rotate_keys(directory: &Path) -> Result<(), Error> {
 }
 
 pub(crate) fn rotate_keys_on(files: Arc<dyn Files>, directory: &Path) -> Result<(), Error> {
-    if !files.is_there(&directory.join(MARK)) {
+    if !files.exists(&directory.join(MARK)) {
         let message = format!("{} is not a cluster's data directory", directory.display());
         return Err(Error::new(ErrorKind::Invalid, message));
     }
     let mut directory = DataDirectory::open_on(Arc::clone(&files), directory, None)?;
     let members = directory
-        .member_folders()?
+        .member_directories()?
         .into_iter()
-        .map(|folder| directory.folder(&folder));
+        .map(|dir| directory.directory(&dir));
     // Lock every log before touching the keys, so that a running member makes this fail early.
     let members = members
         .map(|member| Ok((lock(&member)?, member)))
@@ -158,14 +159,14 @@ fn reseal(directory: &DataDirectory, files: &[String]) -> Result<(), Error> {
 /// Lists a member's snapshots and checkpoints, relative to its directory.
 fn sealed_files(directory: &DataDirectory) -> Result<Vec<String>, Error> {
     let mut found = Vec::new();
-    for (folder, inner) in [(SNAPSHOTS, ""), ("nodes", "/checkpoint")] {
-        let path = directory.path.join(folder);
+    for (dir, inner) in [(SNAPSHOTS, ""), ("nodes", "/checkpoint")] {
+        let path = directory.path.join(dir);
         let names = match directory.files.list(&path) {
             Err(error) if error.kind() == NotFound => continue,
             listed => listed.map_err(|source| Error::file("read", &path, source))?,
         };
         let whole = names.iter().filter(|name| !name.ends_with(UNFINISHED));
-        found.extend(whole.map(|name| format!("{folder}/{name}{inner}")));
+        found.extend(whole.map(|name| format!("{dir}/{name}{inner}")));
     }
     Ok(found)
 }
@@ -190,8 +191,8 @@ fn lock_members_on(files: &dyn Files, directory: &Path) -> Result<Vec<LogLock>, 
         .map(|name| directory.join(name));
     let logs = members
         .chain([directory.to_owned()])
-        .map(|folder| folder.join(LOG));
-    logs.filter(|log| files.is_there(log))
+        .map(|dir| dir.join(LOG));
+    logs.filter(|log| files.exists(log))
         .map(|log| lock_at(files, &log))
         .collect()
 }
@@ -207,7 +208,7 @@ pub fn delete_data(directory: &Path) -> Result<(), Error> {
 }
 
 pub(crate) fn delete_data_on(files: &dyn Files, directory: &Path) -> Result<(), Error> {
-    if !files.is_there(&directory.join(MARK)) {
+    if !files.exists(&directory.join(MARK)) {
         let message = format!(
             "{} is not deleted: it is not a cluster's data directory",
             directory.display()
@@ -235,13 +236,13 @@ fn remove_all(files: &dyn Files, directory: &Path, locks: Vec<LogLock>) -> Resul
     }
     let synced = |path: &Path| {
         files
-            .sync_folder(path)
+            .sync_directory(path)
             .map_err(|source| Error::file("write", path, source))
     };
     if let Some(keys) = key_file(files, directory)? {
         removed(&keys)?;
         removed(&durable::temporary(&keys))?;
-        synced(folder_of(&keys))?;
+        synced(directory_of(&keys))?;
     }
     removed(&directory.join(POINTER))?;
     synced(directory)?;
@@ -256,15 +257,15 @@ fn remove_all(files: &dyn Files, directory: &Path, locks: Vec<LogLock>) -> Resul
 /// # Errors
 ///
 /// Fails if the directory exists and is not empty, if it cannot be written, or if `build` fails.
-pub fn create_whole<E: From<Error>>(
+pub fn create_atomically<E: From<Error>>(
     directory: &Path,
     key_directory: Option<&Path>,
     build: impl FnOnce(&DataDirectory) -> Result<(), E>,
 ) -> Result<(), E> {
-    create_whole_on(&machine(), directory, key_directory, build)
+    create_atomically_on(&machine(), directory, key_directory, build)
 }
 
-pub(crate) fn create_whole_on<E: From<Error>>(
+pub(crate) fn create_atomically_on<E: From<Error>>(
     files: &Arc<dyn Files>,
     directory: &Path,
     key_directory: Option<&Path>,
@@ -283,10 +284,10 @@ pub(crate) fn create_whole_on<E: From<Error>>(
         files
             .rename(&unfinished, directory)
             .map_err(|source| Error::file("create", directory, source))?;
-        let folder = folder_of(directory);
+        let parent = directory_of(directory);
         files
-            .sync_folder(folder)
-            .map_err(|source| Error::file("write", folder, source).into())
+            .sync_directory(parent)
+            .map_err(|source| Error::file("write", parent, source).into())
     });
     if created.is_err() {
         discard(&**files, &unfinished);
@@ -317,7 +318,7 @@ fn check_vacant_on(files: &dyn Files, directory: &Path) -> Result<(), Error> {
 /// Deletes the leftovers of an interrupted restore. This is safe because nothing else uses the
 /// name.
 fn discard(files: &dyn Files, unfinished: &Path) {
-    if files.is_there(unfinished)
+    if files.exists(unfinished)
         && let Err(error) = remove_all(files, unfinished, Vec::new())
     {
         tracing::warn!(%error, "what an interrupted restore left cannot be deleted");

@@ -15,7 +15,7 @@ pub(super) struct Bytes {
     disk: BTreeMap<usize, Sector>,
     disk_length: usize,
     /// Every version of each sector written since the last sync, the newest last.
-    on_the_way: BTreeMap<usize, Vec<Sector>>,
+    in_flight: BTreeMap<usize, Vec<Sector>>,
     /// Every length that the file has had since the last sync.
     lengths: Vec<usize>,
 }
@@ -50,13 +50,13 @@ impl Bytes {
     fn touch(&mut self, from: usize, to: usize) {
         for index in from / SECTOR..to.div_ceil(SECTOR).max(from / SECTOR) {
             // Skip unchanged sectors. Most writes put zeros over zeros.
-            let whole = self.now.get(index * SECTOR..(index + 1) * SECTOR);
-            if !self.on_the_way.contains_key(&index)
-                && whole == Some(self.disk.get(&index).unwrap_or(&ZEROS))
+            let cached = self.now.get(index * SECTOR..(index + 1) * SECTOR);
+            if !self.in_flight.contains_key(&index)
+                && cached == Some(self.disk.get(&index).unwrap_or(&ZEROS))
             {
                 continue;
             }
-            self.on_the_way
+            self.in_flight
                 .entry(index)
                 .or_default()
                 .push(sector_of(&self.now, index));
@@ -65,7 +65,7 @@ impl Bytes {
 
     /// Persists all pending writes.
     pub(super) fn sync(&mut self) {
-        for (index, _) in std::mem::take(&mut self.on_the_way) {
+        for (index, _) in std::mem::take(&mut self.in_flight) {
             self.disk.insert(index, sector_of(&self.now, index));
         }
         self.disk_length = std::mem::take(&mut self.lengths)
@@ -76,7 +76,7 @@ impl Bytes {
     /// Simulates a failed sync. Only some sectors reach the disk, but the kernel marks all of them
     /// clean.
     pub(super) fn fail_sync(&mut self, rng: &mut Rng) {
-        for (index, _) in std::mem::take(&mut self.on_the_way) {
+        for (index, _) in std::mem::take(&mut self.in_flight) {
             if rng.below(2) == 0 {
                 self.disk.insert(index, sector_of(&self.now, index));
             }
@@ -90,7 +90,7 @@ impl Bytes {
     /// Evicts pages that the kernel considers clean, so reads see the disk's version.
     pub(super) fn evict(&mut self, rng: &mut Rng) {
         for index in 0..self.now.len().div_ceil(SECTOR) {
-            if !self.on_the_way.contains_key(&index) && rng.below(2) == 0 {
+            if !self.in_flight.contains_key(&index) && rng.below(2) == 0 {
                 let end = self.now.len().min((index + 1) * SECTOR);
                 let old = self.disk.get(&index).copied().unwrap_or([0; SECTOR]);
                 self.now[index * SECTOR..end].copy_from_slice(&old[..end - index * SECTOR]);
@@ -99,16 +99,16 @@ impl Bytes {
     }
 
     /// Simulates a power failure. Each unsynced sector keeps any of its versions, or tears between
-    /// two consecutive ones. `kept` is the chance, in tenths, of keeping the newest version.
-    pub(super) fn lose(&mut self, rng: &mut Rng, kept: u64) {
-        for (index, mut states) in std::mem::take(&mut self.on_the_way) {
+    /// two consecutive ones. `survival_tenths` is the chance of keeping the newest version.
+    pub(super) fn lose(&mut self, rng: &mut Rng, survival_tenths: u64) {
+        for (index, mut states) in std::mem::take(&mut self.in_flight) {
             states.insert(0, self.disk.get(&index).copied().unwrap_or([0; SECTOR]));
             let mut newest = states.len() - 1;
-            if rng.below(10) >= kept {
+            if rng.below(10) >= survival_tenths {
                 newest = rng.below(states.len() as u64) as usize;
             }
             let mut sector = states[newest];
-            if newest > 0 && rng.below(10) >= kept {
+            if newest > 0 && rng.below(10) >= survival_tenths {
                 let torn = rng.below(SECTOR as u64) as usize;
                 sector[torn..].copy_from_slice(&states[newest - 1][torn..]);
             }
@@ -116,7 +116,7 @@ impl Bytes {
         }
         let mut lengths = std::mem::take(&mut self.lengths);
         lengths.insert(0, self.disk_length);
-        let length = if rng.below(10) < kept {
+        let length = if rng.below(10) < survival_tenths {
             lengths.len() - 1
         } else {
             rng.below(lengths.len() as u64) as usize

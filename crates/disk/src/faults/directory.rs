@@ -6,17 +6,19 @@ use std::path::{Path, PathBuf};
 use coracle_raft::{HardState, MemberId, Membership, SnapshotMark, SnapshotPointer, WalBatch};
 
 use super::member::{HOME, ID, KEYS, line};
-use super::{Fault, Forgetful, seeds};
-use crate::data_directory::{DataDirectory, MARK, create_whole_on, delete_data_on, rotate_keys_on};
-use crate::wal::{begin_anew, lock, open, prepare};
+use super::{Fault, FaultyDisk, seeds};
+use crate::data_directory::{
+    DataDirectory, MARK, create_atomically_on, delete_data_on, rotate_keys_on,
+};
+use crate::wal::{lock, open, prepare, reset_to_snapshot};
 use crate::{Error, ErrorKind, durable, files};
 
 #[test]
-fn a_file_that_finds_no_room_leaves_nothing_in_the_way_of_others() {
-    let disk = Forgetful::new(1);
+fn a_write_to_a_full_disk_leaves_no_temporary_file() {
+    let disk = FaultyDisk::new(1);
     let directory = directory(&disk).unwrap();
     directory.write("snapshots/1", b"there").unwrap();
-    disk.fail_at(2, Fault::NoRoom);
+    disk.fail_at(2, Fault::NoSpace);
     directory
         .write("snapshots/2", &vec![7; 100_000])
         .unwrap_err();
@@ -37,7 +39,7 @@ fn a_replaced_file_is_the_old_one_or_the_new_one_and_the_new_one_once_the_call_h
         seeds(20).flat_map(|seed| (1..=8).map(move |operation| (seed, operation)))
     {
         for before in [None, Some(&old)] {
-            let disk = Forgetful::new(seed << 16 | operation);
+            let disk = FaultyDisk::new(seed << 16 | operation);
             if let Some(before) = before {
                 durable::replace(&disk, path, before).unwrap();
             }
@@ -48,8 +50,8 @@ fn a_replaced_file_is_the_old_one_or_the_new_one_and_the_new_one_once_the_call_h
             let returned = durable::replace(&disk, path, &new).is_ok();
             disk.cut_power();
             let found = files::read(&disk, path).unwrap();
-            let is_whole = found.as_ref() == Some(&new) || !returned && found.as_ref() == before;
-            assert!(is_whole, "seed {seed}, operation {operation}");
+            let is_atomic = found.as_ref() == Some(&new) || !returned && found.as_ref() == before;
+            assert!(is_atomic, "seed {seed}, operation {operation}");
         }
     }
 }
@@ -57,25 +59,25 @@ fn a_replaced_file_is_the_old_one_or_the_new_one_and_the_new_one_once_the_call_h
 /// The certificates and private keys that a new cluster generates.
 const PAIRS: [(&str, &str); 2] = [("peer-ca.crt", "peer-ca.key"), ("ca.crt", MARK)];
 
-fn directory(disk: &Forgetful) -> Result<DataDirectory, Error> {
+fn directory(disk: &FaultyDisk) -> Result<DataDirectory, Error> {
     DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS)))
 }
 
 /// Interrupts `work` at each of its operations in turn, and calls `after` on what is left.
 fn at_every_operation(
-    prepared: impl Fn(&Forgetful),
-    work: impl Fn(&Forgetful) -> Result<(), Error>,
-    after: impl Fn(&Forgetful, u64),
+    prepared: impl Fn(&FaultyDisk),
+    work: impl Fn(&FaultyDisk) -> Result<(), Error>,
+    after: impl Fn(&FaultyDisk, u64),
 ) {
     for seed in seeds(3) {
-        let whole = Forgetful::new(seed);
-        prepared(&whole);
-        let before = whole.operations();
-        work(&whole).unwrap();
-        let operations = whole.operations() - before;
+        let faultless = FaultyDisk::new(seed);
+        prepared(&faultless);
+        let before = faultless.operations();
+        work(&faultless).unwrap();
+        let operations = faultless.operations() - before;
         assert!(operations > 5, "it does something: {operations}");
         for operation in 1..=operations {
-            let disk = Forgetful::new(seed << 16 | operation);
+            let disk = FaultyDisk::new(seed << 16 | operation);
             prepared(&disk);
             disk.fail_at(operation, Fault::End);
             let _ = work(&disk);
@@ -91,12 +93,12 @@ fn at_every_operation(
 
 /// Starts up as the driver does. A new directory gets a log, certificates and keys, and `MARK` is
 /// written last.
-fn start(disk: &Forgetful) -> Result<Vec<String>, Error> {
+fn start(disk: &FaultyDisk) -> Result<Vec<String>, Error> {
     let directory = directory(disk)?;
     prepare(&directory, ID, directory.life())?;
     let mut texts = Vec::new();
     for (certificate, key) in PAIRS {
-        let text = directory.kept_from_birth(key, || {
+        let text = directory.read_or_initialize(key, || {
             let text = format!("{certificate} {}", disk.operations());
             directory.write_plain(certificate, text.as_bytes())?;
             Ok::<_, Error>(text)
@@ -125,7 +127,7 @@ fn start(disk: &Forgetful) -> Result<Vec<String>, Error> {
 }
 
 #[test]
-fn a_first_start_that_was_interrupted_can_be_made_again() {
+fn an_interrupted_first_start_can_be_retried() {
     at_every_operation(
         |_| {},
         |disk| start(disk).map(|_| ()),
@@ -146,7 +148,7 @@ fn texts(directory: &DataDirectory) -> Vec<Option<Vec<u8>>> {
 }
 
 #[test]
-fn new_keys_that_were_interrupted_leave_everything_readable() {
+fn an_interrupted_key_rotation_leaves_everything_readable() {
     at_every_operation(
         |disk| drop(start(disk).unwrap()),
         |disk| rotate_keys_on(disk.files(), Path::new(HOME)),
@@ -165,9 +167,9 @@ fn new_keys_that_were_interrupted_leave_everything_readable() {
 }
 
 #[test]
-fn a_directory_that_is_restored_appears_whole_or_not_at_all() {
-    let restore = |disk: &Forgetful| {
-        create_whole_on(
+fn restoring_a_directory_is_atomic() {
+    let restore = |disk: &FaultyDisk| {
+        create_atomically_on(
             &disk.files(),
             Path::new(HOME),
             Some(Path::new(KEYS)),
@@ -222,7 +224,7 @@ fn begin(
     member: MemberId,
 ) -> Result<(), Error> {
     let mark = SnapshotMark { index: 9, term: 3 };
-    begin_anew(
+    reset_to_snapshot(
         directory,
         log,
         SnapshotPointer {
@@ -253,8 +255,8 @@ fn a_directory_that_is_deleted_can_be_deleted_again_until_it_is_gone() {
 }
 
 #[test]
-fn a_survivor_can_be_brought_up_again_until_it_is() {
-    let several = |disk: &Forgetful| {
+fn an_interrupted_recovery_can_be_retried() {
+    let several = |disk: &FaultyDisk| {
         let directory = directory(disk).unwrap();
         directory.write(MARK, b"key").unwrap();
         for member in 1..=3 {
@@ -263,12 +265,12 @@ fn a_survivor_can_be_brought_up_again_until_it_is() {
             own.write("nodes/a/checkpoint", b"pods").unwrap();
         }
     };
-    let survive = |disk: &Forgetful| {
+    let survive = |disk: &FaultyDisk| {
         let directory = directory(disk)?;
-        if directory.member_folders()? == [""] {
+        if directory.member_directories()? == [""] {
             return Ok(());
         }
-        open(&directory.folder("member-2"), None)?.found.unwrap();
+        open(&directory.directory("member-2"), None)?.found.unwrap();
         begin(&directory, &mut lock(&directory)?, ID)?;
         directory.move_up("member-2", "aside").map(|_| ())
     };
@@ -276,7 +278,7 @@ fn a_survivor_can_be_brought_up_again_until_it_is() {
         survive(disk).unwrap_or_else(|error| panic!("operation {operation}: {}", line(error)));
         disk.cut_power();
         let directory = directory(disk).unwrap();
-        assert_eq!(directory.member_folders().unwrap(), [""]);
+        assert_eq!(directory.member_directories().unwrap(), [""]);
         assert_eq!(
             open(&directory, Some(ID))
                 .unwrap()

@@ -12,7 +12,7 @@ use coracle_raft::{
     SnapshotPointer, WalBatch,
 };
 
-use super::Forgetful;
+use super::FaultyDisk;
 use crate::data_directory::{DataDirectory, Life, MARK};
 use crate::files::UNFINISHED;
 use crate::wal::{Event, Found, SNAPSHOTS, Saving, Snapshots, open, prepare, run, save};
@@ -29,7 +29,7 @@ pub(super) struct Member {
     /// The state acknowledged as durable.
     durable: Restored,
     /// The state after all requested writes.
-    asked: Restored,
+    requested: Restored,
     batches: u64,
     /// The saved snapshots, by index.
     states: BTreeMap<u64, Vec<u8>>,
@@ -39,7 +39,7 @@ pub(super) struct Member {
 
 impl Member {
     /// Creates a member and its data directory.
-    pub(super) fn new(disk: &Forgetful, seed: u64) -> Self {
+    pub(super) fn new(disk: &FaultyDisk, seed: u64) -> Self {
         let directory =
             DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).unwrap();
         let members = [1, 3][(seed % 2) as usize];
@@ -49,7 +49,7 @@ impl Member {
             rng: Rng::seeded(seed),
             members,
             durable: Restored::default(),
-            asked: Restored::default(),
+            requested: Restored::default(),
             batches: 0,
             states: BTreeMap::new(),
             saved: None,
@@ -58,10 +58,10 @@ impl Member {
 
     /// Starts the member and stops it after `rounds` acknowledgments. An error holds the message
     /// that the operator would see.
-    pub(super) fn live(&mut self, disk: &Forgetful, rounds: u64) -> Result<(), String> {
-        let whole = DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS)))
+    pub(super) fn live(&mut self, disk: &FaultyDisk, rounds: u64) -> Result<(), String> {
+        let root = DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS)))
             .map_err(line)?;
-        let directory = whole.of_member(ID, self.members);
+        let directory = root.of_member(ID, self.members);
         prepare(&directory, ID, Life::Known).map_err(line)?;
         let mut opened = open(&directory, Some(ID)).map_err(line)?;
         self.begin(opened.found.take());
@@ -77,7 +77,7 @@ impl Member {
         }
         let (sender, queue) = channel();
         if rounds > 0 {
-            self.ask(&directory, &sender);
+            self.submit(&directory, &sender);
         }
         let state = RefCell::new((self, (rounds > 0).then_some(sender), rounds));
         let failed = RefCell::new(None);
@@ -86,17 +86,17 @@ impl Member {
             match event {
                 Event::Persisted(id) => {
                     assert_eq!(id, PersistId(member.batches));
-                    member.durable = member.asked.clone();
+                    member.durable = member.requested.clone();
                     *left -= 1;
                     match sender {
-                        Some(sender) if *left > 0 => member.ask(&directory, sender),
+                        Some(sender) if *left > 0 => member.submit(&directory, sender),
                         _ => *sender = None,
                     }
                 }
                 // The log would wait for space until the member stops.
                 Event::Reserve(0) => *sender = None,
                 Event::Reserve(_) => {}
-                Event::Failed(why) => *failed.borrow_mut() = Some(why),
+                Event::Failed(reason) => *failed.borrow_mut() = Some(reason),
                 other => panic!("the log tells {other:?}"),
             }
         });
@@ -113,7 +113,7 @@ impl Member {
         if found != comparable(&self.durable) {
             assert_eq!(
                 found,
-                comparable(&self.asked),
+                comparable(&self.requested),
                 "what was on its way is there as a whole, if it is there"
             );
         }
@@ -124,7 +124,7 @@ impl Member {
             "the state at {named}"
         );
         self.durable = raft.clone();
-        self.asked = raft.clone();
+        self.requested = raft.clone();
         self.saved = None;
         let now = Now {
             mono: Instant::ZERO,
@@ -135,10 +135,10 @@ impl Member {
     }
 
     /// Queues a few batches that are committed together, and sometimes also saves a snapshot.
-    fn ask(&mut self, directory: &DataDirectory, batches: &Sender<(PersistId, WalBatch)>) {
+    fn submit(&mut self, directory: &DataDirectory, batches: &Sender<(PersistId, WalBatch)>) {
         for _ in 0..=self.rng.below(3) {
             let batch = self.draw(directory);
-            self.asked.write(batch.clone());
+            self.requested.write(batch.clone());
             self.batches += 1;
             batches.send((PersistId(self.batches), batch)).unwrap();
         }
@@ -148,7 +148,7 @@ impl Member {
     }
 
     fn draw(&mut self, directory: &DataDirectory) -> WalBatch {
-        let named = self.asked.snapshot.mark.index;
+        let named = self.requested.snapshot.mark.index;
         let saved = self
             .saved
             .take_if(|_| self.rng.below(3) == 0)
@@ -166,7 +166,7 @@ impl Member {
         {
             return batch;
         }
-        let mut state = self.asked.hard_state;
+        let mut state = self.requested.hard_state;
         let mut first = self.last() + 1;
         if self.rng.below(4) == 0 {
             // Another leader replaces the uncommitted entries.
@@ -209,7 +209,7 @@ impl Member {
 
     /// Simulates receiving a snapshot that is ahead of the whole log.
     fn install(&mut self, directory: &DataDirectory) -> Option<WalBatch> {
-        let term = self.asked.hard_state.term.max(1);
+        let term = self.requested.hard_state.term.max(1);
         let mark = SnapshotMark {
             index: self.last() + 1 + self.rng.below(5),
             term,
@@ -234,10 +234,10 @@ impl Member {
     }
 
     fn save(&mut self, directory: &DataDirectory) {
-        let named = self.asked.snapshot.mark.index;
-        let commit = self.asked.hard_state.commit;
+        let named = self.requested.snapshot.mark.index;
+        let commit = self.requested.hard_state.commit;
         let can_be = self
-            .asked
+            .requested
             .entries
             .iter()
             .filter(|entry| entry.index > named && entry.index <= commit);
@@ -274,10 +274,10 @@ impl Member {
     }
 
     fn last(&self) -> u64 {
-        self.asked
+        self.requested
             .entries
             .last()
-            .map_or(self.asked.base.index, |entry| entry.index)
+            .map_or(self.requested.base.index, |entry| entry.index)
     }
 }
 

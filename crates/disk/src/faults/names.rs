@@ -19,13 +19,13 @@ pub(super) struct Names {
 }
 
 impl Names {
-    pub(super) fn find(&self, folder: usize, name: &str) -> Option<usize> {
-        self.now.get(&(folder, name.to_owned())).copied()
+    pub(super) fn find(&self, directory: usize, name: &str) -> Option<usize> {
+        self.now.get(&(directory, name.to_owned())).copied()
     }
 
-    pub(super) fn list(&self, folder: usize) -> Vec<String> {
+    pub(super) fn list(&self, directory: usize) -> Vec<String> {
         self.now
-            .range((folder, String::new())..(folder + 1, String::new()))
+            .range((directory, String::new())..(directory + 1, String::new()))
             .map(|((_, name), _)| name.clone())
             .collect()
     }
@@ -47,13 +47,13 @@ impl Names {
     }
 
     /// Persists the changes to a directory, along with the changes that they depend on.
-    pub(super) fn sync(&mut self, folder: usize) {
+    pub(super) fn sync(&mut self, directory: usize) {
         let mut needed = BTreeSet::new();
         let mut kept: Vec<_> = Vec::new();
         // Go from newest to oldest, because a change can only depend on earlier ones.
         for change in std::mem::take(&mut self.changes).into_iter().rev() {
             let names = || change.iter().map(|(name, _)| name);
-            if names().any(|name| name.0 == folder || needed.contains(name)) {
+            if names().any(|name| name.0 == directory || needed.contains(name)) {
                 needed.extend(names().cloned());
                 kept.push((true, change));
             } else {
@@ -69,12 +69,14 @@ impl Names {
         }
     }
 
-    /// Simulates a power failure. Each pending change survives with a chance of `kept` in 10,
+    /// Simulates a power failure. Each pending change survives with odds `survival_tenths` in 10,
     /// unless it depends on a change that was lost.
-    pub(super) fn lose(&mut self, rng: &mut Rng, kept: u64) {
+    pub(super) fn lose(&mut self, rng: &mut Rng, survival_tenths: u64) {
         let mut lost = BTreeSet::new();
         for change in std::mem::take(&mut self.changes) {
-            if rng.below(10) >= kept || change.iter().any(|(name, _)| lost.contains(name)) {
+            if rng.below(10) >= survival_tenths
+                || change.iter().any(|(name, _)| lost.contains(name))
+            {
                 lost.extend(change.into_iter().map(|(name, _)| name));
             } else {
                 apply(&mut self.disk, &change);

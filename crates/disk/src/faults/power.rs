@@ -4,18 +4,18 @@
 use coracle_base::Rng;
 
 use super::member::Member;
-use super::{Fault, Forgetful, seeds};
+use super::{Fault, FaultyDisk, seeds};
 
 /// The number of faults injected per seed.
-const LIVES: u64 = 8;
+const FAULTS_PER_SEED: u64 = 8;
 
 #[test]
-fn whatever_goes_wrong_a_member_starts_again_with_all_that_was_acknowledged() {
+fn a_member_restarts_with_all_acknowledged_writes_after_any_fault() {
     for seed in seeds(50) {
         let mut rng = Rng::seeded(seed);
-        let disk = Forgetful::new(seed);
+        let disk = FaultyDisk::new(seed);
         let mut member = Member::new(&disk, seed);
-        for life in 0..LIVES {
+        for restart in 0..FAULTS_PER_SEED {
             let fault = [
                 Fault::End,
                 Fault::End,
@@ -34,7 +34,11 @@ fn whatever_goes_wrong_a_member_starts_again_with_all_that_was_acknowledged() {
                 disk.begin_process();
             }
             let again = member.live(&disk, rng.below(3));
-            assert_eq!(again, Ok(()), "seed {seed}, life {life}, after {fault:?}");
+            assert_eq!(
+                again,
+                Ok(()),
+                "seed {seed}, restart {restart}, after {fault:?}"
+            );
             if rng.below(2) == 0 {
                 disk.cut_power();
             } else {
@@ -48,20 +52,24 @@ fn whatever_goes_wrong_a_member_starts_again_with_all_that_was_acknowledged() {
 fn lines(fault: Fault) -> Vec<String> {
     let mut lines = Vec::new();
     for operation in (1..100).step_by(3) {
-        let disk = Forgetful::new(operation);
+        let disk = FaultyDisk::new(operation);
         let mut member = Member::new(&disk, operation);
         disk.fail_at(operation, fault);
         if let Err(line) = member.live(&disk, 25) {
             lines.push(line);
         }
     }
-    assert!(lines.len() > 15, "it ends most lives: {}", lines.len());
+    assert!(
+        lines.len() > 15,
+        "the fault stops most runs: {}",
+        lines.len()
+    );
     lines
 }
 
 #[test]
-fn an_owner_whose_disk_is_full_read_only_or_failing_reads_what_to_do() {
-    let full = "make room on that disk, then start again";
+fn errors_of_a_full_read_only_or_failing_disk_include_advice() {
+    let full = "free up space on that disk, then start again";
     let read_only = "make that disk writable, then start again";
     let failing = "that disk may be failing: look into the system's log (dmesg), then start again";
     // A file system that cannot write its journal becomes read-only.
@@ -71,9 +79,9 @@ fn an_owner_whose_disk_is_full_read_only_or_failing_reads_what_to_do() {
         (Fault::Sync, [failing, read_only]),
     ] {
         for line in lines(fault) {
-            let says = advice.iter().any(|advice| line.ends_with(advice));
+            let has_advice = advice.iter().any(|advice| line.ends_with(advice));
             assert!(
-                says && line.contains("/home/") && !line.contains('\n'),
+                has_advice && line.contains("/home/") && !line.contains('\n'),
                 "{fault:?}: {line}"
             );
         }

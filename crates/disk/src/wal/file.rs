@@ -19,7 +19,7 @@ use coracle_raft::{HardState, MemberId, Restored, SnapshotMark, SnapshotPointer,
 use serde::{Deserialize, Serialize};
 
 use super::frame::{SECTOR, Scan, frame, unmark};
-use crate::files::{Access, File, Files, Lock, UNFINISHED, folder_of, is_full};
+use crate::files::{Access, File, Files, Lock, UNFINISHED, directory_of, is_full};
 use crate::seal::Sealer;
 
 /// The first bytes of the file, before its format number.
@@ -88,7 +88,7 @@ pub(super) struct Contents {
 }
 
 /// The contents to copy into the next file.
-enum Kept<'a> {
+enum Retained<'a> {
     Nothing,
     /// The records listed in `positions`, copied verbatim.
     Records,
@@ -195,7 +195,7 @@ impl LogFile {
         };
         let head = open(sealer, &head_purpose(number), &sealed, "its head")?;
         let head: Head = wire::decode(&head)
-            .map_err(|why| damaged(format!("its head cannot be read: {why}")))?;
+            .map_err(|cause| damaged(format!("its head cannot be read: {cause}")))?;
         let mut log = Restored {
             hard_state: head.hard_state.unwrap_or_default(),
             snapshot: head.snapshot.clone(),
@@ -212,7 +212,7 @@ impl LogFile {
             let what = format!("record {}", self.next);
             let plain = open(sealer, &purpose(self.next), &sealed, &what)?;
             let batches: Vec<WalBatch> = wire::decode(&plain)
-                .map_err(|why| damaged(format!("{what} cannot be read: {why}")))?;
+                .map_err(|cause| damaged(format!("{what} cannot be read: {cause}")))?;
             self.note(offset, &batches);
             for mut batch in batches {
                 has_state |= batch.hard_state.is_some();
@@ -275,7 +275,7 @@ impl LogFile {
         self.torn = 0;
         self.out = Some(file);
         // The previous process may have been killed right after renaming the file.
-        self.files.sync_folder(folder_of(&self.path))?;
+        self.files.sync_directory(directory_of(&self.path))?;
         self.unsynced = None;
         Ok(())
     }
@@ -343,7 +343,7 @@ impl LogFile {
             .iter()
             .any(|batch| batch.restart || batch.compact_to.is_some())
         {
-            self.leave_behind(sealer)?;
+            self.remove_obsolete(sealer)?;
         }
         Ok(())
     }
@@ -358,8 +358,8 @@ impl LogFile {
         self.positions.clear();
         self.terms = VecDeque::from([(head.base.index, head.base.term)]);
         self.head = head;
-        let new = self.replace(sealer, Kept::Nothing)?;
-        self.go_on(new)
+        let new = self.replace(sealer, Retained::Nothing)?;
+        self.resume(new)
     }
 
     /// Rewrites the log, encrypted with the newest key.
@@ -371,10 +371,10 @@ impl LogFile {
             entries: log.entries,
             ..WalBatch::default()
         };
-        let new = self.replace(sealer, Kept::Batch(&batch))?;
+        let new = self.replace(sealer, Retained::Batch(&batch))?;
         self.next = new.number + 1;
         self.note(new.begin, &[batch]);
-        self.go_on(new)
+        self.resume(new)
     }
 
     /// Updates the head, terms and positions for a written record. Compaction builds the next file
@@ -437,7 +437,7 @@ impl LogFile {
     ///
     /// If the rewrite fails, for example on a full disk, the existing file stays in use. Its
     /// contents are already durable.
-    fn leave_behind(&mut self, sealer: &Sealer) -> io::Result<()> {
+    fn remove_obsolete(&mut self, sealer: &Sealer) -> io::Result<()> {
         let base = self.head.base.index;
         while self
             .positions
@@ -446,10 +446,10 @@ impl LogFile {
         {
             self.positions.pop_front();
         }
-        let new = match self.replace(sealer, Kept::Records) {
+        let new = match self.replace(sealer, Retained::Records) {
             Ok(new) => new,
             Err(error) => {
-                tracing::warn!(%error, "the log cannot be shortened, and grows until the next try");
+                tracing::warn!(%error, "the log cannot be compacted, and grows until the next attempt");
                 return Ok(());
             }
         };
@@ -460,14 +460,14 @@ impl LogFile {
         for position in &mut self.positions {
             position.offset = position.offset - first + new.begin;
         }
-        self.go_on(new)
+        self.resume(new)
     }
 
     /// Replaces the log with a new file that holds the head and the kept contents. On error, the
     /// log is unchanged.
-    fn replace(&mut self, sealer: &Sealer, kept: Kept<'_>) -> io::Result<New> {
+    fn replace(&mut self, sealer: &Sealer, retained: Retained<'_>) -> io::Result<New> {
         let path = self.path.with_extension(UNFINISHED);
-        let written = self.write_new(&path, sealer, kept);
+        let written = self.write_new(&path, sealer, retained);
         // Not every Windows file system can replace an open file.
         let was_closed = cfg!(windows) && self.out.take().is_some();
         let replaced = written.and_then(|new| self.files.rename(&path, &self.path).map(|()| new));
@@ -481,7 +481,7 @@ impl LogFile {
         replaced
     }
 
-    fn write_new(&self, path: &Path, sealer: &Sealer, kept: Kept<'_>) -> io::Result<New> {
+    fn write_new(&self, path: &Path, sealer: &Sealer, retained: Retained<'_>) -> io::Result<New> {
         // Copied records are encrypted for their sequence numbers and must keep them, so the head
         // takes the number just before the first one.
         let number = self
@@ -497,9 +497,9 @@ impl LogFile {
         file.write_all(&first)?;
         let begin = first.len() as u64;
         let mut end = begin;
-        match kept {
-            Kept::Nothing => {}
-            Kept::Records => {
+        match retained {
+            Retained::Nothing => {}
+            Retained::Records => {
                 if let Some(Position { offset, .. }) = self.positions.front() {
                     let mut old = self.files.open(&self.path, Access::Read)?;
                     old.seek(SeekFrom::Start(*offset))?;
@@ -509,7 +509,7 @@ impl LogFile {
                     }
                 }
             }
-            Kept::Batch(batch) => {
+            Retained::Batch(batch) => {
                 let frame = frame(&sealer.seal(
                     &purpose(number + 1),
                     &wire::encode(&std::slice::from_ref(batch)),
@@ -532,8 +532,8 @@ impl LogFile {
     }
 
     /// Makes the rename durable and switches to the new file.
-    fn go_on(&mut self, new: New) -> io::Result<()> {
-        self.files.sync_folder(folder_of(&self.path))?;
+    fn resume(&mut self, new: New) -> io::Result<()> {
+        self.files.sync_directory(directory_of(&self.path))?;
         self.next = self
             .positions
             .back()
@@ -601,7 +601,7 @@ fn head_purpose(number: u64) -> String {
 fn open(sealer: &Sealer, purpose: &str, sealed: &[u8], what: &str) -> Result<Vec<u8>, ReadError> {
     sealer
         .open(purpose, sealed)
-        .map_err(|why| damaged(format!("{what} cannot be opened: {why}")))
+        .map_err(|cause| damaged(format!("{what} cannot be opened: {cause}")))
 }
 
 fn damaged(what: impl Into<String>) -> ReadError {

@@ -124,13 +124,13 @@ impl Scan {
         let length = length.ok_or_else(|| {
             ReadError::Damaged(format!("the record at byte {offset} has no length"))
         })?;
-        let whole = framed(length);
-        if whole as u64 > self.length - offset {
+        let frame_length = framed(length);
+        if frame_length as u64 > self.length - offset {
             return Err(ReadError::Truncated(self.length));
         }
-        let mut sealed = Vec::with_capacity(whole);
+        let mut sealed = Vec::with_capacity(frame_length);
         sealed.extend_from_slice(&first[HEAD..BODY]);
-        for _ in 1..whole / SECTOR {
+        for _ in 1..frame_length / SECTOR {
             let Some(next) = self.sector()?.filter(has_mark) else {
                 return Ok(None);
             };

@@ -7,14 +7,14 @@ use std::path::Path;
 use coracle_raft::{EntryKind, LogEntry, Membership};
 
 use super::*;
-use crate::faults::{Forgetful, HOME, KEYS};
+use crate::faults::{FaultyDisk, HOME, KEYS};
 
 mod torn;
 
 fn directory() -> (tempfile::TempDir, DataDirectory) {
-    let folder = tempfile::tempdir().unwrap();
-    let directory = DataDirectory::open(folder.path(), None).unwrap();
-    (folder, directory)
+    let temp_dir = tempfile::tempdir().unwrap();
+    let directory = DataDirectory::open(temp_dir.path(), None).unwrap();
+    (temp_dir, directory)
 }
 
 fn entry(index: u64, data: &'static str) -> LogEntry {
@@ -41,7 +41,7 @@ fn batch(entries: Vec<LogEntry>) -> WalBatch {
 
 #[test]
 fn what_was_committed_is_found_again() {
-    let (_folder, directory) = directory();
+    let (_directory, directory) = directory();
     let mut opened = open(&directory, None).unwrap();
     assert!(opened.found.is_none());
     let batches = [
@@ -58,8 +58,8 @@ fn what_was_committed_is_found_again() {
 }
 
 #[test]
-fn a_log_comes_to_what_its_batches_say() {
-    let (_folder, directory) = directory();
+fn replaying_the_log_applies_its_batches() {
+    let (_directory, directory) = directory();
     let opened = open(&directory, None).unwrap();
     let mark = SnapshotMark { index: 7, term: 1 };
     let membership = Membership {
@@ -109,8 +109,8 @@ fn a_log_comes_to_what_its_batches_say() {
 }
 
 #[test]
-fn what_is_no_longer_needed_leaves_the_file_and_what_is_stays() {
-    let (_folder, directory) = directory();
+fn compaction_drops_only_obsolete_records() {
+    let (_directory, directory) = directory();
     let mut log = open(&directory, None).unwrap().log;
     directory.write(&snapshot_file(992), b"state").unwrap();
     let mut expected = Restored::default();
@@ -181,8 +181,8 @@ fn what_is_no_longer_needed_leaves_the_file_and_what_is_stays() {
 }
 
 #[test]
-fn what_a_later_leader_took_back_does_not_come_again_when_the_log_begins_behind_it() {
-    let (_folder, directory) = directory();
+fn truncated_entries_do_not_reappear_after_compaction() {
+    let (_directory, directory) = directory();
     let mut log = open(&directory, None).unwrap().log;
     let older = (1..=10).map(|index| entry(index, "old")).collect();
     let newer = vec![
@@ -276,13 +276,13 @@ fn the_format_of_records_stays_as_it_is() {
 }
 
 #[test]
-fn a_log_of_another_format_is_refused_with_a_sentence() {
+fn a_log_of_another_format_is_refused_with_a_clear_error() {
     for (format, words) in [
         (1_u8, "an unreleased version"),
         (6, "an unreleased version"),
         (8, "a newer version"),
     ] {
-        let (_folder, directory) = directory();
+        let (_directory, directory) = directory();
         let mut opened = open(&directory, None).unwrap();
         opened
             .log
@@ -302,7 +302,7 @@ fn a_log_of_another_format_is_refused_with_a_sentence() {
 #[test]
 fn only_the_user_may_read_what_may_hold_secrets() {
     use std::os::unix::fs::PermissionsExt as _;
-    let (_folder, directory) = directory();
+    let (_directory, directory) = directory();
     let mut opened = open(&directory, None).unwrap();
     opened
         .log
@@ -324,7 +324,7 @@ fn only_the_user_may_read_what_may_hold_secrets() {
 
 #[test]
 fn after_a_rotation_everything_is_read_with_the_new_key_alone() {
-    let (folder, directory) = directory();
+    let (temp_dir, directory) = directory();
     let mut opened = open(&directory, None).unwrap();
     let pointer = SnapshotPointer {
         mark: SnapshotMark { index: 1, term: 1 },
@@ -337,16 +337,16 @@ fn after_a_rotation_everything_is_read_with_the_new_key_alone() {
     };
     opened.log.commit(directory.sealer(), &[named]).unwrap();
     directory
-        .kept("ca.key", || Ok::<_, Error>("secret".into()))
+        .read_or_create("ca.key", || Ok::<_, Error>("secret".into()))
         .unwrap();
-    let in_use = crate::rotate_keys(folder.path()).unwrap_err();
+    let in_use = crate::rotate_keys(temp_dir.path()).unwrap_err();
     assert!(
         in_use.to_string().ends_with("is in use by another process"),
         "{in_use}"
     );
     drop(opened);
-    crate::rotate_keys(folder.path()).unwrap();
-    let rotated = DataDirectory::open(folder.path(), None).unwrap();
+    crate::rotate_keys(temp_dir.path()).unwrap();
+    let rotated = DataDirectory::open(temp_dir.path(), None).unwrap();
     let Found { state, raft } = open(&rotated, None).unwrap().found.unwrap();
     assert_eq!(
         (state.unwrap(), raft.entries),
@@ -360,8 +360,8 @@ fn after_a_rotation_everything_is_read_with_the_new_key_alone() {
 }
 
 #[test]
-fn a_directory_in_use_is_said_to_be_so() {
-    let (_folder, directory) = directory();
+fn a_locked_directory_is_reported_as_in_use() {
+    let (_directory, directory) = directory();
     let _opened = open(&directory, None).unwrap();
     let error = open(&directory, None).unwrap_err();
     assert!(
@@ -371,8 +371,8 @@ fn a_directory_in_use_is_said_to_be_so() {
 }
 
 #[test]
-fn a_snapshot_stands_for_the_log_before_it() {
-    let (_folder, directory) = directory();
+fn a_snapshot_replaces_the_log_before_it() {
+    let (_directory, directory) = directory();
     directory.write(&snapshot_file(2), b"state").unwrap();
     let mut opened = open(&directory, None).unwrap();
     opened
@@ -412,8 +412,8 @@ fn a_snapshot_stands_for_the_log_before_it() {
 }
 
 #[test]
-fn what_is_on_disk_tells_nothing_and_a_changed_entry_is_noticed() {
-    let (_folder, directory) = directory();
+fn the_log_is_encrypted_and_tampering_is_detected() {
+    let (_directory, directory) = directory();
     let mut opened = open(&directory, None).unwrap();
     opened
         .log
@@ -438,22 +438,22 @@ fn what_is_on_disk_tells_nothing_and_a_changed_entry_is_noticed() {
 /// ciphertext. Sector markers and padding are excluded.
 fn meaningful(log: &[u8]) -> Vec<bool> {
     const BODY: usize = frame::SECTOR - 1;
-    let mut says = vec![false; log.len()];
-    says[..16].fill(true);
+    let mut is_meaningful = vec![false; log.len()];
+    is_meaningful[..16].fill(true);
     let mut record = frame::SECTOR;
     while log[record + 4..record + 8] != [0; 4] {
         let length = 8 + u32::from_le_bytes(log[record..record + 4].try_into().unwrap()) as usize;
         for byte in 0..length {
-            says[record + byte / BODY * frame::SECTOR + byte % BODY] = true;
+            is_meaningful[record + byte / BODY * frame::SECTOR + byte % BODY] = true;
         }
         record += length.div_ceil(BODY) * frame::SECTOR;
     }
-    says
+    is_meaningful
 }
 
 #[test]
-fn every_flipped_bit_that_says_something_is_noticed_and_no_other_changes_anything() {
-    let disk = Forgetful::new(1);
+fn every_bit_flip_is_detected_or_harmless() {
+    let disk = FaultyDisk::new(1);
     let directory =
         DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).unwrap();
     prepare(&directory, MemberId(1), Life::New).unwrap();
@@ -475,17 +475,17 @@ fn every_flipped_bit_that_says_something_is_noticed_and_no_other_changes_anythin
     let mut log = disk.bytes(&path);
     // One sector of the zeros after the records is enough.
     log.truncate(log.iter().rposition(|byte| *byte != 0).unwrap() + 1 + frame::SECTOR);
-    for (byte, says) in meaningful(&log).into_iter().enumerate() {
+    for (byte, is_meaningful) in meaningful(&log).into_iter().enumerate() {
         for bit in 0..8 {
             log[byte] ^= 1 << bit;
             disk.put(&path, &log);
             match read() {
                 Ok(found) => assert!(
-                    !says && found.unwrap().log == expected,
+                    !is_meaningful && found.unwrap().log == expected,
                     "bit {bit} of byte {byte}"
                 ),
                 Err(error) => assert!(
-                    says && error.to_string().contains("raft.log"),
+                    is_meaningful && error.to_string().contains("raft.log"),
                     "bit {bit} of {byte}: {error}"
                 ),
             }
@@ -495,8 +495,8 @@ fn every_flipped_bit_that_says_something_is_noticed_and_no_other_changes_anythin
 }
 
 #[test]
-fn a_log_that_is_missing_empty_or_without_its_keys_is_not_made_anew() {
-    let (_folder, directory) = directory();
+fn a_log_that_is_missing_empty_or_without_its_keys_is_not_recreated() {
+    let (_directory, directory) = directory();
     let path = directory.log_path();
     let known = |life| prepare(&directory, MemberId(1), life).map_err(|error| error.to_string());
     assert_eq!(
@@ -523,7 +523,7 @@ fn a_log_that_is_missing_empty_or_without_its_keys_is_not_made_anew() {
 
 #[test]
 fn the_log_of_another_member_is_refused() {
-    let (_folder, directory) = directory();
+    let (_directory, directory) = directory();
     prepare(&directory, MemberId(2), Life::New).unwrap();
     let error = open(&directory, Some(MemberId(1))).unwrap_err();
     assert!(

@@ -20,7 +20,7 @@ const VERSION: &str = "rbac.authorization.k8s.io/v1";
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
 /// The actions that complete the default roles and bindings, roles first.
-pub(super) fn wanted(view: &View) -> Vec<Action> {
+pub(super) fn desired(view: &View) -> Vec<Action> {
     let mut actions = Vec::new();
     for role in roles() {
         let key = ObjectKey::new(
@@ -36,7 +36,10 @@ pub(super) fn wanted(view: &View) -> Vec<Action> {
             "",
             binding["metadata"]["name"].as_str().unwrap_or_default(),
         );
-        if let Some(old) = view.object(&key).map(|old| old.value(None)).filter(is_kept)
+        if let Some(old) = view
+            .object(&key)
+            .map(|old| old.value(None))
+            .filter(is_auto_updated)
             && old["roleRef"]["name"] != binding["roleRef"]["name"]
         {
             // A binding's `roleRef` is immutable, so a new binding replaces it.
@@ -57,7 +60,7 @@ pub(super) fn wanted(view: &View) -> Vec<Action> {
 }
 
 /// Whether the control plane reconciles an object. Users can opt out with an annotation.
-fn is_kept(object: &Value) -> bool {
+fn is_auto_updated(object: &Value) -> bool {
     object["metadata"]["annotations"][AUTOUPDATE] != "false"
 }
 
@@ -65,31 +68,31 @@ fn is_kept(object: &Value) -> bool {
 fn reconcile(
     view: &View,
     key: ObjectKey,
-    wanted: Value,
+    desired: Value,
     complete: fn(&mut Value, &Value),
 ) -> Option<Action> {
     let Some(old) = view.object(&key) else {
         return Some(Action::Create {
             key,
-            object: wanted,
+            object: desired,
         });
     };
     let mut object = old.value(None);
-    if !is_kept(&object) {
+    if !is_auto_updated(&object) {
         return None;
     }
     let before = object.clone();
     for field in ["labels", "annotations"] {
-        for (name, value) in wanted["metadata"][field].as_object().into_iter().flatten() {
+        for (name, value) in desired["metadata"][field].as_object().into_iter().flatten() {
             object["metadata"][field][name] = value.clone();
         }
     }
-    complete(&mut object, &wanted);
+    complete(&mut object, &desired);
     if object == before {
         return None;
     }
     for field in ["kind", "apiVersion"] {
-        object[field] = wanted[field].clone();
+        object[field] = desired[field].clone();
     }
     Some(Action::Update {
         key,
@@ -99,9 +102,9 @@ fn reconcile(
 }
 
 /// Adds the rules and aggregation selectors that a role lacks.
-fn complete_role(role: &mut Value, wanted: &Value) {
+fn complete_role(role: &mut Value, desired: &Value) {
     // Only add rules, so that those added by an administrator survive.
-    let missing = uncovered(&PolicyRule::all_of(role), &PolicyRule::all_of(wanted));
+    let missing = uncovered(&PolicyRule::all_of(role), &PolicyRule::all_of(desired));
     add(
         role,
         "rules",
@@ -109,7 +112,7 @@ fn complete_role(role: &mut Value, wanted: &Value) {
     );
     let lacking = lacking(
         &role["aggregationRule"],
-        &wanted["aggregationRule"],
+        &desired["aggregationRule"],
         "clusterRoleSelectors",
     );
     if !lacking.is_empty() {
@@ -121,16 +124,16 @@ fn complete_role(role: &mut Value, wanted: &Value) {
     }
 }
 
-fn complete_binding(binding: &mut Value, wanted: &Value) {
-    let lacking = lacking(binding, wanted, "subjects");
+fn complete_binding(binding: &mut Value, desired: &Value) {
+    let lacking = lacking(binding, desired, "subjects");
     add(binding, "subjects", lacking);
 }
 
-/// Returns the items of a list in `wanted` that `object` lacks.
-fn lacking(object: &Value, wanted: &Value, field: &str) -> Vec<Value> {
+/// Returns the items of a list in `desired` that `object` lacks.
+fn lacking(object: &Value, desired: &Value, field: &str) -> Vec<Value> {
     let items = |value: &Value| value[field].as_array().cloned().unwrap_or_default();
     let known = items(object);
-    items(wanted)
+    items(desired)
         .into_iter()
         .filter(|item| !known.contains(item))
         .collect()

@@ -77,11 +77,11 @@ impl Queue {
     }
 
     /// Removes transactions from the front while they match the predicate.
-    fn take_while(&mut self, mut wanted: impl FnMut(&Pending) -> bool) -> Vec<Pending> {
+    fn take_while(&mut self, mut predicate: impl FnMut(&Pending) -> bool) -> Vec<Pending> {
         let number = self
             .waiting
             .iter()
-            .take_while(|pending| wanted(pending))
+            .take_while(|pending| predicate(pending))
             .count();
         let taken: Vec<Pending> = self.waiting.drain(..number).collect();
         self.bytes -= taken
@@ -115,7 +115,7 @@ impl ControlPlane {
             out.push(Output::Outcome(id, ProposalOutcome::NotLeader));
         } else if !self.reserve.admits(&self.view, &transaction) {
             out.push(Output::Outcome(id, ProposalOutcome::DiskFull));
-        } else if self.is_busy(now) || !self.forwards.has_room() {
+        } else if self.is_busy(now) || !self.forwards.has_capacity() {
             out.push(Output::Outcome(id, ProposalOutcome::Busy));
         } else {
             self.pending.push(Pending {
@@ -137,7 +137,7 @@ impl ControlPlane {
                 give_up(pending.origin, ProposalOutcome::DiskFull, out);
             }
         }
-        if before == Reserve::WHOLE && reserve != Reserve::WHOLE && self.leading.is_some() {
+        if before == Reserve::INTACT && reserve != Reserve::INTACT && self.leading.is_some() {
             self.step_raft(now, raft::Input::HandOver, out);
         }
     }
@@ -151,7 +151,8 @@ impl ControlPlane {
     pub(super) fn forwarded(
         &mut self,
         now: Now,
-        (from, boot): (MemberId, u64),
+        from: MemberId,
+        boot: u64,
         term: u64,
         transactions: Vec<(u64, Transaction)>,
         out: &mut Vec<Output>,
@@ -293,7 +294,7 @@ impl ControlPlane {
 
     /// After losing the leadership, returns forwarded transactions to their members. Local ones
     /// wait for the next leader.
-    pub(super) fn give_back(&mut self, out: &mut Vec<Output>) {
+    pub(super) fn return_forwarded(&mut self, out: &mut Vec<Output>) {
         for pending in std::mem::take(&mut self.pending).waiting {
             if pending.origin.own().is_some() && pending.transaction.term.is_none() {
                 self.pending.push(pending);
@@ -363,9 +364,9 @@ impl ControlPlane {
 }
 
 /// Fails a transaction that never reached a log. Only the local driver gets the reason.
-fn give_up(origin: Origin, why: ProposalOutcome, out: &mut Vec<Output>) {
+fn give_up(origin: Origin, outcome: ProposalOutcome, out: &mut Vec<Output>) {
     match origin {
-        Origin::Own(id) => out.push(Output::Outcome(id, why)),
+        Origin::Own(id) => out.push(Output::Outcome(id, outcome)),
         Origin::Peer(member, boot, number) => decline(member, boot, vec![number], out),
     }
 }

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use coracle_api::{Reason, Status};
-use coracle_raft::Suffrage;
+use coracle_raft::MemberKind;
 
 use super::revocations::Revocations;
 use super::stored::{self, KEYS};
@@ -37,7 +37,7 @@ where
 {
     type Output = u64;
     type Call = Infallible;
-    type Answer = Infallible;
+    type CallResult = Infallible;
 
     const POLICY: Policy = Policy {
         attempts: ATTEMPTS,
@@ -50,7 +50,7 @@ where
         let view = attempt.view;
         let group = attempt.member.raft_group();
         let is_leaving = |member: &MemberRecord| {
-            !member.wants.is_full() && group.suffrage(member.id) != Suffrage::Outside
+            !member.wants.is_full() && group.kind_of(member.id) != MemberKind::Outside
         };
         if let Some(member) = MemberRecord::all(view).into_iter().find(is_leaving) {
             let message = format!(

@@ -65,7 +65,7 @@ pub struct RevokeUser {
 impl<M> Update<M> for RevokeUser {
     type Output = ();
     type Call = Infallible;
-    type Answer = Infallible;
+    type CallResult = Infallible;
 
     const POLICY: Policy = Policy {
         attempts: ATTEMPTS,

@@ -96,8 +96,8 @@ impl<K: Keys> Trust<K> {
         } else {
             revocations.as_ref().err().copied()
         };
-        if let Some(why) = unreadable.filter(|_| unreadable != self.unreadable) {
-            tracing::error!("{why}");
+        if let Some(cause) = unreadable.filter(|_| unreadable != self.unreadable) {
+            tracing::error!("{cause}");
         }
         let identity = match keys {
             Ok(Some(keys)) if K::generation_of(&keys) > self.identity.generation() => {
@@ -137,8 +137,8 @@ impl<K: Keys> Trust<K> {
         let is_valid = match (&credential.holder, self.unreadable) {
             (Holder::Administrator(digest), _) if *digest == self.own => true,
             // Fail closed for any credential that the unreadable object might have revoked.
-            (_, Some(why @ Unreadable::Keys)) | (Holder::User { .. }, Some(why)) => {
-                return Err(why.into());
+            (_, Some(cause @ Unreadable::Keys)) | (Holder::User { .. }, Some(cause)) => {
+                return Err(cause.into());
             }
             (Holder::Administrator(digest), _) => self.administrators.contains_key(digest),
             (Holder::User { name, signed_at }, None) => !self.revocations.covers(name, *signed_at),

@@ -119,7 +119,7 @@ impl Group {
                     Output::Send { to, message, .. } => self.waiting.push((id, to, message)),
                     // This test ignores the bootstrap objects.
                     Output::Prepare { id, .. } => {
-                        inputs.push(Input::Answered(id, Response::text(500, "not here")));
+                        inputs.push(Input::Responded(id, Response::text(500, "not here")));
                     }
                     Output::Outdated { cluster, .. } => self.outdated.push((id, cluster)),
                     _ => {}
@@ -150,7 +150,7 @@ fn members_of_two_levels_work_together_and_the_level_rises_when_the_last_old_one
 }
 
 #[test]
-fn a_member_that_is_older_than_what_the_cluster_uses_is_told_so_and_the_level_does_not_fall() {
+fn an_outdated_member_is_notified_and_the_level_does_not_fall() {
     let mut group = Group::of_levels([2, 2, 2]);
     group.run();
     group.check(2);
@@ -164,7 +164,7 @@ fn a_member_that_is_older_than_what_the_cluster_uses_is_told_so_and_the_level_do
 }
 
 #[test]
-fn a_removed_member_holds_nobody_back() {
+fn a_removed_member_does_not_hold_back_the_level() {
     let mut group = Group::of_levels([1, 2, 2]);
     group.run();
     group.check(1);

@@ -41,7 +41,7 @@ fn outcomes(forwards: &mut Forwards) -> Vec<(u64, ProposalOutcome)> {
 }
 
 #[test]
-fn a_transaction_has_its_outcome_when_its_place_is_applied() {
+fn a_transaction_has_its_outcome_when_its_index_is_applied() {
     let mut forwards = forwards();
     forwards.placed(9, 2, 5, vec![(0, 1), (1, 0)]);
     forwards.applied(4, 2, &[Ok(applied(1))]);
@@ -57,7 +57,7 @@ fn a_transaction_has_its_outcome_when_its_place_is_applied() {
 }
 
 #[test]
-fn the_log_may_be_faster_than_the_leaders_word() {
+fn an_entry_may_be_applied_before_the_leaders_receipt_arrives() {
     let mut forwards = forwards();
     forwards.applied(5, 2, &[Ok(applied(2))]);
     forwards.placed(9, 2, 5, vec![(2, 0)]);
@@ -68,7 +68,7 @@ fn the_log_may_be_faster_than_the_leaders_word() {
 }
 
 #[test]
-fn another_terms_entry_in_its_place_means_that_nothing_was_done() {
+fn another_terms_entry_at_its_index_means_that_it_was_not_applied() {
     let mut forwards = forwards();
     forwards.placed(9, 2, 5, vec![(0, 0)]);
     forwards.placed(9, 2, 50, vec![(1, 0)]);
@@ -85,7 +85,7 @@ fn another_terms_entry_in_its_place_means_that_nothing_was_done() {
 }
 
 #[test]
-fn what_went_by_in_a_snapshot_is_unknown() {
+fn an_outcome_covered_by_a_snapshot_is_unknown() {
     let mut forwards = forwards();
     forwards.placed(9, 2, 5, vec![(0, 0)]);
     forwards.installed(7);
@@ -100,7 +100,7 @@ fn what_went_by_in_a_snapshot_is_unknown() {
 }
 
 #[test]
-fn a_word_that_does_not_come_or_is_not_for_this_start_leaves_it_unknown() {
+fn a_missing_receipt_or_one_for_another_boot_leaves_the_outcome_unknown() {
     let mut forwards = forwards();
     forwards.placed(8, 2, 5, vec![(0, 0)]);
     forwards.declined(8, vec![0]);
@@ -118,7 +118,7 @@ fn a_word_that_does_not_come_or_is_not_for_this_start_leaves_it_unknown() {
 }
 
 #[test]
-fn a_leader_takes_each_number_of_a_start_once() {
+fn a_leader_accepts_each_sequence_number_of_a_boot_once() {
     let mut accepted = Accepted::default();
     let two = MemberId(2);
     let three = MemberId(3);

@@ -34,7 +34,7 @@ impl Removal {
 
 impl ControlPlane {
     /// Removes rows whose namespace is deleted, once no pod is left there that could use them.
-    pub(crate) fn look_at_rows(&mut self, now: Now, out: &mut Vec<Output>) {
+    pub(crate) fn check_rows(&mut self, now: Now, out: &mut Vec<Output>) {
         if !self.is_leading() {
             self.removal = Removal::default();
             return;

@@ -60,20 +60,13 @@ fn leader_of_config_maps(names: impl IntoIterator<Item = String>, now: Now) -> (
     let options = Arc::new(ServerOptions::default());
     let manager = Manager::new(vec![Box::new(Patcher)]);
     (
-        Leader::new(
-            manager,
-            &view,
-            (MemberId(1), options),
-            Rng::seeded(1),
-            0,
-            now,
-        ),
+        Leader::new(manager, &view, MemberId(1), options, Rng::seeded(1), 0, now),
         view,
     )
 }
 
 #[test]
-fn a_request_that_is_never_answered_fails_its_key_and_is_made_again() {
+fn a_request_without_a_response_fails_its_key_and_is_retried() {
     let mut now = Now::default();
     let (mut leader, view) = leader_of_one_config_map(now);
     let patches = |requests: Vec<(ActionId, Request)>| {
@@ -87,7 +80,7 @@ fn a_request_that_is_never_answered_fails_its_key_and_is_made_again() {
     };
     let first = patches(leader.run(&view, now));
     assert_eq!(first.len(), 1);
-    now = now.after(ANSWER_MAX.saturating_sub(Duration::from_secs(1)));
+    now = now.after(RESPONSE_TIMEOUT.saturating_sub(Duration::from_secs(1)));
     assert!(patches(leader.run(&view, now)).is_empty());
     let due = leader
         .next_wakeup()
@@ -102,17 +95,17 @@ fn a_request_that_is_never_answered_fails_its_key_and_is_made_again() {
     let second = patches(leader.run(&view, now));
     assert_eq!(second.len(), 1);
     // The leader ignores a late answer.
-    leader.answered(first[0], &Response::json(200, b"{}".as_slice()), now);
+    leader.responded(first[0], &Response::json(200, b"{}".as_slice()), now);
     assert!(patches(leader.run(&view, now)).is_empty());
 }
 
 #[test]
-fn a_flood_of_normal_events_about_many_objects_is_thinned_and_other_events_pass() {
+fn a_flood_of_normal_events_is_rate_limited_and_other_events_pass() {
     let start = Now::default();
     let (mut leader, _) = leader_of_one_config_map(start);
     let mut written = |event_type, reason: &'static str, now: Now| {
         leader.out.clear();
-        for n in 0..NOTICES_MAX + 10 {
+        for n in 0..NORMAL_EVENTS_MAX + 10 {
             let key = ObjectKey::new(CONFIG_MAPS, "default", &n.to_string());
             leader.record(
                 "patcher",
@@ -123,16 +116,19 @@ fn a_flood_of_normal_events_about_many_objects_is_thinned_and_other_events_pass(
         }
         leader.out.len() as u32
     };
-    assert_eq!(written(EventType::Normal, "Patched", start), NOTICES_MAX);
+    assert_eq!(
+        written(EventType::Normal, "Patched", start),
+        NORMAL_EVENTS_MAX
+    );
     assert_eq!(
         written(EventType::Warning, "Failed", start),
-        NOTICES_MAX + 10
+        NORMAL_EVENTS_MAX + 10
     );
     assert_eq!(
         written(
             EventType::Normal,
             "Patched",
-            start.after(Duration::from_millis(NOTICE_MILLIS * 3))
+            start.after(Duration::from_millis(NORMAL_EVENT_MILLIS * 3))
         ),
         3
     );

@@ -54,7 +54,7 @@ impl Availability {
     }
 }
 
-fn ask(probe: &Probe, path: &str) -> (Backend, Request) {
+fn probe_request(probe: &Probe, path: &str) -> (Backend, Request) {
     (
         probe.backend.clone(),
         Request::new(Method::Get, path, Probe::user()),
@@ -65,7 +65,7 @@ impl MemberController for Availability {
     const NAME: &'static str = "apiservice-availability";
     /// A request to a server, within the limits of a [`Probe`].
     type Call = (Backend, Request);
-    type Answer = WebhookOutcome;
+    type CallResult = WebhookOutcome;
 
     fn watches() -> Vec<Watch> {
         let all = |view: &View, _: &Object| {
@@ -87,16 +87,16 @@ impl MemberController for Availability {
             return self.write(context, key, write);
         };
         Step::call(
-            ask(&probe, &probe.path),
+            probe_request(&probe, &probe.path),
             |this: &mut Self, context, outcome| {
                 if !outcome.as_ref().is_ok_and(Response::is_success) {
-                    this.0.answered(&probe, outcome, context.now);
+                    this.0.on_response(&probe, outcome, context.now);
                     return this.conclude(context, key);
                 }
                 Step::call(
-                    ask(&probe, Probe::OPENAPI),
+                    probe_request(&probe, Probe::OPENAPI),
                     move |this: &mut Self, context, index| {
-                        this.0.answered(&probe, outcome, context.now);
+                        this.0.on_response(&probe, outcome, context.now);
                         if let Ok(index) = index {
                             this.0.described(&probe, &index);
                         }
@@ -137,7 +137,10 @@ impl Sweeper {
             });
         };
         Step::<Self>::call(SweepCall::Send(Box::new(request)), |_, _, outcome| {
-            sweep.answered(&outcome.unwrap_or_else(|why| Status::failure(503, None, why).into()));
+            sweep.on_response(
+                &outcome
+                    .unwrap_or_else(|cause| Status::failure(503, None, cause.to_string()).into()),
+            );
             Self::send_next(sweep)
         })
     }
@@ -146,7 +149,7 @@ impl Sweeper {
 impl MemberController for Sweeper {
     const NAME: &'static str = "aggregator-sweep";
     type Call = SweepCall;
-    type Answer = WebhookOutcome;
+    type CallResult = WebhookOutcome;
 
     fn watches() -> Vec<Watch> {
         [API_SERVICES, NAMESPACES]

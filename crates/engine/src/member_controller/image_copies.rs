@@ -18,9 +18,11 @@ use coracle_controllers::Watch;
 use coracle_store::{Precondition, Transaction, View, Write};
 use serde_json::json;
 
-use super::{Context, MemberController, Requeue, Step, member_names, trusted_nodes, workers};
+use super::{
+    Context, DriverError, MemberController, Requeue, Step, member_names, trusted_nodes, workers,
+};
 
-pub use self::entry::{ReconcileImage, RemoveImage, StoreAnswer, StoreCall};
+pub use self::entry::{ReconcileImage, RemoveImage, StoreCall, StoreResult};
 pub use self::task::{ImageError, ImageSource, ImageTask, NodeImage, Resume};
 
 /// The most images in the list, removed ones among them.
@@ -41,7 +43,7 @@ pub struct LocalImage {
 
 /// Why a node compares an image with the list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Occasion {
+pub enum Trigger {
     /// The list or a node has changed.
     Watch,
     /// A pod on any node needs the image. Only then does an image from the node's Docker Engine
@@ -72,9 +74,10 @@ pub fn listed_image(view: &View, name: &str) -> Option<ClusterImage> {
 /// Compares the image of a canonical name on a node with the list.
 pub(super) fn compare_image(
     context: Context<'_>,
-    (name, node): (&str, &str),
+    name: &str,
+    node: &str,
     local: Option<&LocalImage>,
-    occasion: Occasion,
+    trigger: Trigger,
 ) -> ImageStep {
     let before = context
         .view
@@ -82,14 +85,14 @@ pub(super) fn compare_image(
         .and_then(|object| ClusterImage::of(object));
     let mut entry = before.clone();
     let recorded = before.as_ref().and_then(|entry| entry.copies.get(node));
-    let kept =
+    let valid_copy =
         recorded.filter(|copy| local.is_some_and(|local| local.version.checksum == copy.checksum));
-    if let Some(entry) = entry.as_mut().filter(|_| kept.is_none()) {
+    if let Some(entry) = entry.as_mut().filter(|_| valid_copy.is_none()) {
         entry.copies.remove(node);
     }
     if let Some(LocalImage { version, is_pulled }) = local {
         let is_wasm = version.architecture.is_none();
-        let is_users = !is_wasm && matches!(occasion, Occasion::Watch | Occasion::Pull);
+        let is_users = !is_wasm && matches!(trigger, Trigger::Watch | Trigger::Pull);
         let copy = ImageCopy {
             checksum: version.checksum.clone(),
             is_users,
@@ -97,22 +100,26 @@ pub(super) fn compare_image(
         let is_same = before
             .as_ref()
             .is_some_and(|entry| entry.version.checksum == version.checksum);
-        let may_enter = is_wasm || occasion == Occasion::Pull;
+        let may_enter = is_wasm || trigger == Trigger::Pull;
         // A worker must not choose what other nodes run.
         let is_worker = workers(context.view).iter().any(|worker| worker == node);
         // The node's own record distinguishes a new build from an outdated copy. Without one, only
         // the dates can.
         let is_new = match &before {
             _ if is_worker => false,
-            _ if occasion == Occasion::Import => true,
-            _ if *is_pulled || occasion == Occasion::Fetch => false,
+            _ if trigger == Trigger::Import => true,
+            _ if *is_pulled || trigger == Trigger::Fetch => false,
             None => may_enter,
             Some(entry) if entry.is_removed && !is_wasm => {
-                may_enter && kept.is_none_or(|copy| copy.is_users)
+                may_enter && valid_copy.is_none_or(|copy| copy.is_users)
             }
-            Some(entry) if entry.is_removed => version.created > entry.since && kept.is_none(),
+            Some(entry) if entry.is_removed => {
+                version.created > entry.since && valid_copy.is_none()
+            }
             Some(entry) => {
-                !is_same && kept.is_none() && (recorded.is_some() || version.created > entry.since)
+                !is_same
+                    && valid_copy.is_none()
+                    && (recorded.is_some() || version.created > entry.since)
             }
         };
         match &mut entry {
@@ -134,7 +141,7 @@ pub(super) fn compare_image(
             }
             Some(entry) if entry.is_removed => {
                 let is_clusters = is_same && !is_pulled && !is_users;
-                if kept.map_or(is_clusters, |copy| !copy.is_users) {
+                if valid_copy.map_or(is_clusters, |copy| !copy.is_users) {
                     return ImageStep::Remove;
                 }
                 entry.copies.remove(node);
@@ -146,11 +153,11 @@ pub(super) fn compare_image(
                     && *is_pulled
                     && is_same
                     && is_users
-                    && kept.is_none_or(|copy| copy.is_users) =>
+                    && valid_copy.is_none_or(|copy| copy.is_users) =>
             {
                 entry.is_removed = true;
             }
-            Some(entry) if kept.is_none() && (is_same || occasion == Occasion::Fetch) => {
+            Some(entry) if valid_copy.is_none() && (is_same || trigger == Trigger::Fetch) => {
                 entry.copies.insert(node.to_owned(), copy);
             }
             _ => {}
@@ -169,26 +176,30 @@ pub(super) fn compare_image(
     }
 }
 
+/// The cluster's list of images has no room for another entry.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the cluster has {} imported images already; remove one first",
+    IMAGES_MAX
+)]
+pub(crate) struct TooManyImages;
+
 /// The transaction that writes or deletes the entry of a canonical name, unless it has changed
 /// since the view.
 ///
 /// # Errors
 ///
-/// When the list is full.
+/// Fails if the list is full.
 pub(crate) fn write_image(
     view: &View,
     name: &str,
     entry: Option<&ClusterImage>,
-) -> Result<Transaction, String> {
+) -> Result<Transaction, TooManyImages> {
     let key = ClusterImage::key(name);
     let precondition = match view.object(&key) {
         Some(before) => Precondition::At(key.clone(), before.revision()),
         None if view.count(&IMAGES, None) < IMAGES_MAX => Precondition::Absent(key.clone()),
-        None => {
-            return Err(format!(
-                "the cluster has {IMAGES_MAX} imported images already; remove one first"
-            ));
-        }
+        None => return Err(TooManyImages),
     };
     let write = match entry {
         Some(entry) => {
@@ -242,7 +253,7 @@ impl ImageCopies {
 
     /// Returns how long an image may lack a copy before this node fetches it, or `None` if this
     /// node need not.
-    fn patience(&self, view: &View, entry: &ClusterImage) -> Option<Duration> {
+    fn fetch_delay(&self, view: &View, entry: &ClusterImage) -> Option<Duration> {
         let able = trusted_nodes(view, &self.node)
             .into_iter()
             .filter(|(_, runtimes)| runtimes.runs(&entry.version));
@@ -270,7 +281,7 @@ impl ImageCopies {
 impl MemberController for ImageCopies {
     const NAME: &'static str = "image-copies";
     type Call = ImageCall;
-    type Answer = Result<(), String>;
+    type CallResult = Result<(), DriverError>;
 
     fn watches() -> Vec<Watch> {
         let all = Watch::of(NODES, |view, node| {
@@ -291,12 +302,12 @@ impl MemberController for ImageCopies {
         let mut wait = None;
         let mut wake = false;
         if let Some(object) = context.view.object(key) {
-            let patience =
-                ClusterImage::of(object).and_then(|entry| self.patience(context.view, &entry));
-            let since = patience.map(|_| before.and_then(|(_, since)| since).unwrap_or(now));
-            wait = patience
+            let fetch_delay =
+                ClusterImage::of(object).and_then(|entry| self.fetch_delay(context.view, &entry));
+            let since = fetch_delay.map(|_| before.and_then(|(_, since)| since).unwrap_or(now));
+            wait = fetch_delay
                 .zip(since)
-                .map(|(patience, since)| (since + patience).saturating_since(now));
+                .map(|(fetch_delay, since)| (since + fetch_delay).saturating_since(now));
             wake = before.is_none_or(|(revision, _)| revision != object.revision());
             self.seen.insert(key.clone(), (object.revision(), since));
         }
@@ -306,15 +317,15 @@ impl MemberController for ImageCopies {
             fetch: wait == Some(Duration::ZERO),
             wake,
         };
-        Step::<Self>::call(call, move |_, _, answer| match answer {
+        Step::<Self>::call(call, move |_, _, result| match result {
             Ok(()) => Step::end(
                 wait.filter(|wait| !wait.is_zero())
                     .map_or(Requeue::OnChange, Requeue::After),
             ),
-            Err(why) => {
+            Err(error) => {
                 tracing::info!(
                     image = name,
-                    why,
+                    %error,
                     "the node's copy of an image is not up to date"
                 );
                 Step::end(Requeue::After(RETRY))

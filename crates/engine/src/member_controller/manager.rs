@@ -23,7 +23,7 @@ const WHILE_RUNNING: Duration = Duration::from_hours(24 * 365);
 
 /// The reason for a step.
 #[derive(Debug)]
-pub enum Input<Answer> {
+pub enum Input<CallResult> {
     /// The view or the member's leadership has changed, or a wakeup is due.
     Wake,
     /// Something other than a watch asks for a key.
@@ -31,7 +31,7 @@ pub enum Input<Answer> {
     /// The result of a key's [`Job::Request`].
     Responded(ObjectKey, Response),
     /// The result of a key's [`Job::Call`].
-    Answered(ObjectKey, Answer),
+    CallFinished(ObjectKey, CallResult),
 }
 
 /// Work for the driver.
@@ -55,7 +55,7 @@ pub struct Output<Call> {
 
 enum Waiting<C: MemberController> {
     Response(Then<C, Response>),
-    Answer(Then<C, C::Answer>),
+    CallResult(Then<C, C::CallResult>),
 }
 
 /// Runs a controller. All keys are reconciled again when the member's leadership changes.
@@ -85,7 +85,11 @@ impl<C: MemberController> MemberManager<C> {
     /// # Panics
     ///
     /// Panics on a result that does not match a pending job of its key.
-    pub fn step(&mut self, context: Context<'_>, input: Input<C::Answer>) -> Vec<Output<C::Call>> {
+    pub fn step(
+        &mut self,
+        context: Context<'_>,
+        input: Input<C::CallResult>,
+    ) -> Vec<Output<C::Call>> {
         let mut outputs = Vec::new();
         match input {
             Input::Wake => {}
@@ -98,12 +102,12 @@ impl<C: MemberController> MemberManager<C> {
                     then(controller, context, response)
                 }));
             }
-            Input::Answered(key, answer) => {
-                let Some((span, Waiting::Answer(then))) = self.running.remove(&key) else {
+            Input::CallFinished(key, result) => {
+                let Some((span, Waiting::CallResult(then))) = self.running.remove(&key) else {
                     panic!("no call")
                 };
                 outputs.extend(self.advance(context, key, span, |controller, _| {
-                    then(controller, context, answer)
+                    then(controller, context, result)
                 }));
             }
         }
@@ -144,7 +148,7 @@ impl<C: MemberController> MemberManager<C> {
         let _entered = span.enter();
         let (job, waiting) = match step(&mut self.controller, &key).0 {
             Next::Request(request, then) => (Job::Request(request), Waiting::Response(then)),
-            Next::Call(call, then) => (Job::Call(call), Waiting::Answer(then)),
+            Next::Call(call, then) => (Job::Call(call), Waiting::CallResult(then)),
             Next::End(requeue) => {
                 self.requeue(key, requeue, context.now.mono);
                 return None;
@@ -189,7 +193,7 @@ impl<C: MemberController> MemberManager<C> {
     }
 
     /// Returns a predicate for views in which a watched resource has changed since the last step.
-    pub fn news(&self) -> impl Fn(&View) -> bool + Send + Sync {
+    pub fn change_filter(&self) -> impl Fn(&View) -> bool + Send + Sync {
         let watches = &self.watches;
         let (seen, _) = self.seen.unwrap_or_default();
         move |view| {

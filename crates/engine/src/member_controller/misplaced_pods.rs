@@ -17,12 +17,12 @@ use coracle_store::View;
 use super::{Context, MemberController, Requeue, Step, deletion_of, ready_nodes};
 
 /// The pause between two deletions or two searches.
-const REST: Duration = Duration::from_millis(100);
+const PAUSE: Duration = Duration::from_millis(100);
 /// The interval between periodic searches. A binding may arrive after the change that would have
 /// prevented it.
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The kinds that replace a deleted pod on any node.
-const REPLACING: [&str; 4] = ["Job", "ReplicaSet", "ReplicationController", "StatefulSet"];
+const REPLACING_KINDS: [&str; 4] = ["Job", "ReplicaSet", "ReplicationController", "StatefulSet"];
 
 /// The controller of one node. Its only key stands for all pods of the node.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub struct MisplacedPods {
 impl MemberController for MisplacedPods {
     const NAME: &'static str = "misplaced-pods";
     type Call = Infallible;
-    type Answer = Infallible;
+    type CallResult = Infallible;
 
     fn watches() -> Vec<Watch> {
         [NODES, IMAGES]
@@ -66,18 +66,18 @@ impl MemberController for MisplacedPods {
         let Some(pod) = waiting.find(|pod| is_misplaced(pod) && is_scheduled_again(view, pod))
         else {
             return Step::end(Requeue::Paced {
-                rest: REST,
+                rest: PAUSE,
                 after: INTERVAL,
             });
         };
-        tracing::info!(pod = %pod.key(), "the node cannot run a pod, and deletes it so that another node gets its successor");
+        tracing::info!(pod = %pod.key(), "deleting a pod that this node cannot run, so that its replacement goes to another node");
         Step::request(
             deletion_of(pod, "system:coracle:runtimes"),
             |_, _, response| {
                 Step::end(Requeue::Paced {
-                    rest: REST,
+                    rest: PAUSE,
                     after: if response.is_success() {
-                        REST
+                        PAUSE
                     } else {
                         INTERVAL
                     },
@@ -93,7 +93,7 @@ fn is_scheduled_again(view: &View, pod: &Object) -> bool {
     let owner = pod
         .metadata()
         .controller()
-        .filter(|owner| REPLACING.contains(&owner.kind.as_str()));
+        .filter(|owner| REPLACING_KINDS.contains(&owner.kind.as_str()));
     owner
         .and_then(|owner| view.by_uid(&owner.uid))
         .is_some_and(|owner| {

@@ -43,7 +43,7 @@ impl MemberController for RemovedNodes {
     /// The transaction that deletes a mark.
     type Call = Transaction;
     /// Whether it was applied.
-    type Answer = bool;
+    type CallResult = bool;
 
     fn watches() -> Vec<Watch> {
         vec![Watch::own(CLUSTERS)]
@@ -113,12 +113,12 @@ impl RemovedNodes {
     /// Deletes the mark, or retries everything if a deletion failed.
     fn finish(&mut self, Attempt { mark, failure }: Attempt) -> Next {
         let key = mark.key().clone();
-        if let Some(why) = failure {
+        if let Some(cause) = failure {
             if self.reported.insert(key.clone()) {
                 let node = removed_node::node_of(&key);
                 tracing::warn!(
                     node,
-                    why,
+                    cause,
                     "the Node or a pod of a removed member is not deleted yet"
                 );
             }

@@ -41,7 +41,7 @@ impl ScaleFromZero {
 impl MemberController for ScaleFromZero {
     const NAME: &'static str = "scale-from-zero";
     type Call = StartEnded;
-    type Answer = ();
+    type CallResult = ();
 
     fn watches() -> Vec<Watch> {
         Vec::new()

@@ -4,6 +4,8 @@
 //! The signers approve nothing. Source of the rules:
 //! <https://kubernetes.io/docs/reference/access-authn-authz/certificate-signing-requests/#kubernetes-signers>.
 
+use std::fmt;
+
 use coracle_api::json::{condition, texts};
 use coracle_api::resources::{CERTIFICATE_SIGNING_REQUEST, CERTIFICATE_SIGNING_REQUESTS};
 use coracle_api::well_known::API_SERVER_CLIENT_SIGNER;
@@ -12,7 +14,7 @@ use coracle_apiserver::request_der;
 use coracle_controllers::Watch;
 use serde_json::{Value, json};
 
-use super::{Context, MemberController, Requeue, Step};
+use super::{Context, DriverError, MemberController, Requeue, Step};
 
 pub(super) const KUBELET_CLIENT: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub(super) const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
@@ -52,17 +54,38 @@ pub struct Issue {
     pub seconds: i64,
 }
 
+/// Why a signer rejects a request. The messages are those of Kubernetes.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ValidationError {
+    #[error(transparent)]
+    Parse(DriverError),
+    #[error("invalid usage for client certificate: {0}")]
+    InvalidUsage(String),
+    #[error("missing required usage for client certificate: {0}")]
+    MissingUsage(&'static str),
+    #[error("subject organization is not system:nodes")]
+    Organization,
+    #[error("subject common name does not begin with system:node:")]
+    CommonName,
+    #[error("DNS or IP subjectAltName is required")]
+    MissingAltName,
+    #[error("{kind} subjectAltNames are not allowed")]
+    ForbiddenAltName { kind: &'static str },
+    #[error("usages did not match [{}]", .allowed.join(" "))]
+    UsageMismatch { allowed: [&'static str; 3] },
+}
+
 /// The controller of the signers.
 #[derive(Debug)]
 pub struct Signer {
     /// Reads a request in DER, and verifies its signature.
-    pub parse: fn(&[u8]) -> Result<Requested, String>,
+    pub parse: fn(&[u8]) -> Result<Requested, DriverError>,
 }
 
 impl MemberController for Signer {
     const NAME: &'static str = "certificate-controller";
     type Call = Issue;
-    type Answer = Result<String, String>;
+    type CallResult = Result<String, DriverError>;
 
     fn watches() -> Vec<Watch> {
         vec![Watch::own(CERTIFICATE_SIGNING_REQUESTS)]
@@ -86,10 +109,11 @@ impl MemberController for Signer {
         }
         let request = request_der(&value).unwrap_or_default();
         let usages: Vec<&str> = texts(&value["spec"], "usages").collect();
-        if let Err(why) =
-            (self.parse)(&request).and_then(|requested| check(signer, &requested, &usages))
-        {
-            let failed = json!({"type": "Failed", "status": "True", "reason": "SignerValidationFailure", "message": why});
+        let validated = (self.parse)(&request)
+            .map_err(ValidationError::Parse)
+            .and_then(|requested| check(signer, &requested, &usages));
+        if let Err(error) = validated {
+            let failed = json!({"type": "Failed", "status": "True", "reason": "SignerValidationFailure", "message": error.to_string()});
             value["status"]["conditions"]
                 .as_array_mut()
                 .expect("one is Approved")
@@ -109,7 +133,7 @@ impl MemberController for Signer {
                 value["status"]["certificate"] = certificate.into();
                 write_status(key, value)
             }
-            Err(why) => retry(&key, &why),
+            Err(error) => retry(&key, &error),
         })
     }
 }
@@ -135,13 +159,17 @@ fn write_status(key: ObjectKey, value: Value) -> Step<Signer> {
     )
 }
 
-fn retry(key: &ObjectKey, why: &str) -> Step<Signer> {
-    tracing::warn!(request = %key, why, "a certificate was not issued");
+fn retry(key: &ObjectKey, error: &dyn fmt::Display) -> Step<Signer> {
+    tracing::warn!(request = %key, %error, "a certificate was not issued");
     Step::end(Requeue::Retry)
 }
 
 /// Checks that the signer may issue the requested certificate.
-pub(super) fn check(signer: &str, request: &Requested, usages: &[&str]) -> Result<(), String> {
+pub(super) fn check(
+    signer: &str,
+    request: &Requested,
+    usages: &[&str],
+) -> Result<(), ValidationError> {
     let purpose = if signer == KUBELET_SERVING {
         "server auth"
     } else {
@@ -151,40 +179,38 @@ pub(super) fn check(signer: &str, request: &Requested, usages: &[&str]) -> Resul
     let foreign = usages.iter().find(|usage| !allowed.contains(usage));
     if signer == API_SERVER_CLIENT_SIGNER {
         return match foreign {
-            Some(usage) => Err(format!("invalid usage for client certificate: {usage}")),
+            Some(usage) => Err(ValidationError::InvalidUsage((*usage).to_owned())),
             None if usages.contains(&purpose) => Ok(()),
-            None => Err(format!(
-                "missing required usage for client certificate: {purpose}"
-            )),
+            None => Err(ValidationError::MissingUsage(purpose)),
         };
     }
     if request.groups != ["system:nodes"] {
-        return Err("subject organization is not system:nodes".into());
+        return Err(ValidationError::Organization);
     }
     if !request
         .user
         .as_ref()
         .is_some_and(|name| name.starts_with("system:node:"))
     {
-        return Err("subject common name does not begin with system:node:".into());
+        return Err(ValidationError::CommonName);
     }
     let names = &request.alternative_names;
     let serves = signer == KUBELET_SERVING;
     if serves && names.is_empty() {
-        return Err("DNS or IP subjectAltName is required".into());
+        return Err(ValidationError::MissingAltName);
     }
-    for (tag, word, is_allowed) in [
+    for (tag, kind, is_allowed) in [
         (Requested::DNS, "DNS", serves),
         (Requested::EMAIL, "email", false),
         (Requested::IP, "IP", serves),
         (Requested::URI, "URI", false),
     ] {
         if !is_allowed && names.iter().any(|(found, _)| *found == tag) {
-            return Err(format!("{word} subjectAltNames are not allowed"));
+            return Err(ValidationError::ForbiddenAltName { kind });
         }
     }
     if foreign.is_some() || !allowed[..2].iter().all(|usage| usages.contains(usage)) {
-        return Err(format!("usages did not match [{}]", allowed.join(" ")));
+        return Err(ValidationError::UsageMismatch { allowed });
     }
     Ok(())
 }

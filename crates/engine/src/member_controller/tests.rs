@@ -5,7 +5,7 @@ use coracle_api::resources::{
     API_SERVICES, CERTIFICATE_SIGNING_REQUESTS, DEPLOYMENTS, NAMESPACES, PERSISTENT_VOLUMES,
     SECRETS,
 };
-use coracle_api::storage::{FOLDER, attribute};
+use coracle_api::storage::{DIRECTORY, attribute};
 use coracle_api::well_known::API_SERVER_CLIENT_SIGNER;
 use coracle_api::{Body, Status, canonical_json};
 use coracle_base::Instant;
@@ -63,7 +63,7 @@ impl<C: MemberController> Driver<C> {
             .unwrap();
     }
 
-    fn step(&mut self, input: Input<C::Answer>) -> Vec<Output<C::Call>> {
+    fn step(&mut self, input: Input<C::CallResult>) -> Vec<Output<C::Call>> {
         self.manager.step(
             Context {
                 view: &self.store.view(),
@@ -75,7 +75,7 @@ impl<C: MemberController> Driver<C> {
     }
 
     #[track_caller]
-    fn call(&mut self, input: Input<C::Answer>) -> C::Call {
+    fn call(&mut self, input: Input<C::CallResult>) -> C::Call {
         let Some(Output {
             job: Job::Call(call),
             ..
@@ -88,7 +88,7 @@ impl<C: MemberController> Driver<C> {
 
     /// The body of the request that follows an input.
     #[track_caller]
-    fn write(&mut self, input: Input<C::Answer>) -> Value {
+    fn write(&mut self, input: Input<C::CallResult>) -> Value {
         let Some(Output {
             job: Job::Request(request),
             ..
@@ -113,7 +113,7 @@ struct Scripted;
 impl MemberController for Scripted {
     const NAME: &'static str = "scripted";
     type Call = ();
-    type Answer = Scripting;
+    type CallResult = Scripting;
 
     fn watches() -> Vec<Watch> {
         Vec::new()
@@ -149,7 +149,7 @@ fn starts(
             (_, Some(end), wakeup) if wakeup.is_none_or(|at| (at, usize::MAX) > *end.key()) => {
                 let ((at, before), key) = end.remove_entry();
                 driver.now.mono = at;
-                Input::Answered(key, Scripting(requeue(before)))
+                Input::CallFinished(key, Scripting(requeue(before)))
             }
             (_, _, Some(at)) => {
                 driver.now.mono = at;
@@ -166,7 +166,7 @@ fn starts(
 }
 
 #[test]
-fn a_key_that_is_wanted_during_its_reconcile_comes_once_after_it() {
+fn a_key_enqueued_during_its_reconcile_runs_once_more() {
     assert_eq!(
         starts([1, 1, 1], Duration::from_secs(1), |_| Requeue::OnChange),
         [0, 1000]
@@ -187,7 +187,7 @@ fn failures_wait_longer_each_time_until_a_success() {
 }
 
 #[test]
-fn a_further_key_waits_while_the_most_are_running() {
+fn a_key_waits_at_the_concurrency_limit() {
     let starts = starts(0..=RUNNING_MAX, Duration::from_secs(1), |_| {
         Requeue::OnChange
     });
@@ -195,7 +195,7 @@ fn a_further_key_waits_while_the_most_are_running() {
 }
 
 #[test]
-fn a_paced_key_rests_even_when_it_is_wanted() {
+fn a_paced_key_waits_even_when_it_is_enqueued() {
     let paced = Requeue::Paced {
         rest: Duration::from_secs(1),
         after: Duration::from_secs(5),
@@ -278,19 +278,22 @@ fn a_member_signs_once_it_leads_and_tries_again_after_a_failure() {
     assert_eq!(driver.call(Input::Wake).usages, ["client auth"]);
     assert!(
         driver
-            .step(Input::Answered(key.clone(), Err("no randomness".into())))
+            .step(Input::CallFinished(
+                key.clone(),
+                Err(DriverError::new("no randomness"))
+            ))
             .is_empty()
     );
     driver.sleep();
     driver.call(Input::Wake);
     assert_eq!(
-        driver.write(Input::Answered(key, Ok("pem".into())))["status"]["certificate"],
+        driver.write(Input::CallFinished(key, Ok("pem".into())))["status"]["certificate"],
         "pem"
     );
 }
 
-fn folders(volume: Value) -> (Driver<VolumeFolders>, ObjectKey) {
-    let mut driver = Driver::new(VolumeFolders {
+fn directories(volume: Value) -> (Driver<VolumeDirectories>, ObjectKey) {
+    let mut driver = Driver::new(VolumeDirectories {
         node: "a".into(),
         parent: "volumes",
     });
@@ -299,8 +302,8 @@ fn folders(volume: Value) -> (Driver<VolumeFolders>, ObjectKey) {
     (driver, key)
 }
 
-fn found(key: &ObjectKey, existing: Option<&str>) -> Input<Result<Found, String>> {
-    Input::Answered(
+fn found(key: &ObjectKey, existing: Option<&str>) -> Input<Result<Found, DriverError>> {
+    Input::CallFinished(
         key.clone(),
         Ok(Found {
             own: "/data/volumes/v".into(),
@@ -310,20 +313,20 @@ fn found(key: &ObjectKey, existing: Option<&str>) -> Input<Result<Found, String>
 }
 
 #[test]
-fn a_volume_gets_its_finalizer_before_its_folder() {
-    let (mut driver, _) = folders(json!({}));
+fn a_volume_gets_its_finalizer_before_its_directory() {
+    let (mut driver, _) = directories(json!({}));
     assert_eq!(
         driver.write(Input::Wake),
-        json!({"metadata": {"uid": "uid", "finalizers": [FOLDER]}})
+        json!({"metadata": {"uid": "uid", "finalizers": [DIRECTORY]}})
     );
 }
 
 #[test]
-fn a_recorded_folder_that_is_missing_is_reported_and_not_made_anew() {
-    let metadata = json!({"finalizers": [FOLDER], "annotations": {FOLDER: "/old/volumes/v"}});
-    let (mut driver, key) = folders(json!({"metadata": metadata}));
+fn a_missing_recorded_directory_is_reported_and_not_recreated() {
+    let metadata = json!({"finalizers": [DIRECTORY], "annotations": {DIRECTORY: "/old/volumes/v"}});
+    let (mut driver, key) = directories(json!({"metadata": metadata}));
     driver.call(Input::Wake);
-    let message = "the folder of volume v on node \"a\": it is missing: move it to /data/volumes/v, \
+    let message = "the directory of volume v on node \"a\": it is missing: move it to /data/volumes/v, \
          or restore the claim with `coracle volume restore`; to start empty, delete the claim";
     assert_eq!(
         driver.write(found(&key, None))["status"]["message"],
@@ -332,41 +335,49 @@ fn a_recorded_folder_that_is_missing_is_reported_and_not_made_anew() {
 }
 
 #[test]
-fn a_deleted_volume_keeps_its_finalizer_until_its_own_folder_is_gone() {
-    let metadata = json!({"finalizers": [FOLDER], "annotations": {FOLDER: "/etc"}, "deletionTimestamp": "2026-01-01T00:00:00Z"});
-    let (mut driver, key) =
-        folders(json!({"metadata": metadata, "spec": {"persistentVolumeReclaimPolicy": "Delete"}}));
+fn a_deleted_volume_keeps_its_finalizer_until_its_own_directory_is_gone() {
+    let metadata = json!({"finalizers": [DIRECTORY], "annotations": {DIRECTORY: "/etc"}, "deletionTimestamp": "2026-01-01T00:00:00Z"});
+    let (mut driver, key) = directories(
+        json!({"metadata": metadata, "spec": {"persistentVolumeReclaimPolicy": "Delete"}}),
+    );
     assert_eq!(
         driver.call(Input::Wake),
-        FolderCall::Find {
+        DirectoryCall::Find {
             tail: "volumes/v".into(),
             recorded: None
         }
     );
     assert_eq!(
         driver.call(found(&key, Some("/data/volumes/v"))),
-        FolderCall::Remove("/data/volumes/v".into())
+        DirectoryCall::Remove("/data/volumes/v".into())
     );
-    assert!(driver.write(Input::Answered(key.clone(), Err("busy".into())))["metadata"].is_null());
+    assert!(
+        driver.write(Input::CallFinished(
+            key.clone(),
+            Err(DriverError::new("busy"))
+        ))["metadata"]
+            .is_null()
+    );
     driver.step(Input::Responded(key.clone(), Response::text(200, "")));
     driver.sleep();
     driver.call(Input::Wake);
     driver.call(found(&key, Some("/data/volumes/v")));
     assert_eq!(
         driver.write(found(&key, None))["metadata"]["$deleteFromPrimitiveList/finalizers"],
-        json!([FOLDER])
+        json!([DIRECTORY])
     );
 }
 
 #[test]
 fn the_removal_of_a_directory_that_is_gone_already_is_made_durable_before_the_finalizer_goes() {
-    let metadata = json!({"finalizers": [FOLDER], "deletionTimestamp": "2026-01-01T00:00:00Z"});
-    let (mut driver, key) =
-        folders(json!({"metadata": metadata, "spec": {"persistentVolumeReclaimPolicy": "Delete"}}));
+    let metadata = json!({"finalizers": [DIRECTORY], "deletionTimestamp": "2026-01-01T00:00:00Z"});
+    let (mut driver, key) = directories(
+        json!({"metadata": metadata, "spec": {"persistentVolumeReclaimPolicy": "Delete"}}),
+    );
     driver.call(Input::Wake);
     assert_eq!(
         driver.call(found(&key, None)),
-        FolderCall::Remove("/data/volumes/v".into())
+        DirectoryCall::Remove("/data/volumes/v".into())
     );
 }
 
@@ -391,7 +402,7 @@ fn a_start_from_zero_gives_up_after_eight_refusals() {
             driver.call(refused()).event.unwrap().reason,
             "FailedScaleFromZero"
         );
-        assert!(driver.step(Input::Answered(key.clone(), ())).is_empty());
+        assert!(driver.step(Input::CallFinished(key.clone(), ())).is_empty());
     }
 }
 
@@ -404,7 +415,12 @@ fn a_sweep_waits_for_a_read_barrier_and_pauses_after_its_failure() {
     driver.put(&ObjectKey::new(NAMESPACES, "", "shop"), json!({}), &[]);
     assert!(
         driver
-            .step(Input::Answered(key, Err("no leader".into())))
+            .step(Input::CallFinished(
+                key,
+                Err(coracle_apiserver::WebhookError::Transport(
+                    "no leader".into()
+                ))
+            ))
             .is_empty()
     );
     assert_eq!(

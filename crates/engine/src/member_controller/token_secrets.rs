@@ -24,7 +24,7 @@ pub struct TokenSecrets;
 impl MemberController for TokenSecrets {
     const NAME: &'static str = "serviceaccount-token-controller";
     type Call = (String, Value);
-    type Answer = Option<Value>;
+    type CallResult = Option<Value>;
 
     fn watches() -> Vec<Watch> {
         vec![

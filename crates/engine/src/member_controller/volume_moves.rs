@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{
-    self, AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute,
+    self, AWAITS_RESTORE, DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute,
 };
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Request, Uid, UserInfo};
@@ -20,7 +20,7 @@ use coracle_controllers::Watch;
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use super::{Context, MemberController, Requeue, Step, deletion_of, is_ready};
+use super::{Context, DriverError, MemberController, Requeue, Step, deletion_of, is_ready};
 
 const USER: &str = "system:coracle:volumes";
 /// How often the node checks whether the pods have terminated.
@@ -29,7 +29,7 @@ const POLL: Duration = Duration::from_millis(250);
 const ABSENCE_POLL: Duration = Duration::from_secs(10);
 
 /// An operation on a named volume. The driver returns the path of the volume's directory on this
-/// node, or an error message.
+/// node, or an error.
 #[derive(Debug, PartialEq, Eq)]
 pub enum MoveCall {
     /// Waits until the member's view has every acknowledged write. A restarted member initially
@@ -44,7 +44,7 @@ pub enum MoveCall {
     Install,
     /// Removes the staging directory, the upload for the request with this ID, and the mark of a
     /// restored directory.
-    Tidy(String),
+    CleanUp(String),
     /// Removes the volume's directory.
     Remove,
 }
@@ -62,12 +62,12 @@ pub struct VolumeMoves {
 /// The node's progress on a move.
 #[derive(Debug)]
 struct Progress {
-    order: Move,
+    move_spec: Move,
     /// The pods that could be using the old directory. Later pods cannot mount it.
     pods: BTreeSet<Uid>,
     is_staged: bool,
     /// The path of the installed directory.
-    folder: Option<String>,
+    directory: Option<String>,
 }
 
 type Next = Step<VolumeMoves>;
@@ -75,7 +75,7 @@ type Next = Step<VolumeMoves>;
 impl MemberController for VolumeMoves {
     const NAME: &'static str = "volume-moves";
     type Call = (String, MoveCall);
-    type Answer = Result<String, String>;
+    type CallResult = Result<String, DriverError>;
 
     fn watches() -> Vec<Watch> {
         vec![Watch::of(PERSISTENT_VOLUMES, |_, volume| {
@@ -87,7 +87,7 @@ impl MemberController for VolumeMoves {
         let volume = context.view.typed::<Value>(key).unwrap_or_default();
         let is_named = PersistentVolume(&volume)
             .pending_move()
-            .is_some_and(|order| order.to == self.node)
+            .is_some_and(|move_spec| move_spec.to == self.node)
             || volume["metadata"]["annotations"][MOVED_FROM] == self.node;
         if !is_named && !self.restored.contains(&*key.name) && !self.running.contains_key(key) {
             return Step::end(Requeue::OnChange);
@@ -113,22 +113,22 @@ impl VolumeMoves {
         let volume = view
             .object(key)
             .filter(|volume| !volume.attribute(attribute::NODE).is_empty());
-        let order = PersistentVolume(&value)
+        let move_spec = PersistentVolume(&value)
             .pending_move()
-            .filter(|order| order.to == self.node);
+            .filter(|move_spec| move_spec.to == self.node);
         // The request in progress was completed, canceled or replaced. Clean up before anything
         // else.
         if self
             .running
             .get(key)
-            .is_some_and(|progress| Some(&progress.order) != order.as_ref())
+            .is_some_and(|progress| Some(&progress.move_spec) != move_spec.as_ref())
         {
             let id = self
                 .running
                 .remove(key)
-                .map(|progress| progress.order.id)
+                .map(|progress| progress.move_spec.id)
                 .unwrap_or_default();
-            return call(key, MoveCall::Tidy(id), |_, _, _, _| again());
+            return call(key, MoveCall::CleanUp(id), |_, _, _, _| requeue_now());
         }
         let Some(volume) = volume.cloned() else {
             return Step::end(Requeue::OnChange);
@@ -136,13 +136,13 @@ impl VolumeMoves {
         let is_here = volume.attribute(attribute::NODE) == self.node;
         if self.restored.contains(&*key.name) {
             if is_here && value["metadata"]["annotations"][MOVE].is_null() {
-                return call(key, MoveCall::Tidy(String::new()), |moves, _, key, _| {
+                return call(key, MoveCall::CleanUp(String::new()), |moves, _, key, _| {
                     moves.restored.remove(&*key.name);
-                    again()
+                    requeue_now()
                 });
             }
-            return call(key, MoveCall::CatchUp, move |moves, _, _, folder| {
-                patch(&volume, moves.switch(&folder, None))
+            return call(key, MoveCall::CatchUp, move |moves, _, _, directory| {
+                patch(&volume, moves.switch(&directory, None))
             });
         }
         let is_former = value["metadata"]["annotations"][MOVED_FROM] == self.node;
@@ -163,13 +163,13 @@ impl VolumeMoves {
         } else {
             Requeue::OnChange
         };
-        order.map_or_else(
+        move_spec.map_or_else(
             || Step::end(idle),
-            |order| self.carry_out(view, volume, order),
+            |move_spec| self.execute(view, volume, move_spec),
         )
     }
 
-    fn carry_out(&mut self, view: &View, volume: Arc<Object>, order: Move) -> Next {
+    fn execute(&mut self, view: &View, volume: Arc<Object>, move_spec: Move) -> Next {
         let key = volume.key().clone();
         let from = volume.attribute(attribute::NODE).to_owned();
         let mut pods = users(view, &volume);
@@ -179,25 +179,25 @@ impl VolumeMoves {
             pods.retain(|pod| pod.attribute("spec.nodeName") != self.node);
         }
         if !self.running.contains_key(&key)
-            && let Some(why) = refusal(view, &volume, &order, &pods)
+            && let Some(reason) = refusal(view, &volume, &move_spec, &pods)
         {
-            let refused = failure(&why);
-            return call(&key, MoveCall::Tidy(order.id), move |_, _, _, _| {
+            let refused = failure(&reason);
+            return call(&key, MoveCall::CleanUp(move_spec.id), move |_, _, _, _| {
                 patch(&volume, refused)
             });
         }
         let progress = self.running.entry(key.clone()).or_insert_with(|| Progress {
-            order: order.clone(),
+            move_spec: move_spec.clone(),
             pods: pods
                 .iter()
                 .filter_map(|pod| pod.metadata().uid.clone())
                 .collect(),
             is_staged: false,
-            folder: None,
+            directory: None,
         });
         // A restore checks its files before it stops a pod.
-        if order.restores && !progress.is_staged {
-            return work(volume, MoveCall::Unpack(order.id), |progress, _| {
+        if move_spec.restores && !progress.is_staged {
+            return work(volume, MoveCall::Unpack(move_spec.id), |progress, _| {
                 progress.is_staged = true;
             });
         }
@@ -222,7 +222,7 @@ impl VolumeMoves {
         // A lost node never confirms that its pods have terminated, and a restore needs nothing
         // from it.
         let is_lost = from != self.node && !is_ready(view, &from);
-        if is_lost && !order.restores && !progress.is_staged {
+        if is_lost && !move_spec.restores && !progress.is_staged {
             return patch(&volume, failure(&format!("node {from:?} is not ready")));
         }
         if !is_lost && pods.iter().any(|pod| is_earlier(pod)) {
@@ -233,9 +233,9 @@ impl VolumeMoves {
                 progress.is_staged = true;
             });
         }
-        let Some(folder) = progress.folder.clone() else {
-            return work(volume, MoveCall::Install, |progress, folder| {
-                progress.folder = Some(folder);
+        let Some(directory) = progress.directory.clone() else {
+            return work(volume, MoveCall::Install, |progress, directory| {
+                progress.directory = Some(directory);
             });
         };
         // A pod that was bound to the old node in the meantime would wait there forever, so delete
@@ -244,8 +244,11 @@ impl VolumeMoves {
             pod.attribute("spec.nodeName") != self.node
                 && pod.metadata().deletion_timestamp.is_none()
         });
-        let mut switch = self.switch(&folder, Some(from.as_str()).filter(|_| !order.restores));
-        if awaits_restore && order.restores {
+        let mut switch = self.switch(
+            &directory,
+            Some(from.as_str()).filter(|_| !move_spec.restores),
+        );
+        if awaits_restore && move_spec.restores {
             switch["metadata"]["annotations"][AWAITS_RESTORE] = Value::Null;
         }
         Step::request(patch_request(&volume, switch), move |_, _, response| {
@@ -259,9 +262,9 @@ impl VolumeMoves {
 
     /// Builds the patch that assigns the volume to this node. `from` is the node that must then
     /// remove its directory.
-    fn switch(&self, folder: &str, from: Option<&str>) -> Value {
+    fn switch(&self, directory: &str, from: Option<&str>) -> Value {
         let mut patch = json!({
-            "metadata": {"annotations": {FOLDER: folder, MOVE: null, MOVE_FAILED: null}},
+            "metadata": {"annotations": {DIRECTORY: directory, MOVE: null, MOVE_FAILED: null}},
             "spec": {"csi": {"volumeAttributes": {"node": self.node}}, "nodeAffinity": storage::affinity_to(&self.node)},
         });
         if let Some(from) = from {
@@ -272,7 +275,7 @@ impl VolumeMoves {
 }
 
 /// Returns the reason why a move cannot start, if any.
-fn refusal(view: &View, volume: &Object, order: &Move, pods: &[Arc<Object>]) -> Option<String> {
+fn refusal(view: &View, volume: &Object, move_spec: &Move, pods: &[Arc<Object>]) -> Option<String> {
     let from = volume.attribute(attribute::NODE);
     let claim = storage::claim_of(volume);
     let claim = claim
@@ -288,17 +291,17 @@ fn refusal(view: &View, volume: &Object, order: &Move, pods: &[Arc<Object>]) -> 
     if claim.is_some_and(|claim| claim.controller().is_some_and(|owner| owner.kind == "Pod")) {
         return Some("the claim belongs to a pod, and would be deleted with it".into());
     }
-    if !order.restores && from == order.to {
+    if !move_spec.restores && from == move_spec.to {
         return Some(format!("the volume is on node {from:?} already"));
     }
-    if !order.restores && !is_ready(view, from) {
+    if !move_spec.restores && !is_ready(view, from) {
         return Some(format!(
             "node {from:?} is not ready; without it, only `coracle volume restore` helps"
         ));
     }
     let bare = pods
         .iter()
-        .find(|pod| !order.force && pod.metadata().controller().is_none())?;
+        .find(|pod| !move_spec.force && pod.metadata().controller().is_none())?;
     Some(format!(
         "pod {:?} uses the claim, and no controller would create it again; --force deletes it",
         bare.key().name
@@ -322,17 +325,17 @@ fn users(view: &View, volume: &Object) -> Vec<Arc<Object>> {
 }
 
 fn delete_all(mut pods: Vec<Arc<Object>>) -> Next {
-    pods.pop().map_or_else(again, |pod| {
+    pods.pop().map_or_else(requeue_now, |pod| {
         Step::request(deletion_of(&pod, USER), move |_, _, _| delete_all(pods))
     })
 }
 
-fn again() -> Next {
+fn requeue_now() -> Next {
     Step::end(Requeue::After(Duration::ZERO))
 }
 
-fn failure(why: &str) -> Value {
-    json!({"metadata": {"annotations": {MOVE: null, MOVE_FAILED: why}}})
+fn failure(reason: &str) -> Value {
+    json!({"metadata": {"annotations": {MOVE: null, MOVE_FAILED: reason}}})
 }
 
 /// Makes a call that is retried if it fails.
@@ -344,10 +347,10 @@ fn call(
     let key = key.clone();
     Next::call(
         (key.name.to_string(), call),
-        move |moves, context, answer| match answer {
-            Ok(folder) => then(moves, context, &key, folder),
-            Err(why) => {
-                tracing::info!(volume = &*key.name, why, "the move of a volume waits");
+        move |moves, context, result| match result {
+            Ok(directory) => then(moves, context, &key, directory),
+            Err(error) => {
+                tracing::info!(volume = &*key.name, %error, "a volume move will be retried");
                 Step::end(Requeue::Retry)
             }
         },
@@ -358,14 +361,14 @@ fn call(
 fn work(volume: Arc<Object>, call: MoveCall, done: fn(&mut Progress, String)) -> Next {
     Next::call(
         (volume.key().name.to_string(), call),
-        move |moves, _, answer| match answer {
-            Ok(folder) => {
+        move |moves, _, result| match result {
+            Ok(directory) => {
                 if let Some(progress) = moves.running.get_mut(volume.key()) {
-                    done(progress, folder);
+                    done(progress, directory);
                 }
-                again()
+                requeue_now()
             }
-            Err(why) => patch(&volume, failure(&why)),
+            Err(error) => patch(&volume, failure(&error.to_string())),
         },
     )
 }

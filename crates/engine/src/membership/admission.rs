@@ -41,15 +41,15 @@ pub struct Admit {
 pub struct Admitted<K> {
     /// The machine's entry in the list.
     pub record: MemberRecord,
-    /// The keys with which the token was valid. The driver must answer with these, because the keys
-    /// of a later replacement must not reach the holder of an earlier token.
+    /// The keys with which the token was valid. The driver must respond with these, because the
+    /// keys of a later replacement must not reach the holder of an earlier token.
     pub keys: Arc<K>,
 }
 
 impl<M: KeyHolder> Update<M> for Admit {
     type Output = Admitted<M::Keys>;
     type Call = Infallible;
-    type Answer = Infallible;
+    type CallResult = Infallible;
 
     // A repeated join writes nothing, so only the barrier keeps a lagging member from accepting a
     // revoked token.
@@ -76,7 +76,7 @@ impl<M: KeyHolder> Update<M> for Admit {
         if !self.is_worker {
             token.check_admits_full_members()?;
         }
-        let (record, mut transaction) = self.enlist(view, token)?;
+        let (record, mut transaction) = self.register_member(view, token)?;
         let output = Admitted {
             record,
             keys: Arc::clone(&trust.identity),
@@ -102,7 +102,11 @@ impl<M: KeyHolder> Update<M> for Admit {
 
 impl Admit {
     /// The machine's record, and the writes that its join still needs.
-    fn enlist(&self, view: &View, token: Presented) -> Result<(MemberRecord, Transaction), Status> {
+    fn register_member(
+        &self,
+        view: &View,
+        token: Presented,
+    ) -> Result<(MemberRecord, Transaction), Status> {
         let mut members = MemberRecord::all(view);
         members.retain(|record| record.wants != Wants::Removed);
         let listed = members

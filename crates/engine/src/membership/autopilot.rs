@@ -10,14 +10,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_base::Instant;
-use coracle_raft::{MemberId, Membership, MembershipChange, PeerStatus, Status, Suffrage};
+use coracle_raft::{MemberId, MemberKind, Membership, MembershipChange, PeerStatus, Status};
 
 use crate::membership::members::{MemberRecord, Wants};
 
 /// How many entries a learner may be behind and count as caught up.
 const LAG_MAX: u64 = 64;
 /// The interval between checks of the group.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The default number of voters.
 const VOTERS: usize = 3;
 
@@ -58,7 +58,7 @@ pub(crate) struct Autopilot {
 
 impl Autopilot {
     /// Checks the group and returns the next step, if any.
-    pub(crate) fn look(
+    pub(crate) fn next_step(
         &mut self,
         now: Instant,
         options: &AutopilotOptions,
@@ -85,7 +85,7 @@ impl Autopilot {
     }
 
     fn note(&mut self, now: Instant, status: &Status) {
-        let keep = |since: &mut BTreeMap<MemberId, Instant>, peer: &PeerStatus, holds: bool| {
+        let track = |since: &mut BTreeMap<MemberId, Instant>, peer: &PeerStatus, holds: bool| {
             if holds {
                 since.entry(peer.id).or_insert(now);
             } else {
@@ -96,8 +96,8 @@ impl Autopilot {
         self.silent.retain(|id, _| known.contains(id));
         self.caught_up.retain(|id, _| known.contains(id));
         for peer in &status.peers {
-            keep(&mut self.silent, peer, !peer.active);
-            keep(
+            track(&mut self.silent, peer, !peer.active);
+            track(
                 &mut self.caught_up,
                 peer,
                 peer.active && peer.lag <= LAG_MAX,
@@ -126,7 +126,7 @@ impl Group<'_> {
             .map(|record| record.wants)
     }
 
-    fn is_awake(&self, id: MemberId) -> bool {
+    fn is_live(&self, id: MemberId) -> bool {
         id == self.status.id
             || self
                 .status
@@ -172,20 +172,20 @@ impl Group<'_> {
             return None;
         }
         if id == self.status.id {
-            return self.heir().map(Step::TransferLead);
+            return self.successor().map(Step::TransferLead);
         }
-        Some(Step::Change(MembershipChange::one(id, Suffrage::Outside)))
+        Some(Step::Change(MembershipChange::one(id, MemberKind::Outside)))
     }
 
     /// The most up-to-date live voter that stays in the group.
-    fn heir(&self) -> Option<MemberId> {
+    fn successor(&self) -> Option<MemberId> {
         let stays = |peer: &&PeerStatus| {
             peer.active
                 && self.membership().voters.contains(&peer.id)
                 && !matches!(self.wants(peer.id), Some(Wants::Removed | Wants::Worker))
         };
-        let heirs = self.status.peers.iter().filter(stays);
-        heirs
+        let successors = self.status.peers.iter().filter(stays);
+        successors
             .max_by_key(|peer| (peer.matched, std::cmp::Reverse(peer.id)))
             .map(|peer| peer.id)
     }
@@ -198,7 +198,7 @@ impl Group<'_> {
         let next = self.records.iter().find(comes)?;
         Some(Step::Change(MembershipChange::one(
             next.id,
-            Suffrage::Learner,
+            MemberKind::Learner,
         )))
     }
 
@@ -221,7 +221,10 @@ impl Group<'_> {
             return None;
         }
         Some(Step::Change(MembershipChange(
-            chosen.into_iter().map(|id| (id, Suffrage::Voter)).collect(),
+            chosen
+                .into_iter()
+                .map(|id| (id, MemberKind::Voter))
+                .collect(),
         )))
     }
 
@@ -243,15 +246,15 @@ impl Group<'_> {
             .collect();
         voters.push(spare);
         let change = MembershipChange(BTreeMap::from([
-            (dead, Suffrage::Learner),
-            (spare, Suffrage::Voter),
+            (dead, MemberKind::Learner),
+            (spare, MemberKind::Voter),
         ]));
         self.is_safe(&voters).then_some(Step::Change(change))
     }
 
     /// Whether these voters have a live majority.
     fn is_safe(&self, voters: &[MemberId]) -> bool {
-        let awake = voters.iter().filter(|voter| self.is_awake(**voter)).count();
+        let awake = voters.iter().filter(|voter| self.is_live(**voter)).count();
         awake > voters.len() / 2
     }
 }

@@ -37,14 +37,14 @@ const JOINED: &str = "coracle-joined-members";
 /// The member that created the token, and the hash of the cluster's CA at that time. Removing the
 /// member or replacing the CA revokes the token. An attacker could write the next generation's
 /// number into a Secret, but cannot predict the next hash.
-const MAKER: &str = "coracle-member";
-const AUTHORITY: &str = "coracle-authority";
+const CREATOR: &str = "coracle-member";
+const CA_HASH: &str = "coracle-authority";
 const ID_CHARS: usize = 6;
 const SECRET_CHARS: usize = 16;
 /// The maximum number of tokens in a cluster, and a token's maximum lifetime.
 const TOKENS_MAX: usize = 1000;
-const LIFE_MAX: Duration = Duration::from_hours(24 * 365);
-const LIFE_DEFAULT: Duration = Duration::from_hours(24);
+const TTL_MAX: Duration = Duration::from_hours(24 * 365);
+const TTL_DEFAULT: Duration = Duration::from_hours(24);
 
 /// A parsed token.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl JoinToken {
 #[derive(Debug, Default)]
 pub struct TokenOptions {
     /// How long the token is valid: at most a year, and a day by default.
-    pub life: Option<Duration>,
+    pub ttl: Option<Duration>,
     /// How many machines may join with it: at least one, and any number by default.
     pub uses: Option<u64>,
     /// Whether it admits only workers.
@@ -100,13 +100,10 @@ pub struct NewToken {
 impl TokenOptions {
     /// Fails with 400 for a value that is out of range.
     pub fn check(&self) -> Result<(), Status> {
-        if self
-            .life
-            .is_some_and(|life| life.is_zero() || life > LIFE_MAX)
-        {
+        if self.ttl.is_some_and(|ttl| ttl.is_zero() || ttl > TTL_MAX) {
             return Err(Status::bad_request(format!(
                 "a token must be valid for 1 to {} seconds",
-                LIFE_MAX.as_secs()
+                TTL_MAX.as_secs()
             )));
         }
         if self.uses == Some(0) {
@@ -130,14 +127,14 @@ impl TokenOptions {
         self.check()?;
         let id = &random[..ID_CHARS];
         let secret = &random[ID_CHARS..ID_CHARS + SECRET_CHARS];
-        let expires = (now + self.life.unwrap_or(LIFE_DEFAULT)).rfc3339();
+        let expires = (now + self.ttl.unwrap_or(TTL_DEFAULT)).rfc3339();
         let usage = if self.is_for_workers { WORKER_USE } else { USE };
         let ca = keys
             .ca_hash()
-            .ok_or_else(|| Status::internal("the authority has no hash"))?;
+            .ok_or_else(|| Status::internal("the CA certificate has no hash"))?;
         let mut data = json!({
-            MAKER: maker.0.to_string(),
-            AUTHORITY: ca,
+            CREATOR: maker.0.to_string(),
+            CA_HASH: ca,
             "token-id": id,
             "token-secret": secret,
             "expiration": expires,
@@ -167,8 +164,7 @@ impl TokenOptions {
 /// Until then, a used-up token is kept so that an interrupted join can be repeated.
 ///
 /// # Errors
-///
-/// 429 if there is no room, and every token has uses left.
+/// Fails with 429 if there is no room, and every token has uses left.
 pub fn make_room(view: &View) -> Result<Option<Request>, Status> {
     let all: Vec<Value> = tokens(view).collect();
     if all.len() < TOKENS_MAX {
@@ -220,8 +216,7 @@ pub fn list(view: &View, keys: &impl Keys, now: Timestamp) -> Vec<ListedToken> {
 /// stay.
 ///
 /// # Errors
-///
-/// 404 if the view has no such token.
+/// Fails with 404 if the view has no such token.
 pub fn revocation(view: &View, id: &str) -> Result<Request, Status> {
     // Strip the secret, so that it cannot appear in the error message.
     let id = JoinToken::parse(id).map_or_else(|| id.to_owned(), |token| token.credential);
@@ -338,9 +333,9 @@ impl Presented {
     }
 }
 
-fn refused(why: &str) -> Status {
+fn refused(reason: &str) -> Status {
     let message = format!(
-        "the join token is refused: {why}; `coracle token create` on a member creates a new one"
+        "the join token is refused: {reason}; `coracle token create` on a member creates a new one"
     );
     Status::failure(401, Some(Reason::Unauthorized), message)
 }
@@ -403,7 +398,7 @@ fn is_expired(token: &Value, now: Timestamp) -> bool {
 /// The removed machine still knows the token, and could join again under a new key. A revocation
 /// does not wait for the Secret's deletion.
 fn is_revoked(view: &View, keys: &impl Keys, token: &Value) -> bool {
-    if keys.generation() > 0 && keys.ca_hash() != Some(field(token, AUTHORITY)) {
+    if keys.generation() > 0 && keys.ca_hash() != Some(field(token, CA_HASH)) {
         return true;
     }
     let is_member = |id: &String| {
@@ -413,7 +408,7 @@ fn is_revoked(view: &View, keys: &impl Keys, token: &Value) -> bool {
             .and_then(|id| MemberRecord::find(view, MemberId(id)));
         record.is_some_and(|record| record.wants != Wants::Removed)
     };
-    !member_ids(token, MAKER)
+    !member_ids(token, CREATOR)
         .iter()
         .chain(&member_ids(token, JOINED))
         .all(is_member)
@@ -441,7 +436,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_taken_apart_and_anything_else_is_none() {
+    fn only_a_well_formed_token_is_parsed() {
         let ca = "0".repeat(64);
         let text = format!("C1{ca}::abc123.0123456789abcdef\n");
         let token = JoinToken::parse(&text).unwrap();

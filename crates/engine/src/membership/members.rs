@@ -6,7 +6,7 @@
 //! long time, so that peers can notify it of its removal. IDs are never reused.
 
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, canonical_json};
-use coracle_raft::{MemberId, Membership, Suffrage};
+use coracle_raft::{MemberId, MemberKind, Membership};
 use coracle_store::{Precondition, Transaction, View, Write};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -117,7 +117,7 @@ impl MemberRecord {
         // in the Raft group, because only their record gets them removed from it.
         let highest = highest_id(view);
         removed.retain(|record| {
-            record.id != highest && group.suffrage(record.id) == Suffrage::Outside
+            record.id != highest && group.kind_of(record.id) == MemberKind::Outside
         });
         // The removal is a record's last write, so its revision orders the removals.
         removed.sort_by_cached_key(|record| {

@@ -1,9 +1,9 @@
 //! Marks a removed member's node for deletion. The mark stays in the store until the Node and its
 //! pods are deleted.
 //!
-//! The write that removes a member also sets the mark, so no crash leaves a Node behind.
-//! [`crate::member_controller::RemovedNodes`] does the deletions, because they need an API server,
-//! and a restore or a recovery has none.
+//! The write that removes a member also sets the mark, so a crash cannot leave a Node behind.
+//! [`crate::member_controller::RemovedNodes`] performs the deletions, because they need an API
+//! server, and none is running during a restore or a recovery.
 
 use coracle_api::cluster::settings::CLUSTERS;
 use coracle_api::resources::NODES;
@@ -34,11 +34,10 @@ pub fn is_marked(view: &View, node: &str) -> bool {
 }
 
 /// Keeps a removed member from registering its Node again in the moments before it stops. If the
-/// transaction creates a Node, it commits only while the member's record is as in `view`.
+/// transaction creates a Node, it commits only while the member's record is the same as in `view`.
 ///
 /// # Errors
-///
-/// 403 if the transaction creates a Node and `view` shows the removal.
+/// Fails with 403 if the transaction creates a Node and `view` shows the removal.
 pub(crate) fn guard_registration(
     view: &View,
     member: MemberId,
@@ -60,7 +59,8 @@ pub(crate) fn guard_registration(
     Ok(())
 }
 
-/// The node that a mark names. `None` for the key of any other object of its resource.
+/// Returns the node that a mark refers to, or `None` if the key belongs to another object of the
+/// same resource.
 pub(crate) fn node_of(key: &ObjectKey) -> Option<&str> {
     key.name.strip_prefix(PREFIX)
 }

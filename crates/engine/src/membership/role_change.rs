@@ -25,7 +25,7 @@ pub struct ChangeRole {
 impl<M> Update<M> for ChangeRole {
     type Output = MemberRecord;
     type Call = Infallible;
-    type Answer = Infallible;
+    type CallResult = Infallible;
 
     const POLICY: Policy = Policy {
         attempts: ATTEMPTS,

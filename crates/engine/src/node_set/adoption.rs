@@ -26,7 +26,7 @@ const FAKE_STORAGE: (&str, u64) = ("ephemeral-storage", 1 << 40);
 /// While this many requests and starts are in flight, new fake nodes and their new pods wait. A
 /// starting pod uses many times the memory of an idle one, and a full control loop queue would lose
 /// heartbeats.
-const UNDER_WAY_MAX: usize = 256;
+const IN_FLIGHT_MAX: usize = 256;
 
 /// The waiting fake nodes and pods, and the work in flight that they are waiting for.
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ pub(super) struct Adoption {
     candidates: BTreeSet<Arc<str>>,
     /// When the fake ones among them get their next heartbeat.
     next_heartbeat: Instant,
-    /// New pods of fake nodes that wait for [`UNDER_WAY_MAX`], and their order.
+    /// New pods of fake nodes that wait for [`IN_FLIGHT_MAX`], and their order.
     held: BTreeSet<ObjectKey>,
     held_order: VecDeque<ObjectKey>,
     /// The revision of the last scan of the Nodes.
@@ -57,18 +57,18 @@ impl Adoption {
         }
     }
 
-    fn has_room(&self) -> bool {
-        self.requests + self.starts < UNDER_WAY_MAX
+    fn has_capacity(&self) -> bool {
+        self.requests + self.starts < IN_FLIGHT_MAX
     }
 
     /// Whether a waiting node has room.
     pub(super) fn can_adopt(&self) -> bool {
-        self.has_room() && !self.candidates.is_empty()
+        self.has_capacity() && !self.candidates.is_empty()
     }
 
     /// Whether a waiting node or pod has room.
     pub(super) fn can_start(&self) -> bool {
-        self.can_adopt() || (self.has_room() && !self.held_order.is_empty())
+        self.can_adopt() || (self.has_capacity() && !self.held_order.is_empty())
     }
 
     /// Whether a tick is needed. Only a tick resets `starts`, and the agents that would cause one
@@ -95,7 +95,7 @@ impl NodeSet {
                 .cloned()
                 .collect::<Vec<_>>()
             {
-                self.dismiss(&name);
+                self.remove_fake_node(&name);
             }
             return;
         }
@@ -121,12 +121,12 @@ impl NodeSet {
             if there && !self.nodes.contains_key(&name) {
                 self.adoption.candidates.insert(name);
             } else if !there && self.is_fake(&name) {
-                self.dismiss(&name);
+                self.remove_fake_node(&name);
             }
         }
     }
 
-    pub(super) fn dismiss(&mut self, name: &str) {
+    pub(super) fn remove_fake_node(&mut self, name: &str) {
         let Some(node) = self.nodes.remove(name) else {
             return;
         };
@@ -144,7 +144,7 @@ impl NodeSet {
         };
         let adoption = &mut self.adoption;
         if matches!(event, WatchEvent::Added(_)) && !is_listing {
-            if adoption.has_room() && adoption.held.is_empty() {
+            if adoption.has_capacity() && adoption.held.is_empty() {
                 adoption.starts += 1;
             } else if adoption.held.insert(pod.clone()) {
                 adoption.held_order.push_back(pod.clone());
@@ -156,7 +156,7 @@ impl NodeSet {
     /// Starts one waiting fake node and then waiting pods, while there is room. The feed must be at
     /// `view`.
     pub(super) fn start_waiting(&mut self, view: &View) {
-        while self.adoption.has_room() {
+        while self.adoption.has_capacity() {
             let Some(name) = self.adoption.candidates.pop_first() else {
                 break;
             };
@@ -168,7 +168,7 @@ impl NodeSet {
                 break;
             }
         }
-        while self.adoption.has_room() {
+        while self.adoption.has_capacity() {
             let Some(key) = self.adoption.held_order.pop_front() else {
                 break;
             };
@@ -179,7 +179,7 @@ impl NodeSet {
             let node = pod.attribute("spec.nodeName");
             if waits && self.is_fake(node) {
                 self.adoption.starts += 1;
-                self.tell(node, WatchEvent::Added(Arc::clone(pod)), view);
+                self.deliver(node, WatchEvent::Added(Arc::clone(pod)), view);
             }
         }
     }
@@ -199,12 +199,12 @@ impl NodeSet {
         let name = self.join(agent, Some(fake));
         self.step_agent(&name, Input::Listing);
         for event in listed {
-            self.tell(&name, event, view);
+            self.deliver(&name, event, view);
         }
         self.step_agent(&name, Input::Synced);
         // Deliver the list of containers now. Without it, the agent's first report would mark its
         // Node not Ready.
-        self.tell_due(&name);
+        self.deliver_due(&name);
     }
 
     /// Sends heartbeats for waiting fake nodes. A new leader may need longer than the node grace

@@ -17,7 +17,7 @@ use super::{Node, NodeRequest, NodeSet, NodeSetOutput, Requester};
 /// The capacity of the queue: twice the burst from a full node's pods.
 const QUEUE_MAX: usize = 1024;
 /// The maximum number of writes in flight.
-const UNDER_WAY_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// The burst size and refill interval for Events of one type from a member's nodes.
 const BURST: u32 = 2_000;
@@ -57,14 +57,14 @@ pub(super) struct EventName {
 #[derive(Debug, Default)]
 pub(super) struct EventQueue {
     waiting: VecDeque<(EventName, EventWrite)>,
-    under_way: BTreeSet<(String, String)>,
+    in_flight: BTreeSet<(String, String)>,
 }
 
 impl EventQueue {
-    /// Queues a write, or drops it when too many wait already.
+    /// Queues a write, or drops it when the queue is full already.
     pub(super) fn push(&mut self, write: EventWrite) {
         if self.waiting.len() >= QUEUE_MAX {
-            return tracing::debug!("an event was dropped: too many wait");
+            return tracing::debug!("an event was dropped: the queue is full");
         }
         let (namespace, name, counts) = match &write {
             EventWrite::Create { namespace, object } => (
@@ -87,9 +87,9 @@ impl EventQueue {
 
     /// Takes the oldest write, unless one for the same Event is in flight or the limit is reached.
     fn pop(&mut self) -> Option<(EventName, EventWrite)> {
-        let under_way = &mut self.under_way;
+        let in_flight = &mut self.in_flight;
         self.waiting.pop_front_if(|(event, _)| {
-            under_way.len() < UNDER_WAY_MAX && under_way.insert(event.key.clone())
+            in_flight.len() < IN_FLIGHT_MAX && in_flight.insert(event.key.clone())
         })
     }
 }
@@ -127,7 +127,7 @@ impl NodeSet {
             }
         }
         if let Some(node) = self.nodes.get_mut(name) {
-            node.events.under_way.remove(&event.key);
+            node.events.in_flight.remove(&event.key);
             node.write_events(&mut self.out);
         }
     }
@@ -180,7 +180,7 @@ mod tests {
             queue.push(write);
         }
         let names = [(); 3].map(|()| {
-            queue.under_way.clear();
+            queue.in_flight.clear();
             std::iter::from_fn(|| queue.pop())
                 .map(|(event, _)| event.key.1)
                 .collect::<Vec<_>>()

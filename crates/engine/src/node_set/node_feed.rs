@@ -60,7 +60,7 @@ struct Interests {
 }
 
 /// Watch events, each with the name of its node.
-pub(crate) type NodeNews = Vec<(String, WatchEvent)>;
+pub(crate) type NodeEvents = Vec<(String, WatchEvent)>;
 
 impl NodeFeed {
     /// Adds a node and returns the events that bring it in sync with `view`.
@@ -87,17 +87,17 @@ impl NodeFeed {
                 ..Interests::default()
             },
         );
-        let mut news = NodeNews::new();
+        let mut updates = NodeEvents::new();
         let own = ObjectKey::new(NODES, "", node);
         if let Some(object) = view.object(&own) {
-            news.push((node.to_owned(), WatchEvent::Added(Arc::clone(object))));
+            updates.push((node.to_owned(), WatchEvent::Added(Arc::clone(object))));
         }
         for object in view
             .list(&SERVICES, None)
             .take_while(|_| wants_services)
             .chain(view.list(&RUNTIME_CLASSES, None))
         {
-            news.push((node.to_owned(), WatchEvent::Added(Arc::clone(object))));
+            updates.push((node.to_owned(), WatchEvent::Added(Arc::clone(object))));
         }
         let pods: Vec<Arc<Object>> = match view.by_attribute(&PODS, NODE_NAME, node) {
             Some(pods) => pods.cloned().collect(),
@@ -115,10 +115,10 @@ impl NodeFeed {
                     old: None,
                     new: Some(pod),
                 },
-                &mut news,
+                &mut updates,
             );
         }
-        news.into_iter().map(|(_, event)| event).collect()
+        updates.into_iter().map(|(_, event)| event).collect()
     }
 
     /// The nodes that were added.
@@ -144,13 +144,13 @@ impl NodeFeed {
     ///
     /// If the window no longer reaches back that far, every node gets a full listing and the second
     /// value is true. The agent then finds deletions by comparing.
-    pub fn poll(&mut self, view: &View) -> (NodeNews, bool) {
-        let mut news = NodeNews::new();
+    pub fn poll(&mut self, view: &View) -> (NodeEvents, bool) {
+        let mut updates = NodeEvents::new();
         let Some(position) = self.position.replace(view.revision()) else {
-            return (news, false);
+            return (updates, false);
         };
         if position == view.revision() {
-            return (news, false);
+            return (updates, false);
         }
         // Pods come last, so that an agent already has the objects that a pod references.
         for resource in [
@@ -167,30 +167,30 @@ impl NodeFeed {
                 continue;
             }
             let Ok(changes) = view.changes_after(&resource, position) else {
-                return (self.again(view), true);
+                return (self.relist(view), true);
             };
             for change in &changes {
-                self.changed(view, &resource, change, &mut news);
+                self.changed(view, &resource, change, &mut updates);
             }
         }
-        (news, false)
+        (updates, false)
     }
 
-    fn again(&mut self, view: &View) -> NodeNews {
+    fn relist(&mut self, view: &View) -> NodeEvents {
         let nodes: Vec<_> = self
             .nodes
             .iter()
             .map(|(node, own)| (node.clone(), own.wants_services))
             .collect();
-        let mut news = NodeNews::new();
+        let mut updates = NodeEvents::new();
         for (node, wants_services) in nodes {
-            news.extend(
+            updates.extend(
                 self.list(view, &node, wants_services)
                     .into_iter()
                     .map(|event| (node.clone(), event)),
             );
         }
-        news
+        updates
     }
 
     fn changed(
@@ -198,10 +198,10 @@ impl NodeFeed {
         view: &View,
         resource: &GroupResource,
         change: &Change,
-        news: &mut NodeNews,
+        updates: &mut NodeEvents,
     ) {
         if *resource == PODS {
-            return self.pod_changed(view, change, news);
+            return self.pod_changed(view, change, updates);
         }
         let (Some(event), Some(key)) = (event(change), key(change)) else {
             return;
@@ -230,7 +230,7 @@ impl NodeFeed {
         } else {
             self.readers_of(key.clone()).collect()
         };
-        news.extend(nodes.into_iter().map(|node| (node.clone(), event.clone())));
+        updates.extend(nodes.into_iter().map(|node| (node.clone(), event.clone())));
     }
 
     fn readers_of(&self, key: ObjectKey) -> impl Iterator<Item = &String> {
@@ -239,7 +239,7 @@ impl NodeFeed {
             .map(|(_, node)| node)
     }
 
-    fn pod_changed(&mut self, view: &View, change: &Change, news: &mut NodeNews) {
+    fn pod_changed(&mut self, view: &View, change: &Change, updates: &mut NodeEvents) {
         let node_of = |object: &Option<Arc<Object>>| {
             object
                 .as_ref()
@@ -252,7 +252,7 @@ impl NodeFeed {
             for key in interests.add(pod) {
                 self.readers.insert((key.clone(), after.clone()));
                 for object in with_volumes(view, &key) {
-                    news.push((after.clone(), WatchEvent::Added(Arc::clone(object))));
+                    updates.push((after.clone(), WatchEvent::Added(Arc::clone(object))));
                 }
             }
             let event = if before == after {
@@ -260,21 +260,21 @@ impl NodeFeed {
             } else {
                 WatchEvent::Added
             };
-            news.push((after, event(Arc::clone(pod))));
+            updates.push((after, event(Arc::clone(pod))));
         } else if let (Some(interests), Some(pod)) = (self.nodes.get_mut(&before), &change.old) {
             let unused = interests.remove(pod.key());
             for key in &unused {
                 self.readers.remove(&(key.clone(), before.clone()));
             }
             let last = pod.as_ref().clone().at(change.revision);
-            news.push((before.clone(), WatchEvent::Deleted(Arc::new(last))));
+            updates.push((before.clone(), WatchEvent::Deleted(Arc::new(last))));
             // The node gets no more updates for these claims, and a later pod must not mount from a
             // stale copy.
             for key in unused
                 .iter()
                 .filter(|key| key.resource == PERSISTENT_VOLUME_CLAIMS)
             {
-                news.extend(
+                updates.extend(
                     with_volumes(view, key)
                         .map(|object| (before.clone(), WatchEvent::Deleted(Arc::clone(object)))),
                 );

@@ -37,7 +37,7 @@ fn only_the_fourth_check_in_a_row_without_a_majority_reports_the_loss() {
     let loss = after(monitor, 1, None, &[1, 2, 3], &[2, 3]);
     assert_eq!(
         loss.as_deref(),
-        Some("no majority of the members is there: m2, m3 do not answer")
+        Some("no majority of the members is reachable: m2, m3 do not answer")
     );
 }
 

@@ -71,7 +71,7 @@ impl Proposal {
             }
             (Waited::Submitted(outcome), _) => ControlFlow::Break(result(member, outcome)),
             (Waited::Read(Ok(())), Some(transaction)) => self.submit(member, transaction.clone()),
-            (Waited::Read(Err(why)), _) => ControlFlow::Break(Err(why.read_status())),
+            (Waited::Read(Err(cause)), _) => ControlFlow::Break(Err(cause.read_status())),
             (waited, _) => panic!("a proposal was resumed with {waited:?}"),
         }
     }
@@ -109,6 +109,6 @@ pub(super) fn result(
             Status::failure(507, None, message)
         }
         Ok(ProposalOutcome::Unknown) => Interrupted::TimedOut.write_status(),
-        Err(why) => why.write_status(),
+        Err(cause) => cause.write_status(),
     })
 }

@@ -95,10 +95,10 @@ fn start(member: &Member, request: Request) -> (RequestHandler, Step) {
 }
 
 fn start_for(member: &Member, request: Request, requester: Requester) -> (RequestHandler, Step) {
-    let server = (&Arc::new(ServerOptions::default()), &Heartbeats::default());
     RequestHandler::start(
         member,
-        server,
+        &Arc::new(ServerOptions::default()),
+        &Heartbeats::default(),
         Now::default(),
         request,
         requester,
@@ -235,7 +235,7 @@ fn a_write_that_may_take_effect_is_not_offered_a_retry() {
 }
 
 #[test]
-fn a_member_without_a_majority_submits_nothing_and_shows_its_state_only_to_a_person() {
+fn a_member_without_a_majority_submits_nothing_and_serves_only_interactive_reads() {
     let member = Member(Readiness::Current, Some(loss()));
     assert_eq!(response(start(&member, create()).1).status, 503);
     for (agent, code) in [
@@ -259,9 +259,9 @@ fn a_member_without_a_majority_submits_nothing_and_shows_its_state_only_to_a_per
 }
 
 #[test]
-fn a_person_may_look_at_an_old_state_and_a_controller_may_not() {
+fn an_interactive_client_may_read_stale_state_and_a_controller_may_not() {
     let asked = |method, path: &str, agent: &str| {
-        is_read_by_person(&Request {
+        is_interactive_read(&Request {
             user_agent: Some(agent.into()),
             method,
             ..get(path)

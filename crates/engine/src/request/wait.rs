@@ -55,7 +55,7 @@ pub enum Waited {
     Webhooks(Vec<WebhookOutcome>),
 }
 
-/// Why a wait ended without the control plane's answer.
+/// Why a wait ended without the control plane's response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Interrupted {
     /// The time ran out.

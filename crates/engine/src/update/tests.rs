@@ -44,7 +44,7 @@ macro_rules! update_with {
         impl Update<Member> for Commit {
             type Output = ();
             type Call = Infallible;
-            type Answer = Infallible;
+            type CallResult = Infallible;
 
             const POLICY: Policy = $policy;
 
@@ -119,7 +119,7 @@ fn an_applied_transaction_ends_the_update() {
 }
 
 #[test]
-fn the_policy_says_which_attempts_pass_the_read_barrier() {
+fn the_policy_decides_which_attempts_pass_the_read_barrier() {
     const fn with(barrier: ReadBarrier) -> Policy {
         Policy { barrier, ..PLAIN }
     }
@@ -168,7 +168,7 @@ fn a_transaction_that_may_take_effect_is_never_proposed_again() {
 }
 
 #[test]
-fn a_retry_waits_as_the_policy_says() {
+fn a_retry_follows_the_backoff_policy() {
     const GROWING: Policy = Policy {
         attempts: 5,
         backoff: Backoff::Growing,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use coracle_api::Fields::{self, All, Only};
 use coracle_api::annotations::outgoing::{
-    AUTHORITIES, CLIENT_CERTIFICATE, KEY_VALUE_SERVER, authorities,
+    CLIENT_CERTIFICATE, KEY_VALUE_SERVER, TLS_CAS, parse_tls_cas,
 };
 use coracle_api::annotations::scale_to_zero::{self, Scaled};
 use coracle_api::cluster::images::{ClusterImage, IMAGES};
@@ -231,7 +231,7 @@ impl Feed {
         }
         for volume in view
             .list(&PERSISTENT_VOLUMES, None)
-            .filter(|volume| has_part_in(view, volume, &self.node))
+            .filter(|volume| is_involved_in(view, volume, &self.node))
         {
             add(
                 &mut storage::claim_of(volume)
@@ -304,8 +304,8 @@ pub(super) fn needs_of(pod: &Object) -> BTreeSet<ObjectKey> {
     // A guest's TLS trusts the cluster's CA, even if the pod has no token volume.
     needs.insert(ObjectKey::new(CONFIG_MAPS, namespace, "kube-root-ca.crt"));
     needs.extend(
-        annotation(AUTHORITIES)
-            .and_then(|text| authorities(namespace, text).ok())
+        annotation(TLS_CAS)
+            .and_then(|text| parse_tls_cas(namespace, text).ok())
             .unwrap_or_default(),
     );
     let secrets = [CLIENT_CERTIFICATE, KEY_VALUE_SERVER]
@@ -340,13 +340,13 @@ pub(super) fn account_of(pod: &Object) -> ObjectKey {
 }
 
 /// Whether a node has a volume, is receiving it, or must still remove its former directory.
-fn has_part_in(view: &View, volume: &Arc<Object>, node: &str) -> bool {
+fn is_involved_in(view: &View, volume: &Arc<Object>, node: &str) -> bool {
     volume.attribute(attribute::NODE) == node
         || view.decode::<Value>(volume).is_some_and(|value| {
             value["metadata"]["annotations"][MOVED_FROM] == node
                 || PersistentVolume(&value)
                     .pending_move()
-                    .is_some_and(|order| order.to == node)
+                    .is_some_and(|volume_move| volume_move.to == node)
         })
 }
 

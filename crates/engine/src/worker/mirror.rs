@@ -4,7 +4,7 @@
 //! The driver repeats these steps, and waits [`RETRY_WAIT`] after each round:
 //!
 //! 1. [`Mirror::choose`] names a member, and the driver opens a stream to it.
-//! 2. Each item goes to [`Mirror::receive`]. After a batch, the driver updates its [`Roster`] if
+//! 2. Each item goes to [`Mirror::receive`]. After a batch, the driver updates its [`PeerTable`] if
 //!    necessary, publishes the view, and calls [`Mirror::confirm_majority`].
 //! 3. When the stream fails or is silent for [`SILENCE_MAX`], it calls [`Mirror::stream_ended`].
 //! 4. With or without a stream, it publishes the result of [`Mirror::quorum_loss`].
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::upstream::{Reached, Upstreams};
 use super::{Item, Position, changes_of, items_of};
-use crate::membership::Roster;
+use crate::membership::PeerTable;
 use crate::{MEMBERS, QuorumLoss, has_state};
 
 /// How long a stream may be silent. A full member sends a batch every [`super::CONFIRM_EVERY`].
@@ -52,8 +52,8 @@ impl SavedObjects {
 /// A worker's current knowledge of the full members.
 #[derive(Clone, Copy, Debug)]
 pub struct Links<'a> {
-    /// The worker's roster.
-    pub roster: &'a Roster,
+    /// The worker's peer table.
+    pub peer_table: &'a PeerTable,
     /// The members to which a control connection is open.
     pub connected: &'a [MemberId],
 }
@@ -73,7 +73,7 @@ pub struct Attempt {
 pub struct Batch {
     /// The sender's state at the end of the batch.
     pub position: Position,
-    /// Whether the driver must call [`Roster::follow_mirror`].
+    /// Whether the driver must call [`PeerTable::follow_mirror`].
     pub changes_members: bool,
 }
 
@@ -92,7 +92,7 @@ pub struct Mirror {
     /// Whether the current stream has delivered a batch.
     is_following: bool,
     /// When the worker started, or lost the last stream that had delivered a batch.
-    heard: Instant,
+    last_contact: Instant,
 }
 
 impl Mirror {
@@ -117,7 +117,7 @@ impl Mirror {
             rejected: Vec::new(),
             items: Vec::new(),
             is_following: false,
-            heard: now.mono,
+            last_contact: now.mono,
         }
     }
 
@@ -134,7 +134,7 @@ impl Mirror {
 
     /// Chooses the member for the next stream.
     pub fn choose(&mut self, now: Instant, links: Links<'_>) -> Attempt {
-        let silence = now.saturating_since(self.heard);
+        let silence = now.saturating_since(self.last_contact);
         let choice = self.upstreams.choose(&self.reached(links), silence);
         let member = self
             .turn
@@ -171,7 +171,7 @@ impl Mirror {
     /// Records that the worker's cluster has a majority, which every batch proves. Returns the
     /// members newly known to have been recovered while that majority still existed.
     pub fn confirm_majority(&mut self, links: Links<'_>) -> Vec<MemberId> {
-        let members: Vec<MemberId> = links.roster.full_members().collect();
+        let members: Vec<MemberId> = links.peer_table.full_members().collect();
         let reached = self.reached(links);
         self.upstreams.confirm_majority(&members, &reached)
     }
@@ -180,36 +180,39 @@ impl Mirror {
     pub fn stream_ended(&mut self, now: Instant) {
         self.items.clear();
         if std::mem::take(&mut self.is_following) {
-            self.heard = now;
+            self.last_contact = now;
         }
     }
 
     /// Returns the error for the worker's calls between two streams, or `None` early in the search.
-    pub fn quorum_loss(&self, now: Instant, roster: &Roster) -> Option<QuorumLoss> {
-        if now.saturating_since(self.heard) < SEARCH_WAIT {
+    pub fn quorum_loss(&self, now: Instant, peer_table: &PeerTable) -> Option<QuorumLoss> {
+        if now.saturating_since(self.last_contact) < SEARCH_WAIT {
             return None;
         }
-        let mut silent: Vec<MemberId> = roster.full_members().collect();
+        let mut silent: Vec<MemberId> = peer_table.full_members().collect();
         // If every member is connected and none sends objects, report them all.
         if self.candidates.len() != silent.len() {
             silent.retain(|id| !self.candidates.contains(id));
         }
         Some(QuorumLoss::without(
-            silent.into_iter().map(|id| roster.name(id)),
+            silent.into_iter().map(|id| peer_table.name(id)),
         ))
     }
 
     /// The full members that the worker is connected to.
     fn reached(&self, links: Links<'_>) -> Vec<Reached> {
-        let Links { roster, connected } = links;
+        let Links {
+            peer_table,
+            connected,
+        } = links;
         // A worker without objects has no cluster to be taken from.
         let has_objects = has_state(&self.view());
-        roster
+        peer_table
             .full_members()
             .filter(|id| connected.contains(id))
             .map(|id| Reached {
                 id,
-                other_incarnation: roster
+                other_incarnation: peer_table
                     .other_incarnation(id)
                     .filter(|_| has_objects)
                     .map(str::to_owned),
@@ -240,14 +243,14 @@ mod tests {
 
     #[test]
     fn a_worker_tries_each_connected_member_and_then_names_the_silent_ones() {
-        let mut roster = Roster::default();
+        let mut peer_table = PeerTable::default();
         let record = |id| MemberRecord {
             name: format!("laptop-{id}"),
             ..MemberRecord::voter(MemberId(id))
         };
-        roster.update((1..=3).map(record).collect());
+        peer_table.update((1..=3).map(record).collect());
         let links = Links {
-            roster: &roster,
+            peer_table: &peer_table,
             connected: &[MemberId(1), MemberId(3)],
         };
         let start = Now::default();
@@ -256,9 +259,9 @@ mod tests {
         assert_eq!(mirror.choose(start.mono, links).member, Some(MemberId(1)));
         mirror.stream_ended(start.mono);
         assert_eq!(mirror.choose(start.mono, links).member, Some(MemberId(3)));
-        assert_eq!(mirror.quorum_loss(start.mono, &roster), None);
+        assert_eq!(mirror.quorum_loss(start.mono, &peer_table), None);
         assert_eq!(
-            mirror.quorum_loss(start.mono + SEARCH_WAIT, &roster),
+            mirror.quorum_loss(start.mono + SEARCH_WAIT, &peer_table),
             Some(QuorumLoss::without(["laptop-2".to_owned()]))
         );
     }

@@ -13,7 +13,7 @@ use coracle_api::cluster::images::{CONTAINER_IMAGES, ClusterImage, ImageCopy};
 use coracle_api::json::items;
 use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{
-    self, AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute,
+    self, AWAITS_RESTORE, DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute,
 };
 use coracle_api::typed::PersistentVolume;
 use coracle_api::well_known::{ARCH_LABEL, HOST_OS_LABEL, HOSTNAME_LABEL, OS_LABEL, WORKER_ROLE};
@@ -42,14 +42,14 @@ pub struct Permitted {
     /// The request, with the user that it runs as.
     pub request: Request,
     /// Whether the worker may read the object in the response.
-    pub shows_answer: bool,
+    pub may_read_response: bool,
 }
 
 /// Checks a worker's write against a current view.
 ///
 /// # Errors
-///
-/// 403 for a write that no worker needs. 404 and 409 where the object is gone or has changed.
+/// Fails with 403 for a write that no worker needs, with 404 if the object no longer exists, and
+/// with 409 if it has changed.
 pub fn check_request(
     options: &ServerOptions,
     view: &View,
@@ -69,7 +69,7 @@ pub fn check_request(
     // A kubelet has no permissions for volumes, Deployments or other nodes' pods. Such requests run
     // as an admin, so these rules are their only check.
     let controller = UserInfo::admin(&format!("system:coracle:worker:{node}"));
-    let mut shows_answer = true;
+    let mut may_read_response = true;
     let (is_allowed, content_type) =
         match (method, call.path.split('/').collect::<Vec<_>>().as_slice()) {
             (Method::Post, ["", "api", "v1", "nodes"]) => {
@@ -114,7 +114,7 @@ pub fn check_request(
                     )
                 } else {
                     request.user = controller;
-                    shows_answer = false;
+                    may_read_response = false;
                     (
                         has_only(&body, &["preconditions"]) && must_follow_volume(view, node, pod),
                         JSON,
@@ -193,7 +193,7 @@ pub fn check_request(
                     ..request
                 }
                 .query("fieldManager", scale_to_zero::COMPONENT);
-                shows_answer = false;
+                may_read_response = false;
                 let scaled = view
                     .object(&ObjectKey::new(DEPLOYMENTS, namespace, name))
                     .and_then(|it| Scaled::of(it));
@@ -206,7 +206,7 @@ pub fn check_request(
     is_allowed
         .then(|| Permitted {
             request: request.content_type(content_type).json(body),
-            shows_answer,
+            may_read_response,
         })
         .ok_or_else(refused)
 }
@@ -265,9 +265,9 @@ fn is_registration(ranges: &Ranges, node: &str, body: &Value) -> bool {
         let shared = (network.to_bits() ^ ranges.pod_network.to_bits()).leading_zeros();
         // The API server reserves only whole ranges for their node. Any other could overlap the
         // range of another node.
-        let is_whole =
+        let is_complete =
             prefix <= NODE_PREFIX && network.to_bits().trailing_zeros() + u32::from(prefix) >= 32;
-        is_whole && prefix >= ranges.pod_prefix && shared >= ranges.pod_prefix.into()
+        is_complete && prefix >= ranges.pod_prefix && shared >= ranges.pod_prefix.into()
     };
     let is_range = |spec: &Value| {
         has_only(spec, &["podCIDR", "podCIDRs"])
@@ -298,11 +298,11 @@ fn is_own_metadata(node: &str, metadata: &Value) -> bool {
             .is_none_or(|labels| labels.as_object().is_some_and(|all| all.iter().all(is_own)))
         && metadata
             .get("annotations")
-            .is_none_or(|asked| has_only(asked, &annotations))
+            .is_none_or(|requested| has_only(requested, &annotations))
 }
 
 /// Whether a volume of the pod has a token with this audience and lifetime.
-fn is_projected(pod: &Object, asked: &Value) -> bool {
+fn is_projected(pod: &Object, requested: &Value) -> bool {
     let pod = pod.value(None);
     let sources = items(&pod["spec"], "volumes")
         .iter()
@@ -313,8 +313,8 @@ fn is_projected(pod: &Object, asked: &Value) -> bool {
             let audience = token["audience"]
                 .as_str()
                 .filter(|audience| !audience.is_empty());
-            asked["audiences"] == json!(audience.as_slice())
-                && asked["expirationSeconds"] == token["expirationSeconds"]
+            requested["audiences"] == json!(audience.as_slice())
+                && requested["expirationSeconds"] == token["expirationSeconds"]
         })
 }
 
@@ -322,7 +322,7 @@ fn is_projected(pod: &Object, asked: &Value) -> bool {
 fn move_to(node: &str, volume: &Object) -> Option<Move> {
     PersistentVolume(&volume.value(None))
         .pending_move()
-        .filter(|order| order.to == node)
+        .filter(|pending_move| pending_move.to == node)
 }
 
 /// Whether a pod of another node uses a volume that is on this node, or on its way here.
@@ -361,20 +361,20 @@ fn check_volume(
         // one.
         [] if is_move => {
             let here = json!({"csi": {"volumeAttributes": {"node": node}}, "nodeAffinity": storage::affinity_to(node)});
-            let ends_order = |order: Move| match body.get("spec") {
+            let completes_move = |pending_move: Move| match body.get("spec") {
                 None => has_only(annotations, &[MOVE, MOVE_FAILED]),
                 Some(spec) => {
                     *spec == here
                         && has_only(
                             annotations,
-                            &[AWAITS_RESTORE, FOLDER, MOVE, MOVE_FAILED, MOVED_FROM],
+                            &[AWAITS_RESTORE, DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM],
                         )
                         && annotations
                             .get(AWAITS_RESTORE)
-                            .is_none_or(|value| value.is_null() && order.restores)
+                            .is_none_or(|value| value.is_null() && pending_move.restores)
                         && annotations
                             .get(MOVED_FROM)
-                            .is_none_or(|from| from == holder && !order.restores)
+                            .is_none_or(|from| from == holder && !pending_move.restores)
                 }
             };
             let is_former = volume.value(None)["metadata"]["annotations"][MOVED_FROM] == node;
@@ -384,20 +384,22 @@ fn check_volume(
             has_only(body, &["metadata", "spec"])
                 && has_only(metadata, &["annotations", "resourceVersion"])
                 && annotations[MOVE].is_null()
-                && (has_left || move_to(node, volume).is_some_and(ends_order))
+                && (has_left || move_to(node, volume).is_some_and(completes_move))
         }
         [] => {
-            let is_of_folder = |(field, value): (&String, &Value)| match field.as_str() {
+            let is_of_directory = |(field, value): (&String, &Value)| match field.as_str() {
                 "uid" => true,
-                "annotations" => has_only(value, &[FOLDER]),
-                "finalizers" | "$deleteFromPrimitiveList/finalizers" => *value == json!([FOLDER]),
+                "annotations" => has_only(value, &[DIRECTORY]),
+                "finalizers" | "$deleteFromPrimitiveList/finalizers" => {
+                    *value == json!([DIRECTORY])
+                }
                 _ => false,
             };
             holder == node
                 && has_only(body, &["metadata"])
                 && metadata
                     .as_object()
-                    .is_some_and(|fields| fields.iter().all(is_of_folder))
+                    .is_some_and(|fields| fields.iter().all(is_of_directory))
         }
         _ => false,
     };
@@ -425,14 +427,14 @@ pub fn receives_volume(view: &View, node: &str, name: &str) -> bool {
     let volume = view.object(&ObjectKey::new(PERSISTENT_VOLUMES, "", name));
     volume
         .and_then(|volume| move_to(node, volume))
-        .is_some_and(|order| !order.restores)
+        .is_some_and(|pending_move| !pending_move.restores)
 }
 
 /// Whether a worker may connect to a port of another node's pod, for a client at `from`.
 ///
 /// A loopback client is rejected, because it would appear to come from inside the pod. A
 /// host-network pod shares the machine's ports, so a Service must publish the port.
-pub fn may_dial(view: &View, (uid, port): (&Uid, u16), from: Option<SocketAddr>) -> bool {
+pub fn may_dial(view: &View, uid: &Uid, port: u16, from: Option<SocketAddr>) -> bool {
     let Some(pod) = view.by_uid(uid) else {
         return false;
     };
@@ -454,12 +456,11 @@ pub fn may_dial(view: &View, (uid, port): (&Uid, u16), from: Option<SocketAddr>)
             || slices.any(is_published))
 }
 
-/// The transaction that records or forgets a worker's copy of an image. A worker changes nothing
-/// else of the list.
+/// The transaction that records or forgets a worker's copy of an image. A worker cannot change
+/// anything else in the list.
 ///
 /// # Errors
-///
-/// 403 for an image that the list lacks, or that no pod of the worker has needed.
+/// Fails with 403 if the image is not in the list, or if none of the worker's pods has needed it.
 pub fn record_copy(
     view: &View,
     node: &str,

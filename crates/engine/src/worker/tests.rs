@@ -4,7 +4,7 @@ use coracle_api::cluster::images::{ClusterImage, IMAGES};
 use coracle_api::resources::{
     CONFIG_MAPS, DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, PERSISTENT_VOLUMES, PODS, SECRETS,
 };
-use coracle_api::storage::{self, FOLDER, MOVE, MOVED_FROM};
+use coracle_api::storage::{self, DIRECTORY, MOVE, MOVED_FROM};
 use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::{GroupResource, UserInfo, canonical_json};
 use coracle_apiserver::ServerOptions;
@@ -293,7 +293,7 @@ fn a_worker_writes_only_the_status_of_its_pods_and_gets_only_their_tokens() {
 }
 
 #[test]
-fn a_worker_takes_a_volume_only_by_an_order() {
+fn a_worker_takes_a_volume_only_through_a_move_request() {
     let mut state = State::new();
     let path = "/api/v1/persistentvolumes/v";
     let switch = |state: &State| {
@@ -301,7 +301,7 @@ fn a_worker_takes_a_volume_only_by_an_order() {
             "spec": {"csi": {"volumeAttributes": {"node": "w"}}, "nodeAffinity": storage::affinity_to("w")}})
     };
     let order = json!({"id": "1", "to": "w", "restores": false, "force": false}).to_string();
-    let folder = json!({"metadata": {"annotations": {FOLDER: "/etc"}}});
+    let directory = json!({"metadata": {"annotations": {DIRECTORY: "/etc"}}});
     state.put(PERSISTENT_VOLUMES, "v", json!({}), &[("node", "desk")]);
     assert!(
         state.check(Method::Patch, path, switch(&state)).is_err()
@@ -321,7 +321,7 @@ fn a_worker_takes_a_volume_only_by_an_order() {
     ];
     state.permits_only(Method::Patch, path, &switch(&state), &changes);
     assert!(
-        state.check(Method::Patch, path, folder.clone()).is_err()
+        state.check(Method::Patch, path, directory.clone()).is_err()
             && receives_volume(&state.0.view(), "w", "v")
     );
     let stop = state.check(
@@ -329,10 +329,10 @@ fn a_worker_takes_a_volume_only_by_an_order() {
         "/api/v1/namespaces/n/pods/desk",
         json!({"preconditions": {"uid": "desk"}}),
     );
-    assert!(!stop.unwrap().shows_answer);
+    assert!(!stop.unwrap().may_read_response);
 
     state.put(PERSISTENT_VOLUMES, "v", json!({}), &[("node", "w")]);
-    state.permits_only(Method::Patch, path, &folder, &changes);
+    state.permits_only(Method::Patch, path, &directory, &changes);
 }
 
 #[test]
@@ -349,7 +349,7 @@ fn a_worker_changes_a_deployment_only_to_start_it_from_zero() {
         !state
             .check(Method::Patch, path, scaled.patch(1))
             .unwrap()
-            .shows_answer
+            .may_read_response
     );
     assert_eq!(
         state
@@ -399,6 +399,6 @@ fn a_worker_reaches_neither_the_loopback_of_a_pod_nor_the_unpublished_ports_of_a
         ("host", 22, ""),
     ];
     let allowed = dials
-        .map(|(pod, port, from)| may_dial(&state.0.view(), (&pod.into(), port), from.parse().ok()));
+        .map(|(pod, port, from)| may_dial(&state.0.view(), &pod.into(), port, from.parse().ok()));
     assert_eq!(allowed, [true, false, true, false]);
 }

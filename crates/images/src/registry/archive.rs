@@ -11,6 +11,7 @@ use super::artifact::{self, Described, Plan};
 use super::manifest::{DOCUMENT_BYTES_MAX, OciDescriptor, OciImageIndex, OciManifest};
 use super::unpack::Tree;
 use crate::digest::digest;
+use crate::error::UnpackError;
 use crate::files::{ImageConfig, Unpacked};
 
 /// The maximum number of entries read from an archive.
@@ -107,10 +108,12 @@ impl<'a> Archive<'a> {
             .copied()
     }
 
-    fn blob(&self, name: &str) -> Result<&'a [u8], String> {
+    fn blob(&self, name: &str) -> Result<&'a [u8], UnpackError> {
         self.unchecked(name)
             .filter(|bytes| digest(bytes) == name)
-            .ok_or_else(|| format!("its blob {name} is missing or damaged"))
+            .ok_or_else(|| UnpackError::DamagedBlob {
+                digest: name.to_owned(),
+            })
     }
 
     /// Returns the program, along with the config and files if the image has any. The files are
@@ -118,8 +121,7 @@ impl<'a> Archive<'a> {
     pub(crate) fn unpack(
         self,
         dir: &Path,
-    ) -> Result<(Vec<u8>, ImageConfig, Option<Unpacked>), String> {
-        let failed = |error: std::io::Error| format!("its files cannot be unpacked: {error}");
+    ) -> Result<(Vec<u8>, ImageConfig, Option<Unpacked>), UnpackError> {
         let Some(mut config) = self.config.clone() else {
             return Ok((
                 self.blob(&self.layers[0].digest)?.to_vec(),
@@ -132,21 +134,21 @@ impl<'a> Archive<'a> {
         } else {
             Tree::new
         };
-        let mut tree = new(dir, self.layers.len()).map_err(failed)?;
+        let mut tree = new(dir, self.layers.len()).map_err(UnpackError::Io)?;
         for layer in &self.layers {
-            let mut file = NamedTempFile::new_in(dir).map_err(failed)?;
+            let mut file = NamedTempFile::new_in(dir).map_err(UnpackError::Io)?;
             file.write_all(self.blob(&layer.digest)?)
                 .and_then(|()| tree.add(layer, file.as_file()))
-                .map_err(failed)?;
+                .map_err(UnpackError::Io)?;
         }
         let (unpacked, program) = Unpacked::new(
-            tree.into_folder(),
+            tree.into_directory(),
             &self.layers,
             &mut config,
             self.application,
         )?;
         Ok((
-            std::fs::read(program.path()).map_err(failed)?,
+            std::fs::read(program.path()).map_err(UnpackError::Io)?,
             config,
             Some(unpacked),
         ))

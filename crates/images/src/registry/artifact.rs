@@ -40,7 +40,7 @@ pub(super) struct Refusal {
     /// The runtime that could run the image, if any.
     pub(super) kind: Option<RuntimeKind>,
     /// The reason, as a sentence that starts with "it".
-    pub(super) why: String,
+    pub(super) reason: String,
 }
 
 /// The parts of an image to fetch.
@@ -66,18 +66,18 @@ pub(crate) struct Described {
     pub(crate) program: String,
 }
 
-fn refuse(why: impl Into<String>) -> Refusal {
+fn refuse(reason: impl Into<String>) -> Refusal {
     Refusal {
         kind: None,
-        why: why.into(),
+        reason: reason.into(),
     }
 }
 
 fn container(platforms: &str) -> Refusal {
-    let why = format!("it is a container image ({platforms}), {NOT_WEBASSEMBLY}");
+    let reason = format!("it is a container image ({platforms}), {NOT_WEBASSEMBLY}");
     Refusal {
         kind: Some(RuntimeKind::Container),
-        why,
+        reason,
     }
 }
 
@@ -279,7 +279,7 @@ mod tests {
 
     #[track_caller]
     fn refusal(config: &str, layers: &[&str]) -> String {
-        plan(&manifest(config, layers)).unwrap_err().why
+        plan(&manifest(config, layers)).unwrap_err().reason
     }
 
     #[test]
@@ -316,13 +316,13 @@ mod tests {
         assert!(
             pushed(&["index.html"])
                 .unwrap_err()
-                .why
+                .reason
                 .contains("not WebAssembly")
         );
     }
 
     #[test]
-    fn what_is_not_run_is_told_by_what_it_is() {
+    fn an_unsupported_artifact_is_refused_with_its_type() {
         let wasm = WASM_CONFIGS[0];
         assert!(
             refusal(wasm, &["application/wasm", "application/wasm"])
@@ -337,7 +337,7 @@ mod tests {
         assert!(refusal(wasm, &["application/vnd.acme+config"]).contains("without a program"));
         assert!(refusal("application/vnd.cncf.helm.config.v1+json", &["x"]).contains("helm"));
         let foreign = check_artifact(br#"{"architecture": "arm64", "os": "wasip2"}"#).unwrap_err();
-        assert!(foreign.why.contains("architecture \"arm64\""));
+        assert!(foreign.reason.contains("architecture \"arm64\""));
         assert_eq!(
             check_artifact(br#"{"architecture": "wasm", "os": "wasip2"}"#),
             Ok(())
@@ -353,7 +353,7 @@ mod tests {
         let refused = entry(config.as_bytes(), false).unwrap_err();
         assert_eq!(refused.kind, Some(RuntimeKind::Container));
         assert_eq!(
-            refused.why,
+            refused.reason,
             "it is a container image (linux/amd64), not WebAssembly"
         );
     }
@@ -372,7 +372,7 @@ mod tests {
         assert!(
             entry(shell.as_bytes(), false)
                 .unwrap_err()
-                .why
+                .reason
                 .contains("is not a .wasm file")
         );
     }

@@ -30,21 +30,24 @@ struct PageError {
 }
 
 /// The reason why a request to a registry failed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Failure {
     /// Access was denied. Other credentials may work.
+    #[error("{0}")]
     Denied(String),
     /// The registry does not have the requested content.
+    #[error("{0}")]
     Missing(String),
     /// The registry was unreachable, disconnected or sent an invalid response. Another source may
     /// work.
+    #[error("{0}")]
     Broken(String),
 }
 
 impl Failure {
-    pub(super) fn why(self) -> String {
-        let (Self::Denied(why) | Self::Missing(why) | Self::Broken(why)) = self;
-        why
+    pub(super) fn reason(self) -> String {
+        let (Self::Denied(reason) | Self::Missing(reason) | Self::Broken(reason)) = self;
+        reason
     }
 
     /// Converts an error response into a failure. If the server has a restricted address, its
@@ -56,7 +59,7 @@ impl Failure {
         // The body only adds detail, so tolerate one that is unreadable or not JSON.
         let body = response.bytes(PAGE_BYTES_MAX).await.unwrap_or_default();
         let page: Page = serde_json::from_slice(&body).unwrap_or_default();
-        let mut told = if page.errors.is_empty() {
+        let mut detail = if page.errors.is_empty() {
             brief(&String::from_utf8_lossy(&body))
         } else {
             brief(
@@ -69,8 +72,8 @@ impl Failure {
             )
         };
         if is_hidden {
-            tracing::info!(host, %status, text = told, "a local registry refused a request");
-            told = format!("{status}; the member's log has the local server's own words");
+            tracing::info!(host, %status, text = detail, "a local registry refused a request");
+            detail = format!("{status}; the member's log has the local server's own words");
         }
         match (
             status,
@@ -79,16 +82,19 @@ impl Failure {
             (StatusCode::UNAUTHORIZED, _) => {
                 Self::Denied("unauthorized: authentication required".into())
             }
-            (_, "UNAUTHORIZED") => Self::Denied(format!("unauthorized: {told}")),
+            (_, "UNAUTHORIZED") => Self::Denied(format!("unauthorized: {detail}")),
             // Registries report a forbidden repository as unknown.
-            (_, "NAME_UNKNOWN") => Self::Denied(format!("name unknown: {told}")),
-            (_, "TOOMANYREQUESTS") => Self::Broken(format!("toomanyrequests: {told}")),
-            (StatusCode::FORBIDDEN, _) | (_, "DENIED") => Self::Denied(format!("denied: {told}")),
+            (_, "NAME_UNKNOWN") => Self::Denied(format!("name unknown: {detail}")),
+            (_, "TOOMANYREQUESTS") => Self::Broken(format!("toomanyrequests: {detail}")),
+            (StatusCode::FORBIDDEN, _) | (_, "DENIED") => Self::Denied(format!("denied: {detail}")),
             (StatusCode::NOT_FOUND, _) | (_, "MANIFEST_UNKNOWN" | "BLOB_UNKNOWN" | "NOT_FOUND") => {
-                Self::Missing(told)
+                Self::Missing(detail)
             }
-            _ if is_hidden => Self::Broken(format!("the registry answered {told}")),
-            _ => Self::Broken(format!("the registry answered {}: {told}", status.as_u16())),
+            _ if is_hidden => Self::Broken(format!("the registry answered {detail}")),
+            _ => Self::Broken(format!(
+                "the registry answered {}: {detail}",
+                status.as_u16()
+            )),
         }
     }
 }

@@ -5,13 +5,14 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use coracle_runtime::{ImageError, ImageInfo, Login, canonical_image_name};
 use futures_util::future::BoxFuture;
 use http::header::ACCEPT;
 use http::{HeaderValue, Method};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::artifact::{self, Plan, Refusal};
@@ -19,8 +20,8 @@ use super::error::Failure;
 use super::manifest::{
     DOCUMENT_BYTES_MAX, OciDescriptor, OciImageIndex, OciImageManifest, OciManifest,
 };
+use super::session::{Purpose, Session};
 use super::unpack::Tree;
-use super::visitor::{Purpose, Visitor};
 use super::{Contents, Fetched, Reference, Registries, Source, is_digest, layer};
 use crate::digest::digest;
 use crate::files::{IMAGE_SIZE_MAX, ImageConfig, Unpacked};
@@ -48,7 +49,7 @@ pub struct Fetcher {
 
 /// The manifest that a name resolves to, and the session whose credentials were accepted.
 struct Found {
-    visitor: Visitor,
+    session: Session,
     manifest: Vec<u8>,
     digest: String,
 }
@@ -80,7 +81,7 @@ impl Fetcher {
         logins: &'a [Login],
     ) -> BoxFuture<'a, Result<(Image, ImageInfo), ImageError>> {
         Box::pin(async move {
-            let asked = Instant::now();
+            let requested = Instant::now();
             let failed = ImageError::Pull;
             let _permit = self
                 .permits
@@ -92,35 +93,37 @@ impl Fetcher {
             let refused = |refusal: Refusal| match refusal.kind {
                 Some(kind) => ImageError::OtherKind(
                     kind,
-                    format!("cannot run image {name:?}: {}", refusal.why),
+                    format!("cannot run image {name:?}: {}", refusal.reason),
                 ),
-                None => ImageError::Pull(format!("cannot run image {name:?}: {}", refusal.why)),
+                None => ImageError::Pull(format!("cannot run image {name:?}: {}", refusal.reason)),
             };
             let image = match self.contents(store, &found).await {
                 Ok(fetched) => {
                     let store = Arc::clone(store);
                     let name = name.to_owned();
                     let canonical = canonical.to_owned();
-                    let kept =
-                        tokio::task::spawn_blocking(move || store.keep(&name, &canonical, fetched))
-                            .await;
-                    kept.map_err(|error| failed(error.to_string()))?
+                    let stored = tokio::task::spawn_blocking(move || {
+                        store.insert_fetched(&name, &canonical, fetched)
+                    })
+                    .await;
+                    stored
+                        .map_err(|error| failed(error.to_string()))?
                         .map_err(|error| failed(super::error::chain(&error)))?
                 }
-                Err(Stopped::Refused(refusal)) => return Err(refused(refusal)),
-                Err(Stopped::Failed(why)) => return Err(failed(why)),
+                Err(FetchError::Refused(refusal)) => return Err(refused(refusal)),
+                Err(FetchError::Failed(reason)) => return Err(failed(reason)),
             };
             let info = ImageInfo {
                 present: false,
                 pull_millis: millis(began.elapsed()),
-                waited_millis: millis(asked.elapsed()),
+                waited_millis: millis(requested.elapsed()),
                 ..ImageInfo::present(image.id(canonical), image.stored_size())
             };
             Ok((image, info))
         })
     }
 
-    /// Unpacks an image's files into `folder`, for an image volume. The directory appears
+    /// Unpacks an image's files into `directory`, for an image volume. The directory appears
     /// atomically, and the store is not involved.
     ///
     /// # Errors
@@ -131,30 +134,30 @@ impl Fetcher {
         &'a self,
         name: &'a str,
         logins: &'a [Login],
-        folder: PathBuf,
+        directory: PathBuf,
     ) -> BoxFuture<'a, Result<(), ImageError>> {
         Box::pin(async move {
             let canonical = canonical_image_name(name)
-                .map_err(|why| ImageError::InvalidName(why.to_owned()))?;
+                .map_err(|reason| ImageError::InvalidName(reason.to_string()))?;
             let _permit = self
                 .permits
                 .acquire()
                 .await
                 .map_err(|error| ImageError::Pull(error.to_string()))?;
             let found = self.resolve(name, &canonical, logins).await?;
-            let unpacked = self.unpack_layers(&found, folder).await;
+            let unpacked = self.unpack_layers(&found, directory).await;
             unpacked.map_err(
-                |(Stopped::Failed(why) | Stopped::Refused(Refusal { why, .. }))| {
-                    ImageError::Pull(why)
+                |(FetchError::Failed(reason) | FetchError::Refused(Refusal { reason, .. }))| {
+                    ImageError::Pull(reason)
                 },
             )
         })
     }
 
-    async fn unpack_layers(&self, found: &Found, folder: PathBuf) -> Result<(), Stopped> {
+    async fn unpack_layers(&self, found: &Found, directory: PathBuf) -> Result<(), FetchError> {
         let manifest = image_manifest(found, artifact::choose_for_files).await?;
         let tree = self.tree(found, &manifest.layers, false).await?;
-        layer::blocking(move || tree.move_to(&folder).map_err(not_unpacked)).await
+        layer::blocking(move || tree.move_to(&directory).map_err(not_unpacked)).await
     }
 
     /// Downloads and applies layers, one at a time.
@@ -163,7 +166,7 @@ impl Fetcher {
         found: &Found,
         layers: &[OciDescriptor],
         is_by_digest: bool,
-    ) -> Result<Tree, Stopped> {
+    ) -> Result<Tree, FetchError> {
         let new = if is_by_digest {
             Tree::by_digest
         } else {
@@ -171,7 +174,7 @@ impl Fetcher {
         };
         let mut tree = new(&self.dir, layers.len()).map_err(not_unpacked)?;
         for descriptor in layers {
-            let file = layer::download(&found.visitor, descriptor, &self.dir).await?;
+            let file = layer::download(&found.session, descriptor, &self.dir).await?;
             let descriptor = descriptor.clone();
             let add = move || {
                 tree.add(&descriptor, file.as_file())
@@ -193,16 +196,16 @@ impl Fetcher {
         let failed = ImageError::Pull;
         let reference = Reference::of(canonical);
         self.find(&reference, logins).await.map_err(|failure| match failure {
-            Failure::Denied(why) => failed(format!(
-                "pull access denied for {}/{}, repository does not exist or may require authorization: {why}",
+            Failure::Denied(reason) => failed(format!(
+                "pull access denied for {}/{}, repository does not exist or may require authorization: {reason}",
                 reference.registry, reference.repository
             )),
-            Failure::Missing(why) => failed(format!("{canonical}: not found: {why}")),
+            Failure::Missing(reason) => failed(format!("{canonical}: not found: {reason}")),
             // Suggest an import, which works without a network.
-            Failure::Broken(why) => {
+            Failure::Broken(reason) => {
                 let registry = &reference.registry;
                 let otherwise = format!("an image can be imported as well: `coracle image import {name} FILE`");
-                failed(format!("the registry {registry} cannot be asked: {why}; {otherwise}"))
+                failed(format!("the registry {registry} cannot be asked: {reason}; {otherwise}"))
             }
         })
     }
@@ -211,7 +214,7 @@ impl Fetcher {
     async fn find(&self, image: &Reference, logins: &[Login]) -> Result<Found, Failure> {
         let mut failures: Vec<(String, Failure)> = Vec::new();
         for source in self.registries.sources(image) {
-            match self.ask(&source, logins).await {
+            match self.try_source(&source, logins).await {
                 Ok(found) => return Ok(found),
                 Err(failure) => failures.push((source.endpoint.host, failure)),
             }
@@ -221,28 +224,28 @@ impl Fetcher {
         let (_, last) = failures.pop().unwrap_or_else(|| {
             (
                 String::new(),
-                Failure::Broken("there is nobody to ask".into()),
+                Failure::Broken("there is no endpoint to try".into()),
             )
         });
         let mut mirrors = String::new();
         for (host, failure) in failures {
-            let _ = write!(mirrors, " (mirror {host}: {})", failure.why());
+            let _ = write!(mirrors, " (mirror {host}: {})", failure.reason());
         }
         Err(match last {
-            Failure::Denied(why) => Failure::Denied(why + &mirrors),
-            Failure::Missing(why) => Failure::Missing(why + &mirrors),
-            Failure::Broken(why) => Failure::Broken(why + &mirrors),
+            Failure::Denied(reason) => Failure::Denied(reason + &mirrors),
+            Failure::Missing(reason) => Failure::Missing(reason + &mirrors),
+            Failure::Broken(reason) => Failure::Broken(reason + &mirrors),
         })
     }
 
-    async fn ask(&self, source: &Source, logins: &[Login]) -> Result<Found, Failure> {
+    async fn try_source(&self, source: &Source, logins: &[Login]) -> Result<Found, Failure> {
         let mut refused = None;
         for user in self.registries.users(&source.endpoint, logins) {
-            let visitor = self.registries.visitor(source, user, Purpose::Pull);
-            match manifest(&visitor, &source.reference.version).await {
+            let session = self.registries.session(source, user, Purpose::Pull);
+            match manifest(&session, &source.reference.version).await {
                 Ok(manifest) => {
                     return Ok(Found {
-                        visitor,
+                        session,
                         digest: digest(&manifest),
                         manifest,
                     });
@@ -256,10 +259,10 @@ impl Fetcher {
                 Err(failure) => return Err(failure),
             }
         }
-        Err(refused.unwrap_or_else(|| Failure::Broken("there is nobody to ask as".into())))
+        Err(refused.unwrap_or_else(|| Failure::Broken("there is no login to try".into())))
     }
 
-    async fn contents(&self, store: &ImageStore, found: &Found) -> Result<Fetched, Stopped> {
+    async fn contents(&self, store: &ImageStore, found: &Found) -> Result<Fetched, FetchError> {
         let fetched = |config, contents, files| Fetched {
             manifest: found.digest.clone(),
             config,
@@ -285,7 +288,7 @@ impl Fetcher {
                         None,
                     ));
                 }
-                let file = layer::download(&found.visitor, &layer, &self.dir).await?;
+                let file = layer::download(&found.session, &layer, &self.dir).await?;
                 return Ok(fetched(
                     ImageConfig::default(),
                     Contents::File(layer::wasm(file).await?),
@@ -304,12 +307,18 @@ impl Fetcher {
             .await?;
         let (image, (files, program)) = layer::blocking(move || {
             let unpacked = Unpacked::new(
-                tree.into_folder(),
+                tree.into_directory(),
                 &manifest.layers,
                 &mut image,
                 application,
             );
-            Ok((image, unpacked.map_err(|why| Refusal { kind: None, why })?))
+            Ok((
+                image,
+                unpacked.map_err(|error| Refusal {
+                    kind: None,
+                    reason: error.to_string(),
+                })?,
+            ))
         })
         .await?;
         Ok(fetched(image, Contents::File(program), Some(files)))
@@ -317,7 +326,7 @@ impl Fetcher {
 
     fn lock(&self, config: &str, layers: &[OciDescriptor]) -> Arc<tokio::sync::Mutex<()>> {
         let key = layers.last().map_or(config, |layer| layer.digest.as_str());
-        let mut contents = self.contents.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut contents = self.contents.lock();
         // Drop the locks of finished pulls, so that the map does not grow forever.
         contents.retain(|_, lock| lock.strong_count() > 0);
         if let Some(lock) = contents.get(key).and_then(Weak::upgrade) {
@@ -331,14 +340,14 @@ impl Fetcher {
 
 /// The reason why an image's contents could not be fetched.
 #[derive(Debug)]
-pub(super) enum Stopped {
+pub(super) enum FetchError {
     /// The contents are not runnable.
     Refused(Refusal),
     /// The download failed.
     Failed(String),
 }
 
-impl From<Refusal> for Stopped {
+impl From<Refusal> for FetchError {
     fn from(refusal: Refusal) -> Self {
         Self::Refused(refusal)
     }
@@ -348,18 +357,18 @@ impl From<Refusal> for Stopped {
     clippy::needless_pass_by_value,
     reason = "it is an argument of `map_err`"
 )]
-fn not_unpacked(error: std::io::Error) -> Stopped {
-    Stopped::Failed(format!("its files cannot be unpacked: {error}"))
+fn not_unpacked(error: std::io::Error) -> FetchError {
+    FetchError::Failed(format!("its files cannot be unpacked: {error}"))
 }
 
 /// Fetches the manifest for a tag or digest. If `version` is a digest, the manifest is verified
 /// against it.
-async fn manifest(visitor: &Visitor, version: &str) -> Result<Vec<u8>, Failure> {
-    let mut request = visitor.request(Method::GET, "manifests", version)?;
+async fn manifest(session: &Session, version: &str) -> Result<Vec<u8>, Failure> {
+    let mut request = session.request(Method::GET, "manifests", version)?;
     request
         .headers
         .insert(ACCEPT, HeaderValue::from_static(MANIFESTS));
-    let manifest = visitor
+    let manifest = session
         .send(request)
         .await?
         .bytes(DOCUMENT_BYTES_MAX)
@@ -376,10 +385,10 @@ async fn manifest(visitor: &Visitor, version: &str) -> Result<Vec<u8>, Failure> 
 async fn image_manifest(
     found: &Found,
     choose: fn(&OciImageIndex) -> Result<String, Refusal>,
-) -> Result<OciImageManifest, Stopped> {
-    let parse = |bytes: &[u8]| -> Result<OciManifest, Stopped> {
+) -> Result<OciImageManifest, FetchError> {
+    let parse = |bytes: &[u8]| -> Result<OciManifest, FetchError> {
         serde_json::from_slice(bytes)
-            .map_err(|error| Stopped::Failed(format!("its manifest cannot be read: {error}")))
+            .map_err(|error| FetchError::Failed(format!("its manifest cannot be read: {error}")))
     };
     let index = match parse(&found.manifest)? {
         OciManifest::Image(manifest) => return Ok(manifest),
@@ -388,27 +397,29 @@ async fn image_manifest(
     let chosen = choose(&index)?;
     // Anything but a digest would be treated as a tag, and the manifest would not be verified.
     if !is_digest(&chosen) {
-        return Err(Stopped::Failed("its index has a malformed digest".into()));
+        return Err(FetchError::Failed(
+            "its index has a malformed digest".into(),
+        ));
     }
-    let bytes = manifest(&found.visitor, &chosen)
+    let bytes = manifest(&found.session, &chosen)
         .await
-        .map_err(|failure| Stopped::Failed(failure.why()))?;
+        .map_err(|failure| FetchError::Failed(failure.reason()))?;
     match parse(&bytes)? {
         OciManifest::Image(manifest) => Ok(manifest),
-        OciManifest::ImageIndex(_) => {
-            Err(Stopped::Failed("its index leads to another index".into()))
-        }
+        OciManifest::ImageIndex(_) => Err(FetchError::Failed(
+            "its index leads to another index".into(),
+        )),
     }
 }
 
-async fn config(found: &Found, descriptor: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
+async fn config(found: &Found, descriptor: &OciDescriptor) -> Result<Vec<u8>, FetchError> {
     if !(0..=CONFIG_SIZE_MAX).contains(&descriptor.size) {
-        return Err(Stopped::Failed(format!(
+        return Err(FetchError::Failed(format!(
             "its config of {} bytes is too large",
             descriptor.size
         )));
     }
-    layer::small(&found.visitor, descriptor).await
+    layer::read_small(&found.session, descriptor).await
 }
 
 fn millis(duration: Duration) -> u64 {
@@ -416,10 +427,10 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// Returns a layer's declared size if it is within the limit.
-pub(super) fn check_size(layer: &OciDescriptor) -> Result<u64, Stopped> {
+pub(super) fn check_size(layer: &OciDescriptor) -> Result<u64, FetchError> {
     match u64::try_from(layer.size) {
         Ok(size) if size <= IMAGE_SIZE_MAX as u64 => Ok(size),
-        _ => Err(Stopped::Failed(format!(
+        _ => Err(FetchError::Failed(format!(
             "its layer has {} bytes; an image may have at most {IMAGE_SIZE_MAX}",
             layer.size
         ))),

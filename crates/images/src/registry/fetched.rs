@@ -4,7 +4,7 @@ use tempfile::NamedTempFile;
 
 use crate::files::{ImageConfig, Unpacked};
 
-/// A fetched image, for [`ImageStore::keep`](crate::ImageStore::keep).
+/// The input of [`ImageStore::insert_fetched`](crate::ImageStore::insert_fetched).
 #[derive(Debug)]
 pub struct Fetched {
     /// The digest of the manifest that the name resolved to.

@@ -12,9 +12,9 @@ use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
 
 use super::artifact::Refusal;
 use super::error::Failure;
-use super::fetch::{Stopped, check_size};
+use super::fetch::{FetchError, check_size};
 use super::manifest::OciDescriptor;
-use super::visitor::Visitor;
+use super::session::Session;
 use crate::digest::{digest, digest_of};
 use crate::files::open_program;
 
@@ -25,19 +25,22 @@ const RESUMES_MAX: u32 = 4;
 const RESUME_AFTER: Duration = Duration::from_millis(500);
 
 /// Downloads a small blob into memory and verifies it.
-pub(super) async fn small(visitor: &Visitor, blob: &OciDescriptor) -> Result<Vec<u8>, Stopped> {
-    let response = ask(visitor, blob, 0)
+pub(super) async fn read_small(
+    session: &Session,
+    blob: &OciDescriptor,
+) -> Result<Vec<u8>, FetchError> {
+    let response = request_blob(session, blob, 0)
         .await
-        .map_err(|failure| Stopped::Failed(failure.why()))?;
+        .map_err(|failure| FetchError::Failed(failure.reason()))?;
     let bytes = response
         .bytes(usize::try_from(blob.size).unwrap_or_default())
         .await
         .map_err(|error| match error {
-            HttpError::TooLarge(_) => larger(blob),
-            error => Stopped::Failed(error.to_string()),
+            HttpError::TooLarge(_) => too_large(blob),
+            error => FetchError::Failed(error.to_string()),
         })?;
     if digest(&bytes) != blob.digest {
-        return Err(Stopped::Failed(format!(
+        return Err(FetchError::Failed(format!(
             "its config is not the {} that its manifest names",
             blob.digest
         )));
@@ -46,18 +49,22 @@ pub(super) async fn small(visitor: &Visitor, blob: &OciDescriptor) -> Result<Vec
 }
 
 /// Requests a blob from a byte offset. The registry may send the whole blob instead.
-async fn ask(visitor: &Visitor, blob: &OciDescriptor, offset: u64) -> Result<Response, Failure> {
-    let mut request = visitor.request(Method::GET, "blobs", &blob.digest)?;
+async fn request_blob(
+    session: &Session,
+    blob: &OciDescriptor,
+    offset: u64,
+) -> Result<Response, Failure> {
+    let mut request = session.request(Method::GET, "blobs", &blob.digest)?;
     if offset > 0 {
         let range = HeaderValue::try_from(format!("bytes={offset}-"))
             .expect("digits are valid in a header");
         request.headers.insert(RANGE, range);
     }
-    visitor.send(request).await
+    session.send(request).await
 }
 
-fn larger(blob: &OciDescriptor) -> Stopped {
-    Stopped::Failed(format!(
+fn too_large(blob: &OciDescriptor) -> FetchError {
+    FetchError::Failed(format!(
         "{} is larger than the {} bytes that its manifest names",
         blob.digest, blob.size
     ))
@@ -65,14 +72,14 @@ fn larger(blob: &OciDescriptor) -> Stopped {
 
 /// Downloads a layer into a temporary file and verifies it.
 pub(super) async fn download(
-    visitor: &Visitor,
+    session: &Session,
     layer: &OciDescriptor,
     dir: &Path,
-) -> Result<NamedTempFile, Stopped> {
+) -> Result<NamedTempFile, FetchError> {
     let size = check_size(layer)?;
     let failed = |error: std::io::Error| {
-        Stopped::Failed(format!(
-            "cannot keep what comes in {}: {error}",
+        FetchError::Failed(format!(
+            "cannot store the download in {}: {error}",
             dir.display()
         ))
     };
@@ -82,22 +89,20 @@ pub(super) async fn download(
     let mut furthest = 0;
     let mut tries = 0;
     while written < size {
-        if let Err(why) = go_on(visitor, layer, &mut out, &mut written).await? {
+        if let Err(reason) = resume(session, layer, &mut out, &mut written).await? {
             // Measure progress against the best attempt so far. A transfer that restarts and fails
             // at the same point would otherwise be retried forever.
             tries = if written > furthest { 0 } else { tries + 1 };
             furthest = furthest.max(written);
             if tries > RESUMES_MAX {
-                return Err(Stopped::Failed(format!(
-                    "its layer broke off after {written} of {size} bytes: {why}"
+                return Err(FetchError::Failed(format!(
+                    "its layer broke off after {written} of {size} bytes: {reason}"
                 )));
             }
             tracing::debug!(
-                repository = visitor.source.reference.repository,
+                repository = session.source.reference.repository,
                 written,
-                size,
-                why,
-                "going on with a pull"
+                size, %reason, "resuming a pull"
             );
             tokio::time::sleep(RESUME_AFTER).await;
         }
@@ -106,18 +111,30 @@ pub(super) async fn download(
     verify(file, layer.digest.clone()).await
 }
 
+/// Why a download stopped early, in a way that allows it to be resumed.
+#[derive(Debug, thiserror::Error)]
+enum Interrupted {
+    #[error(transparent)]
+    Request(Failure),
+    #[error(transparent)]
+    Body(HttpError),
+    #[error("the connection ended")]
+    Closed,
+}
+
 /// Downloads as much of the layer as one request delivers. The inner error is a connection failure,
 /// which may be retried.
-async fn go_on(
-    visitor: &Visitor,
+async fn resume(
+    session: &Session,
     layer: &OciDescriptor,
     out: &mut tokio::fs::File,
     written: &mut u64,
-) -> Result<Result<(), String>, Stopped> {
-    let disk = |error: std::io::Error| Stopped::Failed(format!("cannot keep what comes: {error}"));
-    let mut response = match ask(visitor, layer, *written).await {
+) -> Result<Result<(), Interrupted>, FetchError> {
+    let disk =
+        |error: std::io::Error| FetchError::Failed(format!("cannot store the download: {error}"));
+    let mut response = match request_blob(session, layer, *written).await {
         Ok(response) => response,
-        Err(failure) => return Ok(Err(failure.why())),
+        Err(failure) => return Ok(Err(Interrupted::Request(failure))),
     };
     if response.status != StatusCode::PARTIAL_CONTENT {
         // The registry restarts the transfer, so the file restarts too.
@@ -126,36 +143,37 @@ async fn go_on(
         *written = 0;
     }
     let size = check_size(layer)?;
-    while let Some(piece) = response.chunk().await.transpose() {
-        let piece = match piece {
-            Ok(piece) => piece,
+    while let Some(chunk) = response.chunk().await.transpose() {
+        let chunk = match chunk {
+            Ok(chunk) => chunk,
             Err(error) => {
                 out.flush().await.map_err(disk)?;
-                return Ok(Err(error.to_string()));
+                return Ok(Err(Interrupted::Body(error)));
             }
         };
         // Enforce the declared size while streaming, so that a registry cannot fill the disk.
-        if *written + piece.len() as u64 > size {
-            return Err(larger(layer));
+        if *written + chunk.len() as u64 > size {
+            return Err(too_large(layer));
         }
-        out.write_all(&piece).await.map_err(disk)?;
-        *written += piece.len() as u64;
+        out.write_all(&chunk).await.map_err(disk)?;
+        *written += chunk.len() as u64;
     }
     out.flush().await.map_err(disk)?;
     Ok(if *written < size {
-        Err("the connection ended".to_owned())
+        Err(Interrupted::Closed)
     } else {
         Ok(())
     })
 }
 
-async fn verify(mut file: NamedTempFile, digest: String) -> Result<NamedTempFile, Stopped> {
+async fn verify(mut file: NamedTempFile, digest: String) -> Result<NamedTempFile, FetchError> {
     blocking(move || {
-        let failed =
-            |error: std::io::Error| Stopped::Failed(format!("cannot read what came: {error}"));
+        let failed = |error: std::io::Error| {
+            FetchError::Failed(format!("cannot read the download: {error}"))
+        };
         let found = digest_of(file.as_file_mut()).map_err(failed)?;
         if found != digest {
-            return Err(Stopped::Failed(format!(
+            return Err(FetchError::Failed(format!(
                 "its layer is not what its manifest names: {found} instead of {digest}"
             )));
         }
@@ -165,12 +183,12 @@ async fn verify(mut file: NamedTempFile, digest: String) -> Result<NamedTempFile
 }
 
 /// Checks that a file is WebAssembly.
-pub(super) async fn wasm(file: NamedTempFile) -> Result<NamedTempFile, Stopped> {
+pub(super) async fn wasm(file: NamedTempFile) -> Result<NamedTempFile, FetchError> {
     blocking(move || match open_program(file.path()) {
         Ok(_) => Ok(file),
-        Err(why) => Err(Stopped::Refused(Refusal {
+        Err(reason) => Err(FetchError::Refused(Refusal {
             kind: None,
-            why: format!("its program {why}"),
+            reason: format!("its program {reason}"),
         })),
     })
     .await
@@ -178,8 +196,8 @@ pub(super) async fn wasm(file: NamedTempFile) -> Result<NamedTempFile, Stopped> 
 
 /// Runs file I/O on the blocking thread pool.
 pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Stopped> + Send + 'static,
-) -> Result<T, Stopped> {
+    work: impl FnOnce() -> Result<T, FetchError> + Send + 'static,
+) -> Result<T, FetchError> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(Stopped::Failed(format!("the runtime failed: {error}"))))
+    done.unwrap_or_else(|error| Err(FetchError::Failed(format!("the runtime failed: {error}"))))
 }

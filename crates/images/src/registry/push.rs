@@ -11,9 +11,10 @@ use http::{HeaderValue, Method};
 use serde_json::json;
 
 use super::error::Failure;
-use super::visitor::{Purpose, Visitor};
+use super::session::{Purpose, Session};
 use super::{Endpoint, Reference, Registries, Source, is_digest};
 use crate::digest::digest;
+use crate::error::WasmError;
 use crate::inspect;
 use crate::store::to_binary;
 
@@ -23,10 +24,10 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 
 /// Why an image was not pushed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot push image {name:?}: {why}")]
+#[error("cannot push image {name:?}: {reason}")]
 pub struct PushError {
     name: String,
-    why: String,
+    reason: String,
 }
 
 /// Pushes a module or component, in binary or text format, and returns the digest of its manifest.
@@ -44,18 +45,18 @@ pub fn push<'a>(
     created: Timestamp,
 ) -> BoxFuture<'a, Result<String, PushError>> {
     Box::pin(async move {
-        let failed = |why: String| PushError {
+        let failed = |reason: String| PushError {
             name: name.to_owned(),
-            why,
+            reason,
         };
-        let canonical = canonical_image_name(name).map_err(|why| failed(why.to_owned()))?;
+        let canonical = canonical_image_name(name).map_err(|reason| failed(reason.to_string()))?;
         let reference = Reference::of(&canonical);
         if is_digest(&reference.version) {
             return Err(failed("a name with a digest cannot be pushed to".into()));
         }
-        let binary =
-            to_binary(bytes).map_err(|why| failed(format!("it is {NOT_WEBASSEMBLY}: {why}")))?;
-        let config = config(&binary, created).map_err(&failed)?;
+        let binary = to_binary(bytes)
+            .map_err(|reason| failed(format!("it is {NOT_WEBASSEMBLY}: {reason}")))?;
+        let config = config(&binary, created).map_err(|error| failed(error.to_string()))?;
         let artifact = Artifact::new(config.into(), binary.into());
         let source = Source {
             endpoint: own_endpoint(registries, &reference.registry),
@@ -64,12 +65,14 @@ pub fn push<'a>(
         let mut refused = None;
         for user in registries.users(&source.endpoint, logins) {
             match artifact
-                .upload(&registries.visitor(&source, user, Purpose::Push))
+                .upload(&registries.session(&source, user, Purpose::Push))
                 .await
             {
                 Ok(()) => return Ok(digest(&artifact.manifest)),
-                Err(Failure::Denied(why)) => _ = refused.get_or_insert(why),
-                Err(Failure::Missing(why) | Failure::Broken(why)) => return Err(failed(why)),
+                Err(Failure::Denied(reason)) => _ = refused.get_or_insert(reason),
+                Err(Failure::Missing(reason) | Failure::Broken(reason)) => {
+                    return Err(failed(reason));
+                }
             }
         }
         Err(failed(format!(
@@ -117,32 +120,32 @@ impl Artifact {
     }
 
     /// Uploads the blobs, and then the manifest that references them.
-    async fn upload(&self, visitor: &Visitor) -> Result<(), Failure> {
-        upload_blob(visitor, &self.layer).await?;
-        upload_blob(visitor, &self.config).await?;
+    async fn upload(&self, session: &Session) -> Result<(), Failure> {
+        upload_blob(session, &self.layer).await?;
+        upload_blob(session, &self.config).await?;
         let mut request =
-            visitor.request(Method::PUT, "manifests", &visitor.source.reference.version)?;
+            session.request(Method::PUT, "manifests", &session.source.reference.version)?;
         request
             .headers
             .insert(CONTENT_TYPE, HeaderValue::from_static(MANIFEST));
         request.body = self.manifest.clone();
-        visitor.send(request).await.map(drop)
+        session.send(request).await.map(drop)
     }
 }
 
 /// Uploads a blob in a single request, unless the registry already has it.
-async fn upload_blob(visitor: &Visitor, blob: &Bytes) -> Result<(), Failure> {
+async fn upload_blob(session: &Session, blob: &Bytes) -> Result<(), Failure> {
     let digest = digest(blob);
     // A HEAD response has no body to explain a failure, so leave reporting to the next request.
-    if visitor
-        .send(visitor.request(Method::HEAD, "blobs", &digest)?)
+    if session
+        .send(session.request(Method::HEAD, "blobs", &digest)?)
         .await
         .is_ok()
     {
         return Ok(());
     }
-    let mut url = visitor
-        .send(visitor.request(Method::POST, "blobs/uploads", "")?)
+    let mut url = session
+        .send(session.request(Method::POST, "blobs/uploads", "")?)
         .await?
         .location()?;
     url.query_pairs_mut().append_pair("digest", &digest);
@@ -152,11 +155,11 @@ async fn upload_blob(visitor: &Visitor, blob: &Bytes) -> Result<(), Failure> {
         HeaderValue::from_static("application/octet-stream"),
     );
     request.body = blob.clone();
-    visitor.send(request).await.map(drop)
+    session.send(request).await.map(drop)
 }
 
 /// Builds the artifact's config, which describes the program's kind and requirements.
-fn config(binary: &[u8], created: Timestamp) -> Result<Vec<u8>, String> {
+fn config(binary: &[u8], created: Timestamp) -> Result<Vec<u8>, WasmError> {
     let found = inspect::inspect(binary)?;
     let mut config = json!({
         "created": created.rfc3339(),
@@ -167,5 +170,5 @@ fn config(binary: &[u8], created: Timestamp) -> Result<Vec<u8>, String> {
     if found.component {
         config["component"] = json!({ "exports": found.exports, "imports": found.imports });
     }
-    serde_json::to_vec(&config).map_err(|error| error.to_string())
+    Ok(config.to_string().into_bytes())
 }

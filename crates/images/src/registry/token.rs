@@ -21,11 +21,11 @@ use super::error::Failure;
 /// The OAuth 2 client ID.
 const CLIENT: &str = "coracle";
 /// The size limit of a token response, in bytes.
-const ANSWER_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// The credential that a registry asks for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Wanted {
+pub(super) enum Challenge {
     /// A bearer token from this server.
     Token(Realm),
     /// A username and password.
@@ -43,21 +43,23 @@ pub(super) struct Realm {
 
 /// A token response. Servers use either field, or both.
 #[derive(Deserialize)]
-struct Answer {
+struct TokenResponse {
     token: Option<String>,
     access_token: Option<String>,
 }
 
-impl Wanted {
+impl Challenge {
     /// Parses the challenge in a 401 response, preferring a token if the registry accepts both.
     pub(super) fn of(refusal: &HeaderMap) -> Option<Self> {
-        let said: Vec<&str> = refusal
+        let values: Vec<&str> = refusal
             .get_all(WWW_AUTHENTICATE)
             .iter()
-            .filter_map(|said| said.to_str().ok())
+            .filter_map(|value| value.to_str().ok())
             .collect();
-        let said = said.join(", ");
-        let challenges: Vec<_> = ChallengeParser::new(&said).filter_map(Result::ok).collect();
+        let header_value = values.join(", ");
+        let challenges: Vec<_> = ChallengeParser::new(&header_value)
+            .filter_map(Result::ok)
+            .collect();
         let of = |scheme: &str| {
             challenges
                 .iter()
@@ -66,11 +68,11 @@ impl Wanted {
         let Some(challenge) = of("Bearer") else {
             return of("Basic").map(|_| Self::Password);
         };
-        let word = |wanted: &str| {
+        let word = |expected: &str| {
             let found = challenge
                 .params
                 .iter()
-                .find(|(name, _)| name.eq_ignore_ascii_case(wanted));
+                .find(|(name, _)| name.eq_ignore_ascii_case(expected));
             found.map(|(_, value)| value.to_unescaped())
         };
         let url = word("realm")?.parse().ok()?;
@@ -162,13 +164,13 @@ pub(super) async fn bearer(response: Response) -> Result<HeaderValue, Failure> {
     }
     let unreadable = || Failure::Broken("what it gives as a token cannot be read".into());
     let text = response
-        .bytes(ANSWER_MAX)
+        .bytes(RESPONSE_BYTES_MAX)
         .await
         .map_err(|error| match error {
             HttpError::TooLarge(_) => unreadable(),
             error => error.into(),
         })?;
-    let Answer {
+    let TokenResponse {
         token,
         access_token,
     } = serde_json::from_slice(&text).map_err(|_| unreadable())?;
@@ -201,8 +203,8 @@ fn form(words: &[(&str, &str)]) -> String {
 mod tests {
     use super::*;
 
-    fn wanted(lines: &[&str]) -> Option<Wanted> {
-        Wanted::of(
+    fn challenge_of(lines: &[&str]) -> Option<Challenge> {
+        Challenge::of(
             &lines
                 .iter()
                 .map(|line| (WWW_AUTHENTICATE, line.parse().unwrap()))
@@ -211,8 +213,8 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_out_tokens_is_read_of_what_a_registry_says() {
-        let said = r#"Bearer realm="https://auth.example.com/token",service="registry.example.com",scope="a:b:pull""#;
+    fn the_token_realm_is_parsed_from_the_challenge() {
+        let header_value = r#"Bearer realm="https://auth.example.com/token",service="registry.example.com",scope="a:b:pull""#;
         let url = "https://auth.example.com/token".parse().unwrap();
         let realm = Realm {
             url,
@@ -220,16 +222,19 @@ mod tests {
             scope: Some("a:b:pull".into()),
         };
         assert_eq!(
-            wanted(&["Basic realm=\"users\"", said]),
-            Some(Wanted::Token(realm))
+            challenge_of(&["Basic realm=\"users\"", header_value]),
+            Some(Challenge::Token(realm))
         );
-        assert_eq!(wanted(&["Basic realm=\"users\""]), Some(Wanted::Password));
-        assert_eq!(wanted(&["Bearer"]), None);
-        assert_eq!(wanted(&[]), None);
+        assert_eq!(
+            challenge_of(&["Basic realm=\"users\""]),
+            Some(Challenge::Password)
+        );
+        assert_eq!(challenge_of(&["Bearer"]), None);
+        assert_eq!(challenge_of(&[]), None);
     }
 
     #[test]
-    fn a_secret_is_sent_without_tls_only_where_the_registry_itself_is_asked_so() {
+    fn credentials_are_sent_without_tls_only_for_a_plain_http_registry() {
         let realm = |url: &str| Realm {
             url: url.parse().unwrap(),
             service: String::new(),
@@ -257,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn words_of_a_form_are_escaped() {
+    fn form_values_are_escaped() {
         let form = form(&[
             ("scope", "repository:a/b:pull"),
             ("refresh_token", "x&y=z+"),

@@ -129,14 +129,14 @@ impl Tree {
             .map_err(|failure| failure.error)
     }
 
-    pub(super) fn into_folder(self) -> TempDir {
+    pub(super) fn into_directory(self) -> TempDir {
         self.top
     }
 
-    pub(super) fn move_to(self, folder: &Path) -> io::Result<()> {
+    pub(super) fn move_to(self, directory: &Path) -> io::Result<()> {
         // This must be durable: after a power failure, a pod that finds the directory assumes that
         // it is complete.
-        coracle_disk::move_into_place(self.top.path(), folder)
+        coracle_disk::move_into_place(self.top.path(), directory)
     }
 
     fn charge(&mut self, path: &Path, size: u64) -> io::Result<()> {
@@ -162,7 +162,7 @@ impl Tree {
                 Component::CurDir | Component::RootDir => {}
                 Component::Normal(name) if level < LEVELS_MAX => {
                     coracle_os::names::check(name)?;
-                    make_folder(&place)?;
+                    make_directory(&place)?;
                     place.push(name);
                 }
                 _ => {
@@ -184,9 +184,9 @@ impl Tree {
             None => Ok(()),
             // An opaque whiteout hides the whole contents of its directory.
             Some(".wh..opq") => {
-                let mut folder = self.place(path)?;
-                folder.pop();
-                fs::read_dir(folder)?.try_for_each(|entry| remove(&entry?.path()))
+                let mut directory = self.place(path)?;
+                directory.pop();
+                fs::read_dir(directory)?.try_for_each(|entry| remove(&entry?.path()))
             }
             Some(name) => remove(&self.place(&path.with_file_name(name))?),
         }
@@ -206,7 +206,7 @@ impl Tree {
             .transpose()?;
         let place = self.place(path)?;
         if kind.is_dir() {
-            return make_folder(&place);
+            return make_directory(&place);
         }
         remove(&place)?;
         match (kind, source) {
@@ -230,7 +230,7 @@ fn hidden_by(path: &Path) -> Option<&str> {
     path.file_name()?.to_str()?.strip_prefix(".wh.")
 }
 
-fn make_folder(place: &Path) -> io::Result<()> {
+fn make_directory(place: &Path) -> io::Result<()> {
     if fs::symlink_metadata(place).is_ok_and(|found| found.is_dir()) {
         return Ok(());
     }
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hostile_layer_reaches_nothing_outside_of_its_folder() {
+    fn a_hostile_layer_reaches_nothing_outside_of_its_directory() {
         let parent = tempfile::tempdir().unwrap();
         let outside = parent.path().to_str().unwrap();
         let secret = parent.path().join("secret");

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_one_text_without_what_is_skipped_between_them() {
+    fn frames_are_concatenated_and_skippable_frames_ignored() {
         let text = "all work and no play ".repeat(20_000);
         let (one, other) = text.split_at(100_000);
         let frame = |text: &str| compress_to_vec(text.as_bytes(), CompressionLevel::Fastest);

@@ -28,7 +28,7 @@ impl ImageStore {
     /// Returns the directory with an image's files, which must not be modified. Returns `None` if
     /// the image has no files or has been removed.
     pub fn files(&self, image: &Image) -> Option<PathBuf> {
-        self.tree(&self.lock(), &image.files.as_ref()?.id)
+        self.tree(&self.inner.lock(), &image.files.as_ref()?.id)
     }
 
     /// Returns a copy of `image` with the digest and size of the program that `command` names. An
@@ -67,9 +67,12 @@ impl ImageStore {
         if path == files.program {
             return Ok(image.clone());
         }
-        let whole = top.join(&path);
-        let mut file = open_program(&whole).map_err(|reason| refused(&reason))?;
-        let size = file.metadata().map_err(Error::io("read", &whole))?.len();
+        let full_path = top.join(&path);
+        let mut file = open_program(&full_path).map_err(|error| refused(&error.to_string()))?;
+        let size = file
+            .metadata()
+            .map_err(Error::io("read", &full_path))?
+            .len();
         if let Some(digest) = files.chosen.get(&path) {
             return Ok(Image {
                 digest: digest.clone(),
@@ -77,8 +80,8 @@ impl ImageStore {
                 ..image.clone()
             });
         }
-        let digest = digest_of(&mut file).map_err(Error::io("read", &whole))?;
-        let mut inner = self.lock();
+        let digest = digest_of(&mut file).map_err(Error::io("read", &full_path))?;
+        let mut inner = self.inner.lock();
         // Update a copy, so that a failed write leaves the index in memory unchanged.
         let mut index = inner.index.clone();
         for same in index
@@ -102,7 +105,7 @@ impl ImageStore {
 
     /// Returns the paths of a selected program in all images that contain it.
     pub(super) fn chosen_paths(&self, digest: &str) -> Vec<PathBuf> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let path_in = |files: &ImageFiles| {
             let (path, _) = files.chosen.iter().find(|(_, chosen)| *chosen == digest)?;
             Some(self.tree(&inner, &files.id)?.join(path))
@@ -117,7 +120,7 @@ impl ImageStore {
 
     fn tree(&self, inner: &Inner, id: &str) -> Option<PathBuf> {
         match &self.dir {
-            Some(dir) => Some(dir.join(FOLDER).join(id)).filter(|_| is_used(inner, id)),
+            Some(dir) => Some(dir.join(DIRECTORY).join(id)).filter(|_| is_used(inner, id)),
             None => inner.trees.get(id).map(|tree| tree.path().to_owned()),
         }
     }
@@ -126,7 +129,7 @@ impl ImageStore {
     pub(super) fn unpacking(&self) -> PathBuf {
         self.dir
             .as_ref()
-            .map_or_else(std::env::temp_dir, |dir| dir.join(FOLDER))
+            .map_or_else(std::env::temp_dir, |dir| dir.join(DIRECTORY))
     }
 
     /// Moves an image's files into the store, unless an intact copy is already there.
@@ -150,7 +153,7 @@ impl ImageStore {
             // been removed.
             None => return Err(Error::io("read", path)(std::io::ErrorKind::NotFound.into())),
             Some(tree) if self.dir.is_none() => drop(inner.trees.insert(files.id.clone(), tree)),
-            Some(tree) => coracle_disk::folders::remove_dir(&path)
+            Some(tree) => coracle_disk::directories::remove_dir(&path)
                 .and_then(|()| coracle_disk::move_into_place(tree.path(), &path))
                 .map_err(Error::io("write", path))?,
         }
@@ -164,13 +167,13 @@ impl ImageStore {
             inner.verified.remove(id);
             self.dir
                 .iter()
-                .for_each(|dir| remove(&dir.join(FOLDER).join(id)));
+                .for_each(|dir| remove(&dir.join(DIRECTORY).join(id)));
         }
     }
 }
 
 /// The directory that contains the images' file trees.
-const FOLDER: &str = "files";
+const DIRECTORY: &str = "files";
 
 fn is_used(inner: &Inner, id: &str) -> bool {
     inner
@@ -181,8 +184,8 @@ fn is_used(inner: &Inner, id: &str) -> bool {
 
 /// Creates the directory for file trees, and removes anything that a killed process left in it.
 pub(super) fn tidy(dir: &Path, inner: &Inner) -> Result<(), Error> {
-    let dir = dir.join(FOLDER);
-    coracle_disk::folders::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
+    let dir = dir.join(DIRECTORY);
+    coracle_disk::directories::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
     let entries = fs::read_dir(&dir)
         .map_err(Error::io("read", &dir))?
         .flatten();
@@ -194,7 +197,9 @@ pub(super) fn tidy(dir: &Path, inner: &Inner) -> Result<(), Error> {
 
 /// Removes a file or directory. A failure only wastes space, so it is just logged.
 fn remove(path: &Path) {
-    if let Err(error) = fs::remove_file(path).or_else(|_| coracle_disk::folders::remove_dir(path)) {
+    if let Err(error) =
+        fs::remove_file(path).or_else(|_| coracle_disk::directories::remove_dir(path))
+    {
         tracing::warn!(path = %path.display(), %error, "cannot remove the files of an unused image");
     }
 }

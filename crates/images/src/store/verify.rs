@@ -5,7 +5,6 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::sync::PoisonError;
 
 use bytes::Bytes;
 
@@ -46,7 +45,7 @@ impl ImageStore {
     }
 
     pub(super) fn verify_blob(&self, digest: &str) -> Result<(), Error> {
-        let is_in_memory = self.lock().blobs.contains_key(digest);
+        let is_in_memory = self.inner.lock().blobs.contains_key(digest);
         match self.blob_path(digest) {
             Some(path) if !is_in_memory => self.verify_once(digest, || check_file(&path, digest)),
             _ => Ok(()),
@@ -58,19 +57,16 @@ impl ImageStore {
         key: &str,
         check: impl FnOnce() -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let is_verified = || self.lock().verified.contains(key);
+        let is_verified = || self.inner.lock().verified.contains(key);
         if is_verified() {
             return Ok(());
         }
         // After a restart, all pods of an image get here at once. Only the first one reads the
         // files.
-        let _turn = self
-            .verifying
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.verifying.lock();
         if !is_verified() {
             check()?;
-            self.lock().verified.insert(key.to_owned());
+            self.inner.lock().verified.insert(key.to_owned());
         }
         Ok(())
     }
@@ -78,7 +74,7 @@ impl ImageStore {
     /// Makes [`Self::verify`] read everything again, because a disk that has damaged one file may
     /// have damaged others.
     pub(super) fn forget_checks(&self) {
-        self.lock().verified.clear();
+        self.inner.lock().verified.clear();
     }
 }
 

@@ -22,8 +22,10 @@ fn registry_with_web() -> Registry {
     let registry = Registry::start();
     registry.image(
         "web",
-        (WASM_CONFIG, b"{}".to_vec()),
-        ("application/wasm", MODULE),
+        WASM_CONFIG,
+        b"{}".to_vec(),
+        "application/wasm",
+        MODULE,
     );
     registry
 }
@@ -63,7 +65,7 @@ async fn a_redirect_to_the_members_loopback_is_refused_however_it_is_written() {
 }
 
 #[tokio::test]
-async fn a_token_realm_on_the_members_loopback_is_not_asked() {
+async fn a_token_realm_on_the_members_loopback_is_not_contacted() {
     let private = private_server("200 OK");
     let registry = Registry::start();
     let challenge = format!(
@@ -159,7 +161,7 @@ async fn a_configured_registry_may_redirect_to_a_local_store_that_gets_no_passwo
         .pull(&format!("{}/web:v1", registry.host))
         .await
         .unwrap();
-    assert_eq!(store.blobs_asked(), 1);
+    assert_eq!(store.blobs_requested(), 1);
     assert!(
         !store
             .requests()

@@ -73,14 +73,16 @@ fn large() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_pull_goes_on_where_the_connection_broke() {
+async fn a_pull_resumes_where_the_connection_broke() {
     let node = Node::new();
     let registry = Registry::start();
     let module = large();
     let manifest = registry.image(
         "web",
-        (WASM_CONFIG, b"{}".to_vec()),
-        ("application/wasm", &module),
+        WASM_CONFIG,
+        b"{}".to_vec(),
+        "application/wasm",
+        &module,
     );
     registry.break_off(3);
     let (image, info) = node
@@ -93,27 +95,29 @@ async fn a_pull_goes_on_where_the_connection_broke() {
 }
 
 #[tokio::test]
-async fn what_is_here_already_is_not_fetched_again_under_any_name() {
+async fn stored_contents_are_not_fetched_again_under_any_name() {
     let node = Node::new();
     let registry = Registry::start();
     for name in ["web", "other"] {
         registry.image(
             name,
-            (WASM_CONFIG, b"{}".to_vec()),
-            ("application/wasm", MODULE),
+            WASM_CONFIG,
+            b"{}".to_vec(),
+            "application/wasm",
+            MODULE,
         );
     }
     node.pull(&format!("{}/web:v1", registry.host))
         .await
         .unwrap();
-    let asked = registry.blobs_asked();
+    let asked = registry.blobs_requested();
     node.pull(&format!("{}/web:v1", registry.host))
         .await
         .unwrap();
     node.pull(&format!("{}/other:v1", registry.host))
         .await
         .unwrap();
-    assert_eq!(registry.blobs_asked(), asked);
+    assert_eq!(registry.blobs_requested(), asked);
 }
 
 #[tokio::test]
@@ -123,8 +127,10 @@ async fn contents_that_are_not_what_the_manifest_names_are_refused() {
     let module = large();
     registry.image(
         "web",
-        (WASM_CONFIG, b"{}".to_vec()),
-        ("application/wasm", &module),
+        WASM_CONFIG,
+        b"{}".to_vec(),
+        "application/wasm",
+        &module,
     );
     let mut forged = module.clone();
     forged[1000] ^= 1;
@@ -145,19 +151,18 @@ async fn contents_that_are_not_what_the_manifest_names_are_refused() {
 }
 
 #[tokio::test]
-async fn a_container_image_says_that_it_is_one() {
+async fn a_container_image_is_reported_as_such() {
     let node = Node::new();
     let registry = Registry::start();
     let config =
         json!({"os": "linux", "architecture": "amd64", "config": {"Entrypoint": ["/app"]}});
-    let layer = (
-        "application/vnd.oci.image.layer.v1.tar+gzip",
-        &b"never fetched"[..],
-    );
+
     registry.image(
         "web",
-        (IMAGE_CONFIG, config.to_string().into_bytes()),
-        layer,
+        IMAGE_CONFIG,
+        config.to_string().into_bytes(),
+        "application/vnd.oci.image.layer.v1.tar+gzip",
+        b"never fetched",
     );
     let refused = node
         .pull(&format!("{}/web:v1", registry.host))
@@ -191,8 +196,10 @@ async fn an_image_for_wasi_is_the_file_that_it_names_however_its_layer_is_packed
         let layer_kind = format!("application/vnd.oci.image.layer.v1.tar{packing}");
         registry.image(
             name,
-            (IMAGE_CONFIG, config.to_string().into_bytes()),
-            (&layer_kind, &layer),
+            IMAGE_CONFIG,
+            config.to_string().into_bytes(),
+            &layer_kind,
+            &layer,
         );
         let (image, _) = node
             .pull(&format!("{}/{name}:v1", registry.host))
@@ -205,7 +212,7 @@ async fn an_image_for_wasi_is_the_file_that_it_names_however_its_layer_is_packed
 }
 
 #[tokio::test]
-async fn who_has_an_identity_token_is_let_in_with_what_it_is_exchanged_for() {
+async fn an_identity_token_is_exchanged_for_an_access_token() {
     const EXCHANGE: Key = Key::Token(&[
         "POST /token ",
         "refresh_token=refresh-me",
@@ -217,8 +224,10 @@ async fn who_has_an_identity_token_is_let_in_with_what_it_is_exchanged_for() {
         let registry = Registry::start();
         registry.image(
             "web",
-            (WASM_CONFIG, b"{}".to_vec()),
-            ("application/wasm", MODULE),
+            WASM_CONFIG,
+            b"{}".to_vec(),
+            "application/wasm",
+            MODULE,
         );
         registry.close(part, EXCHANGE);
         let image = format!("{}/web:v1", registry.host);
@@ -236,15 +245,17 @@ async fn who_has_an_identity_token_is_let_in_with_what_it_is_exchanged_for() {
 }
 
 #[tokio::test]
-async fn a_token_is_fetched_for_whatever_asks_for_it_first() {
+async fn a_token_is_fetched_at_the_first_challenge() {
     for part in ["/v2/", "/manifests/", "/blobs/"] {
         let node = Node::new();
         let registry = Registry::start();
         let module = large();
         registry.image(
             "web",
-            (WASM_CONFIG, b"{}".to_vec()),
-            ("application/wasm", &module),
+            WASM_CONFIG,
+            b"{}".to_vec(),
+            "application/wasm",
+            &module,
         );
         registry.close(part, Key::Token(&["GET /token?", PULLS_WEB]));
         let pulled = node.pull(&format!("{}/web:v1", registry.host)).await;
@@ -266,8 +277,10 @@ async fn a_password_is_shown_to_whoever_a_refused_manifest_names() {
         let registry = Registry::start();
         registry.image(
             "web",
-            (WASM_CONFIG, b"{}".to_vec()),
-            ("application/wasm", MODULE),
+            WASM_CONFIG,
+            b"{}".to_vec(),
+            "application/wasm",
+            MODULE,
         );
         registry.close("/manifests/", key);
         let image = format!("{}/web:v1", registry.host);
@@ -282,14 +295,16 @@ async fn a_password_is_shown_to_whoever_a_refused_manifest_names() {
 }
 
 #[tokio::test]
-async fn a_pull_without_ranges_starts_again_and_ends_when_it_gets_no_further() {
+async fn a_pull_without_ranges_restarts_and_fails_without_progress() {
     let node = Node::new();
     let registry = Registry::start();
     let module = large();
     registry.image(
         WITHOUT_RANGES,
-        (WASM_CONFIG, b"{}".to_vec()),
-        ("application/wasm", &module),
+        WASM_CONFIG,
+        b"{}".to_vec(),
+        "application/wasm",
+        &module,
     );
     let name = format!("{}/{WITHOUT_RANGES}:v1", registry.host);
     registry.break_off(30);
@@ -306,8 +321,10 @@ async fn a_layer_that_is_too_long_or_no_webassembly_is_refused() {
     let name = format!("{}/web:v1", registry.host);
     registry.image(
         "web",
-        (WASM_CONFIG, b"{}".to_vec()),
-        ("application/wasm", b"a plain text"),
+        WASM_CONFIG,
+        b"{}".to_vec(),
+        "application/wasm",
+        b"a plain text",
     );
     node.refuses(&name, "its program").await;
     registry.put(
@@ -341,8 +358,10 @@ async fn an_index_must_lead_to_an_image_for_wasi() {
     };
     let image = registry.image(
         "web",
-        (WASM_CONFIG, b"{}".to_vec()),
-        ("application/wasm", MODULE),
+        WASM_CONFIG,
+        b"{}".to_vec(),
+        "application/wasm",
+        MODULE,
     );
     let name = format!("{}/web:all", registry.host);
     let index = publish("unknown", &image);

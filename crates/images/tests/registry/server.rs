@@ -28,7 +28,7 @@ pub(crate) struct Registry {
     /// The number of upcoming blob responses to interrupt.
     breaks: Arc<AtomicUsize>,
     requests: Arc<Mutex<Vec<String>>>,
-    door: Door,
+    auth: Auth,
     scripts: Scripts,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Registry {
 type Scripts = Arc<Mutex<BTreeMap<String, String>>>;
 
 /// A substring of the paths that require authentication, and the required credential.
-type Door = Arc<Mutex<Option<(&'static str, Key)>>>;
+type Auth = Arc<Mutex<Option<(&'static str, Key)>>>;
 
 /// The credential that a registry asks for.
 #[derive(Clone, Copy, Debug)]
@@ -64,8 +64,8 @@ impl Registry {
     pub(crate) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let host = listener.local_addr().unwrap().to_string();
-        let (contents, breaks, requests, door) =
-            <(Contents, Arc<AtomicUsize>, Arc<Mutex<Vec<String>>>, Door)>::default();
+        let (contents, breaks, requests, auth) =
+            <(Contents, Arc<AtomicUsize>, Arc<Mutex<Vec<String>>>, Auth)>::default();
         let scripts = Scripts::default();
         let registry = Self {
             scripts: Arc::clone(&scripts),
@@ -73,7 +73,7 @@ impl Registry {
             contents: Arc::clone(&contents),
             breaks: Arc::clone(&breaks),
             requests: Arc::clone(&requests),
-            door: Arc::clone(&door),
+            auth: Arc::clone(&auth),
         };
         std::thread::spawn(move || {
             for mut stream in listener.incoming().flatten() {
@@ -89,9 +89,10 @@ impl Registry {
                     let _ = stream.write_all(response.as_bytes());
                     continue;
                 }
-                let door = *door.lock().unwrap();
-                if door.is_none_or(|(part, key)| is_let_in(&mut stream, &host, &request, part, key))
-                {
+                let auth = *auth.lock().unwrap();
+                if auth.is_none_or(|(part, key)| {
+                    is_authorized(&mut stream, &host, &request, part, key)
+                }) {
                     answer(stream, &request, &contents, &breaks);
                 }
             }
@@ -101,7 +102,7 @@ impl Registry {
 
     /// Requires `key` from now on for paths that contain `part`.
     pub(crate) fn close(&self, part: &'static str, key: Key) {
-        *self.door.lock().unwrap() = Some((part, key));
+        *self.auth.lock().unwrap() = Some((part, key));
     }
 
     /// Interrupts the next `times` responses with a large blob partway through.
@@ -127,23 +128,25 @@ impl Registry {
     pub(crate) fn image(
         &self,
         name: &str,
-        config: (&str, Vec<u8>),
-        layer: (&str, &[u8]),
+        config_type: &str,
+        config: Vec<u8>,
+        layer_type: &str,
+        layer: &[u8],
     ) -> String {
         let descriptor = |kind: &str, bytes: &[u8]| json!({"mediaType": kind, "digest": digest(bytes), "size": bytes.len()});
         let manifest = json!({"schemaVersion": 2, "mediaType": "application/vnd.oci.image.manifest.v1+json",
-            "config": descriptor(config.0, &config.1), "layers": [descriptor(layer.0, layer.1)]});
+            "config": descriptor(config_type, &config), "layers": [descriptor(layer_type, layer)]});
         let manifest = manifest.to_string().into_bytes();
         let named = digest(&manifest);
         self.put(
-            format!("/v2/{name}/blobs/{}", digest(&config.1)),
-            config.0,
-            config.1,
+            format!("/v2/{name}/blobs/{}", digest(&config)),
+            config_type,
+            config,
         );
         self.put(
-            format!("/v2/{name}/blobs/{}", digest(layer.1)),
-            layer.0,
-            layer.1.to_vec(),
+            format!("/v2/{name}/blobs/{}", digest(layer)),
+            layer_type,
+            layer.to_vec(),
         );
         for reference in ["v1", &named] {
             self.put(
@@ -174,7 +177,7 @@ impl Registry {
     }
 
     /// The number of requests for blobs so far.
-    pub(crate) fn blobs_asked(&self) -> usize {
+    pub(crate) fn blobs_requested(&self) -> usize {
         self.requests
             .lock()
             .unwrap()
@@ -205,7 +208,7 @@ fn read(stream: &mut TcpStream) -> String {
 
 /// Returns whether a request may proceed. Responds to token requests, and challenges requests that
 /// lack the credential.
-fn is_let_in(stream: &mut TcpStream, host: &str, request: &str, part: &str, key: Key) -> bool {
+fn is_authorized(stream: &mut TcpStream, host: &str, request: &str, part: &str, key: Key) -> bool {
     let has = |words: &str| {
         request
             .to_ascii_lowercase()

@@ -15,8 +15,8 @@ const AUTHENTICATION: &str = "authentication.k8s.io";
 /// Returns the user that a request acts as. With impersonation headers, the authenticated user
 /// needs permission to impersonate everything that they name.
 pub fn effective_user(access: Access<'_>, request: &Request) -> Result<UserInfo, Status> {
-    let asked = asked(request)?;
-    let Some(asked) = asked else {
+    let requested_user = requested_user(request)?;
+    let Some(requested_user) = requested_user else {
         return Ok(request.user.clone());
     };
     let check = |group: &str, resource: &str, subresource: &str, namespace: &str, name: &str| {
@@ -31,27 +31,27 @@ pub fn effective_user(access: Access<'_>, request: &Request) -> Result<UserInfo,
         };
         access.check(&request.user, &Attributes::Resource(attributes))
     };
-    match account(&asked.name) {
+    match account(&requested_user.name) {
         Some((namespace, name)) => check("", "serviceaccounts", "", namespace, name)?,
-        None => check("", "users", "", "", &asked.name)?,
+        None => check("", "users", "", "", &requested_user.name)?,
     }
-    for group in &asked.groups {
+    for group in &requested_user.groups {
         check("", "groups", "", "", group)?;
     }
-    for (key, values) in &asked.extra {
+    for (key, values) in &requested_user.extra {
         for value in values {
             check(AUTHENTICATION, "userextras", key, "", value)?;
         }
     }
-    if !asked.uid.is_empty() {
-        check(AUTHENTICATION, "uids", "", "", &asked.uid)?;
+    if !requested_user.uid.is_empty() {
+        check(AUTHENTICATION, "uids", "", "", &requested_user.uid)?;
     }
     // Implied groups are added after the checks, so they need no permission of their own.
-    Ok(with_own_groups(asked))
+    Ok(with_own_groups(requested_user))
 }
 
 /// Returns the user that the impersonation headers describe, or `None` if there are none.
-fn asked(request: &Request) -> Result<Option<UserInfo>, Status> {
+fn requested_user(request: &Request) -> Result<Option<UserInfo>, Status> {
     let mut user = UserInfo::default();
     // Collected only for the error below, in the format in which Go prints object references.
     let mut others = Vec::new();

@@ -20,15 +20,27 @@ const ROLE: Fields = Fields::Only(&[("rules", Fields::All)]);
 /// Kubernetes does not limit these names.
 const NAME_SHOWN_MAX: usize = 253;
 
+/// The reason why a binding's role cannot be resolved.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum RoleError {
+    #[error("unsupported role reference kind: {0:?}")]
+    UnsupportedKind(String),
+    #[error("{resource} {name:?} not found")]
+    NotFound {
+        resource: &'static str,
+        name: String,
+    },
+}
+
 /// The rules that one binding gives one subject.
 #[derive(Debug)]
 pub(super) struct Grant {
     /// `None` if the grant applies to all namespaces and to cluster-scoped resources.
     namespace: Option<Arc<str>>,
     /// The role's rules, or the reason why the role could not be resolved.
-    pub(super) rules: Result<Arc<[PolicyRule]>, String>,
+    pub(super) rules: Result<Arc<[PolicyRule]>, RoleError>,
     /// Describes the grant, as in `ClusterRoleBinding "x" of ClusterRole "y" to Group "z"`.
-    pub(super) through: String,
+    pub(super) description: String,
 }
 
 /// The grants of a view by subject.
@@ -40,13 +52,13 @@ pub(super) struct Index {
 
 /// The grants already indexed, as (subject is a group, subject name, namespace, address of the
 /// role's shared rules). The address identifies the role and is never dereferenced.
-type Given = BTreeSet<(bool, String, Option<Arc<str>>, *const PolicyRule)>;
+type SeenGrants = BTreeSet<(bool, String, Option<Arc<str>>, *const PolicyRule)>;
 
 impl Index {
     pub(super) fn of(view: &View) -> Self {
         let mut index = Self::default();
         let mut roles = BTreeMap::new();
-        let mut given = Given::new();
+        let mut given = SeenGrants::new();
         let cluster = view.list(&CLUSTER_ROLE_BINDINGS, None);
         for binding in cluster.chain(view.list(&ROLE_BINDINGS, None)) {
             index.add(view, binding, &mut roles, &mut given);
@@ -59,7 +71,7 @@ impl Index {
         view: &View,
         binding: &Object,
         roles: &mut BTreeMap<ObjectKey, Arc<[PolicyRule]>>,
-        given: &mut Given,
+        given: &mut SeenGrants,
     ) {
         let value = binding.fields(BINDING);
         let key = binding.key();
@@ -73,14 +85,14 @@ impl Index {
         );
         let role = (
             text(&value["roleRef"], "kind"),
-            cut(text(&value["roleRef"], "name")),
+            truncate_name(text(&value["roleRef"], "name")),
         );
         let binding = match &namespace {
             Some(namespace) => format!(
                 "RoleBinding {:?}",
-                format!("{}/{namespace}", cut(&key.name))
+                format!("{}/{namespace}", truncate_name(&key.name))
             ),
-            None => format!("ClusterRoleBinding {:?}", cut(&key.name)),
+            None => format!("ClusterRoleBinding {:?}", truncate_name(&key.name)),
         };
         for subject in value["subjects"].as_array().into_iter().flatten() {
             let kind = text(subject, "kind");
@@ -115,11 +127,11 @@ impl Index {
             {
                 continue;
             }
-            let through = format!("{binding} of {} {:?} to {kind} {shown:?}", role.0, role.1);
+            let description = format!("{binding} of {} {:?} to {kind} {shown:?}", role.0, role.1);
             grants.or_default().push(Grant {
                 namespace: namespace.clone(),
                 rules: rules.clone(),
-                through,
+                description,
             });
         }
     }
@@ -157,18 +169,17 @@ fn rules_of(
     reference: &Value,
     namespace: &str,
     roles: &mut BTreeMap<ObjectKey, Arc<[PolicyRule]>>,
-) -> Result<Arc<[PolicyRule]>, String> {
-    let key = role_key(reference, namespace).ok_or_else(|| {
-        format!(
-            "unsupported role reference kind: {:?}",
-            text(reference, "kind")
-        )
-    })?;
+) -> Result<Arc<[PolicyRule]>, RoleError> {
+    let key = role_key(reference, namespace)
+        .ok_or_else(|| RoleError::UnsupportedKind(text(reference, "kind").to_owned()))?;
     if let Some(known) = roles.get(&key) {
         return Ok(known.clone());
     }
     let Some(role) = view.object(&key) else {
-        return Err(format!("{} {:?} not found", singular(&key), cut(&key.name)));
+        return Err(RoleError::NotFound {
+            resource: singular(&key),
+            name: truncate_name(&key.name).to_owned(),
+        });
     };
     let rules: Arc<[PolicyRule]> = PolicyRule::all_of(&role.fields(ROLE)).into();
     roles.insert(key, rules.clone());
@@ -193,6 +204,6 @@ fn singular(key: &ObjectKey) -> &'static str {
     }
 }
 
-fn cut(name: &str) -> &str {
+fn truncate_name(name: &str) -> &str {
     &name[..name.floor_char_boundary(NAME_SHOWN_MAX)]
 }

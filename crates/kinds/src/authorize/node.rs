@@ -20,6 +20,39 @@ use crate::validation::field::same;
 const LEASES: &str = "kube-node-lease";
 const FOREIGN_LEASE: &str = "can only access node lease with the same name as the requesting node";
 
+/// The reason why the node authorizer does not allow a request, in Kubernetes' wording.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Denial {
+    #[error("")]
+    NoOpinion,
+    #[error("node '{node}' cannot read all nodes, only its own Node object")]
+    AllNodes { node: String },
+    #[error("node '{node}' cannot read '{other}', only its own Node object")]
+    OtherNode { node: String, other: String },
+    #[error("can only list/watch pods with spec.nodeName field selector")]
+    PodsWithoutSelector,
+    #[error("can only get, create, update, patch, or delete a node lease")]
+    LeaseVerb,
+    #[error("can only access leases in the {LEASES:?} system namespace")]
+    LeaseNamespace,
+    #[error("{FOREIGN_LEASE}")]
+    OtherLease,
+    #[error("can only read resources of this type")]
+    ReadOnly,
+    #[error("cannot read subresource")]
+    Subresource,
+    #[error("can only read namespaced object of this type")]
+    MissingNamespace,
+    #[error("No Object name found")]
+    MissingName,
+    #[error("can only get individual resources of this type")]
+    GetOnly,
+    #[error("can only create tokens for individual service accounts")]
+    TokenRequest,
+    #[error("no relationship found between node '{node}' and this object")]
+    Unrelated { node: String },
+}
+
 /// Returns the node's name if the user is a node.
 pub fn name_of(user: &UserInfo) -> Option<&str> {
     let name = user
@@ -75,20 +108,22 @@ fn rules() -> Vec<PolicyRule> {
     ]
 }
 
-/// Authorizes a node's request. The error is the reason for the denial, and may be empty.
-pub(super) fn decide(view: &View, node: &str, attributes: &Attributes<'_>) -> Result<(), String> {
-    let Attributes::Resource(asked) = attributes else {
-        return Err(String::new());
+/// Authorizes a node's request.
+pub(super) fn decide(view: &View, node: &str, attributes: &Attributes<'_>) -> Result<(), Denial> {
+    let Attributes::Resource(request) = attributes else {
+        return Err(Denial::NoOpinion);
     };
-    match (asked.group, asked.resource) {
-        ("", "configmaps" | "secrets") => referenced(view, node, asked),
-        ("", "persistentvolumeclaims" | "persistentvolumes") => mounted(view, node, asked),
-        ("", "serviceaccounts") if asked.subresource == "token" => token(view, node, asked),
-        ("", "nodes") => own_node(node, asked),
-        ("", "pods") => pods(view, node, asked),
-        ("coordination.k8s.io", "leases") => lease(node, asked),
+    match (request.group, request.resource) {
+        ("", "configmaps" | "secrets") => authorize_referenced(view, node, request),
+        ("", "persistentvolumeclaims" | "persistentvolumes") => {
+            authorize_mounted(view, node, request)
+        }
+        ("", "serviceaccounts") if request.subresource == "token" => token(view, node, request),
+        ("", "nodes") => authorize_node(node, request),
+        ("", "pods") => pods(view, node, request),
+        ("coordination.k8s.io", "leases") => lease(node, request),
         _ if node_rules().iter().any(|rule| rule.allows(attributes)) => Ok(()),
-        _ => Err(String::new()),
+        _ => Err(Denial::NoOpinion),
     }
 }
 
@@ -96,20 +131,26 @@ pub(super) fn decide(view: &View, node: &str, attributes: &Attributes<'_>) -> Re
 pub(super) fn restrict(
     view: &View,
     node: &str,
-    asked: &ResourceAttributes<'_>,
+    request: &ResourceAttributes<'_>,
 ) -> Result<(), Status> {
-    let refuse = |why: String| Err(Status::forbidden(&asked.group_resource(), asked.name, why));
-    match (asked.group, asked.resource, asked.verb) {
-        ("", "nodes", "update" | "patch") if asked.name != node => refuse(format!(
+    let deny = |message: String| {
+        Err(Status::forbidden(
+            &request.group_resource(),
+            request.name,
+            message,
+        ))
+    };
+    match (request.group, request.resource, request.verb) {
+        ("", "nodes", "update" | "patch") if request.name != node => deny(format!(
             "node {node:?} is not allowed to modify node {:?}",
-            asked.name
+            request.name
         )),
         ("", "pods", "update" | "patch" | "delete" | "create") => {
             // Let a request for a missing pod through, so that the handler returns 404.
-            let key = ObjectKey::new(PODS, asked.namespace, asked.name);
+            let key = ObjectKey::new(PODS, request.namespace, request.name);
             match view.object(&key) {
                 Some(pod) if pod.attribute("spec.nodeName") != node => {
-                    refuse(match (asked.subresource, asked.verb) {
+                    deny(match (request.subresource, request.verb) {
                         ("eviction", _) => format!(
                             "node {node} can only evict pods with spec.nodeName set to itself"
                         ),
@@ -132,8 +173,12 @@ pub(super) fn restrict(
 pub(crate) fn check_created_node(user: &UserInfo, name: &str) -> Result<(), Status> {
     match name_of(user) {
         Some(node) if node != name => {
-            let why = format!("node {node:?} is not allowed to modify node {name:?}");
-            Err(Status::forbidden(&coracle_api::resources::NODES, name, why))
+            let message = format!("node {node:?} is not allowed to modify node {name:?}");
+            Err(Status::forbidden(
+                &coracle_api::resources::NODES,
+                name,
+                message,
+            ))
         }
         _ => Ok(()),
     }
@@ -158,12 +203,12 @@ pub(crate) fn check_pod_status(user: &UserInfo, new: &Value, old: &Value) -> Res
     let Some(node) = name_of(user) else {
         return Ok(());
     };
-    let kept = [
+    let retained = [
         ("metadata", "labels", "labels through pod status"),
         // "statues" is misspelled in Kubernetes too.
         ("status", "resourceClaimStatuses", "resource claim statues"),
     ];
-    for (part, field, what) in kept {
+    for (part, field, what) in retained {
         if !same(&new[part][field], &old[part][field]) {
             let name = old["metadata"]["name"].as_str().unwrap_or_default();
             return Err(Status::forbidden(
@@ -176,74 +221,76 @@ pub(crate) fn check_pod_status(user: &UserInfo, new: &Value, old: &Value) -> Res
     Ok(())
 }
 
-fn own_node(node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
-    match (asked.subresource, asked.verb) {
+fn authorize_node(node: &str, request: &ResourceAttributes<'_>) -> Result<(), Denial> {
+    match (request.subresource, request.verb) {
         ("", "create" | "update" | "patch") | ("status", "update" | "patch") => Ok(()),
-        ("", "get" | "list" | "watch") if asked.name == node => Ok(()),
-        ("", "get" | "list" | "watch") if asked.name.is_empty() => Err(format!(
-            "node '{node}' cannot read all nodes, only its own Node object"
-        )),
-        ("", "get" | "list" | "watch") => Err(format!(
-            "node '{node}' cannot read '{}', only its own Node object",
-            asked.name
-        )),
-        _ => Err(String::new()),
+        ("", "get" | "list" | "watch") if request.name == node => Ok(()),
+        ("", "get" | "list" | "watch") if request.name.is_empty() => Err(Denial::AllNodes {
+            node: node.to_owned(),
+        }),
+        ("", "get" | "list" | "watch") => Err(Denial::OtherNode {
+            node: node.to_owned(),
+            other: request.name.to_owned(),
+        }),
+        _ => Err(Denial::NoOpinion),
     }
 }
 
-fn pods(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
-    match (asked.subresource, asked.verb) {
+fn pods(view: &View, node: &str, request: &ResourceAttributes<'_>) -> Result<(), Denial> {
+    match (request.subresource, request.verb) {
         ("", "delete") | ("status", "update" | "patch") | ("eviction", "create") => Ok(()),
-        ("", "list" | "watch") if asked.node_name == node => Ok(()),
-        ("", "list" | "watch") => {
-            Err("can only list/watch pods with spec.nodeName field selector".into())
-        }
-        ("", "get") => match view.object(&ObjectKey::new(PODS, asked.namespace, asked.name)) {
+        ("", "list" | "watch") if request.node_name == node => Ok(()),
+        ("", "list" | "watch") => Err(Denial::PodsWithoutSelector),
+        ("", "get") => match view.object(&ObjectKey::new(PODS, request.namespace, request.name)) {
             Some(pod) if pod.attribute("spec.nodeName") == node => Ok(()),
             _ => Err(unrelated(node)),
         },
-        _ => Err(String::new()),
+        _ => Err(Denial::NoOpinion),
     }
 }
 
-fn lease(node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
-    if !matches!(asked.verb, "get" | "create" | "update" | "patch" | "delete")
-        || !asked.subresource.is_empty()
+fn lease(node: &str, request: &ResourceAttributes<'_>) -> Result<(), Denial> {
+    if !matches!(
+        request.verb,
+        "get" | "create" | "update" | "patch" | "delete"
+    ) || !request.subresource.is_empty()
     {
-        return Err("can only get, create, update, patch, or delete a node lease".into());
+        return Err(Denial::LeaseVerb);
     }
-    if asked.namespace != LEASES {
-        return Err(format!(
-            "can only access leases in the {LEASES:?} system namespace"
-        ));
+    if request.namespace != LEASES {
+        return Err(Denial::LeaseNamespace);
     }
     // A create request has no name in its path, so there is none to compare.
-    if asked.verb != "create" && asked.name != node {
-        return Err(FOREIGN_LEASE.into());
+    if request.verb != "create" && request.name != node {
+        return Err(Denial::OtherLease);
     }
     Ok(())
 }
 
 /// Allows reading a ConfigMap or Secret only if a pod on the node refers to it.
-fn referenced(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
-    if !matches!(asked.verb, "get" | "list" | "watch") {
-        return Err("can only read resources of this type".into());
+fn authorize_referenced(
+    view: &View,
+    node: &str,
+    request: &ResourceAttributes<'_>,
+) -> Result<(), Denial> {
+    if !matches!(request.verb, "get" | "list" | "watch") {
+        return Err(Denial::ReadOnly);
     }
-    if !asked.subresource.is_empty() {
-        return Err("cannot read subresource".into());
+    if !request.subresource.is_empty() {
+        return Err(Denial::Subresource);
     }
-    if asked.namespace.is_empty() {
-        return Err("can only read namespaced object of this type".into());
+    if request.namespace.is_empty() {
+        return Err(Denial::MissingNamespace);
     }
-    if asked.name.is_empty() {
-        return Err("No Object name found".into());
+    if request.name.is_empty() {
+        return Err(Denial::MissingName);
     }
     let mut pods = view
         .by_attribute(&PODS, "spec.nodeName", node)
         .into_iter()
         .flatten();
     let refers = |pod: &Object| {
-        &*pod.key().namespace == asked.namespace && refers_to(pod, asked.resource, asked.name)
+        &*pod.key().namespace == request.namespace && refers_to(pod, request.resource, request.name)
     };
     if pods.any(|pod| refers(pod)) {
         Ok(())
@@ -253,18 +300,22 @@ fn referenced(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result
 }
 
 /// Allows reading a claim, or the volume bound to it, only if a pod on the node uses the claim.
-fn mounted(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
-    if asked.verb != "get" || !asked.subresource.is_empty() {
-        return Err("can only get individual resources of this type".into());
+fn authorize_mounted(
+    view: &View,
+    node: &str,
+    request: &ResourceAttributes<'_>,
+) -> Result<(), Denial> {
+    if request.verb != "get" || !request.subresource.is_empty() {
+        return Err(Denial::GetOnly);
     }
-    let claim = if asked.resource == "persistentvolumes" {
-        view.object(&ObjectKey::new(PERSISTENT_VOLUMES, "", asked.name))
+    let claim = if request.resource == "persistentvolumes" {
+        view.object(&ObjectKey::new(PERSISTENT_VOLUMES, "", request.name))
             .and_then(|volume| storage::claim_of(volume))
     } else {
         Some(ObjectKey::new(
             PERSISTENT_VOLUME_CLAIMS,
-            asked.namespace,
-            asked.name,
+            request.namespace,
+            request.name,
         ))
     };
     let mut used = view
@@ -278,23 +329,25 @@ fn mounted(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<()
 }
 
 /// Allows a token request only if a pod on the node runs as that ServiceAccount.
-fn token(view: &View, node: &str, asked: &ResourceAttributes<'_>) -> Result<(), String> {
+fn token(view: &View, node: &str, request: &ResourceAttributes<'_>) -> Result<(), Denial> {
     const ACCOUNT: Fields =
         Fields::Only(&[("spec", Fields::Only(&[("serviceAccountName", Fields::All)]))]);
-    if asked.verb != "create" || asked.name.is_empty() {
-        return Err("can only create tokens for individual service accounts".into());
+    if request.verb != "create" || request.name.is_empty() {
+        return Err(Denial::TokenRequest);
     }
     let mut pods = view
         .by_attribute(&PODS, "spec.nodeName", node)
         .into_iter()
         .flatten();
-    let runs_as = |pod: &Object| pod.fields(ACCOUNT)["spec"]["serviceAccountName"] == asked.name;
-    let found = pods.any(|pod| &*pod.key().namespace == asked.namespace && runs_as(pod));
+    let runs_as = |pod: &Object| pod.fields(ACCOUNT)["spec"]["serviceAccountName"] == request.name;
+    let found = pods.any(|pod| &*pod.key().namespace == request.namespace && runs_as(pod));
     if found { Ok(()) } else { Err(unrelated(node)) }
 }
 
-fn unrelated(node: &str) -> String {
-    format!("no relationship found between node '{node}' and this object")
+fn unrelated(node: &str) -> Denial {
+    Denial::Unrelated {
+        node: node.to_owned(),
+    }
 }
 
 /// Returns whether a pod refers to a ConfigMap or Secret in a volume, in its environment, or as an

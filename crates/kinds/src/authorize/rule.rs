@@ -94,12 +94,15 @@ impl PolicyRule {
                         .iter()
                         .any(|url| url == ALL || covers_path(url, path))
             }
-            Attributes::Resource(asked) => {
-                has(&self.verbs, asked.verb)
-                    && has(&self.api_groups, asked.group)
-                    && self.resources.iter().any(|resource| means(resource, asked))
+            Attributes::Resource(access) => {
+                has(&self.verbs, access.verb)
+                    && has(&self.api_groups, access.group)
+                    && self
+                        .resources
+                        .iter()
+                        .any(|resource| means(resource, access))
                     && (self.resource_names.is_empty()
-                        || self.resource_names.iter().any(|name| name == asked.name))
+                        || self.resource_names.iter().any(|name| name == access.name))
             }
         }
     }
@@ -203,10 +206,10 @@ pub(crate) fn quoted(texts: &[String]) -> String {
     format!("[{}]", texts.join(" "))
 }
 
-/// Returns the permissions in `wanted` that no rule in `held` covers.
-pub fn uncovered(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
+/// Returns the permissions in `requested` that no rule in `held` covers.
+pub fn uncovered(held: &[PolicyRule], requested: &[PolicyRule]) -> Vec<PolicyRule> {
     // Split first, because several held rules may be needed to cover one wanted rule.
-    let parts = wanted.iter().flat_map(PolicyRule::parts);
+    let parts = requested.iter().flat_map(PolicyRule::parts);
     parts
         .filter(|part| !held.iter().any(|rule| rule.covers(part)))
         .collect()
@@ -240,22 +243,22 @@ pub(crate) fn compact(rules: Vec<PolicyRule>) -> Vec<PolicyRule> {
     compacted
 }
 
-fn has(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|one| one == ALL || one == wanted)
+fn has(list: &[String], requested: &str) -> bool {
+    list.iter().any(|one| one == ALL || one == requested)
 }
 
-fn has_all(list: &[String], wanted: &[String]) -> bool {
-    wanted.iter().all(|one| list.contains(one))
+fn has_all(list: &[String], requested: &[String]) -> bool {
+    requested.iter().all(|one| list.contains(one))
 }
 
 /// Returns whether a rule's resource (`pods`, `pods/log`, `*/log` or `*`) matches the request.
-fn means(rule: &str, asked: &ResourceAttributes<'_>) -> bool {
+fn means(rule: &str, requested: &ResourceAttributes<'_>) -> bool {
     match rule.split_once('/') {
-        None => rule == ALL || (asked.subresource.is_empty() && rule == asked.resource),
+        None => rule == ALL || (requested.subresource.is_empty() && rule == requested.resource),
         Some((resource, subresource)) => {
-            !asked.subresource.is_empty()
-                && subresource == asked.subresource
-                && (resource == ALL || resource == asked.resource)
+            !requested.subresource.is_empty()
+                && subresource == requested.subresource
+                && (resource == ALL || resource == requested.resource)
         }
     }
 }
@@ -301,14 +304,14 @@ mod tests {
     #[track_caller]
     fn check(rule: &PolicyRule, verb: &str, resource: &str, name: &str, expected: bool) {
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
-        let asked = ResourceAttributes {
+        let attributes = ResourceAttributes {
             verb,
             resource,
             subresource,
             name,
             ..ResourceAttributes::default()
         };
-        assert_eq!(rule.allows(&Attributes::Resource(asked)), expected);
+        assert_eq!(rule.allows(&Attributes::Resource(attributes)), expected);
     }
 
     #[test]
@@ -330,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn stars_stand_for_everything_and_for_a_subresource_of_everything() {
+    fn wildcards_match_any_value_and_a_subresource_of_any_resource() {
         let all = rule("*", "*", "*", "");
         check(&all, "approve", "signers", "x", true);
         check(&all, "get", "pods/log", "x", true);
@@ -350,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_match_whole_or_by_their_beginning() {
+    fn paths_match_exactly_or_by_prefix() {
         let rule = paths("get", &["/healthz", "/api/*"]);
         let allows = |path| rule.allows(&Attributes::Path { verb: "get", path });
         assert!(allows("/healthz") && allows("/api/v1") && allows("/api/"));
@@ -366,35 +369,35 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_held_is_told_in_compact_parts() {
+    fn missing_permissions_are_reported_as_compact_rules() {
         let held = [
             rule("get list", "core", "pods", ""),
             rule("update", "apps", "*/scale", ""),
             paths("get", &["/api/*"]),
         ];
-        let told = |wanted: &[PolicyRule]| {
-            compact(uncovered(&held, wanted))
+        let describe_uncovered = |requested: &[PolicyRule]| {
+            compact(uncovered(&held, requested))
                 .iter()
                 .map(ToString::to_string)
                 .collect::<Vec<_>>()
         };
         assert!(
-            told(&[
+            describe_uncovered(&[
                 rule("get", "core", "pods", "web"),
                 rule("update", "apps", "deployments/scale", "")
             ])
             .is_empty()
         );
-        assert!(told(&[paths("get", &["/api/v1", "/api/*"])]).is_empty());
+        assert!(describe_uncovered(&[paths("get", &["/api/v1", "/api/*"])]).is_empty());
         assert_eq!(
-            told(&[rule("get create delete", "core", "pods nodes", "")]),
+            describe_uncovered(&[rule("get create delete", "core", "pods nodes", "")]),
             [
                 r#"{APIGroups:[""], Resources:["nodes"], Verbs:["get" "create" "delete"]}"#,
                 r#"{APIGroups:[""], Resources:["pods"], Verbs:["create" "delete"]}"#,
             ]
         );
         assert_eq!(
-            told(&[paths("get", &["/metrics"])]),
+            describe_uncovered(&[paths("get", &["/metrics"])]),
             [r#"{NonResourceURLs:["/metrics"], Verbs:["get"]}"#]
         );
         assert!(uncovered(&PolicyRule::everything(), &held).is_empty());

@@ -83,7 +83,7 @@ impl Cluster {
     ) -> String {
         let (resource, subresource) = resource.split_once('/').unwrap_or((resource, ""));
         let (group, resource) = resource.split_once(':').unwrap_or(("", resource));
-        let asked = ResourceAttributes {
+        let attributes = ResourceAttributes {
             verb,
             group,
             resource,
@@ -95,7 +95,7 @@ impl Cluster {
         answer(
             self.authorizer
                 .access(&self.store.view())
-                .check(user, &Attributes::Resource(asked)),
+                .check(user, &Attributes::Resource(attributes)),
         )
     }
 }
@@ -114,7 +114,7 @@ fn user(name: &str, groups: &[&str]) -> UserInfo {
 }
 
 #[test]
-fn a_user_may_do_what_he_his_groups_or_his_account_are_bound_to() {
+fn bindings_apply_to_users_groups_and_service_accounts() {
     let cluster = Cluster::new()
         .role("read", &["get"], &["pods"])
         .role("list", &["list"], &["pods"])
@@ -160,7 +160,7 @@ fn a_user_may_do_what_he_his_groups_or_his_account_are_bound_to() {
 }
 
 #[test]
-fn a_binding_to_a_role_that_is_not_there_is_told_of() {
+fn a_binding_to_a_missing_role_is_reported() {
     let cluster = Cluster::new().bound("gone", "", json!({"kind": "User", "name": "ann"}));
     assert_eq!(
         cluster.may(&user("ann", &[]), "get", "pods", "shop", "web"),
@@ -170,7 +170,7 @@ fn a_binding_to_a_role_that_is_not_there_is_told_of() {
 }
 
 #[test]
-fn what_a_changed_role_takes_away_is_gone_at_once() {
+fn a_role_change_revokes_permissions_immediately() {
     let cluster = Cluster::new().role("read", &["get"], &["pods"]).bound(
         "read",
         "",
@@ -184,13 +184,13 @@ fn what_a_changed_role_takes_away_is_gone_at_once() {
 }
 
 #[test]
-fn a_decision_says_what_it_rests_on() {
+fn a_decision_includes_its_reason() {
     let cluster = Cluster::new().role("read", &["get"], &["pods"]).bound(
         "read",
         "shop",
         json!({"kind": "ServiceAccount", "name": "app"}),
     );
-    let asked = ResourceAttributes {
+    let attributes = ResourceAttributes {
         verb: "get",
         resource: "pods",
         namespace: "shop",
@@ -200,7 +200,7 @@ fn a_decision_says_what_it_rests_on() {
     let decision = cluster
         .authorizer
         .access(&cluster.store.view())
-        .decide(&account, &Attributes::Resource(asked));
+        .decide(&account, &Attributes::Resource(attributes));
     let reason = r#"RBAC: allowed by RoleBinding "of-read/shop" of ClusterRole "read" to ServiceAccount "app/shop""#;
     assert_eq!(
         decision,
@@ -212,11 +212,11 @@ fn a_decision_says_what_it_rests_on() {
 }
 
 #[test]
-fn everybody_may_ask_for_health_and_nobody_for_more_without_a_role() {
+fn only_health_checks_are_allowed_without_a_role() {
     let cluster = Cluster::new();
     let view = cluster.store.view();
     let ask = |method, path: &str| {
-        let asked = Attributes::Path {
+        let attributes = Attributes::Path {
             verb: Method::as_verb(method),
             path,
         };
@@ -224,7 +224,7 @@ fn everybody_may_ask_for_health_and_nobody_for_more_without_a_role() {
             cluster
                 .authorizer
                 .access(&view)
-                .check(&UserInfo::anonymous(), &asked),
+                .check(&UserInfo::anonymous(), &attributes),
         )
     };
     assert_eq!(ask(Method::Get, "/readyz"), "yes");
@@ -239,7 +239,7 @@ fn everybody_may_ask_for_health_and_nobody_for_more_without_a_role() {
 }
 
 #[test]
-fn a_node_reads_and_writes_what_is_its_own() {
+fn a_node_can_access_only_its_own_objects() {
     let env = json!([{"name": "A", "valueFrom": {"secretKeyRef": {"name": "token", "key": "a"}}}]);
     let spec = json!({
         "nodeName": "n1",
@@ -283,9 +283,9 @@ fn a_node_reads_and_writes_what_is_its_own() {
             "{verb} {resource} {namespace}/{name}"
         );
     }
-    let because = |verb: &str, resource: &str, namespace: &str, name: &str, why: &str| {
+    let because = |verb: &str, resource: &str, namespace: &str, name: &str, reason: &str| {
         let message = may(verb, resource, namespace, name);
-        assert!(message.ends_with(why), "{message}");
+        assert!(message.ends_with(reason), "{message}");
     };
     because(
         "patch",
@@ -340,7 +340,7 @@ fn a_node_reads_and_writes_what_is_its_own() {
 }
 
 #[test]
-fn to_act_as_somebody_else_takes_the_right_to_each_part_of_him() {
+fn impersonation_requires_permission_for_each_attribute() {
     let rules = json!([
         {"verbs": ["impersonate"], "apiGroups": [""], "resources": ["users"], "resourceNames": ["bob"]},
         {"verbs": ["impersonate"], "apiGroups": [""], "resources": ["serviceaccounts"]},

@@ -102,8 +102,8 @@ fn check_ranges(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     for (index, range) in ranges.iter().filter_map(Value::as_str).enumerate() {
         check_range(range, &at.index(index), causes);
         if Range::parse(range).is_some_and(|range| !families.insert(range.address.is_ipv4())) {
-            let why = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64";
-            causes.invalid(&at, ranges, why);
+            let detail = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64";
+            causes.invalid(&at, ranges, detail);
         }
     }
 }

@@ -247,13 +247,13 @@ impl Strategy for PolicyStrategy {
 }
 
 fn check_api_version(value: &Value, path: &FieldPath, causes: &mut Causes) {
-    let whole = value.as_str().unwrap_or_default();
-    let (group, version) = whole.split_once('/').unwrap_or(("", whole));
+    let group_version = value.as_str().unwrap_or_default();
+    let (group, version) = group_version.split_once('/').unwrap_or(("", group_version));
     if version.contains('/') {
         return causes.invalid(
             path,
-            whole,
-            format!("unexpected GroupVersion string: {whole}"),
+            group_version,
+            format!("unexpected GroupVersion string: {group_version}"),
         );
     }
     let of_group = if group.is_empty() {
@@ -309,9 +309,9 @@ fn check_actions(actions: &Value, path: &FieldPath, causes: &mut Causes) {
             .flatten()
             .any(|given| given == action)
     }) {
-        let why = "must not contain both Deny and Warn (repeating the same validation failure information in the API \
+        let detail = "must not contain both Deny and Warn (repeating the same validation failure information in the API \
                    response and headers serves no purpose)";
-        causes.invalid(path, actions.clone(), why);
+        causes.invalid(path, actions.clone(), detail);
     }
 }
 

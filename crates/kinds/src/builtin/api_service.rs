@@ -49,7 +49,7 @@ pub(super) fn rules() -> Rules {
                 "spec.service.port",
                 [Minimum(1, PORT), Maximum(65_535, PORT)],
             ),
-            field("spec", [Code(check_trust)]),
+            field("spec", [Code(check_tls)]),
         ],
         status_fields: vec![field(
             "status.conditions[].status",
@@ -107,8 +107,8 @@ fn check_names(object: &Value, root: &FieldPath, causes: &mut Causes) {
     let name = text(&object["metadata"], "name");
     let expected = format!("{version}.{group}");
     if !name.is_empty() && name != expected {
-        let why = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
-        causes.invalid(&root.children(&["metadata", "name"]), name, why);
+        let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
+        causes.invalid(&root.children(&["metadata", "name"]), name, detail);
     }
     let spec = root.child("spec");
     if !group.is_empty() {
@@ -122,7 +122,7 @@ fn check_names(object: &Value, root: &FieldPath, causes: &mut Causes) {
     causes.invalid_each(&spec.child("version"), version, dns_1035_label(version));
 }
 
-fn check_trust(spec: &Value, path: &FieldPath, causes: &mut Causes) {
+fn check_tls(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let is_local = spec["service"].is_null();
     let bundle = text(spec, "caBundle");
     if is_local && !bundle.is_empty() {
@@ -135,12 +135,12 @@ fn check_trust(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         );
     }
     if spec["insecureSkipTLSVerify"] == true && (is_local || !bundle.is_empty()) {
-        let why = if is_local {
+        let detail = if is_local {
             "local APIServices may not have insecureSkipTLSVerify"
         } else {
             "may not be true if caBundle is present"
         };
-        causes.invalid(&path.child("insecureSkipTLSVerify"), true, why);
+        causes.invalid(&path.child("insecureSkipTLSVerify"), true, detail);
     }
 }
 

@@ -224,8 +224,8 @@ fn check_group(target: &Value, path: &FieldPath, causes: &mut Causes) {
 fn check_zero(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let works_without_pods = |metric: &Value| matches!(text(metric, "type"), "Object" | "External");
     if spec["minReplicas"] == 0 && !items(spec, "metrics").iter().any(works_without_pods) {
-        let why = "must specify at least one Object or External metric to support scaling to zero replicas";
-        causes.forbidden(&path.child("metrics"), why);
+        let detail = "must specify at least one Object or External metric to support scaling to zero replicas";
+        causes.forbidden(&path.child("metrics"), detail);
     }
 }
 
@@ -263,13 +263,13 @@ fn check_target(target: &Value, path: &FieldPath, causes: &mut Causes) {
             "must be either Utilization, Value, or AverageValue",
         );
     }
-    for (name, why) in [
+    for (name, detail) in [
         ("value", "must be positive"),
         ("averageValue", "must be positive"),
         ("averageUtilization", "must be greater than 0"),
     ] {
         if Quantity::of(&target[name]).is_some_and(|amount| amount <= Quantity::ZERO) {
-            causes.invalid(&path.child(name), target[name].clone(), why);
+            causes.invalid(&path.child(name), target[name].clone(), detail);
         }
     }
 }

@@ -68,7 +68,7 @@ mod tests {
     use crate::testing::{cells, texts};
 
     #[test]
-    fn the_data_is_an_object_for_ever() {
+    fn the_data_is_an_immutable_object() {
         let check = |object: Value, old: Option<&Value>| texts(rules().validate(&object, old, ""));
         assert_eq!(
             check(json!({}), None),

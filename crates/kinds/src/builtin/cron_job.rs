@@ -108,7 +108,7 @@ fn schedule(text: &str) -> Vec<String> {
     if text.contains("TZ") {
         return vec!["cannot use TZ or CRON_TZ in schedule, use timeZone field instead".into()];
     }
-    Vec::from_iter(Schedule::parse(text).err())
+    Vec::from_iter(Schedule::parse(text).err().map(|error| error.to_string()))
 }
 
 fn time_zone(name: &str) -> Vec<String> {

@@ -307,13 +307,13 @@ pub(super) fn volume_attachment() -> Rules {
 }
 
 fn check_source(source: &Value, path: &FieldPath, causes: &mut Causes) {
-    let why = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
+    let detail = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     match (
         source["persistentVolumeName"].as_str(),
         source["inlineVolumeSpec"].as_object(),
     ) {
-        (None, None) => causes.required(path, why),
-        (Some(_), Some(_)) => causes.forbidden(path, why),
+        (None, None) => causes.required(path, detail),
+        (Some(_), Some(_)) => causes.forbidden(path, detail),
         (Some(""), None) => {
             causes.required(
                 &path.child("persistentVolumeName"),

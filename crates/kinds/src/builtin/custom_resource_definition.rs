@@ -9,7 +9,7 @@ mod version;
 use std::collections::BTreeSet;
 
 use coracle_api::json::{default, default_zero, include, items, object_mut, present_mut, text};
-use coracle_api::registry::Definition;
+use coracle_api::registry::Crd;
 use coracle_api::typed::AnyObject;
 use coracle_api::{Fields, Registry, Status};
 use coracle_base::Now;
@@ -40,14 +40,14 @@ pub(super) fn rules() -> Rules {
             Fields::Only(&[("name", Fields::All), ("creationTimestamp", Fields::All)]),
         )]),
         warnings: warn,
-        ..Rules::with(DefinitionStrategy)
+        ..Rules::with(CrdStrategy)
     }
 }
 
 #[derive(Debug)]
-struct DefinitionStrategy;
+struct CrdStrategy;
 
-impl Strategy for DefinitionStrategy {
+impl Strategy for CrdStrategy {
     fn default(&self, object: &mut Value) {
         let Some(spec) = present_mut(object, "spec") else {
             return;
@@ -105,7 +105,7 @@ impl Strategy for DefinitionStrategy {
                 causes,
             );
             for field in ["conditions", "storedVersions"] {
-                bounded(&object["status"], field, &FieldPath::new("status"), causes);
+                limited_items(&object["status"], field, &FieldPath::new("status"), causes);
             }
             return;
         }
@@ -128,8 +128,8 @@ impl Strategy for DefinitionStrategy {
         check_stored_versions(object, causes);
         check_approval(object, causes);
         if spec["preserveUnknownFields"] == true {
-            let why = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
-            causes.invalid(&FieldPath::new("spec.preserveUnknownFields"), true, why);
+            let detail = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
+            causes.invalid(&FieldPath::new("spec.preserveUnknownFields"), true, detail);
         }
     }
 }
@@ -157,7 +157,7 @@ fn warn(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
 pub fn begin_deletion(object: &mut Value, now: Now) {
     let time = now.wall.rfc3339();
     object["metadata"]["deletionTimestamp"] = time.as_str().into();
-    include(&mut object["metadata"], "finalizers", Definition::FINALIZER);
+    include(&mut object["metadata"], "finalizers", Crd::FINALIZER);
     if let Some(conditions) = object["status"]["conditions"].as_array_mut() {
         conditions.retain(|condition| condition["type"] != "Terminating");
     }
@@ -182,7 +182,7 @@ fn record_storage_version(object: &mut Value) {
 }
 
 /// Returns the items of a list. Beyond [`ITEMS_MAX`], reports an error and returns an empty slice.
-fn bounded<'a>(
+fn limited_items<'a>(
     parent: &'a Value,
     field: &str,
     path: &FieldPath,
@@ -240,8 +240,8 @@ fn check_names(names: &Value, path: &FieldPath, causes: &mut Causes) {
         check_label(&names[field], &path.child(field), causes);
     }
     for field in ["kind", "listKind"].into_iter().filter(is_set) {
-        if let Some(why) = kind_error(text(names, field)) {
-            causes.invalid(&path.child(field), text(names, field), why);
+        if let Some(detail) = kind_error(text(names, field)) {
+            causes.invalid(&path.child(field), text(names, field), detail);
         }
     }
     if is_set(&"kind") && names["kind"] == names["listKind"] {
@@ -252,7 +252,7 @@ fn check_names(names: &Value, path: &FieldPath, causes: &mut Causes) {
         );
     }
     for field in ["shortNames", "categories"] {
-        for (index, name) in bounded(names, field, path, causes).iter().enumerate() {
+        for (index, name) in limited_items(names, field, path, causes).iter().enumerate() {
             check_label(name, &path.child(field).index(index), causes);
         }
     }
@@ -268,7 +268,7 @@ fn check_conversion(conversion: &Value, path: &FieldPath, causes: &mut Causes) {
     );
     let config = &conversion["webhook"]["clientConfig"];
     let config_path = path.child("webhookClientConfig");
-    let versions = bounded(
+    let versions = limited_items(
         &conversion["webhook"],
         "conversionReviewVersions",
         path,
@@ -318,9 +318,9 @@ fn is_established(object: &Value) -> bool {
 /// Rejects an update that breaks the CA bundle of a working CRD. Any other CRD may have a
 /// placeholder as its bundle.
 fn check_ca_bundle(object: &Value, old: &Value, causes: &mut Causes) {
-    if let Err(error) = Definition::check_ca_bundle(object)
+    if let Err(error) = Crd::check_ca_bundle(object)
         && is_established(old)
-        && Definition::check_ca_bundle(old).is_ok()
+        && Crd::check_ca_bundle(old).is_ok()
     {
         let bundle = text(
             &object["spec"]["conversion"]["webhook"]["clientConfig"],
@@ -372,21 +372,21 @@ fn check_stored_versions(object: &Value, causes: &mut Causes) {
         .enumerate()
         .filter(|(_, name)| unmatched.contains(name))
     {
-        let why = format!(
+        let detail = format!(
             "missing from spec.versions; {name} was previously a storage version, and must remain in spec.versions until \
              a storage migration ensures no data remains persisted in {name} and removes {name} from status.storedVersions"
         );
-        causes.invalid(&path.index(index), name, why);
+        causes.invalid(&path.index(index), name, detail);
     }
 }
 
 fn check_approval(object: &Value, causes: &mut Causes) {
-    if !Definition::needs_approval(text(&object["spec"], "group")) {
+    if !Crd::needs_approval(text(&object["spec"], "group")) {
         return;
     }
-    let path = FieldPath::new("metadata.annotations").key(Definition::APPROVAL);
-    let why = |form: &str| {
-        let name = Definition::APPROVAL;
+    let path = FieldPath::new("metadata.annotations").key(Crd::APPROVAL);
+    let detail = |form: &str| {
+        let name = Crd::APPROVAL;
         let link = "https://github.com/kubernetes/enhancements/pull/1111";
         format!("protected groups must have approval annotation {name:?}{form}, see {link}")
     };
@@ -394,13 +394,13 @@ fn check_approval(object: &Value, causes: &mut Causes) {
         text.split_once("://")
             .is_some_and(|(scheme, rest)| !scheme.is_empty() && !rest.is_empty())
     };
-    match text(&object["metadata"]["annotations"], Definition::APPROVAL) {
-        "" => causes.required(&path, &why("")),
+    match text(&object["metadata"]["annotations"], Crd::APPROVAL) {
+        "" => causes.required(&path, &detail("")),
         approval if approval.starts_with("unapproved") || is_url(approval) => {}
         other => causes.invalid(
             &path,
             other,
-            why(r#" with either a URL or a reason starting with "unapproved""#),
+            detail(r#" with either a URL or a reason starting with "unapproved""#),
         ),
     }
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::deployment::{amount, check_at_most_all, check_collisions, check_count_or_percent};
 use super::pod::warnings;
-use super::workload::{check_lasting, check_selector, check_selects};
+use super::workload::{check_long_running, check_selector, check_selects};
 use crate::rules::Check::{Change, Code, Fields, ImmutableAs, Nonnegative};
 use crate::rules::{Cell, Generation, Rules, default, default_zero, field};
 use crate::strategy::{Strategy, StrategyContext};
@@ -154,7 +154,7 @@ fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if check_selector(spec, "daemonset", path, causes) {
         check_selects(spec, path, causes);
     }
-    check_lasting(&spec["template"], "DaemonSet", path, causes);
+    check_long_running(&spec["template"], "DaemonSet", path, causes);
 }
 
 fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {

@@ -6,7 +6,7 @@ use coracle_api::json::{object_mut, restore, text};
 use serde_json::{Value, json};
 
 use super::pod::warnings;
-use super::workload::{check_lasting, check_selector, check_selects};
+use super::workload::{check_long_running, check_selector, check_selects};
 use crate::rules::Check::{Change, Code, ImmutableAs, Nonnegative};
 use crate::rules::{Cell, Column, Generation, Rules, default, default_zero, field};
 use crate::strategy::{Strategy, StrategyContext};
@@ -112,8 +112,12 @@ fn ready(object: &Value) -> Value {
 
 fn check_idle_time(annotations: &Value, path: &FieldPath, causes: &mut Causes) {
     let value = &annotations[scale_to_zero::ANNOTATION];
-    if let Some(Err(why)) = value.as_str().map(scale_to_zero::idle_time) {
-        causes.invalid(&path.key(scale_to_zero::ANNOTATION), value.clone(), why);
+    if let Some(Err(error)) = value.as_str().map(scale_to_zero::idle_time) {
+        causes.invalid(
+            &path.key(scale_to_zero::ANNOTATION),
+            value.clone(),
+            error.to_string(),
+        );
     }
 }
 
@@ -145,7 +149,7 @@ pub(super) fn check_selector_and_template(spec: &Value, path: &FieldPath, causes
         );
     }
     check_selects(spec, path, causes);
-    check_lasting(&spec["template"], "ReplicaSet", path, causes);
+    check_long_running(&spec["template"], "ReplicaSet", path, causes);
 }
 
 fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -165,8 +169,8 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
             check_count_or_percent(unavailable, &at.child("maxUnavailable"), causes);
             check_count_or_percent(surge, &at.child("maxSurge"), causes);
             if amount(unavailable) == 0 && amount(surge) == 0 {
-                let why = "may not be 0 when `maxSurge` is 0";
-                causes.invalid(&at.child("maxUnavailable"), unavailable.clone(), why);
+                let detail = "may not be 0 when `maxSurge` is 0";
+                causes.invalid(&at.child("maxUnavailable"), unavailable.clone(), detail);
             }
             check_at_most_all(unavailable, &at.child("maxUnavailable"), causes);
         }
@@ -181,9 +185,9 @@ fn check_strategy(strategy: &Value, path: &FieldPath, causes: &mut Causes) {
 pub(super) fn check_count_or_percent(value: &Value, path: &FieldPath, causes: &mut Causes) {
     match value {
         Value::String(text) if percent(value).is_none() => {
-            let why = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', \
+            let detail = "a valid percent string must be a numeric string followed by an ending '%' (e.g. '1%',  or '93%', \
                 regex used for validation is '[0-9]+%')";
-            causes.invalid(path, text.as_str(), why);
+            causes.invalid(path, text.as_str(), detail);
         }
         value => causes.nonnegative(path, value),
     }
@@ -263,11 +267,11 @@ pub(super) fn check_counts(
         }
     }
     if count("availableReplicas") > count("readyReplicas") {
-        let why = "cannot be greater than readyReplicas";
+        let detail = "cannot be greater than readyReplicas";
         causes.invalid(
             &path.child("availableReplicas"),
             count("availableReplicas"),
-            why,
+            detail,
         );
     }
 }
@@ -275,7 +279,7 @@ pub(super) fn check_counts(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{World, cells, texts};
+    use crate::testing::{TestCluster, cells, texts};
 
     fn deployment() -> Value {
         json!({"kind": "Deployment", "apiVersion": "apps/v1", "metadata": {"name": "d1", "labels": {"a": "b"}}, "spec": {
@@ -287,7 +291,7 @@ mod tests {
     fn a_new_deployment_is_the_recorded_one() {
         let mut object = deployment();
         object["status"] = json!({"replicas": 9});
-        World::new().create(&rules(), &mut object).unwrap();
+        TestCluster::new().create(&rules(), &mut object).unwrap();
         let recorded: Value = serde_json::from_str(
             r#"{"replicas":2,"selector":{"matchLabels":{"app":"d1"}},"template":{"metadata":{"labels":{"app":"d1"}},"spec":{"containers":[{"name":"c","image":"nginx:1","ports":[{"containerPort":80,"protocol":"TCP"}],"resources":{},"terminationMessagePath":"/dev/termination-log","terminationMessagePolicy":"File","imagePullPolicy":"IfNotPresent"}],"restartPolicy":"Always","terminationGracePeriodSeconds":30,"dnsPolicy":"ClusterFirst","securityContext":{},"schedulerName":"default-scheduler"}},"strategy":{"type":"RollingUpdate","rollingUpdate":{"maxUnavailable":"25%","maxSurge":"25%"}},"revisionHistoryLimit":10,"progressDeadlineSeconds":600}"#,
         )
@@ -301,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_one_gets_the_recorded_causes() {
+    fn an_invalid_deployment_gets_the_recorded_causes() {
         let mut object = json!({"spec": {"selector": {"matchLabels": {"a": "b"}},
             "template": {"metadata": {"labels": {"a": "c"}}, "spec": {"containers": []}}}});
         rules().default(&mut object);
@@ -315,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn the_selector_is_for_ever() {
+    fn the_selector_is_immutable() {
         let mut old = deployment();
         let mut new = deployment();
         new["spec"]["selector"]["matchLabels"]["app"] = "d2".into();
@@ -393,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_of_a_status_make_sense() {
+    fn status_counts_must_be_consistent() {
         let object = json!({"status": {"replicas": 1, "readyReplicas": 2, "availableReplicas": 3}});
         assert_eq!(
             texts(rules().validate(&object, None, "status")),

@@ -130,11 +130,11 @@ fn attribute_name(name: &str) -> Vec<String> {
         .map_or((Vec::new(), name), |(domain, rest)| {
             (driver_name(domain), rest)
         });
-    let begins_well = identifier.starts_with(|first: char| !first.is_ascii_digit());
+    let has_valid_start = identifier.starts_with(|first: char| !first.is_ascii_digit());
     if identifier.len() > 32 {
         errors.push("the identifier must be no more than 32 bytes".into());
     }
-    if !begins_well
+    if !has_valid_start
         || !identifier
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')

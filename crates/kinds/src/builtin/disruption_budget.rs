@@ -27,9 +27,9 @@ pub(super) fn rules() -> Rules {
         unconditional_update: false,
         initial_status: Some(COUNTS.into_iter().map(|name| (name, json!(0))).collect()),
         fields: vec![
-            field("spec", [Code(check_one_bound)]),
-            field("spec.minAvailable", [Code(check_bound)]),
-            field("spec.maxUnavailable", [Code(check_bound)]),
+            field("spec", [Code(check_exclusive_limits)]),
+            field("spec.minAvailable", [Code(check_limit)]),
+            field("spec.maxUnavailable", [Code(check_limit)]),
             field("spec.selector", [Code(check_selector)]),
             field(
                 "spec.unhealthyPodEvictionPolicy",
@@ -48,7 +48,7 @@ pub(super) fn rules() -> Rules {
             ),
             text_column(
                 "Max Unavailable",
-                "The most pods that may be unavailable.",
+                "The maximum number of unavailable pods.",
                 most,
             ),
             column(
@@ -63,15 +63,15 @@ pub(super) fn rules() -> Rules {
     }
 }
 
-fn cell(bound: &Value) -> Value {
-    match bound {
+fn cell(limit: &Value) -> Value {
+    match limit {
         Value::Null => "N/A".into(),
         Value::Number(count) => count.to_string().into(),
         percentage => percentage.clone(),
     }
 }
 
-fn check_one_bound(spec: &Value, path: &FieldPath, causes: &mut Causes) {
+fn check_exclusive_limits(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if !spec["minAvailable"].is_null() && !spec["maxUnavailable"].is_null() {
         causes.invalid(
             path,
@@ -81,7 +81,7 @@ fn check_one_bound(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-fn check_bound(bound: &Value, path: &FieldPath, causes: &mut Causes) {
-    check_count_or_percent(bound, path, causes);
-    check_at_most_all(bound, path, causes);
+fn check_limit(limit: &Value, path: &FieldPath, causes: &mut Causes) {
+    check_count_or_percent(limit, path, causes);
+    check_at_most_all(limit, path, causes);
 }

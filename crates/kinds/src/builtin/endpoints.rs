@@ -176,7 +176,7 @@ mod tests {
     use crate::testing::{cells, texts};
 
     #[test]
-    fn subsets_are_checked_unless_they_are_as_they_were() {
+    fn subsets_are_checked_unless_unchanged() {
         let mut object = json!({"subsets": [{}, {"addresses": [{"ip": "127.0.0.1"}, {"ip": "x"}],
             "ports": [{"port": 0}, {"name": "b", "port": 1}]}]});
         rules().default(&mut object);

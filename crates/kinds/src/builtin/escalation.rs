@@ -24,6 +24,30 @@ const COMPARISONS_MAX: usize = 50_000_000;
 /// The maximum number of missing permissions that an error lists.
 const MISSING_SHOWN_MAX: usize = 1_000;
 
+/// The reason why a user may not grant a set of rules.
+#[derive(Debug, thiserror::Error)]
+enum EscalationError {
+    #[error(
+        "the rules name too many permissions to compare with those currently held: split the role"
+    )]
+    TooManyPermissions,
+    #[error("user {user:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}{}", quoted(.groups), .missing.join("\n"), resolution_errors(.unresolved))]
+    NotHeld {
+        user: String,
+        groups: Vec<String>,
+        missing: Vec<String>,
+        unresolved: Vec<String>,
+    },
+}
+
+fn resolution_errors(errors: &[String]) -> String {
+    if errors.is_empty() {
+        String::new()
+    } else {
+        format!("; resolution errors: [{}]", errors.join(" "))
+    }
+}
+
 /// Checks a write of a Role or ClusterRole. `old` is `Some` for an update.
 pub(crate) fn check_role(
     context: &StrategyContext<'_>,
@@ -31,7 +55,7 @@ pub(crate) fn check_role(
     old: Option<&Value>,
 ) -> Result<(), Status> {
     let user = &context.request.user;
-    if user.is_master() || old.is_some_and(|old| same_but_for_collection(role, old)) {
+    if user.is_master() || old.is_some_and(|old| changes_only_gc_fields(role, old)) {
         return Ok(());
     }
     let name = text(&role["metadata"], "name");
@@ -55,14 +79,14 @@ pub(crate) fn check_role(
         return Ok(());
     }
     check_held(context, namespace, &PolicyRule::all_of(role))
-        .map_err(|why| Status::forbidden(resource, name, why))?;
+        .map_err(|error| Status::forbidden(resource, name, error))?;
     // An aggregation rule can pull in the rules of any ClusterRole, so it requires all permissions.
     let aggregates = |role: &Value| role["aggregationRule"].is_object();
     if (aggregates(role) || old.is_some_and(aggregates))
         && check_held(context, namespace, &PolicyRule::everything()).is_err()
     {
-        let why = "must have cluster-admin privileges to use the aggregationRule";
-        return Err(Status::forbidden(resource, name, why));
+        let error = "must have cluster-admin privileges to use the aggregationRule";
+        return Err(Status::forbidden(resource, name, error));
     }
     Ok(())
 }
@@ -75,7 +99,7 @@ pub(crate) fn check_binding(
     old: Option<&Value>,
 ) -> Result<(), Status> {
     let user = &context.request.user;
-    if user.is_master() || old.is_some_and(|old| same_but_for_collection(binding, old)) {
+    if user.is_master() || old.is_some_and(|old| changes_only_gc_fields(binding, old)) {
         return Ok(());
     }
     let name = text(&binding["metadata"], "name");
@@ -105,7 +129,7 @@ pub(crate) fn check_binding(
         return Err(Status::not_found(&key.resource, &key.name));
     };
     check_held(context, namespace, &PolicyRule::all_of(&role.value(None)))
-        .map_err(|why| Status::forbidden(resource, name, why))
+        .map_err(|error| Status::forbidden(resource, name, error))
 }
 
 /// Checks that the user holds these rules. The error is worded as in Kubernetes.
@@ -113,11 +137,11 @@ fn check_held(
     context: &StrategyContext<'_>,
     namespace: &str,
     rules: &[PolicyRule],
-) -> Result<(), String> {
+) -> Result<(), EscalationError> {
     let user = &context.request.user;
-    let (held, errors) = context.access.rules_for(user, namespace);
-    if is_too_costly(&held, rules) {
-        return Err("the rules name too many permissions to compare with those currently held: split the role".into());
+    let (held, unresolved) = context.access.rules_for(user, namespace);
+    if is_too_expensive(&held, rules) {
+        return Err(EscalationError::TooManyPermissions);
     }
     let mut missing = uncovered(&held, rules);
     missing.truncate(MISSING_SHOWN_MAX);
@@ -127,22 +151,17 @@ fn check_held(
     let mut missing: Vec<String> = compact(missing).iter().map(ToString::to_string).collect();
     missing.sort();
     missing.dedup();
-    let unresolved = if errors.is_empty() {
-        String::new()
-    } else {
-        format!("; resolution errors: [{}]", errors.join(" "))
-    };
-    Err(format!(
-        "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}{unresolved}",
-        user.name,
-        quoted(&user.groups),
-        missing.join("\n")
-    ))
+    Err(EscalationError::NotHeld {
+        user: user.name.clone(),
+        groups: user.groups.clone(),
+        missing,
+        unresolved,
+    })
 }
 
 /// Returns whether an update changes only the fields that garbage collection needs: finalizers and
 /// owner references.
-fn same_but_for_collection(new: &Value, old: &Value) -> bool {
+fn changes_only_gc_fields(new: &Value, old: &Value) -> bool {
     let without = |object: &Value| {
         let mut object = object.clone();
         if let Some(metadata) = object["metadata"].as_object_mut() {
@@ -162,7 +181,7 @@ fn same_but_for_collection(new: &Value, old: &Value) -> bool {
 
 /// Returns whether `uncovered` would take too much memory or time. Each rule expands to the
 /// Cartesian product of its lists.
-fn is_too_costly(held: &[PolicyRule], wanted: &[PolicyRule]) -> bool {
+fn is_too_expensive(held: &[PolicyRule], requested: &[PolicyRule]) -> bool {
     fn lists(rule: &PolicyRule) -> [&[String]; 5] {
         [
             &rule.verbs,
@@ -174,7 +193,7 @@ fn is_too_costly(held: &[PolicyRule], wanted: &[PolicyRule]) -> bool {
     }
     let mut permissions = 0_usize;
     let mut bytes = 0_usize;
-    for lists in wanted.iter().map(lists) {
+    for lists in requested.iter().map(lists) {
         let count = lists
             .iter()
             .map(|list| list.len().max(1))

@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_with_a_time_says_who_reports_what() {
+    fn an_event_with_an_event_time_requires_the_reporting_fields() {
         let event = json!({"metadata": {"namespace": "default"}, "eventTime": "2026-11-22T10:31:34.000000Z"});
         let wrong = texts(rules(EventStrategy::Core).validate(&event, None, ""));
         assert_eq!(wrong[0], "reportingController: Required value");
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn the_row_shows_when_what_happened_to_whom() {
+    fn the_row_shows_the_time_reason_and_object() {
         let event = json!({"metadata": {"name": "e"}, "type": "Normal", "reason": "Created", "message": " done \n",
             "involvedObject": {"kind": "Pod", "name": "p", "fieldPath": "spec.containers{a}"},
             "source": {"component": "kubelet", "host": "n"}, "count": 2,

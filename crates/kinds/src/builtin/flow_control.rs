@@ -152,7 +152,7 @@ pub(super) fn flow_schema() -> Rules {
             ),
             text_column(
                 "DistinguisherMethod",
-                "How requests are parted into flows.",
+                "How requests are divided into flows.",
                 Cell::FieldOr("spec.distinguisherMethod.type", "<none>"),
             ),
             AGE,
@@ -273,12 +273,12 @@ fn namespace(name: &str) -> Vec<String> {
     };
     errors
         .iter()
-        .map(|why| format!("each member of this list must be '*' or a DNS-1123 label; {why}"))
+        .map(|detail| format!("each member of this list must be '*' or a DNS-1123 label; {detail}"))
         .collect()
 }
 
 fn url(path: &str) -> Vec<String> {
-    let why = match path {
+    let detail = match path {
         "" => "must not be empty",
         "*" => return Vec::new(),
         _ if !path.starts_with('/') => "must start with slash",
@@ -289,7 +289,7 @@ fn url(path: &str) -> Vec<String> {
         }
         _ => return Vec::new(),
     };
-    vec![why.to_owned()]
+    vec![detail.to_owned()]
 }
 
 pub(super) fn priority_level() -> Rules {
@@ -366,7 +366,7 @@ pub(super) fn priority_level() -> Rules {
             ),
             text_column(
                 "QueueLengthLimit",
-                "The most requests in a queue.",
+                "The maximum number of requests in a queue.",
                 Cell::FieldOr(LENGTH, "<none>"),
             ),
             AGE,
@@ -426,10 +426,10 @@ fn check_response(response: &Value, path: &FieldPath, causes: &mut Causes) {
         // Kubernetes' shuffle sharding picks all of a flow's queues from one hash, which must have
         // enough bits.
         _ if (queues as f64).log2() * hand as f64 > HASH_BITS_MAX => {
-            let why = format!(
+            let detail = format!(
                 "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than 60"
             );
-            causes.invalid(&at.child("handSize"), hand, why);
+            causes.invalid(&at.child("handSize"), hand, detail);
         }
         _ => {}
     }

@@ -355,7 +355,7 @@ fn check_backend(backend: &Value, path: &FieldPath, causes: &mut Causes) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{World, cells, texts};
+    use crate::testing::{TestCluster, cells, texts};
 
     fn ingress() -> Value {
         json!({"metadata": {"name": "i", "namespace": "shop"}, "spec": {
@@ -368,14 +368,14 @@ mod tests {
     }
 
     #[track_caller]
-    fn wrong(pointer: &str, value: Value) -> Vec<String> {
+    fn errors(pointer: &str, value: Value) -> Vec<String> {
         let mut object = ingress();
         *object.pointer_mut(pointer).unwrap() = value;
         texts(rules().validate(&object, None, ""))
     }
 
     #[test]
-    fn a_sound_ingress_is_taken_and_shown() {
+    fn a_valid_ingress_is_accepted_and_printed() {
         assert_eq!(texts(rules().validate(&ingress(), None, "")), [""; 0]);
         let row = json!([
             "i",
@@ -389,45 +389,45 @@ mod tests {
     }
 
     #[test]
-    fn what_leads_nowhere_or_cannot_be_a_host_or_path_is_refused() {
+    fn invalid_backends_hosts_and_paths_are_rejected() {
         let path = "spec.rules[0].http.paths[0]";
         let at = "/spec/rules/0/http/paths/0";
         assert_eq!(
-            wrong("/spec", json!({})),
+            errors("/spec", json!({})),
             ["spec: Invalid value: null: either `defaultBackend` or `rules` must be specified"]
         );
         assert_eq!(
-            wrong("/spec/rules/0/host", json!("192.0.2.1")),
+            errors("/spec/rules/0/host", json!("192.0.2.1")),
             [
                 "spec.rules[0].host: Invalid value: \"192.0.2.1\": must be a DNS name, not an IP address"
             ]
         );
         assert_eq!(
-            wrong(&format!("{at}/pathType"), Value::Null),
+            errors(&format!("{at}/pathType"), Value::Null),
             [format!(
                 "{path}.pathType: Required value: pathType must be specified"
             )]
         );
         assert_eq!(
-            wrong(&format!("{at}/path"), json!("api")),
+            errors(&format!("{at}/path"), json!("api")),
             [format!(
                 "{path}.path: Invalid value: \"api\": must be an absolute path"
             )]
         );
         assert_eq!(
-            wrong(&format!("{at}/path"), json!("/a//b")),
+            errors(&format!("{at}/path"), json!("/a//b")),
             [format!(
                 "{path}.path: Invalid value: \"/a//b\": must not contain '//'"
             )]
         );
         assert_eq!(
-            wrong(&format!("{at}/backend"), json!({})),
+            errors(&format!("{at}/backend"), json!({})),
             [format!(
                 "{path}.backend: Invalid value: \"\": resource or service backend is required"
             )]
         );
         assert_eq!(
-            wrong(&format!("{at}/backend/service/port"), json!({})),
+            errors(&format!("{at}/backend/service/port"), json!({})),
             [format!(
                 "{path}.backend: Required value: port name or number is required"
             )]
@@ -437,7 +437,7 @@ mod tests {
     #[test]
     fn an_ingress_without_a_class_gets_the_default_one() {
         let class = json!({"metadata": {"name": "coracle", "annotations": {DEFAULT_INGRESS_CLASS_ANNOTATION: "true"}}});
-        let mut world = World::new().with(&INGRESS_CLASSES, class);
+        let mut world = TestCluster::new().with(&INGRESS_CLASSES, class);
         let mut object = ingress();
         object["spec"]["ingressClassName"] = Value::Null;
         world.create(&rules(), &mut object).unwrap();

@@ -105,7 +105,7 @@ mod tests {
     use crate::testing::{cells, texts};
 
     #[test]
-    fn a_controller_is_a_path_below_a_domain_and_stays() {
+    fn the_controller_is_an_immutable_domain_prefixed_path() {
         let class = |controller: &str| json!({"metadata": {"name": "c"}, "spec": {"controller": controller}});
         assert_eq!(
             texts(rules().validate(&class("coracle.dev/ingress"), None, "")),

@@ -144,7 +144,7 @@ impl Strategy for JobStrategy {
 }
 
 /// Returns whether the Job has a condition of this type with the status `True`.
-fn holds(job: &Value, name: &str) -> bool {
+fn has_true_condition(job: &Value, name: &str) -> bool {
     items(&job["status"], "conditions")
         .iter()
         .any(|one| one["type"] == name && one["status"] == "True")
@@ -155,7 +155,7 @@ fn time(job: &Value, name: &str) -> Option<Timestamp> {
 }
 
 fn state(job: &Value, _now: Now) -> Value {
-    let is_going = job["metadata"]["deletionTimestamp"].is_string();
+    let is_terminating = job["metadata"]["deletionTimestamp"].is_string();
     let mut states = [
         "Complete",
         "Failed",
@@ -168,9 +168,9 @@ fn state(job: &Value, _now: Now) -> Value {
     states
         .find(|state| {
             if *state == "Terminating" {
-                is_going
+                is_terminating
             } else {
-                holds(job, state)
+                has_true_condition(job, state)
             }
         })
         .unwrap_or("Running")

@@ -52,7 +52,7 @@ mod tests {
     use coracle_api::UserInfo;
 
     use super::*;
-    use crate::testing::{World, cells, texts};
+    use crate::testing::{TestCluster, cells, texts};
 
     #[test]
     fn durations_and_transitions_are_checked() {
@@ -76,7 +76,9 @@ mod tests {
     fn a_node_creates_only_its_own_lease() {
         let create = |user: UserInfo, name: &str| {
             let mut lease = json!({"metadata": {"name": name, "namespace": "kube-node-lease"}});
-            World::new().with_user(user).create(&rules(), &mut lease)
+            TestCluster::new()
+                .with_user(user)
+                .create(&rules(), &mut lease)
         };
         create(UserInfo::node("n1"), "n1").unwrap();
         create(UserInfo::admin("admin"), "n2").unwrap();

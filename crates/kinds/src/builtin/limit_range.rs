@@ -116,8 +116,8 @@ fn check_item(item: &Value, path: &FieldPath, causes: &mut Causes) {
 fn check_order(item: &Value, name: &str, path: &FieldPath, causes: &mut Causes) {
     let amount = |list: &str| Quantity::of(&item[list][name]);
     let written = |list: &str| text(&item[list], name);
-    let mut refuse = |at: &str, shown: &str, why: String| {
-        causes.invalid(&path.child(at).key(name), written(shown), why);
+    let mut refuse = |at: &str, shown: &str, detail: String| {
+        causes.invalid(&path.child(at).key(name), written(shown), detail);
     };
     for [low, high, at, shown] in ORDER {
         let phrase = |list: &str| match list {
@@ -166,11 +166,11 @@ fn check_order(item: &Value, name: &str, path: &FieldPath, causes: &mut Causes) 
             .zip(amount("defaultRequest"))
             .is_some_and(|(limit, request)| limit != request)
     {
-        let why = format!(
+        let detail = format!(
             "default value {} must equal to defaultRequest value {} in {name}",
             written("default"),
             written("defaultRequest")
         );
-        refuse("defaultRequest", "defaultRequest", why);
+        refuse("defaultRequest", "defaultRequest", detail);
     }
 }

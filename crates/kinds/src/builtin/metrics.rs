@@ -25,12 +25,12 @@ fn rules(cpu: Cell, memory: Cell) -> Rules {
         NAME,
         text_column(
             "cpu",
-            "The average processor use over the window, in cores",
+            "The average CPU usage over the window, in cores",
             cpu,
         ),
         text_column(
             "memory",
-            "The memory use at the end of the window, in bytes",
+            "The memory usage at the end of the window, in bytes",
             memory,
         ),
         text_column(

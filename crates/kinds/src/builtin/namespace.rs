@@ -154,12 +154,12 @@ fn check_phase(object: &Value, causes: &mut Causes) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{World, cells, texts};
+    use crate::testing::{TestCluster, cells, texts};
 
     #[test]
     fn a_new_namespace_is_active_and_has_its_finalizer_and_label() {
         let mut object = json!({"metadata": {"name": "a"}, "status": {"phase": "Terminating"}});
-        World::new().create(&rules(), &mut object).unwrap();
+        TestCluster::new().create(&rules(), &mut object).unwrap();
         let ready = json!({"metadata": {"name": "a", "labels": {"kubernetes.io/metadata.name": "a"}},
             "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
         assert_eq!(object, ready);
@@ -176,7 +176,7 @@ mod tests {
             json!({"metadata": {"name": "a"}, "spec": {}, "status": {"phase": "Terminating"}});
         let after = |subresource: &'static str| {
             let mut object = change.clone();
-            World::new()
+            TestCluster::new()
                 .update(&rules(), subresource, &mut object, &old)
                 .unwrap();
             object
@@ -197,8 +197,8 @@ mod tests {
     }
 
     #[test]
-    fn the_namespaces_of_the_cluster_stay() {
-        let refused = World::new()
+    fn system_namespaces_cannot_be_deleted() {
+        let refused = TestCluster::new()
             .delete(&rules(), &json!({"metadata": {"name": "default"}}))
             .unwrap_err();
         assert_eq!(
@@ -206,7 +206,7 @@ mod tests {
             "namespaces \"default\" is forbidden: this namespace may not be deleted"
         );
         assert_eq!(refused.code, 403);
-        World::new()
+        TestCluster::new()
             .delete(&rules(), &json!({"metadata": {"name": "mine"}}))
             .unwrap();
     }

@@ -20,7 +20,7 @@ const COLUMNS: &[Column] = &[
     table::column(
         "Pod-Selector",
         "string",
-        "The pods that the policy is about; an empty selector means all of the namespace.",
+        "The pods that the policy applies to. An empty selector matches all pods in the namespace.",
     )
     .showing(Cell::Computed(|policy, _| {
         table::or(&table::selector(&policy["spec"]["podSelector"]), "<none>").into()
@@ -163,14 +163,14 @@ fn check_block(block: &Value, path: &FieldPath, causes: &mut Causes) {
         return causes.required(&at, "");
     }
     check_range(cidr, &at, causes);
-    let Some(whole) = Range::parse(cidr) else {
+    let Some(outer) = Range::parse(cidr) else {
         return;
     };
     for (index, except) in items(block, "except").iter().enumerate() {
         let text = except.as_str().unwrap_or_default();
         let at = path.child("except").index(index);
         check_range(text, &at, causes);
-        if Range::parse(text).is_some_and(|part| !part.is_strictly_within(whole)) {
+        if Range::parse(text).is_some_and(|part| !part.is_strictly_within(outer)) {
             causes.invalid(&at, text, "must be a strict subset of `cidr`");
         }
     }
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_is_about_ingress_and_with_rules_for_it_about_egress() {
+    fn policy_types_default_to_ingress_plus_egress_if_it_has_rules() {
         let types = |spec: Value| {
             let mut object = json!({ "spec": spec });
             rules().default(&mut object);
@@ -214,7 +214,7 @@ mod tests {
             json!({"ports": [{"port": 80, "endPort": 90}, {"port": "http", "protocol": "UDP"}, {}]}),
             &[],
         );
-        let wrong = |why: &str| format!("{at}.endPort: Invalid value: 70: {why}");
+        let wrong = |detail: &str| format!("{at}.endPort: Invalid value: 70: {detail}");
         // The message shows the value of `port`, as Kubernetes' message does.
         let shown =
             format!("{at}.endPort: Invalid value: 80: must be greater than or equal to `port`");

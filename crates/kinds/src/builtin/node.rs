@@ -203,9 +203,9 @@ impl Strategy for NodeStrategy {
         // range or is smaller than the ranges that the pool hands out.
         let wants = match parse_range(given) {
             None => vec![Want::Any],
-            Some(range) if old.is_none() => {
-                parts(context.ranges, range).map(Want::Exactly).collect()
-            }
+            Some((first, prefix)) if old.is_none() => pool_values(context.ranges, first, prefix)
+                .map(Want::Exactly)
+                .collect(),
             Some(_) => Vec::new(),
         };
         let pointers = if given.is_empty() {
@@ -349,12 +349,12 @@ fn check_pod_ranges(ranges: &[Value], path: &FieldPath, causes: &mut Causes) {
 
 fn check_update(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
     if !items(old, "podCIDRs").is_empty() && items(old, "podCIDRs") != items(spec, "podCIDRs") {
-        let why = "node updates may not change podCIDR except from \"\" to valid";
-        causes.forbidden(&path.child("podCIDRs"), why);
+        let detail = "node updates may not change podCIDR except from \"\" to valid";
+        causes.forbidden(&path.child("podCIDRs"), detail);
     }
     if !text(old, "providerID").is_empty() && text(old, "providerID") != text(spec, "providerID") {
-        let why = "node updates may not change providerID except from \"\" to valid";
-        causes.forbidden(&path.child("providerID"), why);
+        let detail = "node updates may not change providerID except from \"\" to valid";
+        causes.forbidden(&path.child("providerID"), detail);
     }
 }
 
@@ -386,7 +386,7 @@ fn fake_ranges() -> Pool {
 
 /// Returns the pool values that a range occupies: one per node-sized block, or none if the range is
 /// not one that the pool manages.
-fn parts(ranges: &Ranges, (first, prefix): (Ipv4Addr, u8)) -> impl Iterator<Item = u64> + use<> {
+fn pool_values(ranges: &Ranges, first: Ipv4Addr, prefix: u8) -> impl Iterator<Item = u64> + use<> {
     let pool = pod_ranges(ranges);
     let value = u64::from(u32::from(first));
     let is_own = (ranges.pod_prefix..=POD_RANGE_PREFIX).contains(&prefix)
@@ -406,7 +406,7 @@ fn parse_range(text: &str) -> Option<(Ipv4Addr, u8)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{World, cells, texts};
+    use crate::testing::{TestCluster, cells, texts};
 
     fn node() -> Value {
         json!({"metadata": {"name": "n", "labels": {"node-role.kubernetes.io/control-plane": ""}},
@@ -418,7 +418,7 @@ mod tests {
     #[test]
     fn a_new_node_is_tainted_and_gets_a_pod_range() {
         let mut object = node();
-        let mut world = World::new();
+        let mut world = TestCluster::new();
         world.create(&rules(), &mut object).unwrap();
         assert_eq!(
             object["spec"]["taints"],
@@ -456,8 +456,8 @@ mod tests {
     }
 
     #[test]
-    fn a_wider_pod_range_is_held_as_a_whole() {
-        let mut world = World::new();
+    fn a_wider_pod_range_is_allocated_completely() {
+        let mut world = TestCluster::new();
         let mut held = |range: &str| -> Vec<u64> {
             let mut object = node();
             object["spec"] = json!({"podCIDR": range, "podCIDRs": [range]});
@@ -485,12 +485,14 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_range_stays_and_is_carried_over() {
+    fn a_pod_range_is_immutable_and_preserved() {
         let mut old = node();
         old["spec"] =
             json!({"podCIDR": "10.42.3.0/24", "podCIDRs": ["10.42.3.0/24"], "providerID": "p"});
         let mut new = node();
-        World::new().update(&rules(), "", &mut new, &old).unwrap();
+        TestCluster::new()
+            .update(&rules(), "", &mut new, &old)
+            .unwrap();
         assert_eq!(new["spec"]["podCIDRs"], old["spec"]["podCIDRs"]);
         new["spec"]["podCIDRs"] = json!(["10.42.4.0/24"]);
         assert_eq!(

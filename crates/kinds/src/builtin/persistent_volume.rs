@@ -109,12 +109,12 @@ pub(super) fn rules() -> Rules {
             ),
             text_column(
                 "Access Modes",
-                "The ways to mount it.",
+                "The access modes of the volume.",
                 Cell::Computed(|volume, _| short_modes(&volume["spec"])),
             ),
             text_column(
                 "Reclaim Policy",
-                "Its fate after its claim.",
+                "The reclaim policy of the volume.",
                 Cell::Field("spec.persistentVolumeReclaimPolicy"),
             ),
             STATUS,
@@ -127,7 +127,7 @@ pub(super) fn rules() -> Rules {
             ATTRIBUTES_CLASS,
             text_column(
                 "Reason",
-                "The reason of a failure.",
+                "The reason for a failure.",
                 Cell::Field("status.reason"),
             ),
             AGE,
@@ -206,8 +206,8 @@ fn claim(volume: &Value) -> String {
 }
 
 fn phase(object: &Value, _now: Now) -> Value {
-    let is_going = object["metadata"]["deletionTimestamp"].is_string();
-    Value::from(if is_going {
+    let is_terminating = object["metadata"]["deletionTimestamp"].is_string();
+    Value::from(if is_terminating {
         "Terminating"
     } else {
         text(&object["status"], "phase")
@@ -308,11 +308,11 @@ fn check_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
         &old["volumeMode"],
     );
     if !old["nodeAffinity"].is_null() && spec["nodeAffinity"] != old["nodeAffinity"] {
-        let why = "field is immutable, except for updating from beta label to GA";
+        let detail = "field is immutable, except for updating from beta label to GA";
         causes.invalid(
             &FieldPath::new("nodeAffinity"),
             shown("core.v1.VolumeNodeAffinity", &spec["nodeAffinity"]),
-            why,
+            detail,
         );
     }
 }

@@ -50,7 +50,7 @@ pub(super) fn rules() -> Rules {
             ),
             text_column(
                 "Access Modes",
-                "The ways to mount it.",
+                "The access modes of the volume.",
                 Cell::Computed(|claim, _| short_modes(&claim["status"])),
             ),
             CLASS,
@@ -107,11 +107,11 @@ impl Strategy for ClaimStrategy {
         {
             return Ok(());
         }
-        let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
+        let detail = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
         Err(Status::forbidden(
             &PERSISTENT_VOLUME_CLAIMS,
             text(&old["metadata"], "name"),
-            why,
+            detail,
         ))
     }
 
@@ -178,10 +178,13 @@ fn check_change(claim: &Value, old: &Value, _root: &FieldPath, causes: &mut Caus
         .filter_map(Value::as_object)
         .flat_map(serde_json::Map::keys);
     if let Some(name) = names.find(|name| !same(&spec[name], &before[name])) {
-        let why = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
+        let detail = "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims";
         causes.forbidden(
             &FieldPath::new("spec"),
-            &format!("{why}\n@@ {name} @@\n-{}\n+{}\n", before[name], spec[name]),
+            &format!(
+                "{detail}\n@@ {name} @@\n-{}\n+{}\n",
+                before[name], spec[name]
+            ),
         );
     } else if storage::class_name(old)
         .is_some_and(|class| storage::class_name(claim) != Some(class))

@@ -43,9 +43,9 @@ const SELECTABLE: &[&str] = &[
 
 /// Returns whether the spec changed. Binding the pod to a node does not count.
 fn spec_changed(new: &Value, old: &Value) -> bool {
-    let asked = |pod| entries(pod, "spec").filter(|(name, _)| *name != "nodeName");
-    asked(new).count() != asked(old).count()
-        || asked(new).any(|(name, value)| old["spec"].get(name) != Some(value))
+    let requested = |pod| entries(pod, "spec").filter(|(name, _)| *name != "nodeName");
+    requested(new).count() != requested(old).count()
+        || requested(new).any(|(name, value)| old["spec"].get(name) != Some(value))
 }
 
 pub(super) fn rules() -> Rules {
@@ -184,8 +184,8 @@ impl Strategy for PodStrategy {
                 }
                 if !text(spec, "nodeName").is_empty() && !items(spec, "schedulingGates").is_empty()
                 {
-                    let why = "cannot be set until all schedulingGates have been cleared";
-                    causes.forbidden(&path.child("nodeName"), why);
+                    let detail = "cannot be set until all schedulingGates have been cleared";
+                    causes.forbidden(&path.child("nodeName"), detail);
                 }
             }
         }

@@ -126,17 +126,21 @@ fn check_single_default(context: &StrategyContext<'_>, object: &Value) -> Result
     match default_class(context.view) {
         Some(class) if text(&class["metadata"], "name") != name => {
             let other = text(&class["metadata"], "name");
-            let why = format!(
+            let detail = format!(
                 "PriorityClass {other} is already marked as default. Only one default can exist"
             );
-            Err(Status::forbidden(&resources::PRIORITY_CLASSES, name, why))
+            Err(Status::forbidden(
+                &resources::PRIORITY_CLASSES,
+                name,
+                detail,
+            ))
         }
         _ => Ok(()),
     }
 }
 
 fn check_system_class(object: &Value, name: &str, value: i64, causes: &mut Causes) {
-    let why = match BUILT_IN.into_iter().find(|(class, _)| *class == name) {
+    let detail = match BUILT_IN.into_iter().find(|(class, _)| *class == name) {
         None => format!("{name} is not a known system priority class"),
         Some((_, known)) if known != value => {
             format!("value of {name} PriorityClass must be {known}")
@@ -147,23 +151,23 @@ fn check_system_class(object: &Value, name: &str, value: i64, causes: &mut Cause
         Some(_) => return,
     };
     let path = FieldPath::new("metadata").child("name");
-    let why = format!(
-        "priority class names with 'system-' prefix are reserved for system use only. error: {why}"
+    let detail = format!(
+        "priority class names with 'system-' prefix are reserved for system use only. error: {detail}"
     );
-    causes.forbidden(&path, &why);
+    causes.forbidden(&path, &detail);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{World, cells, texts};
+    use crate::testing::{TestCluster, cells, texts};
 
     fn class(name: &str, value: i64) -> Value {
         json!({"metadata": {"name": name}, "value": value, "preemptionPolicy": "Never"})
     }
 
     #[test]
-    fn values_have_a_limit_and_system_names_are_taken() {
+    fn values_have_a_limit_and_system_names_are_reserved() {
         let check = |class: &Value| texts(rules().validate(class, None, ""));
         assert_eq!(
             check(&class("a", USER_MAX + 1)),
@@ -192,7 +196,7 @@ mod tests {
     fn there_is_one_default() {
         let mut default = class("a", 1);
         default["globalDefault"] = true.into();
-        let mut world = World::new().with(&resources::PRIORITY_CLASSES, default.clone());
+        let mut world = TestCluster::new().with(&resources::PRIORITY_CLASSES, default.clone());
         default["metadata"]["name"] = "b".into();
         assert_eq!(
             world.create(&rules(), &mut default).unwrap_err().message,

@@ -63,7 +63,7 @@ pub(super) fn rules() -> Rules {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{World, cells, texts};
+    use crate::testing::{TestCluster, cells, texts};
     use coracle_api::json::set;
 
     fn replica_set() -> Value {
@@ -72,9 +72,9 @@ mod tests {
     }
 
     #[test]
-    fn a_new_one_wants_one_pod_and_has_none() {
+    fn a_new_replica_set_defaults_to_one_replica_and_an_empty_status() {
         let mut object = replica_set();
-        World::new().create(&rules(), &mut object).unwrap();
+        TestCluster::new().create(&rules(), &mut object).unwrap();
         assert_eq!(
             (&object["spec"]["replicas"], &object["status"]),
             (&json!(1), &json!({"replicas": 0}))

@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use super::replica_set;
-use super::workload::{check_lasting, check_selects, inherit_labels};
+use super::workload::{check_long_running, check_selects, inherit_labels};
 use crate::rules::Check::{Code, Nonnegative, Required};
 use crate::rules::{Cell, Rules, default, field, selectable};
 use crate::strategy::Strategy;
@@ -53,5 +53,5 @@ fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     if !spec["selector"].is_null() {
         check_selects(spec, path, causes);
     }
-    check_lasting(&spec["template"], "ReplicationController", path, causes);
+    check_long_running(&spec["template"], "ReplicationController", path, causes);
 }

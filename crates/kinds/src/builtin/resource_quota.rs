@@ -51,12 +51,12 @@ pub(super) fn rules() -> Rules {
             NAME,
             text_column(
                 "Request",
-                "Use and bound of counts and requests.",
+                "Used and hard amounts of object counts and requests.",
                 Cell::Computed(|quota, _| cell(quota, false)),
             ),
             text_column(
                 "Limit",
-                "Use and bound of limits.",
+                "Used and hard amounts of limits.",
                 Cell::Computed(|quota, _| cell(quota, true)),
             ),
             AGE,
@@ -95,14 +95,14 @@ fn check_list(list: &Value, path: &FieldPath, causes: &mut Causes) {
     }
 }
 
-fn limitable(scope: &str) -> Option<&'static [&'static str]> {
+fn resources_for_scope(scope: &str) -> Option<&'static [&'static str]> {
     SCOPES
         .into_iter()
         .find_map(|(known, names)| (known == scope).then_some(names))
 }
 
 /// Checks that the scopes are compatible with the limited resources and with each other.
-fn check_together(
+fn check_scope_compatibility(
     spec: &Value,
     scopes: &[&str],
     value: &Shown,
@@ -114,7 +114,7 @@ fn check_together(
     let standard = || {
         entries(spec, "hard").filter(|(name, _)| !name.contains('/') && resource_of(name).is_some())
     };
-    let allowed = scopes.iter().copied().filter_map(limitable);
+    let allowed = scopes.iter().copied().filter_map(resources_for_scope);
     let unsuited = allowed
         .flat_map(|allowed| standard().filter(move |(name, _)| !allowed.contains(&name.as_str())));
     for _ in unsuited.take(SHOWN_MAX) {
@@ -137,10 +137,13 @@ fn check_scopes(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         .collect();
     let path = path.child("scopes");
     let value = Shown::from(spec["scopes"].clone());
-    if scopes.iter().any(|scope| limitable(scope).is_none()) {
+    if scopes
+        .iter()
+        .any(|scope| resources_for_scope(scope).is_none())
+    {
         causes.invalid(&path, value.clone(), "unsupported scope");
     }
-    check_together(spec, &scopes, &value, &path, causes);
+    check_scope_compatibility(spec, &scopes, &value, &path, causes);
 }
 
 fn check_scope_selector(spec: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -151,22 +154,22 @@ fn check_scope_selector(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         let scope = text(expression, "scopeName");
         let operator = text(expression, "operator");
         scopes.push(scope);
-        if limitable(scope).is_none() {
+        if resources_for_scope(scope).is_none() {
             causes.invalid(&path.child("scopeName"), scope, "unsupported scope");
         } else if operator != "Exists" && !scope.ends_with("Class") {
-            let why = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, \
+            let detail = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, \
                        ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
-            causes.invalid(&path.child("operator"), operator, why);
+            causes.invalid(&path.child("operator"), operator, detail);
         }
         match (operator, items(expression, "values")) {
             ("In" | "NotIn", []) => {
-                let why = "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector";
-                causes.required(&path.child("values"), why);
+                let detail = "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector";
+                causes.required(&path.child("values"), detail);
             }
             ("In" | "NotIn", _) | ("Exists" | "DoesNotExist", []) => {}
             ("Exists" | "DoesNotExist", values) => {
-                let why = "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector";
-                causes.invalid(&path.child("values"), values, why);
+                let detail = "must be no value when `operator` is 'Exist' or 'DoesNotExist' for scope selector";
+                causes.invalid(&path.child("values"), values, detail);
             }
             _ => causes.invalid(
                 &path.child("operator"),
@@ -175,7 +178,7 @@ fn check_scope_selector(spec: &Value, path: &FieldPath, causes: &mut Causes) {
             ),
         }
     }
-    check_together(
+    check_scope_compatibility(
         spec,
         &scopes,
         &shown("core.v1.ScopeSelector", selector),

@@ -100,8 +100,8 @@ impl RoleStrategy {
                 );
             }
             if filled("apiGroups") || filled("resources") || filled("resourceNames") {
-                let why = "rules cannot apply to both regular resources and non-resource URLs";
-                causes.invalid(&path, urls.clone(), why);
+                let detail = "rules cannot apply to both regular resources and non-resource URLs";
+                causes.invalid(&path, urls.clone(), detail);
             }
             return;
         }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn the_row_shows_when_the_role_was_made() {
+    fn the_row_shows_the_creation_time() {
         let role =
             json!({"metadata": {"name": "view", "creationTimestamp": "2026-11-22T10:31:08Z"}});
         assert_eq!(

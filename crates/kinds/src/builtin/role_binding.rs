@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn users_groups_and_roles_are_of_the_group_of_roles() {
+    fn users_groups_and_roles_default_to_the_rbac_api_group() {
         let binding = defaulted(binding());
         assert_eq!(binding["roleRef"]["apiGroup"], GROUP);
         assert_eq!(binding["subjects"][2]["apiGroup"], GROUP);
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_bound_is_a_role_and_to_whom_a_known_kind() {
+    fn the_role_and_the_subjects_must_have_known_kinds() {
         let mut binding = defaulted(binding());
         binding["roleRef"] = json!({"apiGroup": GROUP, "kind": "Role", "name": "a/b"});
         binding["subjects"] =
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn the_role_of_a_binding_stays() {
+    fn the_role_of_a_binding_is_immutable() {
         let old = defaulted(binding());
         let mut new = defaulted(binding());
         new["roleRef"]["name"] = "edit".into();

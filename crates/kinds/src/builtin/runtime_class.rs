@@ -64,7 +64,7 @@ mod tests {
     use crate::testing::{cells, texts};
 
     #[test]
-    fn a_handler_is_needed_and_stays() {
+    fn the_handler_is_required_and_immutable() {
         assert_eq!(
             texts(rules().validate(&json!({}), None, "")),
             ["handler: Required value"]
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn tolerations_are_there_once() {
+    fn tolerations_must_be_unique() {
         let twice = json!({"handler": "a", "scheduling": {"tolerations": [{"operator": "Exists"}, {"operator": "Exists"}]}});
         assert_eq!(
             texts(rules().validate(&twice, None, "")),

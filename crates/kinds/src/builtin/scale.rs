@@ -85,7 +85,7 @@ mod tests {
     use crate::testing::{cells, texts};
 
     #[test]
-    fn a_scale_shows_what_is_wanted_and_what_there_is() {
+    fn a_scale_shows_desired_and_available_replicas() {
         let scale = json!({"metadata": {"name": "d1", "creationTimestamp": "2026-11-22T10:31:34Z"},
             "spec": {"replicas": 3}, "status": {"replicas": 2}});
         assert_eq!(cells(&rules(), &scale), json!(["d1", 3, 2, "0s"]));

@@ -2,7 +2,7 @@
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use coracle_api::codec::decode::json_object_fault;
+use coracle_api::codec::decode::json_object_error;
 use coracle_api::json::{default_zero, entries, object_mut, text};
 use coracle_api::well_known::{
     DOCKER_CONFIG_JSON_SECRET, DOCKERCFG_SECRET, SERVICE_ACCOUNT_NAME_ANNOTATION,
@@ -132,7 +132,7 @@ fn check_json(object: &Value, key: &str, path: &FieldPath, causes: &mut Causes) 
         return;
     };
     let bytes = BASE64_STANDARD.decode(encoded).unwrap_or_default();
-    if let Some(fault) = json_object_fault(&bytes) {
+    if let Some(fault) = json_object_error(&bytes) {
         causes.invalid(&path.key(key), "<secret contents redacted>", fault);
     }
 }
@@ -193,7 +193,7 @@ mod tests {
     use crate::testing::{cells, texts};
 
     #[test]
-    fn clear_text_is_merged_into_the_data_once() {
+    fn string_data_is_merged_into_the_data_once() {
         let mut object = json!({"data": {"a": "MQ=="}, "stringData": {"a": "2", "b": "3"}});
         rules().default(&mut object);
         let merged = json!({"type": "Opaque", "data": {"a": "Mg==", "b": "Mw=="}});
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn the_type_is_for_ever() {
+    fn the_type_is_immutable() {
         let new = json!({"type": "b"});
         let old = json!({"type": "a"});
         let wrong = texts(rules().validate(&new, Some(&old), ""));

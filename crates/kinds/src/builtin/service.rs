@@ -113,9 +113,9 @@ impl Strategy for ServiceStrategy {
         };
         // The order matters: carry over the omitted values first, so that the later steps do not
         // treat them as cleared.
-        carry_over(spec, was);
+        preserve_allocations(spec, was);
         normalize_cluster_ips(spec, was);
-        drop_what_no_longer_applies(spec, was);
+        drop_inapplicable_fields(spec, was);
         if text(spec, "type") != "LoadBalancer" {
             set(&mut object["status"], "loadBalancer", json!({}));
         }
@@ -192,7 +192,7 @@ fn is_headless(spec: &Value) -> bool {
 }
 
 /// Keeps the assigned addresses and ports if a client replaces a Service without specifying them.
-fn carry_over(spec: &mut Value, old: &Value) {
+fn preserve_allocations(spec: &mut Value, old: &Value) {
     if needs_cluster_ip(old) && needs_cluster_ip(spec) {
         if text(spec, "clusterIP").is_empty() {
             restore(spec, old, "clusterIP");
@@ -259,7 +259,7 @@ fn normalize_cluster_ips(spec: &mut Value, old: &Value) {
 }
 
 /// Drops the fields that only the old type needs, unless the same update changes them.
-fn drop_what_no_longer_applies(spec: &mut Value, old: &Value) {
+fn drop_inapplicable_fields(spec: &mut Value, old: &Value) {
     let drop_unchanged = |spec: &mut Value, fields: &[&str]| {
         if fields.iter().all(|field| same(&spec[*field], &old[*field])) {
             for field in fields {
@@ -280,10 +280,13 @@ fn drop_what_no_longer_applies(spec: &mut Value, old: &Value) {
             .iter()
             .any(|old| old["nodePort"] == port["nodePort"])
     };
-    let asks = |port: &&Value| port["nodePort"].as_i64().unwrap_or(0) != 0;
+    let requests_node_port = |port: &&Value| port["nodePort"].as_i64().unwrap_or(0) != 0;
     if needs_node_port(old)
         && !needs_node_port(spec)
-        && items(spec, "ports").iter().filter(asks).all(had)
+        && items(spec, "ports")
+            .iter()
+            .filter(requests_node_port)
+            .all(had)
     {
         for port in items_mut(spec, "ports") {
             set(port, "nodePort", Value::Null);

@@ -145,12 +145,12 @@ impl Strategy for SigningRequestStrategy {
         let (Some(x509), Some(der)) = (context.x509, request_der(object)) else {
             return Ok(());
         };
-        let is_master = (x509.request_names)(&der, "system:masters").map_err(|why| {
+        let is_master = (x509.csr_has_organization)(&der, "system:masters").map_err(|error| {
             invalid(
                 object,
                 "spec.request",
                 text(&object["spec"], "request"),
-                &why,
+                &error.to_string(),
             )
         })?;
         let signer = text(&object["spec"], "signerName");
@@ -178,7 +178,7 @@ impl Strategy for SigningRequestStrategy {
         // other's fields.
         match context.subresource {
             "approval" => restore(status, before, "certificate"),
-            "status" => keep_decisions(status, before),
+            "status" => restore_approval_conditions(status, before),
             _ => return Ok(()),
         }
         let known: BTreeMap<_, _> = items(before, "conditions")
@@ -200,19 +200,26 @@ impl Strategy for SigningRequestStrategy {
             coracle_api::json::default(one, "lastUpdateTime", now.clone());
         }
         if context.subresource == "approval" {
-            return check_right(context, "approve", old);
+            return authorize_signer(context, "approve", old);
         }
         if status == before {
             return Ok(());
         }
-        check_right(context, "sign", old)?;
+        authorize_signer(context, "sign", old)?;
         let Some(x509) = context.x509 else {
             return Ok(());
         };
         pem::blocks(&status["certificate"])
             .iter()
             .try_for_each(|block| (x509.check_certificate)(&block.der))
-            .map_err(|why| invalid(old, "status.certificate", "<certificate data>", &why))
+            .map_err(|error| {
+                invalid(
+                    old,
+                    "status.certificate",
+                    "<certificate data>",
+                    &error.to_string(),
+                )
+            })
     }
 
     fn validate(
@@ -237,7 +244,7 @@ impl Strategy for SigningRequestStrategy {
 }
 
 /// Restores the existing `Approved` and `Denied` conditions, so that a signer cannot alter them.
-fn keep_decisions(status: &mut Value, before: &Value) {
+fn restore_approval_conditions(status: &mut Value, before: &Value) {
     for decision in items(before, "conditions")
         .iter()
         .filter(|one| DECISIONS.contains(&text(one, "type")))
@@ -253,10 +260,14 @@ fn keep_decisions(status: &mut Value, before: &Value) {
 
 /// Checks that the user has `verb` on the `signers` resource, for the signer's name or for
 /// `DOMAIN/*`.
-fn check_right(context: &StrategyContext<'_>, verb: &str, request: &Value) -> Result<(), Status> {
+fn authorize_signer(
+    context: &StrategyContext<'_>,
+    verb: &str,
+    request: &Value,
+) -> Result<(), Status> {
     let signer = text(&request["spec"], "signerName");
     let allows = |name: &str| {
-        let asked = ResourceAttributes {
+        let attributes = ResourceAttributes {
             verb,
             group: GROUP,
             resource: "signers",
@@ -265,7 +276,7 @@ fn check_right(context: &StrategyContext<'_>, verb: &str, request: &Value) -> Re
         };
         context
             .access
-            .decide(&context.request.user, &Attributes::Resource(asked))
+            .decide(&context.request.user, &Attributes::Resource(attributes))
             .allowed
     };
     if allows(signer)
@@ -281,16 +292,16 @@ fn check_right(context: &StrategyContext<'_>, verb: &str, request: &Value) -> Re
     ))
 }
 
-fn forbidden(request: &Value, why: &str) -> Status {
+fn forbidden(request: &Value, detail: &str) -> Status {
     Status::forbidden(
         &CERTIFICATE_SIGNING_REQUESTS,
         text(&request["metadata"], "name"),
-        why,
+        detail,
     )
 }
 
-fn invalid(request: &Value, path: &str, value: &str, why: &str) -> Status {
-    let cause = crate::validation::field::invalid_cause(path, &value.into(), why);
+fn invalid(request: &Value, path: &str, value: &str, detail: &str) -> Status {
+    let cause = crate::validation::field::invalid_cause(path, &value.into(), detail);
     Status::invalid(
         GROUP,
         "CertificateSigningRequest",
@@ -319,7 +330,7 @@ fn check_request(request: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn signer_name(name: &str) -> Vec<String> {
-    let why = match name.split_once('/').filter(|(_, path)| !path.contains('/')) {
+    let detail = match name.split_once('/').filter(|(_, path)| !path.contains('/')) {
         None => "must be a fully qualified domain and path of the form 'example.com/signer-name'",
         Some(("kubernetes.io", "legacy-unknown")) => {
             "the legacy signerName is not allowed via this API version"
@@ -336,7 +347,7 @@ fn signer_name(name: &str) -> Vec<String> {
                 .unwrap_or_default();
         }
     };
-    vec![why.to_owned()]
+    vec![detail.to_owned()]
 }
 
 fn has(status: &Value, name: &str) -> bool {

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::deployment::{READY, check_collisions, check_counts};
 use super::pod::warnings;
-use super::workload::{check_lasting, check_selector, check_selects};
+use super::workload::{check_long_running, check_selector, check_selects};
 use crate::rules::Check::{Change, Code, MaxItems, Nonnegative, Required};
 use crate::rules::{Generation, Rules, default, default_zero, field, one_of};
 use crate::strategy::Strategy;
@@ -174,7 +174,7 @@ fn check_pods(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         set(pod, "hostname", Value::Null);
         set(pod, "subdomain", Value::Null);
     }
-    check_lasting(&template, "StatefulSet", path, causes);
+    check_long_running(&template, "StatefulSet", path, causes);
 }
 
 fn check_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -185,9 +185,9 @@ fn check_change(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
         "volumeClaimTemplates",
     ];
     if fixed.into_iter().any(|name| !same(&spec[name], &old[name])) {
-        let why = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', \
+        let detail = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', \
             'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
-        causes.forbidden(path, why);
+        causes.forbidden(path, detail);
     }
 }
 

@@ -59,12 +59,12 @@ pub(super) fn rules() -> Rules {
             NAME.showing(Cell::Computed(name_cell)),
             text_column(
                 "Provisioner",
-                "The driver that makes the volumes.",
+                "The provisioner that creates the volumes.",
                 Cell::Field("provisioner"),
             ),
             text_column(
                 "ReclaimPolicy",
-                "The fate of a released volume.",
+                "The reclaim policy of its volumes.",
                 Cell::Field("reclaimPolicy"),
             ),
             text_column(
@@ -169,15 +169,15 @@ pub(super) fn volume_attributes_class() -> Rules {
             text_column("DriverName", "The CSI driver.", Cell::Field("driverName")),
             AGE,
         ],
-        ..Rules::with(Protected)
+        ..Rules::with(ProtectionStrategy)
     }
 }
 
 /// Adds the finalizer that keeps a VolumeAttributesClass while it is in use.
 #[derive(Debug)]
-struct Protected;
+struct ProtectionStrategy;
 
-impl Strategy for Protected {
+impl Strategy for ProtectionStrategy {
     fn prepare_create(
         &self,
         _context: &mut StrategyContext<'_>,

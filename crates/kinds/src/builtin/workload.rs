@@ -38,18 +38,23 @@ pub(super) fn check_selects(spec: &Value, path: &FieldPath, causes: &mut Causes)
     if LabelSelector::of_workload(&spec["selector"])
         .is_ok_and(|parsed| !parsed.matches(&Metadata::of(template).labels))
     {
-        let why = "`selector` does not match template `labels`";
+        let detail = "`selector` does not match template `labels`";
         causes.invalid(
             &path.child("template.metadata.labels"),
             template["metadata"]["labels"].clone(),
-            why,
+            detail,
         );
     }
 }
 
 /// Checks the template of long-running pods, which must always restart and have no deadline. `path`
 /// is the path of the spec.
-pub(super) fn check_lasting(template: &Value, kind: &str, path: &FieldPath, causes: &mut Causes) {
+pub(super) fn check_long_running(
+    template: &Value,
+    kind: &str,
+    path: &FieldPath,
+    causes: &mut Causes,
+) {
     check_template(template, &path.child("template"), causes);
     let pod = &template["spec"];
     let at = path.child("template.spec");
@@ -58,8 +63,8 @@ pub(super) fn check_lasting(template: &Value, kind: &str, path: &FieldPath, caus
         causes.not_supported(&at.child("restartPolicy"), policy, &["Always"]);
     }
     if !pod["activeDeadlineSeconds"].is_null() {
-        let why = format!("activeDeadlineSeconds in {kind} is not Supported");
-        causes.forbidden(&at.child("activeDeadlineSeconds"), &why);
+        let detail = format!("activeDeadlineSeconds in {kind} is not Supported");
+        causes.forbidden(&at.child("activeDeadlineSeconds"), &detail);
     }
 }
 

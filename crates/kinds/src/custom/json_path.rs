@@ -118,13 +118,13 @@ fn filter(condition: &str) -> Option<Step> {
     if comparison.is_empty() {
         return Some(Step::Filter(path, None));
     }
-    let (wanted, literal) = OPERATORS
+    let (expected, literal) = OPERATORS
         .iter()
-        .find_map(|(sign, wanted)| Some((*wanted, comparison.strip_prefix(sign)?.trim())))?;
+        .find_map(|(sign, expected)| Some((*expected, comparison.strip_prefix(sign)?.trim())))?;
     let literal = unquoted(literal)
         .map(Value::from)
         .or_else(|| serde_json::from_str(literal).ok())?;
-    Some(Step::Filter(path, Some((wanted, literal))))
+    Some(Step::Filter(path, Some((expected, literal))))
 }
 
 fn compare(left: &Value, right: &Value) -> Option<Ordering> {
@@ -165,7 +165,7 @@ fn first<'a>(steps: &[Step], value: &'a Value) -> Option<&'a Value> {
         Step::Filter(path, comparison) => items.iter().find_map(|item| {
             let found = path.first(item)?;
             match comparison {
-                Some((wanted, literal)) if !wanted.contains(&compare(found, literal)?) => None,
+                Some((expected, literal)) if !expected.contains(&compare(found, literal)?) => None,
                 _ => first(rest, item),
             }
         }),
@@ -181,7 +181,7 @@ mod tests {
     #[test]
     fn a_path_finds_its_first_match() {
         let object = json!({"a.io/b-c": 1, "list": [{"type": "A", "n": 2}, {"type": "B", "n": 3, "last": true}]});
-        for (path, wanted) in [
+        for (path, expected) in [
             (r".a\.io/b-c", Some(1)),
             (r".['a\.io/b-c']", Some(1)),
             (r#".list[?(@.type=="B")].n"#, Some(3)),
@@ -200,7 +200,7 @@ mod tests {
                     .unwrap()
                     .first(&object)
                     .and_then(Value::as_i64),
-                wanted,
+                expected,
                 "{path}"
             );
         }

@@ -376,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_item_is_the_counterpart_of_one_new_item() {
+    fn an_old_item_correlates_with_one_new_item() {
         let node = Node::of(&json!({
             "type": "array", "items": {"type": "object"},
             "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"],

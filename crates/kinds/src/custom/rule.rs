@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use coracle_api::Cause;
 use coracle_api::json::{items, text};
 use coracle_api::schema::ListType;
-use coracle_cel::{Env, Error, Input, Program, Type};
+use coracle_cel::{CompileError, Env, Error, Input, Program, Type};
 use serde_json::Value;
 
 use super::node::{LazyPath, Node, element_of};
@@ -26,11 +26,38 @@ const SCHEMA_COST_MAX: u64 = 100_000_000;
 /// The maximum length of a `messageExpression`'s result, in bytes.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 
+/// The reason why an expression of a rule does not compile.
+#[derive(Debug, thiserror::Error)]
+enum RuleError {
+    #[error("rule declared on schema that does not support validation rules")]
+    UnsupportedSchema,
+    #[error("{prefix}{cause}")]
+    Compile {
+        prefix: &'static str,
+        cause: CompileError,
+    },
+    #[error("cel expression must evaluate to a bool")]
+    NotBool,
+    #[error("messageExpression must evaluate to a string")]
+    NotString,
+}
+
+/// The reason why a path does not resolve in a schema.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PathError {
+    #[error("unexpected end of JSON path")]
+    UnexpectedEnd,
+    #[error("expected [ or . but got: {0}")]
+    UnexpectedToken(String),
+    #[error("does not refer to a valid field")]
+    UnknownField,
+}
+
 /// A compiled `ValidationRule`.
 #[derive(Debug)]
 pub(super) struct Rule {
     /// For a stored CRD, this is only an error if another release of the server accepted it.
-    program: Result<Program, String>,
+    program: Result<Program, RuleError>,
     message: Option<Program>,
     is_transition: bool,
     optional_old_self: bool,
@@ -82,8 +109,8 @@ impl Compiler {
         if self.total > SCHEMA_COST_MAX {
             self.expensive.sort_by_key(|(cost, _)| Reverse(*cost));
             for (_, path) in self.expensive.iter().take(4) {
-                let why = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
-                self.causes.forbidden(path, why);
+                let detail = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
+                self.causes.forbidden(path, detail);
             }
             let subject =
                 "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema";
@@ -156,56 +183,49 @@ impl Compiler {
         path: &FieldPath,
     ) -> Rule {
         let optional_old_self = declared["optionalOldSelf"] == true;
-        let mut compile = |field: &str, prefix: &str, fits: fn(&Type) -> bool, misfit: &str| {
-            let compiled = scope.of.ok_or_else(|| {
-                "rule declared on schema that does not support validation rules".to_owned()
-            });
-            let compiled = compiled.and_then(|of| {
-                let old = if optional_old_self {
-                    of.clone().optional()
-                } else {
-                    of.clone()
-                };
-                let env = Env::new()
-                    .variable("self", of.clone())
-                    .variable("oldSelf", old);
-                let program = env
-                    .compile(text(declared, field))
-                    .map_err(|error| format!("{prefix}{error}"))?;
-                if !fits(program.result_type()) {
-                    return Err(misfit.to_owned());
-                }
-                // A rule runs once per matching value. As in Kubernetes, a message is charged only
-                // once.
-                let times = if field == "rule" {
-                    scope.cardinality.unwrap_or_else(|| of.cardinality_max())
-                } else {
-                    1
-                };
-                self.charge(field, program.cost_max().saturating_mul(times), path);
-                Ok(program)
-            });
-            compiled.inspect_err(|why| {
-                self.causes
-                    .invalid(&path.child(field), shown(declared), why);
-            })
-        };
-        let program = compile(
-            "rule",
-            "",
-            Type::is_bool,
-            "cel expression must evaluate to a bool",
-        );
+        let mut compile =
+            |field: &str, prefix: &'static str, fits: fn(&Type) -> bool, wrong_type: RuleError| {
+                let compiled = scope.of.ok_or(RuleError::UnsupportedSchema);
+                let compiled = compiled.and_then(|of| {
+                    let old = if optional_old_self {
+                        of.clone().optional()
+                    } else {
+                        of.clone()
+                    };
+                    let env = Env::new()
+                        .variable("self", of.clone())
+                        .variable("oldSelf", old);
+                    let program = env
+                        .compile(text(declared, field))
+                        .map_err(|cause| RuleError::Compile { prefix, cause })?;
+                    if !fits(program.result_type()) {
+                        return Err(wrong_type);
+                    }
+                    // A rule runs once per matching value. As in Kubernetes, a message is charged only
+                    // once.
+                    let times = if field == "rule" {
+                        scope.cardinality.unwrap_or_else(|| of.cardinality_max())
+                    } else {
+                        1
+                    };
+                    self.charge(field, program.cost_max().saturating_mul(times), path);
+                    Ok(program)
+                });
+                compiled.inspect_err(|error| {
+                    self.causes
+                        .invalid(&path.child(field), shown(declared), error.to_string());
+                })
+            };
+        let program = compile("rule", "", Type::is_bool, RuleError::NotBool);
         let message = declared
             .get("messageExpression")
             .filter(|_| program.is_ok())
             .and_then(|_| {
-                let misfit = "messageExpression must evaluate to a string";
                 compile(
                     "messageExpression",
                     "messageExpression ",
                     Type::is_string,
-                    misfit,
+                    RuleError::NotString,
                 )
                 .ok()
             });
@@ -214,16 +234,16 @@ impl Compiler {
             .is_ok_and(|program| program.uses("oldSelf"));
         if let Some(list) = scope.uncorrelated.filter(|_| is_transition) {
             let list = list.below(&self.root);
-            let why = format!(
+            let error = format!(
                 "oldSelf cannot be used on the uncorrelatable portion of the schema within {list}"
             );
             self.causes
-                .invalid(&path.child("rule"), text(declared, "rule"), why);
+                .invalid(&path.child("rule"), text(declared, "rule"), error);
         }
         if !is_transition && declared.get("optionalOldSelf").is_some() {
-            let why = "may not be set if oldSelf is not used in rule";
+            let error = "may not be set if oldSelf is not used in rule";
             self.causes
-                .invalid(&path.child("optionalOldSelf"), optional_old_self, why);
+                .invalid(&path.child("optionalOldSelf"), optional_old_self, error);
         }
         let field = resolve(schema, text(declared, "fieldPath"))
             .map(|(field, _)| field)
@@ -240,12 +260,12 @@ impl Compiler {
 
     fn charge(&mut self, field: &str, cost: u64, rule: &FieldPath) {
         if cost > EXPRESSION_COST_MAX {
-            let why = over_budget(
+            let detail = over_budget(
                 &format!("estimated {field} cost"),
                 cost,
                 EXPRESSION_COST_MAX,
             );
-            self.causes.forbidden(&rule.child(field), &why);
+            self.causes.forbidden(&rule.child(field), &detail);
         }
         self.total = self.total.saturating_add(cost);
         if cost >= SCHEMA_COST_MAX / 100 && self.expensive.len() < CAUSES_MAX {
@@ -282,16 +302,14 @@ fn shown(rule: &Value) -> Shown {
 pub(crate) fn resolve<'a>(
     mut schema: &'a Value,
     mut rest: &str,
-) -> Result<(FieldPath, &'a Value), String> {
+) -> Result<(FieldPath, &'a Value), PathError> {
     let mut path = FieldPath::default();
     while !rest.is_empty() {
         let token = |text: &str| text.find(['.', '[', ']']).unwrap_or(text.len());
         let (name, after) = match (rest.strip_prefix('.'), rest.strip_prefix("['")) {
             (Some(name), _) => name.split_at(token(name)),
-            (_, Some(quoted)) => quoted
-                .split_once("']")
-                .ok_or("unexpected end of JSON path")?,
-            _ => return Err(format!("expected [ or . but got: {}", &rest[..token(rest)])),
+            (_, Some(quoted)) => quoted.split_once("']").ok_or(PathError::UnexpectedEnd)?,
+            _ => return Err(PathError::UnexpectedToken(rest[..token(rest)].to_owned())),
         };
         let name = name.replace("\\'", "'");
         (path, schema) = match (
@@ -300,7 +318,7 @@ pub(crate) fn resolve<'a>(
         ) {
             (Some(property), _) => (path.child(&name), property),
             (None, values @ Value::Object(_)) => (path.key(&name), values),
-            _ => return Err("does not refer to a valid field".to_owned()),
+            _ => return Err(PathError::UnknownField),
         };
         rest = after;
     }
@@ -342,10 +360,8 @@ impl Evaluation<'_> {
         if !node.has_rules || value.is_null() || self.stopped {
             return;
         }
-        let (old, unchanged) = (
-            old.filter(|old| !old.is_null()),
-            unchanged || old == Some(value),
-        );
+        let unchanged = unchanged || old == Some(value);
+        let old = old.filter(|old| !old.is_null());
         let inputs = [Input::Json(value), old.map_or(Input::Absent, Input::Json)];
         for rule in &node.rules {
             // Ratcheting: skip a rule if the value is unchanged. Transition rules never ratchet.
@@ -391,7 +407,7 @@ impl Evaluation<'_> {
                 .unwrap_or(text(&rule.declared, "rule"))
                 .trim()
         };
-        let why = match rule
+        let cause = match rule
             .program
             .as_ref()
             .map(|program| self.eval(program, inputs))
@@ -408,12 +424,12 @@ impl Evaluation<'_> {
                 name()
             ),
             Ok(Err(error)) => format!("{error} evaluating rule: {}", name()),
-            Err(why) => format!("rule compile error: {why}"),
+            Err(cause) => format!("rule compile error: {cause}"),
         };
         Some(invalid_cause(
             &at.path().to_string(),
             &node.kind.into(),
-            &why,
+            &cause,
         ))
     }
 
@@ -433,7 +449,7 @@ impl Evaluation<'_> {
             .unwrap_or_default();
         let is_usable =
             |text: &&str| (1..=MESSAGE_BYTES_MAX).contains(&text.len()) && !text.contains('\n');
-        let why = match computed
+        let detail = match computed
             .as_str()
             .map(str::trim)
             .filter(is_usable)
@@ -454,15 +470,15 @@ impl Evaluation<'_> {
             format!(": {value}")
         };
         match text(&rule.declared, "reason") {
-            "FieldValueForbidden" => forbidden_cause(&path, &why),
-            "FieldValueRequired" => required_cause(&path, &why),
+            "FieldValueForbidden" => forbidden_cause(&path, &detail),
+            "FieldValueRequired" => required_cause(&path, &detail),
             reason @ "FieldValueDuplicate" => {
                 field_cause(reason, &path, format!("Duplicate value{shown}"))
             }
             _ => field_cause(
                 "FieldValueInvalid",
                 &path,
-                format!("Invalid value{shown}: {why}"),
+                format!("Invalid value{shown}: {detail}"),
             ),
         }
     }

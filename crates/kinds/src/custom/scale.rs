@@ -107,9 +107,9 @@ impl ScalePaths {
 
 fn mistyped(path: &str, value: &Value, expected: &str, zero: &Value) -> Cause {
     let found = go_type(value);
-    let why = format!(
+    let detail = format!(
         "{path} accessor error: {} is of the type {found}, expected {expected}",
         go_print(value)
     );
-    invalid_cause(path, zero, &why)
+    invalid_cause(path, zero, &detail)
 }

@@ -64,24 +64,25 @@ impl Validator {
         }
     }
 
-    fn invalid(&mut self, at: &LazyPath<'_>, value: &Value, why: &str) {
+    fn invalid(&mut self, at: &LazyPath<'_>, value: &Value, detail: &str) {
         let path = at.dotted();
         self.push(invalid_cause(
             &path,
             value,
-            &format!("{path} in body {why}"),
+            &format!("{path} in body {detail}"),
         ));
     }
 
     /// Adds an error that Kubernetes reports without a field path.
-    fn unplaced(&mut self, why: &str) {
-        self.push(invalid_cause("", &"".into(), why));
+    fn invalid_without_path(&mut self, detail: &str) {
+        self.push(invalid_cause("", &"".into(), detail));
     }
 
-    fn mistyped(&mut self, at: &LazyPath<'_>, wanted: &str, found: &str) {
+    fn mistyped(&mut self, at: &LazyPath<'_>, expected: &str, found: &str) {
         let path = at.dotted();
-        let message =
-            format!("Invalid value: {found:?}: {path} in body must be of type {wanted}: {found:?}");
+        let message = format!(
+            "Invalid value: {found:?}: {path} in body must be of type {expected}: {found:?}"
+        );
         self.push(field_cause("FieldValueTypeInvalid", &path, message));
     }
 
@@ -121,7 +122,7 @@ impl Validator {
         {
             self.mistyped(at, node.kind, found);
             if (node.kind, found) == ("integer", "number") {
-                self.unplaced(&format!(
+                self.invalid_without_path(&format!(
                     "Checked value must be of type integer (default format) in {}",
                     at.dotted()
                 ));
@@ -138,7 +139,7 @@ impl Validator {
                 && node.kind == "integer"
                 && bound.as_f64().is_some_and(|bound| bound.fract() != 0.0)
             {
-                self.unplaced(&format!(
+                self.invalid_without_path(&format!(
                     "boundary value must be of type integer (default format) in {}",
                     at.dotted()
                 ));
@@ -201,7 +202,7 @@ impl Validator {
                     .as_i64()
                     .is_some_and(|number| i32::try_from(number).is_err()) =>
             {
-                self.unplaced(&format!(
+                self.invalid_without_path(&format!(
                     "Checked value must be of type integer with format int32 in {}",
                     at.dotted()
                 ));
@@ -211,19 +212,19 @@ impl Validator {
                     .as_f64()
                     .is_some_and(|number| (number as f32).is_infinite()) =>
             {
-                self.unplaced(&format!(
+                self.invalid_without_path(&format!(
                     "Checked value must be of type number with format float in {}",
                     at.dotted()
                 ));
             }
             (Keyword::MultipleOf(factor), Value::Number(number)) => {
-                let factor = in_type_of(number, factor);
+                let factor = coerce_limit(number, factor);
                 if factor.as_f64() <= Some(0.0) {
-                    let why = format!(
+                    let detail = format!(
                         "factor MultipleOf declared for {} must be positive: {factor}",
                         at.dotted()
                     );
-                    self.push(invalid_cause(&at.dotted(), &factor.into(), &why));
+                    self.push(invalid_cause(&at.dotted(), &factor.into(), &detail));
                 } else if !is_multiple(number, &factor) {
                     self.invalid(at, value, &format!("should be a multiple of {factor}"));
                 }
@@ -232,7 +233,7 @@ impl Validator {
                 Keyword::Minimum(bound, exclusive) | Keyword::Maximum(bound, exclusive),
                 Value::Number(number),
             ) => {
-                let bound = &in_type_of(number, bound);
+                let bound = &coerce_limit(number, bound);
                 let (order, word) = match keyword {
                     Keyword::Minimum(..) => (compare(number, bound), "greater"),
                     _ => (compare(bound, number), "less"),
@@ -265,8 +266,8 @@ impl Validator {
             (Keyword::Enum(values), _) => self.enumeration(values, value, at),
             (Keyword::NoProperties, Value::Object(map)) => {
                 for name in map.keys().take(CAUSES_MAX) {
-                    let why = format!("{}.{name} in body is a forbidden property", at.dotted());
-                    self.push(invalid_cause(&at.dotted(), &name.as_str().into(), &why));
+                    let detail = format!("{}.{name} in body is a forbidden property", at.dotted());
+                    self.push(invalid_cause(&at.dotted(), &name.as_str().into(), &detail));
                 }
             }
             (Keyword::Required(names), Value::Object(map)) => {
@@ -322,7 +323,7 @@ impl Validator {
             }
         }
         self.causes = before;
-        let why = match (keyword, valid) {
+        let detail = match (keyword, valid) {
             (Keyword::AnyOf(_), 0) => "validate at least one schema (anyOf)".to_owned(),
             (Keyword::OneOf(_), 0) => {
                 "validate one and only one schema (oneOf). Found none valid".to_owned()
@@ -340,7 +341,7 @@ impl Validator {
             (Keyword::Not(_), 1) => "not validate the schema (not)".to_owned(),
             _ => return,
         };
-        self.unplaced(&format!("{:?} must {why}", at.dotted()));
+        self.invalid_without_path(&format!("{:?} must {detail}", at.dotted()));
         for cause in nearest {
             self.push(cause);
         }
@@ -353,7 +354,7 @@ impl Validator {
                 self.push(required_cause(&path(field), ""));
                 continue;
             };
-            let why = match (field, value.as_str()) {
+            let detail = match (field, value.as_str()) {
                 (_, None) => Some("must be a string".to_owned()),
                 (_, Some("")) => Some("must not be empty".to_owned()),
                 ("kind", Some(kind)) => kind_error(kind),
@@ -361,8 +362,8 @@ impl Validator {
                     .is_none()
                     .then(|| format!("unexpected GroupVersion string: {version}")),
             };
-            if let Some(why) = why {
-                self.push(invalid_cause(&path(field), value, &why));
+            if let Some(detail) = detail {
+                self.push(invalid_cause(&path(field), value, &detail));
             }
         }
         let Some(metadata) = object
@@ -417,7 +418,7 @@ fn duplicates<'a>(node: &Node, list: &'a Value) -> Vec<(usize, &'a Value)> {
 
 /// Truncates a schema's limit or factor if `number` is an integer, as Kubernetes does. As a result,
 /// `multipleOf: 0.5` rejects every integer.
-fn in_type_of(number: &Number, bound: &Number) -> Number {
+fn coerce_limit(number: &Number, bound: &Number) -> Number {
     let fraction = bound.as_f64().filter(|_| number.is_i64() && bound.is_f64());
     fraction.map_or_else(|| bound.clone(), |bound| (bound as i64).into())
 }

@@ -153,7 +153,7 @@ fn check_field(
     for one in checks {
         match (one, value, old) {
             (Check::Required, ..) if missing => return causes.required(at, ""),
-            (Check::RequiredBecause(why), ..) if missing => return causes.required(at, why),
+            (Check::RequiredBecause(detail), ..) if missing => return causes.required(at, detail),
             (Check::OneOf(values), Value::String(text), _)
                 if !values.iter().any(|known| known == text) =>
             {
@@ -162,17 +162,19 @@ fn check_field(
             }
             (Check::Immutable, _, Some(old)) => causes.immutable(at, value, old),
             (Check::ImmutableAs(name), _, Some(old)) => causes.immutable_as(at, name, value, old),
-            (Check::Frozen(why), _, Some(old)) if !same(value, old) => causes.forbidden(at, why),
+            (Check::Frozen(detail), _, Some(old)) if !same(value, old) => {
+                causes.forbidden(at, detail);
+            }
             (Check::Nonnegative, ..) => causes.nonnegative(at, value),
-            (Check::Minimum(least, why), ..)
+            (Check::Minimum(least, detail), ..)
                 if value.as_i64().is_some_and(|number| number < *least) =>
             {
-                causes.invalid(at, value.clone(), why);
+                causes.invalid(at, value.clone(), detail);
             }
-            (Check::Maximum(most, why), ..)
+            (Check::Maximum(most, detail), ..)
                 if value.as_i64().is_some_and(|number| number > *most) =>
             {
-                causes.invalid(at, value.clone(), why);
+                causes.invalid(at, value.clone(), detail);
             }
             (Check::MaxItems(most), ..) if count > *most => {
                 return causes.too_many(at, count, *most);

@@ -84,7 +84,7 @@ fn check_resources(rule: &Value, path: &FieldPath, causes: &mut Causes) {
         .iter()
         .rfind(|entry| !entry.is_empty() && !entry.contains('/'));
     if list.contains(&"*") && last != Some(&"*") {
-        let why = "if '*' is present, must not specify other resources without subresources";
-        causes.invalid(path, rule["resources"].clone(), why);
+        let detail = "if '*' is present, must not specify other resources without subresources";
+        causes.invalid(path, rule["resources"].clone(), detail);
     }
 }

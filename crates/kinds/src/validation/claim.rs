@@ -110,8 +110,8 @@ fn check_sources(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         let group = text(source, "apiGroup");
         let kind = text(source, "kind");
         if group.is_empty() && kind != "PersistentVolumeClaim" {
-            let why = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
-            causes.invalid(&path, kind, why);
+            let detail = "must be 'PersistentVolumeClaim' when referencing the default apiGroup";
+            causes.invalid(&path, kind, detail);
         }
         causes
             .text(source, &path, "apiGroup")
@@ -149,16 +149,16 @@ mod tests {
     use super::*;
     use crate::testing::texts;
 
-    fn wrong(spec: &Value) -> Vec<String> {
+    fn errors(spec: &Value) -> Vec<String> {
         let mut causes = Causes::new();
         check(spec, &FieldPath::new("spec"), &mut causes);
         texts(causes.into_vec())
     }
 
     #[test]
-    fn a_claim_says_how_much_it_wants_and_how_it_is_used() {
+    fn a_claim_requires_a_storage_request_and_access_modes() {
         assert_eq!(
-            wrong(&json!({})),
+            errors(&json!({})),
             [
                 "spec.accessModes: Required value: at least 1 access mode is required",
                 "spec.resources[storage]: Required value",
@@ -167,7 +167,7 @@ mod tests {
         let spec = json!({"accessModes": ["ReadWriteOncePod", "ReadWriteOnce", "x"], "volumeMode": "Disk",
             "resources": {"requests": {"storage": "0"}}, "dataSource": {"kind": "Pod", "name": "a"}});
         assert_eq!(
-            wrong(&spec),
+            errors(&spec),
             [
                 "spec.accessModes: Unsupported value: \"x\": supported values: \"ReadOnlyMany\", \"ReadWriteMany\", \
                  \"ReadWriteOnce\", \"ReadWriteOncePod\"",

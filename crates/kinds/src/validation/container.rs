@@ -100,8 +100,8 @@ pub(crate) fn check_init_containers(
                 "startupProbe",
             ] {
                 if !container[field].is_null() {
-                    let why = "may not be set for init containers without restartPolicy=Always";
-                    causes.forbidden(&at.child(field), why);
+                    let detail = "may not be set for init containers without restartPolicy=Always";
+                    causes.forbidden(&at.child(field), detail);
                 }
             }
         }
@@ -111,7 +111,7 @@ pub(crate) fn check_init_containers(
 /// Checks a pod's `ephemeralContainers`. They may not have ports, probes or resources, and their
 /// names must be unique among all containers.
 pub(crate) fn check_ephemeral_containers(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    const NOT_THEIRS: [&str; 9] = [
+    const FORBIDDEN_FIELDS: [&str; 9] = [
         "ports",
         "livenessProbe",
         "readinessProbe",
@@ -149,7 +149,7 @@ pub(crate) fn check_ephemeral_containers(spec: &Value, path: &FieldPath, causes:
         if !target.is_empty() && !others().any(|other| text(other, "name") == target) {
             causes.not_found(&at.child("targetContainerName"), target);
         }
-        for field in NOT_THEIRS
+        for field in FORBIDDEN_FIELDS
             .into_iter()
             .filter(|field| !same(&container[field], &Value::Null))
         {
@@ -386,8 +386,8 @@ fn check_value_from(variable: &Value, path: &FieldPath, causes: &mut Causes) {
         }
     }
     if count == 0 {
-        let why = "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`";
-        causes.invalid(path, "", why);
+        let detail = "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`";
+        causes.invalid(path, "", detail);
     } else if !text(variable, "value").is_empty() {
         causes.invalid(path, "", "may not be specified when `value` is not empty");
     } else if count > 1 {
@@ -461,8 +461,8 @@ fn check_mounts(container: &Value, pod: &PodContext, list: &FieldPath, causes: &
         // Kubernetes omits the mount's index from the paths of these errors, hence `list`.
         check_descending_path(sub, &list.child("subPath"), causes);
         if !expression.is_empty() && !sub.is_empty() {
-            let why = "subPathExpr and subPath are mutually exclusive";
-            causes.invalid(&path.child("subPathExpr"), expression, why);
+            let detail = "subPathExpr and subPath are mutually exclusive";
+            causes.invalid(&path.child("subPathExpr"), expression, detail);
         }
         check_descending_path(expression, &list.child("subPathExpr"), causes);
         if let Some(mode) = mount["mountPropagation"].as_str() {

@@ -145,12 +145,12 @@ impl Display for Shown {
 
 /// The maximum number of causes to keep. Further ones are only counted, because a cause can be
 /// fifty times the size of the key that it refers to.
-pub const KEPT_MAX: usize = 2_000;
+pub const CAUSES_MAX: usize = 2_000;
 
 /// Collects causes in the order in which checks find them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Causes {
-    kept: Vec<Cause>,
+    recorded: Vec<Cause>,
     dropped: usize,
 }
 
@@ -159,33 +159,33 @@ impl Causes {
         Self::default()
     }
 
-    /// `Required value`, followed by `: <why>` unless `why` is empty.
-    pub fn required(&mut self, path: &FieldPath, why: &str) {
-        self.push("FieldValueRequired", "Required value".into(), path, why);
+    /// `Required value`, followed by `: <detail>` unless `detail` is empty.
+    pub fn required(&mut self, path: &FieldPath, detail: &str) {
+        self.push("FieldValueRequired", "Required value".into(), path, detail);
     }
 
     /// `Invalid value: <value>: <why>`.
-    pub fn invalid(&mut self, path: &FieldPath, value: impl Into<Shown>, why: impl AsRef<str>) {
+    pub fn invalid(&mut self, path: &FieldPath, value: impl Into<Shown>, detail: impl AsRef<str>) {
         self.push(
             "FieldValueInvalid",
             format!("Invalid value: {}", value.into()),
             path,
-            why.as_ref(),
+            detail.as_ref(),
         );
     }
 
     /// `Invalid value: <why>`, for when printing the value would not help.
-    pub fn invalid_without_value(&mut self, path: &FieldPath, why: &str) {
-        self.push("FieldValueInvalid", "Invalid value".into(), path, why);
+    pub fn invalid_without_value(&mut self, path: &FieldPath, detail: &str) {
+        self.push("FieldValueInvalid", "Invalid value".into(), path, detail);
     }
 
-    /// One `Invalid value` for each message in `why`.
-    pub fn invalid_each(&mut self, path: &FieldPath, value: impl Into<Shown>, why: Vec<String>) {
-        if why.is_empty() {
+    /// One `Invalid value` for each message in `detail`.
+    pub fn invalid_each(&mut self, path: &FieldPath, value: impl Into<Shown>, detail: Vec<String>) {
+        if detail.is_empty() {
             return;
         }
         let value = value.into();
-        for text in why {
+        for text in detail {
             self.invalid(path, value.clone(), text);
         }
     }
@@ -193,7 +193,7 @@ impl Causes {
     /// `Unsupported value: <value>: supported values: "a", "b"`.
     pub fn not_supported(&mut self, path: &FieldPath, value: impl Into<Shown>, supported: &[&str]) {
         let quoted: Vec<String> = supported.iter().map(|value| format!("{value:?}")).collect();
-        let why = if quoted.is_empty() {
+        let detail = if quoted.is_empty() {
             String::new()
         } else {
             format!("supported values: {}", quoted.join(", "))
@@ -202,7 +202,7 @@ impl Causes {
             "FieldValueNotSupported",
             format!("Unsupported value: {}", value.into()),
             path,
-            &why,
+            &detail,
         );
     }
 
@@ -217,18 +217,18 @@ impl Causes {
     }
 
     /// `Duplicate value: <value>: <why>`.
-    pub fn duplicate_because(&mut self, path: &FieldPath, value: impl Into<Shown>, why: &str) {
+    pub fn duplicate_because(&mut self, path: &FieldPath, value: impl Into<Shown>, detail: &str) {
         self.push(
             "FieldValueDuplicate",
             format!("Duplicate value: {}", value.into()),
             path,
-            why,
+            detail,
         );
     }
 
     /// `Forbidden: <why>`.
-    pub fn forbidden(&mut self, path: &FieldPath, why: &str) {
-        self.push("FieldValueForbidden", "Forbidden".into(), path, why);
+    pub fn forbidden(&mut self, path: &FieldPath, detail: &str) {
+        self.push("FieldValueForbidden", "Forbidden".into(), path, detail);
     }
 
     /// `Not found: <value>`.
@@ -253,7 +253,7 @@ impl Causes {
 
     /// `Too many: <actual>: must have at most <limit> items`.
     pub fn too_many(&mut self, path: &FieldPath, actual: usize, limit: usize) {
-        let why = format!(
+        let detail = format!(
             "must have at most {limit} item{}",
             if limit == 1 { "" } else { "s" }
         );
@@ -261,7 +261,7 @@ impl Causes {
             "FieldValueTooMany",
             format!("Too many: {actual}"),
             path,
-            &why,
+            &detail,
         );
     }
 
@@ -330,8 +330,8 @@ impl Causes {
 
     /// Adds a cause that is already formatted.
     pub fn add(&mut self, cause: Cause) {
-        if self.kept.len() < KEPT_MAX {
-            self.kept.push(cause);
+        if self.recorded.len() < CAUSES_MAX {
+            self.recorded.push(cause);
         } else {
             self.dropped += 1;
         }
@@ -340,29 +340,29 @@ impl Causes {
     /// Adds the causes of another check.
     pub fn extend(&mut self, other: Self) {
         self.dropped += other.dropped;
-        for cause in other.kept {
+        for cause in other.recorded {
             self.add(cause);
         }
     }
 
     /// Whether no check has failed.
     pub fn is_empty(&self) -> bool {
-        self.kept.is_empty()
+        self.recorded.is_empty()
     }
 
-    /// The number of causes, including those beyond [`KEPT_MAX`].
+    /// The number of causes, including those beyond [`CAUSES_MAX`].
     pub fn len(&self) -> usize {
-        self.kept.len() + self.dropped
+        self.recorded.len() + self.dropped
     }
 
     pub fn into_vec(self) -> Vec<Cause> {
-        self.kept
+        self.recorded
     }
 
-    fn push(&mut self, reason: &str, mut message: String, path: &FieldPath, why: &str) {
-        if !why.is_empty() {
+    fn push(&mut self, reason: &str, mut message: String, path: &FieldPath, detail: &str) {
+        if !detail.is_empty() {
             message.push_str(": ");
-            message.push_str(why);
+            message.push_str(detail);
         }
         self.add(Cause {
             reason: reason.to_owned(),
@@ -441,26 +441,26 @@ pub fn field_cause(reason: &str, field: &str, message: String) -> Cause {
 }
 
 /// `Forbidden: <why>`.
-pub fn forbidden_cause(field: &str, why: &str) -> Cause {
-    field_cause("FieldValueForbidden", field, format!("Forbidden: {why}"))
+pub fn forbidden_cause(field: &str, detail: &str) -> Cause {
+    field_cause("FieldValueForbidden", field, format!("Forbidden: {detail}"))
 }
 
 /// `Required value[: <why>]`.
-pub fn required_cause(field: &str, why: &str) -> Cause {
-    let message = if why.is_empty() {
+pub fn required_cause(field: &str, detail: &str) -> Cause {
+    let message = if detail.is_empty() {
         "Required value".into()
     } else {
-        format!("Required value: {why}")
+        format!("Required value: {detail}")
     };
     field_cause("FieldValueRequired", field, message)
 }
 
 /// `Invalid value: <value>: <why>`.
-pub fn invalid_cause(field: &str, value: &Value, why: &str) -> Cause {
+pub fn invalid_cause(field: &str, value: &Value, detail: &str) -> Cause {
     field_cause(
         "FieldValueInvalid",
         field,
-        format!("Invalid value: {value}: {why}"),
+        format!("Invalid value: {value}: {detail}"),
     )
 }
 
@@ -534,13 +534,13 @@ mod tests {
     }
 
     #[test]
-    fn causes_beyond_the_bound_are_only_counted() {
+    fn causes_beyond_the_limit_are_only_counted() {
         let mut causes = Causes::new();
-        for _ in 0..=KEPT_MAX {
+        for _ in 0..=CAUSES_MAX {
             causes.required(&FieldPath::new("spec"), "");
         }
-        assert_eq!(causes.len(), KEPT_MAX + 1);
-        assert_eq!(causes.into_vec().len(), KEPT_MAX);
+        assert_eq!(causes.len(), CAUSES_MAX + 1);
+        assert_eq!(causes.into_vec().len(), CAUSES_MAX);
     }
 
     #[test]

@@ -90,7 +90,7 @@ fn write_struct(schema: &Schema, id: TypeId, value: &Value, out: &mut String) {
         } else {
             go_name(&field.name)
         };
-        write!(out, "{}:", Value::from(name)).expect("a text is written to memory");
+        write!(out, "{}:", Value::from(name)).expect("writing to memory cannot fail");
         write_value(schema, &field.shape, member, field.pointer, out);
     }
     out.push('}');
@@ -129,7 +129,7 @@ fn write_value(schema: &Schema, shape: &Shape, value: &Value, pointer: bool, out
             out.push('0');
         }
         (Shape::Boolean, Value::Null) if !pointer => out.push_str("false"),
-        _ => write!(out, "{value}").expect("a text is written to memory"),
+        _ => write!(out, "{value}").expect("writing to memory cannot fail"),
     }
 }
 

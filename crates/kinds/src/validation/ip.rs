@@ -9,14 +9,14 @@ use serde_json::Value;
 
 use super::field::{Causes, FieldPath};
 
-const WRONG_IP: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
-const WRONG_RANGE: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
+const INVALID_IP: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
+const INVALID_RANGE: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
 
 /// Checks that a string is an IP address in a form that all software interprets the same way.
 pub(crate) fn check_ip(value: &Value, path: &FieldPath, causes: &mut Causes) {
     let text = value.as_str().unwrap_or_default();
-    if let Err(why) = strict_ip(text) {
-        causes.invalid(path, text, why);
+    if let Err(error) = strict_ip(text) {
+        causes.invalid(path, text, error);
     }
 }
 
@@ -27,7 +27,7 @@ fn strict_ip(text: &str) -> Result<IpAddr, &'static str> {
         }
         Ok(ip) => Ok(ip),
         Err(_) if address(text).is_some() => Err("must not have leading 0s"),
-        Err(_) => Err(WRONG_IP),
+        Err(_) => Err(INVALID_IP),
     }
 }
 
@@ -36,7 +36,7 @@ pub(crate) fn canonical_ip(text: &str) -> Vec<String> {
     match strict_ip(text).map(|ip| ip.to_string()) {
         Ok(canonical) if canonical == text => Vec::new(),
         Ok(canonical) => vec![format!("must be in canonical form ({canonical:?})")],
-        Err(why) => vec![why.to_owned()],
+        Err(error) => vec![error.to_owned()],
     }
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn check_changed_ip(
 /// Checks that a string is a CIDR range in a form that all software interprets the same way.
 pub(crate) fn check_range(text: &str, path: &FieldPath, causes: &mut Causes) {
     let Some(range) = Range::parse(text) else {
-        return causes.invalid(path, text, WRONG_RANGE);
+        return causes.invalid(path, text, INVALID_RANGE);
     };
     let (ip, prefix) = text.split_once('/').unwrap_or_default();
     if ip.parse::<IpAddr>().is_err() || (prefix.len() > 1 && prefix.starts_with('0')) {
@@ -177,15 +177,15 @@ impl Range {
         }
     }
 
-    /// Returns whether this range is a strict subset of `whole`.
-    pub(crate) fn is_strictly_within(self, whole: Self) -> bool {
-        let of_whole = Self {
-            prefix: whole.prefix,
+    /// Returns whether this range is a strict subset of `outer`.
+    pub(crate) fn is_strictly_within(self, outer: Self) -> bool {
+        let with_outer_prefix = Self {
+            prefix: outer.prefix,
             ..self
         };
-        self.address.is_ipv4() == whole.address.is_ipv4()
-            && self.prefix > whole.prefix
-            && of_whole.first() == whole.first()
+        self.address.is_ipv4() == outer.address.is_ipv4()
+            && self.prefix > outer.prefix
+            && with_outer_prefix.first() == outer.first()
     }
 }
 
@@ -194,15 +194,15 @@ mod tests {
     use super::*;
     use crate::testing::texts;
 
-    fn wrong(check: impl FnOnce(&FieldPath, &mut Causes)) -> String {
+    fn errors(check: impl FnOnce(&FieldPath, &mut Causes)) -> String {
         let mut causes = Causes::new();
         check(&FieldPath::new("x"), &mut causes);
         texts(causes.into_vec()).join("; ")
     }
 
     #[test]
-    fn an_address_has_one_meaning_only() {
-        let ip = |text: &str| wrong(|path, causes| check_ip(&text.into(), path, causes));
+    fn ambiguous_addresses_are_rejected() {
+        let ip = |text: &str| errors(|path, causes| check_ip(&text.into(), path, causes));
         assert_eq!(ip("10.0.0.1") + &ip("2001:db8::1"), "");
         assert_eq!(
             ip("010.0.0.1"),
@@ -210,15 +210,15 @@ mod tests {
         );
         assert!(ip("::ffff:127.0.0.1").ends_with("must not be an IPv4-mapped IPv6 address"));
         assert!(
-            ip("1.2.3").ends_with(WRONG_IP)
-                && ip("").ends_with(WRONG_IP)
-                && ip("1.2.3.").ends_with(WRONG_IP)
+            ip("1.2.3").ends_with(INVALID_IP)
+                && ip("").ends_with(INVALID_IP)
+                && ip("1.2.3.").ends_with(INVALID_IP)
         );
     }
 
     #[test]
     fn a_range_begins_with_its_first_address() {
-        let range = |text: &str| wrong(|path, causes| check_range(text, path, causes));
+        let range = |text: &str| errors(|path, causes| check_range(text, path, causes));
         assert_eq!(
             range("10.0.0.0/8") + &range("::/0") + &range("0.0.0.0/0"),
             ""
@@ -229,7 +229,7 @@ mod tests {
             range("::ffff:10.0.0.0/104").ends_with("must not have an IPv4-mapped IPv6 address")
         );
         for text in ["10.0.0.0", "10.0.0.0/33", "10.0.0.0/", "x/8"] {
-            assert!(range(text).ends_with(WRONG_RANGE), "{text}");
+            assert!(range(text).ends_with(INVALID_RANGE), "{text}");
         }
         let part = |text: &str| Range::parse(text).unwrap();
         assert!(part("10.1.0.0/16").is_strictly_within(part("10.0.0.0/8")));

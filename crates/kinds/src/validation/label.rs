@@ -45,8 +45,8 @@ pub(super) fn check_requirement(
             );
         }
         "Exists" | "DoesNotExist" if !values.is_empty() => {
-            let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-            causes.forbidden(&path.child("values"), why);
+            let detail = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
+            causes.forbidden(&path.child("values"), detail);
         }
         "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
         _ if comparisons.contains(&operator) && values.len() == 1 => {}

@@ -183,10 +183,10 @@ fn check_owner_references(references: &Value, path: &FieldPath, causes: &mut Cau
         if reference["controller"] == true {
             let this = format!("{}/{}", text("kind"), text("name"));
             if let Some(first) = &controller {
-                let why = format!(
+                let detail = format!(
                     "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
                 );
-                causes.invalid(path, references.clone(), why);
+                causes.invalid(path, references.clone(), detail);
             } else {
                 controller = Some(this);
             }
@@ -212,8 +212,8 @@ fn check_finalizers(finalizers: &Value, rule: Finalizers, path: &FieldPath, caus
         check_known_finalizer(name, &path.index(index), causes);
     }
     if names.contains(&ORPHAN) && names.contains(&FOREGROUND) {
-        let why = "finalizer orphan and foregroundDeletion cannot be both set";
-        causes.invalid(path, finalizers.clone(), why);
+        let detail = "finalizer orphan and foregroundDeletion cannot be both set";
+        causes.invalid(path, finalizers.clone(), detail);
     }
 }
 
@@ -248,11 +248,11 @@ fn check_no_new_finalizers(new: &Value, old: &Value, path: &FieldPath, causes: &
         .map(|name| format!("{name:?}"))
         .collect();
     if !extra.is_empty() {
-        let why = format!(
+        let detail = format!(
             "no new finalizers can be added if the object is being deleted, found new finalizers []string{{{}}}",
             extra.join(", ")
         );
-        causes.forbidden(path, &why);
+        causes.forbidden(path, &detail);
     }
 }
 
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn two_controllers_are_one_too_many() {
+    fn only_one_owner_can_be_the_controller() {
         let owner = |name: &str| json!({"apiVersion": "v1", "kind": "K", "name": name, "uid": "u", "controller": true});
         let wrong = new(
             json!({"name": "a", "namespace": "b", "ownerReferences": [owner("x"), owner("y")]}),
@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_cannot_be_changed_and_a_dying_object_gets_no_new_finalizers() {
+    fn identity_is_immutable_and_a_terminating_object_gets_no_new_finalizers() {
         let old = json!({"metadata": {"name": "a", "uid": "1", "deletionTimestamp": "2026-11-22T10:31:34Z"}});
         let mut changed = old.clone();
         changed["metadata"]["uid"] = "2".into();

@@ -22,23 +22,23 @@ pub(crate) fn check_tolerations(tolerations: &[Value], path: &FieldPath, causes:
         let value = text(toleration, "value");
         let effect = text(toleration, "effect");
         if key.is_empty() && operator != "Exists" {
-            let why = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
-            causes.invalid(&path.child("operator"), operator, why);
+            let detail = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
+            causes.invalid(&path.child("operator"), operator, detail);
         }
         causes
             .text(toleration, &path, "key")
             .unless_empty()
             .format(qualified_name);
         if !toleration["tolerationSeconds"].is_null() && effect != "NoExecute" {
-            let why = "effect must be 'NoExecute' when `tolerationSeconds` is set";
-            causes.invalid(&path.child("effect"), effect, why);
+            let detail = "effect must be 'NoExecute' when `tolerationSeconds` is set";
+            causes.invalid(&path.child("effect"), effect, detail);
         }
         match operator {
             "" | "Equal" => {
-                let wrong = label_value(value);
-                if !wrong.is_empty() {
+                let errors = label_value(value);
+                if !errors.is_empty() {
                     // Kubernetes reports an invalid value under `operator`.
-                    causes.invalid(&path.child("operator"), value, wrong.join(";"));
+                    causes.invalid(&path.child("operator"), value, errors.join(";"));
                 }
             }
             "Exists" if value.is_empty() => {}
@@ -74,14 +74,14 @@ pub(crate) fn check_taints(taints: &[Value], path: &FieldPath, causes: &mut Caus
         let value = text(taint, "value");
         let effect = text(taint, "effect");
         causes.invalid_each(&path.child("key"), key, qualified_name(key));
-        let wrong = label_value(value);
-        if !wrong.is_empty() {
-            causes.invalid(&path.child("value"), value, wrong.join(";"));
+        let errors = label_value(value);
+        if !errors.is_empty() {
+            causes.invalid(&path.child("value"), value, errors.join(";"));
         }
         causes.one_of(&path.child("effect"), effect, &EFFECTS);
         if !seen.insert((effect, key)) {
-            let why = "taints must be unique by key and effect pair";
-            causes.duplicate_because(&path, shown("core.v1.Taint", taint), why);
+            let detail = "taints must be unique by key and effect pair";
+            causes.duplicate_because(&path, shown("core.v1.Taint", taint), detail);
         }
     }
 }
@@ -146,9 +146,9 @@ fn check_node_term(term: &Value, path: &FieldPath, causes: &mut Causes) {
                 "not a valid selector operator",
             );
         } else if items(requirement, "values").len() != 1 {
-            let why =
+            let detail =
                 "must be only one value when `operator` is 'In' or 'NotIn' for node field selector";
-            causes.required(&path.child("values"), why);
+            causes.required(&path.child("values"), detail);
         }
         if key != "metadata.name" {
             causes.invalid(&path.child("key"), key, "not a valid field selector key");
@@ -205,10 +205,10 @@ pub(crate) fn check_spread(constraints: &[Value], path: &FieldPath, causes: &mut
         if let Some(domains) = constraint["minDomains"].as_i64() {
             check_positive(domains, &path.child("minDomains"), causes);
             if action != "DoNotSchedule" {
-                let why = format!(
+                let detail = format!(
                     "can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {action}"
                 );
-                causes.invalid(&path.child("minDomains"), domains, why);
+                causes.invalid(&path.child("minDomains"), domains, detail);
             }
         }
         for field in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
@@ -244,8 +244,8 @@ pub(crate) fn check_pod_security_context(
         check_id(group, &at, causes);
     }
     if pod_spec["shareProcessNamespace"] == true && pod_spec["hostPID"] == true {
-        let why = "ShareProcessNamespace and HostPID cannot both be enabled";
-        causes.invalid(&path.child("shareProcessNamespace"), true, why);
+        let detail = "ShareProcessNamespace and HostPID cannot both be enabled";
+        causes.invalid(&path.child("shareProcessNamespace"), true, detail);
     }
     check_sysctls(pod_spec, &path.child("sysctls"), causes);
     causes
@@ -278,15 +278,15 @@ pub(crate) fn check_security_context(context: &Value, path: &FieldPath, causes: 
     );
     if context["allowPrivilegeEscalation"] == false {
         if context["privileged"] == true {
-            let why = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
-            causes.invalid(path, shown("core.v1.SecurityContext", context), why);
+            let detail = "cannot set `allowPrivilegeEscalation` to false and `privileged` to true";
+            causes.invalid(path, shown("core.v1.SecurityContext", context), detail);
         }
         if items(&context["capabilities"], "add")
             .iter()
             .any(|capability| capability == "CAP_SYS_ADMIN")
         {
-            let why = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
-            causes.invalid(path, shown("core.v1.SecurityContext", context), why);
+            let detail = "cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN";
+            causes.invalid(path, shown("core.v1.SecurityContext", context), detail);
         }
     }
     check_app_armor(
@@ -362,8 +362,8 @@ fn check_seccomp(profile: &Value, path: &FieldPath, causes: &mut Causes) {
         }
         Some(local) if kind == "Localhost" => check_descending_path(local, &at, causes),
         Some(_) => {
-            let why = "can only be set when seccomp type is Localhost";
-            causes.invalid(&at, shown("core.v1.SeccompProfile", profile), why);
+            let detail = "can only be set when seccomp type is Localhost";
+            causes.invalid(&at, shown("core.v1.SeccompProfile", profile), detail);
         }
         None => {}
     }
@@ -376,7 +376,7 @@ mod tests {
     use super::*;
     use crate::testing::texts;
 
-    fn wrong(check: impl FnOnce(&FieldPath, &mut Causes)) -> Vec<String> {
+    fn errors(check: impl FnOnce(&FieldPath, &mut Causes)) -> Vec<String> {
         let mut causes = Causes::new();
         check(&FieldPath::new("x"), &mut causes);
         texts(causes.into_vec())
@@ -387,7 +387,7 @@ mod tests {
         let tolerations = json!([{}, {"key": "a", "operator": "Exists", "value": "b", "tolerationSeconds": 1},
             {"key": "a", "operator": "Like", "effect": "Never"}]);
         assert_eq!(
-            wrong(|path, causes| check_tolerations(tolerations.as_array().unwrap(), path, causes)),
+            errors(|path, causes| check_tolerations(tolerations.as_array().unwrap(), path, causes)),
             [
                 "x[0].operator: Invalid value: \"\": operator must be Exists when `key` is empty, which means \"match all \
                  values and all keys\"",
@@ -400,7 +400,7 @@ mod tests {
         );
         let taints = json!([{"key": "a", "effect": "NoExecute"}, {"key": "a", "effect": "NoExecute"}, {"key": "b"}]);
         assert_eq!(
-            wrong(|path, causes| check_taints(taints.as_array().unwrap(), path, causes)),
+            errors(|path, causes| check_taints(taints.as_array().unwrap(), path, causes)),
             [
                 "x[1]: Duplicate value: {\"Key\":\"a\",\"Value\":\"\",\"Effect\":\"NoExecute\",\"TimeAdded\":null}: taints must be \
                  unique by key and effect pair",
@@ -414,7 +414,7 @@ mod tests {
         let affinity = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {}},
             "podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{"weight": 0, "podAffinityTerm": {"topologyKey": "a"}}]}});
         assert_eq!(
-            wrong(|path, causes| check_affinity(&affinity, path, causes)),
+            errors(|path, causes| check_affinity(&affinity, path, causes)),
             [
                 "x.nodeAffinity.requiredDuringSchedulingIgnoredDuringExecution.nodeSelectorTerms: Required value: must have \
                  at least one node selector term",
@@ -424,7 +424,7 @@ mod tests {
         );
         let spread = json!([{"maxSkew": 0, "whenUnsatisfiable": "x"}]);
         assert_eq!(
-            wrong(|path, causes| check_spread(spread.as_array().unwrap(), path, causes)),
+            errors(|path, causes| check_spread(spread.as_array().unwrap(), path, causes)),
             [
                 "x[0].maxSkew: Invalid value: 0: must be greater than zero",
                 "x[0].topologyKey: Required value: can not be empty",
@@ -436,7 +436,7 @@ mod tests {
     #[test]
     fn security_contexts_are_checked() {
         let context = json!({"runAsUser": -1, "privileged": true, "allowPrivilegeEscalation": false, "seccompProfile": {"type": "Localhost"}});
-        let texts = wrong(|path, causes| check_security_context(&context, path, causes));
+        let texts = errors(|path, causes| check_security_context(&context, path, causes));
         assert_eq!(
             texts[0],
             "x.runAsUser: Invalid value: -1: must be between 0 and 2147483647, inclusive"

@@ -40,15 +40,12 @@ pub(crate) fn check_template(template: &Value, path: &FieldPath, causes: &mut Ca
 pub(crate) fn check_own_annotations(annotations: &Value, path: &FieldPath, causes: &mut Causes) {
     for (key, value) in annotations.as_object().into_iter().flatten() {
         let text = value.as_str().unwrap_or_default();
-        let of_calls = || {
-            coracle_api::annotations::calls::CallSettings::default()
-                .set(key, text)
-                .map_err(str::to_owned)
-        };
-        if let Err(why) =
-            coracle_api::annotations::outgoing::check(key, text).and_then(|()| of_calls())
+        if let Err(error) = coracle_api::annotations::outgoing::check(key, text) {
+            causes.invalid(&path.key(key), value.clone(), error.to_string());
+        } else if let Err(error) =
+            coracle_api::annotations::calls::CallSettings::default().set(key, text)
         {
-            causes.invalid(&path.key(key), value.clone(), why);
+            causes.invalid(&path.key(key), value.clone(), error.to_string());
         }
     }
 }
@@ -137,8 +134,8 @@ fn check_host_network(spec: &Value, owner: Owner<'_>, path: &FieldPath, causes: 
                     .index(container_index)
                     .child("ports")
                     .index(port_index);
-                let why = "must match `containerPort` when `hostNetwork` is true";
-                causes.invalid(&at.child("hostPort"), host, why);
+                let detail = "must match `containerPort` when `hostNetwork` is true";
+                causes.invalid(&at.child("hostPort"), host, detail);
             }
         }
     }
@@ -156,17 +153,17 @@ fn check_dns_config(spec: &Value, path: &FieldPath, causes: &mut Causes) {
             return;
         }
         if servers.is_empty() {
-            let why = "must provide at least one DNS nameserver when `dnsPolicy` is None";
-            causes.required(&path.child("nameservers"), why);
+            let detail = "must provide at least one DNS nameserver when `dnsPolicy` is None";
+            causes.required(&path.child("nameservers"), detail);
             return;
         }
     }
     if servers.len() > NAMESERVERS_MAX {
-        let why = format!("must not have more than {NAMESERVERS_MAX} nameservers");
+        let detail = format!("must not have more than {NAMESERVERS_MAX} nameservers");
         causes.invalid(
             &path.child("nameservers"),
             config["nameservers"].clone(),
-            why,
+            detail,
         );
     }
     for (index, server) in servers.iter().enumerate() {
@@ -174,8 +171,8 @@ fn check_dns_config(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     let searches = items(config, "searches");
     if searches.len() > SEARCHES_MAX {
-        let why = format!("must not have more than {SEARCHES_MAX} search paths");
-        causes.invalid(&path.child("searches"), config["searches"].clone(), why);
+        let detail = format!("must not have more than {SEARCHES_MAX} search paths");
+        causes.invalid(&path.child("searches"), config["searches"].clone(), detail);
     }
     for (index, search) in searches.iter().enumerate() {
         let search = search.as_str().unwrap_or_default();
@@ -272,7 +269,7 @@ mod tests {
     use crate::pod_defaults::default_spec;
     use crate::testing::texts;
 
-    fn wrong(mut spec: Value) -> Vec<String> {
+    fn errors(mut spec: Value) -> Vec<String> {
         default_spec(&mut spec);
         let mut causes = Causes::new();
         check(&spec, Owner::Pod("p"), &FieldPath::new("spec"), &mut causes);
@@ -291,9 +288,9 @@ mod tests {
 
     #[test]
     fn a_pod_has_containers_with_names_and_images() {
-        assert_eq!(wrong(json!({})), ["spec.containers: Required value"]);
+        assert_eq!(errors(json!({})), ["spec.containers: Required value"]);
         assert_eq!(
-            wrong(
+            errors(
                 json!({"containers": [{}, {"name": "a", "image": "b"}, {"name": "a", "image": "b"}]})
             ),
             [
@@ -302,14 +299,14 @@ mod tests {
                 "spec.containers[2].name: Duplicate value: \"a\"",
             ]
         );
-        assert!(wrong(with(&json!({}))).is_empty());
+        assert!(errors(with(&json!({}))).is_empty());
     }
 
     #[test]
     fn ports_and_variables_are_checked() {
         let ports = json!({"ports": [{"name": "web", "containerPort": 0}, {"name": "web", "containerPort": 70000, "protocol": "X"}]});
         assert_eq!(
-            wrong(with(&ports)),
+            errors(with(&ports)),
             [
                 "spec.containers[0].ports[0].containerPort: Required value",
                 "spec.containers[0].ports[1].name: Duplicate value: \"web\"",
@@ -320,7 +317,7 @@ mod tests {
         let env = json!({"env": [{"name": "a=b"}, {}, {"name": "c", "value": "d", "valueFrom": {"fieldRef": {"fieldPath": "spec.x"}}},
             {"name": "e", "valueFrom": {}}], "envFrom": [{}, {"configMapRef": {}}]});
         assert_eq!(
-            wrong(with(&env)),
+            errors(with(&env)),
             [
                 "spec.containers[0].env[0].name: Invalid value: \"a=b\": a valid environment variable name must consist only \
                  of printable ASCII characters other than '='",
@@ -340,7 +337,7 @@ mod tests {
     fn a_mount_names_a_volume() {
         let mounts = json!({"volumeMounts": [{"name": "x", "mountPath": "/a"}, {"name": "x", "mountPath": "/a"}, {"name": "x"}]});
         assert_eq!(
-            wrong(with(&mounts)),
+            errors(with(&mounts)),
             [
                 "spec.containers[0].volumeMounts[0].name: Not found: \"x\"",
                 "spec.containers[0].volumeMounts[1].name: Not found: \"x\"",
@@ -358,7 +355,7 @@ mod tests {
             {"name": "s", "image": "b", "restartPolicy": "Always", "readinessProbe": {"tcpSocket": {"port": 1}}},
             {"name": "t", "image": "b", "restartPolicy": "Sometimes"}]);
         assert_eq!(
-            wrong(spec),
+            errors(spec),
             [
                 "spec.initContainers[0].name: Duplicate value: \"a\"",
                 "spec.initContainers[0].readinessProbe: Forbidden: may not be set for init containers without \
@@ -383,7 +380,7 @@ mod tests {
         ] {
             spec[field] = value;
         }
-        let texts = wrong(spec);
+        let texts = errors(spec);
         assert_eq!(
             texts[0],
             "spec.restartPolicy: Unsupported value: \"Perhaps\": supported values: \"Always\", \"OnFailure\", \"Never\""

@@ -99,9 +99,9 @@ fn check_http_get(action: &Value, path: &FieldPath, causes: &mut Causes) {
     for header in items(action, "httpHeaders") {
         let name = text(header, "name");
         if name.is_empty() || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-') {
-            let why = "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. 'X-Header-Name', \
+            let detail = "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. 'X-Header-Name', \
                 regex used for validation is '[-A-Za-z0-9]+')";
-            causes.invalid(&path.child("httpHeaders"), name, why);
+            causes.invalid(&path.child("httpHeaders"), name, detail);
         }
     }
 }
@@ -109,9 +109,9 @@ fn check_http_get(action: &Value, path: &FieldPath, causes: &mut Causes) {
 fn check_sleep(action: &Value, grace: Option<i64>, path: &FieldPath, causes: &mut Causes) {
     let seconds = action["seconds"].as_i64().unwrap_or(0);
     if let Some(grace) = grace.filter(|grace| !(0..=*grace).contains(&seconds)) {
-        let why =
+        let detail =
             format!("must be non-negative and less than terminationGracePeriodSeconds ({grace})");
-        causes.invalid(path, seconds, why);
+        causes.invalid(path, seconds, detail);
     }
 }
 
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
     use crate::testing::texts;
 
-    fn wrong(probe: &Value, kind: Kind) -> Vec<String> {
+    fn errors(probe: &Value, kind: Kind) -> Vec<String> {
         let mut causes = Causes::new();
         check_probe(probe, kind, Some(30), &FieldPath::new("p"), &mut causes);
         texts(causes.into_vec())
@@ -141,12 +141,12 @@ mod tests {
     #[test]
     fn a_probe_has_one_handler() {
         assert_eq!(
-            wrong(&json!({}), Kind::Liveness),
+            errors(&json!({}), Kind::Liveness),
             ["p: Required value: must specify a handler type"]
         );
         let two = json!({"exec": {}, "tcpSocket": {"port": 1}});
         assert_eq!(
-            wrong(&two, Kind::Liveness),
+            errors(&two, Kind::Liveness),
             [
                 "p.exec.command: Required value",
                 "p.tcpSocket: Forbidden: may not specify more than 1 handler type"
@@ -158,7 +158,7 @@ mod tests {
     fn handlers_and_thresholds_are_checked() {
         let probe = json!({"httpGet": {"path": "/", "port": 70000, "scheme": "FTP", "httpHeaders": [{"name": "a b"}]},
             "periodSeconds": -1, "successThreshold": 2});
-        let texts = wrong(&probe, Kind::Startup);
+        let texts = errors(&probe, Kind::Startup);
         assert_eq!(
             texts[0],
             "p.httpGet.port: Invalid value: 70000: must be between 1 and 65535, inclusive"
@@ -177,7 +177,7 @@ mod tests {
         assert_eq!(texts[4], "p.successThreshold: Invalid value: 2: must be 1");
         let ready = json!({"tcpSocket": {"port": "http"}, "terminationGracePeriodSeconds": 0, "successThreshold": 2});
         assert_eq!(
-            wrong(&ready, Kind::Readiness),
+            errors(&ready, Kind::Readiness),
             [
                 "p.terminationGracePeriodSeconds: Invalid value: 0: must be greater than 0",
                 "p.terminationGracePeriodSeconds: Invalid value: 0: must not be set for readinessProbes",
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hook_sleeps_no_longer_than_the_grace() {
+    fn a_hook_sleeps_no_longer_than_the_grace_period() {
         let mut causes = Causes::new();
         check_lifecycle(
             &json!({"preStop": {"sleep": {"seconds": 31}}}),

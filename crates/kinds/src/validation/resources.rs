@@ -35,16 +35,16 @@ pub(crate) fn check(resources: &Value, path: &FieldPath, causes: &mut Causes) {
 /// Checks the pod-level `spec.resources`, which the containers must fit into. `path` is the path of
 /// that field.
 pub(crate) fn check_of_pod(spec: &Value, path: &FieldPath, causes: &mut Causes) {
-    let whole = &spec["resources"];
-    if !items(whole, "claims").is_empty() {
+    let pod_level = &spec["resources"];
+    if !items(pod_level, "claims").is_empty() {
         causes.forbidden(
             &path.child("claims"),
             "claims may not be set for Resources at pod-level",
         );
     }
-    check(whole, path, causes);
+    check(pod_level, path, causes);
     for list in ["limits", "requests"] {
-        for (name, _) in entries(whole, list) {
+        for (name, _) in entries(pod_level, list) {
             if !matches!(name.as_str(), "cpu" | "memory") && !is_huge_page(name) {
                 causes.not_supported(
                     &path.child(list).key(name),
@@ -55,26 +55,26 @@ pub(crate) fn check_of_pod(spec: &Value, path: &FieldPath, causes: &mut Causes) 
         }
     }
     for (name, sum) in pod::of_containers(spec, "requests") {
-        let request = &whole["requests"][&name];
+        let request = &pod_level["requests"][&name];
         if quantity(request).is_some_and(|request| request < sum) {
-            let why =
+            let detail =
                 format!("must be greater than or equal to aggregate container requests of {sum}");
             causes.invalid(
                 &path.child("requests").key(&name),
                 quantity_text(request),
-                why,
+                detail,
             );
         }
     }
     for (container, at) in path.items(spec, "containers") {
         for (name, own) in entries(&container["resources"], "limits") {
-            let limit = &whole["limits"][name];
+            let limit = &pod_level["limits"][name];
             if !limit.is_null() && quantity(own) > quantity(limit) {
-                let why = format!(
+                let detail = format!(
                     "must be less than or equal to pod limits of {}",
                     quantity_text(limit)
                 );
-                causes.invalid(&at.key(name).child("limits"), quantity_text(own), why);
+                causes.invalid(&at.key(name).child("limits"), quantity_text(own), detail);
             }
         }
     }
@@ -119,12 +119,12 @@ pub(crate) fn check_amounts(list: &Value, path: &FieldPath, causes: &mut Causes)
 
 /// Checks that a name is one of Kubernetes' resources, or has a domain.
 pub(crate) fn check_resource_name(name: &str, path: &FieldPath, causes: &mut Causes) {
-    let mut wrong = qualified_name(name);
+    let mut errors = qualified_name(name);
     let is_known = name == "storage" || coracle_api::cluster::quota::resource_of(name).is_some();
-    if wrong.is_empty() && !name.contains('/') && !is_known {
-        wrong.push("must be a standard resource type or fully qualified".into());
+    if errors.is_empty() && !name.contains('/') && !is_known {
+        errors.push("must be a standard resource type or fully qualified".into());
     }
-    causes.invalid_each(path, name, wrong);
+    causes.invalid_each(path, name, errors);
 }
 
 /// Checks the name of a resource that a container may ask for.
@@ -164,17 +164,17 @@ fn check_against_limit(
     };
     let path = path.child("requests");
     if request != limit && !overcommit {
-        let why = format!(
+        let detail = format!(
             "must be equal to {name} limit of {}",
             quantity_text(limit_value)
         );
-        causes.invalid(&path, quantity_text(amount), why);
+        causes.invalid(&path, quantity_text(amount), detail);
     } else if request > limit {
-        let why = format!(
+        let detail = format!(
             "must be less than or equal to {name} limit of {}",
             quantity_text(limit_value)
         );
-        causes.invalid(&path, quantity_text(amount), why);
+        causes.invalid(&path, quantity_text(amount), detail);
     }
 }
 
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
     use crate::testing::texts;
 
-    fn wrong(resources: &Value) -> Vec<String> {
+    fn errors(resources: &Value) -> Vec<String> {
         let mut causes = Causes::new();
         check(resources, &FieldPath::new("resources"), &mut causes);
         texts(causes.into_vec())
@@ -234,32 +234,32 @@ mod tests {
     fn a_request_is_never_more_than_its_limit() {
         let resources = json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1500m"}});
         assert_eq!(
-            wrong(&resources),
+            errors(&resources),
             [
                 "resources.requests: Invalid value: \"1500m\": must be less than or equal to cpu limit of 1"
             ]
         );
-        assert!(wrong(&json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1000m"}})).is_empty());
+        assert!(errors(&json!({"limits": {"cpu": "1"}, "requests": {"cpu": "1000m"}})).is_empty());
     }
 
     #[test]
-    fn what_cannot_be_overcommitted_is_requested_as_it_is_limited() {
+    fn a_request_must_equal_its_limit_without_overcommit() {
         let resources =
             json!({"limits": {"coracle.dev/fuel": "2"}, "requests": {"coracle.dev/fuel": "1"}});
         assert_eq!(
-            wrong(&resources),
+            errors(&resources),
             [
                 "resources.requests: Invalid value: \"1\": must be equal to coracle.dev/fuel limit of 2"
             ]
         );
         assert_eq!(
-            wrong(&json!({"requests": {"coracle.dev/fuel": "1"}})),
+            errors(&json!({"requests": {"coracle.dev/fuel": "1"}})),
             [
                 "resources.limits: Required value: Limit must be set for non overcommitable resources"
             ]
         );
         assert_eq!(
-            wrong(&json!({"limits": {"coracle.dev/fuel": "500m"}})),
+            errors(&json!({"limits": {"coracle.dev/fuel": "500m"}})),
             ["resources.limits[coracle.dev/fuel]: Invalid value: \"500m\": must be an integer"]
         );
     }
@@ -267,18 +267,18 @@ mod tests {
     #[test]
     fn names_and_signs_are_checked() {
         assert_eq!(
-            wrong(&json!({"limits": {"cpu": "-1"}})),
+            errors(&json!({"limits": {"cpu": "-1"}})),
             ["resources.limits[cpu]: Invalid value: \"-1\": must be greater than or equal to 0"]
         );
         assert_eq!(
-            wrong(&json!({"limits": {"gpu": "1"}})),
+            errors(&json!({"limits": {"gpu": "1"}})),
             [
                 "resources.limits[gpu]: Invalid value: \"gpu\": must be a standard resource type or fully qualified",
                 "resources.limits[gpu]: Invalid value: \"gpu\": must be a standard resource for containers",
             ]
         );
         assert_eq!(
-            wrong(&json!({"limits": {"hugepages-2Mi": "2Mi"}})),
+            errors(&json!({"limits": {"hugepages-2Mi": "2Mi"}})),
             ["resources: Forbidden: HugePages require cpu or memory"]
         );
     }

@@ -80,10 +80,13 @@ pub(crate) fn check_os(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         _ if spec["os"].is_null() => {}
         None | Some("") => causes.required(&at.child("name"), ""),
         Some("linux") => {
-            const WHY: &str = "windows options cannot be set for a linux pod";
+            const DETAIL: &str = "windows options cannot be set for a linux pod";
             let forbid = |context: &Value, path: &FieldPath, causes: &mut Causes| {
                 if !context["windowsOptions"].is_null() {
-                    causes.forbidden(&path.children(&["securityContext", "windowsOptions"]), WHY);
+                    causes.forbidden(
+                        &path.children(&["securityContext", "windowsOptions"]),
+                        DETAIL,
+                    );
                 }
             };
             forbid(&spec["securityContext"], path, causes);
@@ -155,15 +158,15 @@ fn check_windows(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     });
 }
 
-/// Calls `look` with each container of a pod and its path, in Kubernetes' order.
+/// Calls `visit` with each container of a pod and its path, in Kubernetes' order.
 pub(crate) fn each_container(
     spec: &Value,
     path: &FieldPath,
-    mut look: impl FnMut(&Value, &FieldPath),
+    mut visit: impl FnMut(&Value, &FieldPath),
 ) {
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         for (container, at) in path.items(spec, list) {
-            look(container, &at);
+            visit(container, &at);
         }
     }
 }
@@ -196,15 +199,15 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_asks_for_what_its_system_has() {
-        let wrong = |spec: Value| {
+    fn a_pod_may_only_set_fields_that_its_os_supports() {
+        let errors = |spec: Value| {
             let mut causes = Causes::new();
             check_os(&spec, &FieldPath::new("spec"), &mut causes);
             texts(causes.into_vec())
         };
-        assert!(wrong(json!({})).is_empty());
+        assert!(errors(json!({})).is_empty());
         assert_eq!(
-            wrong(
+            errors(
                 json!({"os": {"name": "windows"}, "hostPID": false, "hostUsers": false, "securityContext": {"sysctls": []},
                 "containers": [{"securityContext": {"privileged": false}}]})
             ),
@@ -214,7 +217,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            wrong(
+            errors(
                 json!({"os": {"name": "linux"}, "containers": [{"securityContext": {"windowsOptions": {}}}]})
             ),
             [
@@ -222,7 +225,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            wrong(json!({"os": {"name": "plan9"}})),
+            errors(json!({"os": {"name": "plan9"}})),
             ["spec.os: Unsupported value: \"plan9\": supported values: \"linux\", \"windows\""]
         );
     }

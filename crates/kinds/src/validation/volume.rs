@@ -58,43 +58,43 @@ pub(crate) fn check_volumes(
     let mut names = BTreeSet::new();
     // An ephemeral volume gets a claim named `<pod>-<volume>`. That name must be valid, and no
     // other volume may refer to it.
-    let made = |volume: &&Value| !volume["ephemeral"].is_null();
+    let is_ephemeral = |volume: &&Value| !volume["ephemeral"].is_null();
     let claims: Vec<String> = volumes
         .iter()
-        .filter(made)
+        .filter(is_ephemeral)
         .map(|volume| format!("{pod}-{}", text(volume, "name")))
         .collect();
     for (index, volume) in volumes.iter().enumerate() {
         let path = path.index(index);
         let name = text(volume, "name");
         let at = path.child("name");
-        let mut wrong = Causes::new();
-        check_source(volume, &SOURCES, &path, &mut wrong);
-        if !pod.is_empty() && !name.is_empty() && made(&volume) {
+        let mut errors = Causes::new();
+        check_source(volume, &SOURCES, &path, &mut errors);
+        if !pod.is_empty() && !name.is_empty() && is_ephemeral(&volume) {
             let claim = format!("{pod}-{name}");
-            for why in dns_subdomain(&claim) {
-                wrong.invalid(&at, name, format!("PVC name {claim:?}: {why}"));
+            for detail in dns_subdomain(&claim) {
+                errors.invalid(&at, name, format!("PVC name {claim:?}: {detail}"));
             }
         }
-        wrong
+        errors
             .text(volume, &path, "name")
             .required()
             .format(dns_label);
         if names.contains(name) {
-            wrong.duplicate(&at, name);
+            errors.duplicate(&at, name);
         }
-        if wrong.is_empty() {
+        if errors.is_empty() {
             names.insert(name.to_owned());
         } else {
-            causes.extend(wrong);
+            causes.extend(errors);
         }
         let claim = text(&volume["persistentVolumeClaim"], "claimName");
-        if !pod.is_empty() && claims.iter().any(|made| made == claim) {
-            let why = "must not reference a PVC that gets created for an ephemeral volume";
+        if !pod.is_empty() && claims.iter().any(|generated| generated == claim) {
+            let detail = "must not reference a PVC that gets created for an ephemeral volume";
             causes.invalid(
                 &path.child("persistentVolumeClaim").child("claimName"),
                 claim,
-                why,
+                detail,
             );
         }
     }
@@ -391,8 +391,8 @@ pub(crate) fn check_field_ref(
         if is_known_field(target) {
             causes.not_supported(&path.child("fieldPath"), target, supported);
         } else {
-            let why = format!("error converting fieldPath: field label not supported: {target}");
-            causes.invalid(&path.child("fieldPath"), target, why);
+            let detail = format!("error converting fieldPath: field label not supported: {target}");
+            causes.invalid(&path.child("fieldPath"), target, detail);
         }
     }
 }
@@ -475,7 +475,7 @@ mod tests {
     use super::*;
     use crate::testing::texts;
 
-    fn wrong(volumes: &Value) -> Vec<String> {
+    fn errors(volumes: &Value) -> Vec<String> {
         let mut causes = Causes::new();
         check_volumes(
             volumes.as_array().unwrap(),
@@ -491,7 +491,7 @@ mod tests {
         let volumes = json!([{"name": "a", "emptyDir": {}}, {"name": "a", "emptyDir": {}}, {"emptyDir": {}},
             {"name": "b"}, {"name": "c", "emptyDir": {}, "hostPath": {}}]);
         assert_eq!(
-            wrong(&volumes),
+            errors(&volumes),
             [
                 "v[1].name: Duplicate value: \"a\"",
                 "v[2].name: Required value",
@@ -511,7 +511,7 @@ mod tests {
             {"name": "e", "projected": {"sources": [{"serviceAccountToken": {"expirationSeconds": 1, "path": "..t"}, "secret": {}}]}},
         ]);
         assert_eq!(
-            wrong(&volumes),
+            errors(&volumes),
             [
                 "v[0].configMap.name: Required value",
                 "v[0].configMap.defaultMode: Invalid value: 512: must be a number between 0 and 0777 (octal), both inclusive",

@@ -13,10 +13,10 @@ pub enum CodeCache {
 }
 
 impl CodeCache {
-    pub(crate) fn folder(&self) -> Option<PathBuf> {
+    pub(crate) fn directory(&self) -> Option<PathBuf> {
         match self {
             Self::BesideTests => beside_tests(&std::env::current_exe().ok()?),
-            Self::At(folder) => Some(folder.clone()),
+            Self::At(directory) => Some(directory.clone()),
             Self::Off => None,
         }
     }
@@ -27,7 +27,7 @@ impl CodeCache {
 fn beside_tests(program: &Path) -> Option<PathBuf> {
     let profile = program
         .parent()
-        .filter(|folder| folder.ends_with("deps"))?
+        .filter(|directory| directory.ends_with("deps"))?
         .parent()?;
     profile
         .join(".cargo-lock")
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_test_in_cargos_folder_has_a_cache_by_default() {
+    fn only_a_test_in_cargos_directory_has_a_cache_by_default() {
         let profile = tempfile::tempdir().unwrap();
         let of = |program: &str| beside_tests(&profile.path().join(program));
         assert_eq!(of("deps/test-1"), None);

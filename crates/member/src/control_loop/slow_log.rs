@@ -40,7 +40,7 @@ impl SlowLog {
             Input::Peer(..) => "peer message",
             Input::Persisted(_) => "durable batch",
             Input::Submit(..) => "proposal",
-            Input::Answered(..) => "answer to a controller",
+            Input::Responded(..) => "answer to a controller",
             Input::Read(_) => "read",
             Input::Heartbeat(_) => "node heartbeat",
             Input::SnapshotReceived { .. } | Input::SnapshotSaved { .. } => "snapshot",
@@ -53,7 +53,8 @@ impl SlowLog {
     pub(super) fn stepped(
         &mut self,
         me: MemberId,
-        (began, now): (Instant, Instant),
+        began: Instant,
+        now: Instant,
         input: &str,
         revisions: u64,
     ) {
@@ -69,7 +70,7 @@ impl SlowLog {
                 revisions,
                 leads,
                 skipped,
-                "a step of the brain was slow"
+                "a step of the control loop was slow"
             );
         }
     }
@@ -81,7 +82,7 @@ impl SlowLog {
         let cause = self.cause.take().unwrap_or(match leader {
             Some(_) => "another member won an election",
             None if before == Some(me) => "no majority answered, or a later term began",
-            None => "it fell silent, or a later term began",
+            None => "it stopped responding, or a later term began",
         });
         if let Some(MemberId(leader)) = before
             && let Some(skipped) = self.lost.pass(now)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use coracle_credentials::tls;
 use coracle_network::ingress::{self, IngressOptions, IngressTls};
-use coracle_network::{Opens, dns, services};
+use coracle_network::{ListenPolicy, dns, services};
 use coracle_replica::{Error, ErrorKind};
 
 use crate::member::{Member, Process};
@@ -25,13 +25,13 @@ pub(super) async fn start(
     let plane = Arc::clone(&member.api.data_plane);
     // Members in one process would compete for the same ports, so only the leader opens them.
     let opens = if process.is_single() {
-        Opens::Always
+        ListenPolicy::Always
     } else {
-        Opens::WhileLeading
+        ListenPolicy::WhileLeading
     };
     if let Some(address) = settings.node_ports() {
         member.spawn(
-            "the ports of Services",
+            "the Service listeners",
             services::serve(
                 Arc::clone(&plane),
                 address,
@@ -52,7 +52,7 @@ pub(super) async fn start(
         };
         let serving = ingress::serve(Arc::clone(&plane), options, tls, opens);
         member.spawn(
-            "the sockets of Ingresses",
+            "the Ingress listeners",
             serving.map_err(|error| Error::tls(&error))?,
         );
     }
@@ -68,7 +68,7 @@ pub(super) async fn start(
         if settings.docker.is_some() {
             member.spawn(
                 "the host's network",
-                coracle_network::host_network::leave_alone(Arc::clone(&plane)),
+                coracle_network::host_network::stay_disabled(Arc::clone(&plane)),
             );
         }
     }

@@ -41,7 +41,7 @@ impl MemberSet {
     ///
     /// An unresponsive Service does not fail the start, because the user needs a running cluster to
     /// fix the cause, such as a taint.
-    pub(crate) async fn publish_services(&self, patience: Duration) -> ClusterResult<()> {
+    pub(crate) async fn publish_services(&self, timeout: Duration) -> ClusterResult<()> {
         let names = &self.process.settings.services;
         for (name, request) in names
             .iter()
@@ -55,7 +55,7 @@ impl MemberSet {
                 return Err(Error::new(ErrorKind::Api, message));
             }
         }
-        let deadline = tokio::time::Instant::now() + patience;
+        let deadline = tokio::time::Instant::now() + timeout;
         let dial = self.dialer();
         for name in names {
             let to = Destination {

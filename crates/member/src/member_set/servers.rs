@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_raft::MemberId;
 use coracle_server::http::HttpServer;
+use parking_lot::RwLock;
 
 /// The delay before a connection is refused. Without it, a client that retries without backoff
 /// would spin and keep a paused clock from advancing.
@@ -19,16 +20,13 @@ pub struct Servers(RwLock<BTreeMap<MemberId, Arc<HttpServer>>>);
 impl Servers {
     /// Records the server of a member that has just started.
     pub(super) fn set(&self, id: MemberId, server: &Arc<HttpServer>) {
-        self.0
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(id, Arc::clone(server));
+        self.0.write().insert(id, Arc::clone(server));
     }
 
     /// Returns the first running member that has caught up. Falls back to one that is still
     /// starting, and then to a stopped one.
     pub fn best(&self) -> Arc<HttpServer> {
-        let servers = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let servers = self.0.read();
         let rank = |server: &&Arc<HttpServer>| {
             (
                 server.replica.shutdown.is_cancelled(),
@@ -47,25 +45,20 @@ impl Servers {
     /// as its socket would.
     pub(super) async fn connect(&self, member: Option<MemberId>) -> io::Result<Arc<HttpServer>> {
         let server = match member {
-            Some(id) => self
-                .0
-                .read()
-                .unwrap_or_else(PoisonError::into_inner)
-                .get(&id)
-                .cloned(),
+            Some(id) => self.0.read().get(&id).cloned(),
             None => Some(self.best()),
         };
         if let Some(server) = server.filter(|server| !server.replica.shutdown.is_cancelled()) {
             return Ok(server);
         }
         tokio::time::sleep(REFUSAL_WAIT).await;
-        let why = member.map_or_else(
+        let reason = member.map_or_else(
             || "no member is running".to_owned(),
             |id| format!("member {} is not running", id.0),
         );
         Err(io::Error::new(
             io::ErrorKind::ConnectionRefused,
-            format!("connection refused: {why}"),
+            format!("connection refused: {reason}"),
         ))
     }
 }

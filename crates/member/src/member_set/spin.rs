@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use coracle_replica::clock::Clock;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// The default limit on the real time that requests may take at one virtual instant.
@@ -71,7 +72,7 @@ impl SpinDetector {
         if !self.clock.is_virtual() {
             return;
         }
-        let mut burst = self.burst.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut burst = self.burst.lock();
         burst.add(self.clock.now().mono, Instant::now(), name);
         if burst.requests >= REQUESTS_MIN && burst.took >= self.timeout {
             let _ = self

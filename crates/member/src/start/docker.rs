@@ -9,7 +9,7 @@ use coracle_api::resources::NODES;
 use coracle_credentials::identity::Identity;
 use coracle_network::host_network::{Helpers, SourceNat, Starting};
 use coracle_node::{NodeConfig, RuntimeInfo};
-use coracle_node_driver::node::{Known, Part, Runtimes};
+use coracle_node_driver::node::{Part, Runtimes, SharedState};
 use coracle_replica::{Error, ErrorKind};
 use coracle_runtime::{ByteStream, Runtime, RuntimeKind};
 use coracle_runtime_docker::{
@@ -19,7 +19,7 @@ use coracle_server::api_server::ApiServer;
 use futures_util::future::BoxFuture;
 
 use super::range;
-use super::real_node::Making;
+use super::real_node::RuntimeBuilder;
 use crate::config::{ClusterClock, ClusterConfig};
 use crate::member::Process;
 
@@ -37,18 +37,19 @@ pub(super) fn socket(options: &ClusterConfig) -> Option<&Path> {
 
 /// Starts helper containers that change the host's network.
 #[derive(Debug)]
-struct OnEngine(HelperOptions);
+struct DockerHelpers(HelperOptions);
 
-impl Helpers for OnEngine {
+impl Helpers for DockerHelpers {
     fn start(&self) -> Starting {
-        Box::pin(start_helper(self.0.clone()))
+        let starting = start_helper(self.0.clone());
+        Box::pin(async move { starting.await.map_err(Into::into) })
     }
 }
 
 #[derive(Debug)]
-struct Translated(Arc<SourceNat>);
+struct NatConnector(Arc<SourceNat>);
 
-impl Connector for Translated {
+impl Connector for NatConnector {
     fn connect(
         &self,
         client: Ipv4Addr,
@@ -63,7 +64,7 @@ impl Connector for Translated {
 pub(super) fn helpers(options: &ClusterConfig, identity: &Identity) -> Option<Box<dyn Helpers>> {
     let arguments = options.host_network_helper.clone()?;
     let socket = socket(options)?.to_owned();
-    Some(Box::new(OnEngine(HelperOptions {
+    Some(Box::new(DockerHelpers(HelperOptions {
         socket,
         cluster: identity.short_name(),
         arguments,
@@ -92,24 +93,24 @@ pub(super) async fn free_range(
 
 /// Starts both runtimes, and records Docker Engine's features in the node's configuration.
 pub(super) fn beside_wasm(
-    making: &Making<'_>,
+    builder: &RuntimeBuilder<'_>,
     config: &mut NodeConfig,
     socket: &Path,
 ) -> Result<Arc<dyn Runtime>, Error> {
-    let known = Arc::new(Known::new(Arc::clone(&making.host)));
+    let known = Arc::new(SharedState::new(Arc::clone(&builder.host)));
     let part = |runtime| {
         Arc::new(Part {
             runtime,
-            host: Arc::clone(&making.host),
+            host: Arc::clone(&builder.host),
             known: Arc::clone(&known),
         })
     };
-    let wasm = making.wasm(config, part(RuntimeKind::Wasm))?;
-    let mut docker = options(making.process, config, socket);
-    docker.state_dir = making.folder.map(|folder| folder.join("docker"));
-    if making.process.settings.host_network {
-        let nat = SourceNat::new(Arc::clone(&making.process.privileged), docker.subnet().1);
-        docker.connector = Some(Arc::new(Translated(nat)));
+    let wasm = builder.wasm(config, part(RuntimeKind::Wasm))?;
+    let mut docker = options(builder.process, config, socket);
+    docker.state_dir = builder.directory.map(|directory| directory.join("docker"));
+    if builder.process.settings.host_network {
+        let nat = SourceNat::new(Arc::clone(&builder.process.privileged), docker.subnet().1);
+        docker.connector = Some(Arc::new(NatConnector(nat)));
     }
     let docker = DockerRuntime::new(docker, part(RuntimeKind::Container)).map_err(|source| {
         Error::new(
@@ -118,13 +119,13 @@ pub(super) fn beside_wasm(
         )
         .because(source)
     })?;
-    making
+    builder
         .process
         .images
         .set_docker(&config.name, Arc::clone(&docker));
     // Without a data directory, the runtime's state is not covered by the paths that are already
     // protected.
-    if making.folder.is_none() {
+    if builder.directory.is_none() {
         config.protected_paths.push(docker.state_dir().to_owned());
     }
     config

@@ -11,43 +11,41 @@ use coracle_server::api_server::ApiServer;
 use futures_util::future::try_join_all;
 
 use super::registration::{PREFIX, prefix_for, register};
-use crate::config::ClusterConfig;
+use crate::config::{ClusterConfig, ConfigError};
 
 /// How many Nodes are created concurrently. The first ones are created one at a time, so that their
 /// pod ranges follow their numbers.
-const WAVE: usize = 64;
+const BATCH_SIZE: usize = 64;
 /// The prefix length of the widest range that a fake node can have.
-const WIDEST: u8 = 16;
+const PREFIX_MIN: u8 = 16;
 
 fn prefix(options: &ClusterConfig) -> u8 {
-    prefix_for(WIDEST, options.capacity.unwrap_or(FAKE_CAPACITY).pods).unwrap_or(WIDEST)
+    prefix_for(PREFIX_MIN, options.capacity.unwrap_or(FAKE_CAPACITY).pods).unwrap_or(PREFIX_MIN)
 }
 
 /// Rejects more fake nodes than there are pod ranges in a /8.
-pub(super) fn check(options: &ClusterConfig) -> Result<(), String> {
-    let asked = options.fake_nodes;
-    let most = 1_usize << (prefix(options) - 8);
-    if asked > most {
-        return Err(format!(
-            "{asked} fake nodes do not fit: the addresses of their pods suffice for {most} nodes"
-        ));
+pub(super) fn check(options: &ClusterConfig) -> Result<(), ConfigError> {
+    let requested = options.fake_nodes;
+    let limit = 1_usize << (prefix(options) - 8);
+    if requested > limit {
+        return Err(ConfigError::TooManyFakeNodes { requested, limit });
     }
     Ok(())
 }
 
 /// Creates the fake Nodes that do not exist yet.
-pub(super) async fn make(options: &ClusterConfig, api: &ApiServer) -> Result<(), Error> {
-    let mut wave = Vec::new();
+pub(super) async fn create(options: &ClusterConfig, api: &ApiServer) -> Result<(), Error> {
+    let mut batch = Vec::new();
     for index in 0..options.fake_nodes {
-        wave.push(Box::pin(make_one(options, api, index)));
-        if index <= WAVE || wave.len() == WAVE || index + 1 == options.fake_nodes {
-            try_join_all(std::mem::take(&mut wave)).await?;
+        batch.push(Box::pin(create_one(options, api, index)));
+        if index <= BATCH_SIZE || batch.len() == BATCH_SIZE || index + 1 == options.fake_nodes {
+            try_join_all(std::mem::take(&mut batch)).await?;
         }
     }
     Ok(())
 }
 
-async fn make_one(options: &ClusterConfig, api: &ApiServer, index: usize) -> Result<(), Error> {
+async fn create_one(options: &ClusterConfig, api: &ApiServer, index: usize) -> Result<(), Error> {
     let mut config = NodeConfig::new(format!("fake-{index}"));
     config.capacity = options.capacity.unwrap_or(FAKE_CAPACITY);
     config.annotations.insert(

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_engine::member_controller::{MisplacedPods, RemovedNodes};
 use coracle_node::Input;
-use coracle_node_driver::node::{News, NodeLoop};
+use coracle_node_driver::node::{NodeLoop, NodeMessage};
 use coracle_replica::Error;
 use futures_util::stream;
 use tokio::sync::mpsc;
@@ -22,14 +22,15 @@ pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<(), 
     if process.settings.has_node() {
         let joining = join(process, member, &sender).await?;
         let node = process.name_of(member.id);
-        let news = sender.clone();
+        let messages = sender.clone();
         let directory = process
             .directory_of(member.id)
             .map(|directory| directory.path().to_owned());
         let own = node.clone();
-        let wake =
-            move |name| drop(news.send(News::agent(own.as_str(), Input::ImageChanged(name))));
-        let _ = sender.send(News::Join(Box::new(joining)));
+        let wake = move |name| {
+            drop(messages.send(NodeMessage::agent(own.as_str(), Input::ImageChanged(name))));
+        };
+        let _ = sender.send(NodeMessage::Join(Box::new(joining)));
         process.nodes.images.add(
             &node,
             process.images.stores(&node),
@@ -47,7 +48,7 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
     // A worker does not have the cluster's signing keys.
     if !member.api.replica.is_worker {
         member.spawn(
-            "the signer of certificates",
+            "the certificate signer",
             coracle_credentials::signer::run(
                 member.reconciler(),
                 Arc::clone(&member.api.keyring),
@@ -59,7 +60,7 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
                 member.reconciler(),
                 Arc::clone(&member.api.keyring),
             );
-            member.spawn("the tokens of Secrets", filling);
+            member.spawn("the token Secret controller", filling);
         }
     }
     if options.has_node() && options.clock == ClusterClock::System {
@@ -70,14 +71,16 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
         let docker = options.docker.clone();
         #[cfg(not(feature = "docker"))]
         let docker = None;
-        let folders = coracle_node_driver::volumes::Folders::new(directory, docker);
-        let reconcilers = (member.reconciler(), member.reconciler());
+        let directories = coracle_node_driver::volumes::Directories::new(directory, docker);
         member.spawn(
-            "the folders of volumes",
-            member.api.volumes().run(folders, reconcilers),
+            "the volume controller",
+            member
+                .api
+                .volumes()
+                .run(directories, member.reconciler(), member.reconciler()),
         );
         member.spawn(
-            "the copies of images",
+            "image replication",
             member.api.copies().run(member.reconciler()),
         );
         let misplaced = MisplacedPods {
@@ -105,18 +108,15 @@ pub(crate) fn start_removals(process: &Process, member: &mut Member) {
 }
 
 /// Starts a node loop that has no nodes yet, and returns its event queue.
-pub fn start_loop(process: &Process, member: &mut Member) -> mpsc::UnboundedSender<News> {
-    let records = (
-        Arc::clone(&process.logs),
-        Arc::clone(&process.images),
-        Arc::clone(&member.server.metrics),
-    );
+pub fn start_loop(process: &Process, member: &mut Member) -> mpsc::UnboundedSender<NodeMessage> {
     let api = Arc::clone(&member.api);
     let address = member.node_address.subscribe();
     let (nodes, sender) = NodeLoop::new(
         member.id,
         api,
-        records,
+        Arc::clone(&process.logs),
+        Arc::clone(&process.images),
+        Arc::clone(&member.server.metrics),
         address,
         process.settings.scripts.clone(),
     );

@@ -11,7 +11,7 @@ use coracle_node::{Capacity, NodeAgent, NodeConfig, RuntimeFeature, RuntimeInfo}
 #[cfg(feature = "wasm")]
 use coracle_node_driver::images;
 use coracle_node_driver::key_values::pods::Pods;
-use coracle_node_driver::node::{Host, Joining, Keeper, News};
+use coracle_node_driver::node::{CheckpointStore, Host, NewNode, NodeMessage};
 use coracle_replica::{Error, ErrorKind};
 use coracle_runtime::{Runtime, RuntimeHost, RuntimeKind};
 use coracle_runtime_function::{FunctionOptions, FunctionRuntime};
@@ -45,8 +45,8 @@ const VIRTUAL_CAPACITY: Capacity = Capacity {
 pub(super) async fn join(
     process: &Process,
     member: &mut Member,
-    news: &mpsc::UnboundedSender<News>,
-) -> Result<Joining, Error> {
+    sender: &mpsc::UnboundedSender<NodeMessage>,
+) -> Result<NewNode, Error> {
     let options = &process.settings;
     let api = &Arc::clone(&member.api);
     let directory = process.directory_of(member.id);
@@ -60,9 +60,7 @@ pub(super) async fn join(
             .into_iter()
             .collect();
     }
-    let functions = options
-        .checked_functions()
-        .map_err(|why| Error::new(ErrorKind::Invalid, why))?;
+    let functions = options.checked_functions()?;
     name_runtimes(&mut config, !functions.is_empty())?;
     services::describe(&mut config, functions.keys(), &options.services);
     let memory_max = match options.clock {
@@ -115,10 +113,10 @@ pub(super) async fn join(
     let range = None;
     config.labels.insert(api.node_role().into(), String::new());
     register(api, &mut config, range).await?;
-    if let Some(request) = services::withdrawal(&api.replica.local_view(), &config) {
+    if let Some(request) = services::cleanup_request(&api.replica.local_view(), &config) {
         let own = Arc::clone(api);
         let mut views = api.replica.views.clone();
-        let withdrawal = async move {
+        let cleanup = async move {
             let is_current = views.wait_for(coracle_engine::has_state).await.is_ok();
             if is_current && let Some(status) = own.respond(request).await.failure() {
                 tracing::warn!(
@@ -130,22 +128,22 @@ pub(super) async fn join(
         // A member without a majority must still start its node, so it sends the request in the
         // background.
         if api.replica.is_current() {
-            withdrawal.await;
+            cleanup.await;
         } else {
-            drop(coracle_network::task::spawn(withdrawal));
+            drop(coracle_network::task::spawn(cleanup));
         }
     }
     let host = Arc::new(Host {
         node: config.name.clone(),
-        news: news.clone(),
+        messages: sender.clone(),
         logs: Arc::clone(&process.logs),
         options: Arc::clone(&api.options),
         key_values: Arc::new(Pods::new(Arc::clone(&api.key_values))),
         data_plane: Arc::downgrade(&api.data_plane),
         functions: OnceLock::new(),
     });
-    let folder = directory.as_ref().map(DataDirectory::path);
-    protect(process, folder, &mut config)?;
+    let data_dir = directory.as_ref().map(DataDirectory::path);
+    protect(process, data_dir, &mut config)?;
     if options.clock == ClusterClock::System {
         let images = Arc::clone(&process.images);
         let shutdown = api.replica.shutdown.clone();
@@ -153,17 +151,17 @@ pub(super) async fn join(
             images,
             shutdown,
             node: config.name.clone(),
-            folder: folder.map_or_else(std::env::temp_dir, Path::to_owned),
+            directory: data_dir.map_or_else(std::env::temp_dir, Path::to_owned),
             #[cfg(feature = "wasm")]
             guests: Arc::clone(&memory),
         };
-        member.spawn("the measurement of the machine", meter.run(news.clone()));
+        member.spawn("the resource monitor", meter.run(sender.clone()));
     }
     #[cfg(feature = "wasm")]
     let other = Some(
-        Making {
+        RuntimeBuilder {
             process,
-            folder,
+            directory: data_dir,
             placement,
             memory,
             host: host.clone(),
@@ -177,7 +175,7 @@ pub(super) async fn join(
         other => {
             // Share the WebAssembly runtime's directory, so that it cleans up the files of pods
             // that are no longer known after a restart.
-            let pods_dir = folder.map(|folder| folder.join("wasm").join("pods"));
+            let pods_dir = data_dir.map(|dir| dir.join("wasm").join("pods"));
             let measures_cpu = options.clock == ClusterClock::System;
             start_functions(
                 FunctionOptions {
@@ -191,19 +189,19 @@ pub(super) async fn join(
             )?
         }
     };
-    let (keeper, checkpoint) = match directory {
+    let (checkpoint_store, checkpoint) = match directory {
         Some(directory) => {
-            let (keeper, checkpoint) = Keeper::open(directory, &config.name);
-            (Some(keeper), checkpoint)
+            let (checkpoint_store, checkpoint) = CheckpointStore::open(directory, &config.name);
+            (Some(checkpoint_store), checkpoint)
         }
         None => (None, None),
     };
-    config.checkpoints = keeper.is_some();
+    config.checkpoints = checkpoint_store.is_some();
     let agent = NodeAgent::new(config, checkpoint, api.fork_rng());
-    Ok(Joining {
+    Ok(NewNode {
         agent,
         runtime,
-        keeper,
+        checkpoint_store,
     })
 }
 
@@ -236,7 +234,7 @@ fn start_functions(
         |source| {
             Error::new(
                 ErrorKind::Runtime,
-                "cannot make a folder for the pods of functions",
+                "cannot create a directory for the pods of functions",
             )
             .because(source)
         },
@@ -250,8 +248,12 @@ fn start_functions(
 }
 
 /// Lists the paths that no pod may mount. All members in the process share the data directory, and
-/// `folder` is this member's part of it.
-fn protect(process: &Process, folder: Option<&Path>, config: &mut NodeConfig) -> Result<(), Error> {
+/// `data_dir` is this member's part of it.
+fn protect(
+    process: &Process,
+    data_dir: Option<&Path>,
+    config: &mut NodeConfig,
+) -> Result<(), Error> {
     let absolute = |path: &Path| {
         let failed = |source| {
             Error::new(
@@ -282,30 +284,30 @@ fn protect(process: &Process, folder: Option<&Path>, config: &mut NodeConfig) ->
         process
             .settings
             .code_cache
-            .folder()
+            .directory()
             .as_deref()
             .map(absolute)
             .transpose()?,
     );
-    config.volumes_dir = folder
-        .map(|folder| absolute(&folder.join(coracle_node_driver::claims::VOLUMES)))
+    config.volumes_dir = data_dir
+        .map(|dir| absolute(&dir.join(coracle_node_driver::claims::VOLUMES)))
         .transpose()?;
     Ok(())
 }
 
 /// The inputs for creating a node's runtimes.
 #[cfg(feature = "wasm")]
-pub(super) struct Making<'a> {
+pub(super) struct RuntimeBuilder<'a> {
     pub(super) process: &'a Process,
     /// The member's data directory.
-    pub(super) folder: Option<&'a Path>,
+    pub(super) directory: Option<&'a Path>,
     pub(super) placement: Placement,
     memory: Arc<NodeMemory>,
     pub(super) host: Arc<dyn RuntimeHost>,
 }
 
 #[cfg(feature = "wasm")]
-impl Making<'_> {
+impl RuntimeBuilder<'_> {
     /// Starts the runtimes and describes them in the node's configuration.
     fn runtimes(self, config: &mut NodeConfig) -> Result<Arc<dyn Runtime>, Error> {
         #[cfg(feature = "docker")]
@@ -335,21 +337,19 @@ impl Making<'_> {
                 one.clone()
             }
         };
-        let offered = (
-            registries,
-            options.interfaces.iter().map(granted).collect(),
-            options.formats.clone(),
-        );
-        let folders = (self.folder, options.code_cache.folder());
-        let wasm = images::start_wasm(
-            folders,
-            (pods, options.guest_stack),
+        let settings = images::WasmSettings {
+            directory: self.directory,
+            code_cache: options.code_cache.directory(),
+            pods,
+            stack: options.guest_stack,
             placement,
             memory,
             builtin,
-            offered,
-            host,
-        )?;
+            registries,
+            interfaces: options.interfaces.iter().map(granted).collect(),
+            formats: options.formats.clone(),
+        };
+        let wasm = images::start_wasm(settings, host)?;
         let labels = options
             .interfaces
             .iter()
@@ -384,7 +384,7 @@ impl Making<'_> {
             .nodes
             .libraries
             .add(&config.name, Arc::clone(&wasm));
-        if self.folder.is_none() {
+        if self.directory.is_none() {
             // The temporary directory holds the pods' Secrets.
             config.protected_paths.push(wasm.state_dir().to_owned());
         }

@@ -42,9 +42,9 @@ pub(super) async fn register(
             range.or_else(|| wide_range(&api.replica.view(), &api.options, config.capacity.pods));
         let mut refused = true;
         if let Some((network, prefix)) = range {
-            let mut asking = node.clone();
-            asking["spec"] = json!({"podCIDR": format!("{network}/{prefix}")});
-            refused = create(asking).await.failure().is_some();
+            let mut with_range = node.clone();
+            with_range["spec"] = json!({"podCIDR": format!("{network}/{prefix}")});
+            refused = create(with_range).await.failure().is_some();
         }
         // Fall back to a range that the cluster assigns. A 409 means that the Node already exists,
         // which is fine.
@@ -82,7 +82,8 @@ fn wide_range(view: &View, server: &ServerOptions, pods: u32) -> Option<(Ipv4Add
         return None;
     }
     free_range(
-        (server.ranges.pod_network.into(), server.ranges.pod_prefix),
+        server.ranges.pod_network.into(),
+        server.ranges.pod_prefix,
         &taken(view),
         pods,
     )
@@ -99,7 +100,7 @@ fn taken(view: &View) -> Vec<(u32, u8)> {
 #[cfg(feature = "docker")]
 pub(super) fn is_free(view: &View) -> impl Fn(&(Ipv4Addr, u8)) -> bool + use<> {
     let taken = taken(view);
-    move |(network, prefix)| !overlaps(((*network).into(), *prefix), &taken)
+    move |(network, prefix)| !overlaps((*network).into(), *prefix, &taken)
 }
 
 fn parse(range: &str) -> Option<(u32, u8)> {
@@ -115,18 +116,15 @@ fn parse(range: &str) -> Option<(u32, u8)> {
 
 /// Finds the last free range that is large enough. Searching from the end keeps it away from
 /// default ranges, which the cluster assigns from the start.
-fn free_range(
-    (network, prefix): (u32, u8),
-    taken: &[(u32, u8)],
-    pods: u32,
-) -> Option<(Ipv4Addr, u8)> {
-    let wanted = prefix_for(prefix, pods).filter(|wanted| *wanted != PREFIX)?;
-    let mut ranges = (0..1_u32 << (wanted - prefix))
+fn free_range(network: u32, prefix: u8, taken: &[(u32, u8)], pods: u32) -> Option<(Ipv4Addr, u8)> {
+    let desired_prefix =
+        prefix_for(prefix, pods).filter(|desired_prefix| *desired_prefix != PREFIX)?;
+    let mut ranges = (0..1_u32 << (desired_prefix - prefix))
         .rev()
-        .map(|index| network + (index << (32 - wanted)));
+        .map(|index| network + (index << (32 - desired_prefix)));
     ranges
-        .find(|first| !overlaps((*first, wanted), taken))
-        .map(|first| (first.into(), wanted))
+        .find(|first| !overlaps(*first, desired_prefix, taken))
+        .map(|first| (first.into(), desired_prefix))
 }
 
 /// Returns the prefix length of a range with room for `pods` in each half, or `None` if the
@@ -139,7 +137,7 @@ pub(super) fn prefix_for(cluster: u8, pods: u32) -> Option<u8> {
 }
 
 /// Returns whether a range overlaps any range in `taken`.
-fn overlaps((first, prefix): (u32, u8), taken: &[(u32, u8)]) -> bool {
+fn overlaps(first: u32, prefix: u8, taken: &[(u32, u8)]) -> bool {
     let mask = |other: u8| u32::MAX << (32 - prefix.min(other));
     taken
         .iter()
@@ -150,15 +148,17 @@ fn overlaps((first, prefix): (u32, u8), taken: &[(u32, u8)]) -> bool {
 mod tests {
     use super::*;
 
-    const CLUSTER: (u32, u8) = (0x0a2a_0000, 16);
+    const CLUSTER_NETWORK: u32 = 0x0a2a_0000;
+    const CLUSTER_PREFIX: u8 = 16;
 
     fn free(taken: &[&str], pods: u32) -> Option<String> {
         let taken: Vec<_> = taken.iter().map(|range| parse(range).unwrap()).collect();
-        free_range(CLUSTER, &taken, pods).map(|(network, prefix)| format!("{network}/{prefix}"))
+        free_range(CLUSTER_NETWORK, CLUSTER_PREFIX, &taken, pods)
+            .map(|(network, prefix)| format!("{network}/{prefix}"))
     }
 
     #[test]
-    fn a_node_of_many_pods_asks_for_addresses_for_all_of_them() {
+    fn a_node_with_many_pods_requests_addresses_for_all_of_them() {
         assert_eq!(free(&[], 110), None);
         assert_eq!(free(&[], 127), None);
         assert_eq!(free(&[], 128).as_deref(), Some("10.42.254.0/23"));
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_another_node_has_is_never_asked_for() {
+    fn the_range_of_another_node_is_never_requested() {
         assert_eq!(
             free(&["10.42.200.0/24"], 10_000).as_deref(),
             Some("10.42.0.0/17")

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_node::{NodeConfig, Signal, Supplies, Supply};
+use coracle_node::{Availability, Measurements, NodeConfig, Signal};
 use coracle_node_driver::images::Images;
-use coracle_node_driver::node::News;
+use coracle_node_driver::node::NodeMessage;
 use coracle_os::{Amount, disk, machine};
 use coracle_replica::{Error, ErrorKind};
 #[cfg(feature = "wasm")]
@@ -74,35 +74,35 @@ pub(super) fn reserve(options: &ClusterConfig, config: &mut NodeConfig) -> Resul
 pub(super) struct Meter {
     #[cfg_attr(
         not(feature = "docker"),
-        expect(dead_code, reason = "it names the folder of Docker Engine")
+        expect(dead_code, reason = "it names the data directory of Docker Engine")
     )]
     pub(super) images: Arc<Images>,
     pub(super) shutdown: tokio_util::sync::CancellationToken,
     pub(super) node: String,
     /// A directory on the file system that holds the node's state.
-    pub(super) folder: PathBuf,
+    pub(super) directory: PathBuf,
     #[cfg(feature = "wasm")]
     pub(super) guests: Arc<NodeMemory>,
 }
 
 impl Meter {
     /// Sends measurements to the node until the member stops.
-    pub(super) async fn run(self, news: mpsc::UnboundedSender<News>) {
+    pub(super) async fn run(self, messages: mpsc::UnboundedSender<NodeMessage>) {
         let measure = async {
             let mut resolver = None;
             loop {
                 // A laptop gets different name servers and search domains on each network.
                 let newest = super::machine::machine_resolver();
                 if resolver.replace(newest.clone()).as_ref() != Some(&newest) {
-                    let _ = news.send(News::agent(
+                    let _ = messages.send(NodeMessage::agent(
                         self.node.as_str(),
                         coracle_node::Input::Resolver(newest),
                     ));
                 }
-                let (supplies, interval) = self.measure();
-                let _ = news.send(News::agent(
+                let (measurements, interval) = self.measure();
+                let _ = messages.send(NodeMessage::agent(
                     self.node.as_str(),
-                    coracle_node::Input::Measured(supplies),
+                    coracle_node::Input::Measured(measurements),
                 ));
                 tokio::time::sleep(interval).await;
             }
@@ -111,8 +111,8 @@ impl Meter {
     }
 
     /// Returns the available resources, and the time until the next measurement.
-    fn measure(&self) -> (Supplies, Duration) {
-        let mut supplies = Supplies::new();
+    fn measure(&self) -> (Measurements, Duration) {
+        let mut measurements = Measurements::new();
         let mut interval = INTERVAL_MAX;
         if let Some((
             Amount {
@@ -128,10 +128,13 @@ impl Meter {
                 available.min(self.guests.available())
             };
             #[cfg(not(feature = "wasm"))]
-            let (for_pods, _) = (available, resident);
-            supplies.insert(
+            let for_pods = {
+                let _ = resident;
+                available
+            };
+            measurements.insert(
                 Signal::Memory,
-                Supply {
+                Availability {
                     capacity,
                     available: for_pods,
                 },
@@ -139,7 +142,7 @@ impl Meter {
             interval =
                 Duration::from_millis(available / FILL_RATE).clamp(INTERVAL_MIN, INTERVAL_MAX);
         }
-        let (bytes, inodes) = file_system(&self.folder).unzip();
+        let (bytes, inodes) = file_system(&self.directory).unzip();
         #[cfg(feature = "docker")]
         let of_engine = self
             .images
@@ -158,7 +161,7 @@ impl Meter {
         // filtered out below.
         let known = others
             .into_iter()
-            .filter_map(|(signal, supply)| Some((signal, supply?)));
+            .filter_map(|(signal, availability)| Some((signal, availability?)));
         let known = known.map(
             |(
                 signal,
@@ -169,21 +172,21 @@ impl Meter {
             )| {
                 (
                     signal,
-                    Supply {
+                    Availability {
                         capacity,
                         available,
                     },
                 )
             },
         );
-        supplies.extend(known.filter(|(_, supply)| supply.capacity > 0));
-        (supplies, interval)
+        measurements.extend(known.filter(|(_, availability)| availability.capacity > 0));
+        (measurements, interval)
     }
 }
 
 /// Returns the bytes and inodes of the file system that holds a directory.
-fn file_system(folder: &Path) -> Option<(Amount, Amount)> {
-    disk::space(folder)
+fn file_system(directory: &Path) -> Option<(Amount, Amount)> {
+    disk::space(directory)
         .ok()
         .map(|space| (space.bytes, space.inodes))
 }
@@ -201,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn the_member_keeps_a_quarter_of_a_small_machine_unless_it_is_told_otherwise() {
+    fn the_member_reserves_a_quarter_of_a_small_machine_by_default() {
         let usual = ClusterConfig::default;
         let reserving = |bytes| ClusterConfig {
             reserved_memory: Some(bytes),

@@ -56,7 +56,7 @@ impl Connection {
     }
 
     /// Re-registers the socket with the current tokio runtime.
-    pub(crate) fn moved_here(self) -> io::Result<Self> {
+    pub(crate) fn register_here(self) -> io::Result<Self> {
         Ok(Self {
             stream: TcpStream::from_std(self.stream.into_std()?)?,
             last_sent: self.last_sent,

@@ -6,8 +6,8 @@ use tokio::time::timeout;
 
 use super::*;
 
-const MOST: usize = 8;
-const PATIENCE: Duration = Duration::from_secs(30);
+const LIMIT: usize = 8;
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 async fn echo_server() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -17,7 +17,7 @@ async fn echo_server() -> SocketAddr {
             let (mut reader, mut writer) = tokio::io::split(stream);
             let _ = tokio::io::copy(&mut reader, &mut writer).await;
         };
-        connections(&listener, MOST, &CancellationToken::new(), echo).await;
+        connections(&listener, LIMIT, &CancellationToken::new(), echo).await;
     });
     address
 }
@@ -34,7 +34,7 @@ async fn is_served(stream: &mut TcpStream) -> bool {
         stream.write_u8(7).await?;
         stream.read_u8().await
     };
-    matches!(timeout(PATIENCE, echo).await, Ok(Ok(7)))
+    matches!(timeout(TIMEOUT, echo).await, Ok(Ok(7)))
 }
 
 #[tokio::test]
@@ -43,7 +43,7 @@ async fn stalled_connections_of_a_few_addresses_neither_block_nor_close_those_of
     let mut earlier = connect(server, 2).await;
     let mut stalled = Vec::new();
     for host in [3, 4] {
-        for _ in 0..5 * MOST {
+        for _ in 0..5 * LIMIT {
             stalled.push(connect(server, host).await);
         }
     }
@@ -55,7 +55,7 @@ async fn stalled_connections_of_a_few_addresses_neither_block_nor_close_those_of
 async fn a_client_beyond_the_share_of_its_address_is_served_when_another_one_leaves() {
     let server = echo_server().await;
     let mut open = Vec::new();
-    for _ in 0..=MOST * 3 / 4 {
+    for _ in 0..=LIMIT * 3 / 4 {
         open.push(connect(server, 2).await);
     }
     open.remove(0);
@@ -69,14 +69,14 @@ async fn a_stalled_connection_gives_way_to_its_own_address_and_one_that_is_in_us
     let server = echo_server().await;
     let mut in_use = connect(server, 2).await;
     let mut stalled = Vec::new();
-    for _ in 1..MOST * 3 / 4 {
+    for _ in 1..LIMIT * 3 / 4 {
         stalled.push(connect(server, 2).await);
     }
     let mut late = connect(server, 2).await;
     let keeps_talking = async {
-        let mut turns = tokio::time::interval(Duration::from_millis(20));
+        let mut balancer = tokio::time::interval(Duration::from_millis(20));
         while is_served(&mut in_use).await {
-            turns.tick().await;
+            balancer.tick().await;
         }
     };
     tokio::select! {

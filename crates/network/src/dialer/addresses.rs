@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 
 use coracle_api::resources::{NODES, SERVICES};
 use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::{Fields, GroupResource, Object, ObjectKey, Revision};
 use coracle_store::View;
+use parking_lot::Mutex;
 
 use super::Service;
 
@@ -24,12 +24,12 @@ pub struct Addresses {
 impl Addresses {
     /// The Services that have this external or load balancer address, in key order.
     pub(crate) fn services(&self, view: &View, address: IpAddr) -> Vec<ObjectKey> {
-        let mut index = self.services.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.services.lock();
         index.follow(view, &SERVICES, |object| {
             let Ok(service) = object.decode::<Service>() else {
                 return Vec::new();
             };
-            service.outer_addresses().collect()
+            service.external_addresses().collect()
         });
         index
             .owners
@@ -44,7 +44,7 @@ impl Addresses {
     #[cfg(target_os = "linux")]
     pub(crate) fn is_gateway(&self, view: &View, address: IpAddr) -> bool {
         const FIELDS: Fields = Fields::Only(&[("spec", Fields::All)]);
-        let mut index = self.gateways.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.gateways.lock();
         index.follow(view, &NODES, |node| {
             let range = node.fields(FIELDS)["spec"]["podCIDR"]
                 .as_str()
@@ -84,7 +84,7 @@ impl Addresses {
         if address.is_loopback() {
             return true;
         }
-        let mut index = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.nodes.lock();
         index.follow(view, &NODES, |object| {
             let node = object.fields(FIELDS);
             let entries = node["status"]["addresses"].as_array().into_iter().flatten();

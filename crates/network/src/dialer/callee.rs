@@ -6,7 +6,7 @@ use coracle_api::{ObjectKey, Uid};
 use coracle_runtime::OpenError;
 
 use super::endpoints::{ANY_PORT, Endpoint};
-use super::{Attempts, ServicePort, Via, WhileEnding, count};
+use super::{Attempts, ServicePort, Via, WhileTerminating, count};
 use crate::DataPlane;
 use crate::traffic::Open;
 
@@ -21,7 +21,7 @@ pub struct CalleePod {
     pub node: String,
     pub pod: Uid,
     /// Whether the pod accepts the call while it is being deleted.
-    pub while_ending: WhileEnding,
+    pub while_terminating: WhileTerminating,
 }
 
 /// The pods that a call tries, in order. While this exists, the Service counts the call as an open
@@ -69,20 +69,20 @@ impl Callees<'_> {
                     return Ok(CalleePod {
                         node,
                         pod,
-                        while_ending: endpoint.while_ending,
+                        while_terminating: endpoint.while_terminating,
                     });
                 }
                 None => {
                     self.attempts.last =
-                        OpenError::other(format!("endpoint {} is no pod", endpoint.address));
+                        OpenError::other(format!("endpoint {} is not a pod", endpoint.address));
                 }
             }
         }
     }
 
     /// Records why the last pod did not start the call.
-    pub fn refused(&mut self, why: String) {
-        self.attempts.last = OpenError::other(why);
+    pub fn refused(&mut self, reason: String) {
+        self.attempts.last = OpenError::other(reason);
     }
 
     /// Records that the last pod accepted the call, so that session affinity sticks to that pod.

@@ -13,7 +13,7 @@ use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::endpoints::{self, Endpoint};
 use super::{
-    Meant, Protocol, ServicePort, candidates, count, dial_address, dial_pod, permit_endpoint,
+    Protocol, Resolved, ServicePort, candidates, count, dial_address, dial_pod, permit_endpoint,
 };
 use crate::scale_to_zero::Hold;
 use crate::{DataPlane, dns};
@@ -27,12 +27,12 @@ const BUFFER_BYTES: usize = 4 * DATAGRAM_MAX;
 /// flow must close when the Service loses that endpoint.
 pub(crate) async fn dial_datagrams(
     plane: &Arc<DataPlane>,
-    meant: &Meant,
+    resolved: &Resolved,
     source: Option<SocketAddr>,
 ) -> Result<(ByteStream, Option<Endpoint>), OpenError> {
-    match meant {
-        Meant::Service(to) => dial_endpoint(plane, to, source).await,
-        Meant::Address(address, from) => Ok((
+    match resolved {
+        Resolved::Service(to) => dial_endpoint(plane, to, source).await,
+        Resolved::Address(address, from) => Ok((
             dial_address(plane, from, *address, Protocol::Udp, source).await?,
             None,
         )),
@@ -52,14 +52,14 @@ async fn dial_endpoint(
     let (candidates, _) = candidates(plane, &mut Hold::new(plane, &to.service), to).await?;
     let affinity = candidates.affinity;
     let mut last = OpenError::refused("connection refused");
-    for endpoint in plane.turns.order(to, candidates, Instant::now()) {
+    for endpoint in plane.balancer.order(to, candidates, Instant::now()) {
         if let Err(denied) = permit_endpoint(plane, &to.from, &endpoint, Protocol::Udp) {
             last = denied;
             continue;
         }
         let opened = match &endpoint.pod {
             Some((node, pod))
-                if plane.pods.runtime(node).is_some() || plane.pods.is_elsewhere(node) =>
+                if plane.pods.runtime(node).is_some() || plane.pods.is_remote(node) =>
             {
                 dial_pod(
                     plane,
@@ -67,12 +67,21 @@ async fn dial_endpoint(
                 )
                 .await
             }
-            _ => dial_address(plane, &to.from, endpoint.place(), Protocol::Udp, source).await,
+            _ => {
+                dial_address(
+                    plane,
+                    &to.from,
+                    endpoint.endpoint_key(),
+                    Protocol::Udp,
+                    source,
+                )
+                .await
+            }
         };
         match opened {
             Ok(stream) => {
                 plane
-                    .turns
+                    .balancer
                     .connected(to, &endpoint, affinity, Instant::now());
                 return Ok((open.with(stream), Some(endpoint)));
             }
@@ -83,8 +92,12 @@ async fn dial_endpoint(
 }
 
 /// Whether an endpoint still receives a Service's datagrams.
-pub(crate) fn still_takes(plane: &DataPlane, meant: &Meant, endpoint: Option<&Endpoint>) -> bool {
-    let (Meant::Service(to), Some(endpoint)) = (meant, endpoint) else {
+pub(crate) fn still_accepts(
+    plane: &DataPlane,
+    resolved: &Resolved,
+    endpoint: Option<&Endpoint>,
+) -> bool {
+    let (Resolved::Service(to), Some(endpoint)) = (resolved, endpoint) else {
         return true;
     };
     let is_same = |other: &Endpoint| other.is_at(endpoint);
@@ -102,13 +115,13 @@ pub(crate) async fn by_socket(address: SocketAddr) -> io::Result<ByteStream> {
     socket.connect(address).await?;
     let (ours, theirs) = tokio::io::duplex(BUFFER_BYTES);
     crate::task::spawn(async move {
-        let _ = carry(&socket, ours).await;
+        let _ = forward(&socket, ours).await;
     });
     Ok(Box::pin(theirs.compat()))
 }
 
 /// Carries datagrams between a stream and a socket until the stream ends.
-async fn carry(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
+async fn forward(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
     let (mut from, mut to) = tokio::io::split(stream);
     let sending = async {
         loop {
@@ -125,8 +138,8 @@ async fn carry(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
         }
     };
     tokio::select! {
-        ended = sending => ended,
-        ended = receiving => ended,
+        result = sending => result,
+        result = receiving => result,
     }
 }
 

@@ -12,7 +12,7 @@ use coracle_api::{Object, ObjectKey, Revision, Uid};
 use coracle_store::View;
 use serde::Deserialize;
 
-use super::{PodPort, Protocol, ServicePort, Via, WhileEnding};
+use super::{PodPort, Protocol, ServicePort, Via, WhileTerminating};
 use crate::DataPlane;
 use crate::dns::names::dash;
 use crate::reserved::ReservedPorts;
@@ -32,7 +32,7 @@ pub(crate) struct Endpoint {
     /// and a host-network pod shares its node's.
     pub(crate) pod: Option<(String, Uid)>,
     /// Whether to connect to a terminating pod, because no other endpoint exists.
-    pub(crate) while_ending: WhileEnding,
+    pub(crate) while_terminating: WhileTerminating,
 }
 
 impl Endpoint {
@@ -41,7 +41,7 @@ impl Endpoint {
         (&self.address, self.port, &self.pod) == (&other.address, other.port, &other.pod)
     }
 
-    pub(super) fn place(&self) -> SocketAddr {
+    pub(super) fn endpoint_key(&self) -> SocketAddr {
         SocketAddr::new(self.address, self.port)
     }
 
@@ -55,7 +55,7 @@ impl Endpoint {
             pod,
             port,
             protocol,
-            while_ending: self.while_ending,
+            while_terminating: self.while_terminating,
             from: None,
         }
     }
@@ -160,7 +160,7 @@ impl Service {
     }
 
     /// Returns the Service's external IPs and load balancer addresses.
-    pub(crate) fn outer_addresses(&self) -> impl Iterator<Item = IpAddr> {
+    pub(crate) fn external_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let balanced = self
             .status
             .load_balancer
@@ -307,17 +307,17 @@ impl SliceEndpoint {
         let pod = target
             .and_then(|target| Some((self.node_name.clone()?, Uid::from(target.uid.as_str()))));
         // Check `terminating` and not `ready`, because a Service may publish all its pods as ready.
-        let is_said_to_end = self.conditions.terminating.unwrap_or(false);
-        let while_ending = if is_said_to_end {
-            WhileEnding::Connect
+        let is_terminating = self.conditions.terminating.unwrap_or(false);
+        let while_terminating = if is_terminating {
+            WhileTerminating::Connect
         } else {
-            WhileEnding::Refuse
+            WhileTerminating::Refuse
         };
         Some(Endpoint {
             address,
             port,
             pod,
-            while_ending,
+            while_terminating,
         })
     }
 }
@@ -375,7 +375,7 @@ pub(crate) fn external_name(view: &View, key: &ObjectKey) -> Option<String> {
 }
 
 /// Looks up a Service's TCP port by number or name. `None` selects the unnamed port.
-pub(crate) fn service_port(view: &View, key: &ObjectKey, wanted: Option<&str>) -> Option<u16> {
+pub(crate) fn service_port(view: &View, key: &ObjectKey, requested: Option<&str>) -> Option<u16> {
     let service = service(view, key)?;
     let mut ports = service
         .spec
@@ -383,14 +383,14 @@ pub(crate) fn service_port(view: &View, key: &ObjectKey, wanted: Option<&str>) -
         .iter()
         .flatten()
         .filter(|port| port.protocol() == Some(Protocol::Tcp));
-    let wanted = wanted.unwrap_or_default();
-    let number = wanted.parse::<u16>().ok();
+    let requested = requested.unwrap_or_default();
+    let number = requested.parse::<u16>().ok();
     ports
         .find(|port| {
             if number.is_some() {
                 port.port == number
             } else {
-                port.name() == wanted
+                port.name() == requested
             }
         })?
         .port
@@ -404,9 +404,9 @@ pub(super) fn candidates(view: &View, to: &ServicePort) -> Result<Candidates, Un
     let name = || to.service.name.to_string();
     let service = service(view, &to.service).ok_or_else(|| Unroutable::Service(name()))?;
     let spec = &service.spec;
-    let is_wanted =
+    let is_requested =
         |port: &&PortSpec| port.port == Some(to.port) && port.protocol() == Some(to.protocol);
-    let port = spec.ports.iter().flatten().find(is_wanted);
+    let port = spec.ports.iter().flatten().find(is_requested);
     let is_proxied = to.via == Via::Proxy && port.is_some();
     let found = if to.port == ANY_PORT || spec.cluster_ip.as_deref() == Some("None") && !is_proxied
     {
@@ -423,12 +423,12 @@ pub(super) fn candidates(view: &View, to: &ServicePort) -> Result<Candidates, Un
         confined.is_none_or(|node| found.node() == Some(node))
     });
     if usable.is_empty() {
-        let why = if confined.is_some() {
+        let unroutable = if confined.is_some() {
             Unroutable::LocalEndpoints
         } else {
             Unroutable::Endpoints
         };
-        return Err(why(name()));
+        return Err(unroutable(name()));
     }
     // A `Local` traffic policy takes precedence over topology hints.
     if let (None, Via::Inside(node) | Via::Outside(node)) = (confined, &to.via) {
@@ -479,8 +479,11 @@ fn of_workload(view: &View, key: &ObjectKey) -> Result<Candidates, Unroutable> {
             && object.metadata().deletion_timestamp.is_none()
             && view.decode::<IsReady>(object).is_some_and(|ready| ready.0)
     };
-    let (pods, while_ending): (Vec<&Arc<Object>>, _) = if key.resource == PODS {
-        (view.object(key).into_iter().collect(), WhileEnding::Connect)
+    let (pods, while_terminating): (Vec<&Arc<Object>>, _) = if key.resource == PODS {
+        (
+            view.object(key).into_iter().collect(),
+            WhileTerminating::Connect,
+        )
     } else {
         let children = view.object(key).map(owned).unwrap_or_default();
         let below = children.iter().flat_map(|child| {
@@ -490,7 +493,7 @@ fn of_workload(view: &View, key: &ObjectKey) -> Result<Candidates, Unroutable> {
                 owned(child)
             }
         });
-        (below.filter(is_ready).collect(), WhileEnding::Refuse)
+        (below.filter(is_ready).collect(), WhileTerminating::Refuse)
     };
     let endpoint = |pod: &Arc<Object>| {
         let node = Some(pod.attribute("spec.nodeName")).filter(|node| !node.is_empty())?;
@@ -499,7 +502,7 @@ fn of_workload(view: &View, key: &ObjectKey) -> Result<Candidates, Unroutable> {
             address,
             port: ANY_PORT,
             pod: Some((node.to_owned(), pod.metadata().uid.clone()?)),
-            while_ending,
+            while_terminating,
         })
     };
     let endpoints: Vec<Endpoint> = pods.into_iter().filter_map(endpoint).collect();
@@ -520,7 +523,7 @@ pub(crate) fn ready_on(view: &View, key: &ObjectKey, node: &str) -> usize {
     let found = found(view, key, |_| Some(0)).into_iter();
     // Count addresses, because an endpoint may appear in more than one slice.
     let here: std::collections::BTreeSet<IpAddr> = found
-        .filter(|found| found.said.is_ready() && found.node() == Some(node))
+        .filter(|found| found.listed.is_ready() && found.node() == Some(node))
         .map(|found| found.endpoint.address)
         .collect();
     here.len()
@@ -530,7 +533,7 @@ pub(crate) fn ready_on(view: &View, key: &ObjectKey, node: &str) -> usize {
 pub(super) fn addresses(view: &View, key: &ObjectKey) -> Vec<IpAddr> {
     let ready = found(view, key, |_| Some(0))
         .into_iter()
-        .filter(|found| found.said.is_ready());
+        .filter(|found| found.listed.is_ready());
     ready.map(|found| found.endpoint.address).collect()
 }
 
@@ -540,17 +543,17 @@ pub(super) fn of_label(view: &View, key: &ObjectKey, label: &str, port: u16) -> 
     if service(view, key).is_none_or(|service| service.address().is_some()) {
         return Vec::new();
     }
-    let is_meant = |found: &Found| {
+    let is_match = |found: &Found| {
         let own = found
-            .said
+            .listed
             .hostname
             .clone()
             .unwrap_or_else(|| dash(found.endpoint.address));
-        found.said.is_ready() && own == label
+        found.listed.is_ready() && own == label
     };
     found(view, key, |_| Some(port))
         .into_iter()
-        .filter(is_meant)
+        .filter(is_match)
         .map(|found| found.endpoint)
         .collect()
 }
@@ -605,7 +608,7 @@ fn named(slice: &Slice, name: &str, protocol: Protocol) -> Option<u16> {
 /// An endpoint with its entry in the slice.
 struct Found {
     endpoint: Endpoint,
-    said: EndpointAt,
+    listed: EndpointAt,
 }
 
 /// A reference to an endpoint within its slice.
@@ -624,7 +627,7 @@ impl std::ops::Deref for EndpointAt {
 
 impl Found {
     fn node(&self) -> Option<&str> {
-        self.said.node_name.as_deref()
+        self.listed.node_name.as_deref()
     }
 }
 
@@ -638,11 +641,11 @@ fn found(view: &View, key: &ObjectKey, port: impl Fn(&Slice) -> Option<u16>) -> 
         let Some(port) = port(&slice) else { continue };
         for (index, endpoint) in slice.endpoints.iter().flatten().enumerate() {
             if let Some(endpoint) = endpoint.at(port) {
-                let said = EndpointAt {
+                let listed = EndpointAt {
                     slice: Arc::clone(&slice),
                     index,
                 };
-                found.push(Found { endpoint, said });
+                found.push(Found { endpoint, listed });
             }
         }
     }
@@ -655,13 +658,13 @@ fn usable(found: Vec<Found>, fits: impl Fn(&Found) -> bool) -> Vec<Found> {
     let (ready, others): (Vec<Found>, Vec<Found>) = found
         .into_iter()
         .filter(fits)
-        .partition(|found| found.said.is_ready());
+        .partition(|found| found.listed.is_ready());
     if !ready.is_empty() {
         return ready;
     }
     others
         .into_iter()
-        .filter(|found| found.said.drains())
+        .filter(|found| found.listed.drains())
         .collect()
 }
 
@@ -671,7 +674,7 @@ fn prefer_near(view: &View, node: &str, usable: &mut Vec<Found>) {
     let all = |hinted: fn(&Hints) -> Option<&Vec<Named>>| {
         usable.iter().all(|found| {
             found
-                .said
+                .listed
                 .hints
                 .as_ref()
                 .and_then(hinted)
@@ -679,7 +682,7 @@ fn prefer_near(view: &View, node: &str, usable: &mut Vec<Found>) {
         })
     };
     let is_for = |found: &Found, hinted: fn(&Hints) -> Option<&Vec<Named>>, name: &str| {
-        let names = found.said.hints.as_ref().and_then(hinted);
+        let names = found.listed.hints.as_ref().and_then(hinted);
         names.into_iter().flatten().any(|named| named.name == name)
     };
     let for_node = |found: &Found| is_for(found, |hints| hints.for_nodes.as_ref(), node);

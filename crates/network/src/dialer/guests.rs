@@ -11,8 +11,8 @@ use futures_util::future::BoxFuture;
 use super::datagrams::dial_datagrams;
 use super::names::Name;
 use super::{
-    End, Meant, PodPort, Protocol, ServicePort, Via, dial_pod, endpoints, meaning, node_of,
-    own_address,
+    End, PodPort, Protocol, Resolved, ServicePort, Via, dial_pod, endpoints, node_of, own_address,
+    resolve_name,
 };
 use crate::DataPlane;
 
@@ -51,7 +51,7 @@ pub fn datagrams_from_pod<'a>(
         let service = |service, via| {
             let peer = from.to_string();
             let from = end.clone();
-            Meant::Service(ServicePort {
+            Resolved::Service(ServicePort {
                 service,
                 port: to.port(),
                 protocol: Protocol::Udp,
@@ -60,18 +60,18 @@ pub fn datagrams_from_pod<'a>(
                 from,
             })
         };
-        let meant = match endpoints::service_at(&view, to.ip()) {
+        let resolved = match endpoints::service_at(&view, to.ip()) {
             Some(key) => service(key, Via::Inside(node_of(&view, from))),
             None => {
                 match endpoints::service_outside(plane, &view, to.ip(), to.port(), Protocol::Udp) {
                     Some(key) => service(key, Via::Anyhow),
-                    None => Meant::Address(to, end.clone()),
+                    None => Resolved::Address(to, end.clone()),
                 }
             }
         };
         let source = own_address(plane, &view, from).map(|address| SocketAddr::new(address, port));
         drop(view);
-        Ok(dial_datagrams(plane, &meant, source).await?.0)
+        Ok(dial_datagrams(plane, &resolved, source).await?.0)
     })
 }
 
@@ -80,10 +80,10 @@ pub fn datagrams_from_pod<'a>(
 ///
 /// # Errors
 ///
-/// When the name has no address.
+/// Fails if the name has no address.
 pub async fn resolve(plane: &DataPlane, from: &Uid, name: &str) -> Result<Vec<IpAddr>, OpenError> {
     let view = plane.view();
-    let mut found = match meaning(&view, from, name) {
+    let mut found = match resolve_name(&view, from, name) {
         Name::Address(address) => vec![address],
         Name::Service(key) => match endpoints::cluster_ip(&view, &key) {
             Some(address) => vec![address],

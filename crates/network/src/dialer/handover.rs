@@ -14,7 +14,7 @@ use futures_io::{AsyncRead, AsyncWrite};
 
 /// The size limit of the replay buffer. It exceeds what an endpoint reads before it starts on a
 /// request.
-const KEPT_MAX: usize = 256 << 10;
+const REPLAY_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of consecutive handovers without a response.
 const HANDOVERS_MAX: u32 = 16;
 
@@ -26,7 +26,7 @@ pub(super) struct ServiceStream {
     step: Step,
     redial: Redial,
     /// The bytes sent since the last received byte, or `None` if they exceeded the limit.
-    kept: Option<Vec<u8>>,
+    replay: Option<Vec<u8>>,
     /// Whether nothing more will be sent.
     closed: bool,
     handovers: u32,
@@ -46,13 +46,13 @@ enum Step {
 impl ServiceStream {
     /// Wraps a connection to the first endpoint, with a way to dial the next ones.
     pub(super) fn new(stream: ByteStream, redial: Redial) -> Self {
-        let kept = Some(Vec::new());
+        let replay = Some(Vec::new());
         let waiting = Vec::new();
         Self {
             stream,
             step: Step::Connected,
             redial,
-            kept,
+            replay,
             closed: false,
             handovers: 0,
             waiting,
@@ -60,10 +60,10 @@ impl ServiceStream {
     }
 
     /// Starts a handover after an endpoint failed. Returns the error if a handover is not possible.
-    fn pass_on(&mut self, error: io::Error) -> io::Result<()> {
-        match &self.kept {
-            Some(kept) if Drained::is_cause_of(&error) && self.handovers < HANDOVERS_MAX => {
-                self.step = if kept.is_empty() {
+    fn fail_over(&mut self, error: io::Error) -> io::Result<()> {
+        match &self.replay {
+            Some(replay) if Drained::is_cause_of(&error) && self.handovers < HANDOVERS_MAX => {
+                self.step = if replay.is_empty() {
                     Step::Parked
                 } else {
                     Step::Dialing((self.redial)())
@@ -83,7 +83,7 @@ impl ServiceStream {
 
     /// Drives a handover until the new endpoint has received all buffered bytes, or the connection
     /// is parked.
-    fn poll_whole(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_resend(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
             match &mut self.step {
                 Step::Connected | Step::Parked => return Poll::Ready(Ok(())),
@@ -95,13 +95,13 @@ impl ServiceStream {
                     self.stream = connected.map_err(|error| {
                         io::Error::new(
                             io::ErrorKind::ConnectionAborted,
-                            format!("no endpoint takes over: {error}"),
+                            format!("failover to another endpoint failed: {error}"),
                         )
                     })?;
                     self.step = Step::Resending(0);
                 }
                 Step::Resending(sent) => {
-                    let rest = &self.kept.as_deref().unwrap_or_default()[*sent..];
+                    let rest = &self.replay.as_deref().unwrap_or_default()[*sent..];
                     let result = if rest.is_empty() {
                         // Replay the client's half-close too.
                         let closed = if self.closed {
@@ -126,7 +126,7 @@ impl ServiceStream {
                             self.step = Step::Connected;
                             self.waiting.drain(..).for_each(Waker::wake);
                         }
-                        Poll::Ready(Err(error)) => self.pass_on(error)?,
+                        Poll::Ready(Err(error)) => self.fail_over(error)?,
                     }
                 }
             }
@@ -141,7 +141,7 @@ impl AsyncRead for ServiceStream {
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         loop {
-            ready!(self.poll_whole(cx))?;
+            ready!(self.poll_resend(cx))?;
             if matches!(self.step, Step::Parked) {
                 if self.closed {
                     return Poll::Ready(Ok(0));
@@ -155,11 +155,11 @@ impl AsyncRead for ServiceStream {
                         // The endpoint has acted on the bytes sent so far, so they must never be
                         // replayed.
                         self.handovers = 0;
-                        self.kept.get_or_insert_default().clear();
+                        self.replay.get_or_insert_default().clear();
                     }
                     return Poll::Ready(Ok(count));
                 }
-                Err(error) => self.pass_on(error)?,
+                Err(error) => self.fail_over(error)?,
             }
         }
     }
@@ -175,29 +175,29 @@ impl AsyncWrite for ServiceStream {
             if matches!(self.step, Step::Parked) {
                 self.step = Step::Dialing((self.redial)());
             }
-            ready!(self.poll_whole(cx))?;
+            ready!(self.poll_resend(cx))?;
             if matches!(self.step, Step::Parked) {
                 continue;
             }
             match ready!(self.stream.as_mut().poll_write(cx, bytes)) {
                 Ok(count) => {
-                    match &mut self.kept {
-                        Some(kept) if kept.len() + count <= KEPT_MAX => {
-                            kept.extend_from_slice(&bytes[..count]);
+                    match &mut self.replay {
+                        Some(replay) if replay.len() + count <= REPLAY_BYTES_MAX => {
+                            replay.extend_from_slice(&bytes[..count]);
                             // Replaying only part of a request would corrupt it, so give up on the
                             // whole buffer.
                         }
-                        kept => *kept = None,
+                        replay => *replay = None,
                     }
                     return Poll::Ready(Ok(count));
                 }
-                Err(error) => self.pass_on(error)?,
+                Err(error) => self.fail_over(error)?,
             }
         }
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_whole(cx))?;
+        ready!(self.poll_resend(cx))?;
         if matches!(self.step, Step::Parked) {
             return Poll::Ready(Ok(()));
         }
@@ -205,7 +205,7 @@ impl AsyncWrite for ServiceStream {
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_whole(cx))?;
+        ready!(self.poll_resend(cx))?;
         self.closed = true;
         if matches!(self.step, Step::Parked) {
             // Wake a parked reader so that it sees the end of the stream.

@@ -8,7 +8,7 @@ use coracle_store::View;
 use futures_util::future::BoxFuture;
 
 use super::names::{self, Name};
-use super::{End, Meant, PodPort, Protocol, ServicePort, Via, endpoints};
+use super::{End, PodPort, Protocol, Resolved, ServicePort, Via, endpoints};
 use crate::DataPlane;
 use crate::dns::names::CLUSTER_DOMAIN;
 
@@ -19,8 +19,8 @@ use crate::dns::names::CLUSTER_DOMAIN;
 ///
 /// # Errors
 ///
-/// When the cluster has no such name or address, or the other end refuses. A mistyped name never
-/// reaches the machine's resolver.
+/// Fails if the cluster has no such name or address, or the other end refuses. A mistyped name
+/// never reaches the machine's resolver.
 pub fn dial_from_host<'a>(
     plane: &'a Arc<DataPlane>,
     to: &'a Destination,
@@ -30,7 +30,7 @@ pub fn dial_from_host<'a>(
         let port = to.port;
         let service = |service| {
             let peer = format!("host {}", plane.node);
-            Meant::Service(ServicePort {
+            Resolved::Service(ServicePort {
                 service,
                 port,
                 protocol: Protocol::Tcp,
@@ -39,12 +39,12 @@ pub fn dial_from_host<'a>(
                 from: End::Node,
             })
         };
-        let meant = match names::look_up(&view, "default", &to.host) {
+        let resolved = match names::look_up(&view, "default", &to.host) {
             Name::Service(key) => service(key),
             Name::Address(address) => match endpoints::service_at(&view, address) {
                 Some(key) => service(key),
                 None if plane.is_in_cluster(address) || plane.pods.pod_at(address).is_some() => {
-                    Meant::Address((address, port).into(), End::Node)
+                    Resolved::Address((address, port).into(), End::Node)
                 }
                 None => {
                     return Err(OpenError::other(format!(
@@ -72,7 +72,7 @@ pub fn dial_from_host<'a>(
             }
         };
         drop(view);
-        super::dial_meant(plane, &meant).await
+        super::dial_resolved(plane, &resolved).await
     })
 }
 

@@ -15,7 +15,7 @@ use super::{
     PodPort, Protocol, Reached, ServicePort, count, reach, runtime_of, service_stream, source,
 };
 use crate::DataPlane;
-use crate::carry::both_ways;
+use crate::copy::copy_bidirectional;
 
 /// The read size for a client that waits for its next endpoint.
 const READ: usize = 8 << 10;
@@ -38,7 +38,7 @@ pub(crate) async fn join_service(
             (Reached::Taken(serving), _) => serving.await,
             (Reached::Open(stream), Some(client)) => {
                 let stream = service_stream(plane, move || to.clone(), stream).compat();
-                return Ok(both_ways(client.compat(), stream).await);
+                return Ok(copy_bidirectional(client.compat(), stream).await);
             }
             (Reached::Open(_), None) => None,
         };

@@ -38,12 +38,12 @@ pub(super) fn in_hosts(view: &View, pod: &Uid, name: &str) -> Option<IpAddr> {
 
 fn hosts(pod: &Value, name: &str) -> Option<IpAddr> {
     let items = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let is_meant = |host: &Value| {
+    let is_match = |host: &Value| {
         host.as_str()
             .is_some_and(|host| host.eq_ignore_ascii_case(name))
     };
     for alias in items(&pod["spec"]["hostAliases"]) {
-        if items(&alias["hostnames"]).iter().any(is_meant) {
+        if items(&alias["hostnames"]).iter().any(is_match) {
             return alias["ip"].as_str()?.parse().ok();
         }
     }

@@ -5,13 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api::Uid;
-use coracle_outbound::{ConnectError, ProxyError, Reach, Route, Scheme};
+use coracle_outbound::{AddressScope, ConnectError, ProxyError, Route, Scheme};
 use coracle_runtime::{ByteStream, Destination, OpenError, OpenErrorKind};
 use coracle_store::View;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::names::Name;
-use super::{End, Meant, Protocol, ServicePort, dial_meant, endpoints, meaning, permit, pod_with};
+use super::{
+    End, Protocol, Resolved, ServicePort, dial_resolved, endpoints, permit, pod_with, resolve_name,
+};
 use crate::DataPlane;
 
 /// An error from connecting to an external server.
@@ -53,11 +55,11 @@ fn kind_of(error: &ConnectError) -> OpenErrorKind {
 /// its address.
 pub(crate) fn outside_host(plane: &DataPlane, from: &Uid, to: &Destination) -> Option<String> {
     let view = plane.view();
-    match meaning(&view, from, &to.host) {
+    match resolve_name(&view, from, &to.host) {
         Name::Outside(name) => Some(name),
         Name::Address(address) if to.host.parse::<IpAddr>().is_ok() => {
             let is_inside = address.is_loopback()
-                || is_of_cluster(plane, &view, address)
+                || is_cluster_address(plane, &view, address)
                 || endpoints::service_outside(plane, &view, address, to.port, Protocol::Tcp)
                     .is_some();
             (!is_inside).then(|| address.to_string())
@@ -67,7 +69,7 @@ pub(crate) fn outside_host(plane: &DataPlane, from: &Uid, to: &Destination) -> O
 }
 
 /// Whether an address is that of a pod or a Service, or is reserved for them.
-fn is_of_cluster(plane: &DataPlane, view: &View, address: IpAddr) -> bool {
+fn is_cluster_address(plane: &DataPlane, view: &View, address: IpAddr) -> bool {
     plane.is_in_cluster(address)
         || endpoints::service_at(view, address).is_some()
         || plane
@@ -85,7 +87,7 @@ pub(crate) async fn dial_outside(
     port: u16,
     scheme: Scheme,
 ) -> Result<ByteStream, OutsideError> {
-    let route = Route::resolve(host, port, scheme, Reach::Tenant).await?;
+    let route = Route::resolve(host, port, scheme, AddressScope::Tenant).await?;
     // Network policies match addresses, so they can only be checked after the name is resolved.
     let route =
         route.restrict(|address| permit(plane, from, &End::Address(address), port, Protocol::Tcp));
@@ -100,12 +102,12 @@ pub(crate) async fn dial_host(
     host: &str,
     port: u16,
 ) -> Result<ByteStream, OpenError> {
-    let route = Route::resolve(host, port, Scheme::Https, Reach::Administrator)
+    let route = Route::resolve(host, port, Scheme::Https, AddressScope::Administrator)
         .await
         .map_err(OutsideError::from)?;
     let mut refusal = None;
-    for meant in inside(plane, route.addresses()) {
-        match dial_meant(plane, &meant).await {
+    for resolved in inside(plane, route.addresses()) {
+        match dial_resolved(plane, &resolved).await {
             Ok(stream) => return Ok(stream),
             Err(error) => refusal = Some(error),
         }
@@ -119,15 +121,15 @@ pub(crate) async fn dial_host(
 }
 
 /// The pods and Services among a name's addresses. The machine may have no route to them.
-fn inside(plane: &DataPlane, addresses: &[SocketAddr]) -> Vec<Meant> {
+fn inside(plane: &DataPlane, addresses: &[SocketAddr]) -> Vec<Resolved> {
     let view = plane.view();
-    let meant = |address: &SocketAddr| match endpoints::service_at(&view, address.ip()) {
-        Some(service) => Meant::Service(ServicePort::for_api_server(service, address.port())),
-        None => Meant::Address(*address, End::Node),
+    let resolved = |address: &SocketAddr| match endpoints::service_at(&view, address.ip()) {
+        Some(service) => Resolved::Service(ServicePort::for_api_server(service, address.port())),
+        None => Resolved::Address(*address, End::Node),
     };
     addresses
         .iter()
-        .filter(|address| is_of_cluster(plane, &view, address.ip()))
-        .map(meant)
+        .filter(|address| is_cluster_address(plane, &view, address.ip()))
+        .map(resolved)
         .collect()
 }

@@ -130,10 +130,10 @@ impl Seen<'_> {
         let all = list("containers").chain(list("initContainers"));
         let mut ports =
             all.flat_map(|container| container["ports"].as_array().into_iter().flatten());
-        let is_meant = |port: &&Value| {
+        let is_match = |port: &&Value| {
             port["name"] == name && protocol_of(port["protocol"].as_str()) == Some(protocol)
         };
-        u16::try_from(ports.find(is_meant)?["containerPort"].as_u64()?).ok()
+        u16::try_from(ports.find(is_match)?["containerPort"].as_u64()?).ok()
     }
 }
 
@@ -162,7 +162,7 @@ pub(crate) fn check(
     }
     let source = seen(view, from);
     let target = seen(view, to);
-    let asked = Asked {
+    let query = PolicyQuery {
         view,
         target: target.as_ref(),
         port,
@@ -175,7 +175,7 @@ pub(crate) fn check(
                 .as_ref()
                 .map_or_else(|| address_of(to), Seen::address),
         };
-        asked.direction("egress", source, &other, matches!(to, End::Node))?;
+        query.direction("egress", source, &other, matches!(to, End::Node))?;
     }
     if let Some(target) = &target {
         let other = Other {
@@ -184,7 +184,7 @@ pub(crate) fn check(
                 .as_ref()
                 .map_or_else(|| address_of(from), Seen::address),
         };
-        asked.direction("ingress", target, &other, matches!(from, End::Node))?;
+        query.direction("ingress", target, &other, matches!(from, End::Node))?;
     }
     Ok(())
 }
@@ -227,7 +227,7 @@ struct Other<'a> {
     address: Option<IpAddr>,
 }
 
-struct Asked<'a> {
+struct PolicyQuery<'a> {
     view: &'a View,
     target: Option<&'a Seen<'a>>,
     port: u16,
@@ -252,7 +252,7 @@ fn selects(selector: &Value, labels: &BTreeMap<String, String>) -> bool {
         || LabelSelector::from_value(selector).is_ok_and(|selector| selector.matches(labels))
 }
 
-impl Asked<'_> {
+impl PolicyQuery<'_> {
     fn direction(
         &self,
         direction: &'static str,
@@ -394,17 +394,17 @@ fn open(
     target: Option<&Seen<'_>>,
     openings: &mut Vec<Opening>,
 ) {
-    let asked = Asked {
+    let query = PolicyQuery {
         view,
         target: None,
         port: 0,
         protocol: Protocol::Tcp,
     };
     let selectors: Vec<&Peer> = rule.from.iter().flatten().collect();
-    let is_meant = |pod: &&Arc<Object>| {
+    let is_match = |pod: &&Arc<Object>| {
         selectors
             .iter()
-            .any(|peer| asked.is_selected_by(peer, namespace, pod))
+            .any(|peer| query.is_selected_by(peer, namespace, pod))
     };
     let pods: Vec<Seen<'_>> = if selectors.iter().all(|peer| peer.ip_block.is_some()) {
         Vec::new()
@@ -414,7 +414,7 @@ fn open(
             .all(|peer| peer.namespace_selector.is_none())
             .then_some(namespace);
         view.list(&PODS, within)
-            .filter(is_meant)
+            .filter(is_match)
             .filter_map(|pod| with_address(view, pod))
             .collect()
     };
@@ -479,8 +479,9 @@ fn with_address<'a>(view: &View, object: &'a Arc<Object>) -> Option<Seen<'a>> {
         object,
         value: view.decode::<Value>(object)?,
     };
-    let ended = coracle_api::typed::Pod(&pod.value).is_terminal();
-    (!ended && pod.value["spec"]["hostNetwork"] != true && pod.address().is_some()).then_some(pod)
+    let is_terminal = coracle_api::typed::Pod(&pod.value).is_terminal();
+    (!is_terminal && pod.value["spec"]["hostNetwork"] != true && pod.address().is_some())
+        .then_some(pod)
 }
 
 /// The pods with an address of their own in one of these ranges.
@@ -525,14 +526,15 @@ pub(crate) fn is_within(range: &str, address: IpAddr) -> bool {
     let (Ok(network), Ok(prefix)) = (network.parse::<IpAddr>(), prefix.parse::<u32>()) else {
         return false;
     };
-    let kept = |bits: u128, width: u32| bits.checked_shr(width.saturating_sub(prefix)).unwrap_or(0);
+    let prefix_bits =
+        |bits: u128, width: u32| bits.checked_shr(width.saturating_sub(prefix)).unwrap_or(0);
     match (network, address) {
         (IpAddr::V4(network), IpAddr::V4(address)) => {
-            let bits = |address: std::net::Ipv4Addr| kept(u32::from(address).into(), 32);
+            let bits = |address: std::net::Ipv4Addr| prefix_bits(u32::from(address).into(), 32);
             bits(network) == bits(address)
         }
         (IpAddr::V6(network), IpAddr::V6(address)) => {
-            kept(network.into(), 128) == kept(address.into(), 128)
+            prefix_bits(network.into(), 128) == prefix_bits(address.into(), 128)
         }
         _ => false,
     }

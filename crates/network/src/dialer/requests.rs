@@ -2,16 +2,17 @@
 //! request, although clients share connections.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coracle_api::Uid;
 use coracle_runtime::{ByteStream, OpenError, Responder};
+use parking_lot::Mutex;
 
 use super::endpoints::Endpoint;
 use super::{
-    Attempts, End, Protocol, ServicePort, WhileEnding, builtin_service, count, end_at, is_ending,
-    is_of_member, open, permit, runtime_of, service_stream,
+    Attempts, End, Protocol, ServicePort, WhileTerminating, builtin_service, count, end_at,
+    is_member_node, is_terminating, open, permit, runtime_of, service_stream,
 };
 use crate::DataPlane;
 use crate::traffic::Open;
@@ -19,7 +20,7 @@ use crate::traffic::Open;
 /// The other end of a connection. An address alone is not enough, because it may belong to another
 /// pod later.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct EndpointKey {
     address: SocketAddr,
     /// The pod's node and uid.
     pub(crate) pod: Option<(String, Uid)>,
@@ -29,7 +30,7 @@ pub(crate) struct Place {
 #[derive(Debug)]
 pub(crate) struct Connection {
     /// `None` for a Service that the member itself serves.
-    place: Option<Place>,
+    endpoint_key: Option<EndpointKey>,
     /// The most recent client. If the endpoint terminates before it starts on a request, this
     /// client's policies determine the next endpoint.
     client: Mutex<ServicePort>,
@@ -38,19 +39,15 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Returns the connection's endpoint, or `None` if the connection must not be reused.
-    pub(crate) fn place(&self) -> Option<&Place> {
-        self.place
+    pub(crate) fn endpoint_key(&self) -> Option<&EndpointKey> {
+        self.endpoint_key
             .as_ref()
             .filter(|_| !self.has_moved.load(Ordering::Acquire))
     }
 
     /// Records the client of the next request.
     pub(crate) fn is_for(&self, to: &ServicePort) {
-        self.client().clone_from(to);
-    }
-
-    fn client(&self) -> MutexGuard<'_, ServicePort> {
-        self.client.lock().unwrap_or_else(PoisonError::into_inner)
+        self.client.lock().clone_from(to);
     }
 }
 
@@ -59,20 +56,20 @@ pub(crate) enum Taken<T> {
     /// A runtime of this process.
     Here(Responder),
     /// A connection from the caller's pool.
-    Kept(T),
+    Pooled(T),
     /// A new connection.
     Opened(ByteStream, Arc<Connection>),
 }
 
-/// Finds the endpoint for a request. `kept` returns a pooled connection to an endpoint, if there is
-/// one. The Service counts the request until [`Open`] is dropped.
+/// Finds the endpoint for a request. `pooled` returns a pooled connection to an endpoint, if there
+/// is one. The Service counts the request until [`Open`] is dropped.
 ///
 /// An upgrade needs a connection, so no runtime takes it directly.
-pub(crate) async fn reach_for_request<T>(
+pub(crate) async fn connect_for_request<T>(
     plane: &Arc<DataPlane>,
     to: &ServicePort,
     is_upgrade: bool,
-    kept: impl Fn(&Place) -> Option<T>,
+    pooled: impl Fn(&EndpointKey) -> Option<T>,
 ) -> Result<(Taken<T>, Open), OpenError> {
     let counted = count(plane, to);
     if let Some(stream) = builtin_service(plane, to).await {
@@ -84,7 +81,7 @@ pub(crate) async fn reach_for_request<T>(
         let taken = match responder(plane, &endpoint, is_upgrade) {
             Some(responder) => Ok(Taken::Here(responder)),
             // Boxed to keep the future small for requests that are served in this process.
-            None => Box::pin(connection(plane, to, &endpoint, &kept)).await,
+            None => Box::pin(connection(plane, to, &endpoint, &pooled)).await,
         };
         match taken {
             Ok(taken) => {
@@ -106,63 +103,68 @@ async fn connection<T>(
     plane: &Arc<DataPlane>,
     to: &ServicePort,
     endpoint: &Endpoint,
-    kept: &impl Fn(&Place) -> Option<T>,
+    pooled: &impl Fn(&EndpointKey) -> Option<T>,
 ) -> Result<Taken<T>, OpenError> {
-    let mut place = Place {
-        address: endpoint.place(),
+    let mut endpoint_key = EndpointKey {
+        address: endpoint.endpoint_key(),
         pod: endpoint.pod.clone(),
     };
-    if !place
+    if !endpoint_key
         .pod
         .as_ref()
-        .is_some_and(|(node, _)| is_of_member(plane, node))
+        .is_some_and(|(node, _)| is_member_node(plane, node))
     {
         // The address decides where such a connection leads, whatever pod the slice names.
         let end = end_at(plane, &plane.view(), endpoint.address);
-        place.pod = if let End::Pod(pod) = &end {
+        endpoint_key.pod = if let End::Pod(pod) = &end {
             Some((String::new(), pod.clone()))
         } else {
             None
         };
-        let end = if place.pod.is_some() {
+        let end = if endpoint_key.pod.is_some() {
             end
         } else {
             End::Address(endpoint.address)
         };
         permit(plane, &to.from, &end, endpoint.port, Protocol::Tcp)?;
     }
-    let ends = place
+    let ends = endpoint_key
         .pod
         .as_ref()
-        .is_some_and(|(_, pod)| is_ending(&plane.view(), pod));
-    if !(ends && endpoint.while_ending == WhileEnding::Refuse)
-        && let Some(kept) = kept(&place)
+        .is_some_and(|(_, pod)| is_terminating(&plane.view(), pod));
+    if !(ends && endpoint.while_terminating == WhileTerminating::Refuse)
+        && let Some(pooled) = pooled(&endpoint_key)
     {
-        return Ok(Taken::Kept(kept));
+        return Ok(Taken::Pooled(pooled));
     }
     // The pod sees the node as its peer. A client's address would be wrong for the connection's
     // next request.
     let stream = open(plane, &End::Node, endpoint).await?;
     // Never pool a connection to a terminating pod.
-    Ok(opened(plane, to, Some(place).filter(|_| !ends), stream))
+    Ok(opened(
+        plane,
+        to,
+        Some(endpoint_key).filter(|_| !ends),
+        stream,
+    ))
 }
 
 fn opened<T>(
     plane: &Arc<DataPlane>,
     to: &ServicePort,
-    place: Option<Place>,
+    endpoint_key: Option<EndpointKey>,
     stream: ByteStream,
 ) -> Taken<T> {
     let connection = Arc::new(Connection {
-        place,
+        endpoint_key,
         client: Mutex::new(to.clone()),
         has_moved: AtomicBool::new(false),
     });
     let moving = Arc::clone(&connection);
     let next = move || {
-        // After a handover, `place` no longer describes where the connection leads.
+        // After a handover, `endpoint_key` no longer describes where the connection leads.
         moving.has_moved.store(true, Ordering::Release);
-        moving.client().clone()
+        moving.client.lock().clone()
     };
     Taken::Opened(service_stream(plane, next, stream), connection)
 }

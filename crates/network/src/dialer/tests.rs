@@ -67,11 +67,11 @@ impl Pods for World {
         (*pod == Uid::from("new")).then(|| "10.42.0.7".parse().unwrap())
     }
 
-    fn is_elsewhere(&self, node: &str) -> bool {
+    fn is_remote(&self, node: &str) -> bool {
         node == "there"
     }
 
-    fn is_silent(&self, _node: &str) -> bool {
+    fn is_unresponsive(&self, _node: &str) -> bool {
         false
     }
 
@@ -143,18 +143,18 @@ fn a_members_own_ports_lead_to_no_service() {
         ("192.0.2.2:80", true),
         ("192.0.2.7:22", true),
     ] {
-        let meant = meant(
+        let resolved = resolved(
             &plane,
             [10, 42, 0, 9].into(),
             to.parse().unwrap(),
             Protocol::Tcp,
         );
-        assert_eq!(matches!(meant, Meant::Service(_)), is_service, "{to}");
+        assert_eq!(matches!(resolved, Resolved::Service(_)), is_service, "{to}");
     }
 }
 
 #[tokio::test]
-async fn a_pod_has_its_address_before_its_status_says_it() {
+async fn a_pod_has_its_address_before_its_status_reports_it() {
     let pod = json!({"kind": "Pod", "metadata": {"name": "new", "namespace": "shop", "uid": "new"}, "status": {}});
     let plane = plane(view_of(&[pod]), World::default(), None);
     let told = source(&plane, &End::Pod("new".into()));
@@ -169,17 +169,17 @@ async fn a_connection_to_a_pod_of_a_fake_node_fails_with_that_cause() {
     let node = json!({"kind": "Node", "metadata": {"name": "f", "uid": "f", "annotations": {"kwok.x-k8s.io/node": "fake"}}});
     let plane = plane(view_of(&[node]), World::default(), None);
     for (name, cause) in [
-        ("f", "is fake and runs no programs"),
+        ("f", "is fake and runs no containers"),
         ("gone", "is not reachable from here"),
     ] {
         let target = PodPort::of(name.into(), "a".into(), 80, Protocol::Tcp);
-        let error = dial_pod_here(&plane, &target).await.err().unwrap();
+        let error = dial_local_pod(&plane, &target).await.err().unwrap();
         assert!(error.message.ends_with(cause), "{}", error.message);
     }
 }
 
 #[tokio::test]
-async fn endpoints_take_turns_wherever_their_nodes_are() {
+async fn endpoints_are_balanced_across_nodes() {
     let plane = plane(
         view(&[("a", "here"), ("b", "there")], &[]),
         World::default(),
@@ -216,7 +216,7 @@ async fn a_pod_that_is_being_deleted_gets_no_connection_of_a_service() {
     let alone = self::plane(view(&[("a", "here")], &["a"]), World::default(), None);
     assert_eq!(
         reached(&alone).await,
-        "pod a port 3000: connect: connection refused: the pod is ending"
+        "pod a port 3000: connect: connection refused: the pod is terminating"
     );
 }
 

@@ -20,24 +20,27 @@ pub(super) enum Answered {
     /// The packet gets no response.
     Never,
     /// An upstream resolver must be queried.
-    Asks(Asks),
+    UpstreamQuery(UpstreamQuery),
 }
 
 /// A query that an upstream resolver must answer, in full or in part.
-pub(super) struct Asks {
+pub(super) struct UpstreamQuery {
     question: Box<Question>,
     reply: Reply,
     name: hickory_proto::rr::Name,
 }
 
-impl Asks {
+impl UpstreamQuery {
     pub(super) async fn answer(self, plane: &DataPlane) -> Option<Vec<u8>> {
         let Self {
             question,
             mut reply,
             name,
         } = self;
-        let rest = plane.upstream.ask(&name, question.query.query_type()).await;
+        let rest = plane
+            .upstream
+            .lookup(&name, question.query.query_type())
+            .await;
         reply.answers.extend(rest.answers);
         // If an alias was found, the queried name exists, so only a server failure overrides the
         // code.
@@ -51,15 +54,19 @@ impl Asks {
 }
 
 /// Answers a packet as far as possible without an upstream resolver.
-pub(super) fn answer_at_once(plane: &DataPlane, packet: &[u8], transport: Transport) -> Answered {
+pub(super) fn answer_immediately(
+    plane: &DataPlane,
+    packet: &[u8],
+    transport: Transport,
+) -> Answered {
     let question = match message::read(packet, transport) {
         Read::Question(question) => question,
         Read::Reply(bytes) => return Answered::At(bytes),
         Read::Drop => return Answered::Never,
     };
-    match answer_here(plane, &question) {
+    match answer_locally(plane, &question) {
         (reply, None) => question.reply(reply).map_or(Answered::Never, Answered::At),
-        (reply, Some(name)) => Answered::Asks(Asks {
+        (reply, Some(name)) => Answered::UpstreamQuery(UpstreamQuery {
             question,
             reply,
             name,
@@ -73,19 +80,22 @@ pub(crate) async fn answer(
     packet: &[u8],
     transport: Transport,
 ) -> Option<Vec<u8>> {
-    match answer_at_once(plane, packet, transport) {
+    match answer_immediately(plane, packet, transport) {
         Answered::At(bytes) => Some(bytes),
         Answered::Never => None,
-        Answered::Asks(asks) => asks.answer(plane).await,
+        Answered::UpstreamQuery(upstream_query) => upstream_query.answer(plane).await,
     }
 }
 
 /// The zone's reply, and the name that upstream resolvers must answer.
-fn answer_here(plane: &DataPlane, question: &Question) -> (Reply, Option<hickory_proto::rr::Name>) {
+fn answer_locally(
+    plane: &DataPlane,
+    question: &Question,
+) -> (Reply, Option<hickory_proto::rr::Name>) {
     let query = &question.query;
     let is_ours = |address: IpAddr| plane.is_in_cluster(address);
     let found = zone::answer(&plane.view(), query.name(), query.query_type(), is_ours);
-    let is_negative = found.answers.is_empty() && found.elsewhere.is_none();
+    let is_negative = found.answers.is_empty() && found.external.is_none();
     let reply = Reply {
         code: if found.no_name {
             ResponseCode::NXDomain
@@ -101,10 +111,10 @@ fn answer_here(plane: &DataPlane, question: &Question) -> (Reply, Option<hickory
         },
         additionals: found.additionals,
     };
-    (reply, found.elsewhere)
+    (reply, found.external)
 }
 
-/// An in-process connection to the DNS, for a pod that dials its Service.
+/// An in-process connection to the DNS server, for a pod that dials its Service.
 pub(crate) fn connect(plane: &Arc<DataPlane>) -> ByteStream {
     let (ours, theirs) = tokio::io::duplex(64 << 10);
     let plane = Arc::clone(plane);
@@ -112,6 +122,6 @@ pub(crate) fn connect(plane: &Arc<DataPlane>) -> ByteStream {
     Box::pin(theirs.compat())
 }
 
-pub(super) fn invalid(why: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+pub(super) fn invalid(message: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }

@@ -118,9 +118,9 @@ impl Question {
         if self.has_edns {
             message.set_edns(edns());
         }
-        let whole = self.encode(&message)?;
-        if !is_truncated(&whole) || message.additionals.is_empty() {
-            return Some(whole);
+        let full = self.encode(&message)?;
+        if !is_truncated(&full) || message.additionals.is_empty() {
+            return Some(full);
         }
         // The response may fit without the optional additional records.
         message.additionals.clear();

@@ -113,10 +113,10 @@ pub(crate) fn reversed(name: &str) -> Option<IpAddr> {
             .map(IpAddr::V4);
     }
     let nibbles: String = name.strip_suffix(".ip6.arpa")?.rsplit('.').collect();
-    let is_whole = nibbles.len() == 32 && name.len() == 32 * 2 + "ip6.arpa".len();
+    let is_complete = nibbles.len() == 32 && name.len() == 32 * 2 + "ip6.arpa".len();
     let number = u128::from_str_radix(&nibbles, 16)
         .ok()
-        .filter(|_| is_whole)?;
+        .filter(|_| is_complete)?;
     Some(IpAddr::V6(number.into()))
 }
 
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_form_of_a_name_says_what_it_is_about() {
+    fn names_are_classified_by_their_form() {
         let web = || ObjectKey::new(SERVICES, "shop", "web");
         let cases = [
             ("cluster.local", Subject::Domain),

@@ -11,21 +11,21 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::answer::{Answered, answer, answer_at_once, invalid};
+use super::answer::{Answered, answer, answer_immediately, invalid};
 use super::message::Transport;
 use crate::{DataPlane, accept};
 
 /// The maximum number of UDP queries that wait for an upstream resolver. Further queries are
 /// dropped, and clients retry.
-const QUESTIONS_MAX: usize = 1024;
+const QUERIES_MAX: usize = 1024;
 /// The maximum number of concurrent TCP connections.
 const CONNECTIONS_MAX: usize = 256;
 /// The time limit for a TCP client to send a query and read the response.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of queries on one connection.
-const QUESTIONS_PER_CONNECTION: usize = 1000;
+const QUERIES_PER_CONNECTION: usize = 1000;
 /// The maximum size of a query, which is ample for a name and EDNS options.
-const QUESTION_MAX: usize = 4096;
+const QUERY_BYTES_MAX: usize = 4096;
 /// The number of ports to try when the operating system chooses the port.
 const PORTS_TRIED: u32 = 16;
 
@@ -93,8 +93,8 @@ pub(crate) async fn serve_datagrams(
     socket: Arc<UdpSocket>,
     closed: CancellationToken,
 ) {
-    let permits = Arc::new(Semaphore::new(QUESTIONS_MAX));
-    let mut buffer = vec![0; QUESTION_MAX];
+    let permits = Arc::new(Semaphore::new(QUERIES_MAX));
+    let mut buffer = vec![0; QUERY_BYTES_MAX];
     loop {
         let received = tokio::select! {
             received = socket.recv_from(&mut buffer) => received,
@@ -104,18 +104,18 @@ pub(crate) async fn serve_datagrams(
         let Ok((length, client)) = received else {
             continue;
         };
-        match answer_at_once(&plane, &buffer[..length], Transport::Udp) {
+        match answer_immediately(&plane, &buffer[..length], Transport::Udp) {
             // If the send buffer is full, drop the response. UDP clients retry.
             Answered::At(reply) => drop(socket.try_send_to(&reply, client)),
             Answered::Never => {}
-            Answered::Asks(asks) => {
+            Answered::UpstreamQuery(upstream_query) => {
                 let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
                     continue;
                 };
                 let plane = Arc::clone(&plane);
                 let socket = Arc::clone(&socket);
                 crate::task::spawn(async move {
-                    if let Some(reply) = asks.answer(&plane).await {
+                    if let Some(reply) = upstream_query.answer(&plane).await {
                         let _ = socket.send_to(&reply, client).await;
                     }
                     drop(permit);
@@ -148,8 +148,8 @@ pub(crate) async fn serve_stream(
     plane: &DataPlane,
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
 ) {
-    for _ in 0..QUESTIONS_PER_CONNECTION {
-        let one = tokio::time::timeout(SILENCE_MAX, serve_one(plane, &mut stream)).await;
+    for _ in 0..QUERIES_PER_CONNECTION {
+        let one = tokio::time::timeout(IDLE_TIMEOUT, serve_one(plane, &mut stream)).await;
         if !matches!(one, Ok(Ok(()))) {
             return;
         }
@@ -161,8 +161,8 @@ async fn serve_one(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<()> {
     let length = usize::from(stream.read_u16().await?);
-    if length > QUESTION_MAX {
-        return Err(invalid("the question is too long"));
+    if length > QUERY_BYTES_MAX {
+        return Err(invalid("the DNS query is too long"));
     }
     let mut packet = vec![0; length];
     stream.read_exact(&mut packet).await?;

@@ -1,7 +1,6 @@
 //! Forwards outside names to the machine's resolvers, and caches the answers.
 
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, Query, ResponseCode};
@@ -12,6 +11,7 @@ use hickory_resolver::config::{
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::{ResponseCache, TokioResolver, TtlConfig};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use super::message::Reply;
@@ -20,15 +20,15 @@ use crate::Range;
 /// The maximum number of cached responses.
 const CACHE_MAX: u64 = 10_000;
 /// The longest time in the cache, regardless of the TTL.
-const KEPT_MAX: Duration = Duration::from_secs(30);
+const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent upstream queries. Further queries fail immediately, so that a
 /// flood is not passed upstream.
-const QUESTIONS_MAX: usize = 512;
+const QUERIES_MAX: usize = 512;
 /// The timeout of an upstream query, and the number of attempts.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPTS: usize = 2;
 /// How often the host's resolver list is reread. It changes when a laptop switches networks.
-const READ_AGAIN_AFTER: Duration = Duration::from_secs(2);
+const RELOAD_AFTER: Duration = Duration::from_secs(2);
 
 /// The resolvers for names outside the cluster, with a response cache.
 pub struct Upstream {
@@ -70,21 +70,21 @@ impl Upstream {
             own,
             current: Mutex::default(),
             known,
-            permits: Semaphore::new(QUESTIONS_MAX),
+            permits: Semaphore::new(QUERIES_MAX),
         }
     }
 
     fn resolver(&self) -> Option<TokioResolver> {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         let now = Instant::now();
         if current
             .as_ref()
-            .is_none_or(|current| now.duration_since(current.read_at) >= READ_AGAIN_AFTER)
+            .is_none_or(|current| now.duration_since(current.read_at) >= RELOAD_AFTER)
         {
             let is_own = |address| self.own.contains(address);
             let given = || self.given.iter().copied().map(server).collect();
             let listed: Vec<_> = if self.given.is_empty() {
-                of_machine(is_own)
+                from_system(is_own)
             } else {
                 given()
             };
@@ -102,7 +102,7 @@ impl Upstream {
     }
 
     /// Returns a cached response, or queries a resolver. Every failure becomes SERVFAIL.
-    pub(crate) async fn ask(&self, name: &Name, kind: RecordType) -> Reply {
+    pub(crate) async fn lookup(&self, name: &Name, kind: RecordType) -> Reply {
         let query = Query::query(name.clone(), kind);
         if let Some(known) = self.known.get(&query, Instant::now()) {
             return reply(name, known);
@@ -117,17 +117,17 @@ impl Upstream {
         let Ok(_permit) = self.permits.try_acquire() else {
             return failed();
         };
-        let said = resolver
+        let result = resolver
             .lookup(name.clone(), kind)
             .await
             .map(|found| found.message().clone());
-        self.known.insert(query, said.clone(), Instant::now());
-        reply(name, said)
+        self.known.insert(query, result.clone(), Instant::now());
+        reply(name, result)
     }
 }
 
-fn reply(name: &Name, said: Result<Message, NetError>) -> Reply {
-    match said {
+fn reply(name: &Name, result: Result<Message, NetError>) -> Reply {
+    match result {
         Ok(found) => Reply {
             answers: found.answers,
             ..Reply::default()
@@ -141,7 +141,7 @@ fn reply(name: &Name, said: Result<Message, NetError>) -> Reply {
             }
         }
         Err(error) => {
-            tracing::debug!(%name, %error, "no resolver outside answers");
+            tracing::debug!(%name, %error, "no upstream resolver responded");
             Reply {
                 code: ResponseCode::ServFail,
                 ..Reply::default()
@@ -158,7 +158,7 @@ fn server(address: SocketAddr) -> NameServerConfig {
     NameServerConfig::new(address.ip(), true, connections.into())
 }
 
-fn of_machine(is_own: impl Fn(IpAddr) -> bool) -> Vec<NameServerConfig> {
+fn from_system(is_own: impl Fn(IpAddr) -> bool) -> Vec<NameServerConfig> {
     match hickory_resolver::system_conf::read_system_conf() {
         Ok((config, _)) => config
             .name_servers()
@@ -180,8 +180,8 @@ fn options() -> ResolverOpts {
     options.attempts = ATTEMPTS;
     // `Upstream` has its own cache.
     options.cache_size = 0;
-    options.positive_max_ttl = Some(KEPT_MAX);
-    options.negative_max_ttl = Some(KEPT_MAX);
+    options.positive_max_ttl = Some(CACHE_TTL_MAX);
+    options.negative_max_ttl = Some(CACHE_TTL_MAX);
     options.use_hosts_file = ResolveHosts::Never;
     options.preserve_intermediates = true;
     options.edns0 = true;
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_known_is_answered_while_as_many_questions_hang_as_may() {
+    async fn cached_names_resolve_while_the_query_limit_is_reached() {
         let name = |text: &str| Name::from_str(text).unwrap();
         let known = name("known.example.");
         let upstream = Upstream::new(
@@ -254,24 +254,29 @@ mod tests {
             },
         );
         let upstream = Arc::new(upstream);
-        assert_eq!(upstream.ask(&known, RecordType::A).await.answers.len(), 1);
-        let hanging: Vec<_> = (0..QUESTIONS_MAX)
+        assert_eq!(
+            upstream.lookup(&known, RecordType::A).await.answers.len(),
+            1
+        );
+        let hanging: Vec<_> = (0..QUERIES_MAX)
             .map(|number| {
                 let upstream = Arc::clone(&upstream);
                 let silent = name(&format!("silent-{number}.example."));
-                tokio::spawn(async move { upstream.ask(&silent, RecordType::A).await })
+                tokio::spawn(async move { upstream.lookup(&silent, RecordType::A).await })
             })
             .collect();
         while upstream.permits.available_permits() > 0 {
             tokio::task::yield_now().await;
         }
-        let other = upstream.ask(&name("other.example."), RecordType::A).await;
+        let other = upstream
+            .lookup(&name("other.example."), RecordType::A)
+            .await;
         assert_eq!(
             (other.code, other.answers.len()),
             (ResponseCode::ServFail, 0),
             "there is no place for it"
         );
-        let again = upstream.ask(&known, RecordType::A).await;
+        let again = upstream.lookup(&known, RecordType::A).await;
         assert_eq!(
             (again.code, again.answers.len()),
             (ResponseCode::NoError, 1)

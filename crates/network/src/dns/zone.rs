@@ -27,7 +27,7 @@ pub(crate) struct Answer {
     pub(crate) answers: Vec<Record>,
     pub(crate) additionals: Vec<Record>,
     /// The name that upstream resolvers must answer, after the aliases among the answers.
-    pub(crate) elsewhere: Option<Name>,
+    pub(crate) external: Option<Name>,
     /// Whether the name does not exist.
     pub(crate) no_name: bool,
 }
@@ -47,9 +47,9 @@ impl Answer {
         }
     }
 
-    fn elsewhere(name: Name) -> Self {
+    fn external(name: Name) -> Self {
         Self {
-            elsewhere: Some(name),
+            external: Some(name),
             ..Self::default()
         }
     }
@@ -80,7 +80,7 @@ fn text_of(name: &Name) -> String {
 
 fn follow(view: &View, owner: &Name, kind: RecordType, aliases: usize) -> Answer {
     let Some(subject) = names::subject(&text_of(owner)) else {
-        return Answer::elsewhere(owner.clone());
+        return Answer::external(owner.clone());
     };
     match subject {
         Subject::Domain => Answer::of(domain(owner, kind)),
@@ -336,7 +336,7 @@ fn reverse(view: &View, owner: &Name, kind: RecordType, address: IpAddr, is_ours
     owners.dedup();
     match (owners.is_empty(), is_ours) {
         (true, true) => Answer::no_name(),
-        (true, false) => Answer::elsewhere(owner.clone()),
+        (true, false) => Answer::external(owner.clone()),
         (false, _) if !matches!(kind, RecordType::PTR | RecordType::ANY) => Answer::default(),
         (false, _) => {
             let names = owners.iter().filter_map(|name| Name::from_ascii(name).ok());

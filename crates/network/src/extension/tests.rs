@@ -30,11 +30,11 @@ impl crate::Pods for NoPods {
         None
     }
 
-    fn is_elsewhere(&self, _node: &str) -> bool {
+    fn is_remote(&self, _node: &str) -> bool {
         false
     }
 
-    fn is_silent(&self, _node: &str) -> bool {
+    fn is_unresponsive(&self, _node: &str) -> bool {
         false
     }
 
@@ -128,7 +128,7 @@ async fn fetch(client: &Client, server: &Server, path: &str, bytes_max: usize) -
         )
         .await;
     answer.map_or_else(
-        |why| why,
+        |why| why.to_string(),
         |answer| String::from_utf8_lossy(&answer.bytes()).into_owned(),
     )
 }
@@ -193,12 +193,12 @@ async fn a_connection_is_used_again_until_the_server_closes_it_and_an_answer_is_
     }
     assert_eq!(
         fetch(&client, &server, "/", 0).await,
-        "the answer is larger than 0 bytes"
+        "the response is larger than 0 bytes"
     );
 }
 
 #[tokio::test]
-async fn an_aggregated_server_hears_the_user_from_the_proxy_alone_and_may_not_redirect() {
+async fn an_aggregated_server_gets_the_user_only_from_the_proxy_and_may_not_redirect() {
     let client = Client::default();
     let server = serve("127.0.0.1", 3000, false).await;
     let extra = [("a.io/b".to_owned(), vec!["c".to_owned()])].into();
@@ -217,11 +217,15 @@ async fn an_aggregated_server_hears_the_user_from_the_proxy_alone_and_may_not_re
             .body(())
             .unwrap()
             .into_parts();
-        Box::pin(client.pass_on(
+        Box::pin(client.proxy_request(
             &plane(view_of(&[]), NoPods, None),
             &server,
-            (&user, None),
-            (&parts, Bytes::new()),
+            &user,
+            ClientRequest {
+                address: None,
+                parts: &parts,
+                body: Bytes::new(),
+            },
             None,
         ))
         .await

@@ -56,8 +56,7 @@ async fn call(
     objects: &[Value],
 ) -> Result<bool, HttpConnectError> {
     let pod = json!({"kind": "Pod", "metadata": {"namespace": "shop", "name": "a", "uid": "a", "annotations": annotations}});
-    let config = config(&view_of(&[objects, &[pod]].concat()), &"a".into());
-    let config = config.map_err(HttpConnectError::Configuration)?;
+    let config = config(&view_of(&[objects, &[pod]].concat()), &"a".into())?;
     let (certificate, key) = issue(authority, "api.example.com");
     let mut roots = rustls::RootCertStore::empty();
     roots.add(authority.der().clone()).unwrap();
@@ -81,14 +80,14 @@ async fn call(
 }
 
 #[tokio::test]
-async fn a_pod_trusts_the_clusters_authority_and_those_that_it_names() {
+async fn a_pod_trusts_the_cluster_ca_and_the_cas_that_it_names() {
     let own = authority();
     let other = authority();
     let with = |kind, name, authority: &Authority| {
         holding(kind, "shop", name, &[("ca.crt", authority.pem())])
     };
     let objects = [
-        with("ConfigMap", CLUSTER_AUTHORITY, &own),
+        with("ConfigMap", CLUSTER_CA_CONFIG_MAP, &own),
         with("ConfigMap", "a", &other),
         with("Secret", "b", &other),
     ];
@@ -98,13 +97,7 @@ async fn a_pod_trusts_the_clusters_authority_and_those_that_it_names() {
     );
     for named in ["configmap/a", "secret/b"] {
         assert_eq!(
-            call(
-                &other,
-                "api.example.com",
-                json!({AUTHORITIES: named}),
-                &objects
-            )
-            .await,
+            call(&other, "api.example.com", json!({TLS_CAS: named}), &objects).await,
             Ok(false)
         );
     }
@@ -112,7 +105,7 @@ async fn a_pod_trusts_the_clusters_authority_and_those_that_it_names() {
         .await
         .unwrap_err();
     assert!(
-        matches!(&unknown, HttpConnectError::Certificate(why) if why.contains(AUTHORITIES)),
+        matches!(&unknown, HttpConnectError::Certificate(why) if why.contains(TLS_CAS)),
         "{unknown}"
     );
     let misnamed = call(&own, "www.example.com", json!({}), &objects)
@@ -125,7 +118,7 @@ async fn a_pod_trusts_the_clusters_authority_and_those_that_it_names() {
 }
 
 #[tokio::test]
-async fn a_pod_shows_the_client_certificate_of_its_secret() {
+async fn a_pod_presents_the_client_certificate_of_its_secret() {
     let own = authority();
     let (certificate, key) = issue(&own, "client");
     let fields = [
@@ -133,7 +126,7 @@ async fn a_pod_shows_the_client_certificate_of_its_secret() {
         ("tls.crt", certificate.pem()),
         ("tls.key", key.serialize_pem()),
     ];
-    let annotations = json!({AUTHORITIES: "secret/a", CLIENT_CERTIFICATE: "a"});
+    let annotations = json!({TLS_CAS: "secret/a", CLIENT_CERTIFICATE: "a"});
     assert_eq!(
         call(
             &own,
@@ -154,13 +147,9 @@ async fn an_object_that_is_missing_malformed_or_in_another_namespace_is_named() 
         holding("Secret", "shop", "empty", &[("ca.crt", String::new())]),
     ];
     for (annotation, value, expected) in [
+        (TLS_CAS, "secret/foreign", r#"secrets "foreign": not found"#),
         (
-            AUTHORITIES,
-            "secret/foreign",
-            r#"secrets "foreign": not found"#,
-        ),
-        (
-            AUTHORITIES,
+            TLS_CAS,
             "secret/empty",
             r#"secrets "empty": unable to load root certificates"#,
         ),

@@ -1,4 +1,4 @@
-//! The messages of netfilter's netlink subsystems. The numbers are those of Linux' `netlink.h` and
+//! The messages of netfilter's netlink subsystems. The constants come from Linux's `netlink.h` and
 //! `nfnetlink.h`.
 
 use std::io::{self, Read as _, Write as _};
@@ -21,7 +21,7 @@ const FAMILY_HEAD: usize = 4;
 pub(super) const MESSAGE_MAX: usize = 8192;
 /// The kernel replies during the system call, so this timeout only keeps a thread from hanging
 /// forever.
-const ANSWER_WAIT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) fn open() -> io::Result<Socket> {
     let socket = Socket::new(
@@ -29,16 +29,16 @@ pub(super) fn open() -> io::Result<Socket> {
         Type::RAW,
         Some(Protocol::from(NETLINK_NETFILTER)),
     )?;
-    socket.set_read_timeout(Some(ANSWER_WAIT))?;
+    socket.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     Ok(socket)
 }
 
 /// Sends a request, and returns the attributes of its answer.
-pub(super) fn ask(mut socket: &Socket, request: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) fn round_trip(mut socket: &Socket, request: &[u8]) -> io::Result<Vec<u8>> {
     socket.write_all(request)?;
-    let mut answer = [0; MESSAGE_MAX];
-    let length = socket.read(&mut answer)?;
-    attributes(&answer[..length]).map(<[u8]>::to_vec)
+    let mut response = [0; MESSAGE_MAX];
+    let length = socket.read(&mut response)?;
+    attributes(&response[..length]).map(<[u8]>::to_vec)
 }
 
 /// Builds an IPv4 request. `resource` is a queue number, or 0.

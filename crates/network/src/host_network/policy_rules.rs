@@ -162,7 +162,7 @@ pub(super) fn blind() -> Option<String> {
 pub(super) struct Unenforced {
     plane: Arc<DataPlane>,
     reporter: Reporter,
-    told: BTreeSet<(ObjectKey, Revision)>,
+    reported: BTreeSet<(ObjectKey, Revision)>,
 }
 
 impl Unenforced {
@@ -170,15 +170,15 @@ impl Unenforced {
         Self {
             plane: Arc::clone(plane),
             reporter: Reporter::new(plane, COMPONENT),
-            told: BTreeSet::new(),
+            reported: BTreeSet::new(),
         }
     }
 
     /// Reports why each policy that selects a container of this node is not fully enforced, once
     /// per version of the policy.
-    pub(super) async fn tell(&mut self, view: &View, why: &str) {
+    pub(super) async fn report(&mut self, view: &View, reason: &str) {
         if view.count(&NETWORK_POLICIES, None) == 0 {
-            self.told.clear();
+            self.reported.clear();
             return;
         }
         let bridge = super::own_bridge(view, &self.plane.node);
@@ -186,15 +186,15 @@ impl Unenforced {
         let policies: BTreeSet<ObjectKey> = dialer::pods_in(view, here)
             .flat_map(|(pod, _)| dialer::about(view, pod).cloned().collect::<Vec<_>>())
             .collect();
-        let mut told = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         for key in policies {
             let Some(policy) = view.object(&key) else {
                 continue;
             };
             let version = (key.clone(), policy.revision());
-            if !self.told.contains(&version) {
+            if !self.reported.contains(&version) {
                 let message = format!(
-                    "node {} does not hold its containers to it among themselves and to the outside: {why}",
+                    "node {} does not hold its containers to it among themselves and to the outside: {reason}",
                     self.plane.node
                 );
                 let uid = policy.metadata().uid.as_ref();
@@ -202,9 +202,9 @@ impl Unenforced {
                     EventRecord::new(&key, uid, EventType::Warning, "NotEnforced", message);
                 self.reporter.report(&record).await;
             }
-            told.insert(version);
+            reported.insert(version);
         }
-        self.told = told;
+        self.reported = reported;
     }
 }
 

@@ -1,8 +1,8 @@
 //! Changes the host's network, directly if this process has the privilege and otherwise through a
 //! helper process.
 //!
-//! The same code does the work in both cases ([`Work`]). A helper reads commands from its input and
-//! writes a reply to each. When its input closes, it undoes its changes and exits, so a killed
+//! The same code does the work in both cases ([`Executor`]). A helper reads commands from its input
+//! and writes a reply to each. When its input closes, it undoes its changes and exits, so a killed
 //! process leaves nothing behind.
 
 use std::collections::BTreeSet;
@@ -10,10 +10,11 @@ use std::fmt::Debug;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use coracle_http::body::BoxError;
 use coracle_runtime::ByteStream;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{
@@ -33,15 +34,15 @@ use super::{Condition, lock, tools};
 use crate::Range;
 
 /// How long a helper may take to send its first message, and to exit.
-const START_WAIT: Duration = Duration::from_secs(20);
-const END_WAIT: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a command may take. The kernel needs a while to load a table with many policies.
-const ORDER_WAIT: Duration = Duration::from_mins(1);
+const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long an idle helper waits before it exits. A restarted Docker Engine may keep a helper's
 /// input open after the parent process is gone.
-const SILENCE_MAX: Duration = Duration::from_mins(1);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The capacity of the command queue.
-const ORDERS_MAX: usize = 64;
+const COMMANDS_MAX: usize = 64;
 /// The size limit of a command or reply. A table with many policies is large.
 const MESSAGE_MAX: u64 = 64 << 20;
 /// The number and spacing of a helper's checks that its parent process has exited: two seconds in
@@ -49,9 +50,11 @@ const MESSAGE_MAX: u64 = 64 << 20;
 const LOCK_TRIES: u32 = 20;
 const LOCK_INTERVAL: Duration = Duration::from_millis(100);
 
+const NO_PRIVILEGE: &str = "it takes root (CAP_NET_ADMIN) to route containers and this machine to Services and pods by their addresses";
+
 /// An operation on the host's network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Order {
+pub(super) enum HostCommand {
     /// Replace the table with this ruleset.
     Apply(String),
     /// List the table as the kernel has it.
@@ -82,30 +85,30 @@ pub(super) enum Order {
 
 /// Executes commands.
 #[derive(Debug, Default)]
-struct Work {
+struct Executor {
     tracking: Mutex<Option<Tracking>>,
 }
 
-impl Work {
-    async fn carry_out(&self, order: Order) -> io::Result<String> {
+impl Executor {
+    async fn execute(&self, command: HostCommand) -> io::Result<String> {
         let nothing = |()| String::new();
-        match order {
-            Order::Apply(rules) => tools::apply(&rules).await.map(nothing),
-            Order::List => tools::listed().await,
-            Order::Remove => tools::remove().await.map(nothing),
-            Order::AddRoute(range) => tools::add_route(range).await.map(nothing),
-            Order::RemoveRoute(range) => tools::remove_route(range).await.map(nothing),
-            Order::OriginalDestination {
+        match command {
+            HostCommand::Apply(rules) => tools::apply(&rules).await.map(nothing),
+            HostCommand::List => tools::listed().await,
+            HostCommand::Remove => tools::remove().await.map(nothing),
+            HostCommand::AddRoute(range) => tools::add_route(range).await.map(nothing),
+            HostCommand::RemoveRoute(range) => tools::remove_route(range).await.map(nothing),
+            HostCommand::OriginalDestination {
                 client,
                 redirected_to,
             } => self
                 .tracking(|it| it.original_destination(client, redirected_to))
                 .map(|to| to.to_string()),
-            Order::Translate { own, to, client } => self
+            HostCommand::Translate { own, to, client } => self
                 .tracking(|it| it.translate(own, to, client))
                 .map(nothing),
-            Order::AddQueueRules => tools::add_queue_rules().await.map(nothing),
-            Order::RelayQueue(port) => {
+            HostCommand::AddQueueRules => tools::add_queue_rules().await.map(nothing),
+            HostCommand::RelayQueue(port) => {
                 let queue = Queue::bind()?;
                 let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
                 let source = stream.local_addr()?;
@@ -115,10 +118,10 @@ impl Work {
         }
     }
 
-    fn tracking<T>(&self, ask: impl FnOnce(&Tracking) -> io::Result<T>) -> io::Result<T> {
-        match &mut *self.tracking.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some(tracking) => ask(tracking),
-            none => ask(none.insert(Tracking::open()?)),
+    fn tracking<T>(&self, query: impl FnOnce(&Tracking) -> io::Result<T>) -> io::Result<T> {
+        match &mut *self.tracking.lock() {
+            Some(tracking) => query(tracking),
+            none => query(none.insert(Tracking::open()?)),
         }
     }
 }
@@ -146,10 +149,42 @@ async fn relay(queue: Queue, mut stream: TcpStream) -> io::Result<()> {
     }
 }
 
-/// Resolves to a helper's input and output, or to an error message.
-pub type Starting = Pin<Box<dyn Future<Output = Result<ByteStream, String>> + Send>>;
+/// Why the host's network cannot be changed.
+#[derive(Debug, thiserror::Error)]
+pub enum PrivilegeError {
+    #[error("{NO_PRIVILEGE}")]
+    NotRoot,
+    #[error("{NO_PRIVILEGE}, and Docker Engine runs no helper: {0}")]
+    Helper(HelperError),
+}
 
-/// Starts helpers: privileged processes in the host's network namespace that call [`help`].
+/// Why a helper did not start, or cannot do its job.
+#[derive(Debug, thiserror::Error)]
+pub enum HelperError {
+    #[error("{0}")]
+    Launch(BoxError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("it exited immediately")]
+    Exited,
+    #[error("it did not start within {} seconds", START_TIMEOUT.as_secs())]
+    Timeout,
+    #[error("the Engine's network is not this process' own: it is rootless, or on another machine")]
+    OtherNetwork,
+    #[error("the Engine gives it no privileges: it is rootless")]
+    Unprivileged,
+}
+
+/// A helper's message about a failed command. It is plain text on the wire.
+#[derive(Debug, Serialize, Deserialize, thiserror::Error)]
+#[error("{0}")]
+#[serde(transparent)]
+struct CommandError(String);
+
+/// Resolves to a helper's input and output.
+pub type Starting = Pin<Box<dyn Future<Output = Result<ByteStream, BoxError>> + Send>>;
+
+/// Starts helpers: privileged processes in the host's network namespace that call [`run_helper`].
 pub trait Helpers: Debug + Send + Sync {
     /// Starts a helper and returns its input and output. Closing the input stops the helper, and
     /// the output closes when it has exited.
@@ -161,7 +196,7 @@ pub trait Helpers: Debug + Send + Sync {
 pub struct Privileged {
     /// Whether this process has the privilege itself.
     own: bool,
-    work: Work,
+    work: Executor,
     helpers: Option<Box<dyn Helpers>>,
     helper: tokio::sync::Mutex<Option<Helper>>,
     /// Why the network cannot be changed, as of the last attempt to start a helper.
@@ -175,81 +210,72 @@ impl Privileged {
     /// Uses this process if it has the privilege, and otherwise a helper.
     pub fn new(helpers: Option<Box<dyn Helpers>>) -> Self {
         let own = tools::is_privileged();
-        let missing = Mutex::new((!own).then(no_privilege));
-        let (helper, holder, condition) = Default::default();
+        let missing = Mutex::new((!own).then(|| NO_PRIVILEGE.to_owned()));
         Self {
             own,
-            work: Work::default(),
+            work: Executor::default(),
             helpers,
-            helper,
+            helper: tokio::sync::Mutex::default(),
             missing,
-            holder,
-            condition,
+            holder: tokio::sync::Mutex::default(),
+            condition: watch::Sender::default(),
         }
     }
 
     /// Explains why neither this process nor a helper can change the host's network. Returns `None`
     /// if one of them can.
     pub fn missing(&self) -> Option<String> {
-        self.missing
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.missing.lock().clone()
     }
 
     /// Prepares to change the network, starting a helper if one is needed and none is running.
     ///
     /// # Errors
     ///
-    /// A message that says why the network cannot be changed.
-    pub async fn ready(&self) -> Result<(), String> {
-        let (false, Some(helpers)) = (self.own, &self.helpers) else {
-            return self.missing().map_or(Ok(()), Err);
-        };
+    /// Fails if neither this process nor a helper has the privilege.
+    pub async fn ready(&self) -> Result<(), PrivilegeError> {
+        if self.own {
+            return Ok(());
+        }
+        let helpers = self.helpers.as_ref().ok_or(PrivilegeError::NotRoot)?;
         let mut helper = self.helper.lock().await;
         if helper
             .as_ref()
-            .is_some_and(|helper| !helper.orders.is_closed())
+            .is_some_and(|helper| !helper.commands.is_closed())
         {
             return Ok(());
         }
         let started = Helper::start(&**helpers).await;
-        let started = started.map_err(|why| {
-            format!(
-                "{}, and Docker Engine runs no helper: {why}",
-                no_privilege()
-            )
-        });
-        *self.missing.lock().unwrap_or_else(PoisonError::into_inner) =
-            started.as_ref().err().cloned();
+        let started = started.map_err(PrivilegeError::Helper);
+        *self.missing.lock() = started.as_ref().err().map(ToString::to_string);
         *helper = Some(started?);
         Ok(())
     }
 
     /// Stops the helper and waits for it to exit.
     pub(super) async fn rest(&self) {
-        if let Some(Helper { orders, ended }) = self.helper.lock().await.take() {
-            drop(orders);
-            let _ = timeout(END_WAIT, ended).await;
+        if let Some(Helper { commands, ended }) = self.helper.lock().await.take() {
+            drop(commands);
+            let _ = timeout(EXIT_TIMEOUT, ended).await;
         }
     }
 
     /// Executes a command, in this process or through the helper.
-    pub(super) async fn carry_out(&self, order: Order) -> io::Result<String> {
+    pub(super) async fn execute(&self, command: HostCommand) -> io::Result<String> {
         if self.own {
-            return self.work.carry_out(order).await;
+            return self.work.execute(command).await;
         }
-        let gone = || io::Error::other("the helper that changes the host's network has ended");
-        let orders = self
+        let gone = || io::Error::other("the helper that changes the host's network has exited");
+        let commands = self
             .helper
             .lock()
             .await
             .as_ref()
-            .map(|helper| helper.orders.clone())
+            .map(|helper| helper.commands.clone())
             .ok_or_else(gone)?;
-        let (answer, answered) = oneshot::channel();
-        orders.send((order, answer)).await.map_err(|_| gone())?;
-        answered
+        let (reply, response) = oneshot::channel();
+        commands.send((command, reply)).await.map_err(|_| gone())?;
+        response
             .await
             .map_err(|_| gone())?
             .map_err(io::Error::other)
@@ -261,72 +287,71 @@ impl Privileged {
         client: SocketAddrV4,
         redirected_to: SocketAddrV4,
     ) -> io::Result<SocketAddr> {
-        let answer = self
-            .carry_out(Order::OriginalDestination {
+        let reply = self
+            .execute(HostCommand::OriginalDestination {
                 client,
                 redirected_to,
             })
             .await?;
-        answer.parse().map_err(io::Error::other)
+        reply.parse().map_err(io::Error::other)
     }
 }
 
-fn no_privilege() -> String {
-    "it takes root (CAP_NET_ADMIN) to lead containers and this machine to Services and pods by their addresses".into()
-}
-
 /// A command and the channel for its reply.
-type Asked = (Order, oneshot::Sender<Result<String, String>>);
+type PendingCommand = (HostCommand, oneshot::Sender<Result<String, CommandError>>);
 
 /// A running helper.
 #[derive(Debug)]
 struct Helper {
-    orders: mpsc::Sender<Asked>,
+    commands: mpsc::Sender<PendingCommand>,
     ended: JoinHandle<()>,
 }
 
 impl Helper {
-    async fn start(helpers: &dyn Helpers) -> Result<Self, String> {
+    async fn start(helpers: &dyn Helpers) -> Result<Self, HelperError> {
         let starting = async {
-            let mut stream = BufStream::new(helpers.start().await?.compat());
-            let environment: Option<Environment> = receive(&mut stream)
-                .await
-                .map_err(|error| error.to_string())?;
+            let stream = helpers.start().await.map_err(HelperError::Launch)?;
+            let mut stream = BufStream::new(stream.compat());
+            let environment: Option<Environment> = receive(&mut stream).await?;
             environment
-                .ok_or("it ended at once")?
+                .ok_or(HelperError::Exited)?
                 .check(&Environment::here())?;
-            Ok::<_, String>(stream)
+            Ok::<_, HelperError>(stream)
         };
-        let late = |_| format!("it did not start within {} seconds", START_WAIT.as_secs());
-        let stream = timeout(START_WAIT, starting).await.map_err(late)??;
-        let (orders, asked) = mpsc::channel(ORDERS_MAX);
+        let stream = timeout(START_TIMEOUT, starting)
+            .await
+            .map_err(|_| HelperError::Timeout)??;
+        let (commands, pending) = mpsc::channel(COMMANDS_MAX);
         Ok(Self {
-            orders,
-            ended: crate::task::spawn(ask(stream, asked)),
+            commands,
+            ended: crate::task::spawn(exchange_commands(stream, pending)),
         })
     }
 }
 
 /// Sends commands to a helper one at a time, until the queue closes or the helper exits.
-async fn ask(mut stream: impl AsyncBufRead + AsyncWrite + Unpin, mut asked: mpsc::Receiver<Asked>) {
+async fn exchange_commands(
+    mut stream: impl AsyncBufRead + AsyncWrite + Unpin,
+    mut pending: mpsc::Receiver<PendingCommand>,
+) {
     loop {
         let next = tokio::select! {
-            next = asked.recv() => next,
+            next = pending.recv() => next,
             // The helper never writes unprompted, so a readable stream means that it has exited.
             _ = stream.fill_buf() => return,
         };
-        let Some((order, answer)) = next else { break };
+        let Some((command, reply)) = next else { break };
         let exchange = async {
-            send(&mut stream, &order).await?;
-            receive::<Result<String, String>>(&mut stream).await
+            send(&mut stream, &command).await?;
+            receive::<Result<String, CommandError>>(&mut stream).await
         };
         // Give up on the helper after a timeout. A late reply would be mistaken for the next
         // command's.
-        match timeout(ORDER_WAIT, exchange).await {
-            Ok(Ok(Some(result))) => drop(answer.send(result)),
+        match timeout(COMMAND_TIMEOUT, exchange).await {
+            Ok(Ok(Some(result))) => drop(reply.send(result)),
             Ok(Ok(None)) => return,
             Ok(Err(error)) => {
-                return tracing::debug!(%error, "the way to the host network's helper broke");
+                return tracing::debug!(%error, "the connection to the host network helper failed");
             }
             Err(_) => return tracing::warn!("the host network's helper does not answer"),
         }
@@ -365,14 +390,14 @@ impl Environment {
     }
 
     /// Checks that a helper in this environment can change the network of a process in `other`.
-    fn check(&self, other: &Self) -> Result<(), String> {
+    fn check(&self, other: &Self) -> Result<(), HelperError> {
         if (&self.boot, &self.network) != (&other.boot, &other.network) {
-            return Err("the Engine's network is not this process' own: it is rootless, or on another machine".into());
+            return Err(HelperError::OtherNetwork);
         }
         if self.privileged {
             Ok(())
         } else {
-            Err("the Engine gives it no privileges: it is rootless".into())
+            Err(HelperError::Unprivileged)
         }
     }
 }
@@ -383,69 +408,69 @@ impl Environment {
 /// # Errors
 ///
 /// Fails if the input is not a valid command, or if the output is closed.
-pub async fn help(
+pub async fn run_helper(
     input: impl AsyncRead + Unpin,
     mut output: impl AsyncWrite + Unpin,
 ) -> io::Result<()> {
     let mut input = BufReader::new(input);
     let mut terminated = signal(SignalKind::terminate())?;
     send(&mut output, &Environment::here()).await?;
-    let work = Work::default();
-    let mut made = Made::default();
+    let work = Executor::default();
+    let mut changes = Changes::default();
     let ended = loop {
-        let order = tokio::select! {
-            received = timeout(SILENCE_MAX, receive(&mut input)) => received.unwrap_or(Ok(None)),
+        let command = tokio::select! {
+            received = timeout(IDLE_TIMEOUT, receive(&mut input)) => received.unwrap_or(Ok(None)),
             _ = terminated.recv() => {
                 // Docker Engine is stopping, and the parent process may exit before it gets another
                 // helper, so clean up now. If the parent lives on, its next helper restores
                 // everything.
-                made.take_away(&work).await;
+                changes.undo(&work).await;
                 return Ok(());
             }
         };
-        let order = match order {
-            Ok(Some(order)) => order,
+        let command = match command {
+            Ok(Some(command)) => command,
             Ok(None) => break Ok(()),
             Err(error) => break Err(error),
         };
-        made.follow(&order);
-        let answer = work
-            .carry_out(order)
+        changes.follow(&command);
+        let reply = work
+            .execute(command)
             .await
-            .map_err(|error| error.to_string());
-        if let Err(error) = send(&mut output, &answer).await {
+            .map_err(|error| CommandError(error.to_string()));
+        if let Err(error) = send(&mut output, &reply).await {
             break Err(error);
         }
     };
-    made.leave(&work).await;
+    changes.leave(&work).await;
     ended
 }
 
 /// The changes that a helper has made.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Made {
+struct Changes {
     table: bool,
     routes: BTreeSet<Range>,
 }
 
-impl Made {
+impl Changes {
     /// Records a command's changes, even if it later fails halfway.
-    fn follow(&mut self, order: &Order) {
-        match order {
-            Order::Apply(_) | Order::AddQueueRules => self.table = true,
-            Order::Remove => self.table = false,
-            Order::AddRoute(range) => _ = self.routes.insert(*range),
-            Order::RemoveRoute(range) => _ = self.routes.remove(range),
-            Order::List
-            | Order::OriginalDestination { .. }
-            | Order::Translate { .. }
-            | Order::RelayQueue(_) => {}
+    fn follow(&mut self, command: &HostCommand) {
+        match command {
+            HostCommand::Apply(_) | HostCommand::AddQueueRules => self.table = true,
+            HostCommand::Remove => self.table = false,
+            HostCommand::AddRoute(range) => _ = self.routes.insert(*range),
+            HostCommand::RemoveRoute(range) => _ = self.routes.remove(range),
+            HostCommand::List
+            | HostCommand::OriginalDestination { .. }
+            | HostCommand::Translate { .. }
+            | HostCommand::RelayQueue(_) => {}
         }
     }
 
     /// Undoes the changes, unless another process has taken over the host's network and now owns
     /// the table.
-    async fn leave(self, work: &Work) {
+    async fn leave(self, work: &Executor) {
         if self == Self::default() {
             return;
         }
@@ -458,20 +483,20 @@ impl Made {
             free = lock();
         }
         if free.is_ok() {
-            self.take_away(work).await;
+            self.undo(work).await;
         }
     }
 
     /// Undoes the changes, regardless of which process manages the host's network.
-    async fn take_away(self, work: &Work) {
-        for order in self
+    async fn undo(self, work: &Executor) {
+        for command in self
             .routes
             .into_iter()
-            .map(Order::RemoveRoute)
-            .chain(self.table.then_some(Order::Remove))
+            .map(HostCommand::RemoveRoute)
+            .chain(self.table.then_some(HostCommand::Remove))
         {
-            if let Err(error) = work.carry_out(order).await {
-                tracing::debug!(%error, "something of the host's network stays");
+            if let Err(error) = work.execute(command).await {
+                tracing::debug!(%error, "cannot remove some rules or routes of the host network");
             }
         }
     }
@@ -517,7 +542,7 @@ mod tests {
         fn start(&self) -> Starting {
             let (ours, theirs) = duplex(64);
             let (input, output) = tokio::io::split(theirs);
-            tokio::spawn(help(input, output));
+            tokio::spawn(run_helper(input, output));
             Box::pin(std::future::ready(
                 Ok(Box::pin(ours.compat()) as ByteStream),
             ))
@@ -527,7 +552,7 @@ mod tests {
     fn unprivileged(helpers: Option<Box<dyn Helpers>>) -> Privileged {
         Privileged {
             own: false,
-            missing: Mutex::new(Some(no_privilege())),
+            missing: Mutex::new(Some(NO_PRIVILEGE.to_owned())),
             ..Privileged::new(helpers)
         }
     }
@@ -541,84 +566,90 @@ mod tests {
     }
 
     #[test]
-    fn a_helper_is_of_use_where_it_has_the_same_network_and_may_change_it() {
+    fn a_helper_needs_the_same_network_namespace_and_privileges() {
         let own = environment("net:[1]", false);
-        assert_eq!(environment("net:[1]", true).check(&own), Ok(()));
+        environment("net:[1]", true).check(&own).unwrap();
         assert!(
             environment("net:[2]", true)
                 .check(&own)
                 .unwrap_err()
+                .to_string()
                 .contains("not this process' own")
         );
         assert!(
             environment("net:[1]", false)
                 .check(&own)
                 .unwrap_err()
+                .to_string()
                 .contains("no privileges")
         );
     }
 
     #[tokio::test]
-    async fn without_root_and_without_helpers_the_reason_is_said() {
+    async fn without_root_and_without_helpers_the_reason_is_reported() {
         let privileged = unprivileged(None);
-        assert_eq!(privileged.ready().await, Err(no_privilege()));
-        assert_eq!(privileged.missing(), Some(no_privilege()));
-        let error = privileged.carry_out(Order::List).await.unwrap_err();
-        assert!(error.to_string().contains("has ended"), "{error}");
+        assert_eq!(
+            privileged.ready().await.unwrap_err().to_string(),
+            NO_PRIVILEGE
+        );
+        assert_eq!(privileged.missing(), Some(NO_PRIVILEGE.to_owned()));
+        let error = privileged.execute(HostCommand::List).await.unwrap_err();
+        assert!(error.to_string().contains("has exited"), "{error}");
     }
 
     #[tokio::test]
-    async fn a_helper_answers_each_order_until_it_is_let_go() {
+    async fn a_helper_replies_to_each_command_until_its_input_closes() {
         let (ours, theirs) = duplex(64);
         let (input, output) = tokio::io::split(theirs);
-        let helping = tokio::spawn(help(input, output));
+        let helping = tokio::spawn(run_helper(input, output));
         let mut stream = BufStream::new(ours);
         assert_eq!(
             receive::<Environment>(&mut stream).await.unwrap(),
             Some(Environment::here())
         );
-        let (orders, asked) = mpsc::channel(1);
-        let asking = tokio::spawn(ask(stream, asked));
+        let (commands, pending) = mpsc::channel(1);
+        let asking = tokio::spawn(exchange_commands(stream, pending));
         let client = "192.0.2.1:1".parse().unwrap();
         let redirected_to = "192.0.2.2:2".parse().unwrap();
         for _ in 0..2 {
-            let (answer, answered) = oneshot::channel();
-            orders
+            let (reply, response) = oneshot::channel();
+            commands
                 .send((
-                    Order::OriginalDestination {
+                    HostCommand::OriginalDestination {
                         client,
                         redirected_to,
                     },
-                    answer,
+                    reply,
                 ))
                 .await
                 .unwrap();
             assert!(
-                answered.await.unwrap().is_err(),
+                response.await.unwrap().is_err(),
                 "nobody redirected such a datagram"
             );
         }
-        drop(orders);
+        drop(commands);
         asking.await.unwrap();
         helping.await.unwrap().unwrap();
     }
 
     #[tokio::test]
-    async fn a_helper_is_started_once_and_again_after_its_end() {
+    async fn a_helper_is_started_once_and_again_after_it_exits() {
         let privileged = unprivileged(Some(Box::new(InTask)));
         let ready = privileged.ready().await;
         if !tools::is_privileged() {
-            assert!(ready.unwrap_err().contains("no privileges"));
+            assert!(ready.unwrap_err().to_string().contains("no privileges"));
             return;
         }
-        assert_eq!((ready, privileged.missing()), (Ok(()), None));
-        let orders = privileged
+        ready.unwrap();
+        assert_eq!(privileged.missing(), None);
+        let commands = privileged
             .helper
             .lock()
             .await
             .as_ref()
             .unwrap()
-            .orders
+            .commands
             .clone();
         privileged.ready().await.unwrap();
         assert!(
@@ -628,10 +659,10 @@ mod tests {
                 .await
                 .as_ref()
                 .unwrap()
-                .orders
-                .same_channel(&orders)
+                .commands
+                .same_channel(&commands)
         );
-        drop(orders);
+        drop(commands);
         privileged.rest().await;
         assert!(privileged.helper.lock().await.is_none());
         privileged.ready().await.unwrap();
@@ -639,21 +670,21 @@ mod tests {
     }
 
     #[test]
-    fn what_orders_have_made_is_known_until_it_is_taken_away() {
+    fn changes_are_tracked_until_they_are_undone() {
         let range = Range::parse("10.42.0.0/16").unwrap();
-        let mut made = Made::default();
-        made.follow(&Order::Apply("table".into()));
-        made.follow(&Order::AddRoute(range));
+        let mut changes = Changes::default();
+        changes.follow(&HostCommand::Apply("table".into()));
+        changes.follow(&HostCommand::AddRoute(range));
         assert_eq!(
-            made,
-            Made {
+            changes,
+            Changes {
                 table: true,
                 routes: BTreeSet::from([range])
             }
         );
-        made.follow(&Order::RemoveRoute(range));
-        made.follow(&Order::Remove);
-        assert_eq!(made, Made::default());
+        changes.follow(&HostCommand::RemoveRoute(range));
+        changes.follow(&HostCommand::Remove);
+        assert_eq!(changes, Changes::default());
     }
 
     #[tokio::test]
@@ -662,9 +693,9 @@ mod tests {
         let range = Range::parse("10.42.0.0/16").unwrap();
         assert_eq!(
             receive(&mut whole).await.unwrap(),
-            Some(Order::AddRoute(range))
+            Some(HostCommand::AddRoute(range))
         );
-        assert_eq!(receive::<Order>(&mut whole).await.unwrap(), None);
-        assert!(receive::<Order>(&mut &b"\"List\""[..]).await.is_err());
+        assert_eq!(receive::<HostCommand>(&mut whole).await.unwrap(), None);
+        assert!(receive::<HostCommand>(&mut &b"\"List\""[..]).await.is_err());
     }
 }

@@ -15,7 +15,7 @@ pub(super) const NUMBER: u16 = 25_455;
 pub(super) const QUEUED: u32 = 0x636f_0201;
 pub(super) const REFUSED: u32 = 0x636f_0202;
 
-// The numbers are those of Linux' `nfnetlink_queue.h`.
+// The constants come from Linux's `nfnetlink_queue.h`.
 const MESSAGE_VERDICT: u16 = 0x301;
 const MESSAGE_CONFIG: u16 = 0x302;
 const CONFIG_COMMAND: u16 = 1;
@@ -60,7 +60,7 @@ impl Queue {
             attribute(CONFIG_FLAGS, &FAIL_OPEN.to_be_bytes()),
         ];
         let socket = netlink::open()?;
-        netlink::ask(
+        netlink::round_trip(
             &socket,
             &request(MESSAGE_CONFIG, NLM_F_ACK, NUMBER, &config),
         )?;

@@ -6,12 +6,13 @@ use std::io;
 use std::io::IoSliceMut;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::AsRawFd as _;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_runtime::{ByteStream, OpenError};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, setsockopt, sockopt};
+use parking_lot::Mutex;
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::io::{BufReader, Interest};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -21,10 +22,10 @@ use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::privileged::{self, Order, Privileged};
+use super::privileged::{self, HostCommand, Privileged};
 use super::queue::{Syn, Verdict};
-use crate::carry::both_ways;
-use crate::dialer::{self, DATAGRAM_MAX, Meant, Protocol};
+use crate::copy::copy_bidirectional;
+use crate::dialer::{self, DATAGRAM_MAX, Protocol, Resolved};
 use crate::scale_to_zero::is_scaled;
 use crate::services::{Ends, Flow, Flows};
 use crate::{DataPlane, accept, dns};
@@ -32,12 +33,12 @@ use crate::{DataPlane, accept, dns};
 /// The maximum number of concurrent connections.
 const CONNECTIONS_MAX: usize = 8192;
 /// The maximum number of concurrent DNS queries. Further queries are dropped, and clients retry.
-const QUESTIONS_MAX: usize = 1024;
+const QUERIES_MAX: usize = 1024;
 /// The maximum number of pending handshakes. Beyond it, the listener accepts a connection first and
 /// dials afterward.
 const HANDSHAKES_MAX: usize = 512;
 /// How long a backend's connection waits for a client to finish its handshake.
-const HANDSHAKE_WAIT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pending handshakes. The backend is dialed before the client's `connect` returns, so the
 /// client sees a closed port as refused.
@@ -49,10 +50,6 @@ pub(super) struct Handshakes(Mutex<Backends>);
 type Backends = BTreeMap<Ends, Option<(ByteStream, DropGuard)>>;
 
 impl Handshakes {
-    fn backends(&self) -> MutexGuard<'_, Backends> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts a task that sends verdicts to the queue, until `closed` is canceled or the helper
     /// exits.
     pub(super) async fn follow(
@@ -63,9 +60,9 @@ impl Handshakes {
     ) -> io::Result<JoinHandle<()>> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let source = privileged
-            .carry_out(Order::RelayQueue(listener.local_addr()?.port()))
+            .execute(HostCommand::RelayQueue(listener.local_addr()?.port()))
             .await?;
-        let (mut stream, peer) = timeout(HANDSHAKE_WAIT, listener.accept()).await??;
+        let (mut stream, peer) = timeout(HANDSHAKE_TIMEOUT, listener.accept()).await??;
         // Any local process could connect to this port, so check that the peer is the relay.
         if peer.to_string() != source {
             return Err(io::Error::other(
@@ -106,9 +103,10 @@ impl Handshakes {
     fn begin(&self, plane: &DataPlane, Syn { from, to, .. }: Syn) -> Option<Verdict> {
         // Scaling up from zero may outlast the client's connect timeout, so accept such connections
         // at once.
-        let meant = dialer::meant(plane, from.ip(), to, Protocol::Tcp);
-        let may_start = matches!(meant, Meant::Service(port) if is_scaled(plane, &port.service));
-        let mut backends = self.backends();
+        let resolved = dialer::resolved(plane, from.ip(), to, Protocol::Tcp);
+        let may_start =
+            matches!(resolved, Resolved::Service(port) if is_scaled(plane, &port.service));
+        let mut backends = self.0.lock();
         match backends.get(&(from, to)) {
             // The client retransmitted its SYN while the dial is in progress.
             Some(None) => Some(Verdict::Drop),
@@ -129,16 +127,17 @@ impl Handshakes {
         let ends = (syn.from, syn.to);
         let taken = CancellationToken::new();
         let Some(backend) = dial(&plane, syn.from.ip(), syn.to).await else {
-            self.backends().remove(&ends);
+            self.0.lock().remove(&ends);
             let _ = verdicts.send((syn.id, Verdict::Refuse)).await;
             return;
         };
         // Store the backend before releasing the SYN, so that the listener finds it.
-        self.backends()
+        self.0
+            .lock()
             .insert(ends, Some((backend, taken.clone().drop_guard())));
         let _ = verdicts.send((syn.id, Verdict::Accept)).await;
-        if timeout(HANDSHAKE_WAIT, taken.cancelled()).await.is_err() {
-            self.backends().remove(&ends);
+        if timeout(HANDSHAKE_TIMEOUT, taken.cancelled()).await.is_err() {
+            self.0.lock().remove(&ends);
         }
     }
 }
@@ -223,7 +222,7 @@ fn datagram_socket() -> io::Result<UdpSocket> {
 
 /// Returns a connection's original destination, or `None` if the client connected to this port
 /// directly.
-fn meant_for(stream: &TcpStream) -> Option<SocketAddr> {
+fn original_destination_of(stream: &TcpStream) -> Option<SocketAddr> {
     let original = SockRef::from(stream).original_dst_v4().ok()?.as_socket()?;
     (Some(original) != stream.local_addr().ok()).then_some(original)
 }
@@ -234,7 +233,7 @@ async fn dial(plane: &Arc<DataPlane>, from: IpAddr, to: SocketAddr) -> Option<By
     } else if is_dns(plane, to) {
         Ok(dns::connect(plane))
     } else {
-        dialer::dial_meant(plane, &dialer::meant(plane, from, to, Protocol::Tcp)).await
+        dialer::dial_resolved(plane, &dialer::resolved(plane, from, to, Protocol::Tcp)).await
     };
     dialed
         .inspect_err(
@@ -252,12 +251,13 @@ async fn join(
     // A client that bypassed the queue is already connected. Send it a reset instead of a clean end
     // of stream.
     let refuse = |client: &TcpStream| drop(SockRef::from(client).set_linger(Some(Duration::ZERO)));
-    let Some(to) = meant_for(client.socket()) else {
+    let Some(to) = original_destination_of(client.socket()) else {
         return refuse(client.socket());
     };
     let _ = client.socket().set_nodelay(true);
     let waiting = handshakes
-        .backends()
+        .0
+        .lock()
         .remove(&(from, to))
         .flatten()
         .map(|(backend, _)| backend);
@@ -269,8 +269,8 @@ async fn join(
     let Some(backend) = backend else {
         return refuse(client.socket());
     };
-    if let Err(error) = both_ways(client, backend.compat()).await {
-        tracing::debug!(%from, %to, %error, "a connection into the cluster broke");
+    if let Err(error) = copy_bidirectional(client, backend.compat()).await {
+        tracing::debug!(%from, %to, %error, "a connection into the cluster failed");
     }
 }
 
@@ -317,12 +317,12 @@ async fn take(
         if matches!(end, dialer::End::Address(_)) || flows.pass(&ends, &datagram) {
             continue;
         }
-        let meant = dialer::meant(&plane, from.ip(), to, Protocol::Udp);
+        let resolved = dialer::resolved(&plane, from.ip(), to, Protocol::Udp);
         flows.begin(
             &plane,
             Flow {
                 ends,
-                to: meant,
+                to: resolved,
                 socket: Arc::clone(&socket),
             },
             datagram,
@@ -336,7 +336,8 @@ fn may_enter(plane: &DataPlane, to: IpAddr) -> bool {
     plane.is_in_cluster(to) || !plane.addresses.services(&plane.view(), to).is_empty()
 }
 
-/// Whether a destination is the DNS: port 53 of its Service or of a bridge's gateway.
+/// Whether a destination is the DNS server, which is port 53 of its Service or of a bridge's
+/// gateway.
 fn is_dns(plane: &DataPlane, to: SocketAddr) -> bool {
     to.port() == dns::PORT && {
         let view = plane.view();
@@ -352,7 +353,7 @@ async fn receive(
     closed: &CancellationToken,
 ) {
     let flows = Flows::default();
-    let questions = Arc::new(Semaphore::new(QUESTIONS_MAX));
+    let questions = Arc::new(Semaphore::new(QUERIES_MAX));
     let mut buffer = vec![0; DATAGRAM_MAX];
     loop {
         let received = tokio::select! {
@@ -367,7 +368,7 @@ async fn receive(
         let to = match privileged.original_destination(from, own).await {
             Ok(to) => to,
             Err(error) => {
-                tracing::debug!(%from, %error, "a datagram is lost: nobody knows whom it was meant for");
+                tracing::debug!(%from, %error, "dropped a datagram with an unknown original destination");
                 continue;
             }
         };
@@ -391,7 +392,7 @@ async fn receive(
             continue;
         }
         let ends = (from, to);
-        let to = dialer::meant(plane, from.ip(), to, Protocol::Udp);
+        let to = dialer::resolved(plane, from.ip(), to, Protocol::Udp);
         flows.begin(
             plane,
             Flow {

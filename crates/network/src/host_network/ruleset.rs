@@ -29,7 +29,7 @@ pub(crate) struct Plan {
     /// The ranges of the containers on this host, which are reachable without redirection.
     pub(crate) bridges: Vec<Range>,
     /// The ranges of other clusters' containers on this host, which are never redirected.
-    pub(crate) neighbours: Vec<Range>,
+    pub(crate) neighbors: Vec<Range>,
     /// The policies between containers, and between them and the outside.
     pub(crate) rules: Vec<PodRules>,
     /// The port on which this process accepts connections.
@@ -61,7 +61,7 @@ pub(crate) fn ruleset(plan: &Plan) -> String {
         "neighbours",
         "ipv4_addr",
         "interval",
-        &join(&plan.neighbours),
+        &join(&plan.neighbors),
     );
     let gateways: Vec<Ipv4Addr> = plan.bridges.iter().map(|bridge| bridge.gateway()).collect();
     set(&mut text, "gateways", "ipv4_addr", "", &join(&gateways));
@@ -195,7 +195,7 @@ mod tests {
             cluster: vec![range("10.42.0.0/16"), range("10.43.0.0/16")],
             external: vec![(Ipv4Addr::new(192, 0, 2, 7), 80)],
             bridges: vec![range("10.42.1.0/24").lower_half()],
-            neighbours: vec![range("10.42.7.0/25")],
+            neighbors: vec![range("10.42.7.0/25")],
             rules: Vec::new(),
             tcp: 4001,
             closed: 4000,
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn without_containers_only_the_host_is_led_in() {
+    fn without_containers_only_the_host_is_routed() {
         let text = ruleset(&Plan {
             bridges: Vec::new(),
             external: Vec::new(),

@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_runtime::ByteStream;
+use parking_lot::Mutex;
 use tokio::net::TcpSocket;
 use tokio::time::{Instant, timeout};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use super::privileged::{Order, Privileged};
+use super::privileged::{HostCommand, Privileged};
 use crate::traffic::guarded;
 
 /// The number of source ports, all above Linux's ephemeral range. Binding a port in that range
@@ -19,7 +20,7 @@ use crate::traffic::guarded;
 const PORTS: u16 = 4_536;
 /// A handshake on a bridge takes microseconds. Silence means that a firewall or the bridge keeps
 /// the reply from being translated back.
-const HANDSHAKE_WAIT: Duration = Duration::from_millis(250);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a client and container pair skips translation after a timeout, and how many such pairs
 /// the node remembers.
 const SILENT_FOR: Duration = Duration::from_mins(1);
@@ -44,7 +45,7 @@ struct Port(u16, Arc<SourceNat>);
 
 impl Drop for Port {
     fn drop(&mut self) {
-        self.1.state().free.push_back(self.0);
+        self.1.state.lock().free.push_back(self.0);
     }
 }
 
@@ -74,7 +75,8 @@ impl SourceNat {
         to: SocketAddrV4,
     ) -> io::Result<ByteStream> {
         if self
-            .state()
+            .state
+            .lock()
             .silent
             .get(&(client, to))
             .is_some_and(|since| since.elapsed() < SILENT_FOR)
@@ -82,7 +84,8 @@ impl SourceNat {
             return Err(io::ErrorKind::TimedOut.into());
         }
         let port = Port(
-            self.state()
+            self.state
+                .lock()
                 .free
                 .pop_front()
                 .ok_or(io::ErrorKind::AddrInUse)?,
@@ -94,10 +97,10 @@ impl SourceNat {
         socket.set_nodelay(true)?;
         socket.bind(own.into())?;
         self.privileged
-            .carry_out(Order::Translate { own, to, client })
+            .execute(HostCommand::Translate { own, to, client })
             .await?;
-        let Ok(connected) = timeout(HANDSHAKE_WAIT, socket.connect(to.into())).await else {
-            let silent = &mut self.state().silent;
+        let Ok(connected) = timeout(HANDSHAKE_TIMEOUT, socket.connect(to.into())).await else {
+            let silent = &mut self.state.lock().silent;
             if silent.len() >= SILENT_MAX {
                 silent.clear();
             }
@@ -106,9 +109,5 @@ impl SourceNat {
         };
         // The port returns to the pool only when the stream is dropped.
         Ok(guarded(Box::pin(connected?.compat()), port))
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

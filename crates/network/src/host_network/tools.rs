@@ -25,7 +25,7 @@ const BRIDGE: &str = "coracle";
 /// The chains that see the packets of containers, and those of the host.
 const QUEUE_CHAINS: [&str; 2] = ["PREROUTING", "OUTPUT"];
 /// The directories of system tools.
-const SYSTEM_FOLDERS: [&str; 2] = ["/usr/sbin", "/sbin"];
+const SYSTEM_DIRECTORIES: [&str; 2] = ["/usr/sbin", "/sbin"];
 /// The capability to change the network (`CAP_NET_ADMIN` of `capability.h`).
 const CAP_NET_ADMIN: u32 = 12;
 
@@ -42,8 +42,8 @@ pub(super) fn is_privileged() -> bool {
 /// Locates a program. System tools are often missing from a user's `PATH`.
 fn find(program: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = std::env::split_paths(&path).chain(SYSTEM_FOLDERS.map(PathBuf::from));
-    let mut found = folders.map(|folder| folder.join(program));
+    let directories = std::env::split_paths(&path).chain(SYSTEM_DIRECTORIES.map(PathBuf::from));
+    let mut found = directories.map(|directory| directory.join(program));
     found
         .find(|path| path.is_file())
         .unwrap_or_else(|| PathBuf::from(program))
@@ -70,11 +70,11 @@ async fn run(program: &str, arguments: &[&str], input: Option<&str>) -> io::Resu
     }
     let output = child.wait_with_output().await?;
     if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(io::Error::other(format!(
             "{program} {}: {}",
             arguments.join(" "),
-            why.trim()
+            stderr.trim()
         )));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -164,7 +164,7 @@ pub(super) async fn routes() -> io::Result<Vec<Value>> {
 }
 
 /// Whether every range is routed to this host.
-pub(super) fn are_led(routes: &[Value], ranges: &[Range]) -> bool {
+pub(super) fn are_routed(routes: &[Value], ranges: &[Range]) -> bool {
     ranges.iter().all(|range| {
         routes
             .iter()
@@ -196,7 +196,7 @@ pub(super) fn foreign_route(
 
 /// Returns the ranges of other Coracle clusters' bridges on this host, recognized by their
 /// interface names.
-pub(super) fn neighbours(routes: &[Value], own: &[Range]) -> Vec<Range> {
+pub(super) fn neighbors(routes: &[Value], own: &[Range]) -> Vec<Range> {
     let is_bridge = |route: &&Value| {
         let name = route["dev"]
             .as_str()
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_route_of_somebody_elses_into_the_cluster_is_seen() {
+    fn a_foreign_route_into_the_cluster_is_detected() {
         let range = |text: &str| Range::parse(text).unwrap();
         let ranges = [range("10.42.0.0/16"), range("10.43.0.0/16")];
         let bridges = [range("10.42.1.0/25")];
@@ -241,7 +241,7 @@ mod tests {
             json!({"type": "local", "dst": "10.43.0.0/16", "dev": "lo", "protocol": "67"}),
         ];
         assert_eq!(foreign(&usual), None);
-        assert!(are_led(&usual, &ranges) && !are_led(&usual[..4], &ranges));
+        assert!(are_routed(&usual, &ranges) && !are_routed(&usual[..4], &ranges));
         let other = [json!({"dst": "10.42.0.0/24", "dev": "cni0"})];
         assert_eq!(foreign(&other), Some("10.42.0.0/24 dev cni0".into()));
         assert_eq!(
@@ -262,7 +262,7 @@ mod tests {
             route("10.42.4.0/25", "docker0"),
         ];
         assert_eq!(
-            neighbours(&routes, &[range("10.42.1.0/25")]),
+            neighbors(&routes, &[range("10.42.1.0/25")]),
             [range("10.42.2.0/25")]
         );
         let known = [range("10.42.1.0/25"), range("10.42.2.0/25")];

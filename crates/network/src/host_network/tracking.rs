@@ -1,14 +1,14 @@
-//! The kernel's connection tracking: it knows the original destination of redirected datagrams, and
-//! translates the source of connections.
+//! The kernel's connection tracking, which records the original destination of redirected
+//! datagrams, and translates the source of connections.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use socket2::Socket;
 
-use super::netlink::{self, NLM_F_ACK, ask, attribute, find, nested, request};
+use super::netlink::{self, NLM_F_ACK, attribute, find, nested, request, round_trip};
 
-// The numbers are those of Linux' `nfnetlink_conntrack.h`.
+// The constants come from Linux's `nfnetlink_conntrack.h`.
 const CONNTRACK_NEW: u16 = 0x100;
 const CONNTRACK_GET: u16 = 0x101;
 const CONNTRACK_DELETE: u16 = 0x102;
@@ -45,7 +45,7 @@ impl Tracking {
         client: SocketAddrV4,
         redirected_to: SocketAddrV4,
     ) -> io::Result<SocketAddr> {
-        let entry = ask(
+        let entry = round_trip(
             &self.0,
             &request(
                 CONNTRACK_GET,
@@ -75,11 +75,11 @@ impl Tracking {
         ];
         // The kernel keeps the entry of the port's previous connection for two minutes, so delete
         // it first. An error usually means that there was none.
-        let _ = ask(
+        let _ = round_trip(
             &self.0,
             &request(CONNTRACK_DELETE, NLM_F_ACK, 0, &entry[..1]),
         );
-        ask(
+        round_trip(
             &self.0,
             &request(CONNTRACK_NEW, NLM_F_ACK | NLM_F_CREATE_EXCL, 0, &entry),
         )
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_tells_whom_a_client_meant() {
+    fn an_entry_has_the_original_destination() {
         assert_eq!(
             original(netlink::attributes(&entry()).unwrap()).unwrap(),
             "10.42.1.5:9053".parse().unwrap()

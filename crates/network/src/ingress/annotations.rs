@@ -135,12 +135,12 @@ impl Options {
                     match ranges(value) {
                         Ok(ranges) if name.starts_with("deny") => options.denied.extend(ranges),
                         Ok(ranges) => options.allowed.push(ranges),
-                        Err(why) => {
+                        Err(cause) => {
                             // Fail closed, because ignoring a malformed list could expose the site.
                             options.is_closed = true;
                             faults.push((
                                 "AnnotationInvalid",
-                                format!("annotation {key}: {why}; requests get 503"),
+                                format!("annotation {key}: {cause}; requests get 503"),
                             ));
                         }
                     }
@@ -159,8 +159,8 @@ impl Options {
                 "backend-protocol" if is("HTTP") || is("GRPC") => options.is_http2 |= is("GRPC"),
                 "backend-protocol" => {
                     options.is_closed = true;
-                    let why = "Coracle speaks only HTTP and GRPC to backends, without TLS; requests get 503";
-                    faults.push(("BackendNotSupported", format!("annotation {key}: {why}")));
+                    let cause = "Coracle speaks only HTTP and GRPC to backends, without TLS; requests get 503";
+                    faults.push(("BackendNotSupported", format!("annotation {key}: {cause}")));
                 }
                 _ if !CONTROLLERS.iter().any(|word| prefix.contains(word)) => {}
                 _ if protects => {
@@ -209,10 +209,19 @@ impl Options {
     }
 }
 
+/// Why a list of address ranges is invalid.
+#[derive(Debug, thiserror::Error)]
+enum RangesError {
+    #[error("it has more than {RANGES_MAX} ranges")]
+    TooMany,
+    #[error("\"{0:.50}\" is not an address or CIDR range")]
+    Invalid(String),
+}
+
 /// Parses a comma-separated list of addresses and CIDR ranges.
-fn ranges(text: &str) -> Result<Vec<String>, String> {
+fn ranges(text: &str) -> Result<Vec<String>, RangesError> {
     if text.split(',').count() > RANGES_MAX {
-        return Err(format!("it has more than {RANGES_MAX} ranges"));
+        return Err(RangesError::TooMany);
     }
     let range = |entry: &str| {
         let (address, prefix) = entry
@@ -234,9 +243,7 @@ fn ranges(text: &str) -> Result<Vec<String>, String> {
         .map(str::trim)
         .filter(|entry| !entry.is_empty());
     entries
-        .map(|entry| {
-            range(entry).ok_or_else(|| format!("\"{entry:.50}\" is no address or CIDR range"))
-        })
+        .map(|entry| range(entry).ok_or_else(|| RangesError::Invalid(entry.to_owned())))
         .collect()
 }
 

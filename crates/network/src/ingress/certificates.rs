@@ -2,10 +2,11 @@
 //! default.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use coracle_api::ObjectKey;
 use coracle_store::View;
+use parking_lot::RwLock;
 use rustls::crypto::CryptoProvider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -46,10 +47,7 @@ impl Certificates {
     /// Loads the certificates that the routes reference. Returns the unusable Secrets and the
     /// reasons.
     pub(super) fn follow(&self, view: &View, routes: &Routes) -> Vec<(ObjectKey, String)> {
-        let mut state = self
-            .state
-            .write()
-            .expect("nothing panics while it holds the lock");
+        let mut state = self.state.write();
         let before = std::mem::take(&mut *state);
         let mut wrong = Vec::new();
         for (host, secret) in &routes.secrets {
@@ -63,8 +61,8 @@ impl Certificates {
                 Some(known) => known.clone(),
                 None => match certified_key(&object.value(None)) {
                     Ok(key) => (object.revision(), Some(Arc::new(key))),
-                    Err(why) => {
-                        wrong.push((secret.clone(), why.to_string()));
+                    Err(error) => {
+                        wrong.push((secret.clone(), error.to_string()));
                         (object.revision(), None)
                     }
                 },
@@ -79,10 +77,7 @@ impl Certificates {
 
     /// The Secrets that hold a certificate.
     pub(super) fn readable(&self) -> Vec<ObjectKey> {
-        let state = self
-            .state
-            .read()
-            .expect("nothing panics while it holds the lock");
+        let state = self.state.read();
         state
             .read
             .iter()
@@ -93,10 +88,7 @@ impl Certificates {
 
     fn of(&self, host: &str) -> Option<Arc<CertifiedKey>> {
         let host = host.to_lowercase();
-        let state = self
-            .state
-            .read()
-            .expect("nothing panics while it holds the lock");
+        let state = self.state.read();
         let wildcard = || {
             host.split_once('.')
                 .and_then(|(_, rest)| state.hosts.get(&format!("*.{rest}")))
@@ -126,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_has_the_certificate_of_its_secret_and_what_is_none_is_told() {
+    fn a_host_gets_the_certificate_of_its_secret_and_an_invalid_one_is_reported() {
         let private = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let made = rcgen::CertificateParams::new(["shop.example".to_owned()])
             .unwrap()
@@ -217,7 +209,7 @@ mod tests {
         let complaints = certificates
             .follow(&view, &routes)
             .into_iter()
-            .map(|(_, why)| why)
+            .map(|(_, error)| error)
             .collect();
         (certificates, complaints)
     }

@@ -31,7 +31,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 /// How long requests in flight may take to finish after the listener closes.
-const END_WAIT: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A client's connection. With one type for both kinds, hyper's servers are compiled only once.
 type Stream = Either<accept::Connection, TlsStream<accept::Connection>>;
@@ -121,8 +121,8 @@ async fn requests(
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
-        ended = connection.as_mut() => {
-            if let Err(error) = ended {
+        result = connection.as_mut() => {
+            if let Err(error) = result {
                 tracing::debug!(%error, "a connection to an Ingress ended");
             }
             switched.running.close();
@@ -131,5 +131,5 @@ async fn requests(
         () = closed.cancelled() => {}
     }
     connection.as_mut().graceful_shutdown();
-    let _ = tokio::time::timeout(END_WAIT, connection).await;
+    let _ = tokio::time::timeout(EXIT_TIMEOUT, connection).await;
 }

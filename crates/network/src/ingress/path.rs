@@ -13,21 +13,21 @@ pub(super) fn normalize(path: &str) -> Option<String> {
     let Some(path) = path.strip_prefix('/') else {
         return (path == "*").then(|| path.to_owned());
     };
-    let mut kept = Vec::new();
+    let mut normalized = Vec::new();
     let mut ends_with_dots = false;
     for segment in path.split('/') {
         let segment = decode_unreserved(segment)?;
         ends_with_dots = matches!(&*segment, "." | "..");
         if segment == ".." {
-            kept.pop();
+            normalized.pop();
         } else if !ends_with_dots {
-            kept.push(segment);
+            normalized.push(segment);
         }
     }
     // A trailing dot segment leaves a trailing slash: `/a/b/..` becomes `/a/`.
-    kept.extend(ends_with_dots.then(String::new));
+    normalized.extend(ends_with_dots.then(String::new));
     // A backend's URL parser would take the segment after two leading slashes for a host.
-    let path = format!("/{}", kept.join("/").trim_start_matches('/'));
+    let path = format!("/{}", normalized.join("/").trim_start_matches('/'));
     let decoded: Vec<u8> = percent_decode_str(&path).collect();
     let is_dots = |segment: &[u8]| matches!(segment, b"." | b".." | [b'.', b'.', b';', ..]);
     (!decoded.split(|byte| b"/\\".contains(byte)).any(is_dots)).then_some(path)

@@ -4,7 +4,7 @@
 //! each request, and tries the next when one refuses.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_http::client::{Http1Sender, Http2Builder, Http2Sender, http1, http2_with};
@@ -12,11 +12,12 @@ use coracle_runtime::{ByteStream, HttpBody};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use crate::DataPlane;
-use crate::dialer::{self, Connection, Place, ServicePort};
+use crate::dialer::{self, Connection, EndpointKey, ServicePort};
 
 /// How long an idle connection is kept.
 const IDLE_MAX: Duration = Duration::from_secs(30);
@@ -25,8 +26,8 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 /// do.
 const IDLE_UNREPEATABLE_MAX: Duration = Duration::from_secs(1);
 /// The maximum number of pooled connections per endpoint, and in total.
-const KEPT_PER_ENDPOINT_MAX: usize = 64;
-const KEPT_MAX: usize = 1024;
+const POOLED_PER_ENDPOINT_MAX: usize = 64;
+const POOLED_MAX: usize = 1024;
 /// The maximum number of concurrent requests on an HTTP/2 connection. Servers should allow at least
 /// this many (RFC 9113, 6.5.2).
 const STREAMS_MAX: usize = 100;
@@ -47,20 +48,20 @@ pub(super) struct Pool {
 #[derive(Debug, Default)]
 struct State {
     /// Keyed by endpoint and by whether the connections use HTTP/2. The newest entry is last.
-    kept: BTreeMap<(Place, bool), Vec<Kept>>,
+    idle: BTreeMap<(EndpointKey, bool), Vec<IdleEntry>>,
     count: usize,
     is_swept: bool,
 }
 
 #[derive(Debug)]
-struct Kept {
-    lease: Lease,
+struct IdleEntry {
+    pooled: PooledSender,
     since: Instant,
 }
 
 /// Permission to send one request on a connection.
 #[derive(Debug)]
-pub(super) struct Lease {
+pub(super) struct PooledSender {
     sender: Sender,
     connection: Arc<Connection>,
 }
@@ -74,8 +75,8 @@ enum Sender {
 /// Counts a request of an HTTP/2 connection until it is dropped.
 pub(super) type Stream = Arc<()>;
 
-impl Lease {
-    /// Returns another lease on an HTTP/2 connection, unless it is at its stream limit.
+impl PooledSender {
+    /// Returns another sender for an HTTP/2 connection, unless it is at its stream limit.
     fn share(&self) -> Option<Self> {
         let Sender::Http2(sender, stream) = &self.sender else {
             return None;
@@ -87,7 +88,7 @@ impl Lease {
     }
 
     fn is_usable(&self) -> bool {
-        self.connection.place().is_some()
+        self.connection.endpoint_key().is_some()
             && match &self.sender {
                 Sender::Http1(sender) => !sender.is_closed(),
                 Sender::Http2(sender, _) => !sender.is_closed(),
@@ -108,17 +109,22 @@ impl Pool {
     }
 
     /// Takes a pooled connection to an endpoint.
-    pub(super) fn take(&self, place: &Place, is_http2: bool, is_repeatable: bool) -> Option<Lease> {
-        let state = &mut *self.lock();
-        let kept = state.kept.get_mut(&(place.clone(), is_http2))?;
+    pub(super) fn take(
+        &self,
+        endpoint_key: &EndpointKey,
+        is_http2: bool,
+        is_repeatable: bool,
+    ) -> Option<PooledSender> {
+        let state = &mut *self.state.lock();
+        let idle = state.idle.get_mut(&(endpoint_key.clone(), is_http2))?;
         if is_http2 {
-            return kept
+            return idle
                 .iter_mut()
-                .filter(|kept| kept.lease.is_usable())
-                .find_map(|kept| {
-                    let lease = kept.lease.share()?;
-                    kept.since = Instant::now();
-                    Some(lease)
+                .filter(|idle| idle.pooled.is_usable())
+                .find_map(|idle| {
+                    let pooled = idle.pooled.share()?;
+                    idle.since = Instant::now();
+                    Some(pooled)
                 });
         }
         let idle_max = if is_repeatable {
@@ -127,10 +133,12 @@ impl Pool {
             IDLE_UNREPEATABLE_MAX
         };
         // The newest connection is last. If it has been idle too long, so have all the others.
-        while let Some(Kept { lease, .. }) = kept.pop_if(|kept| kept.since.elapsed() < idle_max) {
+        while let Some(IdleEntry { pooled, .. }) =
+            idle.pop_if(|idle| idle.since.elapsed() < idle_max)
+        {
             state.count -= 1;
-            if lease.is_usable() {
-                return Some(lease);
+            if pooled.is_usable() {
+                return Some(pooled);
             }
         }
         None
@@ -142,12 +150,12 @@ impl Pool {
         stream: ByteStream,
         connection: Arc<Connection>,
         is_http2: bool,
-    ) -> hyper::Result<Lease> {
+    ) -> hyper::Result<PooledSender> {
         let stream = Box::new(stream.compat());
         if !is_http2 {
             let (sender, driver) = http1(stream).await?;
             tokio::spawn(driver);
-            return Ok(Lease {
+            return Ok(PooledSender {
                 sender: Sender::Http1(sender),
                 connection,
             });
@@ -162,27 +170,27 @@ impl Pool {
             .initial_connection_window_size(WINDOW_BYTES * STREAMS_MAX as u32);
         let (sender, driver) = http2_with(settings, stream).await?;
         tokio::spawn(driver);
-        let lease = Lease {
+        let pooled = PooledSender {
             sender: Sender::Http2(sender, Stream::default()),
             connection,
         };
         // Other requests can use an HTTP/2 connection right away.
-        if let Some(shared) = lease.share() {
-            self.keep(shared);
+        if let Some(shared) = pooled.share() {
+            self.put_back(shared);
         }
-        Ok(lease)
+        Ok(pooled)
     }
 
     /// Sends a client's request. An HTTP/1.1 connection returns to the pool once both bodies are
     /// complete.
     pub(super) async fn send(
         self: &Arc<Self>,
-        mut lease: Lease,
+        mut pooled: PooledSender,
         to: &ServicePort,
         request: Request<HttpBody>,
     ) -> hyper::Result<(Response<Incoming>, Option<Stream>)> {
-        lease.connection.is_for(to);
-        let response = match &mut lease.sender {
+        pooled.connection.is_for(to);
+        let response = match &mut pooled.sender {
             Sender::Http2(sender, stream) => {
                 return Ok((
                     sender.send_request(request).await?,
@@ -191,40 +199,40 @@ impl Pool {
             }
             Sender::Http1(sender) => sender.send_request(request).await?,
         };
-        if matches!(&lease.sender, Sender::Http1(sender) if sender.is_ready()) {
-            self.keep(lease);
+        if matches!(&pooled.sender, Sender::Http1(sender) if sender.is_ready()) {
+            self.put_back(pooled);
             return Ok((response, None));
         }
         // A body is still streaming, so wait in the background for the connection to become free.
         let pool = Arc::clone(self);
         crate::task::spawn(async move {
-            if let Sender::Http1(sender) = &mut lease.sender
+            if let Sender::Http1(sender) = &mut pooled.sender
                 && sender.ready().await.is_ok()
             {
-                pool.keep(lease);
+                pool.put_back(pooled);
             }
         });
         Ok((response, None))
     }
 
-    fn keep(self: &Arc<Self>, lease: Lease) {
-        let Some(place) = lease.connection.place() else {
+    fn put_back(self: &Arc<Self>, pooled: PooledSender) {
+        let Some(endpoint_key) = pooled.connection.endpoint_key() else {
             return;
         };
-        let state = &mut *self.lock();
-        if state.count >= KEPT_MAX {
+        let state = &mut *self.state.lock();
+        if state.count >= POOLED_MAX {
             return;
         }
-        let kept = state
-            .kept
-            .entry((place.clone(), lease.is_http2()))
+        let idle = state
+            .idle
+            .entry((endpoint_key.clone(), pooled.is_http2()))
             .or_default();
-        if kept.len() >= KEPT_PER_ENDPOINT_MAX {
-            kept.remove(0);
+        if idle.len() >= POOLED_PER_ENDPOINT_MAX {
+            idle.remove(0);
             state.count -= 1;
         }
-        kept.push(Kept {
-            lease,
+        idle.push(IdleEntry {
+            pooled,
             since: Instant::now(),
         });
         state.count += 1;
@@ -244,25 +252,21 @@ impl Pool {
                 .await
                 .is_none();
             let view = self.plane.view();
-            let state = &mut *self.lock();
-            state.kept.retain(|(place, _), kept| {
-                kept.retain(|kept| kept.lease.is_usable() && kept.since.elapsed() < IDLE_MAX);
+            let state = &mut *self.state.lock();
+            state.idle.retain(|(endpoint_key, _), idle| {
+                idle.retain(|idle| idle.pooled.is_usable() && idle.since.elapsed() < IDLE_MAX);
                 !stops
-                    && !kept.is_empty()
-                    && !place
+                    && !idle.is_empty()
+                    && !endpoint_key
                         .pod
                         .as_ref()
-                        .is_some_and(|(_, pod)| dialer::is_ending(&view, pod))
+                        .is_some_and(|(_, pod)| dialer::is_terminating(&view, pod))
             });
-            state.count = state.kept.values().map(Vec::len).sum();
+            state.count = state.idle.values().map(Vec::len).sum();
             if state.count == 0 {
                 state.is_swept = false;
                 return;
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

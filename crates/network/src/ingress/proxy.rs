@@ -23,18 +23,18 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::path::normalize;
-use super::pool::{Lease, Pool, Stream};
+use super::pool::{Pool, PooledSender, Stream};
 use super::routes::{Routes, Target, app_protocol};
-use super::upload::{Rest, Upload};
+use super::upload::{Upload, UploadGuard};
 use crate::DataPlane;
-use crate::carry::both_upgraded;
-use crate::dialer::{self, Place, Protocol, ServicePort, Taken, Via};
+use crate::copy::copy_upgraded;
+use crate::dialer::{self, EndpointKey, Protocol, ServicePort, Taken, Via};
 use crate::traffic::Open;
 use crate::unread::is_grpc;
 
 /// How long a request may make no progress before its response starts, or after its response has
 /// finished.
-const ANSWER_WAIT: Duration = Duration::from_mins(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The largest body that the proxy buffers before it contacts a backend: one HTTP/2 frame.
 const BUFFERED_BYTES_MAX: u64 = 16 << 10;
 /// The values of `appProtocol` that mean HTTP/2 without TLS.
@@ -83,12 +83,12 @@ impl Proxy {
         switched: &Switched,
         request: Request<HttpBody>,
     ) -> Response<HttpBody> {
-        self.pass_on(routes, client, switched, request)
+        self.forward(routes, client, switched, request)
             .await
-            .unwrap_or_else(|(code, why)| plain(code, &why))
+            .unwrap_or_else(|(code, reason)| plain(code, &reason))
     }
 
-    async fn pass_on(
+    async fn forward(
         &self,
         routes: &Routes,
         client: Client,
@@ -146,27 +146,27 @@ impl Proxy {
             is_upgrade: upgrade.is_some(),
         };
         buffer_short(&mut request).await?;
-        let (mut answer, open) = self
+        let (mut response, open) = self
             .exchange(&backend, forwarded(request, client, &host, upgrade)?)
             .await?;
-        if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-            let ours = hyper::upgrade::on(&mut answer);
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let ours = hyper::upgrade::on(&mut response);
             let theirs = theirs.ok_or((
                 StatusCode::BAD_GATEWAY,
-                "the backend switches protocols unasked".into(),
+                "the backend switched protocols without an upgrade request".into(),
             ))?;
             let closed = switched.closed.clone();
             switched.running.spawn(async move {
                 let _open = open;
                 closed
-                    .run_until_cancelled(both_upgraded(ours, theirs))
+                    .run_until_cancelled(copy_upgraded(ours, theirs))
                     .await
             });
-            return Ok(answer.map(|_| whole(String::new())));
+            return Ok(response.map(|_| full_body(String::new())));
         }
-        *answer.version_mut() = Version::default();
-        remove_hop_by_hop(answer.headers_mut());
-        Ok(answer.map(|body| Box::pin(Counted { body, _open: open }) as HttpBody))
+        *response.version_mut() = Version::default();
+        remove_hop_by_hop(response.headers_mut());
+        Ok(response.map(|body| Box::pin(Counted { body, _open: open }) as HttpBody))
     }
 
     fn to_https(&self, host: &str, path: &PathAndQuery) -> Result<Response<HttpBody>, Refusal> {
@@ -197,39 +197,51 @@ impl Proxy {
         let is_repeatable = is_empty && head.method.is_idempotent();
         let mut may_reuse = !backend.is_upgrade;
         loop {
-            let kept = |place: &Place| {
-                may_reuse.then(|| self.pool.take(place, backend.is_http2, is_repeatable))?
+            let find_pooled = |endpoint_key: &EndpointKey| {
+                may_reuse.then(|| {
+                    self.pool
+                        .take(endpoint_key, backend.is_http2, is_repeatable)
+                })?
             };
-            let reached =
-                dialer::reach_for_request(&self.plane, &backend.to, backend.is_upgrade, kept).await;
+            let reached = dialer::connect_for_request(
+                &self.plane,
+                &backend.to,
+                backend.is_upgrade,
+                find_pooled,
+            )
+            .await;
             let (taken, open) = reached.map_err(|error| unavailable(&error))?;
             let upload = Upload::new(body);
-            let (lease, spare) = match taken {
+            let (pooled, spare) = match taken {
                 Taken::Here(responder) => {
-                    let answer = responder(Request::from_parts(head, Box::pin(upload.clone())));
-                    let answer = upload
-                        .while_moving(ANSWER_WAIT, answer)
+                    let response = responder(Request::from_parts(head, Box::pin(upload.clone())));
+                    let response = upload
+                        .wait_unless_stalled(RESPONSE_TIMEOUT, response)
                         .await
                         .ok_or_else(silent)?;
-                    return Ok((answer, (open, None, upload.into_rest(ANSWER_WAIT))));
+                    return Ok((response, (open, None, upload.into_guard(RESPONSE_TIMEOUT))));
                 }
-                Taken::Kept(lease) => (lease, Some(head.clone())),
+                Taken::Pooled(pooled) => (pooled, Some(head.clone())),
                 Taken::Opened(stream, connection) => {
-                    let lease =
+                    let pooled =
                         Box::pin(self.pool.open(stream, connection, backend.is_http2)).await;
-                    (lease.map_err(|error| unavailable(&error))?, None)
+                    (pooled.map_err(|error| unavailable(&error))?, None)
                 }
             };
-            let request = framed(head, Box::pin(upload.clone()), &lease)?;
-            let answer = Box::pin(self.pool.send(lease, &backend.to, request));
+            let request = framed(head, Box::pin(upload.clone()), &pooled)?;
+            let response = Box::pin(self.pool.send(pooled, &backend.to, request));
             let error = match upload
-                .while_moving(ANSWER_WAIT, answer)
+                .wait_unless_stalled(RESPONSE_TIMEOUT, response)
                 .await
                 .ok_or_else(silent)?
             {
-                Ok((answer, stream)) => {
-                    let answer = answer.map(|body| Box::pin(body.map_err(Into::into)) as HttpBody);
-                    return Ok((answer, (open, stream, upload.into_rest(ANSWER_WAIT))));
+                Ok((response, stream)) => {
+                    let response =
+                        response.map(|body| Box::pin(body.map_err(Into::into)) as HttpBody);
+                    return Ok((
+                        response,
+                        (open, stream, upload.into_guard(RESPONSE_TIMEOUT)),
+                    ));
                 }
                 Err(error) => error,
             };
@@ -249,7 +261,7 @@ impl Proxy {
 }
 
 /// Counts a request as open, for its Service, for its HTTP/2 connection and for its upload.
-type Counts = (Open, Option<Stream>, Rest);
+type Counts = (Open, Option<Stream>, UploadGuard);
 
 /// A response body that keeps its request counted as open until it is dropped.
 struct Counted {
@@ -277,12 +289,12 @@ impl Body for Counted {
     }
 }
 
-fn whole(bytes: impl Into<Bytes>) -> HttpBody {
+fn full_body(bytes: impl Into<Bytes>) -> HttpBody {
     Box::pin(Full::new(bytes.into()).map_err(|never| match never {}))
 }
 
-fn plain(code: StatusCode, why: &str) -> Response<HttpBody> {
-    let mut response = Response::new(whole(format!("{why}\n")));
+fn plain(code: StatusCode, reason: &str) -> Response<HttpBody> {
+    let mut response = Response::new(full_body(format!("{reason}\n")));
     *response.status_mut() = code;
     response.headers_mut().insert(
         header::CONTENT_TYPE,
@@ -291,10 +303,10 @@ fn plain(code: StatusCode, why: &str) -> Response<HttpBody> {
     response
 }
 
-fn unavailable(why: &dyn std::fmt::Display) -> Refusal {
+fn unavailable(reason: &dyn std::fmt::Display) -> Refusal {
     (
         StatusCode::SERVICE_UNAVAILABLE,
-        format!("no backend answers: {why}"),
+        format!("no backend answers: {reason}"),
     )
 }
 
@@ -321,7 +333,7 @@ async fn buffer_short(request: &mut Request<HttpBody>) -> Result<(), Refusal> {
     }
     let mut bytes = Vec::new();
     let mut trailers = None;
-    while let Some(frame) = timeout(ANSWER_WAIT, request.body_mut().frame())
+    while let Some(frame) = timeout(RESPONSE_TIMEOUT, request.body_mut().frame())
         .await
         .map_err(|_| silent())?
     {
@@ -332,22 +344,26 @@ async fn buffer_short(request: &mut Request<HttpBody>) -> Result<(), Refusal> {
             )
         })?;
         match frame.into_data() {
-            Ok(piece) => bytes.extend_from_slice(&piece),
+            Ok(chunk) => bytes.extend_from_slice(&chunk),
             Err(frame) => trailers = frame.into_trailers().ok(),
         }
     }
     *request.body_mut() = match trailers {
         Some(trailers) => {
-            Box::pin(whole(bytes).with_trailers(std::future::ready(Some(Ok(trailers)))))
+            Box::pin(full_body(bytes).with_trailers(std::future::ready(Some(Ok(trailers)))))
         }
-        None => whole(bytes),
+        None => full_body(bytes),
     };
     Ok(())
 }
 
 /// Adapts a request to the HTTP version of its connection.
-fn framed(mut head: Parts, body: HttpBody, lease: &Lease) -> Result<Request<HttpBody>, Refusal> {
-    if lease.is_http2() {
+fn framed(
+    mut head: Parts,
+    body: HttpBody,
+    pooled: &PooledSender,
+) -> Result<Request<HttpBody>, Refusal> {
+    if pooled.is_http2() {
         let host = head.headers.remove(header::HOST).ok_or_else(invalid_host)?;
         let path = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
         let uri = Uri::builder()
@@ -410,7 +426,7 @@ fn service_port(
     target: &Target,
     client: IpAddr,
 ) -> Result<(ServicePort, bool), Refusal> {
-    let unavailable = |why: String| (StatusCode::SERVICE_UNAVAILABLE, why);
+    let unavailable = |reason: String| (StatusCode::SERVICE_UNAVAILABLE, reason);
     let service = target
         .service
         .clone()
@@ -508,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn the_backend_hears_who_asked_and_not_what_the_client_pretends() {
+    fn the_backend_gets_the_real_client_and_no_spoofed_headers() {
         let request = Request::builder()
             .uri("https://shop.example/a?b=c")
             .header("x-forwarded-for", "203.0.113.1")

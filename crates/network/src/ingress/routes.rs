@@ -399,11 +399,11 @@ impl Routes {
             let class = name.and_then(|name| {
                 view.typed::<serde_json::Value>(&ObjectKey::new(INGRESS_CLASSES, "", name))
             });
-            let unserved = |why: &str| {
-                let remedy = "set spec.ingressClassName to a class of `kubectl get ingressclass`";
+            let unserved = |cause: &str| {
+                let hint = "set spec.ingressClassName to a class of `kubectl get ingressclass`";
                 (
                     "IngressClassNotFound",
-                    format!("Coracle does not serve this Ingress, because {why}; {remedy}"),
+                    format!("Coracle does not serve this Ingress, because {cause}; {hint}"),
                 )
             };
             let (reason, message) = match (name, class) {
@@ -428,7 +428,7 @@ impl Routes {
 
     /// Records faults for Ingresses with unusable Secrets, and for those that ask for TLS when the
     /// member has no HTTPS port.
-    pub(crate) fn blame(
+    pub(crate) fn report_fault(
         &mut self,
         view: &View,
         unreadable: &BTreeMap<ObjectKey, String>,
@@ -450,9 +450,10 @@ impl Routes {
                 .flatten()
                 .filter_map(|tls| tls.secret_name.as_deref())
             {
-                if let Some(why) = unreadable.get(&ObjectKey::new(SECRETS, &key.namespace, name)) {
+                if let Some(cause) = unreadable.get(&ObjectKey::new(SECRETS, &key.namespace, name))
+                {
                     let message = format!(
-                        "Secret {name:?} cannot be served: {why}; the default certificate is used"
+                        "Secret {name:?} cannot be served: {cause}; the default certificate is used"
                     );
                     self.faults
                         .insert(fault(view, key, "SecretInvalid", message));

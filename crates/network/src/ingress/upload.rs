@@ -2,13 +2,14 @@
 //! connection never read it.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_runtime::HttpBody;
 use http_body::{Body, Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -19,7 +20,7 @@ pub(super) struct Upload(Arc<Mutex<State>>);
 struct State {
     /// `None` after the proxy has reclaimed or aborted the body.
     body: Option<HttpBody>,
-    is_begun: bool,
+    has_started: bool,
     /// When the backend last read a frame, or else when the upload started.
     progress: Instant,
     /// Wakes the backend's connection while it waits for a frame.
@@ -30,7 +31,7 @@ impl Upload {
     pub(super) fn new(body: HttpBody) -> Self {
         Self(Arc::new(Mutex::new(State {
             body: Some(body),
-            is_begun: false,
+            has_started: false,
             progress: Instant::now(),
             reader: None,
         })))
@@ -38,54 +39,50 @@ impl Upload {
 
     /// Reclaims the body, unless the backend has started to read it.
     pub(super) fn take_back(&self) -> Option<HttpBody> {
-        let mut state = self.lock();
-        if state.is_begun {
+        let mut state = self.0.lock();
+        if state.has_started {
             None
         } else {
             state.body.take()
         }
     }
 
-    /// Waits for `answer`. Returns `None` if the body makes no progress for `silence`.
-    pub(super) async fn while_moving<F: Future>(
+    /// Waits for `response`. Returns `None` if the body makes no progress for `stall_timeout`.
+    pub(super) async fn wait_unless_stalled<F: Future>(
         &self,
-        silence: Duration,
-        answer: F,
+        stall_timeout: Duration,
+        response: F,
     ) -> Option<F::Output> {
-        let mut answer = std::pin::pin!(answer);
+        let mut response = std::pin::pin!(response);
         loop {
-            let progress = self.lock().progress;
-            match timeout_at(progress + silence, answer.as_mut()).await {
-                Ok(answer) => return Some(answer),
-                Err(_) if self.lock().progress == progress => return None,
+            let progress = self.0.lock().progress;
+            match timeout_at(progress + stall_timeout, response.as_mut()).await {
+                Ok(response) => return Some(response),
+                Err(_) if self.0.lock().progress == progress => return None,
                 Err(_) => {}
             }
         }
     }
 
     /// Returns a guard to attach to the response body. Once it is dropped, the upload is aborted if
-    /// it stalls for `silence`.
-    pub(super) fn into_rest(self, silence: Duration) -> Rest {
-        Rest {
+    /// it stalls for `stall_timeout`.
+    pub(super) fn into_guard(self, stall_timeout: Duration) -> UploadGuard {
+        UploadGuard {
             upload: Arc::downgrade(&self.0),
-            silence,
+            stall_timeout,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Times out an upload that outlasts its response. Otherwise a backend could wait for it forever,
 /// and the client would keep its connection.
-pub(super) struct Rest {
+pub(super) struct UploadGuard {
     /// Weak, because the client's connection must learn when the backend drops the body.
     upload: Weak<Mutex<State>>,
-    silence: Duration,
+    stall_timeout: Duration,
 }
 
-impl Drop for Rest {
+impl Drop for UploadGuard {
     fn drop(&mut self) {
         if self
             .upload
@@ -99,16 +96,16 @@ impl Drop for Rest {
             return;
         };
         let weak = Weak::clone(&self.upload);
-        let silence = self.silence;
+        let stall_timeout = self.stall_timeout;
         handle.spawn(async move {
-            let mut due = Instant::now() + silence;
+            let mut due = Instant::now() + stall_timeout;
             loop {
                 sleep_until(due).await;
                 let Some(upload) = weak.upgrade().map(Upload) else {
                     return;
                 };
-                let mut state = upload.lock();
-                due = state.progress + silence;
+                let mut state = upload.0.lock();
+                due = state.progress + stall_timeout;
                 if due <= Instant::now() {
                     state.body = None;
                     return state.reader.take().into_iter().for_each(Waker::wake);
@@ -126,8 +123,8 @@ impl Body for Upload {
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let mut state = self.lock();
-        state.is_begun = true;
+        let mut state = self.0.lock();
+        state.has_started = true;
         let Some(body) = &mut state.body else {
             return Poll::Ready(Some(Err("the request has moved or stalled".into())));
         };
@@ -140,11 +137,12 @@ impl Body for Upload {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.lock().body.as_ref().is_some_and(Body::is_end_stream)
+        self.0.lock().body.as_ref().is_some_and(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.lock()
+        self.0
+            .lock()
             .body
             .as_ref()
             .map_or_else(SizeHint::default, Body::size_hint)

@@ -40,11 +40,11 @@ fn last_changes(view: &View) -> [Revision; 3] {
 }
 
 fn is_full(held: &BTreeMap<ObjectKey, usize>, service: &ObjectKey) -> bool {
-    let near = held
+    let same_namespace = held
         .iter()
         .filter(|(other, _)| other.namespace == service.namespace);
     held.get(service) >= Some(&HELD_PER_SERVICE_MAX)
-        || near.map(|(_, count)| count).sum::<usize>() >= HELD_PER_NAMESPACE_MAX
+        || same_namespace.map(|(_, count)| count).sum::<usize>() >= HELD_PER_NAMESPACE_MAX
         || held.values().sum::<usize>() >= HELD_MAX
 }
 
@@ -69,7 +69,7 @@ impl<'a> Hold<'a> {
         self.is_scaled = !deployments.is_empty();
         self.expects_pods = deployments.iter().any(|scaled| scaled.expects_pods);
         for stopped in deployments.iter().filter(|scaled| scaled.replicas == 0) {
-            self.plane.scaler.ask_to_start(&stopped.key);
+            self.plane.scaler.request_scale_up(&stopped.key);
         }
         view
     }
@@ -93,7 +93,7 @@ impl<'a> Hold<'a> {
     }
 
     fn enter(&mut self) -> Result<Instant, OpenError> {
-        let held = &mut self.plane.scaler.lock().held;
+        let held = &mut self.plane.scaler.state.lock().held;
         if is_full(held, self.service) {
             return Err(self.refused("too many connections wait for a pod"));
         }
@@ -101,9 +101,9 @@ impl<'a> Hold<'a> {
         Ok(*self.deadline.insert(Instant::now() + HOLD_MAX))
     }
 
-    fn refused(&self, why: &str) -> OpenError {
+    fn refused(&self, reason: &str) -> OpenError {
         OpenError::refused(format!(
-            "service {:?}: connect: connection refused: {why}",
+            "service {:?}: connect: connection refused: {reason}",
             self.service.name
         ))
     }
@@ -112,7 +112,7 @@ impl<'a> Hold<'a> {
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
         if self.deadline.is_some() {
-            let held = &mut self.plane.scaler.lock().held;
+            let held = &mut self.plane.scaler.state.lock().held;
             if let Some(count @ 2..) = held.remove(self.service) {
                 held.insert(self.service.clone(), count - 1);
             }

@@ -4,20 +4,23 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::resources::ENDPOINT_SLICES;
 use coracle_runtime::{ByteStream, OpenError};
+use parking_lot::Mutex;
 use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::sync::CancellationToken;
 
-use super::{Behind, door};
+use super::{PortTarget, host_port};
 use crate::DataPlane;
-use crate::dialer::{self, DATAGRAM_MAX, Endpoint, Meant, Protocol, read_datagram, write_datagram};
+use crate::dialer::{
+    self, DATAGRAM_MAX, Endpoint, Protocol, Resolved, read_datagram, write_datagram,
+};
 
 /// The maximum number of concurrent flows per port. Datagrams from further clients are dropped.
 const FLOWS_MAX: usize = 4096;
@@ -37,7 +40,7 @@ pub struct Flows(Arc<Mutex<BTreeMap<Ends, mpsc::Sender<Bytes>>>>);
 #[derive(Debug)]
 pub(crate) struct Flow {
     pub(crate) ends: Ends,
-    pub(crate) to: Meant,
+    pub(crate) to: Resolved,
     /// The socket that sends the replies.
     pub(crate) socket: Arc<UdpSocket>,
 }
@@ -45,10 +48,7 @@ pub(crate) struct Flow {
 impl Flows {
     /// Passes a datagram to its flow. Returns `false` if there is no such flow.
     pub(crate) fn pass(&self, ends: &Ends, datagram: &Bytes) -> bool {
-        let flows = self
-            .0
-            .lock()
-            .expect("nothing panics while it holds the lock");
+        let flows = self.0.lock();
         match flows.get(ends) {
             // A flow with a full queue drops the datagram.
             Some(flow) => !matches!(
@@ -72,15 +72,15 @@ impl Flows {
         let way = async move {
             let (stream, chosen) = dialer::dial_datagrams(&plane, &to, Some(ends.0)).await?;
             Ok((stream, async move {
-                taken_away(&plane, &to, chosen.as_ref()).await;
+                revoked(&plane, &to, chosen.as_ref()).await;
             }))
         };
-        self.begin_by(way, ends, socket, first, closed);
+        self.start_with(way, ends, socket, first, closed);
     }
 
     /// Starts a flow with its first datagram. `way` opens the stream, and also yields a future that
     /// completes when the destination is gone. The flow stops then, or when `closed` is canceled.
-    pub fn begin_by<Gone: Future<Output = ()> + Send + 'static>(
+    pub fn start_with<Gone: Future<Output = ()> + Send + 'static>(
         &self,
         way: impl Future<Output = Result<(ByteStream, Gone), OpenError>> + Send + 'static,
         ends: Ends,
@@ -91,12 +91,9 @@ impl Flows {
         let (sender, datagrams) = mpsc::channel(WAITING_MAX);
         let _ = sender.try_send(first);
         {
-            let mut flows = self
-                .0
-                .lock()
-                .expect("nothing panics while it holds the lock");
+            let mut flows = self.0.lock();
             if flows.len() >= FLOWS_MAX {
-                return tracing::debug!(client = %ends.0, "a datagram is lost: there are too many flows");
+                return tracing::debug!(client = %ends.0, "dropped a datagram: too many flows");
             }
             flows.insert(ends, sender);
         }
@@ -105,7 +102,7 @@ impl Flows {
         let carrying = async move {
             let (stream, gone) = way.await.map_err(|error| io::Error::other(error.message))?;
             tokio::select! {
-                carried = carry(stream, &socket, ends.0, datagrams) => carried,
+                carried = forward(stream, &socket, ends.0, datagrams) => carried,
                 () = gone => Ok(()),
             }
         };
@@ -113,17 +110,13 @@ impl Flows {
             if let Some(Err(error)) = closed.run_until_cancelled(carrying).await {
                 tracing::debug!(client = %ends.0, at = %ends.1, %error, "a flow of datagrams ended");
             }
-            flows
-                .0
-                .lock()
-                .expect("nothing panics while it holds the lock")
-                .remove(&ends);
+            flows.0.lock().remove(&ends);
         });
     }
 }
 
 /// Carries datagrams both ways.
-async fn carry(
+async fn forward(
     stream: ByteStream,
     socket: &UdpSocket,
     client: SocketAddr,
@@ -165,10 +158,10 @@ async fn carry(
 
 /// Waits until an endpoint stops receiving a Service's datagrams. The client's next datagram then
 /// starts a flow to another endpoint.
-async fn taken_away(plane: &DataPlane, to: &Meant, endpoint: Option<&Endpoint>) {
+async fn revoked(plane: &DataPlane, to: &Resolved, endpoint: Option<&Endpoint>) {
     let mut views = plane.views.clone();
     let mut seen = views.borrow().last_change(&ENDPOINT_SLICES);
-    while dialer::still_takes(plane, to, endpoint) {
+    while dialer::still_accepts(plane, to, endpoint) {
         match views
             .wait_for(|view| view.last_change(&ENDPOINT_SLICES) != seen)
             .await
@@ -209,15 +202,15 @@ pub async fn receive(
 pub(super) async fn serve(
     plane: Arc<DataPlane>,
     socket: UdpSocket,
-    behind: Behind,
+    behind: PortTarget,
     closed: CancellationToken,
 ) {
     let socket = Arc::new(socket);
     let flows = Flows::default();
     let begin = |ends: Ends, datagram| {
         let client = ends.0.ip();
-        if door::admits(&behind, client) {
-            let to = Meant::Service(door::target(&plane, &behind, Protocol::Udp, client));
+        if host_port::admits(&behind, client) {
+            let to = Resolved::Service(host_port::target(&plane, &behind, Protocol::Udp, client));
             flows.begin(
                 &plane,
                 Flow {

@@ -35,14 +35,14 @@ pub(super) async fn serve(
         let service = service.clone();
         let closed = closed.clone();
         async move {
-            let answer = service_fn(move |_: Request<Incoming>| {
-                let answered = answer(&plane, &service);
-                async move { Ok::<_, std::convert::Infallible>(answered) }
+            let handler = service_fn(move |_: Request<Incoming>| {
+                let response = respond(&plane, &service);
+                async move { Ok::<_, std::convert::Infallible>(response) }
             });
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(HEAD_WAIT)
-                .serve_connection(TokioIo::new(stream), answer);
+                .serve_connection(TokioIo::new(stream), handler);
             let _ = closed.run_until_cancelled(connection).await;
         }
     };
@@ -51,7 +51,7 @@ pub(super) async fn serve(
 
 /// Responds with 200 if the Service has a ready endpoint on this node, and 503 otherwise. The
 /// fields match kube-proxy's.
-fn answer(plane: &DataPlane, service: &ObjectKey) -> Response<Full<Bytes>> {
+fn respond(plane: &DataPlane, service: &ObjectKey) -> Response<Full<Bytes>> {
     let count = dialer::ready_on(&plane.view(), service, &plane.node);
     let body = json!({
         "service": {"namespace": &*service.namespace, "name": &*service.name},

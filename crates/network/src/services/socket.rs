@@ -36,12 +36,12 @@ impl Socket {
     }
 
     /// Returns the stream, after moving it to the current runtime if necessary.
-    fn stream_here(&mut self) -> io::Result<Pin<&mut Compat<Connection>>> {
+    fn registered_stream(&mut self) -> io::Result<Pin<&mut Compat<Connection>>> {
         let here = Handle::current().id();
         if self.home != here
             && let Some(stream) = self.stream.take()
         {
-            self.stream = Some(stream.into_inner().moved_here()?.compat());
+            self.stream = Some(stream.into_inner().register_here()?.compat());
             self.home = here;
         }
         self.stream()
@@ -54,7 +54,7 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         bytes: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        self.stream_here()?.poll_read(cx, bytes)
+        self.registered_stream()?.poll_read(cx, bytes)
     }
 }
 

@@ -12,7 +12,7 @@ use axum::body::Body;
 use axum::extract::WebSocketUpgrade;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::{Status, Uid};
-use coracle_runtime::{ByteStream, Drained};
+use coracle_runtime::{ByteStream, Drained, OpenError};
 use futures_util::{Stream, StreamExt as _};
 use http::Response;
 use http::request::Parts;
@@ -23,7 +23,7 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::StreamPermit;
 use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
-use super::upgrade::{self, Coding, Outgoing, PIECE, PIECES_MAX};
+use super::upgrade::{self, CHUNK_BYTES, CHUNKS_MAX, Coding, Outgoing};
 use crate::DataPlane;
 use crate::dialer::{self, PodPort, Protocol};
 
@@ -113,7 +113,7 @@ struct Request {
 #[derive(Debug)]
 struct Connection {
     /// Sends data to the pod. `None` once the client has closed its side.
-    pieces: Option<mpsc::Sender<Bytes>>,
+    chunks: Option<mpsc::Sender<Bytes>>,
     task: Option<AbortHandle>,
     /// The receiving half, kept here until the connection's task starts.
     waiting: Option<mpsc::Receiver<Bytes>>,
@@ -151,18 +151,18 @@ impl Session {
         let mut decoder = Decoder::default();
         loop {
             tokio::select! {
-                Some(ended) = self.tasks.join_next() => if let Ok(stream) = ended {
+                Some(joined) = self.tasks.join_next() => if let Ok(stream) = joined {
                     self.connections.remove(&stream);
                 },
-                piece = incoming.next() => {
-                    let Some(piece) = piece else { return };
-                    decoder.feed(&piece);
+                chunk = incoming.next() => {
+                    let Some(chunk) = chunk else { return };
+                    decoder.feed(&chunk);
                     loop {
                         match decoder.next() {
                             Ok(Some(Frame::GoAway)) => return,
                             Ok(Some(frame)) => if self.take(frame).await.is_none() { return },
                             Ok(None) => break,
-                            Err(error) => return tracing::debug!(%error, "a port-forward broke"),
+                            Err(error) => return tracing::debug!(%error, "a port-forward failed"),
                         }
                     }
                 }
@@ -180,12 +180,12 @@ impl Session {
             } => self.open(stream, fin, &headers).await?,
             Frame::Data { stream, fin, bytes } => {
                 if let Some(connection) = self.connections.get_mut(&stream) {
-                    if let Some(pieces) = connection.pieces.as_ref().filter(|_| !bytes.is_empty()) {
+                    if let Some(chunks) = connection.chunks.as_ref().filter(|_| !bytes.is_empty()) {
                         // If the pod is gone, the connection's task reports that.
-                        let _ = pieces.send(bytes).await;
+                        let _ = chunks.send(bytes).await;
                     }
                     if fin {
-                        connection.pieces = None;
+                        connection.chunks = None;
                     }
                 }
             }
@@ -240,12 +240,12 @@ impl Session {
         });
         if kind == "data" {
             request.data = Some(stream);
-            let (pieces, waiting) = mpsc::channel(PIECES_MAX);
-            let pieces = (!fin).then_some(pieces);
+            let (chunks, waiting) = mpsc::channel(CHUNKS_MAX);
+            let chunks = (!fin).then_some(chunks);
             self.connections.insert(
                 stream,
                 Connection {
-                    pieces,
+                    chunks,
                     task: None,
                     waiting: Some(waiting),
                 },
@@ -261,26 +261,26 @@ impl Session {
         } = *request
         {
             self.requests.remove(&id);
-            self.carry(port, data, error);
+            self.forward(port, data, error);
         }
         Some(())
     }
 
-    fn carry(&mut self, port: u16, data: u32, error: u32) {
+    fn forward(&mut self, port: u16, data: u32, error: u32) {
         // The client may have reset the data stream before it opened the error stream.
         let Some(connection) = self.connections.get_mut(&data) else {
             return;
         };
-        let Some(pieces) = connection.waiting.take() else {
+        let Some(chunks) = connection.waiting.take() else {
             return;
         };
         let target = Arc::clone(&self.target);
         let outgoing = self.outgoing.clone();
         connection.task = Some(self.tasks.spawn(async move {
             let frame = |bytes: &[u8]| spdy::data(data, false, bytes);
-            let failed = carry(&target, port, pieces, &outgoing, frame).await.err();
+            let failed = forward(&target, port, chunks, &outgoing, frame).await.err();
             let text = failed
-                .map(|why| target.failure(port, &why))
+                .map(|cause| target.failure(port, &cause))
                 .unwrap_or_default();
             for last in [
                 spdy::data(error, true, text.as_bytes()),
@@ -295,46 +295,53 @@ impl Session {
 
 impl Target {
     /// The client's message for a failed connection, in the kubelet's words.
-    fn failure(&self, port: u16, why: &str) -> String {
+    fn failure(&self, port: u16, cause: &ForwardError) -> String {
         format!(
-            "error forwarding port {port} to pod {}, uid {}: {why}",
+            "error forwarding port {port} to pod {}, uid {}: {cause}",
             self.name, self.uid
         )
     }
 
-    async fn dial(&self, port: u16) -> Result<ByteStream, String> {
+    async fn dial(&self, port: u16) -> Result<ByteStream, OpenError> {
         let to = PodPort::of(self.node.clone(), self.uid.clone(), port, Protocol::Tcp).inside();
-        dialer::dial_pod_here(&self.plane, &to)
-            .await
-            .map_err(|error| error.message)
+        dialer::dial_local_pod(&self.plane, &to).await
     }
 }
 
+/// Why a forwarded connection failed.
+#[derive(Debug, thiserror::Error)]
+enum ForwardError {
+    #[error(transparent)]
+    Dial(#[from] OpenError),
+    #[error(transparent)]
+    Read(std::io::Error),
+}
+
 /// Forwards one connection until both directions have closed, or the pod closes its side.
-async fn carry(
+async fn forward(
     target: &Target,
     port: u16,
-    mut pieces: mpsc::Receiver<Bytes>,
+    mut chunks: mpsc::Receiver<Bytes>,
     outgoing: &Outgoing,
     frame: impl Fn(&[u8]) -> Bytes,
-) -> Result<(), String> {
+) -> Result<(), ForwardError> {
     let (mut reader, mut writer) = tokio::io::split(target.dial(port).await?.compat());
     let there = async {
-        while let Some(piece) = pieces.recv().await {
-            if writer.write_all(&piece).await.is_err() {
+        while let Some(chunk) = chunks.recv().await {
+            if writer.write_all(&chunk).await.is_err() {
                 return; // the pod's remaining output decides
             }
         }
         let _ = writer.shutdown().await;
     };
     let back = async {
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = vec![0; CHUNK_BYTES];
         loop {
             let count = match reader.read(&mut buffer).await {
                 Ok(0) => return Ok(()),
                 Ok(count) => count,
                 Err(error) if Drained::is_cause_of(&error) => return Ok(()),
-                Err(error) => return Err(error.to_string()),
+                Err(error) => return Err(ForwardError::Read(error)),
             };
             if outgoing.send(frame(&buffer[..count])).await.is_err() {
                 return Ok(()); // the client is gone
@@ -367,18 +374,18 @@ async fn channels(
         for channel in [data, error] {
             let _ = outgoing.send(message(channel, &port.to_le_bytes())).await;
         }
-        let (sender, pieces) = mpsc::channel(PIECES_MAX);
+        let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         senders.push(sender);
         let target = Arc::clone(&target);
         let outgoing = outgoing.clone();
         tasks.spawn(async move {
-            let carried = carry(&target, port, pieces, &outgoing, |bytes| {
+            let carried = forward(&target, port, chunks, &outgoing, |bytes| {
                 message(data, bytes)
             })
             .await;
-            if let Err(why) = carried {
+            if let Err(cause) = carried {
                 let _ = outgoing
-                    .send(message(error, target.failure(port, &why).as_bytes()))
+                    .send(message(error, target.failure(port, &cause).as_bytes()))
                     .await;
             }
         });
@@ -386,16 +393,16 @@ async fn channels(
     drop(outgoing);
     loop {
         tokio::select! {
-            ended = tasks.join_next() => if ended.is_none() { return },
-            piece = incoming.next() => {
-                let Some(mut piece) = piece else { return };
-                if piece.is_empty() {
+            joined = tasks.join_next() => if joined.is_none() { return },
+            chunk = incoming.next() => {
+                let Some(mut chunk) = chunk else { return };
+                if chunk.is_empty() {
                     continue;
                 }
-                let channel = usize::from(piece.split_to(1)[0]);
+                let channel = usize::from(chunk.split_to(1)[0]);
                 // Even channels carry data. Ignore input on the odd ones, which are for errors.
                 if let Some(sender) = senders.get(channel / 2).filter(|_| channel % 2 == 0) {
-                    let _ = sender.send(piece).await;
+                    let _ = sender.send(chunk).await;
                 }
             }
         }

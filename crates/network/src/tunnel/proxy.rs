@@ -29,14 +29,14 @@ use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::StreamPermit;
 use crate::DataPlane;
-use crate::carry::both_upgraded;
+use crate::copy::copy_upgraded;
 use crate::dialer::{self, PodPort, Protocol, ServicePort};
 
 /// How many parts a path has before the proxied part:
 /// `/api/v1/namespaces/NAMESPACE/RESOURCE/NAME/proxy`.
 const OWN_PARTS: usize = 7;
 /// How long a target may take for its TLS handshake, as in Kubernetes.
-const HANDSHAKE_WAIT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The CORS headers, with which a target could let other sites read the API server's responses.
 const CROSS_ORIGIN: [&str; 4] = [
     "access-control-allow-credentials",
@@ -80,7 +80,7 @@ pub fn is_proxy(path: &str) -> bool {
 ///
 /// # Errors
 ///
-/// When there is no such pod, Service or port, or nothing answers there.
+/// Fails if there is no such pod, Service or port, or nothing answers there.
 pub fn respond<'a>(
     plane: &'a Arc<DataPlane>,
     target: Target,
@@ -110,7 +110,7 @@ pub fn respond<'a>(
         if let Some(client) = target.client {
             append_forwarded_for(request.headers_mut(), client);
         }
-        links::ask_for_plain_pages(request.headers_mut());
+        links::request_uncompressed_pages(request.headers_mut());
         let response = if target.https {
             send(secure(stream).await?, request).await?
         } else {
@@ -137,13 +137,14 @@ pub(crate) fn relay(
     permit: StreamPermit,
 ) -> Result<Response<Body>, Status> {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let client = upgrade.ok_or_else(|| unreachable("it switches protocols unasked"))?;
+        let client = upgrade
+            .ok_or_else(|| unreachable("it switched protocols without an upgrade request"))?;
         let here = hyper::upgrade::on(&mut response);
         let shutdown = plane.shutdown.clone();
         crate::task::spawn(async move {
             let _permit = permit;
             shutdown
-                .run_until_cancelled(both_upgraded(here, client))
+                .run_until_cancelled(copy_upgraded(here, client))
                 .await;
         });
         return Ok(response.map(|_| Body::empty()));
@@ -185,9 +186,9 @@ fn with_slash(uri: &Uri) -> Response<Body> {
 async fn secure(stream: ByteStream) -> Result<Stream, Status> {
     let nameless = Ipv4Addr::UNSPECIFIED.to_string();
     let tls = TlsClient::unverified();
-    match tokio::time::timeout(HANDSHAKE_WAIT, tls.connect(&nameless, stream.compat())).await {
+    match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.connect(&nameless, stream.compat())).await {
         Ok(Ok(secured)) => Ok(Box::new(secured)),
-        Ok(Err(why)) => Err(unreachable(&why.to_string())),
+        Ok(Err(reason)) => Err(unreachable(&reason.to_string())),
         Err(_) => Err(unreachable("net/http: TLS handshake timeout")),
     }
 }
@@ -418,8 +419,8 @@ fn unavailable(message: impl Into<String>) -> Status {
     Status::failure(503, Some(Reason::ServiceUnavailable), message)
 }
 
-pub(crate) fn unreachable(why: &str) -> Status {
-    unavailable(format!("error trying to reach service: {why}"))
+pub(crate) fn unreachable(reason: &str) -> Status {
+    unavailable(format!("error trying to reach service: {reason}"))
 }
 
 #[cfg(test)]

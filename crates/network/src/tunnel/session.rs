@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::StreamPermit;
 use super::spdy::{self, Decoder, Encoder, Frame, ResetStatus};
-use super::upgrade::{self, Coding, Incoming, Outgoing, PIECE, PIECES_MAX};
+use super::upgrade::{self, CHUNK_BYTES, CHUNKS_MAX, Coding, Incoming, Outgoing};
 use crate::DataPlane;
 
 /// The WebSocket channel protocols, newest first. A client that requests none gets version 1.
@@ -44,12 +44,12 @@ const WEBSOCKET_PROTOCOLS: [&str; 5] = [
 /// The protocol of streams in SPDY.
 const SPDY_PROTOCOL: &str = "v4.channel.k8s.io";
 /// How long a client has to open the streams that it asked for.
-const STREAMS_WAIT: Duration = Duration::from_secs(30);
+const STREAMS_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a stopping member waits to send a client the final status.
-const STOP_WAIT: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an attached client keeps receiving output after its input closes. containerd detaches
 /// it immediately, which loses the reply.
-const DETACH_WAIT: Duration = Duration::from_secs(1);
+const DETACH_TIMEOUT: Duration = Duration::from_secs(1);
 /// The byte that closes a channel, followed by the channel's number.
 const CLOSE: u8 = 255;
 
@@ -65,14 +65,14 @@ enum Channel {
 
 /// The format in which the client learns how the process exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LastWord {
+enum ExitFormat {
     /// As a `Status`.
     Status,
     /// As a plain error message, and only on failure.
     Failure,
 }
 
-impl LastWord {
+impl ExitFormat {
     /// Returns the format that a WebSocket channel protocol uses.
     fn of(protocol: &str) -> Self {
         if protocol.starts_with('v') {
@@ -82,7 +82,7 @@ impl LastWord {
         }
     }
 
-    fn tell(self, exit: Result<i32, OpenError>) -> Vec<u8> {
+    fn encode(self, exit: Result<i32, OpenError>) -> Vec<u8> {
         let status = status(exit);
         match self {
             Self::Status => serde_json::to_vec(&status).unwrap_or_default(),
@@ -92,7 +92,7 @@ impl LastWord {
 }
 
 /// A message from the client.
-enum Said {
+enum ClientInput {
     Stdin(Bytes),
     StdinEnds,
     Resize(TerminalSize),
@@ -113,7 +113,7 @@ pub struct Target {
 
 /// The streams that a client wants.
 #[derive(Clone, Copy, Debug)]
-struct Wanted {
+struct RequestedStreams {
     stdin: bool,
     stdout: bool,
     stderr: bool,
@@ -153,7 +153,7 @@ pub fn respond(
             tty,
             ..
         } = session;
-        let wanted = Wanted {
+        let requested = RequestedStreams {
             stdin,
             stdout,
             stderr,
@@ -177,7 +177,7 @@ pub fn respond(
                 CancellationToken::new(),
                 move |_, outgoing, incoming| async move {
                     let _permit = permit;
-                    over_spdy(session, wanted, outgoing, incoming, &shutdown).await;
+                    over_spdy(session, requested, outgoing, incoming, &shutdown).await;
                 },
             );
         };
@@ -186,9 +186,10 @@ pub fn respond(
             let (outgoing, incoming) = upgrade::messages(socket, Coding::of(protocol));
             over_channels(
                 session,
-                wanted,
-                LastWord::of(protocol),
-                (outgoing, incoming),
+                requested,
+                ExitFormat::of(protocol),
+                outgoing,
+                incoming,
                 &shutdown,
             )
             .await;
@@ -213,10 +214,11 @@ fn keeps_input(plane: &DataPlane, session: &SessionSpec) -> bool {
 }
 
 async fn open(plane: &DataPlane, node: &str, session: SessionSpec) -> Result<Session, Status> {
-    let failed = |why: &str| Status::bad_request(format!("unable to upgrade connection: {why}"));
+    let failed =
+        |reason: &str| Status::bad_request(format!("unable to upgrade connection: {reason}"));
     let runtime = plane.pods.runtime(node).ok_or_else(|| {
-        let why = format!("node {node:?} has no containers that a client could be joined to");
-        Status::failure(503, Some(Reason::ServiceUnavailable), why)
+        let reason = format!("node {node:?} has no containers to attach to");
+        Status::failure(503, Some(Reason::ServiceUnavailable), reason)
     })?;
     runtime
         .session(session)
@@ -227,9 +229,10 @@ async fn open(plane: &DataPlane, node: &str, session: SessionSpec) -> Result<Ses
 /// A session over numbered channels.
 async fn over_channels(
     session: Session,
-    wanted: Wanted,
-    last_word: LastWord,
-    (outgoing, incoming): (Outgoing, Incoming),
+    requested: RequestedStreams,
+    exit_format: ExitFormat,
+    outgoing: Outgoing,
+    incoming: Incoming,
     shutdown: &CancellationToken,
 ) {
     let frame = |channel: Channel, bytes: &[u8], fin: bool| {
@@ -243,29 +246,38 @@ async fn over_channels(
         message.freeze()
     };
     // An empty message tells the client that the session is open.
-    let first = match wanted {
-        Wanted { stdout: true, .. } => Channel::Stdout,
-        Wanted { stderr: true, .. } => Channel::Stderr,
+    let first = match requested {
+        RequestedStreams { stdout: true, .. } => Channel::Stdout,
+        RequestedStreams { stderr: true, .. } => Channel::Stderr,
         _ => Channel::Error,
     };
     if outgoing.send(frame(first, b"", false)).await.is_err() {
         return;
     }
-    let said = incoming.filter_map(|mut message| {
+    let client_input = incoming.filter_map(|mut message| {
         std::future::ready(
             (!message.is_empty())
                 .then(|| message.split_to(1)[0])
                 .and_then(|channel| match channel {
-                    0 => Some(Said::Stdin(message)),
-                    4 => size(&message).map(Said::Resize),
+                    0 => Some(ClientInput::Stdin(message)),
+                    4 => size(&message).map(ClientInput::Resize),
                     CLOSE if message.first() == Some(&(Channel::Stdin as u8)) => {
-                        Some(Said::StdinEnds)
+                        Some(ClientInput::StdinEnds)
                     }
                     _ => None,
                 }),
         )
     });
-    join(session, wanted, said, &outgoing, last_word, frame, shutdown).await;
+    join(
+        session,
+        requested,
+        client_input,
+        &outgoing,
+        exit_format,
+        frame,
+        shutdown,
+    )
+    .await;
 }
 
 /// Parses a terminal resize message.
@@ -283,15 +295,15 @@ fn size(text: &[u8]) -> Option<TerminalSize> {
 /// A session over SPDY: first the client opens a stream for each channel.
 async fn over_spdy(
     session: Session,
-    wanted: Wanted,
+    requested: RequestedStreams,
     outgoing: Outgoing,
     mut incoming: Incoming,
     shutdown: &CancellationToken,
 ) {
     let mut decoder = Decoder::default();
     let opened = tokio::time::timeout(
-        STREAMS_WAIT,
-        streams(wanted, &outgoing, &mut incoming, &mut decoder),
+        STREAMS_TIMEOUT,
+        streams(requested, &outgoing, &mut incoming, &mut decoder),
     )
     .await;
     let Ok(Some((channels, early))) = opened else {
@@ -320,7 +332,7 @@ async fn over_spdy(
             }
         },
     );
-    let said = futures_util::stream::iter(early)
+    let client_input = futures_util::stream::iter(early)
         .chain(frames)
         .filter_map(move |frame| {
             let by_stream = by_stream.clone();
@@ -328,10 +340,14 @@ async fn over_spdy(
             async move {
                 match frame {
                     Frame::Data { stream, fin, bytes } => match by_stream.get(&stream)? {
-                        Channel::Stdin if fin && bytes.is_empty() => Some(vec![Said::StdinEnds]),
-                        Channel::Stdin if fin => Some(vec![Said::Stdin(bytes), Said::StdinEnds]),
-                        Channel::Stdin => Some(vec![Said::Stdin(bytes)]),
-                        Channel::Resize => Some(vec![Said::Resize(size(&bytes)?)]),
+                        Channel::Stdin if fin && bytes.is_empty() => {
+                            Some(vec![ClientInput::StdinEnds])
+                        }
+                        Channel::Stdin if fin => {
+                            Some(vec![ClientInput::Stdin(bytes), ClientInput::StdinEnds])
+                        }
+                        Channel::Stdin => Some(vec![ClientInput::Stdin(bytes)]),
+                        Channel::Resize => Some(vec![ClientInput::Resize(size(&bytes)?)]),
                         _ => None,
                     },
                     Frame::Ping(id) => {
@@ -342,13 +358,13 @@ async fn over_spdy(
                 }
             }
         });
-    let said = said.flat_map(futures_util::stream::iter);
+    let client_input = client_input.flat_map(futures_util::stream::iter);
     join(
         session,
-        wanted,
-        Box::pin(said),
+        requested,
+        Box::pin(client_input),
         &outgoing,
-        LastWord::Status,
+        ExitFormat::Status,
         frame,
         shutdown,
     )
@@ -358,19 +374,19 @@ async fn over_spdy(
 /// Accepts the client's streams until all requested ones exist, and returns any early frames.
 /// Returns `None` if the client disconnects or violates the protocol.
 async fn streams(
-    wanted: Wanted,
+    requested: RequestedStreams,
     outgoing: &Outgoing,
     incoming: &mut Incoming,
     decoder: &mut Decoder,
 ) -> Option<(BTreeMap<Channel, u32>, Vec<Frame>)> {
     let mut expected = vec![Channel::Error];
-    for (channel, wanted) in [
-        (Channel::Stdin, wanted.stdin),
-        (Channel::Stdout, wanted.stdout),
-        (Channel::Stderr, wanted.stderr),
-        (Channel::Resize, wanted.tty),
+    for (channel, requested) in [
+        (Channel::Stdin, requested.stdin),
+        (Channel::Stdout, requested.stdout),
+        (Channel::Stderr, requested.stderr),
+        (Channel::Resize, requested.tty),
     ] {
-        if wanted {
+        if requested {
             expected.push(channel);
         }
     }
@@ -414,7 +430,7 @@ async fn streams(
             Frame::GoAway => return None,
             // A fast client may send data while it is still opening streams. Buffer a limited
             // amount.
-            frame if early.len() < PIECES_MAX => early.push(frame),
+            frame if early.len() < CHUNKS_MAX => early.push(frame),
             _ => return None,
         }
     }
@@ -424,10 +440,10 @@ async fn streams(
 /// Runs a session until the process exits, the client disconnects or the member stops.
 async fn join(
     session: Session,
-    wanted: Wanted,
-    said: impl Stream<Item = Said> + Unpin,
+    requested: RequestedStreams,
+    client_input: impl Stream<Item = ClientInput> + Unpin,
     outgoing: &Outgoing,
-    last_word: LastWord,
+    exit_format: ExitFormat,
     frame: impl Fn(Channel, &[u8], bool) -> Bytes,
     shutdown: &CancellationToken,
 ) {
@@ -438,13 +454,13 @@ async fn join(
         resize,
         exit,
     } = session;
-    let (pieces, waiting) = mpsc::channel(PIECES_MAX);
+    let (chunks, waiting) = mpsc::channel(CHUNKS_MAX);
     let detached = CancellationToken::new();
     let ends = async {
         let outputs = async {
             tokio::join!(
-                carry(stdout, Channel::Stdout, outgoing, &frame),
-                carry(stderr, Channel::Stderr, outgoing, &frame)
+                forward(stdout, Channel::Stdout, outgoing, &frame),
+                forward(stderr, Channel::Stderr, outgoing, &frame)
             )
         };
         let code = detached
@@ -452,23 +468,26 @@ async fn join(
             .await
             .unwrap_or(Ok(0));
         // Send the exit status only after all of the process's output.
-        let last = frame(Channel::Error, &last_word.tell(code), true);
+        let last = frame(Channel::Error, &exit_format.encode(code), true);
         if !last.is_empty() {
             let _ = outgoing.send(last).await;
         }
     };
     let mut ends = std::pin::pin!(ends);
-    let mut feeds: Pin<&mut (dyn Future<Output = ()> + Send)> =
-        std::pin::pin!(feed(stdin, waiting, wanted.detaches.then_some(&detached)));
-    let mut hears = std::pin::pin!(hear(said, pieces, resize));
+    let mut feeds: Pin<&mut (dyn Future<Output = ()> + Send)> = std::pin::pin!(feed(
+        stdin,
+        waiting,
+        requested.detaches.then_some(&detached)
+    ));
+    let mut hears = std::pin::pin!(receive_input(client_input, chunks, resize));
     let mut fed = false;
     loop {
         tokio::select! {
             biased;
             // kubectl treats a close without a status as success, so send an error.
             () = shutdown.cancelled() => {
-                let stopped = last_word.tell(Err(OpenError::other("the member stops, and the command may not have finished")));
-                let _ = tokio::time::timeout(STOP_WAIT, outgoing.send(frame(Channel::Error, &stopped, true))).await;
+                let stopped = exit_format.encode(Err(OpenError::other("the member is shutting down, and the command may not have finished")));
+                let _ = tokio::time::timeout(STOP_TIMEOUT, outgoing.send(frame(Channel::Error, &stopped, true))).await;
                 return;
             }
             () = &mut ends => return,
@@ -481,22 +500,22 @@ async fn join(
 }
 
 /// Forwards the client's input to the process until the client disconnects.
-async fn hear(
-    mut said: impl Stream<Item = Said> + Unpin,
-    pieces: mpsc::Sender<Bytes>,
+async fn receive_input(
+    mut client_input: impl Stream<Item = ClientInput> + Unpin,
+    chunks: mpsc::Sender<Bytes>,
     mut resize: Option<Resize>,
 ) {
-    let mut pieces = Some(pieces);
-    while let Some(said) = said.next().await {
-        match said {
-            Said::Stdin(bytes) => {
-                if let Some(pieces) = pieces.as_ref().filter(|_| !bytes.is_empty()) {
+    let mut chunks = Some(chunks);
+    while let Some(client_input) = client_input.next().await {
+        match client_input {
+            ClientInput::Stdin(bytes) => {
+                if let Some(chunks) = chunks.as_ref().filter(|_| !bytes.is_empty()) {
                     // The process may have closed its input. Its exit is reported separately.
-                    let _ = pieces.send(bytes).await;
+                    let _ = chunks.send(bytes).await;
                 }
             }
-            Said::StdinEnds => pieces = None,
-            Said::Resize(size) => {
+            ClientInput::StdinEnds => chunks = None,
+            ClientInput::Resize(size) => {
                 if let Some(resize) = &mut resize {
                     resize(size);
                 }
@@ -507,24 +526,24 @@ async fn hear(
 
 async fn feed(
     stdin: Option<ByteWriter>,
-    mut pieces: mpsc::Receiver<Bytes>,
+    mut chunks: mpsc::Receiver<Bytes>,
     detached: Option<&CancellationToken>,
 ) {
     let Some(stdin) = stdin else { return };
     let mut stdin = stdin.compat_write();
-    while let Some(piece) = pieces.recv().await {
-        if stdin.write_all(&piece).await.is_err() || stdin.flush().await.is_err() {
+    while let Some(chunk) = chunks.recv().await {
+        if stdin.write_all(&chunk).await.is_err() || stdin.flush().await.is_err() {
             return;
         }
     }
     if let Some(detached) = detached {
-        tokio::time::sleep(DETACH_WAIT).await;
+        tokio::time::sleep(DETACH_TIMEOUT).await;
         detached.cancel();
     }
     let _ = stdin.shutdown().await;
 }
 
-async fn carry(
+async fn forward(
     output: Option<ByteReader>,
     channel: Channel,
     outgoing: &Outgoing,
@@ -532,7 +551,7 @@ async fn carry(
 ) {
     let Some(output) = output else { return };
     let mut output = output.compat();
-    let mut buffer = vec![0; PIECE];
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let count = output.read(&mut buffer).await.unwrap_or_default();
         let framed = frame(channel, &buffer[..count], count == 0);
@@ -552,9 +571,11 @@ fn status(exit: Result<i32, OpenError>) -> Value {
             "message": format!("command terminated with non-zero exit code: exit status {code}"),
             "details": {"causes": [{"reason": "ExitCode", "message": code.to_string()}]},
         }),
-        Err(OpenError { message: why, .. }) => json!({
+        Err(OpenError {
+            message: reason, ..
+        }) => json!({
             "metadata": {}, "status": "Failure", "reason": "InternalError", "code": 500,
-            "message": format!("Internal error occurred: {why}"), "details": {"causes": [{"message": why}]},
+            "message": format!("Internal error occurred: {reason}"), "details": {"causes": [{"message": reason}]},
         }),
     }
 }
@@ -564,7 +585,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_exit_code_is_told_as_a_cause() {
+    fn an_exit_code_is_reported_as_a_cause() {
         let status = status(Ok(3));
         assert_eq!(
             status["details"]["causes"][0],
@@ -602,32 +623,33 @@ mod tests {
             resize: None,
             exit,
         };
-        let wanted = Wanted {
+        let requested = RequestedStreams {
             stdin: false,
             stdout: true,
             stderr: false,
             tty: false,
             detaches: false,
         };
-        let (outgoing, mut pieces) = mpsc::channel(PIECES_MAX);
+        let (outgoing, mut chunks) = mpsc::channel(CHUNKS_MAX);
         let incoming: Incoming = Box::pin(futures_util::stream::pending());
         over_channels(
             session,
-            wanted,
-            LastWord::of(protocol),
-            (outgoing, incoming),
+            requested,
+            ExitFormat::of(protocol),
+            outgoing,
+            incoming,
             shutdown,
         )
         .await;
         let mut last = Bytes::new();
-        while let Some(piece) = pieces.recv().await {
-            last = piece;
+        while let Some(chunk) = chunks.recv().await {
+            last = chunk;
         }
         last.to_vec()
     }
 
     #[tokio::test]
-    async fn the_first_protocols_tell_a_failure_as_a_sentence_and_success_not_at_all() {
+    async fn the_oldest_protocols_report_a_failure_as_text_and_omit_success() {
         let sentence = "command terminated with non-zero exit code: exit status 3";
         for protocol in ["", "channel.k8s.io", "base64.channel.k8s.io"] {
             assert_eq!(
@@ -661,7 +683,7 @@ mod tests {
         for protocol in ["channel.k8s.io", "v5.channel.k8s.io"] {
             let last = heard_until(protocol, Box::pin(std::future::pending()), &shutdown).await;
             assert!(
-                last[0] == 3 && String::from_utf8_lossy(&last).contains("the member stops"),
+                last[0] == 3 && String::from_utf8_lossy(&last).contains("is shutting down"),
                 "{last:?}"
             );
         }

@@ -24,14 +24,14 @@ use tokio_util::sync::CancellationToken;
 use super::StreamPermit;
 
 /// The read size for a pod's output.
-pub(super) const PIECE: usize = 32 << 10;
+pub(super) const CHUNK_BYTES: usize = 32 << 10;
 /// The number of chunks queued for the client, and for the pod of each stream. A full queue blocks
 /// the sender.
-pub(super) const PIECES_MAX: usize = 16;
+pub(super) const CHUNKS_MAX: usize = 16;
 /// The size limit of a client's message.
 const MESSAGE_MAX: usize = 4 << 20;
 /// How long a client has to acknowledge that a WebSocket is closing.
-const CLOSE_WAIT: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Chunks for the client, in the transport's own framing.
 pub(super) type Outgoing = mpsc::Sender<Bytes>;
@@ -42,7 +42,7 @@ pub(super) type Incoming = Pin<Box<dyn Stream<Item = Bytes> + Send>>;
 ///
 /// # Errors
 ///
-/// When the client offers only other subprotocols.
+/// Fails if the client offers only other subprotocols.
 pub fn agree(
     websocket: WebSocketUpgrade,
     protocols: &[&'static str],
@@ -57,10 +57,10 @@ pub fn agree(
         None if websocket.requested_protocols().all(HeaderValue::is_empty) => Ok((websocket, "")),
         None => {
             let spoken = protocols.join(" or ");
-            let why = format!(
+            let message = format!(
                 "unable to upgrade: none of the requested subprotocols is supported: want {spoken}"
             );
-            Err(Status::bad_request(why))
+            Err(Status::bad_request(message))
         }
     }
 }
@@ -73,39 +73,39 @@ fn bounded(websocket: WebSocketUpgrade) -> WebSocketUpgrade {
 
 /// Sends messages over a WebSocket on which the client only reads. Closes it after the last
 /// message, or when the client reads nothing for `stall`. The permit is held until then.
-pub fn tell(
+pub fn send_messages(
     websocket: WebSocketUpgrade,
-    said: impl Stream<Item = Message> + Send + 'static,
+    outgoing: impl Stream<Item = Message> + Send + 'static,
     stall: Duration,
     permit: StreamPermit,
 ) -> Response<Body> {
     bounded(websocket).on_upgrade(move |socket| async move {
         let _permit = permit;
         let (mut sink, mut source) = socket.split();
-        let telling = async move {
-            let mut said = std::pin::pin!(said.ready_chunks(PIECES_MAX));
-            while let Some(messages) = said.next().await {
+        let sending = async move {
+            let mut outgoing = std::pin::pin!(outgoing.ready_chunks(CHUNKS_MAX));
+            while let Some(messages) = outgoing.next().await {
                 for message in messages {
                     timeout(stall, sink.feed(message)).await.ok()?.ok()?;
                 }
                 timeout(stall, sink.flush()).await.ok()?.ok()?;
             }
-            timeout(stall, sink.send(ended())).await.ok()?.ok()
+            timeout(stall, sink.send(close_message())).await.ok()?.ok()
         };
         // Reading also answers the client's pings.
         let mut gone = std::pin::pin!(async { while let Some(Ok(_)) = source.next().await {} });
-        let told = tokio::select! {
+        let sent = tokio::select! {
             () = &mut gone => None,
-            told = telling => told,
+            sent = sending => sent,
         };
-        if told.is_some() {
-            let _ = timeout(CLOSE_WAIT, gone).await;
+        if sent.is_some() {
+            let _ = timeout(CLOSE_TIMEOUT, gone).await;
         }
     })
 }
 
 /// Returns a normal close frame. Without a close code, clients assume that the connection broke.
-fn ended() -> Message {
+fn close_message() -> Message {
     Message::Close(Some(CloseFrame {
         code: close_code::NORMAL,
         reason: "".into(),
@@ -131,47 +131,47 @@ impl Coding {
         }
     }
 
-    fn encode(self, piece: Bytes) -> Message {
-        match (self, piece.split_first()) {
+    fn encode(self, chunk: Bytes) -> Message {
+        match (self, chunk.split_first()) {
             (Self::Base64, Some((channel, rest))) => {
                 let mut text = String::from(char::from(channel.wrapping_add(b'0')));
                 STANDARD.encode_string(rest, &mut text);
                 Message::Text(text.into())
             }
-            _ => Message::Binary(piece),
+            _ => Message::Binary(chunk),
         }
     }
 
     /// The payload of a client's message; `None` if it has none.
     fn decode(self, message: Message) -> Option<Bytes> {
-        let said: Bytes = match message {
+        let payload: Bytes = match message {
             Message::Binary(bytes) => bytes,
             // Some clients send textual data as text messages.
             Message::Text(text) => text.into(),
             _ => return None,
         };
         if self == Self::Binary {
-            return Some(said);
+            return Some(payload);
         }
-        let (channel, rest) = said.split_first()?;
-        let mut piece = BytesMut::with_capacity(said.len());
-        piece.put_u8(channel.wrapping_sub(b'0'));
-        piece.put_slice(&STANDARD.decode(rest).ok()?);
-        Some(piece.freeze())
+        let (channel, rest) = payload.split_first()?;
+        let mut chunk = BytesMut::with_capacity(payload.len());
+        chunk.put_u8(channel.wrapping_sub(b'0'));
+        chunk.put_slice(&STANDARD.decode(rest).ok()?);
+        Some(chunk.freeze())
     }
 }
 
 /// Splits a WebSocket into chunks in both directions. It closes when every sender is dropped.
 pub(super) fn messages(socket: WebSocket, coding: Coding) -> (Outgoing, Incoming) {
     let (mut sink, source) = socket.split();
-    let (outgoing, mut pieces) = mpsc::channel::<Bytes>(PIECES_MAX);
+    let (outgoing, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_MAX);
     crate::task::spawn(async move {
-        while let Some(piece) = pieces.recv().await {
-            if sink.send(coding.encode(piece)).await.is_err() {
+        while let Some(chunk) = chunks.recv().await {
+            if sink.send(coding.encode(chunk)).await.is_err() {
                 return;
             }
         }
-        let _ = sink.send(ended()).await;
+        let _ = sink.send(close_message()).await;
         let _ = sink.close().await;
     });
     let incoming = source
@@ -205,7 +205,7 @@ where
         return Err(Status::bad_request("Upgrade request required"));
     };
     let versions = parts.headers.get_all("x-stream-protocol-version");
-    let asked: Vec<&str> = versions
+    let requested: Vec<&str> = versions
         .iter()
         .filter_map(|value| value.to_str().ok())
         .flat_map(|v| v.split(',').map(str::trim))
@@ -213,7 +213,7 @@ where
     let Some(protocol) = protocols
         .iter()
         .copied()
-        .find(|protocol| asked.contains(protocol))
+        .find(|protocol| requested.contains(protocol))
     else {
         let spoken = protocols.join(" and ");
         return Err(Status::bad_request(format!(
@@ -226,20 +226,20 @@ where
             Err(error) => return tracing::debug!(%error, "a connection was not upgraded"),
         };
         let (reader, mut writer) = tokio::io::split(connection);
-        let (outgoing, mut pieces) = mpsc::channel::<Bytes>(PIECES_MAX);
+        let (outgoing, mut chunks) = mpsc::channel::<Bytes>(CHUNKS_MAX);
         crate::task::spawn(async move {
-            while let Some(piece) = pieces.recv().await {
-                if writer.write_all(&piece).await.is_err() {
+            while let Some(chunk) = chunks.recv().await {
+                if writer.write_all(&chunk).await.is_err() {
                     return;
                 }
             }
             let _ = writer.shutdown().await;
         });
         let incoming = Box::pin(stream::unfold(reader, |mut reader| async move {
-            let mut piece = BytesMut::with_capacity(PIECE);
-            match reader.read_buf(&mut piece).await {
+            let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+            match reader.read_buf(&mut chunk).await {
                 Ok(0) | Err(_) => None,
-                Ok(_) => Some((piece.freeze(), reader)),
+                Ok(_) => Some((chunk.freeze(), reader)),
             }
         }));
         shutdown
@@ -298,14 +298,14 @@ mod tests {
     #[test]
     fn channels_are_written_as_text_for_browsers() {
         let coding = Coding::of("v4.base64.channel.k8s.io");
-        let piece = Bytes::from_static(b"\x01foo\n");
+        let chunk = Bytes::from_static(b"\x01foo\n");
         assert_eq!(
-            coding.encode(piece.clone()),
+            coding.encode(chunk.clone()),
             Message::Text("1Zm9vCg==".into())
         );
         assert_eq!(
             coding.decode(Message::Text("1Zm9vCg==".into())),
-            Some(piece.clone())
+            Some(chunk.clone())
         );
         assert_eq!(
             coding.encode(Bytes::from_static(b"\x01")),
@@ -314,8 +314,8 @@ mod tests {
         );
         assert_eq!(coding.decode(Message::Text("0no base64".into())), None);
         assert_eq!(
-            Coding::of("v4.channel.k8s.io").encode(piece.clone()),
-            Message::Binary(piece)
+            Coding::of("v4.channel.k8s.io").encode(chunk.clone()),
+            Message::Binary(chunk)
         );
     }
 }

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 
 use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUMES;
-use coracle_api::storage::{FOLDER, attribute};
+use coracle_api::storage::{DIRECTORY, attribute};
 use coracle_base::wire;
 use coracle_disk::{BackupPieces, BackupSections};
 use coracle_peers::transfer::{self, CHUNKS_MAX, Chunks};
@@ -14,11 +14,30 @@ use futures_util::StreamExt as _;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use crate::image_copies::Copies;
-use crate::volumes::Volumes;
+use crate::image_copies::{ImageReplicator, ReplicationError};
+use crate::volumes::{VolumeError, Volumes};
 
 /// The maximum size of a part's description or error message.
 const TEXT_BYTES_MAX: u64 = 64 << 10;
+
+/// Why a part is missing from a backup, or cannot be restored.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PartError {
+    #[error("node {node:?}: {cause}")]
+    Volume { node: String, cause: VolumeError },
+    #[error("node {node:?}: {cause}")]
+    Image {
+        node: String,
+        cause: ReplicationError,
+    },
+    #[error("no node has it")]
+    NoHolder,
+    /// The message that the backup file has for this part.
+    #[error("{0}")]
+    Recorded(String),
+    #[error("{}", crate::volumes::archive::describe(.0))]
+    Unpack(io::Error),
+}
 
 /// Describes the bytes of a part. The order of the fields and variants is part of the file format.
 #[derive(Debug, Serialize, Deserialize)]
@@ -45,7 +64,7 @@ impl std::fmt::Display for Part {
 
 /// Streams a whole backup: the state, followed by the images and volumes of a view. A part that no
 /// node sends is recorded as missing.
-pub fn stream(pieces: BackupPieces, files: Option<(Copies, Volumes, View)>) -> Chunks {
+pub fn stream(pieces: BackupPieces, files: Option<(ImageReplicator, Volumes, View)>) -> Chunks {
     let (out, chunks) = mpsc::channel(CHUNKS_MAX);
     let task = coracle_network::task::spawn(async move {
         let mut writer = Writer { pieces, out };
@@ -57,8 +76,8 @@ pub fn stream(pieces: BackupPieces, files: Option<(Copies, Volumes, View)>) -> C
                 .await;
             added.unwrap_or_else(|| Err(io::Error::other("the member stops")))?;
         }
-        for piece in writer.pieces.finish() {
-            writer.out.send(piece).await.map_err(io::Error::other)?;
+        for chunk in writer.pieces.finish() {
+            writer.out.send(chunk).await.map_err(io::Error::other)?;
         }
         Ok(())
     });
@@ -71,7 +90,12 @@ struct Writer {
 }
 
 impl Writer {
-    async fn add_all(&mut self, copies: &Copies, volumes: &Volumes, view: View) -> io::Result<()> {
+    async fn add_all(
+        &mut self,
+        copies: &ImageReplicator,
+        volumes: &Volumes,
+        view: View,
+    ) -> io::Result<()> {
         let local: Vec<_> = view
             .list(&PERSISTENT_VOLUMES, None)
             .filter(|it| !it.attribute(attribute::NODE).is_empty())
@@ -80,13 +104,16 @@ impl Writer {
         drop(view);
         for volume in local {
             // A fake node's volume has no directory, and a new volume has none yet.
-            if volume.value(None)["metadata"]["annotations"][FOLDER].is_string() {
+            if volume.value(None)["metadata"]["annotations"][DIRECTORY].is_string() {
                 let name = volume.key().name.to_string();
                 let node = volume.attribute(attribute::NODE);
                 let files = volumes
                     .files(node, &name)
                     .await
-                    .map_err(|why| format!("node {node:?}: {why}"));
+                    .map_err(|cause| PartError::Volume {
+                        node: node.to_owned(),
+                        cause,
+                    });
                 self.add(
                     &Part::Volume {
                         name,
@@ -100,10 +127,10 @@ impl Writer {
         for (canonical, version, mut holders) in copies.for_backup().await {
             // Try the nodes of this process first.
             holders.sort_by_key(|node| copies.link.remote.has(node));
-            let mut contents = Err("no node has it".to_owned());
+            let mut contents = Err(PartError::NoHolder);
             for node in holders {
                 let sent = copies.contents(&node, &canonical, &version.checksum).await;
-                contents = sent.map_err(|why| format!("node {node:?}: {why}"));
+                contents = sent.map_err(|cause| PartError::Image { node, cause });
                 if contents.is_ok() {
                     break;
                 }
@@ -122,12 +149,13 @@ impl Writer {
         Ok(())
     }
 
-    async fn add(&mut self, part: &Part, contents: Result<Chunks, String>) -> io::Result<()> {
+    async fn add(&mut self, part: &Part, contents: Result<Chunks, PartError>) -> io::Result<()> {
         self.end_with(&wire::encode(part)).await?;
         // A part that could not be fetched still gets its three sections, so the backup records
         // why.
-        let mut chunks = contents
-            .unwrap_or_else(|why| futures_util::stream::iter([Err(io::Error::other(why))]).boxed());
+        let mut chunks = contents.unwrap_or_else(|reason| {
+            futures_util::stream::iter([Err(io::Error::other(reason))]).boxed()
+        });
         let failure = loop {
             match chunks.next().await {
                 Some(Ok(chunk)) => self.pieces.add(&chunk),
@@ -137,7 +165,7 @@ impl Writer {
             self.flush().await?;
         };
         if !failure.is_empty() {
-            tracing::warn!(%part, why = failure, "a backup lacks a part");
+            tracing::warn!(%part, reason = failure, "a part is missing from the backup");
         }
         self.end_with(&[]).await?;
         self.end_with(failure.as_bytes()).await
@@ -150,8 +178,8 @@ impl Writer {
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        for piece in self.pieces.by_ref() {
-            self.out.send(piece).await.map_err(io::Error::other)?;
+        for chunk in self.pieces.by_ref() {
+            self.out.send(chunk).await.map_err(io::Error::other)?;
         }
         Ok(())
     }
@@ -168,12 +196,14 @@ pub(super) fn next(sections: &mut BackupSections) -> io::Result<Option<Part>> {
 }
 
 /// Skips the rest of a part's bytes, and returns whether they were complete.
-pub(super) fn outcome(sections: &mut BackupSections) -> io::Result<Result<(), String>> {
-    let why = short_section(sections)?.ok_or(io::ErrorKind::UnexpectedEof)?;
-    Ok(if why.is_empty() {
+pub(super) fn outcome(sections: &mut BackupSections) -> io::Result<Result<(), PartError>> {
+    let reason = short_section(sections)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    Ok(if reason.is_empty() {
         Ok(())
     } else {
-        Err(String::from_utf8_lossy(&why).into_owned())
+        Err(PartError::Recorded(
+            String::from_utf8_lossy(&reason).into_owned(),
+        ))
     })
 }
 

@@ -16,11 +16,22 @@ use coracle_runtime_wasm::{
 use futures_util::future::BoxFuture;
 
 use super::Libraries;
-use super::remote::{Question, Reply, ask, library};
+use super::remote::{Query, Reply, library, send_query};
+
+/// Why the target of a [`ComponentClient`] is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidTarget {
+    #[error("{0:?} is not KIND/NAME or NAMESPACE/KIND/NAME")]
+    Syntax(String),
+    #[error(
+        "cannot call a {0:?}: name a Service, Pod, Deployment, StatefulSet, DaemonSet or ReplicaSet"
+    )]
+    Kind(String),
+}
 
 /// The handles that a member needs to call pods.
 #[derive(Clone, Debug)]
-pub struct Reach {
+pub struct CallContext {
     pub plane: Arc<DataPlane>,
     pub libraries: Arc<Libraries>,
 }
@@ -35,7 +46,7 @@ pub struct Reach {
 /// See [the module](super) for an example.
 #[derive(Clone)]
 pub struct ComponentClient {
-    reach: Arc<dyn Fn() -> Reach + Send + Sync>,
+    context: Arc<dyn Fn() -> CallContext + Send + Sync>,
     target: ObjectKey,
     container: Option<String>,
 }
@@ -49,22 +60,20 @@ impl fmt::Debug for ComponentClient {
 }
 
 impl ComponentClient {
-    /// Creates a client for `[NAMESPACE/]KIND/NAME`. `reach` supplies the member to use for each
-    /// call. The error is a message for the user.
+    /// Creates a client for `[NAMESPACE/]KIND/NAME`. `context` supplies the member to use for each
+    /// call.
     #[doc(hidden)]
     pub fn new(
         target: &str,
-        reach: impl Fn() -> Reach + Send + Sync + 'static,
-    ) -> Result<Self, String> {
+        context: impl Fn() -> CallContext + Send + Sync + 'static,
+    ) -> Result<Self, InvalidTarget> {
         let (namespace, kind, name) = match target.split('/').collect::<Vec<_>>()[..] {
             [kind, name] => ("default", kind, name),
             [namespace, kind, name] => (namespace, kind, name),
             _ => ("", "", ""),
         };
         if namespace.is_empty() || name.is_empty() {
-            return Err(format!(
-                "{target:?} is not KIND/NAME or NAMESPACE/KIND/NAME"
-            ));
+            return Err(InvalidTarget::Syntax(target.to_owned()));
         }
         let resource = Registry::builtin()
             .by_name(kind)
@@ -80,11 +89,9 @@ impl ComponentClient {
             ]
             .contains(one)
         });
-        let resource = resource.ok_or_else(|| {
-            format!("cannot call a {kind:?}: name a Service, Pod, Deployment, StatefulSet, DaemonSet or ReplicaSet")
-        })?;
+        let resource = resource.ok_or_else(|| InvalidTarget::Kind(kind.to_owned()))?;
         Ok(Self {
-            reach: Arc::new(reach),
+            context: Arc::new(context),
             target: ObjectKey::new(resource, namespace, name),
             container: None,
         })
@@ -167,33 +174,33 @@ impl ComponentClient {
 
     fn typed(&self, mut job: Job) -> BoxFuture<'_, Result<Output, CallError>> {
         Box::pin(async move {
-            let reach = (self.reach)();
-            let callee = Callee::new(self.target.clone(), &reach.plane.node);
-            let mut pods = callee.pods(&reach.plane);
+            let context = (self.context)();
+            let callee = Callee::new(self.target.clone(), &context.plane.node);
+            let mut pods = callee.pods(&context.plane);
             loop {
-                let pod = self.next(&reach, &mut pods).await?;
-                let refusal = if pod.node == reach.plane.node {
-                    match library(&reach, &pod, self.container.as_deref()) {
+                let pod = self.next(&context, &mut pods).await?;
+                let refusal = if pod.node == context.plane.node {
+                    match library(&context, &pod, self.container.as_deref()) {
                         Ok(library) => match library.call(job).await {
-                            Attempt::Ended(ended) => return ended.inspect(|_| pods.taken()),
-                            Attempt::Refused(back, why) => {
+                            Attempt::Ended(result) => return result.inspect(|_| pods.taken()),
+                            Attempt::Refused(back, reason) => {
                                 job = back;
-                                Attempt::Refused((), why)
+                                Attempt::Refused((), reason)
                             }
                         },
                         Err(attempt) => attempt,
                     }
                 } else {
-                    match Box::pin(self.stub(&reach, &pod)).await {
+                    match Box::pin(self.stub(&context, &pod)).await {
                         Ok(stub) => {
-                            return Box::pin(self.through(&stub, job, &reach, pod, pods)).await;
+                            return Box::pin(self.through(&stub, job, &context, pod, pods)).await;
                         }
                         Err(attempt) => attempt,
                     }
                 };
                 match refusal {
-                    Attempt::Ended(ended) => return ended,
-                    Attempt::Refused((), why) => pods.refused(why),
+                    Attempt::Ended(result) => return result,
+                    Attempt::Refused((), reason) => pods.refused(reason),
                 }
             }
         })
@@ -201,13 +208,17 @@ impl ComponentClient {
 
     /// Returns the stub for a pod on another member. Fetching the signature runs no guest code, so
     /// a lost response counts as a rejection and another pod can be tried.
-    async fn stub(&self, reach: &Reach, pod: &CalleePod) -> Result<Arc<Stub>, Attempt<Output>> {
-        let stubs = &reach.libraries.stubs;
+    async fn stub(
+        &self,
+        context: &CallContext,
+        pod: &CalleePod,
+    ) -> Result<Arc<Stub>, Attempt<Output>> {
+        let stubs = &context.libraries.stubs;
         let key = (pod.pod.clone(), self.container.clone());
         if let Some(stub) = stubs.find(&key) {
             return Ok(stub);
         }
-        match ask(reach, pod, self.container.as_deref(), Question::Signature).await {
+        match send_query(context, pod, self.container.as_deref(), Query::Signature).await {
             Reply::Signature(signature) => stubs
                 .add(key, signature)
                 .await
@@ -219,7 +230,7 @@ impl ComponentClient {
                 (),
                 format!("node {:?} does not answer", pod.node),
             )),
-            Reply::Refused(why) => Err(Attempt::Refused((), why)),
+            Reply::Refused(reason) => Err(Attempt::Refused((), reason)),
         }
     }
 
@@ -227,31 +238,33 @@ impl ComponentClient {
         &self,
         stub: &Stub,
         job: Job,
-        reach: &Reach,
+        context: &CallContext,
         pod: CalleePod,
         pods: Callees<'_>,
     ) -> Result<Output, CallError> {
         let key = (pod.pod.clone(), self.container.clone());
-        let ended = stub
-            .run(job, |invocation| self.invoke(reach, pod, pods, invocation))
+        let result = stub
+            .run(job, |invocation| {
+                self.invoke(context, pod, pods, invocation)
+            })
             .await;
         // The cached signature may be the cause, so fetch it again for the next call.
-        if ended
+        if result
             .as_ref()
             .is_err_and(|error| error.kind() == CallErrorKind::Invalid)
         {
-            reach.libraries.stubs.forget(&key);
+            context.libraries.stubs.forget(&key);
         }
-        ended
+        result
     }
 
     fn dynamic(&self, invocation: Invocation) -> BoxFuture<'_, Result<Option<Value>, CallError>> {
         Box::pin(async move {
-            let reach = (self.reach)();
-            let callee = Callee::new(self.target.clone(), &reach.plane.node);
-            let mut pods = callee.pods(&reach.plane);
-            let first = self.next(&reach, &mut pods).await?;
-            self.invoke(&reach, first, pods, invocation).await
+            let context = (self.context)();
+            let callee = Callee::new(self.target.clone(), &context.plane.node);
+            let mut pods = callee.pods(&context.plane);
+            let first = self.next(&context, &mut pods).await?;
+            self.invoke(&context, first, pods, invocation).await
         })
     }
 
@@ -259,55 +272,59 @@ impl ComponentClient {
     /// rejected.
     async fn invoke(
         &self,
-        reach: &Reach,
+        context: &CallContext,
         mut pod: CalleePod,
         mut pods: Callees<'_>,
         invocation: Invocation,
     ) -> Result<Option<Value>, CallError> {
         loop {
-            match ask(
-                reach,
+            match send_query(
+                context,
                 &pod,
                 self.container.as_deref(),
-                Question::Call(invocation.clone()),
+                Query::Call(invocation.clone()),
             )
             .await
             {
-                Reply::Ended(ended) => return ended.inspect(|_| pods.taken()),
+                Reply::Ended(result) => return result.inspect(|_| pods.taken()),
                 Reply::Signature(_) => {
                     return Err(CallError::unknown(
-                        "the pod's member answered another question",
+                        "the pod's member sent an unexpected reply",
                     ));
                 }
-                Reply::Refused(why) => pods.refused(why),
+                Reply::Refused(reason) => pods.refused(reason),
             }
-            pod = self.next(reach, &mut pods).await?;
+            pod = self.next(context, &mut pods).await?;
         }
     }
 
-    async fn next(&self, reach: &Reach, pods: &mut Callees<'_>) -> Result<CalleePod, CallError> {
+    async fn next(
+        &self,
+        context: &CallContext,
+        pods: &mut Callees<'_>,
+    ) -> Result<CalleePod, CallError> {
         let ObjectKey {
             resource,
             namespace,
             name,
         } = &self.target;
-        if reach.plane.shutdown.is_cancelled() {
+        if context.plane.shutdown.is_cancelled() {
             return Err(CallError::new(
                 CallErrorKind::Unavailable,
                 "the cluster has stopped",
             ));
         }
-        pods.next().await.map_err(
-            |why| match reach.plane.views.borrow().object(&self.target) {
+        pods.next().await.map_err(|reason| {
+            match context.plane.views.borrow().object(&self.target) {
                 Some(_) => CallError::new(
                     CallErrorKind::Unavailable,
-                    format!("no pod took the call of {resource} {name:?}: {why}"),
+                    format!("no pod took the call of {resource} {name:?}: {reason}"),
                 ),
                 None => CallError::new(
                     CallErrorKind::NotFound,
                     format!("{resource} {name:?} not found in namespace {namespace:?}"),
                 ),
-            },
-        )
+            }
+        })
     }
 }

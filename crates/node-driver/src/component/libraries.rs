@@ -1,9 +1,10 @@
 //! The state that a process's members share to call the exports of components.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use coracle_runtime_wasm::{Stubs, WasmRuntime};
+use parking_lot::RwLock;
 
 /// The runtimes whose pods accept calls in this process, and the stubs for remote pods.
 #[derive(Debug, Default)]
@@ -17,24 +18,18 @@ pub struct Libraries {
 impl Libraries {
     /// Lets calls reach the pods of a node. A restarted node replaces its old runtime.
     pub fn add(&self, node: &str, runtime: Arc<WasmRuntime>) {
-        let mut runtimes = self
-            .runtimes
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut runtimes = self.runtimes.write();
         runtimes.insert(node.to_owned(), runtime);
     }
 
     /// Removes a node that has stopped. Later calls to its pods are rejected.
     pub(crate) fn forget(&self, node: &str) {
-        let mut runtimes = self
-            .runtimes
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut runtimes = self.runtimes.write();
         runtimes.remove(node);
     }
 
     pub(super) fn runtime(&self, node: &str) -> Option<Arc<WasmRuntime>> {
-        let runtimes = self.runtimes.read().unwrap_or_else(PoisonError::into_inner);
+        let runtimes = self.runtimes.read();
         runtimes.get(node).cloned()
     }
 }

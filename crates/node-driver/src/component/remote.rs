@@ -4,15 +4,15 @@
 use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_base::wire;
-use coracle_network::Unanswered;
-use coracle_network::dialer::{CalleePod, WhileEnding, is_ending};
+use coracle_network::CallFailure;
+use coracle_network::dialer::{CalleePod, WhileTerminating, is_terminating};
 use coracle_routes::table::CALL_BYTES_MAX;
 use coracle_runtime_wasm::{
     Attempt, CallError, CallErrorKind, Invocation, LibraryContainer, Signature, Value,
 };
 use serde::{Deserialize, Serialize};
 
-use super::Reach;
+use super::CallContext;
 
 /// The version of the messages.
 const VERSION: u8 = 1;
@@ -21,14 +21,14 @@ const VERSION: u8 = 1;
 struct Request {
     node: String,
     pod: Uid,
-    while_ending: WhileEnding,
+    while_terminating: WhileTerminating,
     container: Option<String>,
-    question: Question,
+    query: Query,
 }
 
 /// A request to a container.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Question {
+pub(super) enum Query {
     Signature,
     Call(Invocation),
 }
@@ -45,102 +45,104 @@ pub(super) enum Reply {
 impl From<Attempt<Option<Value>>> for Reply {
     fn from(attempt: Attempt<Option<Value>>) -> Self {
         match attempt {
-            Attempt::Ended(ended) => Self::Ended(ended),
-            Attempt::Refused((), why) => Self::Refused(why),
+            Attempt::Ended(result) => Self::Ended(result),
+            Attempt::Refused((), reason) => Self::Refused(reason),
         }
     }
 }
 
 /// Finds the container of a pod in this process.
 pub(super) fn library<T>(
-    reach: &Reach,
+    context: &CallContext,
     pod: &CalleePod,
     container: Option<&str>,
 ) -> Result<LibraryContainer, Attempt<T>> {
-    let refused = |why: String| Attempt::Refused((), why);
-    let runtime = reach
+    let refused = |reason: String| Attempt::Refused((), reason);
+    let runtime = context
         .libraries
         .runtime(&pod.node)
-        .ok_or_else(|| refused(format!("node {:?} runs no programs now", pod.node)))?;
-    if pod.while_ending == WhileEnding::Refuse && is_ending(&reach.plane.views.borrow(), &pod.pod) {
-        return Err(refused("the pod is ending".into()));
+        .ok_or_else(|| refused(format!("node {:?} runs no containers now", pod.node)))?;
+    if pod.while_terminating == WhileTerminating::Refuse
+        && is_terminating(&context.plane.views.borrow(), &pod.pod)
+    {
+        return Err(refused("the pod is terminating".into()));
     }
     runtime.library(&pod.pod, container)
 }
 
 /// Sends one request to a container on any member, without retrying.
-pub(super) async fn ask(
-    reach: &Reach,
+pub(super) async fn send_query(
+    context: &CallContext,
     pod: &CalleePod,
     container: Option<&str>,
-    question: Question,
+    query: Query,
 ) -> Reply {
     let CalleePod {
         node,
         pod: uid,
-        while_ending,
+        while_terminating,
     } = pod.clone();
     let request = Request {
         node,
         pod: uid,
-        while_ending,
+        while_terminating,
         container: container.map(str::to_owned),
-        question,
+        query,
     };
     let request = Bytes::from(wire::encode(&(VERSION, request)));
     if request.len() > CALL_BYTES_MAX {
         let message = format!(
-            "the arguments have {} bytes, and may have 1 MiB",
+            "the arguments have {} bytes, and may have at most 1 MiB",
             request.len()
         );
         return Reply::Ended(Err(CallError::new(CallErrorKind::Invalid, message)));
     }
-    let reply = match reach.plane.pods.call(&pod.node, request.clone()) {
+    let reply = match context.plane.pods.call(&pod.node, request.clone()) {
         Some(sent) => sent.await,
-        None => Ok(answer(reach, &request).await),
+        None => Ok(answer(context, &request).await),
     };
     match reply {
         Ok(reply) => wire::decode(&reply)
-            .unwrap_or_else(|damage| Reply::Ended(Err(CallError::unknown(damage)))),
+            .unwrap_or_else(|error| Reply::Ended(Err(CallError::unknown(error)))),
         // Only a request that was never sent may go to another pod. A lost one may have run.
-        Err(Unanswered::NotSent(why)) => {
-            Reply::Refused(format!("node {:?} is not reachable: {why}", pod.node))
+        Err(CallFailure::NotSent(reason)) => {
+            Reply::Refused(format!("node {:?} is not reachable: {reason}", pod.node))
         }
-        Err(Unanswered::Lost(why)) => Reply::Ended(Err(CallError::unknown(format!(
-            "node {:?}: {why}",
+        Err(CallFailure::Lost(reason)) => Reply::Ended(Err(CallError::unknown(format!(
+            "node {:?}: {reason}",
             pod.node
         )))),
     }
 }
 
 /// Handles an encoded request for a pod in this process.
-pub async fn answer(reach: &Reach, bytes: &[u8]) -> Bytes {
+pub async fn answer(context: &CallContext, bytes: &[u8]) -> Bytes {
     let reply = match wire::strip_version(VERSION, bytes).and_then(wire::decode) {
-        Err(damage) => Reply::Refused(format!("the pod's member cannot read the call: {damage}")),
+        Err(cause) => Reply::Refused(format!("the pod's member cannot read the call: {cause}")),
         Ok(Request {
             node,
             pod,
-            while_ending,
+            while_terminating,
             container,
-            question,
+            query,
         }) => {
             match (
                 library(
-                    reach,
+                    context,
                     &CalleePod {
                         node,
                         pod,
-                        while_ending,
+                        while_terminating,
                     },
                     container.as_deref(),
                 ),
-                question,
+                query,
             ) {
                 (Err(attempt), _) => attempt.into(),
-                (Ok(library), Question::Signature) => library
+                (Ok(library), Query::Signature) => library
                     .signature()
                     .map_or_else(|error| Reply::Ended(Err(error)), Reply::Signature),
-                (Ok(library), Question::Call(invocation)) => {
+                (Ok(library), Query::Call(invocation)) => {
                     library.invoke(invocation, bytes.len()).await.into()
                 }
             }
@@ -151,7 +153,7 @@ pub async fn answer(reach: &Reach, bytes: &[u8]) -> Bytes {
         return encoded.into();
     }
     let message = format!(
-        "the function returned, but its result has {} bytes and may have 1 MiB",
+        "the function returned, but its result has {} bytes and may have at most 1 MiB",
         encoded.len()
     );
     wire::encode(&Reply::Ended(Err(CallError::new(

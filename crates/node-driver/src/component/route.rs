@@ -8,11 +8,12 @@ use coracle_apiserver::rbac::check_call;
 use coracle_routes::types::CallParameters;
 use coracle_runtime_wasm::CallErrorKind;
 
-use super::{ComponentClient, Reach};
+use super::{CallContext, ComponentClient};
 
-fn client(reach: Reach, target: &CallParameters) -> Result<ComponentClient, Status> {
+fn client(context: CallContext, target: &CallParameters) -> Result<ComponentClient, Status> {
     let name = format!("{}/{}/{}", target.namespace, target.resource, target.name);
-    let client = ComponentClient::new(&name, move || reach.clone()).map_err(Status::bad_request)?;
+    let client = ComponentClient::new(&name, move || context.clone())
+        .map_err(|error| Status::bad_request(error.to_string()))?;
     Ok(match &target.container {
         Some(container) => client.container(container),
         None => client,
@@ -21,23 +22,23 @@ fn client(reach: Reach, target: &CallParameters) -> Result<ComponentClient, Stat
 
 /// Checks that the request's user may call the target.
 pub fn authorize(
-    reach: Reach,
+    context: CallContext,
     options: &ServerOptions,
     request: &Request,
     target: &CallParameters,
 ) -> Result<(), Status> {
-    let view = reach.plane.views.borrow().clone();
-    check_call(options, &view, request, client(reach, target)?.target())
+    let view = context.plane.views.borrow().clone();
+    check_call(options, &view, request, client(context, target)?.target())
 }
 
 /// Performs the call. The response body is the result as one line of WAVE, or empty if there is
 /// none.
 pub async fn respond(
-    reach: Reach,
+    context: CallContext,
     target: &CallParameters,
     body: &[u8],
 ) -> Result<Response, Status> {
-    let client = client(reach, target)?;
+    let client = client(context, target)?;
     let call = str::from_utf8(body).map_err(|_| Status::bad_request("the call is not UTF-8"))?;
     let result = client.call_wave(call).await.map_err(|error| {
         let (code, reason) = match error.kind() {

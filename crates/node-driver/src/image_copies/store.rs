@@ -7,13 +7,15 @@ use coracle_engine::member_controller::LocalImage;
 use coracle_peers::transfer::Chunks;
 use futures_util::future::BoxFuture;
 
-/// A store operation. The error is a human-readable reason.
-pub(crate) type Work<'a, T> = BoxFuture<'a, Result<T, String>>;
+use super::ReplicationError;
+
+/// A store operation.
+pub(crate) type Work<'a, T> = BoxFuture<'a, Result<T, ReplicationError>>;
 
 /// The images of one runtime of a node. All names are canonical.
 pub trait Store: fmt::Debug + Send + Sync {
     /// Returns whether the store holds container images rather than WebAssembly.
-    fn holds_containers(&self) -> bool;
+    fn stores_containers(&self) -> bool;
 
     /// Returns the names of the images that belong in the cluster's list even if no pod has asked
     /// for them. This may block on the disk.

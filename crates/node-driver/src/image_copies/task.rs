@@ -6,13 +6,12 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 
 use coracle_api::cluster::images::ImageVersion;
-use coracle_api::phrases::NOT_WEBASSEMBLY;
-use coracle_engine::member_controller::{ImageSource, ImageTask, Resume};
+use coracle_engine::member_controller::{DriverError, ImageSource, ImageTask, Resume};
 use coracle_peers::transfer;
 use tokio::sync::SemaphorePermit;
 
 use super::store::{Store, Work};
-use super::{Copies, Node, restored_file};
+use super::{ImageReplicator, Node, ReplicationError, restored_file};
 
 /// A fetch in progress.
 struct Fetch<'a> {
@@ -23,9 +22,13 @@ struct Fetch<'a> {
     _permit: SemaphorePermit<'a>,
 }
 
-impl Copies {
+impl ImageReplicator {
     /// Runs a task to completion. The caller must hold the name's lock.
-    pub(super) async fn run_task(&self, name: &str, mut task: ImageTask) -> Result<(), String> {
+    pub(super) async fn run_task(
+        &self,
+        name: &str,
+        mut task: ImageTask,
+    ) -> Result<(), ReplicationError> {
         let node = self.nodes.get(&self.link.node)?;
         let fetch = OnceLock::new();
         let begun = || fetch.get().expect("the task has begun a fetch");
@@ -34,7 +37,7 @@ impl Copies {
         let mut naming = None;
         loop {
             task = match task {
-                ImageTask::Done(result) => return result.map_err(|error| error.to_string()),
+                ImageTask::Done(result) => return result.map_err(ReplicationError::Task),
                 ImageTask::Reconcile(update, resume) => {
                     self.resume(resume, self.run_reconcile(name, *update).await)
                 }
@@ -66,8 +69,8 @@ impl Copies {
         }
     }
 
-    fn resume<A>(&self, resume: Resume<A>, answer: Result<A, String>) -> ImageTask {
-        resume.with(&self.link.replica.view(), answer)
+    fn resume<A>(&self, resume: Resume<A>, result: Result<A, ReplicationError>) -> ImageTask {
+        resume.with(&self.link.replica.view(), result.map_err(DriverError::new))
     }
 
     /// Reads and verifies the contents, and returns the future that points the name at them.
@@ -76,11 +79,11 @@ impl Copies {
         name: &str,
         fetch: &'a Fetch<'_>,
         source: ImageSource,
-    ) -> Result<Work<'a, ()>, String> {
+    ) -> Result<Work<'a, ()>, ReplicationError> {
         let contents = match source {
             ImageSource::Node(node) => self.contents(&node, name, &fetch.version.checksum).await?,
             ImageSource::Backup => {
-                let file = fetch.backup.clone().ok_or("it lacks the image")?;
+                let file = fetch.backup.clone().ok_or(ReplicationError::NotInBackup)?;
                 transfer::written_by(|out| std::io::copy(&mut fs::File::open(file)?, out).map(drop))
             }
         };
@@ -90,10 +93,8 @@ impl Copies {
 
 impl<'a> Fetch<'a> {
     /// Waits until the node may fetch one more image.
-    async fn begin(node: &'a Node, version: ImageVersion) -> Result<Self, String> {
-        let store = node.store_for(&version).ok_or_else(|| {
-            format!("the imported image is a container image, {NOT_WEBASSEMBLY}, and this node has no Docker Engine")
-        })?;
+    async fn begin(node: &'a Node, version: ImageVersion) -> Result<Self, ReplicationError> {
+        let store = node.store_for(&version).ok_or(ReplicationError::NoDocker)?;
         let permit = node.fetches.acquire().await;
         let backup = node
             .directory
@@ -104,7 +105,7 @@ impl<'a> Fetch<'a> {
             version,
             store: &**store,
             backup,
-            _permit: permit.map_err(|error| error.to_string())?,
+            _permit: permit?,
         })
     }
 
@@ -113,12 +114,12 @@ impl<'a> Fetch<'a> {
         name: &str,
         naming: Work<'_, ()>,
         old_store: Option<Arc<dyn Store>>,
-    ) -> Result<(), String> {
+    ) -> Result<(), ReplicationError> {
         naming.await?;
         // The node looks for WebAssembly first, so an old module would hide a container image.
         if let Some(old_store) = old_store
-            && self.store.holds_containers()
-            && !old_store.holds_containers()
+            && self.store.stores_containers()
+            && !old_store.stores_containers()
         {
             old_store.remove(name).await?;
         }

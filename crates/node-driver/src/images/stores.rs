@@ -11,6 +11,7 @@ use coracle_runtime_wasm::WasmRuntime;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
 use ring::digest::{SHA256, digest};
 
+use crate::image_copies::ReplicationError;
 use crate::image_copies::store::{Store, Work};
 
 /// The store of WebAssembly images.
@@ -23,21 +24,16 @@ impl Wasm {
         &self,
         name: &str,
         work: impl FnOnce(&WasmRuntime, &str) -> Result<T, coracle_images::Error> + Send + 'static,
-    ) -> Result<T, String> {
+    ) -> Result<T, ReplicationError> {
         let runtime = Arc::clone(&self.0);
         let name = name.to_owned();
-        let done = tokio::task::spawn_blocking(move || work(&runtime, &name))
-            .await
-            .map_err(|error| error.to_string())?;
-        done.map_err(|error| match std::error::Error::source(&error) {
-            Some(cause) => format!("{error}: {cause}"),
-            None => error.to_string(),
-        })
+        let done = tokio::task::spawn_blocking(move || work(&runtime, &name)).await?;
+        done.map_err(ReplicationError::Store)
     }
 }
 
 impl Store for Wasm {
-    fn holds_containers(&self) -> bool {
+    fn stores_containers(&self) -> bool {
         false
     }
 
@@ -105,7 +101,7 @@ impl Store for Wasm {
                     .map(|image| runtime.images().export(&image))
                     .transpose()
             });
-            Ok(stream::iter([Ok(bytes.await?.ok_or("the image was removed")?)]).boxed())
+            Ok(stream::iter([Ok(bytes.await?.ok_or(ReplicationError::Removed)?)]).boxed())
         })
     }
 
@@ -115,16 +111,15 @@ impl Store for Wasm {
         contents: Chunks,
     ) -> Work<'a, Work<'a, ()>> {
         Box::pin(async move {
-            let bytes = transfer::whole(contents, IMAGE_SIZE_MAX).await?;
+            let bytes = transfer::collect(contents, IMAGE_SIZE_MAX).await?;
             // Hash on a blocking thread, because an image may be large. The name is unused.
             let (found, bytes) = self
                 .with("", |_, _| Ok((hex::encode(digest(&SHA256, &bytes)), bytes)))
                 .await?;
             if version.checksum.strip_prefix("sha256:") != Some(found.as_str()) {
-                return Err(format!(
-                    "the copy does not have the digest {}",
-                    version.checksum
-                ));
+                return Err(ReplicationError::DigestMismatch {
+                    expected: version.checksum.clone(),
+                });
             }
             Ok(self
                 .with(&version.name, move |runtime, name| {
@@ -142,7 +137,7 @@ impl Store for Wasm {
 
 #[cfg(feature = "docker")]
 impl Store for coracle_runtime_docker::DockerRuntime {
-    fn holds_containers(&self) -> bool {
+    fn stores_containers(&self) -> bool {
         true
     }
 
@@ -185,11 +180,22 @@ impl Store for coracle_runtime_docker::DockerRuntime {
                 Ok(chunk)
             });
             let id = engine.load(&version.checksum, bounded.boxed()).await?;
-            Ok(async move { engine.name(&id, &version.name).await }.boxed())
+            Ok(async move {
+                engine
+                    .name(&id, &version.name)
+                    .await
+                    .map_err(ReplicationError::Docker)
+            }
+            .boxed())
         })
     }
 
     fn remove<'a>(&'a self, name: &'a str) -> Work<'a, ()> {
-        Box::pin(async move { self.engine_images()?.remove(name).await })
+        Box::pin(async move {
+            self.engine_images()?
+                .remove(name)
+                .await
+                .map_err(ReplicationError::Docker)
+        })
     }
 }

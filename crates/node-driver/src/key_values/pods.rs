@@ -2,7 +2,7 @@
 //! or an external server.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Uid;
@@ -10,8 +10,9 @@ use coracle_api::annotations::outgoing::KEY_VALUE_SERVER;
 use coracle_engine::worker::Call;
 use coracle_key_value::{Bucket, scope_of};
 use coracle_network::DataPlane;
-use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_store::View;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::KeyValues;
@@ -52,17 +53,13 @@ impl Pods {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Uid, Arc<Pod>>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Closes the connections of a pod that has terminated.
     pub(crate) fn forget(&self, uid: &Uid) {
-        self.lock().remove(uid);
+        self.known.lock().remove(uid);
     }
 
     fn pod(&self, view: &View, uid: &Uid) -> Result<Arc<Pod>, KeyValueError> {
-        let mut pods = self.lock();
+        let mut pods = self.known.lock();
         if let Some(pod) = pods.get(uid) {
             return Ok(Arc::clone(pod));
         }
@@ -81,16 +78,17 @@ impl Pods {
         Ok(Arc::clone(pods.entry(uid.clone()).or_insert(Arc::new(pod))))
     }
 
-    fn bucket(&self, view: &View, (uid, name): (&Uid, &str)) -> Result<Bucket, KeyValueError> {
+    fn bucket(&self, view: &View, uid: &Uid, name: &str) -> Result<Bucket, KeyValueError> {
         Ok(Bucket::of_pod(view, uid, name)?.in_scope(&self.pod(view, uid)?.scope))
     }
 
     /// Serves a pod's call from the replicated store.
-    pub async fn answer_from_store(
+    pub async fn call_store_backend(
         &self,
-        (uid, name): (&Uid, &str),
+        uid: &Uid,
+        name: &str,
         call: &KeyValueCall,
-    ) -> Result<KeyValueAnswer, KeyValueError> {
+    ) -> Result<KeyValueResponse, KeyValueError> {
         // A worker does not hold the store, so it validates the call and forwards it.
         if self.store.replica.is_worker {
             coracle_key_value::check(call, coracle_key_value::VALUE_BYTES_MAX)?;
@@ -102,7 +100,7 @@ impl Pods {
                 .await
                 .map_err(super::unanswered)?;
         }
-        super::answer(&self.store, &|view| self.bucket(view, (uid, name)), call).await
+        super::answer(&self.store, &|view| self.bucket(view, uid, name), call).await
     }
 
     /// Serves a pod's call. If the pod's server fails, `warn` is called with a message for an
@@ -110,26 +108,31 @@ impl Pods {
     pub(crate) async fn answer(
         &self,
         plane: &Arc<DataPlane>,
-        (uid, name): (&Uid, &str),
+        uid: &Uid,
+        name: &str,
         call: &KeyValueCall,
         warn: impl FnOnce(String),
-    ) -> Result<KeyValueAnswer, KeyValueError> {
-        let bucket = super::bucket_of(&self.store, &|view| self.bucket(view, (uid, name))).await?;
+    ) -> Result<KeyValueResponse, KeyValueError> {
+        let bucket = super::bucket_of(&self.store, &|view| self.bucket(view, uid, name)).await?;
         let pod = self.pod(&self.store.replica.view(), uid)?;
         let Some(secret) = &pod.secret else {
-            return self.answer_from_store((uid, name), call).await;
+            return self.call_store_backend(uid, name, call).await;
         };
         #[cfg(feature = "redis")]
-        let answered = pod.server.answer((plane, uid, secret), &bucket, call).await;
+        let result = pod
+            .server
+            .answer(plane, uid, secret, &bucket, call)
+            .await
+            .map_err(|error| error.truncated());
         #[cfg(not(feature = "redis"))]
-        let answered = {
+        let result = {
             let _ = (plane, bucket);
-            Err("this program was built without the feature `redis` of the crate coracle")
+            Err("coracle was built without the feature `redis` of the crate coracle")
         };
-        answered.unwrap_or_else(|why| {
+        result.unwrap_or_else(|cause| {
             let message =
-                format!("the key-value server of Secret {secret:?} cannot be used: {why}");
-            let mut warned = pod.warned.lock().unwrap_or_else(PoisonError::into_inner);
+                format!("the key-value server of Secret {secret:?} cannot be used: {cause}");
+            let mut warned = pod.warned.lock();
             if warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
                 *warned = Some(Instant::now());
                 warn(message.clone());

@@ -8,7 +8,7 @@ use coracle_key_value::{Bucket, VALUE_BYTES_MAX, buckets, check};
 use coracle_routes::types::{
     BucketList, BucketParameters, BucketUsage, DeletedKeys, KeyList, KeyParameters,
 };
-use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_store::View;
 
 use super::KeyValues;
@@ -110,7 +110,7 @@ async fn call(
     store: &KeyValues,
     bucket: &Bucket,
     call: KeyValueCall,
-) -> Result<KeyValueAnswer, Status> {
+) -> Result<KeyValueResponse, Status> {
     super::answer(store, &|_: &View| Ok(bucket.clone()), &call)
         .await
         .map_err(failure)

@@ -5,18 +5,21 @@
 
 mod bounded;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use coracle_api::annotations::outgoing::{ALLOWED_HOSTS, AllowedHosts, Transport};
+use coracle_api::annotations::outgoing::{ALLOWED_HOSTS, AllowedHosts, AnnotationError, Transport};
 use coracle_api::resources::SECRETS;
 use coracle_api::{ObjectKey, Revision, Uid};
 use coracle_key_value::{BATCH_BYTES_MAX, Bucket, PAGE_KEYS, check, no_number, overflow};
 use coracle_network::{DataPlane, guest_http};
-use coracle_runtime::{Destination, KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_runtime::{
+    Destination, HttpConnectError, KeyValueCall, KeyValueError, KeyValueResponse,
+};
+use parking_lot::Mutex;
 use redis::aio::MultiplexedConnection;
 use redis::{
     AsyncConnectionConfig, ConnectionAddr, IntoConnectionInfo as _, ProtocolVersion,
@@ -28,7 +31,7 @@ use tokio::sync::Semaphore;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 use tokio_util::task::AbortOnDropHandle;
 
-use bounded::Bounded;
+use bounded::LimitedStream;
 
 /// The maximum number of connections per pod. Each carries one call at a time, so that the size of
 /// each response can be limited.
@@ -42,13 +45,50 @@ const SWAP: &str = "local found = redis.call('GET', KEYS[1]) \
     if found ~= (ARGV[2] or false) then return {found} end \
     redis.call('SET', KEYS[1], ARGV[1]) return {}";
 
-type Answered = Result<KeyValueAnswer, KeyValueError>;
+type CallResult = Result<KeyValueResponse, KeyValueError>;
+
+/// Why a pod's server is unusable.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ServerError {
+    #[error("the Secret does not exist")]
+    SecretNotFound,
+    #[error("the Secret has no key `url`")]
+    MissingUrl,
+    /// The message omits the URL, because it may contain a password.
+    #[error(
+        "its `url` must have the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss://… for TLS"
+    )]
+    InvalidUrl,
+    #[error("the pod is deleted")]
+    PodDeleted,
+    #[error("the pod's annotation {ALLOWED_HOSTS} does not allow {host}:{port}")]
+    HostNotAllowed { host: String, port: u16 },
+    #[error("no answer within {} seconds", CALL_TIMEOUT.as_secs())]
+    Timeout,
+    #[error(transparent)]
+    Annotation(#[from] AnnotationError),
+    #[error(transparent)]
+    Connect(#[from] HttpConnectError),
+    #[error(transparent)]
+    Redis(#[from] redis::RedisError),
+    #[error(transparent)]
+    Join(#[from] tokio::task::JoinError),
+    #[error(transparent)]
+    Permit(#[from] tokio::sync::AcquireError),
+}
+
+impl ServerError {
+    /// Returns the message, cut to [`FAILURE_CHARS_MAX`] characters.
+    pub(super) fn truncated(&self) -> String {
+        self.to_string().chars().take(FAILURE_CHARS_MAX).collect()
+    }
+}
 
 /// The connections of one pod to its server.
 #[derive(Debug)]
 pub(super) struct Server {
     io: Handle,
-    turns: Semaphore,
+    permits: Semaphore,
     idle: Mutex<Vec<Connection>>,
 }
 
@@ -73,43 +113,38 @@ impl Server {
     pub(super) fn new(io: Handle) -> Self {
         Self {
             io,
-            turns: Semaphore::new(CONNECTIONS_MAX),
+            permits: Semaphore::new(CONNECTIONS_MAX),
             idle: Mutex::default(),
         }
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Performs a call without retrying, because a write that got no response may still have
     /// happened. The outer error says why the server is unusable.
     pub(super) async fn answer(
         &self,
-        (plane, pod, secret): (&Arc<DataPlane>, &Uid, &str),
+        plane: &Arc<DataPlane>,
+        pod: &Uid,
+        secret: &str,
         bucket: &Bucket,
         call: &KeyValueCall,
-    ) -> Result<Answered, String> {
+    ) -> Result<CallResult, ServerError> {
         if let Err(error) = check(call, BATCH_BYTES_MAX) {
             return Ok(Err(error));
         }
-        let answering = async {
-            let _turn = self
-                .turns
-                .acquire()
-                .await
-                .map_err(|error| error.to_string())?;
+        let exchange = async {
+            let _permit = self.permits.acquire().await?;
             let key = ObjectKey::new(SECRETS, bucket.account().0, secret);
             let secret = plane
                 .views
                 .borrow()
                 .object(&key)
                 .cloned()
-                .ok_or("the Secret does not exist")?;
+                .ok_or(ServerError::SecretNotFound)?;
             // Drop idle connections that have closed, or whose Secret has changed since.
-            self.idle()
+            self.idle
+                .lock()
                 .retain(|idle| idle.secret == secret.revision() && !idle.driver.is_finished());
-            let idle = self.idle().pop();
+            let idle = self.idle.lock().pop();
             let mut connection = if let Some(idle) = idle {
                 idle
             } else {
@@ -118,41 +153,29 @@ impl Server {
                 let connecting =
                     self.io
                         .spawn(connect(Arc::clone(plane), pod.clone(), address, secret));
-                AbortOnDropHandle::new(connecting)
-                    .await
-                    .map_err(|error| error.to_string())??
+                AbortOnDropHandle::new(connecting).await??
             };
             // A failed or cancelled call drops its connection, whose state is unknown.
-            let answered = run(&mut connection.client, &bucket.prefix(), call)
-                .await
-                .map_err(|error| error.to_string())?;
-            self.idle().push(connection);
-            Ok(answered)
+            let result = run(&mut connection.client, &bucket.prefix(), call).await?;
+            self.idle.lock().push(connection);
+            Ok::<_, ServerError>(result)
         };
-        let answered = tokio::time::timeout(CALL_TIMEOUT, Box::pin(answering)).await;
-        let answered = answered.unwrap_or_else(|_| {
-            Err(format!(
-                "no answer within {} seconds",
-                CALL_TIMEOUT.as_secs()
-            ))
-        });
-        answered.map_err(|why| why.chars().take(FAILURE_CHARS_MAX).collect())
+        let result = tokio::time::timeout(CALL_TIMEOUT, Box::pin(exchange)).await;
+        result.unwrap_or(Err(ServerError::Timeout))
     }
 }
 
 impl Address {
-    fn of_secret(secret: &Value) -> Result<Self, &'static str> {
+    fn of_secret(secret: &Value) -> Result<Self, ServerError> {
         let url = secret["data"]["url"]
             .as_str()
-            .ok_or("the Secret has no key `url`")?;
+            .ok_or(ServerError::MissingUrl)?;
         let url = STANDARD
             .decode(url)
             .ok()
             .and_then(|url| String::from_utf8(url).ok());
-        // The message omits the URL, because it may contain a password.
-        url.and_then(|url| Self::parse(url.trim())).ok_or(
-            "its `url` must have the form redis://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], or rediss://… for TLS",
-        )
+        url.and_then(|url| Self::parse(url.trim()))
+            .ok_or(ServerError::InvalidUrl)
     }
 
     fn parse(url: &str) -> Option<Self> {
@@ -186,30 +209,29 @@ async fn connect(
     pod: Uid,
     address: Address,
     secret: Revision,
-) -> Result<Connection, String> {
+) -> Result<Connection, ServerError> {
     let Address { to, is_tls, login } = address;
     let object = plane
         .views
         .borrow()
         .by_uid(&pod)
-        .ok_or("the pod is deleted")?
+        .ok_or(ServerError::PodDeleted)?
         .value(None);
     if let Some(allowed) = object["metadata"]["annotations"][ALLOWED_HOSTS].as_str()
         && to.host != "localhost"
         && !AllowedHosts::parse(allowed)?.allow(Transport::Socket, &to.host, to.port)
     {
-        return Err(format!(
-            "the pod's annotation {ALLOWED_HOSTS} does not allow {}:{}",
-            to.host, to.port
-        ));
+        return Err(ServerError::HostNotAllowed {
+            host: to.host,
+            port: to.port,
+        });
     }
-    let stream = guest_http::connect_stream(&plane, &pod, &to, is_tls)
-        .await
-        .map_err(|error| error.to_string())?;
+    let stream = guest_http::connect_stream(&plane, &pod, &to, is_tls).await?;
     let config = AsyncConnectionConfig::new().set_response_timeout(None);
     let connected =
-        MultiplexedConnection::new_with_config(&login, Bounded::new(stream.compat()), config).await;
-    let (client, driver) = connected.map_err(|error| error.to_string())?;
+        MultiplexedConnection::new_with_config(&login, LimitedStream::new(stream.compat()), config)
+            .await;
+    let (client, driver) = connected?;
     Ok(Connection {
         client,
         driver: AbortOnDropHandle::new(tokio::spawn(driver)),
@@ -222,26 +244,26 @@ async fn run(
     client: &mut MultiplexedConnection,
     prefix: &str,
     call: &KeyValueCall,
-) -> RedisResult<Answered> {
+) -> RedisResult<CallResult> {
     let name = |key: &String| format!("{prefix}{key}");
     let names = |keys: &[String]| keys.iter().map(name).collect::<Vec<_>>();
     let values = |values: Vec<Option<Vec<u8>>>| {
-        KeyValueAnswer::Values(
+        KeyValueResponse::Values(
             values
                 .into_iter()
                 .map(|value| value.map(Bytes::from))
                 .collect(),
         )
     };
-    let done = |()| KeyValueAnswer::Done;
+    let done = |()| KeyValueResponse::Done;
     Ok(Ok(match call {
         // The server rejects commands without keys.
-        KeyValueCall::Get(keys) if keys.is_empty() => KeyValueAnswer::Values(Vec::new()),
-        KeyValueCall::Delete(keys) if keys.is_empty() => KeyValueAnswer::Done,
-        KeyValueCall::Set(pairs) if pairs.is_empty() => KeyValueAnswer::Done,
+        KeyValueCall::Get(keys) if keys.is_empty() => KeyValueResponse::Values(Vec::new()),
+        KeyValueCall::Delete(keys) if keys.is_empty() => KeyValueResponse::Done,
+        KeyValueCall::Set(pairs) if pairs.is_empty() => KeyValueResponse::Done,
         // A service opens its bucket for every request, so skip the round trip. An open connection
         // is enough.
-        KeyValueCall::Open => KeyValueAnswer::Done,
+        KeyValueCall::Open => KeyValueResponse::Done,
         KeyValueCall::Get(keys) => values(cmd("MGET").arg(names(keys)).query_async(client).await?),
         KeyValueCall::Delete(keys) => done(cmd("DEL").arg(names(keys)).exec_async(client).await?),
         KeyValueCall::Set(pairs) => {
@@ -261,7 +283,7 @@ async fn run(
             let (next, found): (u64, Vec<Vec<u8>>) = scan.query_async(client).await?;
             let key =
                 |name: &Vec<u8>| Some(str::from_utf8(name).ok()?.strip_prefix(prefix)?.to_owned());
-            KeyValueAnswer::Keys {
+            KeyValueResponse::Keys {
                 keys: found.iter().filter_map(key).collect(),
                 next: (next != 0).then_some(next),
             }
@@ -279,7 +301,7 @@ async fn run(
                 Err(error) if error.to_string().contains("would overflow") => {
                     return Ok(Err(overflow(key)));
                 }
-                sum => KeyValueAnswer::Number(sum?),
+                sum => KeyValueResponse::Number(sum?),
             }
         }
         KeyValueCall::Swap {
@@ -295,7 +317,7 @@ async fn run(
                 .arg(expected.as_deref());
             let found: Vec<Option<Vec<u8>>> = swap.query_async(client).await?;
             if found.is_empty() {
-                KeyValueAnswer::Done
+                KeyValueResponse::Done
             } else {
                 values(found)
             }

@@ -7,7 +7,7 @@ use coracle_base::{Now, Timestamp};
 use coracle_runtime::LogStream;
 use tokio::sync::watch;
 
-use super::{InstanceLog, Instances, LogStore, SharedLogs, lock};
+use super::{InstanceLog, Instances, LogStore, SharedLogs};
 
 /// Which instance of a container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,8 +19,13 @@ pub enum Instance {
     /// The first instance that failed.
     FirstFailed,
     /// The nth most recently terminated instance, counting from 1.
-    Ended(usize),
+    Terminated(usize),
 }
+
+/// The `instance` parameter of a log request does not select an instance.
+#[derive(Debug, thiserror::Error)]
+#[error("instance {0:?} is not \"first\" or a number from 1 to {max}", max = super::TERMINATED_INSTANCES_MAX)]
+pub struct InvalidInstance(String);
 
 /// A selection of log lines.
 #[derive(Clone, Debug)]
@@ -49,21 +54,15 @@ pub struct Reader {
 }
 
 impl LogQuery {
-    /// Builds the query for a request. The error is a message for the client about an invalid
-    /// `instance`.
-    pub fn new(pod: &Uid, container: &str, options: LogOptions) -> Result<Self, String> {
+    /// Builds the query for a request.
+    pub fn new(pod: &Uid, container: &str, options: LogOptions) -> Result<Self, InvalidInstance> {
         let instance = match options.instance.as_deref() {
             None if options.previous => Instance::Previous,
             None => Instance::Current,
             Some("first") => Instance::FirstFailed,
             Some(number) => match number.parse() {
-                Ok(number @ 1..=super::ENDED_KEPT) => Instance::Ended(number),
-                _ => {
-                    return Err(format!(
-                        "instance {number:?} is not \"first\" or a number from 1 to {}",
-                        super::ENDED_KEPT
-                    ));
-                }
+                Ok(number @ 1..=super::TERMINATED_INSTANCES_MAX) => Instance::Terminated(number),
+                _ => return Err(InvalidInstance(number.to_owned())),
             },
         };
         Ok(Self {
@@ -79,7 +78,7 @@ impl LogStore {
     /// Starts reading a log. Returns `None` if there is no such instance.
     pub fn read(logs: &SharedLogs, query: LogQuery, now: Now) -> Option<Reader> {
         let shared = logs.instances(&query.pod, &query.container)?;
-        let instances = lock(&shared);
+        let instances = shared.lock();
         let number = select(&instances, query.instance)?;
         let log = instances.get(&number)?;
         let since = query.options.since_time.or_else(|| {
@@ -106,11 +105,11 @@ impl LogStore {
 }
 
 fn select(instances: &Instances, instance: Instance) -> Option<u32> {
-    let ended = || {
+    let terminated = || {
         instances
             .iter()
             .rev()
-            .filter(|(_, log)| log.ended)
+            .filter(|(_, log)| log.terminated)
             .map(|(number, _)| *number)
     };
     match instance {
@@ -120,7 +119,7 @@ fn select(instances: &Instances, instance: Instance) -> Option<u32> {
             .iter()
             .find(|(_, log)| log.failed)
             .map(|(number, _)| *number),
-        Instance::Ended(number) => ended().nth(number - 1),
+        Instance::Terminated(number) => terminated().nth(number - 1),
     }
 }
 
@@ -129,23 +128,28 @@ fn first_line(log: &InstanceLog, query: &LogQuery, since: Option<Timestamp>) -> 
     let Some(tail) = query.options.tail_lines else {
         return log.first;
     };
-    let wanted = log
+    let matching = log
         .lines
         .iter()
         .enumerate()
         .rev()
-        .filter(|(_, line)| is_wanted(query, since, line.stream, line.at));
+        .filter(|(_, line)| matches_query(query, since, line.stream, line.at));
     if tail == 0 {
         return log.first + log.lines.len() as u64;
     }
-    let from = wanted
+    let from = matching
         .take(usize::try_from(tail).unwrap_or(usize::MAX))
         .last()
         .map_or(log.lines.len(), |(index, _)| index);
     log.first + from as u64
 }
 
-fn is_wanted(query: &LogQuery, since: Option<Timestamp>, stream: LogStream, at: Timestamp) -> bool {
+fn matches_query(
+    query: &LogQuery,
+    since: Option<Timestamp>,
+    stream: LogStream,
+    at: Timestamp,
+) -> bool {
     let named = match query.options.stream.as_deref() {
         Some("Stdout") => stream == LogStream::Stdout,
         Some("Stderr") => stream == LogStream::Stderr,
@@ -163,11 +167,11 @@ impl Reader {
                 return None;
             }
             // Check for termination before reading, so that the final lines are not missed.
-            let (_, ended) = *self.changes.borrow_and_update();
-            let piece = self.take();
-            self.done = !self.query.options.follow || ended || self.left == Some(0);
-            if !piece.is_empty() {
-                return Some(piece);
+            let (_, terminated) = *self.changes.borrow_and_update();
+            let chunk = self.take();
+            self.done = !self.query.options.follow || terminated || self.left == Some(0);
+            if !chunk.is_empty() {
+                return Some(chunk);
             }
             if !self.done && self.changes.changed().await.is_err() {
                 return None; // the pod and its log are gone
@@ -180,14 +184,14 @@ impl Reader {
         let Some(shared) = self.logs.instances(&self.query.pod, &self.query.container) else {
             return Bytes::new();
         };
-        let instances = lock(&shared);
+        let instances = shared.lock();
         let Some(log) = instances.get(&self.number) else {
             return Bytes::new();
         };
         let skip = self.next.saturating_sub(log.first) as usize;
         let mut out = BytesMut::new();
         for line in log.lines.iter().skip(skip) {
-            if !is_wanted(&self.query, self.since, line.stream, line.at) {
+            if !matches_query(&self.query, self.since, line.stream, line.at) {
                 continue;
             }
             if self.query.options.timestamps && !self.in_line {

@@ -95,7 +95,7 @@ async fn a_line_that_was_cut_has_its_time_once() {
 async fn a_last_line_without_its_newline_is_there_even_when_it_is_read_after_the_end() {
     let logs = SharedLogs::default();
     logs.append(&id(0), LogStream::Stdout, b"first\n", at(1));
-    logs.ended(&id(0), false);
+    logs.mark_terminated(&id(0), false);
     logs.append(&id(0), LogStream::Stdout, b"last", at(2));
     assert_eq!(
         read(&logs, LogOptions::default()).await.unwrap(),
@@ -104,16 +104,16 @@ async fn a_last_line_without_its_newline_is_there_even_when_it_is_read_after_the
 }
 
 #[tokio::test]
-async fn how_a_container_ended_while_no_process_looked_is_kept() {
+async fn an_exit_while_the_member_was_down_is_recorded() {
     let directory = tempfile::tempdir().unwrap();
     let logs = SharedLogs::default();
-    logs.keep_in(directory.path()).unwrap();
+    logs.persist_in(directory.path()).unwrap();
     logs.append(&id(0), LogStream::Stdout, b"before\n", at(1));
     let next = SharedLogs::default();
-    next.keep_in(directory.path()).unwrap();
-    next.ended(&id(0), true);
+    next.persist_in(directory.path()).unwrap();
+    next.mark_terminated(&id(0), true);
     let last = SharedLogs::default();
-    last.keep_in(directory.path()).unwrap();
+    last.persist_in(directory.path()).unwrap();
     let first = LogOptions {
         instance: Some("first".into()),
         ..LogOptions::default()
@@ -126,7 +126,7 @@ async fn a_line_that_a_full_disk_has_cut_is_dropped_at_the_next_start() {
     let directory = tempfile::tempdir().unwrap();
     let start = || {
         let logs = SharedLogs::default();
-        logs.keep_in(directory.path()).unwrap();
+        logs.persist_in(directory.path()).unwrap();
         logs
     };
     start().append(
@@ -142,7 +142,7 @@ async fn a_line_that_a_full_disk_has_cut_is_dropped_at_the_next_start() {
     file.set_len(file.metadata().unwrap().len() - 2).unwrap();
     let next = start();
     assert_eq!(read(&next, LogOptions::default()).await.unwrap(), "whole\n");
-    next.ended(&id(0), true);
+    next.mark_terminated(&id(0), true);
     let first = LogOptions {
         instance: Some("first".into()),
         ..LogOptions::default()
@@ -161,7 +161,7 @@ async fn the_first_failure_and_the_last_five_instances_are_kept() {
             at(1),
         );
         if instance < 9 {
-            logs.ended(&id(instance), instance >= 2);
+            logs.mark_terminated(&id(instance), instance >= 2);
         }
     }
     assert_eq!(read(&logs, LogOptions::default()).await.unwrap(), "run 9\n");
@@ -188,7 +188,7 @@ async fn the_first_failure_and_the_last_five_instances_are_kept() {
 }
 
 #[tokio::test]
-async fn who_follows_a_container_that_has_written_nothing_yet_waits_for_it() {
+async fn a_follower_waits_for_the_first_output() {
     let logs = SharedLogs::default();
     logs.started(&id(0));
     let query = LogQuery::new(
@@ -207,7 +207,7 @@ async fn who_follows_a_container_that_has_written_nothing_yet_waits_for_it() {
 }
 
 #[tokio::test]
-async fn who_follows_hears_everything_until_the_container_ends() {
+async fn a_follower_receives_everything_until_the_container_exits() {
     let logs = SharedLogs::default();
     logs.append(&id(0), LogStream::Stdout, b"a\n", at(1));
     let query = LogQuery::new(
@@ -224,7 +224,7 @@ async fn who_follows_hears_everything_until_the_container_ends() {
     let writer = SharedLogs::clone(&logs);
     tokio::spawn(async move {
         writer.append(&id(0), LogStream::Stdout, b"b\nc", at(2));
-        writer.ended(&id(0), false);
+        writer.mark_terminated(&id(0), false);
     });
     let mut rest = String::new();
     while let Some(piece) = reader.next().await {
@@ -237,11 +237,11 @@ async fn who_follows_hears_everything_until_the_container_ends() {
 async fn logs_outlive_the_process() {
     let directory = tempfile::tempdir().unwrap();
     let logs = SharedLogs::default();
-    logs.keep_in(directory.path()).unwrap();
+    logs.persist_in(directory.path()).unwrap();
     logs.append(&id(0), LogStream::Stdout, b"before\n", at(1));
-    logs.ended(&id(0), true);
+    logs.mark_terminated(&id(0), true);
     let again = SharedLogs::default();
-    again.keep_in(directory.path()).unwrap();
+    again.persist_in(directory.path()).unwrap();
     let first = LogOptions {
         instance: Some("first".into()),
         ..LogOptions::default()
@@ -258,7 +258,7 @@ async fn logs_outlive_the_process() {
 async fn a_file_has_the_end_of_what_was_written_and_is_never_longer_than_twice_that() {
     let directory = tempfile::tempdir().unwrap();
     let logs = SharedLogs::default();
-    logs.keep_in(directory.path()).unwrap();
+    logs.persist_in(directory.path()).unwrap();
     let lines = [&[b'x'; 1_000][..], b"\n"].concat();
     let ends_of_lines = [b'\n'; 1_000];
     for (bytes, times) in [(&ends_of_lines[..], 100), (&lines, 3_000)] {
@@ -272,7 +272,7 @@ async fn a_file_has_the_end_of_what_was_written_and_is_never_longer_than_twice_t
     }
     logs.append(&id(0), LogStream::Stdout, b"the last one\n", at(2));
     let again = SharedLogs::default();
-    again.keep_in(directory.path()).unwrap();
+    again.persist_in(directory.path()).unwrap();
     let kept = read(&again, LogOptions::default()).await.unwrap();
     assert!(
         kept.len() > INSTANCE_BYTES_MAX / 2 && kept.ends_with("x\nthe last one\n"),
@@ -285,14 +285,14 @@ async fn a_file_has_the_end_of_what_was_written_and_is_never_longer_than_twice_t
 async fn lines_that_could_not_be_written_are_written_with_the_next() {
     let directory = tempfile::tempdir().unwrap();
     let logs = SharedLogs::default();
-    logs.keep_in(directory.path()).unwrap();
+    logs.persist_in(directory.path()).unwrap();
     let pod = directory.path().join("uid");
-    fs::write(&pod, "in the way of the pod's folder").unwrap();
+    fs::write(&pod, "in the way of the pod's directory").unwrap();
     logs.append(&id(0), LogStream::Stdout, b"first\n", at(1));
     fs::remove_file(&pod).unwrap();
     logs.append(&id(0), LogStream::Stdout, b"second\n", at(2));
     let again = SharedLogs::default();
-    again.keep_in(directory.path()).unwrap();
+    again.persist_in(directory.path()).unwrap();
     assert_eq!(
         read(&again, LogOptions::default()).await.unwrap(),
         "first\nsecond\n"
@@ -300,12 +300,12 @@ async fn lines_that_could_not_be_written_are_written_with_the_next() {
 }
 
 #[test]
-fn the_tail_is_of_whole_lines_within_both_bounds() {
+fn the_tail_has_complete_lines_within_both_limits() {
     let logs = LogStore::default();
     assert_eq!(logs.tail(&id(0), 80, 2048), None);
     logs.append(&id(0), LogStream::Stdout, b"first\nsecond\n", at(1));
     logs.append(&id(0), LogStream::Stderr, b"third", at(2));
-    logs.ended(&id(0), true);
+    logs.mark_terminated(&id(0), true);
     assert_eq!(logs.tail(&id(0), 80, 2048).unwrap(), "first\nsecond\nthird");
     assert_eq!(logs.tail(&id(0), 2, 2048).unwrap(), "second\nthird");
     assert_eq!(logs.tail(&id(0), 80, 14).unwrap(), "second\nthird");
@@ -313,13 +313,13 @@ fn the_tail_is_of_whole_lines_within_both_bounds() {
 }
 
 #[test]
-fn the_log_of_a_pod_that_has_ended_stays_until_the_pod_is_deleted() {
+fn the_log_of_a_terminated_pod_stays_until_the_pod_is_deleted() {
     let logs = SharedLogs::default();
     let pod = Uid::from("uid");
-    let kept = || lock(&logs.containers).len();
+    let kept = || logs.containers.lock().len();
     logs.pod_exists(&pod);
     logs.append(&id(0), LogStream::Stdout, b"done\n", at(1));
-    logs.ended(&id(0), false);
+    logs.mark_terminated(&id(0), false);
     logs.sandbox_removed(&pod);
     assert_eq!(kept(), 1);
     logs.pod_deleted(&pod);
@@ -339,10 +339,10 @@ fn the_log_of_a_pod_that_has_ended_stays_until_the_pod_is_deleted() {
 
 #[cfg(all(target_os = "linux", feature = "wasm"))]
 #[test]
-fn a_disk_that_takes_its_time_holds_up_nobody_elses_log() {
+fn a_slow_disk_does_not_block_other_logs() {
     let directory = tempfile::tempdir().unwrap();
     let logs = LogStore::default();
-    logs.keep_in(directory.path()).unwrap();
+    logs.persist_in(directory.path()).unwrap();
     // Opening a pipe for writing blocks until it has a reader.
     let pipe = path(directory.path(), &id(0));
     fs::create_dir_all(pipe.parent().unwrap()).unwrap();
@@ -361,7 +361,7 @@ fn a_disk_that_takes_its_time_holds_up_nobody_elses_log() {
         let slow = scope.spawn(|| logs.append(&id(0), LogStream::Stdout, b"slow\n", at(1)));
         while logs
             .instances(&id(0).pod, "web")
-            .is_none_or(|shared| shared.try_lock().is_ok())
+            .is_none_or(|shared| shared.try_lock().is_some())
         {
             std::thread::yield_now();
         }
@@ -383,13 +383,13 @@ fn a_disk_that_takes_its_time_holds_up_nobody_elses_log() {
 fn only_the_latest_writers_keep_their_files_open_until_their_pod_goes() {
     let directory = tempfile::tempdir().unwrap();
     let logs = LogStore::default();
-    logs.keep_in(directory.path()).unwrap();
+    logs.persist_in(directory.path()).unwrap();
     for instance in 0..20 {
         logs.started(&id(instance));
         logs.append(&id(instance), LogStream::Stdout, b"line\n", at(1));
     }
-    logs.ended(&id(19), false);
-    assert_eq!(lock(&logs.open).len(), OPEN_FILES_MAX - 1);
+    logs.mark_terminated(&id(19), false);
+    assert_eq!(logs.open.lock().len(), OPEN_FILES_MAX - 1);
     logs.pod_deleted(&id(0).pod);
-    assert!(lock(&logs.open).is_empty());
+    assert!(logs.open.lock().is_empty());
 }

@@ -9,18 +9,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use coracle_api::Uid;
 use coracle_network::accept;
-use coracle_network::carry::both_ways;
+use coracle_network::copy::copy_bidirectional;
 use coracle_network::services::{self, Ends, Flows, Socket};
 use coracle_runtime::{
-    ContainerError, ContainerId, ContainerSpec, OpenPort, Runtime, RuntimeCommand, RuntimeEvent,
-    RuntimeHost, RuntimeKind, Sandbox, StorageUse, StreamSpec, VolumeSource,
+    ContainerError, ContainerId, ContainerSpec, OpenPort, Runtime, RuntimeCommand, RuntimeError,
+    RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox, StorageUsage, StreamSpec, VolumeSource,
 };
-use coracle_runtime_docker::{DockerRuntime, PodNetwork};
+use coracle_runtime_docker::{DockerError, DockerRuntime, PodNetwork};
 use coracle_runtime_wasm::WasmRuntime;
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -32,6 +33,23 @@ const CONNECTIONS_MAX: usize = 1_024;
 /// The kernel accounts for containers and this process accounts for guests, so neither can limit
 /// their sum.
 const NO_SHARED_LIMITS: &str = "spec.resources.limits is not supported where WebAssembly runs beside containers: limit each container";
+
+/// Why a guest cannot be set up in a pod with containers.
+#[derive(Debug, thiserror::Error)]
+enum PrepareError {
+    #[error("{NO_SHARED_LIMITS}")]
+    SharedLimits,
+    #[error("the pod has no sandbox")]
+    NoSandbox,
+    #[error("WebAssembly cannot be in a pod beside containers: {0}")]
+    Network(DockerError),
+    #[error(transparent)]
+    Sandbox(#[from] RuntimeError),
+    #[error(transparent)]
+    Volume(#[from] DockerError),
+    #[error("{} is not UTF-8", .0.display())]
+    PathNotUtf8(std::ffi::OsString),
+}
 
 /// A node's guests that run in pods with containers.
 #[derive(Debug)]
@@ -52,9 +70,9 @@ struct Pod {
     guests: BTreeSet<ContainerId>,
     network: Option<PodNetwork>,
     /// Signaled when the WebAssembly runtime has created its part of the sandbox.
-    entering: Option<oneshot::Sender<Result<(), String>>>,
+    entering: Option<oneshot::Sender<Result<(), RuntimeError>>>,
     /// The guests' disk usage outside volumes, held while Docker measures the rest.
-    stored: StorageUse,
+    stored: StorageUsage,
 }
 
 type Queue = mpsc::UnboundedReceiver<RuntimeCommand>;
@@ -83,10 +101,6 @@ impl Guests {
         Some((wasm.upgrade()?, docker.upgrade()?))
     }
 
-    fn pods(&self) -> MutexGuard<'_, BTreeMap<Uid, Pod>> {
-        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that Docker is creating a sandbox.
     pub(crate) fn sandbox(&self, sandbox: &Sandbox) {
         let pod = Pod {
@@ -95,26 +109,30 @@ impl Guests {
             guests: BTreeSet::new(),
             network: None,
             entering: None,
-            stored: StorageUse::default(),
+            stored: StorageUsage::default(),
         };
-        self.pods().insert(sandbox.pod.clone(), pod);
+        self.pods.lock().insert(sandbox.pod.clone(), pod);
     }
 
     /// Returns whether a pod has ever had guests.
     pub(crate) fn are_in(&self, pod: &Uid) -> bool {
-        self.pods().get(pod).is_some_and(|pod| pod.queue.is_some())
+        self.pods
+            .lock()
+            .get(pod)
+            .is_some_and(|pod| pod.queue.is_some())
     }
 
     /// Whether this container is a guest.
     pub(crate) fn has(&self, pod: &Uid, container: &str) -> bool {
-        self.pods()
+        self.pods
+            .lock()
             .get(pod)
             .is_some_and(|pod| pod.guests.iter().any(|id| id.container == container))
     }
 
     /// Consumes a command for a guest or a pod with guests, and returns any other command.
     pub(crate) fn take(self: &Arc<Self>, command: RuntimeCommand) -> Option<RuntimeCommand> {
-        let mut pods = self.pods();
+        let mut pods = self.pods.lock();
         let uid = match &command {
             RuntimeCommand::CreateContainer(spec) => &spec.id.pod,
             RuntimeCommand::StartContainer(id)
@@ -150,7 +168,7 @@ impl Guests {
         let queue = pod.queue.get_or_insert_with(|| {
             let (sender, queue) = mpsc::unbounded_channel();
             self.threads
-                .spawn(Arc::clone(self).attend(uid.clone(), queue));
+                .spawn(Arc::clone(self).run_commands(uid.clone(), queue));
             sender
         });
         // The receiving task lives as long as the pod.
@@ -159,7 +177,7 @@ impl Guests {
     }
 
     /// Executes the commands for a pod's guests until the pod is gone.
-    async fn attend(self: Arc<Self>, pod: Uid, mut queue: Queue) {
+    async fn run_commands(self: Arc<Self>, pod: Uid, mut queue: Queue) {
         let mut has_entered = false;
         while let Some(command) = queue.recv().await {
             let Some((wasm, docker)) = self.runtimes() else {
@@ -172,8 +190,8 @@ impl Guests {
                         .await
                     {
                         Ok(()) => wasm.command(RuntimeCommand::CreateContainer(spec)),
-                        Err(why) => {
-                            let result = Err(ContainerError::Create(why));
+                        Err(error) => {
+                            let result = Err(ContainerError::Create(error.to_string()));
                             self.host.event(RuntimeEvent::ContainerCreated {
                                 id: spec.id,
                                 result,
@@ -184,7 +202,7 @@ impl Guests {
                 RuntimeCommand::ResizeContainer(id, limits) if limits.shared.are_set() => {
                     self.host.event(RuntimeEvent::ContainerResized {
                         id,
-                        result: Err(NO_SHARED_LIMITS.into()),
+                        result: Err(RuntimeError::new(NO_SHARED_LIMITS)),
                     });
                 }
                 // The WebAssembly runtime has no part in this sandbox, so go straight to Docker.
@@ -207,28 +225,31 @@ impl Guests {
         docker: &DockerRuntime,
         spec: &mut ContainerSpec,
         has_entered: &mut bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), PrepareError> {
         if spec.limits.shared.are_set() {
-            return Err(NO_SHARED_LIMITS.into());
+            return Err(PrepareError::SharedLimits);
         }
         let uid = &spec.id.pod;
-        let gone = || "the pod has no sandbox".to_owned();
         let sandbox = self
-            .pods()
+            .pods
+            .lock()
             .get(uid)
             .map(|pod| pod.sandbox.clone())
-            .ok_or_else(gone)?;
+            .ok_or(PrepareError::NoSandbox)?;
         let network = docker.network_of(&sandbox).await;
-        let network = network
-            .map_err(|why| format!("WebAssembly cannot be in a pod beside containers: {why}"))?;
-        if let Some(pod) = self.pods().get_mut(uid) {
+        let network = network.map_err(PrepareError::Network)?;
+        if let Some(pod) = self.pods.lock().get_mut(uid) {
             pod.network = Some(network);
         }
         if !*has_entered {
             let (sender, entered) = oneshot::channel();
-            self.pods().get_mut(uid).ok_or_else(gone)?.entering = Some(sender);
+            self.pods
+                .lock()
+                .get_mut(uid)
+                .ok_or(PrepareError::NoSandbox)?
+                .entering = Some(sender);
             wasm.command(RuntimeCommand::CreateSandbox(sandbox.clone()));
-            entered.await.map_err(|_| gone())??;
+            entered.await.map_err(|_| PrepareError::NoSandbox)??;
             *has_entered = true;
         }
         for mount in &mut spec.mounts {
@@ -254,7 +275,7 @@ impl Guests {
 
     /// Filters the WebAssembly runtime's events. Those that only concern its part of a mixed pod
     /// are not passed on.
-    pub(crate) fn told_by_wasm(&self, event: RuntimeEvent) -> Option<RuntimeEvent> {
+    pub(crate) fn on_wasm_event(&self, event: RuntimeEvent) -> Option<RuntimeEvent> {
         let is_of_pods = matches!(
             event,
             RuntimeEvent::SandboxCreated { .. }
@@ -265,7 +286,7 @@ impl Guests {
         if !is_of_pods {
             return Some(event);
         }
-        let mut pods = self.pods();
+        let mut pods = self.pods.lock();
         let next = match &event {
             RuntimeEvent::SandboxCreated { pod, result } => {
                 let entering = pods.get_mut(pod).map(|pod| pod.entering.take());
@@ -282,7 +303,7 @@ impl Guests {
                 result,
             } if pods.contains_key(pod) => {
                 if let Err(error) = result {
-                    tracing::warn!(%pod, volume, error, "a guest does not see a volume of its pod");
+                    tracing::warn!(%pod, volume, %error, "cannot mount a volume of its pod in a guest");
                 }
                 return None;
             }
@@ -307,12 +328,13 @@ impl Guests {
     }
 
     /// Adds the guests' share to an event from Docker.
-    pub(crate) fn told_by_docker(&self, mut event: RuntimeEvent) -> RuntimeEvent {
+    pub(crate) fn on_docker_event(&self, mut event: RuntimeEvent) -> RuntimeEvent {
         match &mut event {
-            RuntimeEvent::SandboxRemoved { pod } => _ = self.pods().remove(pod),
+            RuntimeEvent::SandboxRemoved { pod } => _ = self.pods.lock().remove(pod),
             RuntimeEvent::StorageMeasured { pod, used } => {
                 let stored = self
-                    .pods()
+                    .pods
+                    .lock()
                     .get_mut(pod)
                     .map(|pod| std::mem::take(&mut pod.stored))
                     .unwrap_or_default();
@@ -328,7 +350,7 @@ impl Guests {
     /// Kills a pod's guests when its network disappears with the sandbox, as happens to its
     /// containers.
     pub(crate) fn network_lost(&self, pod: &Uid) {
-        if let Some(pod) = self.pods().get_mut(pod)
+        if let Some(pod) = self.pods.lock().get_mut(pod)
             && pod.network.take().is_some()
         {
             for id in &pod.guests {
@@ -347,7 +369,11 @@ impl Guests {
         at: SocketAddr,
         datagrams: bool,
     ) -> io::Result<OpenPort> {
-        let network = self.pods().get(pod).and_then(|pod| pod.network.clone());
+        let network = self
+            .pods
+            .lock()
+            .get(pod)
+            .and_then(|pod| pod.network.clone());
         let network = network.ok_or(io::ErrorKind::NetworkDown)?;
         let (wasm, _) = self.runtimes.get().ok_or(io::ErrorKind::NetworkDown)?;
         let wasm = wasm.clone();
@@ -371,10 +397,10 @@ impl Guests {
     }
 }
 
-fn text_of(path: std::path::PathBuf) -> Result<String, String> {
+fn text_of(path: std::path::PathBuf) -> Result<String, PrepareError> {
     path.into_os_string()
         .into_string()
-        .map_err(|path| format!("{} is not UTF-8", path.display()))
+        .map_err(PrepareError::PathNotUtf8)
 }
 
 /// Forwards a port's clients to its guest until the port closes.
@@ -395,7 +421,7 @@ async fn accept(
         async move {
             let Some(wasm) = wasm.upgrade() else { return };
             if let Err(error) = join(&wasm, spec, client).await {
-                tracing::debug!(%from, port, %error, "a connection to a guest broke");
+                tracing::debug!(%from, port, %error, "a connection to a guest failed");
             }
         }
     };
@@ -420,7 +446,7 @@ async fn receive(
             from: Some(ends.0),
         });
         let way = async move { Ok((opening.await?, std::future::pending())) };
-        flows.begin_by(way, ends, Arc::clone(&socket), datagram, &closed);
+        flows.start_with(way, ends, Arc::clone(&socket), datagram, &closed);
     };
     services::receive(&socket, &flows, &closed, begin).await;
 }
@@ -439,7 +465,7 @@ async fn join(wasm: &WasmRuntime, spec: StreamSpec, client: accept::Connection) 
                 .open(spec)
                 .await
                 .map_err(|error| io::Error::other(error.message))?;
-            both_ways(client.compat(), guest.compat()).await
+            copy_bidirectional(client.compat(), guest.compat()).await
         }
     }
 }

@@ -8,14 +8,14 @@ use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_network::{DataPlane, dialer, guest_http};
 use coracle_runtime::{
-    Connecting, ConnectingHttp, ContainerId, Destination, KeyValueAnswering, KeyValueCall,
-    KeyValueError, LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeEvent,
-    RuntimeHost,
+    Connecting, ConnectingHttp, ContainerId, Destination, KeyValueCall, KeyValueError,
+    KeyValueFuture, LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeError,
+    RuntimeEvent, RuntimeHost,
 };
 use coracle_runtime_function::FunctionRuntime;
 use tokio::sync::mpsc;
 
-use super::News;
+use super::NodeMessage;
 use crate::key_values::pods::Pods;
 use crate::logs::LogStore;
 
@@ -24,7 +24,7 @@ use crate::logs::LogStore;
 #[derive(Debug)]
 pub struct Host {
     pub node: String,
-    pub news: mpsc::UnboundedSender<News>,
+    pub messages: mpsc::UnboundedSender<NodeMessage>,
     pub logs: Arc<LogStore>,
     pub options: Arc<coracle_apiserver::ServerOptions>,
     pub key_values: Arc<Pods>,
@@ -46,7 +46,7 @@ impl RuntimeHost for Host {
         match &mut event {
             RuntimeEvent::ContainerStarted { id, result: Ok(()) } => self.logs.started(id),
             RuntimeEvent::ContainerExited { id, exit } => {
-                self.logs.ended(id, exit.code != 0);
+                self.logs.mark_terminated(id, exit.code != 0);
                 if exit.code != 0 {
                     exit.log_tail = self.logs.tail(id, LOG_TAIL_LINES, LOG_TAIL_BYTES);
                 }
@@ -55,7 +55,7 @@ impl RuntimeHost for Host {
                 for found in existing {
                     match &found.exit {
                         None => self.logs.resumed(&found.id),
-                        Some(exit) => self.logs.ended(&found.id, exit.code != 0),
+                        Some(exit) => self.logs.mark_terminated(&found.id, exit.code != 0),
                     }
                 }
             }
@@ -76,7 +76,7 @@ impl RuntimeHost for Host {
             _ => {}
         }
         // Sending only fails when the process is shutting down.
-        let _ = self.news.send(News::agent(
+        let _ = self.messages.send(NodeMessage::agent(
             self.node.as_str(),
             coracle_node::Input::Runtime(event),
         ));
@@ -116,17 +116,17 @@ impl RuntimeHost for Host {
     }
 
     #[cfg(feature = "registry")]
-    fn logins(&self, image: &str) -> coracle_runtime::FindingLogins {
+    fn logins(&self, image: &str) -> coracle_runtime::LoginsFuture {
         let image = image.to_owned();
         Box::pin(async move { crate::registries::user_logins(&image).await })
     }
 
-    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
+    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
         let store = Arc::clone(&self.key_values);
         let from = from.clone();
         let bucket = bucket.to_owned();
         let plane = self.data_plane();
-        let news = self.news.clone();
+        let messages = self.messages.clone();
         let node = self.node.clone();
         Box::pin(async move {
             let warn = |message| {
@@ -134,26 +134,27 @@ impl RuntimeHost for Host {
                     pod: from.clone(),
                     message,
                 };
-                let _ = news.send(News::agent(
+                let _ = messages.send(NodeMessage::agent(
                     node.as_str(),
                     coracle_node::Input::Runtime(event),
                 ));
             };
             let plane = plane.map_err(|error| KeyValueError::Other(error.message))?;
-            store.answer(&plane, (&from, &bucket), &call, warn).await
+            store.answer(&plane, &from, &bucket, &call, warn).await
         })
     }
 
-    fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), String> {
+    fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), RuntimeError> {
         let view = self
             .data_plane()
-            .map_err(|error| error.message)?
+            .map_err(RuntimeError::new)?
             .views
             .borrow()
             .clone();
         let mut open = interfaces.to_vec();
         open.retain(|interface| !coracle_engine::worker::is_granted(&view, pod, interface));
         coracle_apiserver::rbac::check_imports(&self.options, &view, pod, &open)
+            .map_err(RuntimeError::new)
     }
 
     fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting {

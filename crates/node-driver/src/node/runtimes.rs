@@ -8,25 +8,26 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_runtime::{
-    ByteStream, Connecting, ConnectingHttp, ContainerId, Destination, FindingLogins, ImageError,
-    KeyValueAnswering, KeyValueCall, LogStream, OpenPort, Opening, PullId, PullPolicy, Resolving,
-    Responder, Runtime, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, Serving,
-    SessionSpec, StreamSpec, Usage,
+    ByteStream, Connecting, ConnectingHttp, ContainerId, Destination, ImageError, KeyValueCall,
+    KeyValueFuture, LogStream, LoginsFuture, OpenPort, Opening, PullId, PullPolicy, Resolving,
+    Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind,
+    Serving, SessionSpec, StreamSpec, Usage,
 };
 use coracle_runtime_docker::DockerRuntime;
 use coracle_runtime_wasm::WasmRuntime;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::guests::Guests;
 
 /// The state needed to merge the reports of a node's runtimes.
 #[derive(Debug)]
-pub struct Known {
+pub struct SharedState {
     /// The runtime that created each existing pod sandbox.
     pods: Mutex<BTreeMap<Uid, RuntimeKind>>,
     /// The latest usage report of each runtime.
@@ -40,15 +41,7 @@ pub struct Known {
     guests: Arc<Guests>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-impl Known {
-    fn pods(&self) -> MutexGuard<'_, BTreeMap<Uid, RuntimeKind>> {
-        self.pods.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
+impl SharedState {
     /// Creates the empty state. Call this within the tokio runtime that serves sockets.
     pub fn new(host: Arc<dyn RuntimeHost>) -> Self {
         Self {
@@ -61,17 +54,17 @@ impl Known {
     }
 
     /// Retries with Docker a pull that failed in the WebAssembly runtime. Returns whether it did.
-    fn ask_docker(&self, pull: PullId, why: &ImageError) -> bool {
-        let command = lock(&self.either).remove(&pull);
+    fn retry_with_docker(&self, pull: PullId, reason: &ImageError) -> bool {
+        let command = self.either.lock().remove(&pull);
         let (Some(command), Some((_, docker))) = (command, self.guests.runtimes()) else {
             return false;
         };
-        let why = match why {
-            ImageError::Pull(why) => why.clone(),
+        let reason = match reason {
+            ImageError::Pull(reason) => reason.clone(),
             ImageError::OtherKind(RuntimeKind::Container, _) => String::new(),
             _ => return false,
         };
-        lock(&self.refused).insert(pull, why);
+        self.refused.lock().insert(pull, reason);
         docker.command(command);
         true
     }
@@ -79,7 +72,11 @@ impl Known {
     /// Returns the runtime of a pod. An unknown pod goes to the WebAssembly runtime, where a lookup
     /// costs nothing.
     fn of(&self, pod: &Uid) -> RuntimeKind {
-        self.pods().get(pod).copied().unwrap_or(RuntimeKind::Wasm)
+        self.pods
+            .lock()
+            .get(pod)
+            .copied()
+            .unwrap_or(RuntimeKind::Wasm)
     }
 }
 
@@ -88,32 +85,28 @@ impl Known {
 pub struct Part {
     pub runtime: RuntimeKind,
     pub host: Arc<dyn RuntimeHost>,
-    pub known: Arc<Known>,
+    pub known: Arc<SharedState>,
 }
 
 impl RuntimeHost for Part {
     fn event(&self, event: RuntimeEvent) {
-        let told = match self.runtime {
-            RuntimeKind::Container => Some(self.known.guests.told_by_docker(event)),
-            RuntimeKind::Wasm | RuntimeKind::Function => self.known.guests.told_by_wasm(event),
+        let filtered = match self.runtime {
+            RuntimeKind::Container => Some(self.known.guests.on_docker_event(event)),
+            RuntimeKind::Wasm | RuntimeKind::Function => self.known.guests.on_wasm_event(event),
         };
-        let Some(mut event) = told else { return };
+        let Some(mut event) = filtered else { return };
         match &mut event {
             RuntimeEvent::Existing(existing) => {
-                self.known.pods().extend(
+                self.known.pods.lock().extend(
                     existing
                         .iter()
                         .map(|found| (found.id.pod.clone(), found.runtime)),
                 );
             }
-            RuntimeEvent::SandboxRemoved { pod } => _ = self.known.pods().remove(pod),
+            RuntimeEvent::SandboxRemoved { pod } => _ = self.known.pods.lock().remove(pod),
             // The agent expects one report per node, so merge in the other runtime's latest.
             RuntimeEvent::Stats(usage) => {
-                let mut all = self
-                    .known
-                    .usage
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner);
+                let mut all = self.known.usage.lock();
                 all.insert(self.runtime, std::mem::take(usage));
                 usage.extend(
                     all.values()
@@ -123,16 +116,19 @@ impl RuntimeHost for Part {
             }
             RuntimeEvent::ImageReady { pull, result, .. } if self.runtime == RuntimeKind::Wasm => {
                 match result {
-                    Err(why) if self.known.ask_docker(*pull, why) => return,
-                    _ => _ = lock(&self.known.either).remove(pull),
+                    Err(reason) if self.known.retry_with_docker(*pull, reason) => return,
+                    _ => _ = self.known.either.lock().remove(pull),
                 }
             }
             RuntimeEvent::ImageReady { pull, result, .. } => {
-                let before = lock(&self.known.refused)
+                let before = self
+                    .known
+                    .refused
+                    .lock()
                     .remove(pull)
-                    .filter(|why| !why.is_empty());
-                if let (Some(before), Err(ImageError::Pull(why))) = (before, result) {
-                    *why = format!("{why}; as WebAssembly: {before}");
+                    .filter(|reason| !reason.is_empty());
+                if let (Some(before), Err(ImageError::Pull(reason))) = (before, result) {
+                    *reason = format!("{reason}; as WebAssembly: {before}");
                 }
             }
             _ => {}
@@ -160,15 +156,15 @@ impl RuntimeHost for Part {
         self.host.connect_http(from, to, is_tls)
     }
 
-    fn logins(&self, image: &str) -> FindingLogins {
+    fn logins(&self, image: &str) -> LoginsFuture {
         self.host.logins(image)
     }
 
-    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
+    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
         self.host.key_value(from, bucket, call)
     }
 
-    fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), String> {
+    fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), RuntimeError> {
         self.host.check_imports(pod, interfaces)
     }
 
@@ -194,11 +190,15 @@ impl RuntimeHost for Part {
 pub struct Runtimes {
     wasm: Arc<WasmRuntime>,
     docker: Arc<DockerRuntime>,
-    known: Arc<Known>,
+    known: Arc<SharedState>,
 }
 
 impl Runtimes {
-    pub fn new(wasm: Arc<WasmRuntime>, docker: Arc<DockerRuntime>, known: Arc<Known>) -> Self {
+    pub fn new(
+        wasm: Arc<WasmRuntime>,
+        docker: Arc<DockerRuntime>,
+        known: Arc<SharedState>,
+    ) -> Self {
         known.guests.begin(&wasm, &docker);
         Self {
             wasm,
@@ -238,10 +238,10 @@ impl Runtimes {
             if is_wasm {
                 return wasm.command(command);
             }
-            if docker.give_present(pull, &image, policy).await {
+            if docker.report_if_present(pull, &image, policy).await {
                 return;
             }
-            lock(&known.either).insert(pull, command.clone());
+            known.either.lock().insert(pull, command.clone());
             wasm.command(command);
         });
     }
@@ -280,7 +280,8 @@ impl Runtime for Runtimes {
             RuntimeCommand::ListExisting => &*self.docker,
             RuntimeCommand::CreateSandbox(sandbox) => {
                 self.known
-                    .pods()
+                    .pods
+                    .lock()
                     .insert(sandbox.pod.clone(), sandbox.runtime);
                 if sandbox.runtime == RuntimeKind::Container {
                     self.known.guests.sandbox(sandbox);

@@ -11,7 +11,7 @@ use docker_credential::{CredentialRetrievalError, DockerCredential};
 use super::Registries;
 
 /// How long a credential helper may take. It might prompt a user who is not there.
-const HELPER_WAIT: Duration = Duration::from_secs(10);
+const HELPER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The name of Docker Hub in Docker's configuration files.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 
@@ -40,8 +40,8 @@ pub async fn push_image(
 /// helpers.
 pub(crate) async fn user_logins(image: &str) -> Vec<Login> {
     let image = image.to_owned();
-    let asked = tokio::task::spawn_blocking(move || docker_logins(&image));
-    match tokio::time::timeout(HELPER_WAIT, asked).await {
+    let lookup = tokio::task::spawn_blocking(move || docker_logins(&image));
+    match tokio::time::timeout(HELPER_TIMEOUT, lookup).await {
         Ok(Ok(logins)) => logins,
         Ok(Err(error)) => {
             tracing::warn!(%error, "docker's configuration was not read");
@@ -66,7 +66,7 @@ fn docker_logins(image: &str) -> Vec<Login> {
     };
     let mut keyring = Keyring::default();
     if let Err(error) = keyring.add_docker_config(&text) {
-        tracing::warn!(error, "docker's configuration is malformed");
+        tracing::warn!(%error, "docker's configuration is malformed");
     }
     let mut logins = keyring.logins(image);
     let Ok(canonical) = canonical_image_name(image) else {
@@ -108,8 +108,8 @@ fn docker_logins(image: &str) -> Vec<Login> {
 }
 
 fn docker_config() -> Option<PathBuf> {
-    let folder = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
-    let folder = folder.or_else(|| {
+    let directory = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from);
+    let directory = directory.or_else(|| {
         Some(
             PathBuf::from(std::env::var_os(if cfg!(windows) {
                 "USERPROFILE"
@@ -119,5 +119,5 @@ fn docker_config() -> Option<PathBuf> {
             .join(".docker"),
         )
     })?;
-    Some(folder.join("config.json"))
+    Some(directory.join("config.json"))
 }

@@ -11,7 +11,7 @@ use coracle_runtime::Usage;
 use coracle_store::View;
 use serde_json::{Value, json};
 
-use super::{Book, Reading};
+use super::{Reading, UsageStore};
 
 /// The paths that a member also serves on its own port, where `/metrics` has the member's own
 /// metrics.
@@ -20,12 +20,13 @@ pub const OWN_PATHS: [&str; 3] = ["/metrics/cadvisor", "/metrics/resource", "/st
 /// The usage of each pod's containers, by container name.
 type Pods<'a> = BTreeMap<&'a str, BTreeMap<&'a str, &'a Usage>>;
 
-impl Book {
+impl UsageStore {
     /// Renders the page at a kubelet path. It lists no containers until the node's second
     /// heartbeat.
     pub fn page(&self, view: &View, node: &str, path: &str, now: Now) -> Result<Response, Status> {
         let (last, rates) = self
-            .nodes()
+            .nodes
+            .lock()
             .get(node)
             .map(|it| (it.last.clone(), it.rates.clone()))
             .unwrap_or_default();
@@ -33,7 +34,7 @@ impl Book {
             at: now,
             machine: None,
             containers: BTreeMap::new(),
-            ended: BTreeMap::new(),
+            terminated: BTreeMap::new(),
         });
         let mut pods = Pods::new();
         for (id, usage) in &reading.containers {
@@ -46,7 +47,7 @@ impl Book {
             .iter()
             .filter_map(|(uid, usage)| Some((view.by_uid(&Uid::from(*uid))?.value(None), usage)));
         let at = reading.at.wall;
-        let whole = reading
+        let total = reading
             .machine
             .clone()
             .unwrap_or_else(|| sum(reading.containers.values()));
@@ -65,7 +66,7 @@ impl Book {
                 );
             }
             "/metrics/resource" => {
-                series.usage("node", "", &whole);
+                series.usage("node", "", &total);
                 for (pod, usage) in objects {
                     let pod = Pod(&pod);
                     series.usage("pod", &labels(pod), &reading.of_pod(pod, usage));
@@ -80,7 +81,7 @@ impl Book {
                 }
             }
             "/metrics/cadvisor" => {
-                series.usage("container", "id=\"/\"", &whole);
+                series.usage("container", "id=\"/\"", &total);
                 for (pod, usage) in objects {
                     for (name, usage) in usage {
                         series.cadvisor(Pod(&pod), name, usage);
@@ -88,7 +89,7 @@ impl Book {
                 }
             }
             "/stats/summary" => {
-                return Ok(summary((node, &whole), objects, rates.as_ref(), &reading));
+                return Ok(summary(node, &total, objects, rates.as_ref(), &reading));
             }
             _ => {
                 let message = format!("a node serves only /metrics, {}", OWN_PATHS.join(", "));
@@ -105,7 +106,7 @@ impl Book {
 impl Reading {
     fn of_pod(&self, pod: Pod<'_>, running: &BTreeMap<&str, &Usage>) -> Usage {
         let cpu_nanos = self
-            .ended
+            .terminated
             .get(pod.metadata().uid())
             .copied()
             .unwrap_or_default();
@@ -203,7 +204,8 @@ impl Series {
 }
 
 fn summary<'a>(
-    (node, whole): (&str, &Usage),
+    node: &str,
+    total: &Usage,
     pods: impl Iterator<Item = (Value, &'a BTreeMap<&'a str, &'a Usage>)>,
     rates: Option<&NodeUsage>,
     reading: &Reading,
@@ -216,7 +218,7 @@ fn summary<'a>(
     };
     let node = measured(
         json!({"nodeName": node}),
-        whole,
+        total,
         rates.map(|it| it.rates.cpu_nanos),
     );
     let rates = rates.iter().flat_map(|it| &it.containers);
@@ -224,7 +226,8 @@ fn summary<'a>(
         .map(|it| ((it.pod.as_str(), it.name.as_str()), it.rates.cpu_nanos))
         .collect();
     let pods = pods.map(|(pod, usage)| {
-        let (pod, metadata) = (Pod(&pod), Pod(&pod).metadata());
+        let pod = Pod(&pod);
+        let metadata = pod.metadata();
         let rate = |name: &str| rates.get(&(metadata.uid(), name)).copied();
         let containers = usage.iter().map(|(name, usage)| {
             measured(json!({"name": name, "startTime": started(pod, name).map(Timestamp::rfc3339)}), usage, rate(name))

@@ -14,7 +14,7 @@ use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use cap_std::fs::{Dir, Metadata, OpenOptions};
-use coracle_disk::folders::{create_private_dir, remove_dir};
+use coracle_disk::directories::{create_private_dir, remove_dir};
 use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 use tar::{EntryType, Header};
@@ -53,7 +53,7 @@ pub(crate) struct Summary {
 }
 
 /// Formats an error with its cause, which the tar library omits.
-pub(crate) fn sentence(error: &io::Error) -> String {
+pub(crate) fn describe(error: &io::Error) -> String {
     error
         .source()
         .map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"))
@@ -65,14 +65,14 @@ pub(crate) fn sentence(error: &io::Error) -> String {
 /// # Errors
 ///
 /// Fails only if `out` does. Any other failure is recorded in the summary.
-pub(crate) fn pack(folder: &Path, out: &mut dyn Write) -> io::Result<Summary> {
-    pack_with(folder, out, Checksum::new())
+pub(crate) fn pack(directory: &Path, out: &mut dyn Write) -> io::Result<Summary> {
+    pack_with(directory, out, Checksum::new())
 }
 
-fn pack_with(folder: &Path, out: &mut dyn Write, checksum: Checksum) -> io::Result<Summary> {
+fn pack_with(directory: &Path, out: &mut dyn Write, checksum: Checksum) -> io::Result<Summary> {
     let mut tar = tar::Builder::new(out);
     let mut summary = Summary::default();
-    if let Err(error) = add_files(folder, &mut tar, checksum, &mut summary) {
+    if let Err(error) = add_files(directory, &mut tar, checksum, &mut summary) {
         let is_refused = error.kind() == io::ErrorKind::PermissionDenied;
         let advice = if is_refused {
             "; only root reads the files of a container's other users"
@@ -92,12 +92,12 @@ fn pack_with(folder: &Path, out: &mut dyn Write, checksum: Checksum) -> io::Resu
 }
 
 fn add_files(
-    folder: &Path,
+    directory: &Path,
     tar: &mut tar::Builder<&mut dyn Write>,
     mut sum: Checksum,
     summary: &mut Summary,
 ) -> io::Result<()> {
-    let top = Dir::open_ambient_dir(folder, cap_std::ambient_authority())?;
+    let top = Dir::open_ambient_dir(directory, cap_std::ambient_authority())?;
     let mut bytes = 0_u64;
     let mut first_names = BTreeMap::<_, PathBuf>::new();
     let before = walk(&top, |path, found| {
@@ -194,7 +194,7 @@ fn walk(
                 count += 1;
                 if count > ENTRIES_MAX || inner.as_os_str().len() > PATH_BYTES_MAX {
                     let bounds = format!(
-                        "a volume may have {ENTRIES_MAX} entries, with paths of {PATH_BYTES_MAX} bytes"
+                        "a volume may have at most {ENTRIES_MAX} entries, with paths of {PATH_BYTES_MAX} bytes"
                     );
                     return Err(io::Error::other(bounds));
                 }
@@ -265,7 +265,7 @@ pub(crate) fn unpack(archive: impl Read, staging: &Path) -> io::Result<Summary> 
                 Checksum::for_copy(has_sparse_files),
             )?;
             match found.error {
-                Some(why) => Err(io::Error::other(why)),
+                Some(error) => Err(io::Error::other(error)),
                 None if found.checksum == summary.checksum => Ok(summary),
                 None => Err(io::Error::other("the copy differs from the original")),
             }
@@ -287,8 +287,10 @@ pub(crate) fn summary(archive: impl Read) -> io::Result<Summary> {
 
 fn read_summary(text: impl Read) -> io::Result<Summary> {
     let mut summary: Summary = serde_json::from_reader(text.take(SUMMARY_BYTES_MAX))?;
-    summary.error.take().map_or(Ok(summary), |why| {
-        Err(io::Error::other(format!("the files cannot be read: {why}")))
+    summary.error.take().map_or(Ok(summary), |error| {
+        Err(io::Error::other(format!(
+            "the files cannot be read: {error}"
+        )))
     })
 }
 

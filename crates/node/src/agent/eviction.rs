@@ -16,7 +16,7 @@ use std::time::Duration;
 use coracle_api::Uid;
 use coracle_api::workload::pod;
 use coracle_base::Instant;
-use coracle_runtime::{ClaimsUse, RuntimeCommand, StorageUse, Usage};
+use coracle_runtime::{ClaimsUsage, RuntimeCommand, StorageUsage, Usage};
 
 use self::files::PodFiles;
 use super::pods::Pods;
@@ -24,7 +24,7 @@ use crate::context::Context;
 use crate::eviction::image_gc::ImageCollector;
 use crate::spec::pod_spec::PodView;
 use crate::volume::claim;
-use crate::{Signal, Supplies, node_status, reasons};
+use crate::{Measurements, Signal, node_status, reasons};
 
 /// How long a shortage must last to count. This ignores the brief spike from a guest that the
 /// runtime kills for exceeding its memory.
@@ -57,7 +57,7 @@ enum Files {
 
 /// The phase of the current eviction round for one signal.
 #[derive(Debug)]
-enum Round {
+enum EvictionRound {
     /// The node has asked for the pods' usage.
     Measuring {
         since: Instant,
@@ -71,8 +71,8 @@ enum Round {
 
 /// The eviction state of one signal for the duration of a shortage.
 #[derive(Debug)]
-struct Relief {
-    round: Round,
+struct Reclaim {
+    round: EvictionRound,
     is_first_round: bool,
     files: PodFiles,
 }
@@ -81,17 +81,19 @@ struct Relief {
 #[derive(Debug, Default)]
 pub(super) struct Eviction {
     /// The signals that were below their threshold at the last measurement.
-    reliefs: BTreeMap<Signal, Relief>,
+    reclaims: BTreeMap<Signal, Reclaim>,
     /// When each Node condition last had a sustained shortage.
-    last_short: BTreeMap<&'static str, Instant>,
+    last_shortage: BTreeMap<&'static str, Instant>,
 }
 
 impl Eviction {
     /// Handles a measurement, updates the node's pressure conditions, and evicts at most one pod.
     pub(super) fn measured(
         &mut self,
-        supplies: &Supplies,
-        (pods, images, usage): (&mut Pods, &mut ImageCollector, &BTreeMap<String, Usage>),
+        measurements: &Measurements,
+        pods: &mut Pods,
+        images: &mut ImageCollector,
+        usage: &BTreeMap<String, Usage>,
         context: &mut Context<'_>,
     ) {
         // A round that started before the pods were adopted would miss them and then pause.
@@ -100,29 +102,29 @@ impl Eviction {
         }
         let now = context.now.mono;
         let thresholds = &context.shared.config.eviction;
-        let shortages = supplies.iter().map(|(&signal, supply)| Shortage {
+        let shortages = measurements.iter().map(|(&signal, availability)| Shortage {
             signal,
-            threshold: thresholds.of(signal, supply.capacity),
-            available: supply.available,
+            threshold: thresholds.of(signal, availability.capacity),
+            available: availability.available,
         });
         let shortages: Vec<Shortage> = shortages
             .filter(|found| found.available < found.threshold)
             .collect();
-        self.reliefs
+        self.reclaims
             .retain(|signal, _| shortages.iter().any(|shortage| shortage.signal == *signal));
         let mut is_evicting = false;
         for shortage in shortages {
             let signal = shortage.signal;
-            let Some(Relief {
+            let Some(Reclaim {
                 mut round,
                 mut is_first_round,
                 files,
-            }) = self.reliefs.remove(&signal)
+            }) = self.reclaims.remove(&signal)
             else {
                 let round = begin(signal, pods, images, context);
-                self.reliefs.insert(
+                self.reclaims.insert(
                     signal,
-                    Relief {
+                    Reclaim {
                         round,
                         is_first_round: true,
                         files: PodFiles::new(signal),
@@ -130,12 +132,13 @@ impl Eviction {
                 );
                 continue;
             };
-            if !matches!(round, Round::Measuring { since, .. } if now < since + SHORTAGE_MIN) {
-                self.last_short.insert(signal.condition(), now);
+            if !matches!(round, EvictionRound::Measuring { since, .. } if now < since + SHORTAGE_MIN)
+            {
+                self.last_shortage.insert(signal.condition(), now);
                 round = match round {
                     // Decide once all measurements are in and image cleanup is done, or after the
                     // timeout.
-                    Round::Measuring { since, awaited }
+                    EvictionRound::Measuring { since, awaited }
                         if !is_evicting
                             && (now >= since + WAIT_MAX
                                 || (awaited.is_empty() && !images.is_reclaiming())) =>
@@ -149,45 +152,45 @@ impl Eviction {
                             evict(
                                 shortage,
                                 pods,
-                                &suspects(shortage, pods, &files, usage),
+                                &eviction_candidates(shortage, pods, &files, usage),
                                 context,
                             )
                         }
                     }
-                    Round::Evicting { since, pod }
+                    EvictionRound::Evicting { since, pod }
                         if now >= since + WAIT_MAX || pods.is_cleaned_up(&pod) =>
                     {
                         begin(signal, pods, images, context)
                     }
-                    Round::Pausing { since } if now >= since + PAUSE => {
+                    EvictionRound::Pausing { since } if now >= since + PAUSE => {
                         begin(signal, pods, images, context)
                     }
                     unchanged => unchanged,
                 };
             }
-            is_evicting |= matches!(round, Round::Evicting { .. });
-            self.reliefs.insert(
+            is_evicting |= matches!(round, EvictionRound::Evicting { .. });
+            self.reclaims.insert(
                 signal,
-                Relief {
+                Reclaim {
                     round,
                     is_first_round,
                     files,
                 },
             );
         }
-        self.last_short
+        self.last_shortage
             .retain(|_, last| now < *last + TRANSITION_PERIOD);
-        context.shared.pressure = self.last_short.keys().copied().collect();
+        context.shared.pressure = self.last_shortage.keys().copied().collect();
     }
 
     /// Records a pod's ephemeral storage usage.
-    pub(super) fn storage_measured(&mut self, pod: &Uid, used: &StorageUse) {
+    pub(super) fn storage_measured(&mut self, pod: &Uid, used: &StorageUsage) {
         self.awaiting(pod, Files::Ephemeral)
             .for_each(|files| files.set_ephemeral(pod, used));
     }
 
     /// Records the disk usage of a pod's claims.
-    pub(super) fn claims_measured(&mut self, pod: &Uid, used: &ClaimsUse) {
+    pub(super) fn claims_measured(&mut self, pod: &Uid, used: &ClaimsUsage) {
         self.awaiting(pod, Files::Claims)
             .for_each(|files| files.set_claims(pod, used));
     }
@@ -196,8 +199,8 @@ impl Eviction {
     /// it.
     fn awaiting(&mut self, pod: &Uid, files: Files) -> impl Iterator<Item = &mut PodFiles> {
         let measurement = (pod.clone(), files);
-        self.reliefs.values_mut().filter_map(move |relief| {
-            let Round::Measuring { awaited, .. } = &mut relief.round else {
+        self.reclaims.values_mut().filter_map(move |relief| {
+            let EvictionRound::Measuring { awaited, .. } = &mut relief.round else {
                 return None;
             };
             awaited.remove(&measurement).then_some(&mut relief.files)
@@ -212,7 +215,7 @@ fn begin(
     pods: &Pods,
     images: &mut ImageCollector,
     context: &mut Context<'_>,
-) -> Round {
+) -> EvictionRound {
     let mut awaited = BTreeSet::new();
     match signal {
         Signal::Memory | Signal::Pids => context.command(RuntimeCommand::Stats),
@@ -223,18 +226,18 @@ fn begin(
             for pod in pods.evictable() {
                 context.command(RuntimeCommand::MeasureStorage(pod.uid.clone()));
                 awaited.insert((pod.uid.clone(), Files::Ephemeral));
-                let folders = claim::local_folders(pod, &context.shared.objects);
-                if signal != Signal::ImageDisk && !folders.is_empty() {
+                let directories = claim::local_directories(pod, &context.shared.objects);
+                if signal != Signal::ImageDisk && !directories.is_empty() {
                     context.command(RuntimeCommand::MeasureClaims {
                         pod: pod.uid.clone(),
-                        folders,
+                        directories,
                     });
                     awaited.insert((pod.uid.clone(), Files::Claims));
                 }
             }
         }
     }
-    Round::Measuring {
+    EvictionRound::Measuring {
         since: context.now.mono,
         awaited,
     }
@@ -242,7 +245,7 @@ fn begin(
 
 /// Returns the pods whose eviction may free the resource or stop its consumption, with each pod's
 /// usage.
-fn suspects(
+fn eviction_candidates(
     shortage: Shortage,
     pods: &Pods,
     files: &PodFiles,
@@ -255,7 +258,7 @@ fn suspects(
     } = shortage;
     if !matches!(signal, Signal::Memory | Signal::Pids) {
         let evictable: Vec<&PodView> = pods.evictable().filter(|pod| !pod.is_critical()).collect();
-        return files.suspects(&evictable, threshold - available);
+        return files.eviction_candidates(&evictable, threshold - available);
     }
     let mut used = BTreeMap::<Uid, u64>::new();
     for (container, usage) in usage {
@@ -278,9 +281,9 @@ fn suspects(
 fn evict(
     shortage: Shortage,
     pods: &mut Pods,
-    suspects: &BTreeMap<Uid, u64>,
+    eviction_candidates: &BTreeMap<Uid, u64>,
     context: &mut Context<'_>,
-) -> Round {
+) -> EvictionRound {
     let Shortage {
         signal,
         threshold,
@@ -289,7 +292,7 @@ fn evict(
     let since = context.now.mono;
     let resource = signal.resource();
     let candidates = pods.evictable().filter_map(|pod| {
-        let used = *suspects.get(&pod.uid)?;
+        let used = *eviction_candidates.get(&pod.uid)?;
         let request = pod::requests(pod.spec().json())
             .get(resource)
             .map_or(0, |request| request.units());
@@ -303,7 +306,7 @@ fn evict(
         )
     });
     let Some((pod, used, request)) = first else {
-        return Round::Pausing { since };
+        return EvictionRound::Pausing { since };
     };
     let is_counted = matches!(signal, Signal::Inodes | Signal::Pids);
     let amount = |amount: u64| {
@@ -334,5 +337,5 @@ fn evict(
         format!("Attempting to reclaim {resource}"),
     );
     pods.with(&pod, |worker| worker.evict(message, true, context));
-    Round::Evicting { since, pod }
+    EvictionRound::Evicting { since, pod }
 }

@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::objects::Objects;
 use crate::pod_worker::PodWorker;
 use crate::spec::pod_spec::PodView;
-use crate::{Checkpoint, PodCheckpoint, RequestId, admission, reasons};
+use crate::{Checkpoint, CheckpointError, PodCheckpoint, RequestId, admission, reasons};
 
 /// How long checkpointed pods wait for the API server, whose desired state may have changed. After
 /// that they start without it.
@@ -39,7 +39,7 @@ pub(super) struct Pods {
     /// The time of the last step.
     now: Instant,
     /// The checkpoints of pods whose workers have not been created yet.
-    kept: Vec<PodCheckpoint>,
+    saved: Vec<PodCheckpoint>,
     /// When checkpointed pods start without an API server.
     offline_at: Instant,
     /// Pods received from the API server that have no worker yet.
@@ -91,7 +91,7 @@ impl Touched {
 }
 
 impl Pods {
-    pub(super) fn new(kept: Vec<PodCheckpoint>) -> Self {
+    pub(super) fn new(saved: Vec<PodCheckpoint>) -> Self {
         Self {
             workers: BTreeMap::new(),
             timers: DelayQueue::default(),
@@ -99,7 +99,7 @@ impl Pods {
             ledger: admission::Ledger::default(),
             deferred: Vec::new(),
             now: Instant::ZERO,
-            kept,
+            saved,
             offline_at: Instant::ZERO,
             arrived: BTreeMap::new(),
             existing: None,
@@ -120,7 +120,7 @@ impl Pods {
     /// Returns whether the runtime has reported its containers and all checkpointed pods are
     /// adopted. Until then there is nothing new to checkpoint.
     pub(super) fn has_begun(&self) -> bool {
-        self.existing.is_some() && self.kept.is_empty()
+        self.existing.is_some() && self.saved.is_empty()
     }
 
     /// Returns whether all leftover pods have been removed.
@@ -195,7 +195,8 @@ impl Pods {
 
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
         let backlog = (!self.touched.waiting.is_empty()).then_some(self.now);
-        let offline = (!self.kept.is_empty() && self.existing.is_some()).then_some(self.offline_at);
+        let offline =
+            (!self.saved.is_empty() && self.existing.is_some()).then_some(self.offline_at);
         [self.timers.next(), backlog, offline]
             .into_iter()
             .flatten()
@@ -215,7 +216,7 @@ impl Pods {
             && !deleted
             && worker
                 .as_mut()
-                .is_some_and(|worker| worker.take_echo(object))
+                .is_some_and(|worker| worker.accept_own_write(object))
         {
             return;
         }
@@ -352,16 +353,16 @@ impl Pods {
             return;
         }
         // Checkpointed pods were admitted before the restart, so they skip the admission checks.
-        for kept in std::mem::take(&mut self.kept) {
-            let newest = self.arrived.remove(&kept.uid);
-            let Some(pod) = newest.or_else(|| PodView::new(Arc::clone(&kept.pod)).map(Arc::new))
+        for saved in std::mem::take(&mut self.saved) {
+            let newest = self.arrived.remove(&saved.uid);
+            let Some(pod) = newest.or_else(|| PodView::new(Arc::clone(&saved.pod)).map(Arc::new))
             else {
                 continue;
             };
             self.touched.insert(pod.uid.clone());
             self.workers.insert(
                 pod.uid.clone(),
-                Box::new(PodWorker::new(pod, Some(kept), existing, context)),
+                Box::new(PodWorker::new(pod, Some(saved), existing, context)),
             );
         }
         if !self.synced || (self.compared && self.arrived.is_empty()) {
@@ -452,7 +453,7 @@ impl Pods {
                     return;
                 };
                 for uid in known.pods {
-                    self.with(&uid, |worker| worker.image_answered(pull, &result, context));
+                    self.with(&uid, |worker| worker.pull_finished(pull, &result, context));
                 }
             }
             RuntimeEvent::SandboxCreated { pod, result } => {
@@ -515,8 +516,8 @@ impl Pods {
                 self.with(&id.pod, |worker| worker.exited(&id, exit, context));
             }
             RuntimeEvent::Listening { id } => self.with(&id.pod, |worker| worker.is_listening(&id)),
-            RuntimeEvent::ReadinessSaid { id, ready } => {
-                self.with(&id.pod, |worker| worker.readiness_said(&id, ready));
+            RuntimeEvent::ReadinessReported { id, ready } => {
+                self.with(&id.pod, |worker| worker.readiness_reported(&id, ready));
             }
             RuntimeEvent::Probed { id, result } => {
                 if let Some(uid) = context.shared.probes.remove(&id) {
@@ -544,7 +545,7 @@ impl Pods {
     pub(super) fn checkpoint_saved(
         &mut self,
         id: &ContainerId,
-        result: &Result<(), String>,
+        result: &Result<(), CheckpointError>,
         context: &mut Context<'_>,
     ) {
         self.with(&id.pod, |worker| {
@@ -552,16 +553,16 @@ impl Pods {
         });
     }
 
-    /// Runs `tell` on a pod's worker, if there is one, and marks the pod to be advanced.
-    pub(super) fn with(&mut self, uid: &Uid, tell: impl FnOnce(&mut PodWorker)) {
+    /// Runs `notify` on a pod's worker, if there is one, and marks the pod to be advanced.
+    pub(super) fn with(&mut self, uid: &Uid, notify: impl FnOnce(&mut PodWorker)) {
         if let Some(worker) = self.workers.get_mut(uid) {
-            tell(worker);
+            notify(worker);
             self.touched.insert(uid.clone());
         }
     }
 
     /// Handles the API server's response to a pod's request.
-    pub(super) fn answered(
+    pub(super) fn handle_response(
         &mut self,
         uid: &Uid,
         id: RequestId,
@@ -571,7 +572,7 @@ impl Pods {
         let Some(worker) = self.workers.get_mut(uid) else {
             return;
         };
-        worker.answered(id, response, context);
+        worker.handle_response(id, response, context);
         if worker.is_steady() {
             worker.rest();
         } else {
@@ -659,7 +660,7 @@ impl Pods {
 
     /// Builds a checkpoint of the pods and the objects that they need.
     pub(super) fn checkpoint(&self, now: Now, objects: &Objects) -> Checkpoint {
-        let wanted = |key: &ObjectKey| {
+        let is_needed = |key: &ObjectKey| {
             [PERSISTENT_VOLUMES, RUNTIME_CLASSES, SERVICES].contains(&key.resource)
                 || self.workers.values().any(|worker| worker.reads(key))
         };
@@ -669,7 +670,7 @@ impl Pods {
                 .values()
                 .filter_map(|worker| worker.checkpoint(now))
                 .collect(),
-            objects: objects.checkpoint(wanted),
+            objects: objects.checkpoint(is_needed),
         }
     }
 }

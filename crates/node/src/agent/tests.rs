@@ -5,21 +5,21 @@
 )]
 
 mod agent_restart;
-mod bounds;
 mod containers;
-mod ending;
 mod fake_annotations;
 mod harness;
 mod images;
+mod limits;
 mod order_and_probes;
 mod pressure;
 mod readiness;
-mod refusals;
-mod refused_writes;
+mod reconnection;
+mod rejected_writes;
+mod rejections;
 mod resizing;
 mod restart_all;
 mod runtimes;
-mod silence;
+mod termination;
 mod tokens;
 
 use std::time::Duration;
@@ -31,7 +31,7 @@ use crate::fake::Script;
 use harness::{Harness, pod, secs};
 
 #[test]
-fn a_pod_runs_and_says_so() {
+fn a_pod_runs_and_reports_it() {
     let mut h = Harness::new();
     h.apply(pod("web"));
     h.run_until_idle();
@@ -134,7 +134,7 @@ fn the_node_is_registered_and_becomes_ready_once_everything_is_known() {
 }
 
 #[test]
-fn a_node_that_was_called_unknown_or_was_deleted_speaks_up() {
+fn a_node_that_was_marked_unknown_or_deleted_reports_again() {
     let mut h = Harness::new();
     h.run_until_idle();
     h.node_condition("Ready", "Unknown");
@@ -174,27 +174,27 @@ fn an_hour_of_crash_loop_backs_off_to_five_minutes() {
         state={"waiting":{"message":"back-off 5m0s restarting failed container=c pod=web_default(uid-web)","reason":"CrashLoopBackOff"}} lastState={"terminated":{"containerID":"wasmtime://uid-web/c/16","exitCode":1,"finishedAt":"2026-11-22T10:55:10Z","reason":"Error","startedAt":"2026-11-22T10:55:10Z"}} restarts=16
     "#]]);
     h.check_event("BackOff", expect![[r#"
-        +0s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +10s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +30s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +70s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +150s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +310s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +610s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +910s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +1210s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +1510s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +1810s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +2110s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +2410s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +2710s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +3010s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
-        +3310s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); what it printed when it first failed: coracle logs web -c c --instance first
+        +0s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +10s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +30s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +70s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +150s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +310s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +610s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +910s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +1210s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +1510s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +1810s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +2110s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +2410s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +2710s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +3010s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
+        +3310s Warning BackOff Back-off restarting failed container c in pod web_default(uid-web); for the logs of its first failure: coracle logs web -c c --instance first
     "#]]);
 }
 
 #[test]
-fn ten_minutes_of_running_forgive_a_crash_loop() {
+fn ten_minutes_of_running_reset_the_crash_loop_backoff() {
     let mut h = Harness::new();
     h.script("img", Script::exits(Duration::ZERO, 1));
     h.apply(pod("web"));
@@ -222,7 +222,7 @@ fn ten_minutes_of_running_forgive_a_crash_loop() {
 }
 
 #[test]
-fn what_could_not_be_reported_comes_together_in_one_report() {
+fn unreported_changes_are_merged_into_one_report() {
     let mut h = Harness::new();
     h.run_until_idle();
     h.connected(false);

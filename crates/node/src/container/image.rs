@@ -29,15 +29,15 @@ impl Container {
             Step::PullBackOff { until, .. } if until <= now => self.begin_pull(pod, context),
             Step::PullBackOff {
                 failed,
-                said: false,
+                is_reported: false,
                 until,
             } if failed + ERR_IMAGE_PULL_SHOWN <= now => {
                 self.step = Step::PullBackOff {
                     failed,
                     until,
-                    said: true,
+                    is_reported: true,
                 };
-                self.say_pull_back_off(pod, context);
+                self.report_pull_back_off(pod, context);
             }
             _ => {}
         }
@@ -45,7 +45,7 @@ impl Container {
 
     /// Returns whether the container has not been created yet, so its image can still determine the
     /// sandbox's runtime.
-    pub(crate) fn may_decide(&self) -> bool {
+    pub(crate) fn may_determine_runtime(&self) -> bool {
         matches!(
             self.step,
             Step::Idle | Step::Pulling { .. } | Step::PullBackOff { .. } | Step::Pulled
@@ -81,10 +81,10 @@ impl Container {
         let (pull, fetching) = context.pull(&pod.uid, self.image(), policy, &logins, self.only);
         self.logins = logins;
         self.step = Step::Pulling { pull };
-        self.said_pulling = false;
+        self.reported_pulling = false;
         self.is_pull_outdated = false;
         if fetching {
-            self.say_pulling(pod, context);
+            self.report_pulling(pod, context);
         }
     }
 
@@ -106,7 +106,7 @@ impl Container {
     }
 
     /// Handles the result of a pull. `address` is `None` if the pod has no sandbox yet.
-    pub(crate) fn image_answered(
+    pub(crate) fn pull_finished(
         &mut self,
         pod: &PodView,
         address: Option<IpAddr>,
@@ -119,7 +119,7 @@ impl Container {
                 self.image_id.clone_from(&info.id);
                 self.image_user.clone_from(&info.user);
                 self.runtime = self.only.or(Some(info.runtime));
-                self.say_pulled(pod, info, context);
+                self.report_pulled(pod, info, context);
                 match address {
                     Some(address) => self.create(pod, address, context),
                     None => self.step = Step::Pulled,
@@ -130,24 +130,24 @@ impl Container {
     }
 
     /// Emits the `Pulling` Event, at most once per pull.
-    pub(crate) fn say_pulling(&mut self, pod: &PodView, context: &mut Context<'_>) {
-        if std::mem::replace(&mut self.said_pulling, true) {
+    pub(crate) fn report_pulling(&mut self, pod: &PodView, context: &mut Context<'_>) {
+        if std::mem::replace(&mut self.reported_pulling, true) {
             return;
         }
         let message = format!("Pulling image {:?}", self.image());
         self.event(pod, context, EventType::Normal, reasons::PULLING, message);
     }
 
-    fn say_pulled(&mut self, pod: &PodView, info: &ImageInfo, context: &mut Context<'_>) {
+    fn report_pulled(&mut self, pod: &PodView, info: &ImageInfo, context: &mut Context<'_>) {
         // Even with the policy `Always`, the runtime does not contact a registry for an image that
         // was built or imported locally.
-        let message = if info.present && !self.said_pulling {
+        let message = if info.present && !self.reported_pulling {
             format!(
                 "Container image {:?} already present on machine",
                 self.image()
             )
         } else {
-            self.say_pulling(pod, context);
+            self.report_pulling(pod, context);
             let took = go_duration(Duration::from_millis(info.pull_millis));
             let waited = go_duration(Duration::from_millis(
                 info.waited_millis.max(info.pull_millis),
@@ -165,8 +165,8 @@ impl Container {
         let image = self.image().to_owned();
         let before = self.waiting.as_ref().map(|(reason, _)| *reason);
         let (reason, message) = match error {
-            ImageError::InvalidName(why) => {
-                let message = format!("Failed to apply default image tag {image:?}: {why}");
+            ImageError::InvalidName(cause) => {
+                let message = format!("Failed to apply default image tag {image:?}: {cause}");
                 (
                     reasons::INVALID_IMAGE_NAME,
                     Some((reasons::INSPECT_FAILED, message.clone(), message)),
@@ -180,12 +180,12 @@ impl Container {
                     Some((reasons::ERR_IMAGE_NEVER_PULL, message.clone(), message)),
                 )
             }
-            ImageError::Pull(why) | ImageError::OtherKind(_, why) => {
-                self.say_pulling(pod, context);
-                let event = format!("Failed to pull image {image:?}: {why}");
+            ImageError::Pull(cause) | ImageError::OtherKind(_, cause) => {
+                self.report_pulling(pod, context);
+                let event = format!("Failed to pull image {image:?}: {cause}");
                 (
                     reasons::ERR_IMAGE_PULL,
-                    Some((reasons::FAILED, event, why.clone())),
+                    Some((reasons::FAILED, event, cause.clone())),
                 )
             }
         };
@@ -214,19 +214,19 @@ impl Container {
         self.step = Step::PullBackOff {
             failed: now,
             until: now + wait,
-            said: !is_pull,
+            is_reported: !is_pull,
         };
     }
 
     /// Turns `ErrImagePull` into `ImagePullBackOff`.
-    pub(super) fn say_pull_back_off(&mut self, pod: &PodView, context: &mut Context<'_>) {
+    pub(super) fn report_pull_back_off(&mut self, pod: &PodView, context: &mut Context<'_>) {
         let back_off = format!("Back-off pulling image {:?}", self.image());
-        let why = self
+        let cause = self
             .waiting
             .take()
             .map(|(reason, message)| format!("{reason}: {message}"))
             .unwrap_or_default();
-        self.waiting = Some((reasons::IMAGE_PULL_BACK_OFF, format!("{back_off}: {why}")));
+        self.waiting = Some((reasons::IMAGE_PULL_BACK_OFF, format!("{back_off}: {cause}")));
         self.event(pod, context, EventType::Normal, reasons::BACK_OFF, back_off);
         let message = format!("Error: {}", reasons::IMAGE_PULL_BACK_OFF);
         self.event(pod, context, EventType::Warning, reasons::FAILED, message);

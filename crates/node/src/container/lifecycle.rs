@@ -8,11 +8,11 @@ use super::{
     ProbeKind, ProbeResult, READY_AFTER, Spec, Step, Stop, StopReason, StopStep, Verdict, reasons,
 };
 
-use crate::probe;
+use crate::probe::{self, HandlerError};
 use crate::spec::pod_spec::Role;
 
 /// The minimum time that a container has to exit after its `preStop` hook.
-const LEAST_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);
+const MIN_GRACE_AFTER_HOOK: Duration = Duration::from_secs(2);
 
 /// The timeout of a `postStart` hook. Kubernetes sets no limit, but without one a hanging hook
 /// would never be reported.
@@ -56,7 +56,7 @@ impl Container {
         }
     }
 
-    fn hook(&self, handler: LifecycleHandler<'_>) -> Result<Hook, String> {
+    fn hook(&self, handler: LifecycleHandler<'_>) -> Result<Hook, HandlerError> {
         if let Some(get) = handler.http_get().present() {
             probe::http(get, self.spec.fields()).map(Hook::Run)
         } else if let Some(sleep) = handler.sleep().present() {
@@ -66,7 +66,7 @@ impl Container {
                 command: exec.command().map(str::to_owned).collect(),
             }))
         } else {
-            Err("the hook has no handler that this node knows".into())
+            Err(HandlerError::MissingInHook)
         }
     }
 
@@ -192,17 +192,22 @@ impl Container {
                     let probe = context.probe(id.clone(), address, action, timeout);
                     self.probers[index].sent(probe, now);
                 }
-                Err(why) => {
+                Err(error) => {
                     // The probe's spec is invalid, so a retry would fail in the same way.
                     let kind = prober.kind;
                     prober.end();
-                    self.say_unhealthy(pod, kind, &ProbeResult::Error(why), context);
+                    self.report_unhealthy(
+                        pod,
+                        kind,
+                        &ProbeResult::Error(error.to_string()),
+                        context,
+                    );
                 }
             }
         }
     }
 
-    fn say_unhealthy(
+    fn report_unhealthy(
         &self,
         pod: &PodView,
         kind: ProbeKind,
@@ -212,9 +217,9 @@ impl Container {
         let title = kind.title();
         let message = match result {
             ProbeResult::Success => return,
-            ProbeResult::Failure(why) => format!("{title} probe failed: {why}"),
-            ProbeResult::Error(why) => {
-                format!("{title} probe errored and resulted in unknown state: {why}")
+            ProbeResult::Failure(cause) => format!("{title} probe failed: {cause}"),
+            ProbeResult::Error(cause) => {
+                format!("{title} probe errored and resulted in unknown state: {cause}")
             }
         };
         self.event(
@@ -251,25 +256,25 @@ impl Container {
             && hook == id
         {
             if *result != ProbeResult::Success {
-                self.say_pre_stop_failed(pod, context);
+                self.report_pre_stop_failed(pod, context);
             }
-            self.ask_to_end(pod, context);
+            self.send_stop_signal(pod, context);
             return true;
         }
         let Some(index) = self.probers.iter_mut().position(|prober| prober.takes(id)) else {
             return false;
         };
         let kind = self.probers[index].kind;
-        self.say_unhealthy(pod, kind, result, context);
+        self.report_unhealthy(pod, kind, result, context);
         let verdict = self.probers[index].count(result);
         if verdict == Some(Verdict::Passed) && context.shared.config.steady_containers {
             self.probers[index].end();
         }
-        self.judge(pod, address, index, verdict, context);
+        self.apply_verdict(pod, address, index, verdict, context);
         true
     }
 
-    fn judge(
+    fn apply_verdict(
         &mut self,
         pod: &PodView,
         address: IpAddr,
@@ -313,8 +318,8 @@ impl Container {
     ) {
         let now = context.now.mono;
         if !self.is_alive() {
-            if reason == StopReason::PodEnds {
-                self.step = Step::Ended;
+            if reason == StopReason::PodTerminating {
+                self.step = Step::Terminated;
             }
             return;
         }
@@ -327,11 +332,11 @@ impl Container {
             prober.end();
         }
         if let Some(stop) = &mut self.stop {
-            if now + grace < stop.asked {
-                stop.asked = now + grace;
-                stop.deadline = stop.deadline.min(stop.asked);
+            if now + grace < stop.grace_deadline {
+                stop.grace_deadline = now + grace;
+                stop.deadline = stop.deadline.min(stop.grace_deadline);
             }
-            if reason == StopReason::PodEnds {
+            if reason == StopReason::PodTerminating {
                 stop.reason = reason;
             }
             self.advance_stop(pod, context);
@@ -347,7 +352,7 @@ impl Container {
         self.stop = Some(Stop {
             reason,
             step,
-            asked: deadline,
+            grace_deadline: deadline,
             deadline,
         });
         self.begin_pre_stop(pod, address, grace, context);
@@ -377,17 +382,17 @@ impl Container {
                 }
             }
             Some(Err(_)) => {
-                self.say_pre_stop_failed(pod, context);
-                return self.ask_to_end(pod, context);
+                self.report_pre_stop_failed(pod, context);
+                return self.send_stop_signal(pod, context);
             }
-            None => return self.ask_to_end(pod, context),
+            None => return self.send_stop_signal(pod, context),
         };
         if let Some(stop) = &mut self.stop {
             stop.step = step;
         }
     }
 
-    fn say_pre_stop_failed(&self, pod: &PodView, context: &mut Context<'_>) {
+    fn report_pre_stop_failed(&self, pod: &PodView, context: &mut Context<'_>) {
         self.event(
             pod,
             context,
@@ -399,15 +404,15 @@ impl Container {
 
     /// Sends the stop signal after the hook, or kills the container immediately if no grace period
     /// is left.
-    fn ask_to_end(&mut self, pod: &PodView, context: &mut Context<'_>) {
+    fn send_stop_signal(&mut self, pod: &PodView, context: &mut Context<'_>) {
         let now = context.now.mono;
         let Some(id) = self.id(pod) else { return };
         let Some(stop) = &mut self.stop else { return };
         let had_hook = self.spec.fields().lifecycle().pre_stop().exists();
         if had_hook {
-            stop.deadline = stop.deadline.max(now + LEAST_GRACE_AFTER_HOOK);
+            stop.deadline = stop.deadline.max(now + MIN_GRACE_AFTER_HOOK);
         }
-        stop.step = StopStep::Asked {
+        stop.step = StopStep::Signaled {
             warn: Some(now + SLOW_STOP),
         };
         if stop.deadline > now {
@@ -424,19 +429,19 @@ impl Container {
         match stop.step {
             StopStep::Hook { until, .. } => {
                 if stop.deadline <= now || until.is_some_and(|until| until <= now) {
-                    self.ask_to_end(pod, context);
+                    self.send_stop_signal(pod, context);
                 }
             }
-            StopStep::Asked { .. } if stop.deadline <= now => {
+            StopStep::Signaled { .. } if stop.deadline <= now => {
                 let Some(id) = self.id(pod) else { return };
                 if let Some(stop) = &mut self.stop {
                     stop.step = StopStep::Killed;
                 }
                 context.command(RuntimeCommand::KillContainer(id));
             }
-            StopStep::Asked { warn: Some(warn) } if warn <= now => {
+            StopStep::Signaled { warn: Some(warn) } if warn <= now => {
                 self.stop = Some(Stop {
-                    step: StopStep::Asked { warn: None },
+                    step: StopStep::Signaled { warn: None },
                     ..stop
                 });
                 let signal = self.spec.fields().lifecycle().stop_signal();
@@ -455,7 +460,7 @@ impl Container {
                     message,
                 );
             }
-            StopStep::Asked { .. } | StopStep::Killed => {}
+            StopStep::Signaled { .. } | StopStep::Killed => {}
         }
     }
 
@@ -469,7 +474,7 @@ impl Container {
             let kill = Stop {
                 reason: StopReason::PodRestarts,
                 step: StopStep::Killed,
-                asked: now,
+                grace_deadline: now,
                 deadline: now,
             };
             if !matches!(
@@ -569,7 +574,7 @@ impl Container {
             | Step::ConfigError
             | Step::Creating { .. }
             | Step::Created
-            | Step::Ended => {}
+            | Step::Terminated => {}
         }
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coracle_api::typed::{self, ResourceRequirements};
 use coracle_base::Instant;
-use coracle_runtime::{ContainerId, RuntimeCommand};
+use coracle_runtime::{ContainerId, RuntimeCommand, RuntimeError};
 use serde_json::Value;
 
 use super::{Container, Context, EventType, PodView, Step, StopReason, reasons};
@@ -99,17 +99,18 @@ impl Container {
         if self.is_stopping() || !self.resizing.as_deref().is_some_and(is_due) {
             return;
         }
-        let wanted = self.allocated(pod);
-        let (Some(id), Some(resizing)) = (self.id(pod), &mut self.resizing) else {
+        let desired = self.allocated(pod);
+        let Some(id) = self.id(pod) else { return };
+        let Some(resizing) = &mut self.resizing else {
             return;
         };
         resizing.retry = None;
         let restarts = self.spec.fields().resize_policy().any(|policy| {
             let resource = policy.resource_name();
             policy.restart_policy() == "RestartContainer"
-                && resizing.applied.range(resource) != wanted.range(resource)
+                && resizing.applied.range(resource) != desired.range(resource)
         });
-        if resizing.applied == wanted {
+        if resizing.applied == desired {
             self.resizing = None;
         } else if restarts {
             let message = format!("Container {} resize requires restart", self.name());
@@ -124,9 +125,9 @@ impl Container {
         } else {
             context.command(RuntimeCommand::ResizeContainer(
                 id,
-                wanted.limits(pod, &context.shared.config),
+                desired.limits(pod, &context.shared.config),
             ));
-            resizing.sent = Some(wanted);
+            resizing.sent = Some(desired);
         }
     }
 
@@ -135,7 +136,7 @@ impl Container {
         &mut self,
         pod: &PodView,
         id: &ContainerId,
-        result: Result<(), String>,
+        result: Result<(), RuntimeError>,
         context: &mut Context<'_>,
     ) {
         let Some(resizing) = self
@@ -150,13 +151,20 @@ impl Container {
         };
         match result {
             Ok(()) => (resizing.applied, resizing.error) = (sent, None),
-            Err(why) => {
+            Err(error) => {
                 resizing.retry = Some(context.now.mono + RETRY);
                 // Keep the first message. The bytes in use differ on each attempt, and every new
                 // message would cause a status write.
                 if resizing.error.is_none() {
-                    resizing.error = Some(why.clone());
-                    self.event(pod, context, EventType::Warning, reasons::RESIZE_ERROR, why);
+                    let message = error.to_string();
+                    resizing.error = Some(message.clone());
+                    self.event(
+                        pod,
+                        context,
+                        EventType::Warning,
+                        reasons::RESIZE_ERROR,
+                        message,
+                    );
                 }
             }
         }

@@ -43,35 +43,35 @@ impl Container {
     /// restarts according to its policy without backoff, because it did not fail.
     pub(crate) fn restore(
         &mut self,
-        kept: ContainerCheckpoint,
+        saved: ContainerCheckpoint,
         existing: Option<&ExistingContainer>,
         pod: &PodView,
         context: &mut Context<'_>,
     ) {
         let now = context.now;
-        self.instance = kept.instance;
-        self.runtime = existing.map(|existing| existing.runtime).or(kept.runtime);
+        self.instance = saved.instance;
+        self.runtime = existing.map(|existing| existing.runtime).or(saved.runtime);
         self.runtime_id = existing
             .and_then(|existing| existing.runtime_id.clone())
-            .or(kept.runtime_id);
-        self.image_id = kept.image_id;
-        self.last = kept.last_termination;
-        let Some(instance) = kept.instance else {
+            .or(saved.runtime_id);
+        self.image_id = saved.image_id;
+        self.last = saved.last_termination;
+        let Some(instance) = saved.instance else {
             return;
         };
-        if let Some((millis, charged)) = kept.backoff {
+        if let Some((millis, charged)) = saved.backoff {
             let wait = Duration::from_millis(millis);
             let max = context.shared.config.crash_loop_max;
             self.crash_loop = CrashLoop::resumed(max, wait, mono_of(charged, now));
         }
-        match (existing, kept.terminated) {
+        match (existing, saved.terminated) {
             (Some(existing), None) if existing.exit.is_none() => {
                 self.step = Step::Running;
-                self.running_since = existing.started_at.or(kept.running_since);
+                self.running_since = existing.started_at.or(saved.running_since);
                 let ran = self
                     .running_since
                     .map_or(Duration::ZERO, |since| now.wall.saturating_since(since));
-                self.resume_probing(now.mono, ran, kept.started, kept.ready);
+                self.resume_probing(now.mono, ran, saved.started, saved.ready);
                 let status = pod.status();
                 // The previous agent may have stopped after allocating a size but before the
                 // runtime applied it.
@@ -92,12 +92,12 @@ impl Container {
             ) => {
                 // The container exited while no agent was watching, so replay the exit.
                 self.step = Step::Running;
-                self.running_since = kept.running_since;
+                self.running_since = saved.running_since;
                 self.exited(pod, &id.clone(), exit.clone(), context);
             }
             (_, None) => {
                 // The runtime has no trace of the container, and no exit was recorded.
-                let end = lost(instance, kept.running_since, NOT_FOUND, now.wall);
+                let end = lost(instance, saved.running_since, NOT_FOUND, now.wall);
                 let end = Termination {
                     runtime_id: self.runtime_id.clone(),
                     ..end
@@ -106,11 +106,11 @@ impl Container {
                 self.step = if self.restart_rules.restarts(end.exit_code, false) {
                     Step::Idle
                 } else {
-                    Step::Ended
+                    Step::Terminated
                 };
                 self.terminated = Some(end);
             }
-            (_, Some(end)) => self.restore_ended(end, pod, now),
+            (_, Some(end)) => self.restore_terminated(end, pod, now),
         }
         if self.was_reset() {
             self.reset(pod, context);
@@ -122,13 +122,13 @@ impl Container {
         }
     }
 
-    fn restore_ended(&mut self, end: Termination, pod: &PodView, now: Now) {
+    fn restore_terminated(&mut self, end: Termination, pod: &PodView, now: Now) {
         let finished_at = end.finished_at;
         self.finished = mono_of(finished_at, now);
         let restarts = self.restart_rules.restarts(end.exit_code, false);
         self.terminated = Some(end);
         if !restarts {
-            self.step = Step::Ended;
+            self.step = Step::Terminated;
         } else if let Some(until) = self
             .crash_loop
             .wait(self.finished)
@@ -136,11 +136,14 @@ impl Container {
             .filter(|until| *until > now.mono)
         {
             self.waiting = Some((reasons::CRASH_LOOP_BACK_OFF, self.crash_loop_message(pod)));
-            self.step = Step::BackOff { until, say: None };
+            self.step = Step::BackOff {
+                until,
+                report_at: None,
+            };
         } else {
             self.step = Step::BackOff {
                 until: now.mono,
-                say: None,
+                report_at: None,
             };
         }
     }
@@ -149,7 +152,7 @@ impl Container {
     /// `Never`.
     pub(crate) fn run_again(&mut self) {
         if self.role.is_init()
-            && self.step == Step::Ended
+            && self.step == Step::Terminated
             && self.restart_rules.policy() != RestartPolicy::Never
         {
             self.step = Step::Idle;
@@ -168,18 +171,18 @@ pub(crate) fn from_status(
     let restarts = u32::try_from(status.restart_count()).ok()?;
 
     let end = |state: ContainerState<'_>, instance: u32| {
-        let ended = state.terminated().present()?;
+        let termination = state.terminated().present()?;
         Some(Termination {
             instance,
-            runtime_id: runtime_id(ended.container_id()),
-            exit_code: ended.exit_code() as i32,
-            signal: Some(ended.signal())
+            runtime_id: runtime_id(termination.container_id()),
+            exit_code: termination.exit_code() as i32,
+            signal: Some(termination.signal())
                 .filter(|signal| *signal != 0)
                 .map(|signal| signal as i32),
-            reason: ended.reason().into(),
-            message: non_empty(ended.message()).map(str::to_owned),
-            started_at: ended.started_at(),
-            finished_at: ended.finished_at()?,
+            reason: termination.reason().into(),
+            message: non_empty(termination.message()).map(str::to_owned),
+            started_at: termination.started_at(),
+            finished_at: termination.finished_at()?,
         })
     };
     let running = status.state().running().present();

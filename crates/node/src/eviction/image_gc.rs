@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_base::Instant;
-use coracle_runtime::{DiskUse, RuntimeCommand, StoredImage};
+use coracle_runtime::{DiskUsage, RuntimeCommand, StoredImage};
 
 use crate::Signal;
 
@@ -38,7 +38,7 @@ pub(crate) struct ImageCollector {
 /// The runtime's list of images, and the node's state when the list arrived.
 #[derive(Debug)]
 pub(crate) struct Listing<'a> {
-    pub(crate) disk: DiskUse,
+    pub(crate) disk: DiskUsage,
     /// The free bytes below which the node evicts pods.
     pub(crate) threshold: u64,
     pub(crate) images: &'a [StoredImage],
@@ -116,7 +116,7 @@ impl ImageCollector {
         if !reclaims && (disk.capacity == 0 || disk.available > mark(BEGIN_PERCENT)) {
             return (Vec::new(), None);
         }
-        let wanted = if reclaims {
+        let bytes_to_free = if reclaims {
             u64::MAX
         } else {
             mark(END_PERCENT).saturating_sub(disk.available)
@@ -146,16 +146,16 @@ impl ImageCollector {
         let mut freed = 0_u64;
         let mut commands = Vec::new();
         for image in unused {
-            if freed >= wanted {
+            if freed >= bytes_to_free {
                 break;
             }
             freed = freed.saturating_add(image.size);
             self.removing.insert(image.id.clone());
             commands.push(RuntimeCommand::RemoveImage(image.id.clone()));
         }
-        let shortfall = (freed < wanted && !reclaims).then(|| {
+        let shortfall = (freed < bytes_to_free && !reclaims).then(|| {
             format!(
-                "Failed to garbage collect required amount of images. Attempted to free {wanted} bytes, but only found \
+                "Failed to garbage collect required amount of images. Attempted to free {bytes_to_free} bytes, but only found \
                  {freed} bytes eligible to free."
             )
         });
@@ -192,7 +192,7 @@ mod tests {
         fn at(
             &mut self,
             minute: u64,
-            disk: DiskUse,
+            disk: DiskUsage,
             images: &[StoredImage],
             in_use: &BTreeSet<String>,
         ) -> (Vec<RuntimeCommand>, Option<String>) {
@@ -207,8 +207,8 @@ mod tests {
         }
     }
 
-    fn disk(used: u64) -> DiskUse {
-        DiskUse {
+    fn disk(used: u64) -> DiskUsage {
+        DiskUsage {
             capacity: 1000,
             available: 1000 - used,
         }
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_in_use_or_just_fetched_stays_and_the_lack_is_told() {
+    fn an_image_in_use_or_just_fetched_stays_and_the_shortfall_is_reported() {
         let mut collector = ImageCollector::new();
         collector.at(5, disk(100), &images(&["used"]), &names(&["used"]));
         let (commands, shortfall) =
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn below_the_threshold_nothing_goes() {
+    fn below_the_threshold_nothing_is_removed() {
         let mut collector = ImageCollector::new();
         collector.at(0, disk(0), &images(&["a"]), &names(&[]));
         let (commands, shortfall) = collector.at(60, disk(849), &images(&["a"]), &names(&[]));
@@ -277,7 +277,7 @@ mod tests {
     fn a_large_disk_with_gigabytes_left_keeps_its_images() {
         let mut collector = ImageCollector::new();
         let there = images(&["a"]);
-        let large = |gibibytes: u64| DiskUse {
+        let large = |gibibytes: u64| DiskUsage {
             capacity: 1 << 40,
             available: gibibytes << 30,
         };

@@ -87,7 +87,7 @@ impl Signal {
 
 /// The measurement of one signal, in its unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Supply {
+pub struct Availability {
     /// The total amount.
     pub capacity: u64,
     /// The amount that is left.
@@ -95,7 +95,7 @@ pub struct Supply {
 }
 
 /// One measurement of a machine. Signals that the operating system does not report are absent.
-pub type Supplies = BTreeMap<Signal, Supply>;
+pub type Measurements = BTreeMap<Signal, Availability>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Threshold {
@@ -149,33 +149,43 @@ impl EvictionThresholds {
     }
 }
 
-impl FromStr for EvictionThresholds {
-    type Err = String;
+/// Why a list of eviction thresholds is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ParseThresholdsError {
+    /// An element of the list has no `<`.
+    #[error("{0:?} is not of the form nodefs.available<5%")]
+    Malformed(String),
+    /// The name before the `<` is unknown.
+    #[error("{name:?} is not an eviction signal: use {}", Signal::ALL.map(Signal::name).join(", "))]
+    UnknownSignal {
+        /// The name as it was written.
+        name: String,
+    },
+    /// The amount after the `<` is invalid.
+    #[error("{0:?} is neither a quantity such as 500Mi nor a percentage below 100%")]
+    InvalidAmount(String),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for EvictionThresholds {
+    type Err = ParseThresholdsError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = |part: &str| {
             let (name, amount) = part
                 .split_once('<')
-                .ok_or_else(|| format!("{part:?} is not of the form nodefs.available<5%"))?;
+                .ok_or_else(|| ParseThresholdsError::Malformed(part.into()))?;
             let signal = Signal::ALL
                 .into_iter()
                 .find(|signal| signal.name() == name.trim())
-                .ok_or_else(|| {
-                    format!(
-                        "{name:?} is no eviction signal: use {}",
-                        Signal::ALL.map(Signal::name).join(", ")
-                    )
-                })?;
-            let threshold = Threshold::parse(amount.trim()).ok_or_else(|| {
-                format!(
-                    "{amount:?} is neither a quantity such as 500Mi nor a percentage below 100%"
-                )
-            })?;
+                .ok_or_else(|| ParseThresholdsError::UnknownSignal { name: name.into() })?;
+            let threshold = Threshold::parse(amount.trim())
+                .ok_or_else(|| ParseThresholdsError::InvalidAmount(amount.into()))?;
             Ok((signal, threshold))
         };
         text.split(',')
             .map(parse)
-            .collect::<Result<_, String>>()
+            .collect::<Result<_, Self::Err>>()
             .map(Self)
     }
 }
@@ -211,10 +221,10 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_threshold_is_refused_with_the_part_at_fault() {
+    fn an_invalid_threshold_is_rejected_with_the_invalid_part() {
         for (text, part) in [
             ("memory.available=1Gi", "not of the form"),
-            ("memory<1Gi", "\"memory\" is no eviction signal"),
+            ("memory<1Gi", "\"memory\" is not an eviction signal"),
             ("memory.available<-1", "\"-1\" is neither"),
             ("nodefs.available<100%", "\"100%\" is neither"),
             ("nodefs.available<much", "\"much\" is neither"),
@@ -222,6 +232,7 @@ mod tests {
             assert!(
                 text.parse::<EvictionThresholds>()
                     .unwrap_err()
+                    .to_string()
                     .contains(part),
                 "{text}"
             );

@@ -6,7 +6,7 @@
 
 use coracle_api::Quantity;
 use coracle_api::typed::Container;
-use coracle_runtime::{StorageLimits, StorageUse};
+use coracle_runtime::{StorageLimits, StorageUsage};
 use serde_json::Value;
 
 use crate::spec::pod_spec::{PodView, Role};
@@ -25,7 +25,7 @@ pub(crate) fn has_limits(pod: &PodView) -> bool {
 type Limit = (String, u64);
 
 /// Returns the eviction message if this usage exceeds one of the pod's limits.
-pub(crate) fn excess(pod: &PodView, used: &StorageUse) -> Option<String> {
+pub(crate) fn excess(pod: &PodView, used: &StorageUsage) -> Option<String> {
     let beyond = |used: Option<&u64>, limit: u64| used.is_some_and(|used| *used > limit);
     let volume =
         volume_limits(pod).find(|(name, (_, limit))| beyond(used.volumes.get(*name), *limit));
@@ -59,10 +59,10 @@ pub(crate) fn limits(pod: &PodView, container: Container<'_>) -> StorageLimits {
 
 /// Returns the sum of the containers' limits, or `None` unless every container has one.
 fn pod_limit(pod: &PodView) -> Option<Limit> {
-    let mains = pod
+    let main_containers = pod
         .containers()
         .filter(|(role, _)| matches!(role, Role::Main | Role::Sidecar));
-    let limits: Vec<Limit> = mains
+    let limits: Vec<Limit> = main_containers
         .map(|(_, container)| limit(container))
         .collect::<Option<_>>()?;
     // Keep the unit of a single limit for the message.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::Quantity;
-use coracle_runtime::Course;
+use coracle_runtime::RunMode;
 
 use super::Script;
 
@@ -33,28 +33,37 @@ pub(super) struct Load {
     pub(super) memory: u64,
 }
 
-/// Builds a container's default script. The error names the invalid annotation.
+/// An annotation whose value cannot be parsed.
+#[derive(Debug, thiserror::Error)]
+#[error("annotation {name}: {value:?} is not a valid {expected}")]
+pub(super) struct InvalidAnnotation {
+    name: &'static str,
+    value: String,
+    expected: &'static str,
+}
+
+/// Builds a container's default script.
 pub(super) fn script(
-    course: Course,
+    run_mode: RunMode,
     annotations: &BTreeMap<String, String>,
-) -> Result<Script, String> {
+) -> Result<Script, InvalidAnnotation> {
     let delay = read(annotations, DELAY, "duration", duration)?;
     let code = read(annotations, EXIT_CODE, "exit code", |text| {
         text.parse::<u8>().ok()
     })?;
-    let said = delay.is_some() || code.is_some();
+    let is_annotated = delay.is_some() || code.is_some();
     let exits = Script::exits(
         delay.unwrap_or(COMPLETES_AFTER),
         code.unwrap_or_default().into(),
     );
-    Ok(match course {
-        Course::Prepares => Script::exits(Duration::ZERO, 0),
-        Course::Serves if !said => Script::runs(),
-        Course::Accompanies => Script::runs(),
-        Course::Serves => exits,
+    Ok(match run_mode {
+        RunMode::Init => Script::exits(Duration::ZERO, 0),
+        RunMode::LongRunning if !is_annotated => Script::runs(),
+        RunMode::Sidecar => Script::runs(),
+        RunMode::LongRunning => exits,
         // Make it ready immediately. Otherwise the node would never report a one-second run as
         // running.
-        Course::Completes => Script {
+        RunMode::ToCompletion => Script {
             ready_after: Duration::ZERO,
             ..exits
         },
@@ -63,7 +72,9 @@ pub(super) fn script(
 
 /// Returns the usage of each container according to its pod's annotations, or `None` if there are
 /// none.
-pub(super) fn load(annotations: &BTreeMap<String, String>) -> Result<Option<Load>, String> {
+pub(super) fn load(
+    annotations: &BTreeMap<String, String>,
+) -> Result<Option<Load>, InvalidAnnotation> {
     let amount = |text: &str| {
         text.parse::<Quantity>()
             .ok()
@@ -81,16 +92,18 @@ pub(super) fn load(annotations: &BTreeMap<String, String>) -> Result<Option<Load
 
 fn read<T>(
     annotations: &BTreeMap<String, String>,
-    name: &str,
-    what: &str,
+    name: &'static str,
+    expected: &'static str,
     parse: impl Fn(&str) -> Option<T>,
-) -> Result<Option<T>, String> {
+) -> Result<Option<T>, InvalidAnnotation> {
     let Some(text) = annotations.get(name) else {
         return Ok(None);
     };
-    parse(text)
-        .map(Some)
-        .ok_or_else(|| format!("annotation {name}: {text:?} is no {what}"))
+    parse(text).map(Some).ok_or_else(|| InvalidAnnotation {
+        name,
+        value: text.clone(),
+        expected,
+    })
 }
 
 /// Parses an unsigned Go duration.

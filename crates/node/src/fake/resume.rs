@@ -28,7 +28,7 @@ impl FakeRuntime {
         let Some(pod) = PodView::new(Arc::clone(pod)).filter(|pod| !pod.is_terminal()) else {
             return events;
         };
-        let annotations = pod.told_metadata(&config.name).annotations;
+        let annotations = pod.exposed_metadata(&config.name).annotations;
         let load = annotations::load(&annotations)
             .ok()
             .flatten()
@@ -38,7 +38,7 @@ impl FakeRuntime {
             let Some(known) = from_status(pod.status(), spec.name(), config) else {
                 continue;
             };
-            let (Some(instance), Some(since)) = (known.instance, known.running_since) else {
+            let Some((instance, since)) = known.instance.zip(known.running_since) else {
                 continue;
             };
             let id = ContainerId {
@@ -47,11 +47,12 @@ impl FakeRuntime {
                 instance,
             };
             let ran = now.wall.saturating_since(since);
-            let pretends = annotations::script(role.course(pod.restart_policy()), &annotations);
+            let default_script =
+                annotations::script(role.run_mode(pod.restart_policy()), &annotations);
             let container = Container {
                 image: spec.image().into(),
                 env: Vec::new(),
-                pretends: Box::new(pretends.unwrap_or_else(|_| Script::runs())),
+                default_script: Box::new(default_script.unwrap_or_else(|_| Script::runs())),
                 load,
                 used_nanos: 0,
                 started: Some(now),
@@ -59,12 +60,12 @@ impl FakeRuntime {
                 exit: None,
             };
             let script = self.script_of(&container);
-            // The resolved environment is lost, so only a literal variable can match `healed_by`.
-            let healed = script.healed_by.as_ref().is_some_and(|(name, value)| {
+            // The resolved environment is lost, so only a literal variable can match `fixed_by`.
+            let is_fixed = script.fixed_by.as_ref().is_some_and(|(name, value)| {
                 spec.env()
                     .any(|own| own.name() == name && own.value() == value)
             });
-            let exit = script.exit.filter(|_| !healed);
+            let exit = script.exit.filter(|_| !is_fixed);
             if !known.ready
                 && exit
                     .as_ref()

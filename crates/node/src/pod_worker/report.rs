@@ -208,7 +208,7 @@ impl PodWorker {
             && self.containers.iter().any(Container::is_about_to_be_ready);
         // Until the Node is Ready, the node lifecycle controller would undo each report of a ready
         // pod.
-        if is_early || (context.shared.is_returning && self.step != Step::Ended) {
+        if is_early || (context.shared.is_returning && self.step != Step::Terminated) {
             self.report.outdated = true;
             return;
         }
@@ -230,7 +230,7 @@ impl PodWorker {
             }
         }
         // Delete last, after the final status has been sent and the sandbox removed.
-        if self.deleting && self.step == Step::Ended && self.sandbox == Sandbox::Removed {
+        if self.deleting && self.step == Step::Terminated && self.sandbox == Sandbox::Removed {
             self.send_delete(context);
         }
     }
@@ -252,7 +252,7 @@ impl PodWorker {
                 .restart
                 .has_happened
                 .then_some(self.restart.until.is_some()),
-            ended: self.step == Step::Ended,
+            is_terminated: self.step == Step::Terminated,
             verdict: self.verdict.as_ref(),
         }
     }
@@ -303,8 +303,13 @@ impl PodWorker {
 
     /// Handles the API server's response. A 404 or 409 means that the pod was deleted or replaced,
     /// which the watch will report.
-    pub(crate) fn answered(&mut self, id: RequestId, response: &Response, context: &Context<'_>) {
-        if self.tokens.answered(id, response, context.now) {
+    pub(crate) fn handle_response(
+        &mut self,
+        id: RequestId,
+        response: &Response,
+        context: &Context<'_>,
+    ) {
+        if self.tokens.handle_response(id, response, context.now) {
             self.objects_changed = true;
             return;
         }
@@ -313,7 +318,7 @@ impl PodWorker {
         };
         let is_final = response.is_success() || response.status == 404 || response.status == 409;
         if !is_final {
-            tracing::warn!(pod = %self.pod.key, status = response.status, "the API server refused a report");
+            tracing::warn!(pod = %self.pod.key, status = response.status, "the API server rejected a pod status update");
             self.report.due = Some(context.now.mono + self.report.backoff.next_wait());
             return;
         }

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use coracle_runtime::RuntimeError;
 use serde_json::Value;
 
 use super::{Container, ContainerId, Context, EventType, PodView, PodWorker, Step, reasons};
@@ -15,7 +16,7 @@ use crate::admission::{INFEASIBLE, Ledger, Rejection};
 #[derive(Debug, Default)]
 pub(super) struct Resize {
     /// The pod as it is in the API, while its size has not been allocated.
-    wanted: Option<Arc<PodView>>,
+    requested: Option<Arc<PodView>>,
     /// The reason why the node could not allocate the size.
     pub(super) pending: Option<Rejection>,
     /// Whether the `ResizeCompleted` Event has yet to be emitted.
@@ -25,72 +26,72 @@ pub(super) struct Resize {
 impl Resize {
     /// Returns whether the node has allocated the size in the spec.
     pub(super) fn is_allocated(&self) -> bool {
-        self.wanted.is_none()
+        self.requested.is_none()
     }
 
     /// Accepts a pod from the API, and returns it with the size of `allocated`.
     pub(super) fn hold_back(&mut self, pod: Arc<PodView>, allocated: &Value) -> Arc<PodView> {
         // An earlier rejection no longer applies if the requested size has changed.
         if !self
-            .wanted
+            .requested
             .take()
-            .is_some_and(|before| before.is_sized_as(pod.value()))
+            .is_some_and(|before| before.has_same_resources(pod.value()))
         {
             self.pending = None;
         }
-        if pod.is_sized_as(allocated) {
+        if pod.has_same_resources(allocated) {
             return pod;
         }
-        self.wanted = Some(Arc::clone(&pod));
-        pod.sized_as(allocated).map_or(pod, Arc::new)
+        self.requested = Some(Arc::clone(&pod));
+        pod.with_resources_of(allocated).map_or(pod, Arc::new)
     }
 }
 
 impl PodWorker {
     /// Returns whether the spec has a size that the node has not considered yet.
     pub(crate) fn has_new_resize(&self) -> bool {
-        self.resize.wanted.is_some() && self.resize.pending.is_none()
+        self.resize.requested.is_some() && self.resize.pending.is_none()
     }
 
     /// Allocates the requested size in the ledger. Returns `false` if the resize has to wait.
     pub(crate) fn allocate(&mut self, ledger: &mut Ledger, context: &mut Context<'_>) -> bool {
-        let goes_on = matches!(self.step, Step::Preparing | Step::Running);
-        let Some(wanted) = self.resize.wanted.clone().filter(|_| goes_on) else {
+        let continues = matches!(self.step, Step::Preparing | Step::Running);
+        let Some(requested) = self.resize.requested.clone().filter(|_| continues) else {
             return true;
         };
-        if let Err(why) = ledger.resize(&wanted, &context.shared.config) {
+        if let Err(rejection) = ledger.resize(&requested, &context.shared.config) {
             if self.resize.pending.is_none() {
-                let reason = if why.reason == INFEASIBLE {
+                let reason = if rejection.reason == INFEASIBLE {
                     reasons::RESIZE_INFEASIBLE
                 } else {
                     reasons::RESIZE_DEFERRED
                 };
                 context.event(
-                    &wanted,
+                    &requested,
                     None,
                     EventType::Warning,
                     reason,
-                    why.message.clone(),
+                    rejection.message.clone(),
                 );
             }
-            self.resize.pending = Some(why);
+            self.resize.pending = Some(rejection);
             return false;
         }
         context.event(
-            &wanted,
+            &requested,
             None,
             EventType::Normal,
             reasons::RESIZE_STARTED,
             "Pod resize started".into(),
         );
-        for ((_, spec), container) in wanted.containers().zip(&mut self.containers) {
-            container.allocate(spec, &self.pod, &wanted);
+        for ((_, spec), container) in requested.containers().zip(&mut self.containers) {
+            container.allocate(spec, &self.pod, &requested);
         }
         self.resize = Resize {
             has_started: true,
             ..Resize::default()
         };
-        self.pod = wanted;
+        self.pod = requested;
         // Downward API volumes may expose the resources, so they need a refresh.
         self.objects_changed = true;
         true
@@ -100,7 +101,7 @@ impl PodWorker {
     pub(crate) fn resized(
         &mut self,
         id: &ContainerId,
-        result: Result<(), String>,
+        result: Result<(), RuntimeError>,
         context: &mut Context<'_>,
     ) {
         let pod = Arc::clone(&self.pod);

@@ -77,6 +77,6 @@ impl PodWorker {
                 .iter()
                 .any(|container| container.role == Role::Main && container.instance.is_some())
         };
-        self.restart.has_happened && self.step != Step::Ended && ran()
+        self.restart.has_happened && self.step != Step::Terminated && ran()
     }
 }

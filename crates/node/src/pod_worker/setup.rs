@@ -1,5 +1,6 @@
 //! Acquires and releases a pod's address, sandbox and volumes.
 
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,22 +8,40 @@ use std::time::Duration;
 use coracle_api::typed::{PodStatus, PortProtocol};
 use coracle_base::{Backoff, Instant};
 use coracle_runtime::{
-    HostPort, Namespaces, RuntimeCommand, RuntimeKind, Sandbox as SandboxSpec, VolumeSource,
+    HostPort, Namespaces, RuntimeCommand, RuntimeError, RuntimeKind, Sandbox as SandboxSpec,
+    VolumeSource,
 };
 
 use super::{Container, Context, EventType, PodWorker, Step, reasons};
 use crate::container::runtime_of_container;
 use crate::spec::budget::Budget;
 use crate::spec::downward::Downward;
-use crate::spec::pod_spec::PodView;
+use crate::spec::pod_spec::{FqdnTooLong, PodView};
 use crate::spec::resolver;
-use crate::volume::contents;
+use crate::volume::{VolumeError, contents};
 use crate::{NodeConfig, Output, RuntimeFeature, RuntimeInfo};
 
 /// The delay before retrying to set up a sandbox, a volume or an address.
 const RETRY: Duration = Duration::from_secs(10);
 /// The maximum backoff between pulls of an image volume, the same as for a container's image.
 const PULL_RETRY_MAX: Duration = Duration::from_mins(5);
+
+/// Why a pod's sandbox cannot be created.
+#[derive(Debug, thiserror::Error)]
+enum SandboxError {
+    #[error("RuntimeClass {0:?} not found")]
+    ClassNotFound(String),
+    #[error("failed to get sandbox runtime: no runtime for {0:?} is configured")]
+    UnknownHandler(String),
+    #[error("failed to get sandbox runtime: its class and its annotation ({0:?}) disagree")]
+    ConflictingHandler(String),
+    #[error("the node has no free pod address")]
+    NoFreeAddress,
+    #[error(transparent)]
+    Hostname(FqdnTooLong),
+    #[error(transparent)]
+    Runtime(RuntimeError),
+}
 
 /// The pod's sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +60,7 @@ pub(super) enum Sandbox {
 #[derive(Debug)]
 pub(super) struct VolumeState {
     /// The contents last given to the runtime, or the error that prevented it.
-    wanted: Result<VolumeSource, String>,
+    desired: Result<VolumeSource, VolumeError>,
     /// Whether the runtime has written the volume.
     written: bool,
     /// When to retry after a failed write.
@@ -63,12 +82,16 @@ impl PodWorker {
             .min();
         // A pod that is waiting for its sandbox does not request tokens, so a due token must not
         // wake it.
-        let asks = self.step != Step::Preparing
+        let requests_tokens = self.step != Step::Preparing
             || matches!(self.sandbox, Sandbox::Creating | Sandbox::Ready);
-        [sandbox, volumes, self.tokens.next_wakeup().filter(|_| asks)]
-            .into_iter()
-            .flatten()
-            .min()
+        [
+            sandbox,
+            volumes,
+            self.tokens.next_wakeup().filter(|_| requests_tokens),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Creates the sandbox and the volumes concurrently, and then lets the containers start.
@@ -76,8 +99,8 @@ impl PodWorker {
         if self.sandbox_is_due(context) {
             match self.decide_runtime(context) {
                 Ok(Some(runtime)) => self.create_sandbox(runtime, context),
-                Ok(None) => return self.ask_image(context),
-                Err(why) => self.sandbox_failed(&why, context),
+                Ok(None) => return self.request_image(context),
+                Err(error) => self.sandbox_failed(&error, context),
             }
         }
         if !matches!(self.sandbox, Sandbox::Creating | Sandbox::Ready)
@@ -88,7 +111,7 @@ impl PodWorker {
         let has_failed = self
             .volumes
             .values()
-            .any(|volume| volume.wanted.is_err() || volume.retry.is_some());
+            .any(|volume| volume.desired.is_err() || volume.retry.is_some());
         if std::mem::take(&mut self.objects_changed) || has_failed || self.volumes.is_empty() {
             self.refresh_volumes(context);
         }
@@ -118,7 +141,7 @@ impl PodWorker {
         let config = &context.shared.config;
         let hostname = match self.pod.hostname(&config.cluster_domain) {
             Ok(hostname) => hostname,
-            Err(why) => return self.sandbox_failed(&why, context),
+            Err(error) => return self.sandbox_failed(&SandboxError::Hostname(error), context),
         };
         let features = config.runtimes.get(&runtime).map(|info| &info.features);
         let shares_host =
@@ -132,7 +155,7 @@ impl PodWorker {
             self.address = Some(config.address);
         } else if !self.holds_address {
             let Some(address) = context.shared.addresses.take(runtime) else {
-                return self.sandbox_failed("the node has no free pod address", context);
+                return self.sandbox_failed(&SandboxError::NoFreeAddress, context);
             };
             self.take_address(address, context);
         }
@@ -167,11 +190,14 @@ impl PodWorker {
     /// Chooses the sandbox's runtime. In order of precedence: the RuntimeClass or annotation, the
     /// node's only runtime, an earlier choice, and the images. Returns `None` while the images are
     /// unknown.
-    fn decide_runtime(&mut self, context: &Context<'_>) -> Result<Option<RuntimeKind>, String> {
-        let asked = self
-            .asked_runtime(context)?
+    fn decide_runtime(
+        &mut self,
+        context: &Context<'_>,
+    ) -> Result<Option<RuntimeKind>, SandboxError> {
+        let requested = self
+            .requested_runtime(context)?
             .or_else(|| context.shared.config.only_runtime());
-        if let Some(runtime) = asked {
+        if let Some(runtime) = requested {
             self.set_runtime(runtime, true);
         } else if self.runtime.is_none()
             && let Some(runtime) = self.runtime_of_images(context)
@@ -183,9 +209,9 @@ impl PodWorker {
 
     /// Records the sandbox's runtime. A runtime that the pod requested runs all its containers. So
     /// does an in-process runtime, because no other container can join its network.
-    pub(super) fn set_runtime(&mut self, runtime: RuntimeKind, is_asked: bool) {
+    pub(super) fn set_runtime(&mut self, runtime: RuntimeKind, is_requested: bool) {
         self.runtime = Some(runtime);
-        self.only = (is_asked || runtime != RuntimeKind::Container).then_some(runtime);
+        self.only = (is_requested || runtime != RuntimeKind::Container).then_some(runtime);
         for container in &mut self.containers {
             container.only = self.only;
         }
@@ -198,7 +224,7 @@ impl PodWorker {
         let mut deciding = self
             .containers
             .iter()
-            .filter(|container| container.may_decide())
+            .filter(|container| container.may_determine_runtime())
             .peekable();
         if deciding.peek().is_none() {
             return context.shared.config.runtimes.keys().next().copied();
@@ -215,10 +241,10 @@ impl PodWorker {
     }
 
     /// Requests the first unknown image, because the images determine the sandbox's runtime.
-    fn ask_image(&mut self, context: &mut Context<'_>) {
+    fn request_image(&mut self, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         let unknown = |container: &&mut Container| {
-            container.may_decide() && container.runtime_of_image().is_none()
+            container.may_determine_runtime() && container.runtime_of_image().is_none()
         };
         if let Some(container) = self.containers.iter_mut().find(unknown) {
             container.advance_pull(&pod, context);
@@ -226,16 +252,19 @@ impl PodWorker {
     }
 
     /// Returns the runtime that the pod requests through its RuntimeClass or annotation, if any.
-    fn asked_runtime(&self, context: &Context<'_>) -> Result<Option<RuntimeKind>, String> {
+    fn requested_runtime(
+        &self,
+        context: &Context<'_>,
+    ) -> Result<Option<RuntimeKind>, SandboxError> {
         let (class, annotation) = self.pod.runtime();
         let of_class = match class {
             Some(class) => {
                 let handler = context.shared.objects.runtime_handler(class);
-                Some(handler.ok_or_else(|| format!("RuntimeClass {class:?} not found"))?)
+                Some(handler.ok_or_else(|| SandboxError::ClassNotFound(class.into()))?)
             }
             None => None,
         };
-        let mut asked = None;
+        let mut requested = None;
         for handler in of_class.as_deref().into_iter().chain(annotation) {
             let takes = |info: &RuntimeInfo| {
                 info.handlers
@@ -249,23 +278,21 @@ impl PodWorker {
                 .iter()
                 .find(|(_, info)| takes(info))
                 .map(|(runtime, _)| *runtime);
-            let unknown = || {
-                format!("failed to get sandbox runtime: no runtime for {handler:?} is configured")
-            };
-            let found = found.ok_or_else(unknown)?;
-            if asked.replace(found).is_some_and(|before| before != found) {
-                return Err(format!(
-                    "failed to get sandbox runtime: its class and its annotation ({handler:?}) disagree"
-                ));
+            let found = found.ok_or_else(|| SandboxError::UnknownHandler(handler.into()))?;
+            if requested
+                .replace(found)
+                .is_some_and(|before| before != found)
+            {
+                return Err(SandboxError::ConflictingHandler(handler.into()));
             }
         }
-        Ok(asked)
+        Ok(requested)
     }
 
     /// Handles the result of creating the sandbox.
     pub(crate) fn sandbox_created(
         &mut self,
-        result: Result<(), String>,
+        result: Result<(), RuntimeError>,
         context: &mut Context<'_>,
     ) {
         if self.sandbox != Sandbox::Creating {
@@ -273,12 +300,12 @@ impl PodWorker {
         }
         match result {
             Ok(()) => self.sandbox = Sandbox::Ready,
-            Err(why) => self.sandbox_failed(&why, context),
+            Err(error) => self.sandbox_failed(&SandboxError::Runtime(error), context),
         }
     }
 
-    fn sandbox_failed(&mut self, why: &str, context: &mut Context<'_>) {
-        let message = format!("Failed to create pod sandbox: {why}");
+    fn sandbox_failed(&mut self, error: &SandboxError, context: &mut Context<'_>) {
+        let message = format!("Failed to create pod sandbox: {error}");
         context.event(
             &self.pod,
             None,
@@ -319,7 +346,7 @@ impl PodWorker {
                 .and_then(|runtime| context.shared.config.runtimes.get(&runtime));
             let host_paths =
                 runtime.is_some_and(|info| info.features.contains(&RuntimeFeature::HostPaths));
-            let wanted = contents(
+            let desired = contents(
                 volume,
                 &context.shared.objects,
                 tokens,
@@ -331,7 +358,7 @@ impl PodWorker {
             let again = known
                 .and_then(|known| known.retry)
                 .is_some_and(|retry| retry <= now);
-            if known.is_some_and(|known| known.wanted == wanted) && !again {
+            if known.is_some_and(|known| known.desired == desired) && !again {
                 continue;
             }
             let written = known.is_some_and(|known| known.written);
@@ -339,20 +366,20 @@ impl PodWorker {
                 || Backoff::new(RETRY, PULL_RETRY_MAX),
                 |known| known.backoff,
             );
-            match &wanted {
+            match &desired {
                 Ok(source) => context.command(RuntimeCommand::WriteVolume {
                     pod: pod.uid.clone(),
                     volume: volume.name().into(),
                     source: source.clone(),
                 }),
                 // The claim's directory is still being created, which is not worth a warning.
-                Err(why) if why == crate::volume::claim::FOLDER_PENDING => {}
-                Err(why) => self.mount_failed(volume.name(), why, context),
+                Err(VolumeError::DirectoryPending) => {}
+                Err(error) => self.mount_failed(volume.name(), error, context),
             }
             self.volumes.insert(
                 volume.name().into(),
                 Box::new(VolumeState {
-                    wanted,
+                    desired,
                     written,
                     retry: None,
                     backoff,
@@ -361,8 +388,8 @@ impl PodWorker {
         }
     }
 
-    fn mount_failed(&self, volume: &str, why: &str, context: &mut Context<'_>) {
-        let message = format!("MountVolume.SetUp failed for volume {volume:?} : {why}");
+    fn mount_failed(&self, volume: &str, error: &dyn Display, context: &mut Context<'_>) {
+        let message = format!("MountVolume.SetUp failed for volume {volume:?} : {error}");
         context.event(
             &self.pod,
             None,
@@ -376,19 +403,19 @@ impl PodWorker {
     pub(crate) fn volume_written(
         &mut self,
         name: &str,
-        result: Result<(), String>,
+        result: Result<(), RuntimeError>,
         context: &mut Context<'_>,
     ) {
         let Some(volume) = self.volumes.get_mut(name) else {
             return;
         };
-        let is_image = matches!(volume.wanted, Ok(VolumeSource::Image { .. }));
+        let is_image = matches!(volume.desired, Ok(VolumeSource::Image { .. }));
         // Show a failed pull in the status of each container that is waiting for the volume.
         if is_image {
             let failure = result
                 .as_ref()
                 .err()
-                .map(|why| (reasons::ERR_IMAGE_PULL, format!("volume {name:?}: {why}")));
+                .map(|cause| (reasons::ERR_IMAGE_PULL, format!("volume {name:?}: {cause}")));
             for container in self
                 .containers
                 .iter_mut()
@@ -406,7 +433,7 @@ impl PodWorker {
         }
         match result {
             Ok(()) => volume.written = true,
-            Err(why) => {
+            Err(error) => {
                 volume.retry = Some(
                     context.now.mono
                         + if is_image {
@@ -415,7 +442,7 @@ impl PodWorker {
                             RETRY
                         },
                 );
-                self.mount_failed(name, &why, context);
+                self.mount_failed(name, &error, context);
             }
         }
     }

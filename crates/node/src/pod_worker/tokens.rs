@@ -26,6 +26,16 @@ const RETRY: Duration = Duration::from_secs(10);
 /// Identifies a pod's token by its audience and its lifetime in seconds.
 pub(crate) type TokenKey = (String, i64);
 
+/// Why a token request failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TokenError {
+    /// The API server responded with an error.
+    #[error("failed to fetch token: {message}")]
+    Rejected { message: String },
+    #[error("failed to fetch token: the response has no token")]
+    Missing,
+}
+
 /// A token that is kept across restarts of the agent.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TokenCheckpoint {
@@ -45,11 +55,11 @@ pub(crate) struct Tokens {
 
 #[derive(Debug)]
 struct Token {
-    text: Result<String, String>,
+    text: Result<String, TokenError>,
     since: Timestamp,
     /// When to request the token again.
     due: Instant,
-    asked: Option<RequestId>,
+    in_flight: Option<RequestId>,
 }
 
 /// Returns the key of the token that a projection requests.
@@ -63,21 +73,21 @@ pub(crate) fn key_of(source: ServiceAccountTokenProjection<'_>) -> TokenKey {
 impl Tokens {
     /// Restores checkpointed tokens. They are due for renewal immediately, because the cluster may
     /// have replaced its signing key.
-    pub(super) fn restore(kept: Vec<TokenCheckpoint>, now: Now) -> Self {
-        let token = |kept: TokenCheckpoint| {
-            let key = (kept.audience, kept.seconds);
+    pub(super) fn restore(saved: Vec<TokenCheckpoint>, now: Now) -> Self {
+        let token = |saved: TokenCheckpoint| {
+            let key = (saved.audience, saved.seconds);
             (
                 key,
                 Token {
-                    text: Ok(kept.token),
-                    since: kept.since,
+                    text: Ok(saved.token),
+                    since: saved.since,
                     due: now.mono,
-                    asked: None,
+                    in_flight: None,
                 },
             )
         };
         Self {
-            by_key: kept.into_iter().map(token).collect(),
+            by_key: saved.into_iter().map(token).collect(),
         }
     }
 
@@ -93,12 +103,12 @@ impl Tokens {
     pub(super) fn renew(&mut self, now: Instant) {
         for token in self.by_key.values_mut() {
             token.due = now;
-            token.asked = None;
+            token.in_flight = None;
         }
     }
 
     pub(super) fn checkpoint(&self) -> Vec<TokenCheckpoint> {
-        let kept = |((audience, seconds), token): (&TokenKey, &Token)| {
+        let saved = |((audience, seconds), token): (&TokenKey, &Token)| {
             let text = token
                 .text
                 .as_ref()
@@ -112,22 +122,22 @@ impl Tokens {
                 since: token.since,
             })
         };
-        self.by_key.iter().filter_map(kept).collect()
+        self.by_key.iter().filter_map(saved).collect()
     }
 
     /// Returns a token or the reason why its request failed, or `None` before the first response.
-    pub(crate) fn text(&self, key: &TokenKey) -> Option<Result<Bytes, String>> {
+    pub(crate) fn text(&self, key: &TokenKey) -> Option<Result<Bytes, TokenError>> {
         match &self.by_key.get(key)?.text {
             Ok(text) if text.is_empty() => None,
             Ok(text) => Some(Ok(Bytes::from(text.clone()))),
-            Err(why) => Some(Err(why.clone())),
+            Err(cause) => Some(Err(cause.clone())),
         }
     }
 
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
         self.by_key
             .values()
-            .filter(|token| token.asked.is_none())
+            .filter(|token| token.in_flight.is_none())
             .map(|token| token.due)
             .min()
     }
@@ -141,12 +151,12 @@ impl Tokens {
                 text: Ok(String::new()),
                 since: now.wall,
                 due: now.mono,
-                asked: None,
+                in_flight: None,
             };
             let token = self.by_key.entry(key.clone()).or_insert_with(unknown);
-            if token.asked.is_none() && token.due <= now.mono {
+            if token.in_flight.is_none() && token.due <= now.mono {
                 let user = UserInfo::node(&context.shared.config.name);
-                token.asked =
+                token.in_flight =
                     Some(context.request(Purpose::Pod(pod.uid.clone()), request(pod, &key, user)));
             }
         }
@@ -155,15 +165,15 @@ impl Tokens {
 
     /// Handles the response to a token request. Returns `false` if `id` is not one of those
     /// requests.
-    pub(super) fn answered(&mut self, id: RequestId, response: &Response, now: Now) -> bool {
+    pub(super) fn handle_response(&mut self, id: RequestId, response: &Response, now: Now) -> bool {
         let found = self
             .by_key
             .iter_mut()
-            .find(|(_, token)| token.asked == Some(id));
+            .find(|(_, token)| token.in_flight == Some(id));
         let Some(((_, seconds), token)) = found else {
             return false;
         };
-        token.asked = None;
+        token.in_flight = None;
         let failure = response.failure().map(|status| status.message);
         let value = response.value();
         match (failure, value["status"]["token"].as_str()) {
@@ -172,11 +182,13 @@ impl Tokens {
                 token.since = now.wall;
                 token.due = now.mono + refresh(*seconds);
             }
-            (why, _) => {
-                let why = why.unwrap_or_else(|| "the answer has no token".into());
+            (failure, _) => {
+                let error = failure.map_or(TokenError::Missing, |message| TokenError::Rejected {
+                    message,
+                });
                 // If the pod already has a token, it keeps using that one.
                 if token.text.as_ref().map_or(true, String::is_empty) {
-                    token.text = Err(format!("failed to fetch token: {why}"));
+                    token.text = Err(error);
                 }
                 token.due = now.mono + RETRY;
             }
@@ -187,8 +199,8 @@ impl Tokens {
 
 /// Returns the time until a token with this lifetime is renewed.
 fn refresh(seconds: i64) -> Duration {
-    let whole = Duration::from_secs(seconds.unsigned_abs());
-    (whole * REFRESH_PERCENT / 100).min(REFRESH_MAX)
+    let lifetime = Duration::from_secs(seconds.unsigned_abs());
+    (lifetime * REFRESH_PERCENT / 100).min(REFRESH_MAX)
 }
 
 /// Returns when to renew a token received at `since`. A token from the future is not valid yet, so
@@ -212,7 +224,8 @@ fn keys(pod: &PodView) -> impl Iterator<Item = TokenKey> {
         .map(key_of)
 }
 
-fn request(pod: &PodView, (audience, seconds): &TokenKey, user: UserInfo) -> Request {
+fn request(pod: &PodView, key: &TokenKey, user: UserInfo) -> Request {
+    let (audience, seconds) = key;
     let path = format!(
         "/api/v1/namespaces/{}/serviceaccounts/{}/token",
         pod.namespace(),

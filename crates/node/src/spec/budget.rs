@@ -12,6 +12,15 @@ const VOLUMES_BYTES_MAX: usize = 64 << 20;
 /// The maximum depth of a path in a volume. Runtimes create and remove directories recursively.
 const PATH_LEVELS_MAX: usize = 64;
 
+/// A pod's spec expands beyond one of the limits.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum LimitError {
+    #[error("{subject} take more than {limit} bytes")]
+    TooLarge { subject: &'static str, limit: usize },
+    #[error("a path in a volume must have at most {PATH_LEVELS_MAX} levels")]
+    PathTooDeep,
+}
+
 /// A byte budget that callers charge before they allocate.
 #[derive(Debug)]
 pub(crate) struct Budget {
@@ -42,25 +51,23 @@ impl Budget {
     }
 
     /// Charges `bytes` to the budget. After the first error, every call fails.
-    pub(crate) fn spend(&self, bytes: usize) -> Result<(), String> {
+    pub(crate) fn spend(&self, bytes: usize) -> Result<(), LimitError> {
         self.spent.set(self.spent.get().saturating_add(bytes));
         if self.spent.get() > self.limit {
-            return Err(format!(
-                "{} take more than {} bytes",
-                self.subject, self.limit
-            ));
+            return Err(LimitError::TooLarge {
+                subject: self.subject,
+                limit: self.limit,
+            });
         }
         Ok(())
     }
 }
 
 /// Returns the depth of a path in a volume, or an error if it is too deep.
-pub(crate) fn levels(path: &str) -> Result<usize, String> {
+pub(crate) fn levels(path: &str) -> Result<usize, LimitError> {
     let levels = path.split('/').count();
     if levels > PATH_LEVELS_MAX {
-        return Err(format!(
-            "a path in a volume must have at most {PATH_LEVELS_MAX} levels"
-        ));
+        return Err(LimitError::PathTooDeep);
     }
     Ok(levels)
 }

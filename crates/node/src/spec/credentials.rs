@@ -30,6 +30,15 @@ const DOCKER_HUB: [&str; 3] = [
 /// The maximum number of logins from one keyring that are tried for an image.
 const LOGINS_MAX: usize = 16;
 
+/// Why a Docker configuration file cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum DockerConfigError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error("the auth of {server:?} is not user:password in base64")]
+    InvalidAuth { server: String },
+}
+
 /// Registry credentials, keyed by a host with an optional port and path prefix.
 #[derive(Debug, Default)]
 pub struct Keyring {
@@ -60,9 +69,8 @@ impl Keyring {
     /// # Errors
     ///
     /// Fails if the file is invalid, or if an entry's `auth` is not a username and password.
-    pub fn add_docker_config(&mut self, text: &[u8]) -> Result<(), String> {
-        let config: DockerConfig =
-            serde_json::from_slice(text).map_err(|error| error.to_string())?;
+    pub fn add_docker_config(&mut self, text: &[u8]) -> Result<(), DockerConfigError> {
+        let config: DockerConfig = serde_json::from_slice(text)?;
         self.add_entries(config.auths)
     }
 
@@ -71,11 +79,11 @@ impl Keyring {
     /// # Errors
     ///
     /// Fails if the file is invalid, or if an entry's `auth` is not a username and password.
-    pub fn add_dockercfg(&mut self, text: &[u8]) -> Result<(), String> {
-        self.add_entries(serde_json::from_slice(text).map_err(|error| error.to_string())?)
+    pub fn add_dockercfg(&mut self, text: &[u8]) -> Result<(), DockerConfigError> {
+        self.add_entries(serde_json::from_slice(text)?)
     }
 
-    fn add_entries(&mut self, entries: BTreeMap<String, Entry>) -> Result<(), String> {
+    fn add_entries(&mut self, entries: BTreeMap<String, Entry>) -> Result<(), DockerConfigError> {
         for (server, entry) in entries {
             let login = if !entry.identity_token.is_empty() {
                 Login::of_token(entry.identity_token)
@@ -85,8 +93,8 @@ impl Keyring {
                     password: entry.password,
                 }
             } else {
-                decode(&entry.auth).ok_or_else(|| {
-                    format!("the auth of {server:?} is not user:password in base64")
+                decode(&entry.auth).ok_or_else(|| DockerConfigError::InvalidAuth {
+                    server: server.clone(),
                 })?
             };
             if login.username.is_empty() && login.password.is_empty() {
@@ -186,15 +194,15 @@ fn glob_matches(glob: &str, part: &str) -> bool {
     // exponential time.
     let mut star = None;
     loop {
-        let wanted = glob.next();
-        if wanted == Some('*') {
+        let expected = glob.next();
+        if expected == Some('*') {
             star = Some((glob.clone(), part.clone()));
             continue;
         }
         let Some(found) = part.next() else {
-            return wanted.is_none();
+            return expected.is_none();
         };
-        if wanted != Some(found) && wanted != Some('?') {
+        if expected != Some(found) && expected != Some('?') {
             let Some((behind, from)) = &mut star else {
                 return false;
             };
@@ -305,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn dockers_own_registry_has_many_names() {
+    fn docker_hub_has_many_names() {
         for name in [
             "https://index.docker.io/v1/",
             "docker.io",
@@ -323,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_token_goes_before_the_password_that_it_stands_for() {
+    fn an_identity_token_takes_precedence_over_the_password() {
         let auth = STANDARD.encode("00000000-0000-0000-0000-000000000000:");
         let keyring = keyring(json!({"r:1": {"auth": auth, "identitytoken": "t"}}));
         let logins = keyring.logins("r:1/web");
@@ -334,13 +342,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_configuration_is_refused() {
+    fn an_invalid_configuration_is_rejected() {
         assert!(Keyring::default().add_docker_config(b"{").is_err());
         let odd = json!({"auths": {"r": {"auth": "%"}}}).to_string();
         assert!(
             Keyring::default()
                 .add_docker_config(odd.as_bytes())
                 .unwrap_err()
+                .to_string()
                 .contains("\"r\"")
         );
         let mut old = Keyring::default();

@@ -9,6 +9,19 @@ use serde_json::Value;
 use crate::NodeConfig;
 use crate::spec::pod_spec::{PodView, non_empty};
 
+/// Why a `fieldRef` or a `resourceFieldRef` cannot be resolved.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum DownwardError {
+    #[error("fieldPath {path:?} does not support subscript")]
+    UnsupportedSubscript { path: String },
+    #[error("unsupported fieldPath: {path}")]
+    UnsupportedField { path: String },
+    #[error("container {name} not found")]
+    ContainerNotFound { name: String },
+    #[error("unsupported container resource : {resource}")]
+    UnsupportedResource { resource: String },
+}
+
 /// The sources of the fields.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Downward<'a> {
@@ -20,7 +33,7 @@ pub(crate) struct Downward<'a> {
 
 impl Downward<'_> {
     /// Resolves a `fieldRef`.
-    pub(crate) fn field(&self, path: &str) -> Result<String, String> {
+    pub(crate) fn field(&self, path: &str) -> Result<String, DownwardError> {
         let meta = Pod(self.pod.value()).metadata();
         if let Some((map, key)) = subscript(path) {
             return match map {
@@ -28,7 +41,7 @@ impl Downward<'_> {
                 "metadata.annotations" => {
                     Ok(meta.annotations().get(key).unwrap_or_default().into())
                 }
-                _ => Err(format!("fieldPath {path:?} does not support subscript")),
+                _ => Err(DownwardError::UnsupportedSubscript { path: path.into() }),
             };
         }
         match path {
@@ -44,7 +57,7 @@ impl Downward<'_> {
                 .address
                 .map(|address| address.to_string())
                 .unwrap_or_default()),
-            _ => Err(format!("unsupported fieldPath: {path}")),
+            _ => Err(DownwardError::UnsupportedField { path: path.into() }),
         }
     }
 
@@ -54,7 +67,7 @@ impl Downward<'_> {
         &self,
         field: ResourceFieldSelector<'_>,
         own: Option<Container<'_>>,
-    ) -> Result<String, String> {
+    ) -> Result<String, DownwardError> {
         let named = non_empty(field.container_name());
         let container = match (named, own) {
             (None, Some(own)) => own,
@@ -65,7 +78,7 @@ impl Downward<'_> {
                     .containers()
                     .find(|(_, container)| container.name() == name);
                 found
-                    .ok_or_else(|| format!("container {name} not found"))?
+                    .ok_or_else(|| DownwardError::ContainerNotFound { name: name.into() })?
                     .1
             }
         };
@@ -77,7 +90,9 @@ impl Downward<'_> {
             .resource()
             .split_once('.')
             .filter(|(list, _)| matches!(*list, "limits" | "requests"))
-            .ok_or_else(|| format!("unsupported container resource : {}", field.resource()))?;
+            .ok_or_else(|| DownwardError::UnsupportedResource {
+                resource: field.resource().into(),
+            })?;
         let fallback = match (list, resource) {
             ("limits", "cpu") => Quantity::from_millis(self.config.allocatable(resource) as i64),
             ("limits", "memory") => Quantity::from_units(self.config.allocatable(resource) as i64),

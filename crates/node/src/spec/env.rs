@@ -10,11 +10,37 @@ use coracle_api::typed::{Container, EnvVar, Service, ServicePort};
 use serde_json::Value;
 
 use crate::objects::{Data, Objects};
-use crate::spec::budget::Budget;
-use crate::spec::downward::Downward;
+use crate::spec::budget::{Budget, LimitError};
+use crate::spec::downward::{Downward, DownwardError};
 
 /// The overhead charged for each variable, in addition to its name and value.
 const VARIABLE_BYTES: usize = 32;
+
+/// Why a container's environment cannot be resolved.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum EnvError {
+    #[error("configmap {0:?} not found")]
+    ConfigMapNotFound(String),
+    #[error("secret {0:?} not found")]
+    SecretNotFound(String),
+    #[error("couldn't find key {key} in {kind} {namespace}/{name}")]
+    KeyNotFound {
+        kind: &'static str,
+        namespace: String,
+        name: String,
+        key: String,
+    },
+    #[error("the source of variable {variable} is not supported")]
+    UnsupportedSource { variable: String },
+    #[error("missing value for {}", .variables.join(", "))]
+    MissingValues { variables: Vec<String> },
+    #[error("{cause}: set enableServiceLinks to false")]
+    TooManyServiceLinks { cause: LimitError },
+    #[error(transparent)]
+    Limit(#[from] LimitError),
+    #[error(transparent)]
+    Downward(#[from] DownwardError),
+}
 
 /// A container's variables in the order of their definition. Redefining a name replaces its value
 /// in place.
@@ -33,7 +59,7 @@ impl Environment {
         container: Container<'_>,
         objects: &Objects,
         downward: Downward<'_>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, EnvError> {
         let namespace = downward.pod.namespace();
         let links = downward.pod.spec().enable_service_links().unwrap_or(true);
         let budget = Budget::of_container(downward.pod.containers().count());
@@ -81,13 +107,13 @@ impl Environment {
     }
 
     /// Expands `$(NAME)` in a string such as an element of `command` or `args`.
-    pub(crate) fn expand(&self, text: &str) -> Result<String, String> {
+    pub(crate) fn expand(&self, text: &str) -> Result<String, EnvError> {
         expand(text, &self.budget, |name| self.value(name))
     }
 
     /// Expands a `subPathExpr`. Every name must have a value, because otherwise pods that expect
     /// separate paths would share one.
-    pub(crate) fn expand_path(&self, text: &str) -> Result<String, String> {
+    pub(crate) fn expand_path(&self, text: &str) -> Result<String, EnvError> {
         let missing = RefCell::new(BTreeSet::new());
         let expanded = expand(text, &self.budget, |name| {
             let value = self.value(name).filter(|value| !value.is_empty());
@@ -100,7 +126,7 @@ impl Environment {
         if missing.is_empty() {
             Ok(expanded)
         } else {
-            Err(format!("missing value for {}", missing.join(", ")))
+            Err(EnvError::MissingValues { variables: missing })
         }
     }
 
@@ -122,18 +148,18 @@ impl Environment {
         container: Container<'_>,
         objects: &Objects,
         namespace: &str,
-    ) -> Result<(), String> {
+    ) -> Result<(), EnvError> {
         for source in container.env_from() {
             let prefix = source.prefix();
             let data = if let Some(reference) = source.config_map_ref().present() {
                 let found = objects.config_map(namespace, reference.name());
                 present(found, reference.optional(), || {
-                    format!("configmap {:?} not found", reference.name())
+                    EnvError::ConfigMapNotFound(reference.name().into())
                 })?
             } else if let Some(reference) = source.secret_ref().present() {
                 let found = objects.secret(namespace, reference.name());
                 present(found, reference.optional(), || {
-                    format!("secret {:?} not found", reference.name())
+                    EnvError::SecretNotFound(reference.name().into())
                 })?
             } else {
                 None
@@ -153,8 +179,8 @@ impl Environment {
 fn present<T>(
     found: Option<T>,
     optional: Option<bool>,
-    error: impl FnOnce() -> String,
-) -> Result<Option<T>, String> {
+    error: impl FnOnce() -> EnvError,
+) -> Result<Option<T>, EnvError> {
     match found {
         None if optional != Some(true) => Err(error()),
         found => Ok(found),
@@ -166,7 +192,7 @@ fn value_from(
     container: Container<'_>,
     objects: &Objects,
     downward: Downward<'_>,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, EnvError> {
     let Some(source) = variable.value_from().present() else {
         return Ok(None);
     };
@@ -175,35 +201,40 @@ fn value_from(
         data.and_then(|data| data.get(key))
             .map(|value| String::from_utf8_lossy(value).into_owned())
     };
+    let key_not_found = |kind: &'static str, name: &str, key: &str| EnvError::KeyNotFound {
+        kind,
+        namespace: namespace.into(),
+        name: name.into(),
+        key: key.into(),
+    };
     if let Some(field) = source.field_ref().present() {
-        downward.field(field.field_path()).map(Some)
+        Ok(Some(downward.field(field.field_path())?))
     } else if let Some(field) = source.resource_field_ref().present() {
-        downward.resource(field, Some(container)).map(Some)
+        Ok(Some(downward.resource(field, Some(container))?))
     } else if let Some(reference) = source.config_map_key_ref().present() {
         let name = reference.name();
         let key = reference.key();
         let data = objects.config_map(namespace, name);
         let data = present(data, reference.optional(), || {
-            format!("configmap {name:?} not found")
+            EnvError::ConfigMapNotFound(name.into())
         })?;
         present(pick(data, key), reference.optional(), || {
-            format!("couldn't find key {key} in ConfigMap {namespace}/{name}")
+            key_not_found("ConfigMap", name, key)
         })
     } else if let Some(reference) = source.secret_key_ref().present() {
         let name = reference.name();
         let key = reference.key();
         let data = objects.secret(namespace, name);
         let data = present(data, reference.optional(), || {
-            format!("secret {name:?} not found")
+            EnvError::SecretNotFound(name.into())
         })?;
         present(pick(data, key), reference.optional(), || {
-            format!("couldn't find key {key} in Secret {namespace}/{name}")
+            key_not_found("Secret", name, key)
         })
     } else {
-        Err(format!(
-            "the source of variable {} is not supported",
-            variable.name()
-        ))
+        Err(EnvError::UnsupportedSource {
+            variable: variable.name().into(),
+        })
     }
 }
 
@@ -213,7 +244,7 @@ fn service_variables(
     objects: &Objects,
     namespace: Option<&str>,
     budget: &Budget,
-) -> Result<BTreeMap<String, String>, String> {
+) -> Result<BTreeMap<String, String>, EnvError> {
     let mut variables = BTreeMap::new();
     if let Some(service) = objects.service("default", "kubernetes") {
         add_service(&mut variables, "kubernetes", &service);
@@ -230,7 +261,7 @@ fn service_variables(
             .sum();
         budget
             .spend(bytes)
-            .map_err(|why| format!("{why}: set enableServiceLinks to false"))?;
+            .map_err(|cause| EnvError::TooManyServiceLinks { cause })?;
         variables.extend(own);
     }
     Ok(variables)
@@ -293,7 +324,7 @@ fn expand<'a>(
     text: &str,
     budget: &Budget,
     lookup: impl Fn(&str) -> Option<&'a str>,
-) -> Result<String, String> {
+) -> Result<String, EnvError> {
     budget.spend(text.len())?;
     // Measure the tail after the last `)` once. Searching it again for every unclosed `$(` would
     // take quadratic time.
@@ -353,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_gives_the_variables_that_docker_links_gave() {
+    fn a_service_yields_docker_link_variables() {
         let service = serde_json::json!({"spec": {"clusterIP": "10.43.0.7", "ports": [
             {"name": "http", "port": 80, "protocol": "TCP"}]}});
         let mut variables = BTreeMap::new();

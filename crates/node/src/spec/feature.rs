@@ -103,26 +103,33 @@ impl RuntimeFeature {
     }
 }
 
+/// A pod sets a field that needs a feature which its runtime lacks.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{path} is not supported by this node: {reason}")]
+pub(crate) struct UnsupportedField {
+    path: String,
+    reason: &'static str,
+}
+
 /// A field that needs a feature.
 struct Rule {
     /// The field's path relative to `spec` or to the container. `[]` stands for every element of a
     /// list.
     path: &'static str,
     /// Returns whether a value asks for more than every runtime provides.
-    asks: fn(&Value) -> bool,
+    applies: fn(&Value) -> bool,
     needs: RuntimeFeature,
     /// The explanation that a node without the feature gives.
-    why: &'static str,
+    reason: &'static str,
 }
 
-const NO_HOST: &str = "its containers see nothing of the host";
-const NO_PRIVILEGES: &str = "its containers have no user and no privileges to be given";
-const NO_PROFILES: &str =
-    "its containers make no system calls that a profile of the node could judge";
+const NO_HOST: &str = "its containers have no access to the host";
+const NO_PRIVILEGES: &str = "its containers have no user and cannot be granted privileges";
+const NO_PROFILES: &str = "its containers make no system calls for a security profile to filter";
 const NO_WINDOWS: &str = "it runs no Windows containers";
-const NO_INPUT: &str = "its containers have no standard input that anybody could attach to";
+const NO_INPUT: &str = "its containers have no standard input to attach to";
 const NO_TERMINAL: &str = "its containers have no terminal";
-const NO_RESOLVER: &str = "names are found without a resolver that could be configured";
+const NO_RESOLVER: &str = "its containers have no configurable DNS resolver";
 
 /// The rules for a pod's fields.
 const POD_RULES: &[Rule] = &[
@@ -138,11 +145,11 @@ const POD_RULES: &[Rule] = &[
         "shareProcessNamespace",
         is_true,
         RuntimeFeature::SharedProcesses,
-        "its containers are no processes",
+        "its containers are not processes",
     ),
     rule(
         "securityContext.sysctls",
-        is_given,
+        is_set,
         RuntimeFeature::Privileges,
         "a pod has no kernel parameters of its own",
     ),
@@ -154,7 +161,7 @@ const POD_RULES: &[Rule] = &[
     ),
     rule(
         "securityContext.seLinuxOptions",
-        is_given,
+        is_set,
         RuntimeFeature::SecurityProfiles,
         NO_PROFILES,
     ),
@@ -172,7 +179,7 @@ const POD_RULES: &[Rule] = &[
     ),
     rule(
         "securityContext.windowsOptions",
-        is_given,
+        is_set,
         RuntimeFeature::Windows,
         NO_WINDOWS,
     ),
@@ -184,25 +191,25 @@ const POD_RULES: &[Rule] = &[
     ),
     rule(
         "dnsConfig.nameservers",
-        is_given,
+        is_set,
         RuntimeFeature::Resolver,
         NO_RESOLVER,
     ),
     rule(
         "dnsConfig.searches",
-        is_given,
+        is_set,
         RuntimeFeature::Resolver,
         NO_RESOLVER,
     ),
     rule(
         "dnsConfig.options",
-        is_given,
+        is_set,
         RuntimeFeature::Resolver,
         NO_RESOLVER,
     ),
     rule(
         "resourceClaims",
-        is_given,
+        is_set,
         RuntimeFeature::ResourceClaims,
         "it has no devices to allocate",
     ),
@@ -236,7 +243,7 @@ const CONTAINER_RULES: &[Rule] = &[
     ),
     rule(
         "securityContext.seLinuxOptions",
-        is_given,
+        is_set,
         RuntimeFeature::SecurityProfiles,
         NO_PROFILES,
     ),
@@ -254,7 +261,7 @@ const CONTAINER_RULES: &[Rule] = &[
     ),
     rule(
         "securityContext.windowsOptions",
-        is_given,
+        is_set,
         RuntimeFeature::Windows,
         NO_WINDOWS,
     ),
@@ -263,15 +270,15 @@ const CONTAINER_RULES: &[Rule] = &[
     rule("tty", is_true, RuntimeFeature::Terminal, NO_TERMINAL),
     rule(
         "volumeDevices",
-        is_given,
+        is_set,
         RuntimeFeature::BlockDevices,
-        "its volumes are folders",
+        "its volumes are directories",
     ),
     rule(
         "ports[].hostPort",
         is_number,
         RuntimeFeature::HostPorts,
-        "it opens no ports of the node for a pod",
+        "it opens no host ports",
     ),
     rule(
         "volumeMounts[].mountPropagation",
@@ -283,21 +290,21 @@ const CONTAINER_RULES: &[Rule] = &[
         "lifecycle.stopSignal",
         is_other_signal,
         RuntimeFeature::StopSignals,
-        "its containers take no signals",
+        "its containers do not receive signals",
     ),
 ];
 
 const fn rule(
     path: &'static str,
-    asks: fn(&Value) -> bool,
+    applies: fn(&Value) -> bool,
     needs: RuntimeFeature,
-    why: &'static str,
+    reason: &'static str,
 ) -> Rule {
     Rule {
         path,
-        asks,
+        applies,
         needs,
-        why,
+        reason,
     }
 }
 
@@ -305,21 +312,21 @@ const fn rule(
 ///
 /// # Errors
 ///
-/// Returns the message for `CreateContainerConfigError`, which names the first unsupported field.
+/// Fails with the first unsupported field.
 pub(crate) fn check(
     spec: &Value,
     list: &str,
     container: &str,
     features: &BTreeSet<RuntimeFeature>,
-) -> Result<(), String> {
-    refusal(spec, POD_RULES, "spec", features)?;
+) -> Result<(), UnsupportedField> {
+    check_rules(spec, POD_RULES, "spec", features)?;
     let containers = spec[list].as_array().map(Vec::as_slice).unwrap_or_default();
     for (index, found) in containers
         .iter()
         .enumerate()
         .filter(|(_, found)| Container(found).name() == container)
     {
-        refusal(
+        check_rules(
             found,
             CONTAINER_RULES,
             &format!("spec.{list}[{index}]"),
@@ -329,32 +336,32 @@ pub(crate) fn check(
     Ok(())
 }
 
-fn refusal(
+fn check_rules(
     value: &Value,
     rules: &[Rule],
     at: &str,
     features: &BTreeSet<RuntimeFeature>,
-) -> Result<(), String> {
+) -> Result<(), UnsupportedField> {
     for rule in rules.iter().filter(|rule| !features.contains(&rule.needs)) {
-        if let Some(path) = find(value, rule.path, rule.asks) {
-            return Err(format!(
-                "{at}.{path} is not supported by this node: {}",
-                rule.why
-            ));
+        if let Some(path) = find(value, rule.path, rule.applies) {
+            return Err(UnsupportedField {
+                path: format!("{at}.{path}"),
+                reason: rule.reason,
+            });
         }
     }
     Ok(())
 }
 
-/// Returns the path of the first value at `path` that satisfies `asks`, with list indexes filled
+/// Returns the path of the first value at `path` that satisfies `applies`, with list indexes filled
 /// in.
-fn find(value: &Value, path: &str, asks: fn(&Value) -> bool) -> Option<String> {
+fn find(value: &Value, path: &str, applies: fn(&Value) -> bool) -> Option<String> {
     let (first, rest) = path
         .split_once('.')
         .map_or((path, None), |(first, rest)| (first, Some(rest)));
     let below = |value: &Value| match rest {
-        Some(rest) => find(value, rest, asks).map(|path| format!(".{path}")),
-        None => asks(value).then(String::new),
+        Some(rest) => find(value, rest, applies).map(|path| format!(".{path}")),
+        None => applies(value).then(String::new),
     };
     let Some(list) = first.strip_suffix("[]") else {
         return below(value.get(first)?).map(|path| format!("{first}{path}"));
@@ -373,7 +380,7 @@ fn is_true(value: &Value) -> bool {
     *value == true
 }
 
-fn is_given(value: &Value) -> bool {
+fn is_set(value: &Value) -> bool {
     match value {
         Value::Null => false,
         Value::Array(items) => !items.is_empty(),
@@ -435,7 +442,7 @@ mod tests {
         spec["containers"] = json!([{"name": "other"}, container]);
         spec["containers"][1]["name"] = json!("c");
         assert_eq!(
-            check(&spec, "containers", "c", &BTreeSet::new()),
+            check(&spec, "containers", "c", &BTreeSet::new()).map_err(|error| error.to_string()),
             expected.map_err(str::to_owned)
         );
         assert_eq!(
@@ -445,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_rights_away_holds_by_construction() {
+    fn fields_that_drop_privileges_are_satisfied_by_construction() {
         let pod = json!({"hostNetwork": false, "hostUsers": false, "securityContext": {
             "runAsNonRoot": true, "runAsUser": 1000, "runAsGroup": 1000, "fsGroup": 2000,
             "seccompProfile": {"type": "RuntimeDefault"}}});
@@ -456,9 +463,9 @@ mod tests {
     }
 
     #[test]
-    fn what_asks_for_more_is_refused_by_the_name_of_its_field() {
+    fn an_unsupported_field_is_rejected_by_name() {
         let refused =
-            |path: &str, why: &str| format!("{path} is not supported by this node: {why}");
+            |path: &str, reason: &str| format!("{path} is not supported by this node: {reason}");
         check_one(
             json!({"hostNetwork": true}),
             json!({}),
@@ -482,7 +489,7 @@ mod tests {
             json!({"ports": [{"containerPort": 80}, {"containerPort": 81, "hostPort": 81}]}),
             Err(&refused(
                 "spec.containers[1].ports[1].hostPort",
-                "it opens no ports of the node for a pod",
+                "it opens no host ports",
             )),
         );
         check_one(

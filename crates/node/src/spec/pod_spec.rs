@@ -8,7 +8,7 @@ use coracle_api::resources::PODS;
 use coracle_api::typed::{Container, Pod, PodSpec, PodStatus, StringMap, seconds};
 use coracle_api::workload::pod::CONTAINER_LISTS;
 use coracle_api::{Attributes, Fields, Metadata, Object, ObjectKey, Revision, Uid};
-use coracle_runtime::{Course, PodMetadata};
+use coracle_runtime::{PodMetadata, RunMode};
 use serde_json::Value;
 
 use crate::restart::RestartPolicy;
@@ -22,6 +22,17 @@ const CRITICAL_PRIORITY: i64 = 2_000_000_000;
 /// The maximum lengths of a Linux hostname and of a DNS label.
 const FQDN_MAX: usize = 64;
 const HOSTNAME_MAX: usize = 63;
+
+/// A pod's FQDN is too long to be its hostname.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "failed to construct FQDN from pod hostname and cluster domain, FQDN {fqdn} is too long \
+     ({FQDN_MAX} characters is the max, {length} characters requested)"
+)]
+pub(crate) struct FqdnTooLong {
+    fqdn: String,
+    length: usize,
+}
 
 /// A container's role in its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,12 +50,12 @@ pub(crate) enum Role {
 
 impl Role {
     /// Returns how a container with this role is expected to run in a pod with this policy.
-    pub(crate) fn course(self, policy: RestartPolicy) -> Course {
+    pub(crate) fn run_mode(self, policy: RestartPolicy) -> RunMode {
         match self {
-            Self::Init => Course::Prepares,
-            Self::Sidecar | Self::Ephemeral => Course::Accompanies,
-            Self::Main if policy == RestartPolicy::Always => Course::Serves,
-            Self::Main => Course::Completes,
+            Self::Init => RunMode::Init,
+            Self::Sidecar | Self::Ephemeral => RunMode::Sidecar,
+            Self::Main if policy == RestartPolicy::Always => RunMode::LongRunning,
+            Self::Main => RunMode::ToCompletion,
         }
     }
 
@@ -68,11 +79,12 @@ const READ: Fields = Fields::Except(&[
 ]);
 
 /// The annotations, which [`Metadata`] lacks.
-const ANNOTATED: (&str, Fields) = ("metadata", Fields::Only(&[("annotations", Fields::All)]));
-pub(crate) const ANNOTATIONS: Fields = Fields::Only(&[ANNOTATED]);
+const ANNOTATIONS_FIELD: (&str, Fields) =
+    ("metadata", Fields::Only(&[("annotations", Fields::All)]));
+pub(crate) const ANNOTATIONS: Fields = Fields::Only(&[ANNOTATIONS_FIELD]);
 /// The fields to decode when a pod's spec has not changed.
 const OUTLINE: Fields = Fields::Only(&[
-    ANNOTATED,
+    ANNOTATIONS_FIELD,
     ("status", Fields::Only(&[("conditions", CONDITION)])),
 ]);
 const CONDITION: Fields = Fields::Only(&[("type", Fields::All), ("status", Fields::All)]);
@@ -183,7 +195,7 @@ impl PodView {
     }
 
     /// Returns whether another revision of this pod has the same resources.
-    pub(crate) fn is_sized_as(&self, other: &Value) -> bool {
+    pub(crate) fn has_same_resources(&self, other: &Value) -> bool {
         let own = self.spec();
         let other = Pod(other).spec();
         let mut pairs = own
@@ -194,7 +206,7 @@ impl PodView {
     }
 
     /// Returns a copy of this pod with the resources of another revision.
-    pub(crate) fn sized_as(&self, other: &Value) -> Option<Self> {
+    pub(crate) fn with_resources_of(&self, other: &Value) -> Option<Self> {
         let mut value = Value::clone(self.value());
         let own = &mut value["spec"];
         let other = &other["spec"];
@@ -228,7 +240,7 @@ impl PodView {
 
     /// Returns whether the parts that containers can see are the same as in an earlier revision:
     /// labels, annotations and container resources.
-    pub(crate) fn is_told_as(&self, before: &Self) -> bool {
+    pub(crate) fn exposes_same_metadata(&self, before: &Self) -> bool {
         let now = self.metadata();
         let then = before.metadata();
         now.generation == then.generation
@@ -237,7 +249,7 @@ impl PodView {
     }
 
     /// Returns the metadata that the pod's containers may read on this node.
-    pub(crate) fn told_metadata(&self, node: &str) -> PodMetadata {
+    pub(crate) fn exposed_metadata(&self, node: &str) -> PodMetadata {
         let annotations = self
             .annotations()
             .entries()
@@ -259,7 +271,7 @@ impl PodView {
     /// # Errors
     ///
     /// Fails if `setHostnameAsFQDN` is set and the FQDN is longer than Linux allows for a hostname.
-    pub(crate) fn hostname(&self, cluster_domain: &str) -> Result<String, String> {
+    pub(crate) fn hostname(&self, cluster_domain: &str) -> Result<String, FqdnTooLong> {
         let full = self
             .full_hostname(cluster_domain)
             .filter(|_| self.spec().set_hostname_as_fqdn() == Some(true));
@@ -268,10 +280,7 @@ impl PodView {
         };
         if full.len() > FQDN_MAX {
             let length = full.len();
-            return Err(format!(
-                "failed to construct FQDN from pod hostname and cluster domain, FQDN {full} is too long \
-                 ({FQDN_MAX} characters is the max, {length} characters requested)"
-            ));
+            return Err(FqdnTooLong { fqdn: full, length });
         }
         Ok(full)
     }
@@ -371,7 +380,7 @@ impl PodView {
             .spec()
             .init_containers()
             .map(move |container| (role(container), container));
-        let mains = self
+        let main_containers = self
             .spec()
             .containers()
             .map(|container| (Role::Main, container));
@@ -379,7 +388,7 @@ impl PodView {
             .spec()
             .ephemeral_containers()
             .map(|container| (Role::Ephemeral, container));
-        init.chain(mains).chain(ephemeral)
+        init.chain(main_containers).chain(ephemeral)
     }
 
     /// Returns `status.qosClass`, or computes it from the containers' resources if the API server

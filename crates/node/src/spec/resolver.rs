@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_pod_says_itself_is_added_and_its_options_replace() {
+    fn a_pods_dns_config_is_merged_and_its_options_override() {
         let spec = json!({"dnsConfig": {"nameservers": ["192.0.2.9", "10.42.0.1"], "searches": ["example"],
             "options": [{"name": "ndots", "value": "2"}, {"name": "edns0"}]}});
         let found = resolver(spec, &["10.42.0.1"]);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resolver_on_the_machines_loopback_is_asked_directly_only_from_the_machines_network() {
+    fn a_resolver_on_the_machines_loopback_is_queried_directly_only_from_the_machines_network() {
         let servers = |spec| resolver_beside("127.0.0.53", spec, &["10.42.0.1"]).nameservers;
         assert_eq!(servers(json!({"dnsPolicy": "Default"})), ["10.42.0.1"]);
         assert_eq!(

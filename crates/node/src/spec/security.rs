@@ -9,6 +9,28 @@ use coracle_runtime::{Profile, Security};
 
 use crate::spec::pod_spec::PodView;
 
+/// A container with `runAsNonRoot` would or might run as root.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{cause} (pod: {pod:?}, container: {container})")]
+pub(crate) struct NonRootError {
+    pod: String,
+    container: String,
+    cause: Violation,
+}
+
+/// How a container violates `runAsNonRoot`.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+enum Violation {
+    #[error("container's runAsUser breaks non-root policy")]
+    RunAsRoot,
+    #[error("container has runAsNonRoot and image will run as root")]
+    RootImage,
+    #[error(
+        "container has runAsNonRoot and image has non-numeric user ({user}), cannot verify user is non-root"
+    )]
+    NonNumeric { user: String },
+}
+
 /// Returns the `runAsUser` if all containers have the same one. As in the kubelet, ephemeral
 /// containers do not count.
 pub(crate) fn only_user(pod: &PodView) -> Option<u32> {
@@ -30,19 +52,22 @@ pub(crate) fn only_user(pod: &PodView) -> Option<u32> {
 ///
 /// # Errors
 ///
-/// Returns the message for `CreateContainerConfigError` if the container would run as root but must
-/// not.
+/// Fails if the container would run as root but must not.
 pub(crate) fn of(
     pod: &PodView,
     container: Container<'_>,
     image_user: &str,
-) -> Result<Security, String> {
+) -> Result<Security, NonRootError> {
     let of_pod = pod.spec().security_context();
     let own = container.security_context();
     let id = |number: i64| u32::try_from(number).ok();
     let user = own.run_as_user().or(of_pod.run_as_user()).and_then(id);
     if own.run_as_non_root().or(of_pod.run_as_non_root()) == Some(true) {
-        must_not_be_root(pod, container, user, image_user)?;
+        verify_non_root(user, image_user).map_err(|cause| NonRootError {
+            pod: pod.full_name(),
+            container: container.name().into(),
+            cause,
+        })?;
     }
     Ok(Security {
         user,
@@ -76,35 +101,22 @@ pub(crate) fn of(
     })
 }
 
-fn must_not_be_root(
-    pod: &PodView,
-    container: Container<'_>,
-    user: Option<u32>,
-    image_user: &str,
-) -> Result<(), String> {
-    let name = container.name();
-    let place = format!("(pod: {:?}, container: {name})", pod.full_name());
+fn verify_non_root(user: Option<u32>, image_user: &str) -> Result<(), Violation> {
     if let Some(user) = user {
         return if user == 0 {
-            Err(format!(
-                "container's runAsUser breaks non-root policy {place}"
-            ))
+            Err(Violation::RunAsRoot)
         } else {
             Ok(())
         };
     }
     let image_user = image_user.split(':').next().unwrap_or_default();
     match image_user.parse::<u32>() {
-        Ok(0) => Err(format!(
-            "container has runAsNonRoot and image will run as root {place}"
-        )),
+        Ok(0) => Err(Violation::RootImage),
         Ok(_) => Ok(()),
-        Err(_) if image_user.is_empty() => Err(format!(
-            "container has runAsNonRoot and image will run as root {place}"
-        )),
-        Err(_) => Err(format!(
-            "container has runAsNonRoot and image has non-numeric user ({image_user}), cannot verify user is non-root {place}"
-        )),
+        Err(_) if image_user.is_empty() => Err(Violation::RootImage),
+        Err(_) => Err(Violation::NonNumeric {
+            user: image_user.into(),
+        }),
     }
 }
 
@@ -158,7 +170,7 @@ mod tests {
 
     use super::*;
 
-    fn resolved(pod: Value, container: Value, image_user: &str) -> Result<Security, String> {
+    fn resolved(pod: Value, container: Value, image_user: &str) -> Result<Security, NonRootError> {
         let value = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"},
             "spec": {"securityContext": pod, "containers": []}});
         let pod = PodView::of_value(value).unwrap();
@@ -170,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_containers_own_word_comes_before_its_pods() {
+    fn a_containers_security_context_overrides_its_pods() {
         let pod = json!({"runAsUser": 1, "runAsGroup": 2, "fsGroup": 3, "supplementalGroups": [4]});
         let found = resolved(pod, json!({"runAsUser": 9}), "").unwrap();
         assert_eq!(
@@ -180,10 +192,10 @@ mod tests {
     }
 
     #[test]
-    fn who_must_not_be_root_is_refused_where_it_would_be() {
+    fn run_as_non_root_rejects_a_container_that_may_run_as_root() {
         let must = || json!({"runAsNonRoot": true});
         let place = "(pod: \"p_n(u)\", container: c)";
-        for (user, why) in [
+        for (user, cause) in [
             ("", "container has runAsNonRoot and image will run as root"),
             (
                 "0:5",
@@ -195,8 +207,8 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                resolved(must(), json!({}), user).unwrap_err(),
-                format!("{why} {place}")
+                resolved(must(), json!({}), user).unwrap_err().to_string(),
+                format!("{cause} {place}")
             );
         }
         assert!(resolved(must(), json!({}), "1000").is_ok());

@@ -48,7 +48,7 @@ impl Size {
             .max(1);
         let share = |resource| {
             number(ResourceRequirements(&self.pod).requests(), resource)
-                .map(|whole| whole / together as u64)
+                .map(|total| total / together as u64)
         };
         let memory_request = memory_request.or_else(|| share("memory")).unwrap_or(0);
         // With a single container, the pod's limits are simply the container's, so the runtime does

@@ -9,13 +9,10 @@ use coracle_api::{ObjectKey, storage};
 use coracle_runtime::{FsGroupChangePolicy, VolumeSource};
 use serde_json::Value;
 
+use super::VolumeError;
 use crate::NodeConfig;
 use crate::objects::Objects;
 use crate::spec::pod_spec::{PodView, non_empty};
-
-/// The error for a volume whose directory the node is about to create. It is not reported as an
-/// Event.
-pub(crate) const FOLDER_PENDING: &str = "the node has not made the folder yet";
 
 fn key_of(pod: &PodView, volume: Volume<'_>) -> Option<ObjectKey> {
     Some(ObjectKey::new(
@@ -41,7 +38,7 @@ pub(crate) fn read_only(pod: &PodView) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the directories of the pod's writable claims of the `local` class.
-pub(crate) fn local_folders(pod: &PodView, objects: &Objects) -> Vec<PathBuf> {
+pub(crate) fn local_directories(pod: &PodView, objects: &Objects) -> Vec<PathBuf> {
     let is_written = |name: &str| {
         let mut mounts = pod
             .containers()
@@ -53,59 +50,61 @@ pub(crate) fn local_folders(pod: &PodView, objects: &Objects) -> Vec<PathBuf> {
         .volumes()
         .filter(|item| !item.persistent_volume_claim().read_only() && is_written(item.name()));
     let bound = writable.filter_map(|item| bound_volume(pod, item, objects).ok());
-    let folder = |volume: Value| {
+    let directory = |volume: Value| {
         let volume = PersistentVolume(&volume);
         volume
             .local_node()
-            .and(volume.metadata().annotations().get(storage::FOLDER))
+            .and(volume.metadata().annotations().get(storage::DIRECTORY))
             .map(PathBuf::from)
     };
-    bound.filter_map(folder).collect()
+    bound.filter_map(directory).collect()
 }
 
-/// Resolves a claim-backed volume. The error completes the message of the `FailedMount` Event.
+/// Resolves a claim-backed volume.
 pub(super) fn source(
     pod: &PodView,
     item: Volume<'_>,
     objects: &Objects,
     config: &NodeConfig,
     host_paths: bool,
-) -> Result<VolumeSource, String> {
+) -> Result<VolumeSource, VolumeError> {
     let volume = bound_volume(pod, item, objects)?;
     let volume = PersistentVolume(&volume);
-    if config.pretends_volumes {
+    if config.fakes_volumes {
         return Ok(VolumeSource::EmptyDir {
             size_limit: None,
             in_memory: false,
         });
     }
     if !host_paths {
-        return Err("a node under virtual time has no persistent volumes".into());
+        return Err(VolumeError::VirtualTime);
     }
-    if let Some(why) = volume.why_unavailable() {
-        return Err(format!("the volume {why}"));
+    if let Some(state) = volume.unavailable_reason() {
+        return Err(VolumeError::Unavailable { state });
     }
-    if volume.status().reason() == storage::FOLDER_FAILED && !volume.status().message().is_empty() {
-        return Err(volume.status().message().to_owned());
+    if volume.status().reason() == storage::DIRECTORY_FAILED
+        && !volume.status().message().is_empty()
+    {
+        return Err(VolumeError::DirectoryFailed {
+            message: volume.status().message().to_owned(),
+        });
     }
     let spec = volume.spec();
     let (path, expects) = match (volume.local_node(), non_empty(spec.csi().driver())) {
         (Some(node), _) if node != config.name => {
-            return Err(format!("the volume is on node {node:?}"));
+            return Err(VolumeError::OnOtherNode(node.into()));
         }
         // A lost directory must not come back empty, so a mount never creates it.
         (Some(_), _) => (
             volume
                 .metadata()
                 .annotations()
-                .get(storage::FOLDER)
-                .ok_or(FOLDER_PENDING)?,
+                .get(storage::DIRECTORY)
+                .ok_or(VolumeError::DirectoryPending)?,
             "Directory",
         ),
         (None, Some(driver)) => {
-            return Err(format!(
-                "driver name {driver} not found in the list of registered CSI drivers"
-            ));
+            return Err(VolumeError::UnknownDriver(driver.into()));
         }
         (None, None) => match (
             non_empty(spec.local().path()),
@@ -114,14 +113,12 @@ pub(super) fn source(
             (Some(path), _) => (path, "Directory"),
             (None, Some(path)) => (path, spec.host_path().r#type().unwrap_or_default()),
             (None, None) => {
-                return Err(
-                    "this node mounts only PersistentVolumes of type local or hostPath".into(),
-                );
+                return Err(VolumeError::UnsupportedPersistentVolume);
             }
         },
     };
     if spec.volume_mode() == Some("Block") || !spec.mount_options().is_empty() {
-        return Err("this node supports neither volumeMode: Block nor mountOptions".into());
+        return Err(VolumeError::UnsupportedMountMode);
     }
     // A client can edit the annotation to point anywhere, so only this volume's own directory is
     // exempt from the protected paths.
@@ -153,14 +150,16 @@ pub(super) fn source(
     })
 }
 
-fn bound_volume(pod: &PodView, item: Volume<'_>, objects: &Objects) -> Result<Value, String> {
-    let key = key_of(pod, item).ok_or("the volume names no claim")?;
-    let refusal = |why: &str| format!("persistentvolumeclaim {:?} {why}", key.name);
-    let claim = objects.value(&key).ok_or_else(|| refusal("not found"))?;
+fn bound_volume(pod: &PodView, item: Volume<'_>, objects: &Objects) -> Result<Value, VolumeError> {
+    let key = key_of(pod, item).ok_or(VolumeError::NoClaim)?;
+    let name = || key.name.to_string();
+    let claim = objects
+        .value(&key)
+        .ok_or_else(|| VolumeError::ClaimNotFound(name()))?;
     let mut owners = PersistentVolumeClaim(&claim).metadata().owner_references();
     // The claim's name is predictable, so make sure that it is not someone else's.
     if item.ephemeral().exists() && !owners.any(|owner| owner.uid() == pod.uid.as_str()) {
-        return Err(refusal("was not created for this pod's ephemeral volume"));
+        return Err(VolumeError::ClaimNotOwned(name()));
     }
     let volume = PersistentVolumeClaim(&claim)
         .volume_key()
@@ -168,5 +167,5 @@ fn bound_volume(pod: &PodView, item: Volume<'_>, objects: &Objects) -> Result<Va
     // A claim can name any volume. It is only bound if the volume points back to it.
     volume
         .filter(|volume| PersistentVolume(volume).is_reserved_for(PersistentVolumeClaim(&claim)))
-        .ok_or_else(|| refusal("is not bound"))
+        .ok_or_else(|| VolumeError::ClaimNotBound(name()))
 }

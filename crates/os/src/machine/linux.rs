@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_and_waiting_processors_do_no_work() {
+    fn idle_and_waiting_cpus_do_no_work() {
         assert_eq!(
             work_in("cpu  100 1 50 5000 9 2 3 0 0 0\ncpu0 1 1 1 1 1 1 1 0 0 0\n"),
             Some(1_560_000_000)
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_limit_and_the_least_room_among_the_ancestors_apply_in_version_2() {
+    fn the_lowest_limit_and_headroom_among_the_ancestors_apply_in_version_2() {
         let files = [
             ("proc/self/mountinfo", VERSION_2),
             ("proc/self/cgroup", "0::/a/b/c\n"),
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn process_ids_follow_the_limit_with_the_least_room() {
+    fn process_ids_follow_the_limit_with_the_least_headroom() {
         let files = [
             ("proc/loadavg", "0.10 0.20 0.30 2/300 4711\n"),
             ("proc/sys/kernel/pid_max", "32768\n"),

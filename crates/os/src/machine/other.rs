@@ -1,8 +1,9 @@
 //! Machine information on macOS and Windows. It comes from `sysinfo` wherever that crate is cheap
 //! and exact.
 
-use std::sync::{LazyLock, Mutex, MutexGuard};
+use std::sync::LazyLock;
 
+use parking_lot::{Mutex, MutexGuard};
 use sysinfo::{MemoryRefreshKind, Product, System};
 #[cfg(windows)]
 use windows_sys::Win32::Foundation::FILETIME;
@@ -21,7 +22,7 @@ use crate::win32::nanos;
 fn system() -> Option<MutexGuard<'static, System>> {
     static SYSTEM: LazyLock<Option<Mutex<System>>> =
         LazyLock::new(|| System::new().ok().map(Mutex::new));
-    SYSTEM.as_ref()?.lock().ok()
+    SYSTEM.as_ref().map(Mutex::lock)
 }
 
 /// Reads the machine's names and IDs.
@@ -62,8 +63,12 @@ pub fn process_ids() -> Option<Amount> {
 pub fn resident() -> Option<u64> {
     let mut system = system()?;
     let own = sysinfo::Pid::from_u32(std::process::id());
-    let wanted = sysinfo::ProcessRefreshKind::nothing().with_memory();
-    system.refresh_processes_specifics(sysinfo::ProcessesToUpdate::Some(&[own]), false, wanted);
+    let refresh_kind = sysinfo::ProcessRefreshKind::nothing().with_memory();
+    system.refresh_processes_specifics(
+        sysinfo::ProcessesToUpdate::Some(&[own]),
+        false,
+        refresh_kind,
+    );
     system.process(own).map(sysinfo::Process::memory)
 }
 
@@ -95,7 +100,7 @@ pub fn cpu_nanos() -> Option<u64> {
 
     static LAST: Mutex<Option<(Instant, u64)>> = Mutex::new(None);
     let mut system = system()?;
-    let mut last = LAST.lock().ok()?;
+    let mut last = LAST.lock();
     let now = Instant::now();
     // sysinfo reports only the percentage since its previous reading.
     system.refresh_cpu_usage();

@@ -80,13 +80,13 @@ pub(super) fn restrict_dir(path: &Path) -> io::Result<()> {
 /// Converts the path of a new file to the extended form, which may exceed 260 characters.
 fn long_name(path: &Path) -> io::Result<Vec<u16>> {
     let path = std::path::absolute(path)?;
-    let (folder, name) = path
+    let (directory, name) = path
         .parent()
         .zip(path.file_name())
         .ok_or(io::ErrorKind::NotFound)?;
     crate::names::check(name)?;
     // The file does not exist yet, so only its parent can be canonicalized.
-    Ok(wide(folder.canonicalize()?.join(name)))
+    Ok(wide(directory.canonicalize()?.join(name)))
 }
 
 fn with_attributes<T>(
@@ -133,19 +133,19 @@ fn user() -> io::Result<String> {
     let mut length = 0;
     let mut text = Allocated(null_mut());
     let size = size_of_val(&buffer) as u32;
-    let answer = buffer.as_mut_ptr();
+    let information = buffer.as_mut_ptr();
     // SAFETY: the buffer is aligned for `TOKEN_USER`, and the first call fills it. The second call
     // returns a NUL-terminated string.
     let letters: Vec<u16> = unsafe {
         checked(GetTokenInformation(
             token.as_raw_handle(),
             TokenUser,
-            answer.cast(),
+            information.cast(),
             size,
             &raw mut length,
         ))?;
         checked(ConvertSidToStringSidW(
-            (*answer.cast::<TOKEN_USER>()).User.Sid,
+            (*information.cast::<TOKEN_USER>()).User.Sid,
             (&raw mut text.0).cast(),
         ))?;
         (0..usize::MAX)

@@ -73,7 +73,7 @@ pub enum HandshakeError {
 
 impl HandshakeError {
     /// Whether the client rejected the server's certificate.
-    pub fn is_about_certificate(&self) -> bool {
+    pub fn is_certificate_error(&self) -> bool {
         !matches!(
             self,
             Self::NothingInCommon | Self::OldProtocol | Self::NotTls | Self::Name(_) | Self::Io(_)
@@ -123,7 +123,7 @@ impl From<io::Error> for HandshakeError {
             .get_ref()
             .and_then(|source| source.downcast_ref::<Error>())
         {
-            Some(Error::InvalidCertificate(why)) => Self::of_certificate(why),
+            Some(Error::InvalidCertificate(cause)) => Self::of_certificate(cause),
             Some(Error::AlertReceived(AlertDescription::HandshakeFailure)) => Self::NothingInCommon,
             Some(
                 Error::AlertReceived(AlertDescription::ProtocolVersion)
@@ -146,12 +146,12 @@ mod tests {
 
     #[test]
     fn a_signature_that_ring_cannot_verify_is_named_with_a_remedy() {
-        let why = CertificateError::UnsupportedSignatureAlgorithmContext {
+        let cause = CertificateError::UnsupportedSignatureAlgorithmContext {
             signature_algorithm_id: vec![6, 8, 42, 134, 72, 206, 61, 4, 3, 4],
             supported_algorithms: Vec::new(),
         };
         let text =
-            HandshakeError::from(io::Error::other(Error::InvalidCertificate(why))).to_string();
+            HandshakeError::from(io::Error::other(Error::InvalidCertificate(cause))).to_string();
         assert!(
             text.contains("ecdsa-with-SHA512") && text.ends_with(ALGORITHMS),
             "{text}"

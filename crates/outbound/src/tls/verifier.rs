@@ -15,7 +15,7 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, Signatu
 use x509_parser::x509::X509Version;
 
 use super::identity::rsa_bits;
-use super::{Authorities, Trust};
+use super::{CaCertificates, Trust};
 
 /// The smallest RSA key that ring verifies.
 const RSA_BITS_MIN: usize = 2048;
@@ -35,7 +35,7 @@ pub(super) struct Verifier {
 impl Verifier {
     fn verify_chain(
         &self,
-        sets: &[Arc<Authorities>],
+        sets: &[Arc<CaCertificates>],
         shown: &ParsedCertificate<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
@@ -99,7 +99,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         check_key_size(shown)?;
-        let Trust::Authorities(sets) = &self.trust else {
+        let Trust::CaCertificates(sets) = &self.trust else {
             return Ok(ServerCertVerified::assertion());
         };
         let parsed = ParsedCertificate::try_from(shown)?;

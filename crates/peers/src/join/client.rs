@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_credentials::identity::{Identity, certificate_in};
 use coracle_credentials::tls::ca_hash;
-use coracle_credentials::tls::{Authority, provider};
+use coracle_credentials::tls::{CertificateAuthority, provider};
 use coracle_disk::{DataDirectory, Life};
 use coracle_engine::membership::join_token::JoinToken;
 use coracle_http::body::full;
@@ -29,10 +29,10 @@ use crate::credentials::member_key;
 use crate::presence;
 
 /// The timeouts for connecting to the admitting member and for its response.
-const CONNECT_WAIT: Duration = Duration::from_secs(7);
-const ANSWER_WAIT: Duration = Duration::from_mins(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(7);
+const RESPONSE_TIMEOUT: Duration = Duration::from_mins(1);
 /// The maximum response size. It is enough for a thousand members and as many removed ones.
-const ANSWER_BYTES_MAX: usize = 4 << 20;
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
 /// A name that every API server's certificate contains, whatever its address.
 const NAME: &str = "coracle";
 
@@ -68,7 +68,7 @@ impl JoinOptions {
         let of_worker = member
             .worker
             .as_ref()
-            .map(|certificates| certificates.authority.clone());
+            .map(|certificates| certificates.ca.clone());
         let mut hashes = Identity::certificates_of(directory)
             .chain(of_worker)
             .filter_map(|own| ca_hash(&own));
@@ -85,12 +85,12 @@ pub async fn join(
 ) -> Result<MemberFile, Error> {
     let token = options.parsed_token()?;
     let address = options.host_and_port();
-    let authority = authority(address, &token).await?;
+    let ca = ca(address, &token).await?;
     let request = rcgen::CertificateParams::default().serialize_request(&member_key(directory)?);
     let application = Application {
         credential: token.credential,
         name,
-        addresses: presence::told_of(listening),
+        addresses: presence::advertised_for(listening),
         request: request
             .and_then(|request| request.pem())
             .map_err(Error::certificate)?,
@@ -101,9 +101,9 @@ pub async fn join(
         ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let trusted = builder
         .map_err(|e| Error::tls(&e))?
-        .with_root_certificates(authority.roots()?)
+        .with_root_certificates(ca.roots()?)
         .with_no_client_auth();
-    let answer = ask(address, trusted, Join, body).await?;
+    let response = send_request(address, trusted, Join, body).await?;
     let damaged = |source| {
         Error::new(ErrorKind::Join, format!("{address} sent an invalid answer")).because(source)
     };
@@ -112,15 +112,14 @@ pub async fn join(
         name,
         members,
         grant,
-    } = serde_json::from_slice(&answer).map_err(damaged)?;
+    } = serde_json::from_slice(&response).map_err(damaged)?;
     let (granting, worker) = match &grant {
         Grant::Full(identity) => (certificate_in(identity), None),
-        Grant::Worker { certificates, .. } => (
-            Some(certificates.authority.as_str()),
-            Some(certificates.clone()),
-        ),
+        Grant::Worker { certificates, .. } => {
+            (Some(certificates.ca.as_str()), Some(certificates.clone()))
+        }
     };
-    if granting != Some(authority.certificate.as_str()) {
+    if granting != Some(ca.certificate.as_str()) {
         return Err(Error::new(
             ErrorKind::Join,
             format!("{address} belongs to another cluster than the token"),
@@ -133,19 +132,19 @@ pub async fn join(
     // Write the identity last, because it marks the directory as a member's.
     match grant {
         Grant::Full(identity) => Identity::restore(directory, &identity)?,
-        Grant::Worker { pod_range, .. } => drop(Identity::kept_in(directory, pod_range)?),
+        Grant::Worker { pod_range, .. } => drop(Identity::load_or_create(directory, pod_range)?),
     }
     Ok(member_file)
 }
 
 /// Fetches the cluster's CA certificate and checks it against the token's hash. The connection is
 /// not yet verified, so nothing secret is sent.
-async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error> {
+async fn ca(address: &str, token: &JoinToken) -> Result<CertificateAuthority, Error> {
     let unverified = coracle_outbound::TlsClient::unverified().config();
-    let certificate = ask(address, unverified, GetCa, Vec::new()).await?;
+    let certificate = send_request(address, unverified, GetCa, Vec::new()).await?;
     let certificate = String::from_utf8_lossy(&certificate).into_owned();
     if ca_hash(&certificate).as_deref() == Some(token.ca.as_str()) {
-        return Ok(Authority::without_key(certificate));
+        return Ok(CertificateAuthority::without_key(certificate));
     }
     let message = format!(
         "{address} is not the token's cluster: its certificate authority differs, so the token was not sent"
@@ -154,7 +153,7 @@ async fn authority(address: &str, token: &JoinToken) -> Result<Authority, Error>
 }
 
 /// Sends a request to a member and returns the response body.
-async fn ask<O: Operation<Parameters = ()>>(
+async fn send_request<O: Operation<Parameters = ()>>(
     address: &str,
     tls: ClientConfig,
     operation: O,
@@ -166,11 +165,11 @@ async fn ask<O: Operation<Parameters = ()>>(
             format!("cannot reach the cluster at {address}: {source}"),
         )
     };
-    let connecting = timeout(CONNECT_WAIT, TcpStream::connect(address)).await;
+    let connecting = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
     let stream = connecting
         .unwrap_or_else(|_| Err(io::Error::other("no answer in time")))
         .map_err(|error| {
-            let from = presence::told_of((Ipv4Addr::UNSPECIFIED, 0).into());
+            let from = presence::advertised_for((Ipv4Addr::UNSPECIFIED, 0).into());
             let from = from
                 .first()
                 .and_then(|own| own.strip_suffix(":0"))
@@ -184,14 +183,14 @@ async fn ask<O: Operation<Parameters = ()>>(
         })?;
     let name = ServerName::try_from(NAME).map_err(|e| Error::tls(&e))?;
     let stream = timeout(
-        CONNECT_WAIT,
+        CONNECT_TIMEOUT,
         TlsConnector::from(Arc::new(tls)).connect(name, stream),
     )
     .await;
     let stream = stream
         .map_err(|_| unreachable(&"no answer in time"))?
         .map_err(|error| unreachable(&error))?;
-    let asking = async {
+    let exchange = async {
         let mut request = Request::new(full(body.into()));
         *request.method_mut() = O::ROUTE.method.clone();
         *request.uri_mut() = operation.target(&()).parse().unwrap_or_default();
@@ -200,14 +199,14 @@ async fn ask<O: Operation<Parameters = ()>>(
             .insert(header::HOST, header::HeaderValue::from_static(NAME));
         send_once(Box::new(stream), request).await
     };
-    let response = timeout(ANSWER_WAIT, asking)
+    let response = timeout(RESPONSE_TIMEOUT, exchange)
         .await
         .map_err(|_| unreachable(&"no answer in time"))?;
     let response = response.map_err(|error| unreachable(&error))?;
     let code = response.status();
     let body = timeout(
-        ANSWER_WAIT,
-        Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect(),
+        RESPONSE_TIMEOUT,
+        Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect(),
     )
     .await;
     let body = body
@@ -218,8 +217,8 @@ async fn ask<O: Operation<Parameters = ()>>(
         return Ok(body.to_vec());
     }
     let status: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-    let why = status["message"]
+    let message = status["message"]
         .as_str()
         .map_or_else(|| format!("{address} answers {code}"), str::to_owned);
-    Err(Error::new(ErrorKind::Join, why))
+    Err(Error::new(ErrorKind::Join, message))
 }

@@ -1,6 +1,6 @@
 //! Tests of the connections between members, without a control loop.
 
-use coracle_credentials::tls::{Authority, new_key};
+use coracle_credentials::tls::{CertificateAuthority, new_key};
 use coracle_disk::DataDirectory;
 use coracle_engine::{MemberRecord, Wants};
 use tokio::net::TcpListener;
@@ -11,20 +11,20 @@ use crate::snapshot::Incoming;
 
 /// A member's network endpoint, without a control loop.
 struct TestMember {
-    _folder: tempfile::TempDir,
+    _directory: tempfile::TempDir,
     network: Arc<Network>,
     address: SocketAddr,
 }
 
-async fn member(id: u64, authority: &Authority) -> TestMember {
-    member_at(id, authority, None).await
+async fn member(id: u64, ca: &CertificateAuthority) -> TestMember {
+    member_at(id, ca, None).await
 }
 
 /// Starts a member that can advertise a different port than it listens on, as if behind NAT.
-async fn member_at(id: u64, authority: &Authority, told: Option<u16>) -> TestMember {
-    let folder = tempfile::tempdir().unwrap();
-    let directory = DataDirectory::open(folder.path(), None).unwrap();
-    let credentials = Credentials::new(MemberId(id), authority, new_key().unwrap()).unwrap();
+async fn member_at(id: u64, ca: &CertificateAuthority, told: Option<u16>) -> TestMember {
+    let temp_dir = tempfile::tempdir().unwrap();
+    let directory = DataDirectory::open(temp_dir.path(), None).unwrap();
+    let credentials = Credentials::new(MemberId(id), ca, new_key().unwrap()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shutdown = CancellationToken::new();
@@ -45,7 +45,7 @@ async fn member_at(id: u64, authority: &Authority, told: Option<u16>) -> TestMem
         }
     });
     TestMember {
-        _folder: folder,
+        _directory: temp_dir,
         network,
         address,
     }
@@ -65,7 +65,9 @@ impl TestMember {
 
     /// The result of connecting to another member.
     async fn greets(&self, other: &Self) -> String {
-        self.network.roster.update(vec![other.record(Wants::Auto)]);
+        self.network
+            .peer_table
+            .update(vec![other.record(Wants::Auto)]);
         match self.network.greet(other.network.me).await {
             Ok(_) => "welcome".into(),
             Err(Failure::Refused(refused)) => format!("{refused:?}"),
@@ -76,17 +78,20 @@ impl TestMember {
 
 #[tokio::test]
 async fn a_member_is_let_in_by_its_certificate_and_the_list_together() {
-    let authority = Authority::generate("coracle-peer-ca").unwrap();
-    let one = member(1, &authority).await;
-    let other = member(2, &authority).await;
+    let ca = CertificateAuthority::generate("coracle-peer-ca").unwrap();
+    let one = member(1, &ca).await;
+    let other = member(2, &ca).await;
     assert_eq!(one.greets(&other).await, "Unknown");
-    other.network.roster.update(vec![one.record(Wants::Auto)]);
+    other
+        .network
+        .peer_table
+        .update(vec![one.record(Wants::Auto)]);
     assert_eq!(one.greets(&other).await, "welcome");
     assert_eq!(
-        other.network.roster.addresses(MemberId(1)),
+        other.network.peer_table.addresses(MemberId(1)),
         [one.address.to_string()]
     );
-    let impostor = member(1, &authority).await;
+    let impostor = member(1, &ca).await;
     assert_eq!(
         impostor.greets(&other).await,
         "Unknown",
@@ -94,20 +99,20 @@ async fn a_member_is_let_in_by_its_certificate_and_the_list_together() {
     );
     other
         .network
-        .roster
+        .peer_table
         .update(vec![one.record(Wants::Removed)]);
-    other.network.roster.regroup(vec![MemberId(2)]);
+    other.network.peer_table.set_group(vec![MemberId(2)]);
     assert_eq!(one.greets(&other).await, "Removed");
 }
 
 #[tokio::test]
 async fn a_member_that_is_removed_loses_its_open_connections() {
-    let authority = Authority::generate("coracle-peer-ca").unwrap();
-    let one = member(1, &authority).await;
-    let other = member(2, &authority).await;
-    let roster = &other.network.roster;
-    roster.update(vec![one.record(Wants::Auto)]);
-    roster.regroup(vec![MemberId(1), MemberId(2)]);
+    let ca = CertificateAuthority::generate("coracle-peer-ca").unwrap();
+    let one = member(1, &ca).await;
+    let other = member(2, &ca).await;
+    let peer_table = &other.network.peer_table;
+    peer_table.update(vec![one.record(Wants::Auto)]);
+    peer_table.set_group(vec![MemberId(1), MemberId(2)]);
     assert_eq!(one.greets(&other).await, "welcome");
     let control = one.network.greet(MemberId(2)).await.unwrap();
     let mut bulk = one.network.connect(MemberId(2), BULK).await.unwrap();
@@ -115,7 +120,7 @@ async fn a_member_that_is_removed_loses_its_open_connections() {
     let until_closed = |stream: Stream| async move {
         let mut stream = stream;
         let closed = timeout(
-            SILENCE_MAX / 2,
+            IDLE_TIMEOUT / 2,
             tokio::io::copy(&mut stream, &mut tokio::io::sink()),
         )
         .await;
@@ -127,19 +132,22 @@ async fn a_member_that_is_removed_loses_its_open_connections() {
     let mut answer = [0; 12];
     bulk.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 503", "its node is not there yet");
-    roster.update(vec![one.record(Wants::Removed)]);
+    peer_table.update(vec![one.record(Wants::Removed)]);
     until_closed(bulk).await;
-    roster.regroup(vec![MemberId(2)]);
+    peer_table.set_group(vec![MemberId(2)]);
     until_closed(control).await;
 }
 
 #[tokio::test]
 async fn another_clusters_member_gets_no_further_than_the_handshake() {
-    let ours = Authority::generate("a").unwrap();
-    let theirs = Authority::generate("b").unwrap();
+    let ours = CertificateAuthority::generate("a").unwrap();
+    let theirs = CertificateAuthority::generate("b").unwrap();
     let one = member(1, &ours).await;
     let other = member(2, &theirs).await;
-    other.network.roster.update(vec![one.record(Wants::Auto)]);
+    other
+        .network
+        .peer_table
+        .update(vec![one.record(Wants::Auto)]);
     let refused = one.greets(&other).await;
     assert!(refused.contains("certificate"), "{refused}");
 }
@@ -156,19 +164,20 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 
 #[tokio::test]
 async fn members_that_only_dial_meet_through_a_worker_and_return_to_the_direct_path() {
-    let authority = Authority::generate("coracle-peer-ca").unwrap();
-    let one = member_at(1, &authority, Some(1)).await;
-    let two = member_at(2, &authority, Some(1)).await;
-    let open = member(3, &authority).await;
+    let ca = CertificateAuthority::generate("coracle-peer-ca").unwrap();
+    let one = member_at(1, &ca, Some(1)).await;
+    let two = member_at(2, &ca, Some(1)).await;
+    let open = member(3, &ca).await;
     let closed = |member: &TestMember| MemberRecord {
         addresses: vec!["127.0.0.1:1".into()],
         ..member.record(Wants::Auto)
     };
     for member in [&one, &two, &open] {
-        member
-            .network
-            .roster
-            .update(vec![closed(&one), closed(&two), open.record(Wants::Worker)]);
+        member.network.peer_table.update(vec![
+            closed(&one),
+            closed(&two),
+            open.record(Wants::Worker),
+        ]);
         member.network.connect_ahead();
     }
     let takes = |from: &TestMember, to, path| {
@@ -188,7 +197,7 @@ async fn members_that_only_dial_meet_through_a_worker_and_return_to_the_direct_p
     bulk.read_exact(&mut answer).await.unwrap();
     assert_eq!(&answer, b"HTTP/1.1 503", "its node is not there yet");
 
-    one.network.roster.update(vec![two.record(Wants::Auto)]);
+    one.network.peer_table.update(vec![two.record(Wants::Auto)]);
     until("the direct path is taken", || takes(&one, 2, Path::Direct)).await;
     assert_eq!(
         one.network.lost_at(MemberId(2)),
@@ -196,8 +205,12 @@ async fn members_that_only_dial_meet_through_a_worker_and_return_to_the_direct_p
         "the change of the path was no loss"
     );
 
-    open.network.roster.update(vec![one.record(Wants::Removed)]);
-    open.network.roster.regroup(vec![MemberId(2), MemberId(3)]);
+    open.network
+        .peer_table
+        .update(vec![one.record(Wants::Removed)]);
+    open.network
+        .peer_table
+        .set_group(vec![MemberId(2), MemberId(3)]);
     let mut carrier = one
         .network
         .connect_directly(MemberId(3), PATH)

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_credentials::tls::{Authority, ServerCertificate};
+use coracle_credentials::tls::{CertificateAuthority, ServerCertificate};
 use coracle_disk::DataDirectory;
 use coracle_engine::MemberRecord;
 use coracle_engine::worker::Call;
@@ -19,11 +19,11 @@ use coracle_store::View;
 use rcgen::SanType;
 use tokio::sync::watch;
 
-use super::{addresses, names, told};
+use super::{addresses, names, with_port};
 use crate::Network;
 
 /// The interval between checks of the machine's addresses.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A member's addresses and certificates.
 #[expect(missing_debug_implementations, reason = "it holds the server's key")]
@@ -41,24 +41,21 @@ pub struct Presence {
 
 impl Presence {
     /// Creates the presence of a member that listens on `listening`. Its certificate covers
-    /// `further_names` in addition to its addresses.
+    /// `extra_names` in addition to its addresses.
     pub fn new(
-        authority: Authority,
+        ca: CertificateAuthority,
         network: Option<Arc<Network>>,
         member_file: Option<(DataDirectory, MemberFile)>,
         id: MemberId,
         listening: SocketAddr,
         service_network: Ipv4Addr,
-        further_names: &[SanType],
+        extra_names: &[SanType],
     ) -> Result<Self, Error> {
         // By convention, the `kubernetes` Service has the first address of the Service range.
         let service = IpAddr::V4(Ipv4Addr::from(u32::from(service_network) + 1));
         let addresses = addresses(listening.ip());
-        let certificate = ServerCertificate::new(
-            authority,
-            further_names,
-            &names(&addresses, listening, service),
-        )?;
+        let certificate =
+            ServerCertificate::new(ca, extra_names, &names(&addresses, listening, service))?;
         Ok(Self {
             id,
             listening,
@@ -72,14 +69,10 @@ impl Presence {
 
     /// Keeps the certificate and the member list up to date with the machine's addresses until the
     /// member stops.
-    pub async fn keep(
-        mut self,
-        replica: Arc<Replica>,
-        node_address: watch::Sender<Option<IpAddr>>,
-    ) {
+    pub async fn run(mut self, replica: Arc<Replica>, node_address: watch::Sender<Option<IpAddr>>) {
         loop {
             tokio::select! {
-                () = tokio::time::sleep(LOOK_EVERY) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
                 () = replica.shutdown.cancelled() => return,
             }
             let addresses = addresses(self.listening.ip());
@@ -92,7 +85,7 @@ impl Presence {
                 }
             }
             if self.network.is_some() {
-                self.tell(&replica).await;
+                self.publish_addresses(&replica).await;
                 self.remember(&replica.view());
             }
         }
@@ -102,9 +95,9 @@ impl Presence {
         let names = names(&self.addresses, self.listening, self.service);
         match self.certificate.renew(&names) {
             Ok(()) => {
-                tracing::info!(addresses = ?self.addresses, "the certificate was signed anew");
+                tracing::info!(addresses = ?self.addresses, "renewed the certificate");
             }
-            Err(error) => tracing::error!(%error, "the certificate cannot be signed anew"),
+            Err(error) => tracing::error!(%error, "cannot renew the certificate"),
         }
     }
 
@@ -140,12 +133,12 @@ impl Presence {
     }
 
     /// Writes changed addresses into the member list.
-    async fn tell(&self, replica: &Replica) {
+    async fn publish_addresses(&self, replica: &Replica) {
         let view = replica.view();
         let Some(mut record) = MemberRecord::find(&view, self.id) else {
             return;
         };
-        let addresses = told(&self.addresses, self.listening);
+        let addresses = with_port(&self.addresses, self.listening);
         if addresses.is_empty() || record.addresses == addresses {
             return;
         }
@@ -161,7 +154,7 @@ impl Presence {
         if let Err(status) = written {
             tracing::debug!(
                 error = status.message,
-                "the list of members is not changed yet"
+                "cannot update the list of members yet"
             );
         }
     }

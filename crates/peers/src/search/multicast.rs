@@ -7,7 +7,7 @@ use coracle_raft::MemberId;
 use mdns_sd::{Receiver, ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo};
 use tokio::time::{sleep, timeout};
 
-use super::{LOOK_EVERY, Network, until_missing};
+use super::{Network, POLL_INTERVAL, wait_for_missing_peer};
 
 /// The service that members announce. The part before `_tcp` has at most 15 characters (RFC 6335).
 const SERVICE: &str = "_coracle._tcp.local.";
@@ -20,11 +20,11 @@ pub(super) async fn search(network: &Network, cluster: &str, listening: SocketAd
         return;
     }
     loop {
-        until_missing(network).await;
+        wait_for_missing_peer(network).await;
         match Announcement::begin(network.me, cluster, listening) {
             Ok(announcement) => {
                 while !network.missing().is_empty() {
-                    match timeout(LOOK_EVERY, announcement.answers.recv_async()).await {
+                    match timeout(POLL_INTERVAL, announcement.answers.recv_async()).await {
                         Ok(Ok(ServiceEvent::ServiceResolved(answer))) => {
                             announcement.take(network, &answer);
                         }
@@ -34,7 +34,7 @@ pub(super) async fn search(network: &Network, cluster: &str, listening: SocketAd
                 }
             }
             Err(error) => {
-                tracing::info!(%error, "members that moved cannot be looked for on the local network");
+                tracing::info!(%error, "cannot discover members on the local network");
                 sleep(FAILED_WAIT).await;
             }
         }
@@ -91,7 +91,7 @@ impl Announcement {
             .get_addresses()
             .iter()
             .map(|address| SocketAddr::new(address.to_ip_addr(), port));
-        network.heard(member, addresses.map(|address| address.to_string()));
+        network.add_hint(member, addresses.map(|address| address.to_string()));
     }
 }
 

@@ -53,7 +53,7 @@ impl Member {
 
     /// Runs the ticks since the last step, before the input is handled. If the input is from the
     /// current leader, the elapsed time does not count toward the election timeout.
-    pub(super) fn pass_time(&mut self, now: Now, input: &super::Input) {
+    pub(super) fn advance_time(&mut self, now: Now, input: &super::Input) {
         let of_leader =
             |from: &super::MemberId| from.0 == self.node.raft.leader_id && !self.is_leader();
         match input {
@@ -75,7 +75,7 @@ impl Member {
         if self.is_alone() {
             return;
         }
-        self.leave_hanging_disk(now);
+        self.transfer_lead_if_disk_hangs(now);
         let late = now.mono.saturating_since(self.next_due());
         if self.is_leader() && late > self.config.heartbeat {
             // The leader was delayed and sent no heartbeats, so it cannot expect responses for that

@@ -10,26 +10,27 @@ use crate::message::from_raft;
 
 impl Member {
     /// Whether a message names its real sender, addresses this member, and fits the current state.
-    pub(super) fn bears(&self, from: MemberId, message: &Message) -> bool {
+    pub(super) fn is_acceptable(&self, from: MemberId, message: &Message) -> bool {
         let raft = &self.node.raft;
         message.0.from == from.0
             && message.0.to == self.config.id.0
-            && message.is_sound(raft.raft_log.last_index())
-            && (message.0.get_msg_type() != MessageType::MsgAppend || self.bears_entries(message))
+            && message.is_valid(raft.raft_log.last_index())
+            && (message.0.get_msg_type() != MessageType::MsgAppend
+                || self.are_entries_acceptable(message))
     }
 
-    fn bears_entries(&self, Message(m): &Message) -> bool {
+    fn are_entries_acceptable(&self, Message(m): &Message) -> bool {
         let log = &self.node.raft.raft_log;
         // Terms never decrease along a log, so an entry after a committed one has at least its
         // term.
         let falls =
             m.index >= log.committed && log.term(log.committed).is_ok_and(|term| m.log_term < term);
-        !falls && self.bears_changes(m)
+        !falls && self.are_changes_acceptable(m)
     }
 
     /// Whether every membership change that would be appended is valid, given the changes that are
     /// still waiting to be applied.
-    fn bears_changes(&self, m: &eraftpb::Message) -> bool {
+    fn are_changes_acceptable(&self, m: &eraftpb::Message) -> bool {
         let log = &self.node.raft.raft_log;
         let is_change = |entry: &LogEntry| entry.kind == EntryKind::Membership;
         let mut new = m.entries.iter().map(from_raft).filter(is_change).peekable();

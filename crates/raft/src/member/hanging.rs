@@ -35,12 +35,12 @@ impl Member {
     /// Lets heartbeat responses go out without waiting for entries to be persisted, because they
     /// only promise the term. Otherwise, one slow sync would depose the leader. A member whose disk
     /// hangs still stops responding.
-    pub(super) fn answer_heartbeats_early(&mut self, now: Now) {
-        let term_is_owed = self
+    pub(super) fn send_heartbeat_responses_early(&mut self, now: Now) {
+        let term_is_unpersisted = self
             .persisting
             .front()
             .is_some_and(|(first, _)| Some(*first) <= self.term_batch);
-        if term_is_owed || self.installing.is_some() || self.disk_hangs(now) {
+        if term_is_unpersisted || self.installing.is_some() || self.disk_hangs(now) {
             return;
         }
         for output in &mut self.out {
@@ -54,24 +54,24 @@ impl Member {
 
     /// Transfers leadership if the leader's disk hangs and the other voters form a majority without
     /// it.
-    pub(super) fn leave_hanging_disk(&mut self, now: Now) {
+    pub(super) fn transfer_lead_if_disk_hangs(&mut self, now: Now) {
         if now.mono.saturating_since(self.next_tick) > self.config.election.1 {
             // The process was suspended, so the disk's confirmation may still be queued. Restart
             // the wait.
             self.awaited = self.awaited.map(|(id, _)| (id, now.mono));
-        } else if self.is_leader() && self.disk_hangs(now) && self.others_decide() {
+        } else if self.is_leader() && self.disk_hangs(now) && self.others_form_quorum() {
             self.hand_over_lead();
         }
     }
 
-    fn others_decide(&self) -> bool {
+    fn others_form_quorum(&self) -> bool {
         let peers = self.status().peers;
-        let is_there =
+        let is_active =
             |voter: &&MemberId| peers.iter().any(|peer| peer.id == **voter && peer.active);
-        let decide =
-            |voters: &[MemberId]| voters.iter().filter(is_there).count() > voters.len() / 2;
+        let has_quorum =
+            |voters: &[MemberId]| voters.iter().filter(is_active).count() > voters.len() / 2;
         let membership = self.membership();
-        decide(&membership.voters)
-            && (membership.outgoing.is_empty() || decide(&membership.outgoing))
+        has_quorum(&membership.voters)
+            && (membership.outgoing.is_empty() || has_quorum(&membership.outgoing))
     }
 }

@@ -12,7 +12,7 @@ use coracle_base::{Instant, Now};
 use raft::eraftpb::MessageType;
 
 use super::election::QUORUM_WAIT;
-use super::{Member, MemberId, Output, Standing};
+use super::{Member, MemberId, Output, RoleState};
 use crate::Message;
 
 /// Tracks whether a member is quiescent, and when its links last changed.
@@ -20,7 +20,7 @@ use crate::Message;
 pub(super) struct Quiescence {
     /// The term, role and leader at the time the member became quiescent, or `None` while it is
     /// awake.
-    standing: Option<Standing>,
+    standing: Option<RoleState>,
     links_changed: Instant,
 }
 
@@ -52,7 +52,7 @@ impl Member {
 
     /// Records a message that Raft has processed. The leader's latest message determines whether a
     /// follower is quiescent.
-    pub(super) fn heard(&mut self, now: Now, from: MemberId, is_last_heartbeat: bool) {
+    pub(super) fn note_contact(&mut self, now: Now, from: MemberId, is_last_heartbeat: bool) {
         let raft = &self.node.raft;
         if raft.leader_id != from.0 || self.is_leader() {
             return;

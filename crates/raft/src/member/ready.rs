@@ -25,7 +25,7 @@ impl Member {
                 self.leader_changed(leader);
             }
             for read in ready.take_read_states() {
-                self.reads.answer(&read.request_ctx, read.index);
+                self.reads.confirm_index(&read.request_ctx, read.index);
             }
             // The raft crate returns two sets of messages. These may be sent at once, while the
             // "persisted" ones below must wait for the disk.
@@ -203,9 +203,9 @@ impl Member {
     /// along a log.
     fn take_proposal(&mut self, index: u64, term: u64) -> Option<super::ProposalId> {
         let own = self.proposals.remove(&(index, term));
-        let passed = self
-            .proposals
-            .extract_if(.., |(at, made), _| *at <= index || *made < term);
+        let passed = self.proposals.extract_if(.., |(at, proposed_in), _| {
+            *at <= index || *proposed_in < term
+        });
         self.out
             .extend(passed.map(|(_, proposal)| Output::Dropped(proposal)));
         own
@@ -213,7 +213,7 @@ impl Member {
 
     fn change(&mut self, index: u64, data: &[u8]) -> Membership {
         // Skipping an unreadable committed entry would split the group, so panic instead.
-        let step = Step::decode(data).expect("a committed change of the group is readable");
+        let step = Step::decode(data).expect("a committed membership change can be decoded");
         let raft = &mut self.node.raft;
         let stays = self
             .memberships
@@ -227,7 +227,7 @@ impl Member {
         let state = self
             .node
             .apply_conf_change(&step.to_raft())
-            .expect("a committed change of the group fits it");
+            .expect("a committed membership change is valid for the group");
         let membership = Membership::from_raft(&state);
         self.memberships.push_back((index, membership.clone()));
         membership

@@ -19,7 +19,7 @@ fn count(text: &str, series: &str) -> u64 {
 }
 
 #[test]
-fn series_beyond_the_bound_lose_their_resource() {
+fn series_beyond_the_limit_lose_their_resource() {
     let metrics = Metrics::default();
     for number in (0..SERIES_MAX + 3).chain([0]) {
         let labels = RequestLabels {
@@ -30,10 +30,8 @@ fn series_beyond_the_bound_lose_their_resource() {
         metrics.request(labels, 200, Duration::ZERO);
     }
     let text = metrics.text(
-        (
-            &ServerOptions::default(),
-            &Store::new(StoreOptions::default()).view(),
-        ),
+        &ServerOptions::default(),
+        &Store::new(StoreOptions::default()).view(),
         None,
         None,
     );

@@ -10,6 +10,7 @@ use bollard::models::{
 use coracle_runtime::{ContainerSpec, Limits, Profile, Propagation, Sandbox, Security};
 use sha2::{Digest as _, Sha256};
 
+use crate::error::DockerError;
 use crate::options::DockerOptions;
 use crate::volume::Mounted;
 use crate::{labels, sandbox_image};
@@ -22,7 +23,7 @@ const SANDBOX_OOM_SCORE: i64 = -998;
 /// The minimum CPU shares that Docker accepts.
 const CPU_SHARES_MIN: u64 = 2;
 /// The CPU shares for one core.
-const CPU_SHARES_A_CORE: u64 = 1024;
+const CPU_SHARES_PER_CORE: u64 = 1024;
 /// The maximum CPU shares that the kernel accepts.
 const CPU_SHARES_MAX: u64 = 1 << 18;
 /// The CPU quota period in microseconds, which is the default of the kubelet and the kernel.
@@ -173,7 +174,7 @@ pub(crate) fn container(
     image_user: &str,
     protected: bool,
     mounts: Vec<Mounted>,
-) -> Result<ContainerCreateBody, String> {
+) -> Result<ContainerCreateBody, DockerError> {
     let score = i64::from(spec.limits.oom_score_adjust);
     let score = if protected { score } else { score.max(0) };
     let list = |texts: &[String]| Some(texts.to_vec()).filter(|texts| !texts.is_empty());
@@ -213,7 +214,7 @@ fn host_config(
     sandbox_id: &str,
     spec: &ContainerSpec,
     mounts: Vec<Mounted>,
-) -> Result<HostConfig, String> {
+) -> Result<HostConfig, DockerError> {
     let of_sandbox = || format!("container:{sandbox_id}");
     let spaces = sandbox.namespaces;
     let security = &spec.security;
@@ -290,7 +291,7 @@ pub(crate) fn limit(config: &mut HostConfig, limits: &Limits) {
     // such a limit.
     config.cpu_quota = limits.cpu_millis.map(|millis| cpu_quota(millis) as i64);
     config.cpu_period = config.cpu_quota.and(Some(CPU_PERIOD));
-    let shares = (limits.cpu_weight.saturating_mul(CPU_SHARES_A_CORE) / 1000)
+    let shares = (limits.cpu_weight.saturating_mul(CPU_SHARES_PER_CORE) / 1000)
         .clamp(CPU_SHARES_MIN, CPU_SHARES_MAX);
     config.cpu_shares = i64::try_from(shares).ok();
     config.pids_limit = limits.processes.map(i64::from);
@@ -318,7 +319,7 @@ fn user(security: &Security, image_user: &str) -> Option<String> {
     }
 }
 
-fn security_options(security: &Security) -> Result<Vec<String>, String> {
+fn security_options(security: &Security) -> Result<Vec<String>, DockerError> {
     let mut options = Vec::new();
     if security.no_new_privileges {
         options.push("no-new-privileges".to_owned());
@@ -328,12 +329,8 @@ fn security_options(security: &Security) -> Result<Vec<String>, String> {
         Profile::Unconfined => options.push("seccomp=unconfined".into()),
         Profile::Localhost(name) => {
             let path = std::path::Path::new(SECCOMP_PROFILES).join(name);
-            let profile = std::fs::read_to_string(&path).map_err(|error| {
-                format!(
-                    "the seccomp profile {} cannot be read: {error}",
-                    path.display()
-                )
-            })?;
+            let profile = std::fs::read_to_string(&path)
+                .map_err(|cause| DockerError::SeccompProfile { path, cause })?;
             options.push(format!("seccomp={profile}"));
         }
     }
@@ -455,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_are_given_and_taken_as_the_pod_says() {
+    fn privileges_follow_the_security_context() {
         let security = Security {
             user: Some(7),
             group: Some(8),
@@ -496,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sandbox_that_containers_see_is_held_to_the_engines_filter() {
+    fn a_sandbox_visible_to_containers_keeps_the_seccomp_filter() {
         let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
         let mut pod = Sandbox::new(RuntimeKind::Container, "uid".into(), [10, 42, 0, 2].into());
         let security = |pod: &Sandbox| {

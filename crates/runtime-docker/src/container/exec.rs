@@ -9,14 +9,14 @@ use bollard::models::ExecConfig;
 use coracle_runtime::{ContainerId, ProbeResult};
 use futures_util::StreamExt as _;
 
-use crate::engine::sentence;
+use crate::error::DockerError;
 use crate::shared::Shared;
 
 /// The maximum amount of a probe's output that is kept, as in the kubelet.
 const OUTPUT_MAX: usize = 10 << 10;
 
 /// The interval for checking whether a command has exited after its output ended.
-const END_INTERVAL: Duration = Duration::from_millis(20);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The maximum number of timed-out probe commands that may still run in a container. Docker cannot
 /// kill a command, so a hanging one would pile up with every probe.
@@ -37,23 +37,24 @@ pub(crate) async fn probe(
     let lingering = still_running(shared, docker, id).await;
     if lingering >= LINGERING_MAX {
         return ProbeResult::Failure(format!(
-            "{lingering} commands of probes before have timed out and still run"
+            "{lingering} earlier probe commands timed out and are still running"
         ));
     }
-    let begun = OnceLock::new();
-    match tokio::time::timeout(timeout, run(docker, &tracked.docker, command, &begun)).await {
+    let exec_id = OnceLock::new();
+    match tokio::time::timeout(timeout, run(docker, &tracked.docker, command, &exec_id)).await {
         Err(_) => {
             shared
-                .lingering()
+                .lingering
+                .lock()
                 .entry(id.clone())
                 .or_default()
-                .extend(begun.into_inner());
+                .extend(exec_id.into_inner());
             ProbeResult::Failure(format!(
                 "command timed out: {command:?} timed out after {}",
                 seconds(timeout)
             ))
         }
-        Ok(Err(error)) => ProbeResult::Error(error),
+        Ok(Err(error)) => ProbeResult::Error(error.to_string()),
         Ok(Ok((0, _))) => ProbeResult::Success,
         Ok(Ok((_, output))) => ProbeResult::Failure(output),
     }
@@ -61,36 +62,35 @@ pub(crate) async fn probe(
 
 /// Returns how many of a container's commands have outlived their probes.
 async fn still_running(shared: &Shared, docker: &Docker, id: &ContainerId) -> usize {
-    let known = shared.lingering().get(id).cloned().unwrap_or_default();
-    let mut ended = Vec::new();
+    let known = shared.lingering.lock().get(id).cloned().unwrap_or_default();
+    let mut exited = Vec::new();
     for exec in &known {
         if docker
             .inspect_exec(exec)
             .await
             .is_ok_and(|found| found.running != Some(true))
         {
-            ended.push(exec.clone());
+            exited.push(exec.clone());
         }
     }
     shared
-        .lingering()
+        .lingering
+        .lock()
         .entry(id.clone())
         .or_default()
-        .retain(|exec| !ended.contains(exec));
-    known.len() - ended.len()
+        .retain(|exec| !exited.contains(exec));
+    known.len() - exited.len()
 }
 
-/// Runs a command and returns its exit code and output. `begun` receives the exec's ID as soon as
+/// Runs a command and returns its exit code and output. `exec_id` receives the exec's ID as soon as
 /// the command may be running.
 async fn run(
     docker: &Docker,
     container: &str,
     command: &[String],
-    begun: &OnceLock<String>,
-) -> Result<(i64, String), String> {
-    let failed = |error: bollard::errors::Error| {
-        format!("failed to exec in container: {}", sentence(&error))
-    };
+    exec_id: &OnceLock<String>,
+) -> Result<(i64, String), DockerError> {
+    let failed = |error: bollard::errors::Error| DockerError::Exec(Box::new(error));
     let config = ExecConfig {
         attach_stdout: Some(true),
         attach_stderr: Some(true),
@@ -101,27 +101,27 @@ async fn run(
         .create_exec(container, config)
         .await
         .map_err(failed)?;
-    let _ = begun.set(exec.id.clone());
+    let _ = exec_id.set(exec.id.clone());
     let mut output = Vec::new();
     if let StartExecResults::Attached {
         output: mut stream, ..
     } = docker.start_exec(&exec.id, None).await.map_err(failed)?
     {
         // Keep reading past the limit, so that the command never blocks on its output.
-        while let Some(piece) = stream.next().await {
-            let piece = piece.map_err(failed)?.into_bytes();
-            let room = OUTPUT_MAX - output.len();
-            output.extend_from_slice(&piece[..piece.len().min(room)]);
+        while let Some(chunk) = stream.next().await {
+            let chunk = chunk.map_err(failed)?.into_bytes();
+            let remaining = OUTPUT_MAX - output.len();
+            output.extend_from_slice(&chunk[..chunk.len().min(remaining)]);
         }
     }
     // The command may close its output before it exits, so poll for the exit.
     loop {
         let found = docker.inspect_exec(&exec.id).await.map_err(failed)?;
         if found.running != Some(true) {
-            let code = found.exit_code.ok_or("the command did not begin")?;
+            let code = found.exit_code.ok_or(DockerError::ExecNotStarted)?;
             return Ok((code, String::from_utf8_lossy(&output).into_owned()));
         }
-        tokio::time::sleep(END_INTERVAL).await;
+        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
     }
 }
 

@@ -22,10 +22,10 @@ mod terminal;
 
 /// The initial and maximum idle time before the reader checks for missed output. An Engine that
 /// rotates its log under load may permanently lose its follower (seen with 20.10).
-const SILENCE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_mins(1));
+const IDLE_TIMEOUT: (Duration, Duration) = (Duration::from_secs(2), Duration::from_mins(1));
 /// How far out of order the chunks of stdout and stderr may be in Docker's log, relative to each
 /// other.
-const DISORDER: Duration = Duration::from_secs(2);
+const REORDER_WINDOW: Duration = Duration::from_secs(2);
 /// The maximum number of failed attempts to read the log of an exited container.
 const FAILURES_MAX: u32 = 5;
 /// The prefix of Docker's own errors in a terminal's log.
@@ -40,15 +40,15 @@ pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
     tracked.reading.send_replace(false);
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
-        let heard = [LogStream::Stdout, LogStream::Stderr]
+        let cursors = [LogStream::Stdout, LogStream::Stderr]
             .map(|output| shared.host.logged_until(&id, output));
-        let mut reader = Reader::new(heard, tracked.tty);
+        let mut reader = Reader::new(cursors, tracked.tty);
         let mut follows = true;
         loop {
             match reader.read(&shared, &id, &tracked, follows).await {
-                Left::Something => pause().await,
-                Left::Rest => follows = false,
-                Left::Nothing => break,
+                Remaining::More => pause().await,
+                Remaining::Rest => follows = false,
+                Remaining::Nothing => break,
             }
         }
         tracked.reading.send_replace(true);
@@ -57,9 +57,9 @@ pub(crate) fn follow(shared: &Arc<Shared>, id: ContainerId) {
 
 /// The output that remains when Docker's stream ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Left {
+enum Remaining {
     /// There is future output, or output that the reader failed to get.
-    Something,
+    More,
     /// The container has exited, but the follower may have missed its last output.
     Rest,
     Nothing,
@@ -69,7 +69,7 @@ enum Left {
 struct Reader {
     /// The positions in stdout and stderr. Docker reads them concurrently, so chunks are only
     /// ordered within one stream.
-    heard: [Heard; 2],
+    cursors: [Cursor; 2],
     /// Whether the container has a terminal.
     tty: bool,
     /// The number of failed reads since output last arrived.
@@ -78,7 +78,7 @@ struct Reader {
 
 /// How much of one stream the host has received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Heard {
+struct Cursor {
     /// The timestamp of the last chunk.
     until: Option<Timestamp>,
     /// The number of stored chunks with exactly that timestamp. `None` assumes that all of them are
@@ -89,8 +89,8 @@ struct Heard {
     in_line: bool,
 }
 
-impl Heard {
-    fn hear(&mut self, at: Timestamp, text: &[u8]) {
+impl Cursor {
+    fn advance(&mut self, at: Timestamp, text: &[u8]) {
         if self.until == Some(at) {
             self.at_until = self.at_until.map(|count| count + 1);
         } else {
@@ -123,9 +123,9 @@ impl Reader {
     /// Creates a reader for a host that already has stdout and stderr up to the given times.
     fn new(until: [Option<Timestamp>; 2], tty: bool) -> Self {
         Self {
-            heard: until.map(|until| Heard {
+            cursors: until.map(|until| Cursor {
                 until,
-                ..Heard::default()
+                ..Cursor::default()
             }),
             tty,
             failures: 0,
@@ -139,13 +139,13 @@ impl Reader {
         id: &ContainerId,
         tracked: &Tracked,
         follows: bool,
-    ) -> Left {
+    ) -> Remaining {
         let client = shared.engine.connected().await;
         let docker = tracked.docker.as_str();
         let since = self.since();
         let mut stream = if self.tty {
-            let pieces = terminal::pieces(&shared.options.socket, docker, since, follows);
-            pieces
+            let chunks = terminal::chunks(&shared.options.socket, docker, since, follows);
+            chunks
                 .map_ok(|message| LogOutput::Console { message })
                 .boxed()
         } else {
@@ -159,19 +159,19 @@ impl Reader {
                 .boxed()
         };
         // Work on a copy, which counts down the chunks that the host already has.
-        let mut told = self.heard;
+        let mut delivered = self.cursors;
         // Start with the long timeout, because only a container with a lot of output rotates its
         // log.
-        let mut patience = SILENCE.1;
+        let mut idle_timeout = IDLE_TIMEOUT.1;
         loop {
-            let Ok(next) = tokio::time::timeout(patience, stream.next()).await else {
+            let Ok(next) = tokio::time::timeout(idle_timeout, stream.next()).await else {
                 if !follows || self.is_behind(&client, docker).await {
-                    return Left::Something;
+                    return Remaining::More;
                 }
-                patience = (patience * 2).min(SILENCE.1);
+                idle_timeout = (idle_timeout * 2).min(IDLE_TIMEOUT.1);
                 continue;
             };
-            patience = SILENCE.0;
+            idle_timeout = IDLE_TIMEOUT.0;
             // Unframed data is either the Engine's own message or a frame truncated by a closed
             // connection.
             if let Some(Ok(LogOutput::Console { message })) = &next
@@ -180,9 +180,9 @@ impl Reader {
                 if !self.tty && stamped(message).0.is_some() {
                     // At startup, the Engine may not have reported in time that this is a terminal.
                     self.tty = true;
-                    return Left::Something;
+                    return Remaining::More;
                 }
-                tracing::debug!(container = %id, message = %String::from_utf8_lossy(message), "a log breaks off");
+                tracing::debug!(container = %id, message = %String::from_utf8_lossy(message), "a log stream was interrupted");
                 return self.failed(shared, id, None);
             }
             let (output, message) = match next {
@@ -192,13 +192,13 @@ impl Reader {
                 }
                 Some(Ok(LogOutput::StdIn { .. })) => continue,
                 Some(Err(error)) => return self.failed(shared, id, Some(&error)),
-                None if !follows => return Left::Nothing,
+                None if !follows => return Remaining::Nothing,
                 // The stream ends when the container exits, but also when the Engine stops.
                 None => {
                     return if is_running(&client, docker).await {
-                        Left::Something
+                        Remaining::More
                     } else {
-                        Left::Rest
+                        Remaining::Rest
                     };
                 }
             };
@@ -207,15 +207,15 @@ impl Reader {
                 shared.host.log(id, output, text);
                 continue;
             };
-            if !told[output as usize].skips(at) {
+            if !delivered[output as usize].skips(at) {
                 self.failures = 0;
-                let heard = &mut self.heard[output as usize];
+                let cursor = &mut self.cursors[output as usize];
                 // The `local` driver of Engine 20.10 drops the newline from the last chunk of a
                 // long line.
-                let is_last = !self.tty && heard.in_line && text.len() < terminal::PIECE_BYTES;
+                let is_last = !self.tty && cursor.in_line && text.len() < terminal::CHUNK_BYTES;
                 let mended = (is_last && !text.ends_with(b"\n")).then(|| [text, b"\n"].concat());
                 let text = mended.as_deref().unwrap_or(text);
-                heard.hear(at, text);
+                cursor.advance(at, text);
                 shared.host.log_at(id, output, at, text);
             }
         }
@@ -224,16 +224,16 @@ impl Reader {
     /// Returns the Unix time in seconds from which Docker may have output that the host lacks.
     fn since(&self) -> i32 {
         let last = self
-            .heard
+            .cursors
             .iter()
-            .filter_map(|heard| heard.until)
+            .filter_map(|cursor| cursor.until)
             .max()
-            .map(|last| last - DISORDER);
+            .map(|last| last - REORDER_WINDOW);
         let open = self
-            .heard
+            .cursors
             .iter()
-            .filter(|heard| heard.in_line)
-            .filter_map(|heard| heard.until);
+            .filter(|cursor| cursor.in_line)
+            .filter_map(|cursor| cursor.until);
         let since = last.into_iter().chain(open).min();
         since.map_or(0, |since| {
             i32::try_from(since.as_secs().max(0)).unwrap_or(i32::MAX)
@@ -257,22 +257,22 @@ impl Reader {
         } else {
             LogStream::Stdout
         };
-        let until = self.heard[output as usize].until;
+        let until = self.cursors[output as usize].until;
         stamped(&last.into_bytes())
             .0
             .is_some_and(|at| until.is_none_or(|until| at > until))
     }
 
     /// Handles a failed read. The log of an exited container gets only a few more attempts.
-    fn failed(&mut self, shared: &Shared, id: &ContainerId, error: Option<&Error>) -> Left {
+    fn failed(&mut self, shared: &Shared, id: &ContainerId, error: Option<&Error>) -> Remaining {
         self.failures += 1;
         let is_gone = error.is_some_and(|error| is_missing(error) || is_conflict(error));
         match shared.container(id) {
-            Some(tracked) if !is_gone && !matches!(tracked.state, State::Ended(_)) => {
-                Left::Something
+            Some(tracked) if !is_gone && !matches!(tracked.state, State::Exited(_)) => {
+                Remaining::More
             }
-            Some(_) if !is_gone && self.failures < FAILURES_MAX => Left::Something,
-            _ => Left::Nothing,
+            Some(_) if !is_gone && self.failures < FAILURES_MAX => Remaining::More,
+            _ => Remaining::Nothing,
         }
     }
 }

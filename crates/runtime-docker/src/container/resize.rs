@@ -7,7 +7,7 @@ use coracle_runtime::{ContainerId, Limits, SharedLimits, check_memory_limit};
 
 use crate::cgroup::PodCgroup;
 use crate::container::{create, stats};
-use crate::engine::sentence;
+use crate::error::DockerError;
 use crate::pod::blocking;
 use crate::shared::Shared;
 
@@ -19,19 +19,16 @@ pub(crate) async fn container(
     shared: &Shared,
     id: &ContainerId,
     limits: &Limits,
-) -> Result<(), String> {
+) -> Result<(), DockerError> {
     let name = shared
         .container(id)
-        .ok_or("the container is not there")?
+        .ok_or(DockerError::ContainerNotFound)?
         .docker;
     let docker = shared.engine.client()?;
     let found = docker
         .inspect_container(&name, None::<InspectContainerOptions>)
         .await;
-    let old = found
-        .map_err(|error| sentence(&error))?
-        .host_config
-        .unwrap_or_default();
+    let old = found?.host_config.unwrap_or_default();
     let mut new = HostConfig::default();
     create::limit(&mut new, limits);
     let had = old.memory.filter(|bytes| *bytes > 0);
@@ -42,15 +39,13 @@ pub(crate) async fn container(
     {
         let used = stats::measure(&docker, &name)
             .await
-            .ok_or("the container's use of memory is not known")?;
-        check_memory_limit("container", limits.memory, used.memory_bytes)?;
+            .ok_or(DockerError::MemoryUsageUnknown)?;
+        check_memory_limit("container", limits.memory, used.memory_bytes)
+            .map_err(DockerError::MemoryLimit)?;
     }
     let has_parent = old.cgroup_parent.is_some_and(|parent| !parent.is_empty());
     if limits.shared.are_set() && !has_parent {
-        return Err(
-            "the container started before its pod had limits, and gets them at its next start"
-                .into(),
-        );
+        return Err(DockerError::NotInPodCgroup);
     }
     let limit_pod = || {
         let pod = id.pod.clone();
@@ -75,10 +70,7 @@ pub(crate) async fn container(
     };
     // The pod's limit must grow before its container's and shrink after it, so set it twice.
     limit_pod().await?;
-    docker
-        .update_container(&name, update)
-        .await
-        .map_err(|error| sentence(&error))?;
+    docker.update_container(&name, update).await?;
     limit_pod().await
 }
 
@@ -88,7 +80,7 @@ pub(crate) async fn parent(
     pod: Uid,
     sandbox_id: String,
     limits: SharedLimits,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, DockerError> {
     if !limits.are_set() {
         return Ok(None);
     }

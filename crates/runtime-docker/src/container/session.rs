@@ -20,7 +20,7 @@ use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
 use tokio::sync::{mpsc, watch};
 use tokio_util::compat::{TokioAsyncReadCompatExt as _, TokioAsyncWriteCompatExt as _};
 
-use crate::engine::sentence;
+use crate::engine::describe;
 use crate::shared::{Shared, State, Tracked};
 
 /// The size of the output buffer for a client, in bytes.
@@ -40,7 +40,10 @@ enum Terminal {
 
 /// Opens a session with the running instance of a container.
 pub(crate) async fn open(shared: &Arc<Shared>, spec: SessionSpec) -> Result<Session, OpenError> {
-    let docker = shared.engine.client().map_err(OpenError::other)?;
+    let docker = shared
+        .engine
+        .client()
+        .map_err(|error| OpenError::other(error.to_string()))?;
     let (_, tracked) = running(shared, &spec)?;
     match &spec.kind {
         SessionKind::Exec(command) => exec(&docker, &tracked, &spec, command).await,
@@ -62,7 +65,7 @@ fn not_running(spec: &SessionSpec) -> OpenError {
 }
 
 fn failed(error: bollard::errors::Error) -> OpenError {
-    OpenError::other(sentence(&error))
+    OpenError::other(describe(&error))
 }
 
 async fn exec(
@@ -79,7 +82,7 @@ async fn exec(
         cmd: Some(command.to_vec()),
         ..ExecConfig::default()
     };
-    let made = docker
+    let created = docker
         .create_exec(&tracked.docker, config)
         .await
         .map_err(failed)?;
@@ -89,24 +92,24 @@ async fn exec(
         output_capacity: None,
     };
     let StartExecResults::Attached { output, input } = docker
-        .start_exec(&made.id, Some(options))
+        .start_exec(&created.id, Some(options))
         .await
         .map_err(failed)?
     else {
         return Err(OpenError::other("Docker did not attach to the command"));
     };
     let client = docker.clone();
-    let id = made.id.clone();
-    let mut ended = None;
+    let id = created.id.clone();
+    let mut closed_signal = None;
     let mut session = join(
         docker,
         spec,
         output,
         input,
-        Terminal::Exec(made.id),
-        &mut ended,
+        Terminal::Exec(created.id),
+        &mut closed_signal,
     );
-    let over = ended.ok_or_else(|| OpenError::other("the session has no end"))?;
+    let over = closed_signal.ok_or_else(|| OpenError::other("the session has no end"))?;
     session.exit = Box::pin(async move { exec_exit(&client, &id, over).await });
     Ok(session)
 }
@@ -124,7 +127,7 @@ async fn exec_exit(
             return found
                 .exit_code
                 .map(|code| code as i32)
-                .ok_or_else(|| OpenError::other("the command did not begin"));
+                .ok_or_else(|| OpenError::other("the command did not start"));
         }
         // The command may keep running after it has closed its output.
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;
@@ -163,22 +166,22 @@ async fn attach(
     session.exit = Box::pin(async move {
         let mut wait = std::pin::pin!(client.wait_container(&id, None::<WaitContainerOptions>));
         match wait.next().await {
-            Some(Ok(ended)) => Ok(ended.status_code as i32),
+            Some(Ok(exit)) => Ok(exit.status_code as i32),
             // bollard reports a nonzero exit code as an error.
             Some(Err(bollard::errors::Error::DockerContainerWaitError { code, .. })) => {
                 Ok(code as i32)
             }
             Some(Err(error)) => Err(failed(error)),
             None => Err(OpenError::other(
-                "Docker did not say how the container ended",
+                "Docker did not report the container's exit code",
             )),
         }
     });
     Ok(session)
 }
 
-/// Wraps Docker's input and output streams in a session. `ended` receives a signal for the end of
-/// the output.
+/// Wraps Docker's input and output streams in a session. `closed_signal` receives a signal for
+/// the end of the output.
 fn join(
     docker: &Docker,
     spec: &SessionSpec,
@@ -187,15 +190,15 @@ fn join(
     >,
     input: Input,
     terminal: Terminal,
-    ended: &mut Option<watch::Receiver<bool>>,
+    closed_signal: &mut Option<watch::Receiver<bool>>,
 ) -> Session {
     let (over, is_over) = watch::channel(false);
-    *ended = Some(is_over);
+    *closed_signal = Some(is_over);
     let (stdout_writer, stdout) = duplex(OUTPUT_BYTES);
     let (stderr_writer, stderr) = duplex(OUTPUT_BYTES);
-    tokio::spawn(carry(output.boxed(), stdout_writer, stderr_writer, over));
-    let reader = |wanted: bool, stream: DuplexStream| {
-        wanted.then(|| Box::pin(stream.compat()) as ByteReader)
+    tokio::spawn(forward(output.boxed(), stdout_writer, stderr_writer, over));
+    let reader = |is_requested: bool, stream: DuplexStream| {
+        is_requested.then(|| Box::pin(stream.compat()) as ByteReader)
     };
     let exit: SessionExit = Box::pin(std::future::pending());
     Session {
@@ -210,15 +213,15 @@ fn join(
 }
 
 /// Copies output to its readers, discarding streams that have none.
-async fn carry(
+async fn forward(
     output: Output,
     mut stdout: DuplexStream,
     mut stderr: DuplexStream,
     over: watch::Sender<bool>,
 ) {
     let mut output = std::pin::pin!(output.into_stream());
-    while let Some(Ok(piece)) = output.next().await {
-        let _ = match &piece {
+    while let Some(Ok(chunk)) = output.next().await {
+        let _ = match &chunk {
             LogOutput::StdErr { message } => stderr.write_all(message).await,
             LogOutput::StdOut { message } | LogOutput::Console { message } => {
                 stdout.write_all(message).await
@@ -246,7 +249,7 @@ fn resize(docker: &Docker, terminal: Terminal) -> Resize {
                 }
             };
             if let Err(error) = resized {
-                tracing::debug!(error = sentence(&error), "a terminal keeps its size");
+                tracing::debug!(error = describe(&error), "cannot resize a terminal");
             }
         }
     });

@@ -13,7 +13,7 @@ use futures_util::stream::{self, StreamExt as _};
 use crate::shared::{Shared, State};
 
 /// The maximum number of containers measured concurrently.
-const MEASURED_AT_ONCE: usize = 8;
+const CONCURRENT_STATS_MAX: usize = 8;
 
 /// Returns the usage of all running containers, keyed by the string form of their IDs. Containers
 /// that cannot be measured are omitted.
@@ -30,7 +30,7 @@ pub(crate) async fn usage(shared: &Arc<Shared>) -> BTreeMap<String, Usage> {
         async move { Some((id.to_string(), measure(&docker, &tracked.docker).await?)) }
     });
     measured
-        .buffer_unordered(MEASURED_AT_ONCE)
+        .buffer_unordered(CONCURRENT_STATS_MAX)
         .filter_map(|found| async { found })
         .collect()
         .await
@@ -58,7 +58,7 @@ pub(crate) async fn written(shared: &Shared, pod: &Uid) -> BTreeMap<String, u64>
         }
     });
     sized
-        .buffer_unordered(MEASURED_AT_ONCE)
+        .buffer_unordered(CONCURRENT_STATS_MAX)
         .filter_map(|found| async { found })
         .collect()
         .await

@@ -17,8 +17,9 @@ use sha2::{Digest as _, Sha256};
 
 use super::load::{LOAD_WAIT, tag, unpack};
 use super::origin::{self, Origin};
-use super::{look, tagged};
-use crate::engine::{is_missing, sentence};
+use super::{inspect, tagged};
+use crate::engine::{describe, is_missing};
+use crate::error::DockerError;
 
 /// The images of one Docker Engine. Each error is a message from the Engine or about a failed
 /// check.
@@ -28,10 +29,8 @@ pub struct EngineImages(pub(crate) Docker);
 impl EngineImages {
     /// Returns the image with this name and whether it is known to be local rather than pulled, or
     /// `None` if the Engine does not have it.
-    pub async fn find(&self, name: &str) -> Result<Option<(ImageVersion, bool)>, String> {
-        let found = look(&self.0, name)
-            .await
-            .map_err(|error| sentence(&error))?;
+    pub async fn find(&self, name: &str) -> Result<Option<(ImageVersion, bool)>, DockerError> {
+        let found = inspect(&self.0, name).await?;
         let is_local = |found: &ImageInspect| {
             origin::of(name, found, &self.0.client_version()) == Origin::Machine
         };
@@ -46,7 +45,7 @@ impl EngineImages {
         let id = id.to_owned();
         docker
             .export_image(&id)
-            .map(|piece| piece.map_err(|error| io::Error::other(sentence(&error))))
+            .map(|chunk| chunk.map_err(|error| io::Error::other(describe(&error))))
             .boxed()
     }
 
@@ -56,28 +55,26 @@ impl EngineImages {
         &self,
         checksum: &str,
         archive: BoxStream<'static, io::Result<Bytes>>,
-    ) -> Result<String, String> {
+    ) -> Result<String, DockerError> {
         for loaded in unpack(&self.0, archive).await? {
-            let found = self
-                .0
-                .inspect_image(&loaded)
-                .await
-                .map_err(|error| sentence(&error))?;
+            let found = self.0.inspect_image(&loaded).await?;
             if version(&loaded, &found).checksum == checksum {
                 return Ok(loaded);
             }
         }
-        Err(format!("the copy does not have the digest {checksum}"))
+        Err(DockerError::ChecksumMismatch {
+            checksum: checksum.to_owned(),
+        })
     }
 
     /// Tags the image with this ID.
-    pub async fn name(&self, id: &str, name: &str) -> Result<(), String> {
+    pub async fn name(&self, id: &str, name: &str) -> Result<(), DockerError> {
         tag(&self.0, id, name).await
     }
 
     /// Removes a name. The Engine removes the image too, unless another name or a container uses
     /// it.
-    pub async fn remove(&self, name: &str) -> Result<(), String> {
+    pub async fn remove(&self, name: &str) -> Result<(), DockerError> {
         let options = RemoveImageOptions {
             force: true,
             ..RemoveImageOptions::default()
@@ -87,7 +84,7 @@ impl EngineImages {
             .remove_image(&tagged(name), Some(options), None)
             .await
         {
-            Err(error) if !is_missing(&error) => Err(sentence(&error)),
+            Err(error) if !is_missing(&error) => Err(error.into()),
             _ => Ok(()),
         }
     }

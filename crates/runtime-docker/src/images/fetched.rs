@@ -7,7 +7,8 @@
 use std::collections::VecDeque;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// The maximum number of images remembered. The oldest are forgotten first.
 const IMAGES_MAX: usize = 4_096;
@@ -21,8 +22,8 @@ pub(crate) struct Fetched {
 
 impl Fetched {
     /// Reads the list from a directory.
-    pub(crate) fn read(folder: &Path) -> Self {
-        let file = folder.join("fetched-images");
+    pub(crate) fn read(directory: &Path) -> Self {
+        let file = directory.join("fetched-images");
         let text = fs::read_to_string(&file).unwrap_or_else(|error| {
             if error.kind() != std::io::ErrorKind::NotFound {
                 tracing::warn!(%error, "the list of fetched images cannot be read: they may pass for images that were built here");
@@ -37,15 +38,11 @@ impl Fetched {
     }
 
     pub(super) fn has(&self, id: &str) -> bool {
-        self.ids
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .iter()
-            .any(|known| known == id)
+        self.ids.lock().iter().any(|known| known == id)
     }
 
     pub(super) fn add(&self, id: &str) {
-        let mut ids = self.ids.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ids = self.ids.lock();
         if ids.iter().any(|known| known == id) {
             return;
         }
@@ -55,7 +52,7 @@ impl Fetched {
         }
         let text: String = ids.iter().flat_map(|id| [id, "\n"]).collect();
         if let Err(error) = coracle_disk::write_file(&self.file, text.as_bytes()) {
-            tracing::warn!(%error, "the list of fetched images is not kept: after a restart they may pass for images that were built here");
+            tracing::warn!(%error, "cannot save the list of fetched images: after a restart they may pass for images that were built here");
         }
     }
 }
@@ -66,14 +63,14 @@ mod tests {
 
     #[test]
     fn what_was_fetched_is_known_after_a_restart() {
-        let folder = tempfile::tempdir().unwrap();
-        let fetched = Fetched::read(&folder.path().join("docker"));
+        let directory = tempfile::tempdir().unwrap();
+        let fetched = Fetched::read(&directory.path().join("docker"));
         for number in 0..=IMAGES_MAX {
-            fetched.ids.lock().unwrap().push_back(number.to_string());
+            fetched.ids.lock().push_back(number.to_string());
         }
         fetched.add("sha256:ab");
-        let again = Fetched::read(&folder.path().join("docker"));
+        let again = Fetched::read(&directory.path().join("docker"));
         assert!(again.has("sha256:ab") && !again.has("sha256:cd"));
-        assert!(!again.has("0") && again.ids.lock().unwrap().len() == IMAGES_MAX);
+        assert!(!again.has("0") && again.ids.lock().len() == IMAGES_MAX);
     }
 }

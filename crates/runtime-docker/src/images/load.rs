@@ -10,8 +10,8 @@ use coracle_base::Timestamp;
 use coracle_runtime::canonical_image_name;
 use futures_util::{Stream, StreamExt as _};
 
-use super::{DockerImage, look, tagged};
-use crate::engine::sentence;
+use super::{DockerImage, inspect, tagged};
+use crate::error::DockerError;
 
 /// The timeout for transferring and unpacking an archive.
 pub(super) const LOAD_WAIT: Duration = Duration::from_hours(1);
@@ -30,38 +30,40 @@ pub(crate) async fn load(
     docker: &Docker,
     name: &str,
     archive: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static,
-) -> Result<DockerImage, String> {
-    let wanted =
-        canonical_image_name(name).map_err(|why| format!("invalid image name {name:?}: {why}"))?;
-    if wanted.contains('@') {
-        return Err(format!(
-            "image {name:?} cannot be given a digest: name it by a tag"
-        ));
+) -> Result<DockerImage, DockerError> {
+    let requested = canonical_image_name(name).map_err(|reason| DockerError::InvalidImageName {
+        name: name.to_owned(),
+        reason,
+    })?;
+    if requested.contains('@') {
+        return Err(DockerError::DigestInName {
+            name: name.to_owned(),
+        });
     }
     let names = unpack(docker, archive).await?;
     if !names
         .iter()
-        .any(|name| canonical_image_name(name).as_ref() == Ok(&wanted))
+        .any(|name| canonical_image_name(name).as_ref() == Ok(&requested))
     {
         // One image may have several names, so count distinct IDs.
         let mut images = BTreeMap::new();
         for name in names {
-            let found = look(docker, &name)
-                .await
-                .map_err(|error| sentence(&error))?;
+            let found = inspect(docker, &name).await?;
             images
                 .entry(found.and_then(|found| found.id))
                 .or_insert(name);
         }
         let Some((_, source)) = images.pop_first().filter(|_| images.is_empty()) else {
-            return Err(format!(
-                "the archive has several images, and none is {name:?}: they have their own names now"
-            ));
+            return Err(DockerError::AmbiguousArchive {
+                name: name.to_owned(),
+            });
         };
         tag(docker, &source, name).await?;
     }
-    let found = look(docker, name).await.map_err(|error| sentence(&error))?;
-    let found = found.ok_or_else(|| format!("image {name:?} was loaded, and removed at once"))?;
+    let found = inspect(docker, name).await?;
+    let found = found.ok_or_else(|| DockerError::ImageRemoved {
+        name: name.to_owned(),
+    })?;
     Ok(DockerImage {
         name: name.to_owned(),
         id: found.id.unwrap_or_default(),
@@ -77,7 +79,7 @@ pub(crate) async fn load(
 }
 
 /// Tags the image `source` as `name`.
-pub(super) async fn tag(docker: &Docker, source: &str, name: &str) -> Result<(), String> {
+pub(super) async fn tag(docker: &Docker, source: &str, name: &str) -> Result<(), DockerError> {
     let full = tagged(name);
     let (repository, tag) = full.rsplit_once(':').unwrap_or((&full, "latest"));
     let options = TagImageOptions {
@@ -87,37 +89,38 @@ pub(super) async fn tag(docker: &Docker, source: &str, name: &str) -> Result<(),
     docker
         .tag_image(source, Some(options))
         .await
-        .map_err(|error| sentence(&error))
+        .map_err(DockerError::from)
 }
 
 /// Loads an archive into Docker. Returns the names of its images, or their IDs if they are unnamed.
 pub(super) async fn unpack(
     docker: &Docker,
     archive: impl Stream<Item = std::io::Result<Bytes>> + Send + 'static,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, DockerError> {
     let options = ImportImageOptions {
         quiet: true,
         ..ImportImageOptions::default()
     };
-    let patient = docker.clone().with_timeout(LOAD_WAIT);
+    let client = docker.clone().with_timeout(LOAD_WAIT);
     let mut loading =
-        std::pin::pin!(patient.import_image(options, bollard::body_try_stream(archive), None));
+        std::pin::pin!(client.import_image(options, bollard::body_try_stream(archive), None));
     let mut names = Vec::new();
     while let Some(step) = loading.next().await {
-        let step = step.map_err(|error| sentence(&error))?;
+        let step = step?;
         names.extend(loaded(step.stream.as_deref().unwrap_or_default()).map(str::to_owned));
         if names.len() > IMAGES_MAX {
-            return Err(format!("the archive has more than {IMAGES_MAX} images"));
+            return Err(DockerError::TooManyImages { limit: IMAGES_MAX });
         }
     }
     if names.is_empty() {
-        return Err("Docker found no image in the archive".into());
+        return Err(DockerError::EmptyArchive);
     }
     Ok(names)
 }
 
-fn loaded(said: &str) -> impl Iterator<Item = &str> {
-    said.lines()
+fn loaded(output: &str) -> impl Iterator<Item = &str> {
+    output
+        .lines()
         .filter_map(|line| LOADED.iter().find_map(|words| line.strip_prefix(words)))
         .map(str::trim)
 }
@@ -127,11 +130,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn docker_says_what_it_loaded() {
-        let said = "The image web:latest already exists, renaming the old one with ID sha256:ab to empty string\n\
+    fn loaded_images_are_parsed_from_dockers_output() {
+        let output = "The image web:latest already exists, renaming the old one with ID sha256:ab to empty string\n\
                     Loaded image: web:latest\nLoaded image ID: sha256:cd\n";
         assert_eq!(
-            loaded(said).collect::<Vec<_>>(),
+            loaded(output).collect::<Vec<_>>(),
             ["web:latest", "sha256:cd"]
         );
     }

@@ -6,7 +6,7 @@ use bollard::models::ImageInspect;
 use coracle_runtime::{canonical_image_name, repository_of};
 
 /// The first API version in which the containerd image store reports an image's origin.
-const TOLD_FROM: (usize, usize) = (1, 53);
+const IDENTITY_API: (usize, usize) = (1, 53);
 
 /// The relation of an image to the registry in its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) fn of(name: &str, found: &ImageInspect, version: &ClientVersion) -> O
         return Origin::Unknown;
     };
     let is_from_registry = if is_in_containerd(found) {
-        if (version.major_version, version.minor_version) < TOLD_FROM {
+        if (version.major_version, version.minor_version) < IDENTITY_API {
             return Origin::Unknown;
         }
         let pulled = found

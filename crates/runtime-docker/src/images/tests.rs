@@ -10,7 +10,7 @@ fn a_name_without_a_tag_is_that_of_the_latest() {
 }
 
 #[test]
-fn a_refusal_is_called_one_whatever_the_registry_answered() {
+fn every_refusal_is_reported_as_access_denied() {
     let error = "Head \"http://localhost:5000/v2/web/manifests/v1\": no basic auth credentials";
     let told = denied("localhost:5000/web:v1", error.into());
     assert!(
@@ -73,13 +73,13 @@ async fn wanted_by(
         _ => (404, br#"{"message":"No such image"}"#.to_vec()),
     });
     let docker = engine.client().await;
-    let nobody = || Box::pin(std::future::ready(Vec::new())) as FindingLogins;
+    let nobody = || Box::pin(std::future::ready(Vec::new())) as LoginsFuture;
     let result = pull(&docker, known, image, policy, Vec::new(), nobody).await;
     (result, engine.asked("POST /images/create"))
 }
 
 #[tokio::test]
-async fn an_image_that_was_built_here_is_used_and_no_registry_is_asked_for_it() {
+async fn a_locally_built_image_is_used_without_a_pull() {
     for policy in [
         PullPolicy::Always,
         PullPolicy::IfNotPresent,
@@ -92,8 +92,7 @@ async fn an_image_that_was_built_here_is_used_and_no_registry_is_asked_for_it() 
 }
 
 #[tokio::test]
-async fn where_the_engine_does_not_say_that_an_image_was_built_here_the_registry_that_does_not_know_it_does()
- {
+async fn an_image_of_unknown_origin_counts_as_local_if_the_registry_lacks_it() {
     let (found, pulls) = wanted("web", PullPolicy::Always, r#""web@sha256:ab""#).await;
     assert!(found.unwrap().present);
     assert_eq!(pulls, 1);
@@ -101,37 +100,36 @@ async fn where_the_engine_does_not_say_that_an_image_was_built_here_the_registry
 
 #[tokio::test]
 async fn an_image_that_was_fetched_for_one_pod_is_not_given_to_another_that_the_registry_refuses() {
-    let folder = tempfile::tempdir().unwrap();
-    let known = Fetched::read(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let known = Fetched::read(directory.path());
     known.add("sha256:ab");
     let (found, _) = wanted_by(&known, "web", PullPolicy::Always, r#""web@sha256:ab""#).await;
     assert!(matches!(found, Err(ImageError::Pull(_))), "{found:?}");
 }
 
 #[tokio::test]
-async fn an_image_of_a_registry_that_lets_nobody_in_any_more_is_not_used_when_it_is_always_to_be_pulled()
- {
+async fn pull_policy_always_fails_once_the_registry_denies_access() {
     let (found, _) = wanted(
         "web",
         PullPolicy::Always,
         &format!(r#""web@sha256:{}""#, "cd".repeat(32)),
     )
     .await;
-    let Err(ImageError::Pull(why)) = found else {
+    let Err(ImageError::Pull(reason)) = found else {
         panic!("{found:?}")
     };
-    assert!(why.contains("pull access denied"), "{why}");
+    assert!(reason.contains("pull access denied"), "{reason}");
 }
 
 #[tokio::test]
-async fn who_wants_an_image_that_nobody_has_is_told_that_a_build_on_the_node_is_enough() {
+async fn the_error_for_a_missing_image_suggests_a_local_build() {
     let (found, pulls) = wanted("cafe", PullPolicy::IfNotPresent, "").await;
-    let Err(ImageError::Pull(why)) = found else {
+    let Err(ImageError::Pull(reason)) = found else {
         panic!("{found:?}")
     };
     assert!(
-        why.contains("pull access denied") && why.ends_with("`docker build -t cafe .`"),
-        "{why}"
+        reason.contains("pull access denied") && reason.ends_with("`docker build -t cafe .`"),
+        "{reason}"
     );
     assert_eq!(pulls, 1);
 }

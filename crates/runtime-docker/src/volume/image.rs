@@ -9,13 +9,14 @@ use bollard::Docker;
 use bollard::models::ContainerCreateBody;
 use cap_std::fs::Dir;
 use coracle_api::Uid;
-use coracle_runtime::{Login, PullPolicy};
+use coracle_runtime::{Login, PullPolicy, RuntimeError};
 use coracle_sandbox::pod_files::one_component;
 use futures_util::StreamExt as _;
 use tokio::io::AsyncWriteExt as _;
 
 use super::{Backing, at};
-use crate::engine::sentence;
+use crate::engine::describe;
+use crate::error::DockerError;
 use crate::shared::Shared;
 use crate::{images, labels, machine, pod, watch};
 
@@ -40,47 +41,46 @@ const ADDED: [&str; 12] = [
 ];
 
 /// Pulls an image and unpacks it for a pod, unless the pod already has the volume.
-pub(crate) async fn make(
+pub(crate) async fn create(
     shared: &Shared,
     pod: &Uid,
     volume: &str,
     image: &str,
     policy: PullPolicy,
     logins: Vec<Login>,
-) -> Result<Backing, String> {
+) -> Result<Backing, DockerError> {
     let parent = shared.pod_dir(pod)?.0.join("images");
-    let folder = parent.join(one_component(volume)?);
-    if tokio::fs::try_exists(&folder)
+    let directory = parent.join(one_component(volume)?);
+    if tokio::fs::try_exists(&directory)
         .await
-        .map_err(at("read", &folder))?
+        .map_err(at("read", &directory))?
     {
-        return Ok(Backing::Given(folder));
+        return Ok(Backing::Projected(directory));
     }
-    let docker = shared.engine.awaited().await?;
+    let docker = shared.engine.wait_for_client().await?;
     let pulled = images::pull(&docker, &shared.fetched, image, policy, logins, || {
         shared.host.logins(image)
     })
     .await;
-    pulled.map_err(|error| error.sentence(image))?;
+    pulled
+        .map_err(|error| DockerError::VolumeImage(RuntimeError::new(error.into_message(image))))?;
     // The container is never started, but the Engine requires it to have a command.
     let body = ContainerCreateBody {
         image: Some(image.into()),
         entrypoint: Some(vec!["/none".into()]),
-        labels: Some(labels::of_errand(&shared.options.cluster)),
+        labels: Some(labels::of_utility(&shared.options.cluster)),
         ..ContainerCreateBody::default()
     };
     let name = format!("coracle_IMAGE_{pod}_{volume}");
     watch::remove(&docker, &name).await;
-    let id = pod::make(&docker, &name, body)
-        .await
-        .map_err(|error| sentence(&error))?;
+    let id = pod::create_container(&docker, &name, body).await?;
     let archive = export(&docker, &id, &parent).await;
     watch::remove(&docker, &id).await;
     pod::blocking(move || {
         archive
-            .and_then(|archive| unpack(archive, &parent, &folder))
-            .map_err(at("unpack the image into", &folder))?;
-        Ok(Backing::Given(folder))
+            .and_then(|archive| unpack(archive, &parent, &directory))
+            .map_err(at("unpack the image into", &directory))?;
+        Ok(Backing::Projected(directory))
     })
     .await
 }
@@ -89,17 +89,17 @@ pub(crate) async fn make(
 async fn export(docker: &Docker, id: &str, parent: &Path) -> io::Result<std::fs::File> {
     tokio::fs::create_dir_all(parent).await?;
     let mut file = tokio::fs::File::from_std(tempfile::tempfile_in(parent)?);
-    let mut pieces = std::pin::pin!(docker.export_container(id));
+    let mut chunks = std::pin::pin!(docker.export_container(id));
     let mut bytes = 0;
-    while let Some(piece) = pieces.next().await {
-        let piece = piece.map_err(|error| io::Error::other(sentence(&error)))?;
-        bytes += piece.len() as u64;
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| io::Error::other(describe(&error)))?;
+        bytes += chunk.len() as u64;
         if bytes > BYTES_MAX {
             return Err(io::Error::other(format!(
                 "an image volume may have at most {BYTES_MAX} bytes"
             )));
         }
-        file.write_all(&piece).await?;
+        file.write_all(&chunk).await?;
     }
     file.flush().await?;
     Ok(file.into_std().await)
@@ -107,11 +107,11 @@ async fn export(docker: &Docker, id: &str, parent: &Path) -> io::Result<std::fs:
 
 /// Unpacks an archive so that the directory appears atomically, even across a power failure. The
 /// tar crate creates no devices and drops setuid bits.
-fn unpack(mut archive: std::fs::File, parent: &Path, folder: &Path) -> io::Result<()> {
+fn unpack(mut archive: std::fs::File, parent: &Path, directory: &Path) -> io::Result<()> {
     archive.rewind()?;
     let fresh = tempfile::tempdir_in(parent)?;
     let mut archive = tar::Archive::new(io::BufReader::new(archive));
-    archive.set_preserve_ownerships(machine::gives_away());
+    archive.set_preserve_ownerships(machine::is_privileged());
     archive.unpack(fresh.path())?;
     // Use `cap_std`, so that a symlink in the image cannot redirect the removals to the node.
     let inside = Dir::open_ambient_dir(fresh.path(), cap_std::ambient_authority())?;
@@ -121,5 +121,5 @@ fn unpack(mut archive: std::fs::File, parent: &Path, folder: &Path) -> io::Resul
             .or_else(|_| inside.remove_dir(path));
     }
     std::fs::set_permissions(fresh.path(), std::fs::Permissions::from_mode(0o755))?;
-    coracle_disk::move_into_place(fresh.path(), folder)
+    coracle_disk::move_into_place(fresh.path(), directory)
 }

@@ -19,12 +19,12 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// The directory of the pins. It must never be deleted recursively, because pins lead to users'
 /// files.
-const FOLDER: &str = "/run/coracle/parts";
+const DIRECTORY: &str = "/run/coracle/parts";
 
 /// The pins of one container instance.
 #[derive(Debug)]
 pub(crate) struct Pins {
-    folder: PathBuf,
+    directory: PathBuf,
     next: Cell<usize>,
 }
 
@@ -34,11 +34,11 @@ impl Pins {
         use std::os::unix::fs::MetadataExt as _;
 
         let is_root = fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0);
-        let folder = Path::new(FOLDER)
+        let directory = Path::new(DIRECTORY)
             .join(id.pod.as_str())
             .join(format!("{}-{}", id.container, id.instance));
         is_root.then_some(Self {
-            folder,
+            directory,
             next: Cell::new(0),
         })
     }
@@ -46,7 +46,7 @@ impl Pins {
     /// Pins a subpath of a volume, creating it as a directory if it is missing.
     pub(crate) fn pin(&self, volume: &Path, part: &Path) -> io::Result<PathBuf> {
         let volume = Dir::open_ambient_dir(volume, ambient_authority())?;
-        make(&volume, part)?;
+        create_sub_path(&volume, part)?;
         // Without `O_NONBLOCK`, opening a FIFO would wait for a writer.
         let opened =
             volume.open_with(part, OpenOptions::new().read(true).custom_flags(O_NONBLOCK))?;
@@ -55,16 +55,16 @@ impl Pins {
             // Put the pins on a tmpfs, so that an Engine that cannot see this process's mounts
             // finds nothing. Otherwise it would mount the empty placeholder, and writes would be
             // lost.
-            fs::create_dir_all(&self.folder)?;
+            fs::create_dir_all(&self.directory)?;
             mount(
                 Some("tmpfs"),
-                &self.folder,
+                &self.directory,
                 Some("tmpfs"),
                 MsFlags::empty(),
                 Some("mode=700"),
             )?;
         }
-        let place = self.folder.join(number.to_string());
+        let place = self.directory.join(number.to_string());
         if opened.metadata()?.is_dir() {
             fs::create_dir(&place)?;
         } else {
@@ -83,15 +83,19 @@ impl Pins {
 
     /// Removes all pins, but not their targets.
     pub(crate) fn release(&self) {
-        for pin in fs::read_dir(&self.folder).into_iter().flatten().flatten() {
+        for pin in fs::read_dir(&self.directory)
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
             let _ = umount2(&pin.path(), MntFlags::MNT_DETACH);
             // Neither call deletes a directory's contents, and both fail while something is still
             // mounted there.
             let _ = fs::remove_file(pin.path()).or_else(|_| fs::remove_dir(pin.path()));
         }
-        let _ = umount2(&self.folder, MntFlags::MNT_DETACH);
-        let _ = fs::remove_dir(&self.folder);
-        if let Some(pod) = self.folder.parent() {
+        let _ = umount2(&self.directory, MntFlags::MNT_DETACH);
+        let _ = fs::remove_dir(&self.directory);
+        if let Some(pod) = self.directory.parent() {
             let _ = fs::remove_dir(pod);
         }
     }
@@ -99,7 +103,7 @@ impl Pins {
 
 /// Creates a directory in a volume unless the path exists. Symlinks cannot lead it out of the
 /// volume.
-pub(super) fn make(volume: &Dir, part: &Path) -> io::Result<()> {
+pub(super) fn create_sub_path(volume: &Dir, part: &Path) -> io::Result<()> {
     if volume.try_exists(part)? {
         return Ok(());
     }

@@ -11,6 +11,7 @@ use coracle_runtime::{ContainerError, ContainerSpec, Propagation};
 use coracle_sandbox::pod_files::relative;
 
 use super::{Backing, Mounted};
+use crate::error::VolumeError;
 
 /// Each process has a directory here, with a symlink to its view of the node's files.
 const PROC: &str = "/proc";
@@ -20,24 +21,23 @@ fn real(path: &Path) -> PathBuf {
     let existing = path
         .ancestors()
         .find_map(|above| Some((above, above.canonicalize().ok()?)));
-    let Some((above, mut whole)) = existing else {
+    let Some((above, mut resolved)) = existing else {
         return path.to_owned();
     };
-    whole.extend(path.strip_prefix(above).into_iter().flatten());
-    whole
+    resolved.extend(path.strip_prefix(above).into_iter().flatten());
+    resolved
 }
 
 /// Resolves the symlinks in a path, and rejects it if it is protected or beneath a protected path.
-pub(super) fn check(path: &Path, protected: &[PathBuf]) -> Result<PathBuf, String> {
+pub(super) fn check(path: &Path, protected: &[PathBuf]) -> Result<PathBuf, VolumeError> {
     let found = real(path);
     if protected
         .iter()
         .any(|protected| found.starts_with(real(protected)))
     {
-        return Err(format!(
-            "hostPath {}: the node hides its data, its keys and its kubeconfig from pods",
-            path.display()
-        ));
+        return Err(VolumeError::Protected {
+            path: path.to_owned(),
+        });
     }
     Ok(found)
 }
@@ -61,11 +61,13 @@ pub(crate) fn masks(
         if volume.protected.is_empty() {
             continue;
         }
-        volume.path = check(&volume.path, &volume.protected).map_err(ContainerError::Create)?;
+        volume.path = check(&volume.path, &volume.protected)
+            .map_err(|error| ContainerError::Create(error.to_string()))?;
         let source = match &mount.sub_path {
             Some(sub_path) => relative(sub_path)
+                .map_err(VolumeError::from)
                 .and_then(|part| check(&volume.path.join(part), &volume.protected))
-                .map_err(ContainerError::Config)?,
+                .map_err(|error| ContainerError::Config(error.to_string()))?,
             None => volume.path.clone(),
         };
         let mut hidden: Vec<PathBuf> = volume

@@ -28,7 +28,7 @@ fn write(pod: &PodDir, files: Vec<VolumeFile>) -> PathBuf {
         .write_volume("config", &VolumeSource::Files(files), None)
         .unwrap()
     {
-        Backing::Given(folder) => folder,
+        Backing::Projected(directory) => directory,
         other => panic!("{other:?}"),
     }
 }
@@ -55,46 +55,46 @@ fn mount(volume: &str, sub_path: Option<&str>) -> Mount {
 }
 
 #[test]
-fn a_rewritten_volume_shows_exactly_its_new_files_in_the_same_folder() {
+fn a_rewritten_volume_shows_exactly_its_new_files_in_the_same_directory() {
     let (_dir, pod) = pod();
-    let folder = write(&pod, vec![file("a", "1"), file("sub/b", "2")]);
-    assert_eq!(fs::read_to_string(folder.join("sub/b")).unwrap(), "2");
-    let open = fs::File::open(&folder).unwrap();
+    let directory = write(&pod, vec![file("a", "1"), file("sub/b", "2")]);
+    assert_eq!(fs::read_to_string(directory.join("sub/b")).unwrap(), "2");
+    let open = fs::File::open(&directory).unwrap();
     write(&pod, vec![file("a", "3"), file("c", "4")]);
-    assert_eq!(fs::read_to_string(folder.join("a")).unwrap(), "3");
-    assert_eq!(fs::read_to_string(folder.join("c")).unwrap(), "4");
-    assert!(!folder.join("sub").exists());
-    let inode = |folder: fs::Metadata| std::os::unix::fs::MetadataExt::ino(&folder);
+    assert_eq!(fs::read_to_string(directory.join("a")).unwrap(), "3");
+    assert_eq!(fs::read_to_string(directory.join("c")).unwrap(), "4");
+    assert!(!directory.join("sub").exists());
+    let inode = |directory: fs::Metadata| std::os::unix::fs::MetadataExt::ino(&directory);
     assert_eq!(
         inode(open.metadata().unwrap()),
-        inode(fs::metadata(&folder).unwrap())
+        inode(fs::metadata(&directory).unwrap())
     );
 }
 
 #[test]
 fn the_files_of_a_volume_change_together() {
     let (_dir, pod) = pod();
-    let folder = write(&pod, vec![file("a", "1"), file("b", "1")]);
-    let before = fs::read_link(folder.join(DATA)).unwrap();
+    let directory = write(&pod, vec![file("a", "1"), file("b", "1")]);
+    let before = fs::read_link(directory.join(DATA)).unwrap();
     write(&pod, vec![file("a", "1"), file("b", "1")]);
     assert_eq!(
-        fs::read_link(folder.join(DATA)).unwrap(),
+        fs::read_link(directory.join(DATA)).unwrap(),
         before,
         "what is the same stays"
     );
     write(&pod, vec![file("a", "2"), file("b", "2")]);
-    assert_ne!(fs::read_link(folder.join(DATA)).unwrap(), before);
-    assert!(!folder.join(before).exists());
+    assert_ne!(fs::read_link(directory.join(DATA)).unwrap(), before);
+    assert!(!directory.join(before).exists());
 }
 
 #[test]
-fn given_files_are_read_only_and_a_sub_path_is_the_file_itself() {
+fn projected_files_are_read_only_and_a_sub_path_is_the_file_itself() {
     let (_dir, pod) = pod();
-    let folder = write(&pod, vec![file("a", "1")]);
+    let directory = write(&pod, vec![file("a", "1")]);
     let mounted = |sub_path| {
         resolve(
             &mount("config", sub_path),
-            Backing::Given(folder.clone()),
+            Backing::Projected(directory.clone()),
             None,
         )
     };
@@ -118,15 +118,17 @@ fn a_link_of_a_container_does_not_lead_out_of_its_volume() {
         size_limit: None,
         in_memory: false,
     };
-    let Backing::Folder(folder) = pod.write_volume("own", &source, None).unwrap() else {
+    let Backing::Directory(directory) = pod.write_volume("own", &source, None).unwrap() else {
         panic!()
     };
-    symlink("/etc", folder.join("out")).unwrap();
+    symlink("/etc", directory.join("out")).unwrap();
     let shared = || Backing::Shared {
-        folder: folder.clone(),
+        directory: directory.clone(),
         name: "v".into(),
     };
-    let error = resolve(&mount("own", Some("out/ssh")), shared(), None).unwrap_err();
+    let error = resolve(&mount("own", Some("out/ssh")), shared(), None)
+        .unwrap_err()
+        .to_string();
     assert!(error.contains("outside of its volume"), "{error}");
     let part = Some("made/here".to_owned());
     let path = "/mnt".to_owned();
@@ -141,13 +143,19 @@ fn a_link_of_a_container_does_not_lead_out_of_its_volume() {
         },
         "the Engine finds the part itself"
     );
-    assert!(folder.join("made/here").is_dir());
-    let refused = resolve(&mount("own", Some("made")), Backing::Folder(folder), None).unwrap_err();
+    assert!(directory.join("made/here").is_dir());
+    let refused = resolve(
+        &mount("own", Some("made")),
+        Backing::Directory(directory),
+        None,
+    )
+    .unwrap_err()
+    .to_string();
     assert!(refused.contains("Docker Engine 26"), "{refused}");
 }
 
 #[test]
-fn a_container_finds_its_hosts_its_resolver_and_a_place_for_its_last_words() {
+fn a_container_gets_hosts_resolv_conf_and_a_termination_message_file() {
     let (_dir, pod) = pod();
     let mounted = pod.prepare(&spec(), |_| None, None).unwrap();
     let paths: Vec<&str> = mounted
@@ -182,29 +190,34 @@ fn a_container_finds_its_hosts_its_resolver_and_a_place_for_its_last_words() {
 }
 
 #[test]
-fn a_host_path_has_to_be_what_the_pod_says() {
+fn a_host_path_must_match_its_type() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("file");
     fs::write(&file, b"").unwrap();
     assert!(host_path(&file, "File").is_ok());
-    let error = host_path(&file, "Directory").unwrap_err();
+    let error = host_path(&file, "Directory").unwrap_err().to_string();
     assert!(error.starts_with("hostPath type check failed"), "{error}");
     assert!(host_path(&dir.path().join("made"), "DirectoryOrCreate").is_ok());
     assert!(dir.path().join("made").is_dir());
 }
 
 #[test]
-fn a_part_of_a_volume_in_memory_is_left_to_the_engine() {
+fn a_sub_path_of_a_memory_volume_is_left_to_the_engine() {
     let dir = tempfile::tempdir().unwrap();
-    let folder = dir.path().canonicalize().unwrap();
-    let memory = |folder, has_parts| {
+    let directory = dir.path().canonicalize().unwrap();
+    let memory = |directory, supports_sub_path| {
         Backing::Memory(Memory {
             name: "v".into(),
-            folder,
-            has_parts,
+            directory,
+            supports_sub_path,
         })
     };
-    let whole = resolve(&mount("m", None), memory(Some(folder.clone()), true), None).unwrap();
+    let whole = resolve(
+        &mount("m", None),
+        memory(Some(directory.clone()), true),
+        None,
+    )
+    .unwrap();
     let volume = |part: Option<&str>| Mounted::Volume {
         name: "v".into(),
         part: part.map(str::to_owned),
@@ -214,21 +227,21 @@ fn a_part_of_a_volume_in_memory_is_left_to_the_engine() {
     assert_eq!(whole, volume(None));
     let part = resolve(
         &mount("m", Some("a/b")),
-        memory(Some(folder.clone()), true),
+        memory(Some(directory.clone()), true),
         None,
     )
     .unwrap();
     assert_eq!(part, volume(Some("a/b")));
     assert!(
-        folder.join("a/b").is_dir(),
+        directory.join("a/b").is_dir(),
         "it is made where this process sees the volume"
     );
-    symlink("/etc", folder.join("out")).unwrap();
+    symlink("/etc", directory.join("out")).unwrap();
     for wrong in ["out", "../x"] {
         assert!(
             resolve(
                 &mount("m", Some(wrong)),
-                memory(Some(folder.clone()), true),
+                memory(Some(directory.clone()), true),
                 None
             )
             .is_err(),
@@ -240,7 +253,9 @@ fn a_part_of_a_volume_in_memory_is_left_to_the_engine() {
         volume(Some("a/b"))
     );
     assert!(resolve(&mount("m", Some("../b")), memory(None, true), None).is_err());
-    let refused = resolve(&mount("m", Some("a")), memory(None, false), None).unwrap_err();
+    let refused = resolve(&mount("m", Some("a")), memory(None, false), None)
+        .unwrap_err()
+        .to_string();
     assert!(
         refused.contains("\"m\"") && refused.contains("Docker Engine 26"),
         "{refused}"
@@ -252,7 +267,9 @@ fn a_link_in_an_image_does_not_mount_files_of_the_node() {
     let volume = tempfile::tempdir().unwrap();
     symlink("/etc", volume.path().join("link")).unwrap();
     assert_eq!(
-        given_file(volume.path(), "link").unwrap_err(),
+        projected_file(volume.path(), "link")
+            .unwrap_err()
+            .to_string(),
         "subPath \"link\" is outside of its volume"
     );
 }
@@ -290,8 +307,8 @@ fn masks(home: &Path, path: &str, mount: Mount) -> Result<Vec<String>, String> {
 
 #[test]
 fn a_protected_path_is_refused_under_any_name_and_covered_below_a_mount() {
-    let folder = tempfile::tempdir().unwrap();
-    let home = folder.path().canonicalize().unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let home = directory.path().canonicalize().unwrap();
     fs::create_dir_all(home.join("a/data/key")).unwrap();
     fs::write(home.join("config"), "").unwrap();
     symlink(home.join("a/data"), home.join("link")).unwrap();

@@ -17,9 +17,9 @@ use crate::shared::Shared;
 const RESULT_BYTES_MAX: usize = 1 << 20;
 
 /// A string writer that fails rather than grow beyond [`RESULT_BYTES_MAX`].
-struct Bounded<'a>(&'a mut String);
+struct LimitedWriter<'a>(&'a mut String);
 
-impl std::fmt::Write for Bounded<'_> {
+impl std::fmt::Write for LimitedWriter<'_> {
     fn write_str(&mut self, text: &str) -> std::fmt::Result {
         (self.0.len() + text.len() <= RESULT_BYTES_MAX)
             .then(|| self.0.push_str(text))
@@ -27,10 +27,10 @@ impl std::fmt::Write for Bounded<'_> {
     }
 }
 
-fn in_wave(result: &Val) -> Result<Value, CallError> {
+fn to_wave(result: &Val) -> Result<Value, CallError> {
     let mut text = String::new();
-    let written = wasm_wave::writer::Writer::new(Bounded(&mut text)).write_value(result);
-    let message = "the function returned, but its result in WAVE may have 1 MiB";
+    let written = wasm_wave::writer::Writer::new(LimitedWriter(&mut text)).write_value(result);
+    let message = "the function returned, but its result in WAVE may have at most 1 MiB";
     written
         .map(|()| Value::String(text))
         .map_err(|_| CallError::new(CallErrorKind::ResultTooLarge, message))
@@ -128,15 +128,15 @@ impl LibraryContainer {
                 .await;
             called.map_err(|error| error.context(InFunction(name)))?;
             Ok(match results.pop() {
-                Some(result) if is_wave => in_wave(&result).map(Some),
+                Some(result) if is_wave => to_wave(&result).map(Some),
                 result => result.map(Value::try_from).transpose(),
             })
         });
         match library::call(&self.shared, self.container, job, bytes).await {
-            Attempt::Ended(ended) => Attempt::Ended(
-                ended.and_then(|output| *output.downcast().expect("the job returns this type")),
+            Attempt::Ended(outcome) => Attempt::Ended(
+                outcome.and_then(|output| *output.downcast().expect("the job returns this type")),
             ),
-            Attempt::Refused(_, why) => Attempt::Refused((), why),
+            Attempt::Refused(_, reason) => Attempt::Refused((), reason),
         }
     }
 }

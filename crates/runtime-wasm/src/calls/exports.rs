@@ -82,14 +82,14 @@ impl Export {
     }
 
     /// Builds the error for arguments that do not match the function's parameters.
-    fn mismatch(&self, why: impl std::fmt::Display) -> CallError {
+    fn mismatch(&self, reason: impl std::fmt::Display) -> CallError {
         let params: Vec<String> = self
             .ty
             .params()
             .map(|(name, ty)| format!("{name}: {}", DisplayType(&ty)))
             .collect();
         CallError::invalid(format!(
-            "{why}; the function is {}({:.1000})",
+            "{reason}; the function is {}({:.1000})",
             self.name,
             params.join(", ")
         ))
@@ -101,7 +101,7 @@ impl Export {
 fn parse(text: &str) -> Result<Result<UntypedFuncCall<'_>, ParserError>, CallError> {
     if text.len() > WAVE_BYTES_MAX {
         return Err(CallError::invalid(format!(
-            "a call in WAVE has {} bytes, and may have {WAVE_BYTES_MAX}",
+            "a call in WAVE has {} bytes, and may have at most {WAVE_BYTES_MAX}",
             text.len()
         )));
     }
@@ -196,7 +196,7 @@ impl Exports {
     /// A compatible version also matches, because a stub names the version that it was built for
     /// and the pod may run a different one.
     fn find(&self, name: &str) -> Result<&Export, CallError> {
-        let is_meant = |export: &&Export| {
+        let is_candidate = |export: &&Export| {
             let full = export.full_name();
             export.name == name
                 || full.split('@').next() == Some(name)
@@ -212,10 +212,10 @@ impl Exports {
                 .collect::<Vec<_>>()
                 .join(", ")
         };
-        let meant: Vec<&Export> = self.0.iter().filter(is_meant).collect();
+        let candidates: Vec<&Export> = self.0.iter().filter(is_candidate).collect();
         let export = match (
-            &meant[..],
-            meant.iter().find(|export| export.full_name() == name),
+            &candidates[..],
+            candidates.iter().find(|export| export.full_name() == name),
         ) {
             // If several functions match, an exact match of the full name wins.
             ([export], _) | (_, Some(export)) => *export,
@@ -227,16 +227,16 @@ impl Exports {
             }
             _ => {
                 return Err(CallError::invalid(format!(
-                    "{name} may mean any of {}",
-                    listed(&meant)
+                    "{name} is ambiguous: it matches {}",
+                    listed(&candidates)
                 )));
             }
         };
-        let why = "has resources, streams or futures, or very long names; only a typed call on the pod's own member passes those";
+        let reason = "has resources, streams or futures, or very long names; only a typed call on the pod's own member passes those";
         export
             .is_plain()
             .then_some(export)
-            .ok_or_else(|| CallError::invalid(format!("{name} {why}")))
+            .ok_or_else(|| CallError::invalid(format!("{name} {reason}")))
     }
 
     /// Resolves the function of a dynamic call, and type-checks its arguments.

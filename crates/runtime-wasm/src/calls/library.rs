@@ -8,12 +8,13 @@ use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
 use coracle_api::annotations::calls::{self, CallSettings, InstanceReuse};
 use coracle_runtime::Exit;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::{Instant, sleep};
 use wasmtime::component::Instance;
@@ -24,8 +25,8 @@ use crate::calls::exports::{Exports, Signature};
 use crate::calls::job::{CallStore, Job, Output};
 use crate::compiler::program::{Code, Linked};
 use crate::container::guest::{Guest, charge_fuel, refuel};
-use crate::container::termination::Ending;
-use crate::container::{Container, asked, exit};
+use crate::container::termination::TerminationRequest;
+use crate::container::{Container, exit, termination_requested};
 use crate::cpu::account;
 use crate::cpu::slices::{self, Sliced};
 use crate::memory::MemoryExceeded;
@@ -34,7 +35,7 @@ use crate::shared::Shared;
 use crate::wasi::panics::{self, Panicked};
 
 /// The maximum number of concurrent calls in one container.
-const CALLS_AT_ONCE_MAX: u64 = 32;
+const CONCURRENT_CALLS_MAX: u64 = 32;
 /// The maximum number of running and waiting calls in one container. Further calls are rejected and
 /// try another pod.
 const CALLS_MAX: u32 = 1_024;
@@ -72,7 +73,7 @@ pub(crate) struct Library {
     taken: Arc<Semaphore>,
     instances: Instances,
     /// Idle instances, ordered from least to most recently used.
-    idle: Mutex<Vec<Live>>,
+    idle: Mutex<Vec<LiveInstance>>,
     has_spare: Notify,
     /// The number of slots. The container's memory limit is divided among them.
     at_once: AtomicU64,
@@ -90,7 +91,7 @@ impl fmt::Debug for Library {
 }
 
 /// An instance of the library, with its store.
-struct Live {
+struct LiveInstance {
     store: Arc<tokio::sync::Mutex<Store<Guest>>>,
     instance: Instance,
     code: Arc<Code>,
@@ -106,13 +107,13 @@ struct Live {
 
 /// What a call runs in: an idle instance, or a permit to create one.
 enum Start {
-    Idle(Live),
+    Idle(LiveInstance),
     New(Permit),
 }
 
 /// A call took longer than its timeout.
 #[derive(Debug, thiserror::Error)]
-#[error("the call exceeded its time of {0:?}, which the annotation {name} sets", name = calls::TIMEOUT)]
+#[error("the call exceeded its time limit of {0:?}, which the annotation {name} sets", name = calls::TIMEOUT)]
 struct TimedOut(Duration);
 
 /// Marks an error in a dynamic call as coming from the guest.
@@ -148,12 +149,8 @@ impl Library {
             .clone()
     }
 
-    fn idle(&self) -> MutexGuard<'_, Vec<Live>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn instance(&self) -> Option<Start> {
-        let idle = self.idle().pop();
+        let idle = self.idle.lock().pop();
         match idle {
             Some(live) => Some(Start::Idle(live)),
             None => self.instances.acquire().await.map(Start::New),
@@ -165,9 +162,9 @@ impl Library {
     async fn shrink(&self) -> Exit {
         loop {
             self.has_spare.notified().await;
-            while self.idle().len() > 1 {
+            while self.idle.lock().len() > 1 {
                 sleep(POOLED_IDLE_MAX).await;
-                let mut idle = self.idle();
+                let mut idle = self.idle.lock();
                 let unused = idle
                     .iter()
                     .take_while(|live| live.used_at.elapsed() >= POOLED_IDLE_MAX)
@@ -180,25 +177,26 @@ impl Library {
 
     /// Keeps an instance for the next call, unless it has used more than half of its initial memory
     /// headroom.
-    fn keep(&self, container: &Container, live: Option<Live>) {
+    fn keep(&self, container: &Container, live: Option<LiveInstance>) {
         let Some(mut live) = live else { return };
         let share = container
             .account
             .memory
             .limit()
             .map(|limit| limit / self.at_once.load(Ordering::Relaxed));
-        let bound = self.settings.memory.into_iter().chain(share).min();
-        let room = bound.map_or(GROWTH_MAX, |bound| bound.saturating_sub(live.first) / 2);
-        let is_worn = live.held.saturating_sub(live.first) > room;
+        let memory_limit = self.settings.memory.into_iter().chain(share).min();
+        let growth_limit =
+            memory_limit.map_or(GROWTH_MAX, |limit| limit.saturating_sub(live.first) / 2);
+        let has_grown_too_much = live.held.saturating_sub(live.first) > growth_limit;
         match self.settings.reuse {
             InstanceReuse::PerCall => return,
             // Dropping instances of outdated code moves the pool over to the optimized code.
             InstanceReuse::Pooled
-                if is_worn || !Arc::ptr_eq(&live.code, &container.program.code()) =>
+                if has_grown_too_much || !Arc::ptr_eq(&live.code, &container.program.code()) =>
             {
                 return;
             }
-            InstanceReuse::Shared if is_worn => {
+            InstanceReuse::Shared if has_grown_too_much => {
                 let line = format!(
                     "the shared instance has grown to {} bytes; the next call gets a new one",
                     live.held
@@ -208,7 +206,7 @@ impl Library {
             InstanceReuse::Pooled | InstanceReuse::Shared => {}
         }
         live.used_at = Instant::now();
-        let mut idle = self.idle();
+        let mut idle = self.idle.lock();
         idle.push(live);
         if idle.len() == 2 {
             self.has_spare.notify_one();
@@ -331,7 +329,7 @@ pub(crate) async fn serve(
         let most = if library.settings.reuse == InstanceReuse::Shared {
             1
         } else {
-            CALLS_AT_ONCE_MAX
+            CONCURRENT_CALLS_MAX
         };
         library
             .at_once
@@ -343,7 +341,7 @@ pub(crate) async fn serve(
     let mut fatal = library.fatal.subscribe();
     let mut exit = tokio::select! {
         biased;
-        ending = asked(container, Ending::Interrupt) => if ending == Ending::Kill { exit::killed() } else { exit::code(0) },
+        termination = termination_requested(container, TerminationRequest::Interrupt) => if termination == TerminationRequest::Kill { exit::killed() } else { exit::code(0) },
         // This code is a placeholder: the fatal exit replaces it below.
         _ = fatal.wait_for(Option::is_some) => exit::code(0),
         exit = serving => exit,
@@ -352,8 +350,8 @@ pub(crate) async fn serve(
     // finish, time out or are killed.
     library.slots.close();
     let _ = library.taken.acquire_many(CALLS_MAX).await;
-    library.idle().clear();
-    if *platform.ending.borrow() == Ending::Kill {
+    library.idle.lock().clear();
+    if *platform.termination.borrow() == TerminationRequest::Kill {
         exit = exit::killed();
     }
     library.fatal.borrow().clone().unwrap_or(exit)
@@ -372,7 +370,7 @@ pub(crate) fn call(
     let weight = u32::try_from(1 + bytes / CALL_BYTES).unwrap_or(u32::MAX);
     match container.library.as_ref().and_then(|library| Arc::clone(&library.taken).try_acquire_many_owned(weight).ok())
     {
-        None => drop(reply.send(Attempt::Refused(job, "the container has too many calls, or ends".into()))),
+        None => drop(reply.send(Attempt::Refused(job, "the container has too many calls, or is terminating".into()))),
         Some(taken) => drop(shared.services.spawn(async move {
             let (_taken, Some(library)) = (taken, &container.library) else { return };
             let timeout = library.settings.timeout;
@@ -380,12 +378,12 @@ pub(crate) fn call(
             let ready = tokio::select! {
                 biased;
                 () = reply.closed() => return,
-                ready = ready => ready.ok_or_else(|| "the container ends".to_owned()),
+                ready = ready => ready.ok_or_else(|| "the container is terminating".to_owned()),
                 () = sleep(timeout) => Err(format!("the container had no free instance for {timeout:?}")),
             };
             container.account.requests.fetch_add(ready.is_ok().into(), Ordering::Relaxed);
             let attempt = match ready {
-                Err(why) => Attempt::Refused(job, why),
+                Err(reason) => Attempt::Refused(job, reason),
                 Ok((_slot, start)) => Attempt::Ended(match run(&own, &container, start, Some(job), timeout).await {
                     Ok((live, output)) => {
                         library.failures.store(0, Ordering::Relaxed);
@@ -422,7 +420,7 @@ async fn run(
     start: Start,
     job: Option<Job>,
     timeout: Duration,
-) -> wasmtime::Result<(Option<Live>, Output)> {
+) -> wasmtime::Result<(Option<LiveInstance>, Output)> {
     let guest = panics::caught(enter(Arc::clone(shared), Arc::clone(container), start, job));
     let mut guest = Sliced::new(
         guest,
@@ -432,16 +430,16 @@ async fn run(
     // Most calls finish in their first time slice, so poll once before paying for a task and a
     // timer. A guest that may block its thread needs the timer from the start.
     if !container.account.may_block
-        && let Poll::Ready(ended) = poll_fn(|cx| Poll::Ready(Pin::new(&mut guest).poll(cx))).await
+        && let Poll::Ready(outcome) = poll_fn(|cx| Poll::Ready(Pin::new(&mut guest).poll(cx))).await
     {
-        return ended;
+        return outcome;
     }
     let mut task = Running(shared.services.spawn(guest));
     tokio::select! {
         biased;
-        ended = &mut task.0 => ended.map_err(|_| Killed)?,
+        outcome = &mut task.0 => outcome.map_err(|_| Killed)?,
         () = sleep(timeout) => Err(TimedOut(timeout).into()),
-        _ = asked(container, Ending::Kill) => Err(container.account.memory.killed().map_or_else(|| Killed.into(), Into::into)),
+        _ = termination_requested(container, TerminationRequest::Kill) => Err(container.account.memory.killed().map_or_else(|| Killed.into(), Into::into)),
     }
 }
 
@@ -452,7 +450,7 @@ async fn enter(
     container: Arc<Container>,
     start: Start,
     job: Option<Job>,
-) -> wasmtime::Result<(Option<Live>, Output)> {
+) -> wasmtime::Result<(Option<LiveInstance>, Output)> {
     let settings = container
         .library
         .as_ref()
@@ -472,16 +470,16 @@ async fn enter(
     }
     let mut store = Arc::clone(&live.store).lock_owned().await;
     refuel(&mut store, settings.fuel)?;
-    let ended = closure(CallStore(store), live.instance).await;
+    let outcome = closure(CallStore(store), live.instance).await;
     // If the store is still locked, the closure kept it, and the instance cannot be reused.
     let Ok(mut store) = Arc::clone(&live.store).try_lock_owned() else {
-        return Ok((None, ended?));
+        return Ok((None, outcome?));
     };
     // If this exhausts the container's fuel, the next call finds out.
     let _ = charge_fuel(store.as_context_mut());
     live.held = store.data().memory.0.held();
     live.has_files = slices::may_block();
-    Ok((Some(live), ended?))
+    Ok((Some(live), outcome?))
 }
 
 async fn instantiate(
@@ -489,10 +487,10 @@ async fn instantiate(
     container: &Container,
     settings: CallSettings,
     permit: Permit,
-) -> wasmtime::Result<Live> {
+) -> wasmtime::Result<LiveInstance> {
     let code = container.program.code();
     let Ok(Linked::Library(pre)) = &code.linked else {
-        wasmtime::bail!("the program is no library")
+        wasmtime::bail!("the program is not a library")
     };
     let mut store = container.store(&code, shared)?;
     if let Some(limit) = settings.memory {
@@ -508,7 +506,7 @@ async fn instantiate(
     charge_fuel(store.as_context_mut())?;
     let first = store.data().memory.0.held();
     let store = Arc::new(tokio::sync::Mutex::new(store));
-    Ok(Live {
+    Ok(LiveInstance {
         store,
         instance,
         code,

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use coracle_api::Uid;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use wasmtime::component::{Component, InstancePre, Linker};
 use wasmtime::{Config, Engine, OptLevel, Store};
@@ -42,18 +43,14 @@ impl fmt::Debug for Stub {
 }
 
 impl Stubs {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<StubKey, Arc<Stub>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns a container's cached stub.
     pub fn find(&self, key: &StubKey) -> Option<Arc<Stub>> {
-        self.lock().get(key).cloned()
+        self.0.lock().get(key).cloned()
     }
 
     /// Evicts a container's stub, for when the container may have changed its image.
     pub fn forget(&self, key: &StubKey) {
-        self.lock().remove(key);
+        self.0.lock().remove(key);
     }
 
     /// Caches a container's stub, compiling it unless another container has the same exports.
@@ -63,6 +60,7 @@ impl Stubs {
     /// Fails if wasmtime rejects the stub.
     pub async fn add(&self, key: StubKey, signature: Signature) -> Result<Arc<Stub>, CallError> {
         let known = self
+            .0
             .lock()
             .values()
             .find(|stub| stub.signature == signature)
@@ -78,7 +76,7 @@ impl Stubs {
                 CallError::invalid(format!("cannot compile the component's stub: {error:#}"))
             })?)
         };
-        let mut stubs = self.lock();
+        let mut stubs = self.0.lock();
         if stubs.len() >= STUBS_MAX {
             stubs.clear();
         }
@@ -120,7 +118,7 @@ impl Stub {
                     match (result.await?, results) {
                         (Some(value), [slot]) => *slot = value.into(),
                         (None, []) => {}
-                        _ => wasmtime::bail!("the pod's function has another result than the bindings expect"),
+                        _ => wasmtime::bail!("the pod's function has a different result type than the bindings expect"),
                     }
                     Ok(())
                 })
@@ -163,12 +161,12 @@ impl Stub {
                 .await
                 .map(|result| drop(reply.send(result)))
         };
-        let ended = tokio::select! {
+        let outcome = tokio::select! {
             biased;
-            ended = &mut closure => ended,
+            outcome = &mut closure => outcome,
             Err(error) = carried => return Err(error),
         };
-        ended.map_err(|error| match &self.signature.omitted[..] {
+        outcome.map_err(|error| match &self.signature.omitted[..] {
             [] => CallError::invalid(format!("{error:#}")),
             omitted => CallError::invalid(format!(
                 "{error:#}; the pod runs on another member, and resources, streams and futures do not cross members: {}",

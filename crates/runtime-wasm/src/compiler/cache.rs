@@ -76,10 +76,10 @@ impl CodeCache {
     pub(super) fn write(&self, key: &str, code: &[u8]) -> io::Result<()> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         // Code that is larger than the whole cache is simply not cached.
-        let Some(room) = self.bytes_max.checked_sub(code.len() as u64) else {
+        let Some(remaining_bytes) = self.bytes_max.checked_sub(code.len() as u64) else {
             return Ok(());
         };
-        self.trim(self.files_max - 1, room)?;
+        self.trim(self.files_max - 1, remaining_bytes)?;
         let unfinished = format!(
             "{key}.{}-{}{SUFFIX}",
             std::process::id(),
@@ -151,7 +151,7 @@ fn open_private(path: &Path) -> io::Result<Dir> {
     if metadata.uid() != rustix::process::geteuid().as_raw() || metadata.mode() & 0o077 != 0 {
         return Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
-            "the folder must belong to this user, with mode 700",
+            "the directory must belong to this user, with mode 700",
         ));
     }
     Ok(dir)
@@ -161,7 +161,7 @@ fn open_private(path: &Path) -> io::Result<Dir> {
 fn open_private(_path: &Path) -> io::Result<Dir> {
     Err(io::Error::new(
         io::ErrorKind::Unsupported,
-        "only Unix can tell whether a folder is private",
+        "only Unix can tell whether a directory is private",
     ))
 }
 
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_others_may_enter_is_refused() {
+    fn a_directory_that_other_users_can_access_is_refused() {
         let place = tempfile::tempdir().unwrap();
         fs::set_permissions(place.path(), fs::Permissions::from_mode(0o755)).unwrap();
         assert_eq!(
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_swapped_after_the_check_is_never_read() {
+    fn a_directory_that_is_swapped_after_the_check_is_never_read() {
         let place = tempfile::tempdir().unwrap();
         let path = place.path().join("cache");
         let cache = CodeCache::open(&path).unwrap();
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_recently_used_code_gives_way_and_foreign_files_stay() {
+    fn the_least_recently_used_code_is_evicted_and_foreign_files_stay() {
         for (files_max, bytes_max) in [(2, 100), (100, 8)] {
             let place = tempfile::tempdir().unwrap();
             let cache = CodeCache {
@@ -214,14 +214,14 @@ mod tests {
             cache.read("used").unwrap();
             cache.write("new", b"code").unwrap();
             cache.write("huge", &[0; 101]).unwrap();
-            let kept = ["used", "unused", "new", "huge"].map(|key| cache.read(key).is_some());
-            assert_eq!(kept, [true, false, true, false]);
+            let is_cached = ["used", "unused", "new", "huge"].map(|key| cache.read(key).is_some());
+            assert_eq!(is_cached, [true, false, true, false]);
             assert!(cache.dir.exists("notes"));
         }
     }
 
     #[test]
-    fn of_several_writers_with_their_own_handles_one_compiles() {
+    fn only_one_of_several_writers_compiles() {
         let place = tempfile::tempdir().unwrap();
         let compiled = AtomicU64::new(0);
         let write = || {

@@ -10,6 +10,7 @@ use wasmtime::{
     PoolingAllocationConfig, Strategy, VariableOperatorCost,
 };
 
+use crate::compiler::error::EngineError;
 use crate::container::guest::Guest;
 use crate::cpu::slices::{Metering, Slicing};
 use crate::memory::MEMORIES_MAX;
@@ -19,9 +20,9 @@ use crate::wasi::linker;
 use crate::wasi::offers::Calls;
 
 /// The number of core instances budgeted per guest. A Rust component has four.
-const CORE_INSTANCES_EACH: u32 = 6;
+const CORE_INSTANCES_PER_GUEST: u32 = 6;
 /// The number of tables that one guest may have.
-const TABLES_EACH: u32 = 4;
+const TABLES_PER_GUEST: u32 = 4;
 /// The maximum number of elements in a table. Go uses one per function, so a large program exceeds
 /// wasmtime's default of 20,000.
 const TABLE_ELEMENTS_MAX: usize = 200_000;
@@ -67,15 +68,15 @@ impl fmt::Debug for Flavor {
 /// that would delay startup.
 #[derive(Debug)]
 pub(crate) struct Engines {
-    plain: OnceLock<Result<Arc<Flavor>, String>>,
+    plain: OnceLock<Result<Arc<Flavor>, EngineError>>,
     /// For components that handle several calls at once.
-    concurrent: OnceLock<Result<Arc<Flavor>, String>>,
+    concurrent: OnceLock<Result<Arc<Flavor>, EngineError>>,
     /// For containers that ask for fuel.
-    metered: OnceLock<Result<Arc<Flavor>, String>>,
+    metered: OnceLock<Result<Arc<Flavor>, EngineError>>,
     /// For the other containers under virtual time.
-    timed: OnceLock<Result<Arc<Flavor>, String>>,
+    timed: OnceLock<Result<Arc<Flavor>, EngineError>>,
     /// For quick code: the counterparts of `plain`, `concurrent` and `timed`.
-    quick: [OnceLock<Result<Arc<Flavor>, String>>; 3],
+    quick: [OnceLock<Result<Arc<Flavor>, EngineError>>; 3],
     max_instances: u32,
     stack_bytes: usize,
     instances: Arc<Permits>,
@@ -112,7 +113,11 @@ impl Engines {
     }
 
     /// Returns the engine for this kind of guest. Fails if wasmtime cannot run on this machine.
-    pub(crate) fn flavor(&self, metering: Metering, calls: Calls) -> Result<Arc<Flavor>, String> {
+    pub(crate) fn flavor(
+        &self,
+        metering: Metering,
+        calls: Calls,
+    ) -> Result<Arc<Flavor>, EngineError> {
         let flavor = match (metering, calls) {
             (Metering::Off, Calls::Single) => &self.plain,
             (Metering::Off, Calls::Concurrent) => &self.concurrent,
@@ -131,11 +136,15 @@ impl Engines {
 
     /// Returns the engine that compiles with Winch. It has no pool, because it creates instances
     /// only in tests or until the optimized code is ready.
-    pub(crate) fn quick(&self, metering: Metering, calls: Calls) -> Result<Arc<Flavor>, String> {
+    pub(crate) fn quick(
+        &self,
+        metering: Metering,
+        calls: Calls,
+    ) -> Result<Arc<Flavor>, EngineError> {
         let (index, calls) = match metering {
             Metering::Off => (usize::from(calls == Calls::Concurrent), calls),
             Metering::Virtual => (2, Calls::Concurrent),
-            Metering::On => return Err("only Cranelift counts fuel for a limit".into()),
+            Metering::On => return Err(EngineError::FuelNeedsCranelift),
         };
         self.once(&self.quick[index], || {
             Flavor::new(None, metering, calls, Strategy::Winch, self)
@@ -144,12 +153,11 @@ impl Engines {
 
     fn once(
         &self,
-        flavor: &OnceLock<Result<Arc<Flavor>, String>>,
+        flavor: &OnceLock<Result<Arc<Flavor>, EngineError>>,
         start: impl FnOnce() -> wasmtime::Result<Flavor>,
-    ) -> Result<Arc<Flavor>, String> {
+    ) -> Result<Arc<Flavor>, EngineError> {
         let started = flavor.get_or_init(|| {
-            let flavor = start()
-                .map_err(|error| format!("wasmtime cannot run on this machine: {error:#}"))?;
+            let flavor = start().map_err(|error| EngineError::Unsupported(Arc::new(error)))?;
             self.slicing.add(&flavor.engine);
             Ok(Arc::new(flavor))
         });
@@ -256,14 +264,14 @@ fn flat_costs() -> OperatorCost {
 
 fn pooling(instances: u32) -> PoolingAllocationConfig {
     let mut pool = PoolingAllocationConfig::new();
-    pool.total_core_instances(instances.saturating_mul(CORE_INSTANCES_EACH))
+    pool.total_core_instances(instances.saturating_mul(CORE_INSTANCES_PER_GUEST))
         .total_component_instances(instances)
         .total_memories(instances)
-        .total_tables(instances.saturating_mul(TABLES_EACH))
+        .total_tables(instances.saturating_mul(TABLES_PER_GUEST))
         .total_stacks(instances)
         .total_gc_heaps(instances.min(GC_HEAPS_MAX))
         .max_memories_per_module(MEMORIES_MAX)
-        .max_tables_per_module(TABLES_EACH)
+        .max_tables_per_module(TABLES_PER_GUEST)
         .table_elements(TABLE_ELEMENTS_MAX)
         .max_core_instance_size(INSTANCE_BYTES_MAX)
         .max_component_instance_size(INSTANCE_BYTES_MAX)
@@ -290,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_interface_on_offer_is_linked() {
+    fn every_offered_interface_is_linked() {
         let flavor = Engines::new(1, 1 << 20, Slicing::Fuel, Interfaces::default())
             .flavor(Metering::On, Calls::Concurrent)
             .unwrap();

@@ -38,7 +38,7 @@ pub(super) struct Footprint {
     /// With Winch.
     pub(super) quick: u64,
     /// With Cranelift.
-    pub(super) optimised: u64,
+    pub(super) optimized: u64,
 }
 
 impl Footprint {
@@ -65,14 +65,14 @@ impl Footprint {
         let in_progress: u64 = largest.iter().sum();
         let image = binary.len() as u64;
         let with = |factors: Factors| {
-            let kept = code * factors.code + functions * PER_FUNCTION;
+            let retained = code * factors.code + functions * PER_FUNCTION;
             let while_compiling = image + in_progress * factors.in_progress;
             let while_linking = image * COPIES;
-            BASE + kept + while_compiling.max(while_linking)
+            BASE + retained + while_compiling.max(while_linking)
         };
         Self {
             quick: with(WINCH),
-            optimised: with(CRANELIFT),
+            optimized: with(CRANELIFT),
         }
     }
 }

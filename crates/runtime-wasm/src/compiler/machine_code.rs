@@ -12,11 +12,12 @@ use wasmtime::{Engine, Module, Precompiled};
 
 use crate::compiler::binary::is_component;
 use crate::compiler::engine::Flavor;
+use crate::compiler::error::CompileError;
 use crate::compiler::program::Compiled;
 use crate::cpu::priority;
 
 /// A compilation gets one more thread for every this many bytes of image.
-const BYTES_A_THREAD: usize = 32 << 10;
+const BYTES_PER_THREAD: usize = 32 << 10;
 /// The buffer size for computing the digest of stored code.
 const BUFFER_BYTES: usize = 256 << 10;
 
@@ -26,7 +27,11 @@ pub(super) struct MachineCode(Vec<u8>);
 
 impl MachineCode {
     /// Compiles an image on threads with the given niceness.
-    pub(super) fn compile(flavor: &Flavor, image: &[u8], niceness: i32) -> Result<Self, String> {
+    pub(super) fn compile(
+        flavor: &Flavor,
+        image: &[u8],
+        niceness: i32,
+    ) -> Result<Self, CompileError> {
         let compile = || {
             // Use a temporary engine, because an engine keeps its compiler's buffers, sized for the
             // largest function, for as long as it lives.
@@ -37,7 +42,8 @@ impl MachineCode {
                 engine.precompile_module(image)
             }
         };
-        let mut code = on_own_threads(threads_for(image), niceness, compile)?.map_err(not_wasm)?;
+        let mut code = on_own_threads(threads_for(image), niceness, compile)?
+            .map_err(CompileError::InvalidWasm)?;
         let checksum = digest(&SHA256, &code);
         code.reserve_exact(SHA256_OUTPUT_LEN);
         code.extend_from_slice(checksum.as_ref());
@@ -47,7 +53,7 @@ impl MachineCode {
     /// Verifies code that was read from a directory that only this user can write. Returns `None`
     /// if it is corrupt.
     pub(super) fn verified(code: Vec<u8>) -> Option<Self> {
-        let is_good = is_undamaged(code.as_slice(), code.len() as u64).ok()?;
+        let is_good = has_valid_checksum(code.as_slice(), code.len() as u64).ok()?;
         is_good.then_some(Self(code))
     }
 
@@ -58,23 +64,23 @@ impl MachineCode {
 
     /// Copies the code into executable memory. Fails if the program exceeds a limit of the engine's
     /// pool.
-    pub(super) fn load(&self, engine: &Engine) -> Result<Compiled, String> {
+    pub(super) fn load(&self, engine: &Engine) -> Result<Compiled, CompileError> {
         deserialize(engine, Source::Memory(&self.0))
     }
 }
 
 /// Loads a file of [`MachineCode`] from a directory that only this user can write. The file is
 /// mapped, so only the pages in use take memory.
-pub(super) fn load_file(engine: &Engine, path: &Path) -> Result<Compiled, String> {
-    let damaged = || "the file is damaged or of another version".to_owned();
+pub(super) fn load_file(engine: &Engine, path: &Path) -> Result<Compiled, CompileError> {
     // Windows cannot replace or remove a mapped file, so copy the code instead.
     if cfg!(windows) {
         let code = fs::read(path).ok().and_then(MachineCode::verified);
-        return code.ok_or_else(damaged)?.load(engine);
+        return code.ok_or(CompileError::CorruptCode)?.load(engine);
     }
-    let checked = fs::File::open(path).and_then(|file| is_undamaged(&file, file.metadata()?.len()));
+    let checked =
+        fs::File::open(path).and_then(|file| has_valid_checksum(&file, file.metadata()?.len()));
     if !matches!(checked, Ok(true)) {
-        return Err(damaged());
+        return Err(CompileError::CorruptCode);
     }
     deserialize(engine, Source::File(path))
 }
@@ -86,7 +92,7 @@ enum Source<'a> {
     File(&'a Path),
 }
 
-fn deserialize(engine: &Engine, source: Source<'_>) -> Result<Compiled, String> {
+fn deserialize(engine: &Engine, source: Source<'_>) -> Result<Compiled, CompileError> {
     let kind = match source {
         Source::Memory(code) => Engine::detect_precompiled(code),
         Source::File(path) => Engine::detect_precompiled_file(path).ok().flatten(),
@@ -109,12 +115,12 @@ fn deserialize(engine: &Engine, source: Source<'_>) -> Result<Compiled, String> 
             Source::File(path) => Module::deserialize_file(engine, path).map(Compiled::Module),
         }
     };
-    loaded.map_err(|error| format!("the node cannot load the program: {error:#}"))
+    loaded.map_err(CompileError::Load)
 }
 
 /// Returns whether `length` bytes of stored code end with their own digest. Corrupt machine code
 /// could do anything in the node's process.
-fn is_undamaged(code: impl Read, length: u64) -> io::Result<bool> {
+fn has_valid_checksum(code: impl Read, length: u64) -> io::Result<bool> {
     let mut code = BufReader::with_capacity(BUFFER_BYTES, code)
         .take(length.saturating_sub(SHA256_OUTPUT_LEN as u64));
     let mut found = Context::new(&SHA256);
@@ -131,7 +137,7 @@ fn is_undamaged(code: impl Read, length: u64) -> io::Result<bool> {
 /// Returns the number of threads to compile an image with.
 pub(super) fn threads_for(image: &[u8]) -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    cores.min(1 + image.len() / BYTES_A_THREAD)
+    cores.min(1 + image.len() / BYTES_PER_THREAD)
 }
 
 /// Runs `work` in a temporary thread pool.
@@ -142,16 +148,11 @@ pub(super) fn on_own_threads<T: Send>(
     threads: usize,
     niceness: i32,
     work: impl FnOnce() -> T + Send,
-) -> Result<T, String> {
+) -> Result<T, CompileError> {
     ThreadPoolBuilder::new()
         .num_threads(threads)
         .thread_name(|_| "coracle-compile".to_owned())
         .start_handler(move |_| priority::for_spinning(niceness))
         .build_scoped(ThreadBuilder::run, |pool| pool.install(work))
-        .map_err(|error| format!("cannot start the compiler's threads: {error}"))
-}
-
-/// Builds the error message for an image that wasmtime refuses to compile.
-fn not_wasm(error: wasmtime::Error) -> String {
-    format!("the image is not valid WebAssembly: {error:#}")
+        .map_err(CompileError::Threads)
 }

@@ -1,14 +1,16 @@
 //! A compiled image, linked with the interfaces that it imports.
 
 use std::fmt;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use wasmtime::component::Component;
 use wasmtime::component::types::ComponentItem;
 use wasmtime::{Engine, ExternType, Module};
 
 use crate::calls::exports::Exports;
 use crate::compiler::engine::Flavor;
+use crate::compiler::error::{CompileError, LinkError};
 use crate::container::guest::Guest;
 use crate::wasi::missing;
 
@@ -24,7 +26,7 @@ pub(crate) struct Program {
     code: RwLock<Arc<Code>>,
     /// Whether the program asks for the termination signal, and is therefore expected to exit by
     /// itself.
-    pub(crate) hears_termination: bool,
+    pub(crate) handles_termination: bool,
     /// The interfaces that the program imports.
     pub(crate) imports: Vec<String>,
     /// The functions of a library.
@@ -37,8 +39,8 @@ impl Program {
         flavor: Arc<Flavor>,
         compiled: &Compiled,
         imports: Vec<String>,
-    ) -> Result<Arc<Self>, String> {
-        let hears_termination = matches!(compiled, Compiled::Component(component)
+    ) -> Result<Arc<Self>, CompileError> {
+        let handles_termination = matches!(compiled, Compiled::Component(component)
             if imports_function(&flavor.engine, component, "coracle:pod/lifecycle@", "termination"));
         let code = Code::link(flavor, compiled)?;
         let exports = match &code.linked {
@@ -47,7 +49,7 @@ impl Program {
         };
         Ok(Arc::new(Self {
             code: RwLock::new(Arc::new(code)),
-            hears_termination,
+            handles_termination,
             imports,
             exports,
         }))
@@ -56,17 +58,14 @@ impl Program {
     /// Returns the code for a new instance. Take the instance's store and entry point from the same
     /// returned value, because both must belong to one engine.
     pub(crate) fn code(&self) -> Arc<Code> {
-        Arc::clone(&self.code.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.code.read())
     }
 
     /// Switches future instances to other code for the same image. The old code is freed with its
     /// last instance.
     pub(crate) fn replace(&self, code: Code) {
         // Binding the old code drops it after the lock has been released.
-        let _old = std::mem::replace(
-            &mut *self.code.write().unwrap_or_else(PoisonError::into_inner),
-            Arc::new(code),
-        );
+        let _old = std::mem::replace(&mut *self.code.write(), Arc::new(code));
     }
 }
 
@@ -74,7 +73,7 @@ impl Program {
 pub(crate) struct Code {
     pub(crate) flavor: Arc<Flavor>,
     /// The program linked with its imports, or an error that names the mismatched import.
-    pub(crate) linked: Result<Linked, String>,
+    pub(crate) linked: Result<Linked, LinkError>,
     /// The imports that have no implementation, and trap when called.
     pub(crate) missing: Vec<String>,
 }
@@ -89,7 +88,7 @@ impl fmt::Debug for Code {
 
 impl Code {
     /// Fails if the image exports nothing to run.
-    pub(crate) fn link(flavor: Arc<Flavor>, compiled: &Compiled) -> Result<Self, String> {
+    pub(crate) fn link(flavor: Arc<Flavor>, compiled: &Compiled) -> Result<Self, CompileError> {
         let mut missing = Vec::new();
         let linked = match compiled {
             Compiled::Module(module) => link_module(&flavor, module, &mut missing)?,
@@ -116,7 +115,7 @@ impl Code {
 
     /// Returns the entry point of a command or of a service's startup code. Returns `None` for a
     /// library, or for a service without startup code. The error names a mismatched import.
-    pub(crate) fn entry(&self) -> Result<Option<Entry>, String> {
+    pub(crate) fn entry(&self) -> Result<Option<Entry>, LinkError> {
         Ok(match self.linked.clone()? {
             Linked::Module(pre) => Some(Entry::Module(pre)),
             Linked::Command(pre) => Some(Entry::Command(pre)),
@@ -166,12 +165,13 @@ fn link_module(
     flavor: &Flavor,
     module: &Module,
     missing: &mut Vec<String>,
-) -> Result<Result<Linked, String>, String> {
+) -> Result<Result<Linked, LinkError>, CompileError> {
     has_start(module)?;
     let mut linker = flavor.modules.clone();
-    *missing = missing::trap_in_module(&mut linker, module).map_err(|error| error.to_string())?;
+    *missing =
+        missing::trap_in_module(&mut linker, module).map_err(CompileError::UnsupportedImport)?;
     let linked = linker.instantiate_pre(module).map(Linked::Module);
-    Ok(linked.map_err(|error| format!("{error:#}")))
+    Ok(linked.map_err(LinkError::new))
 }
 
 /// Returns whether a component imports `function` from an interface whose name starts with
@@ -197,7 +197,7 @@ fn link_component(
     flavor: &Flavor,
     component: &Component,
     missing: &mut Vec<String>,
-) -> Result<Result<Linked, String>, String> {
+) -> Result<Result<Linked, LinkError>, CompileError> {
     let ty = component.component_type();
     let exports = |interface: &str| {
         ty.exports(&flavor.engine)
@@ -209,7 +209,7 @@ fn link_component(
         exports("wasi:http/handler@0.3."),
     );
     if command.is_none() && handler.is_none() && Exports::of(component).is_empty() {
-        return Err("the component exports no `wasi:cli/run`, `wasi:http/incoming-handler`, `wasi:http/handler` or other function".to_owned());
+        return Err(CompileError::NoExports);
     }
     // Rust exports a binary's `main` as WASI 0.2's `run`, even when it is only a placeholder next
     // to a 0.3 handler.
@@ -248,7 +248,7 @@ fn link_component(
             start: command.transpose()?,
         })
     };
-    Ok(link().map_err(|error| format!("{error:#}")))
+    Ok(link().map_err(LinkError::new))
 }
 
 /// Returns whether `main` is the placeholder that `#[wstd::http_server]` generates, which only
@@ -280,12 +280,9 @@ fn version(has_2: bool, has_3: bool) -> Option<Version> {
 }
 
 /// Checks that a core module exports the function `_start`.
-fn has_start(module: &Module) -> Result<(), String> {
+fn has_start(module: &Module) -> Result<(), CompileError> {
     if matches!(module.get_export("_start"), Some(ExternType::Func(_))) {
         return Ok(());
     }
-    Err(
-        "the module exports no function `_start`; only a component can offer functions to call"
-            .to_owned(),
-    )
+    Err(CompileError::MissingStart)
 }

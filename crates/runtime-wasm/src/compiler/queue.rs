@@ -1,8 +1,9 @@
-//! A queue that admits the cheapest job first and starves none.
+//! A queue that admits the cheapest job first, without starving any job.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// Hands out permits to a fixed number of jobs at a time. Each image has at most one waiting job
@@ -39,7 +40,7 @@ impl Queue {
     /// Joins the queue. The job leaves it when the receiver is dropped.
     pub(super) fn enter(&self, cost: u64) -> oneshot::Receiver<Permit> {
         let (sender, receiver) = oneshot::channel();
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.free > 0 {
             state.free -= 1;
             // Unlock before sending, because a permit locks the queue when it is dropped.
@@ -53,13 +54,9 @@ impl Queue {
         receiver
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Removes the next job from the queue, or frees a permit if no job is waiting.
     fn pop(&self) -> Option<oneshot::Sender<Permit>> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let Some((_, (cost, job))) = state.waiting.pop_first() else {
             state.free += 1;
             return None;
@@ -103,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_leaves_takes_no_place_with_it() {
+    fn a_canceled_job_does_not_leak_its_permit() {
         let queue = Queue::new(1);
         let admitted = queue.enter(1);
         let waiting = queue.enter(1);

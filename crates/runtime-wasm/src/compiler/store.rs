@@ -2,10 +2,12 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::cache::CodeCache;
 use super::engine::Flavor;
+use super::error::CompileError;
 use super::machine_code::{self, MachineCode};
 use super::program::Compiled;
 
@@ -61,7 +63,7 @@ impl CodeStore {
                     return None;
                 }
                 machine_code::load_file(&flavor.engine, &path)
-                    .inspect_err(|error| tracing::warn!(path = %path.display(), error, "cannot load compiled code"))
+                    .inspect_err(|error| tracing::warn!(path = %path.display(), %error, "cannot load compiled code"))
                     .ok()
             }
             // wasmtime maps a component only by its path, but the cache trusts only its open
@@ -80,8 +82,8 @@ impl CodeStore {
         &self,
         flavor: &Flavor,
         program: &str,
-        compile: impl FnOnce() -> Result<MachineCode, String>,
-    ) -> Result<Compiled, String> {
+        compile: impl FnOnce() -> Result<MachineCode, CompileError>,
+    ) -> Result<Compiled, CompileError> {
         let key = key(flavor, program);
         match self {
             Self::Directory(dir) => {
@@ -99,7 +101,7 @@ impl CodeStore {
                 }
                 let code = compile()?;
                 if let Err(error) = cache.write(&key, code.as_bytes()) {
-                    tracing::warn!(program, %error, "cannot keep compiled code in the cache");
+                    tracing::warn!(program, %error, "cannot store compiled code in the cache");
                 }
                 code.load(&flavor.engine)
             }
@@ -150,8 +152,8 @@ fn key(flavor: &Flavor, program: &str) -> String {
 fn write_file(path: &Path, code: &MachineCode) {
     // Serialize writes, because two compilations of one image would use the same temporary file.
     static WRITING: Mutex<()> = Mutex::new(());
-    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _writing = WRITING.lock();
     if let Err(error) = coracle_disk::write_file(path, code.as_bytes()) {
-        tracing::warn!(path = %path.display(), %error, "cannot keep compiled code");
+        tracing::warn!(path = %path.display(), %error, "cannot store compiled code");
     }
 }

@@ -34,7 +34,7 @@ fn image(compiler: &Compiler, cost: u64, fields: &str) -> Image {
         .unwrap()
 }
 
-fn is_optimised(compiler: &Compiler, program: &Program) -> bool {
+fn is_optimized(compiler: &Compiler, program: &Program) -> bool {
     Arc::ptr_eq(
         &program.code().flavor,
         &compiler
@@ -57,14 +57,15 @@ async fn a_small_image_does_not_wait_for_large_ones() {
         .program(&small, Metering::Off, |_| panic!("it is small"))
         .await
         .unwrap();
-    assert!(is_optimised(&compiler, &program));
+    assert!(is_optimized(&compiler, &program));
 }
 
 #[cfg(target_arch = "x86_64")]
 #[tokio::test]
-async fn a_large_image_has_quick_code_first_and_optimised_code_from_then_on() {
+async fn a_large_image_starts_on_quick_code_and_switches_to_optimized_code() {
     let dir = tempfile::tempdir().unwrap();
-    let (compiler, restarted) = (compiler(&dir), compiler(&dir));
+    let restarted = compiler(&dir);
+    let compiler = compiler(&dir);
     // A large Go program has a table of this size.
     let table = "(table 50000 funcref)";
     let large = image(&compiler, LARGE, table);
@@ -73,19 +74,19 @@ async fn a_large_image_has_quick_code_first_and_optimised_code_from_then_on() {
         .program(&large, Metering::Off, |_| was_slow.set(true))
         .await
         .unwrap();
-    assert!(was_slow.get() && !is_optimised(&compiler, &program));
+    assert!(was_slow.get() && !is_optimized(&compiler, &program));
     assert!(
         compiler
             .waiting_message("next", 2_000_000, Delay::Compiling)
             .contains("(2.0 MB) to machine code; an image of 0.5 MB took ")
     );
-    let optimised = async {
+    let optimized = async {
         let mut looks = tokio::time::interval(Duration::from_millis(10));
-        while !is_optimised(&compiler, &program) {
+        while !is_optimized(&compiler, &program) {
             looks.tick().await;
         }
     };
-    tokio::time::timeout(Duration::from_mins(1), optimised)
+    tokio::time::timeout(Duration::from_mins(1), optimized)
         .await
         .expect("the code is optimised");
     let large = image(&restarted, LARGE, table);
@@ -93,11 +94,11 @@ async fn a_large_image_has_quick_code_first_and_optimised_code_from_then_on() {
         .program(&large, Metering::Off, |_| panic!("its code is kept"))
         .await
         .unwrap();
-    assert!(is_optimised(&restarted, &program));
+    assert!(is_optimized(&restarted, &program));
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_containers_of_an_image_give_up_their_wait_for_memory_together_and_may_try_again() {
+async fn containers_of_an_image_time_out_together_waiting_for_memory_and_can_retry() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
     let small = image(&compiler, 10, "");
@@ -109,7 +110,10 @@ async fn all_containers_of_an_image_give_up_their_wait_for_memory_together_and_m
         })
     };
     for refusal in futures_util::future::join_all([create(), create(), create()]).await {
-        assert!(refusal.is_err_and(|why| why.contains("the node can spare 0 MiB now")));
+        assert!(
+            refusal
+                .is_err_and(|reason| reason.to_string().contains("the node can spare 0 MiB now"))
+        );
     }
     assert!(started.elapsed() < 2 * MEMORY_WAIT);
     compiler.memory.follow_machine(1 << 30, 1 << 29, 0);
@@ -118,7 +122,7 @@ async fn all_containers_of_an_image_give_up_their_wait_for_memory_together_and_m
 
 #[cfg(target_arch = "x86_64")]
 #[tokio::test]
-async fn a_program_keeps_its_quick_code_on_a_machine_that_is_too_small_to_optimise_it() {
+async fn a_program_keeps_its_quick_code_on_a_machine_too_small_to_optimize_it() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
     let (job, _) = compiler
@@ -131,11 +135,11 @@ async fn a_program_keeps_its_quick_code_on_a_machine_that_is_too_small_to_optimi
     let program = compiler.quick_program(&job).unwrap();
     compiler
         .memory
-        .follow_machine(job.footprint.optimised, job.footprint.optimised, 0);
+        .follow_machine(job.footprint.optimized, job.footprint.optimized, 0);
     Arc::clone(&compiler)
-        .optimise_later(job, Arc::downgrade(&program))
+        .optimize_later(job, Arc::downgrade(&program))
         .await;
-    assert!(!is_optimised(&compiler, &program));
+    assert!(!is_optimized(&compiler, &program));
 }
 
 #[tokio::test]
@@ -147,7 +151,7 @@ async fn cranelift_compiles_a_large_image_that_winch_refuses() {
         .program(&large, Metering::Off, |_| ())
         .await
         .unwrap();
-    assert!(is_optimised(&compiler, &program));
+    assert!(is_optimized(&compiler, &program));
 }
 
 #[cfg(target_arch = "x86_64")]
@@ -248,7 +252,7 @@ async fn runtimes_share_a_cache_and_replace_its_damaged_code() {
 }
 
 #[tokio::test]
-async fn kept_code_of_a_program_does_not_serve_a_runtime_that_converts_it() {
+async fn stored_code_is_not_used_by_a_runtime_that_converts_the_program() {
     #[derive(Debug)]
     struct Breaking;
     impl ApplicationFormat for Breaking {
@@ -258,7 +262,10 @@ async fn kept_code_of_a_program_does_not_serve_a_runtime_that_converts_it() {
         fn handler(&self) -> &'static str {
             "breaking"
         }
-        fn load(&self, _: &ApplicationSource<'_>) -> Result<Application, String> {
+        fn load(
+            &self,
+            _: &ApplicationSource<'_>,
+        ) -> Result<Application, Box<dyn std::error::Error + Send + Sync>> {
             Err("it has no applications".into())
         }
         fn adapt(&self, program: &[u8]) -> Option<Vec<u8>> {
@@ -287,7 +294,7 @@ async fn kept_code_of_a_program_does_not_serve_a_runtime_that_converts_it() {
 }
 
 #[test]
-fn the_threads_of_a_compilation_end_with_it_and_free_what_they_hold() {
+fn compiler_threads_exit_after_the_compilation_and_free_their_state() {
     thread_local! {
         static HELD: Cell<Option<mpsc::Sender<()>>> = const { Cell::new(None) };
     }
@@ -301,7 +308,7 @@ fn the_threads_of_a_compilation_end_with_it_and_free_what_they_hold() {
 
 #[cfg(all(target_arch = "x86_64", target_os = "linux"))]
 #[tokio::test]
-async fn optimising_frees_the_quick_code_and_leaves_only_a_mapped_file() {
+async fn optimizing_frees_the_quick_code_and_leaves_only_a_mapped_file() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
     let (job, _) = compiler
@@ -314,9 +321,9 @@ async fn optimising_frees_the_quick_code_and_leaves_only_a_mapped_file() {
     let program = compiler.quick_program(&job).unwrap();
     let quick = Arc::downgrade(&program.code());
     Arc::clone(&compiler)
-        .optimise_later(job, Arc::downgrade(&program))
+        .optimize_later(job, Arc::downgrade(&program))
         .await;
-    assert!(is_optimised(&compiler, &program) && quick.upgrade().is_none());
+    assert!(is_optimized(&compiler, &program) && quick.upgrade().is_none());
     let mapped = std::fs::read_to_string("/proc/self/maps").unwrap();
     assert!(
         mapped.contains(dir.path().file_name().unwrap().to_str().unwrap()),

@@ -12,7 +12,7 @@ use wasmtime::Trap;
 use wasmtime_wasi::I32Exit;
 
 use crate::container::guest::Guest;
-use crate::container::termination::Ending;
+use crate::container::termination::TerminationRequest;
 use crate::cpu::account::FuelExhausted;
 use crate::memory::MemoryExceeded;
 use crate::wasi::sockets::wasi1;
@@ -69,12 +69,12 @@ pub(crate) fn is_unexplained(error: &wasmtime::Error) -> bool {
 }
 
 /// Returns the exit of a guest that was terminated because it did not handle a request to stop.
-pub(crate) fn asked_for(ending: Ending) -> Exit {
-    match ending {
-        Ending::No => code(0),
-        Ending::Interrupt => code(INTERRUPTED),
-        Ending::Stop => code(TERMINATED),
-        Ending::Kill => killed(),
+pub(crate) fn terminated_by(termination: TerminationRequest) -> Exit {
+    match termination {
+        TerminationRequest::No => code(0),
+        TerminationRequest::Interrupt => code(INTERRUPTED),
+        TerminationRequest::Stop => code(TERMINATED),
+        TerminationRequest::Kill => killed(),
     }
 }
 
@@ -125,7 +125,7 @@ pub(crate) fn explanation(error: &wasmtime::Error) -> String {
         );
     }
     if error.downcast_ref() == Some(&Trap::StackOverflow) {
-        text.push_str("\n\nIf this recursion has an end, give the node a larger --guest-stack.");
+        text.push_str("\n\nIf this recursion is finite, give the node a larger --guest-stack.");
     }
     text
 }
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_guest_names_the_limit_that_it_exceeded() {
+    fn a_guests_exit_names_the_limit_that_it_exceeded() {
         let end = |error: wasmtime::Error| of_failure(&error.context("in the guest"));
         let memory = end(wasmtime::Error::new(MemoryExceeded::Container {
             limit: 10,

@@ -19,7 +19,7 @@ use crate::calls::value::Forwarded;
 use crate::container::platform::ContainerHandle;
 use crate::cpu::account::Account;
 use crate::memory::limiter::Limiter;
-use crate::wasi::environment::Surroundings;
+use crate::wasi::environment::WasiEnvironment;
 use crate::wasi::filesystem::changes::Metered;
 use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
 use crate::wasi::sockets::wasi1::Descriptors;
@@ -103,7 +103,7 @@ pub struct PodGuest {
     /// The WASI 0.1 context, which wraps the WASI 0.2 context.
     pub(crate) wasi: WasiP1Ctx,
     http: WasiHttpCtx,
-    pub(crate) surroundings: Arc<Surroundings>,
+    pub(crate) wasi_env: Arc<WasiEnvironment>,
     pub(crate) network: GuestNetwork,
     /// The sockets of a core module.
     pub(crate) descriptors: Descriptors,
@@ -197,7 +197,7 @@ impl Guest {
 /// Charges the fuel used since the last check. Running code keeps its count in a register, so the
 /// reading is accurate only to within the account's fuel interval.
 pub(crate) fn charge_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::Result<()> {
-    if !context.data().account.has_tank() {
+    if !context.data().account.consumes_fuel() {
         return Ok(());
     }
     let left = context.get_fuel()?;
@@ -214,7 +214,7 @@ pub(crate) fn charge_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::
 /// Gives an instance the container's remaining fuel, capped at `most`. The instance's earlier use
 /// must already have been charged.
 pub(crate) fn refuel(store: &mut Store<Guest>, most: Option<u64>) -> wasmtime::Result<()> {
-    if store.data().account.has_tank() {
+    if store.data().account.consumes_fuel() {
         let tank = store
             .data()
             .account
@@ -229,7 +229,7 @@ pub(crate) fn refuel(store: &mut Store<Guest>, most: Option<u64>) -> wasmtime::R
 /// Charges the fuel that an instance used between the last check and its exit.
 pub(crate) fn charge_last_fuel(store: &Store<Guest>) {
     let guest = store.data();
-    if guest.account.has_tank() {
+    if guest.account.consumes_fuel() {
         let left = store.get_fuel().unwrap_or_default();
         // If this exhausts the container's fuel, the next instance finds out.
         let _ = guest.account.charge_fuel(guest.fuel.saturating_sub(left));

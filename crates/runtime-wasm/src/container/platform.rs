@@ -10,17 +10,17 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use coracle_runtime::{
-    ContainerId, ContainerSpec, KeyValueAnswering, KeyValueCall, KeyValueError, LogStream,
+    ContainerId, ContainerSpec, KeyValueCall, KeyValueError, KeyValueFuture, LogStream,
     RuntimeEvent, RuntimeHost, Sandbox,
 };
 use coracle_sandbox::usage::Full;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use crate::container::termination::Ending;
+use crate::container::termination::TerminationRequest;
 use crate::http::membership::Membership;
 use crate::http::outgoing::HttpClient;
-use crate::wasi::allowed_hosts::HostFilter;
+use crate::wasi::allowed_hosts::{HostFilter, InvalidAllowedHosts};
 use crate::wasi::stdio::{Log, Outputs};
 
 /// The least time between two changes of readiness, because the node writes each into the pod's
@@ -34,7 +34,7 @@ pub(crate) struct Platform {
     /// The container's log, even if an instance has other streams.
     pub(crate) log: Log,
     /// The strongest termination request so far.
-    pub(crate) ending: watch::Sender<Ending>,
+    pub(crate) termination: watch::Sender<TerminationRequest>,
     /// The hosts that its guests may call.
     pub(crate) hosts: HostFilter,
     /// The client for outgoing requests, created on first use.
@@ -46,7 +46,7 @@ pub(crate) struct Platform {
     /// Whether the agent has been told that the container is listening.
     listens: AtomicBool,
     /// Whether hitting a disk limit has already been logged.
-    has_met_disk_limit: AtomicBool,
+    has_hit_disk_limit: AtomicBool,
 }
 
 impl fmt::Debug for Platform {
@@ -59,31 +59,31 @@ impl fmt::Debug for Platform {
 
 impl Platform {
     /// Creates the shared state for a container, or for one of its components, which shares the
-    /// container's `ending`. Fails if an annotation is malformed.
+    /// container's `termination`. Fails if an annotation is malformed.
     pub(crate) fn new(
         host: &Arc<dyn RuntimeHost>,
         spec: &ContainerSpec,
         outputs: &Arc<Outputs>,
-        component: Option<(Membership, watch::Sender<Ending>)>,
-    ) -> Result<Self, String> {
+        component: Option<(Membership, watch::Sender<TerminationRequest>)>,
+    ) -> Result<Self, InvalidAllowedHosts> {
         let log = Log::new(
             Arc::clone(host),
             spec.id.clone(),
             LogStream::Stderr,
             Arc::clone(outputs),
         );
-        let (component, ending) = component.unzip();
+        let (component, termination) = component.unzip();
         Ok(Self {
             container: spec.id.clone(),
             host: Arc::clone(host),
             hosts: HostFilter::new(spec, component.map(Arc::new), log.clone())?,
             http: OnceLock::new(),
             log,
-            ending: ending.unwrap_or_else(|| watch::Sender::new(Ending::No)),
+            termination: termination.unwrap_or_else(|| watch::Sender::new(TerminationRequest::No)),
             readiness: Mutex::new((true, None)),
             ports: spec.ports.clone(),
             listens: AtomicBool::new(false),
-            has_met_disk_limit: AtomicBool::new(false),
+            has_hit_disk_limit: AtomicBool::new(false),
         })
     }
 
@@ -93,7 +93,7 @@ impl Platform {
         if let Some(full) = error
             .get_ref()
             .and_then(|cause| cause.downcast_ref::<Full>())
-            && !self.has_met_disk_limit.swap(true, Ordering::Relaxed)
+            && !self.has_hit_disk_limit.swap(true, Ordering::Relaxed)
         {
             self.log.line(&format!("coracle: {full}"));
         }
@@ -122,15 +122,15 @@ impl Platform {
         &self,
         start: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        self.say_ready(false);
+        self.report_ready(false);
         let started = start.await?;
-        self.say_ready(self.readiness.lock().await.0);
+        self.report_ready(self.readiness.lock().await.0);
         self.serves();
         Ok(started)
     }
 
-    fn say_ready(&self, ready: bool) {
-        self.host.event(RuntimeEvent::ReadinessSaid {
+    fn report_ready(&self, ready: bool) {
+        self.host.event(RuntimeEvent::ReadinessReported {
             id: self.container.clone(),
             ready,
         });
@@ -249,7 +249,7 @@ impl ContainerHandle {
     /// `wasi:keyvalue`. An empty name means `default`.
     ///
     /// A [component](Self::component) can access only the buckets that its application grants it.
-    pub fn key_value(&self, bucket: &str, call: KeyValueCall) -> KeyValueAnswering {
+    pub fn key_value(&self, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
         let name = if bucket.is_empty() { "default" } else { bucket };
         if self
             .0
@@ -272,7 +272,7 @@ impl ContainerHandle {
 
     /// Returns whether the container has been asked to terminate, or has exited.
     pub fn is_terminating(&self) -> bool {
-        *self.0.platform.ending.borrow() >= Ending::Interrupt
+        *self.0.platform.termination.borrow() >= TerminationRequest::Interrupt
     }
 
     /// Waits until [`Self::is_terminating`] is true.
@@ -281,24 +281,24 @@ impl ContainerHandle {
         let _ = self
             .0
             .platform
-            .ending
+            .termination
             .subscribe()
-            .wait_for(|ending| *ending >= Ending::Interrupt)
+            .wait_for(|termination| *termination >= TerminationRequest::Interrupt)
             .await;
     }
 
     /// Reports whether the container is ready, in addition to its probes. A change is delayed until
     /// at least 100 ms after the previous one.
     pub async fn set_ready(&self, ready: bool) {
-        let mut said = self.0.platform.readiness.lock().await;
-        if said.0 == ready {
+        let mut reported = self.0.platform.readiness.lock().await;
+        if reported.0 == ready {
             return;
         }
         // The lock is held while sleeping, so concurrent reports are also spaced out.
-        if let Some(at) = said.1 {
+        if let Some(at) = reported.1 {
             tokio::time::sleep_until(at + READINESS_INTERVAL).await;
         }
-        *said = (ready, Some(Instant::now()));
-        self.0.platform.say_ready(ready);
+        *reported = (ready, Some(Instant::now()));
+        self.0.platform.report_ready(ready);
     }
 }

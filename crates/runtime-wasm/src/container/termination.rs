@@ -5,7 +5,7 @@ use tokio::sync::watch;
 /// A request to terminate a container, ordered from weakest to strongest. A request can only
 /// escalate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Ending {
+pub(crate) enum TerminationRequest {
     /// Keep running.
     No,
     /// Exit as if Ctrl-C was pressed in the terminal.
@@ -16,9 +16,9 @@ pub(crate) enum Ending {
     Kill,
 }
 
-impl Ending {
+impl TerminationRequest {
     /// Sends this request, unless an equal or stronger one has already been sent.
-    pub(crate) fn ask(self, of: &watch::Sender<Self>) {
+    pub(crate) fn escalate(self, of: &watch::Sender<Self>) {
         of.send_if_modified(|current| {
             let stronger = self > *current;
             *current = self.max(*current);

@@ -6,11 +6,12 @@
 mod bucket;
 mod quota;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use coracle_runtime::{Limits, Usage};
+use coracle_runtime::{Limits, MemoryLimitError, Usage};
+use parking_lot::Mutex;
 
 use self::bucket::Bucket;
 use self::quota::Quota;
@@ -29,7 +30,7 @@ const FUEL_INTERVAL_MAX: u64 = 10_000_000;
 /// count.
 const FUEL_INTERVAL_MIN: u64 = 10_000;
 /// The nanoseconds of CPU time per second that one millicore allows.
-const NANOS_A_MILLI: u64 = 1_000_000;
+const NANOS_PER_MILLI: u64 = 1_000_000;
 /// The minimum time between two reports of a container's traps. This is the sustained rate at which
 /// a node records a pod's Events, so more reports would crowd out the pod's other Events.
 const TRAP_REPORT_INTERVAL: Duration = Duration::from_mins(5);
@@ -115,10 +116,7 @@ impl Account {
     /// told of this one.
     pub(crate) fn count_trap(&self, now: Instant) -> bool {
         self.traps.fetch_add(1, Ordering::Relaxed);
-        let mut reported_at = self
-            .trap_reported_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut reported_at = self.trap_reported_at.lock();
         let is_due =
             reported_at.is_none_or(|at| now.saturating_duration_since(at) >= TRAP_REPORT_INTERVAL);
         if is_due {
@@ -129,7 +127,7 @@ impl Account {
 
     /// Changes the CPU and memory limits of the container and its pod. A memory limit below current
     /// usage is rejected, and then nothing changes.
-    pub(crate) fn resize(&self, limits: &Limits, now: Instant) -> Result<(), String> {
+    pub(crate) fn resize(&self, limits: &Limits, now: Instant) -> Result<(), MemoryLimitError> {
         self.memory.resize(limits)?;
         self.set_cpu(limits, now);
         Ok(())
@@ -160,12 +158,7 @@ impl Account {
     /// Returns how long the container's instances must pause, or `None` if they may run now.
     pub(crate) fn pause(&self, now: Instant) -> Option<Duration> {
         self.buckets()
-            .filter_map(|bucket| {
-                bucket
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .pause(now)
-            })
+            .filter_map(|bucket| bucket.lock().pause(now))
             .max()
     }
 
@@ -177,7 +170,7 @@ impl Account {
     }
 
     /// Returns whether the container's instances consume fuel.
-    pub(crate) fn has_tank(&self) -> bool {
+    pub(crate) fn consumes_fuel(&self) -> bool {
         self.metered || self.by_fuel
     }
 
@@ -225,10 +218,7 @@ impl Account {
 
 fn spend(bucket: Option<&Mutex<Bucket>>, units: u64) {
     if let Some(bucket) = bucket {
-        bucket
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .spend(units);
+        bucket.lock().spend(units);
     }
 }
 
@@ -245,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_waits_for_the_cpu_that_its_neighbour_took_from_their_resized_pod() {
+    fn a_container_is_throttled_for_cpu_that_its_sibling_used_in_their_resized_pod() {
         let pod = PodAccount::default();
         let node = Arc::new(NodeMemory::new(0));
         let now = Instant::now();
@@ -254,7 +244,7 @@ mod tests {
         assert!(!second.has_quota());
         limits.shared.cpu_millis = Some(100);
         first.resize(&limits, now).unwrap();
-        first.charge_cpu(15 * NANOS_A_MILLI);
+        first.charge_cpu(15 * NANOS_PER_MILLI);
         assert_eq!(second.pause(now), Some(Duration::from_millis(125)));
         limits.shared.cpu_millis = Some(1_000);
         first.resize(&limits, now).unwrap();

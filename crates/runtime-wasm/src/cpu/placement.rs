@@ -1,18 +1,19 @@
 //! Where tasks run: either on the Wasm runtime's own threads, or inline on the caller's tokio
 //! runtime and its clock.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_base::{Rng, Timestamp};
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 use wasmtime_wasi::{Deterministic, HostMonotonicClock, HostWallClock, WasiCtxBuilder};
 
 /// The number of tasks at which the spawner first drops finished ones.
-const TASKS_KEPT: usize = 256;
+const PRUNE_THRESHOLD_MIN: usize = 256;
 /// The number of random bytes that an instance can draw before the sequence repeats.
 const DRAWN_BYTES: usize = 64 << 10;
 
@@ -27,7 +28,7 @@ pub(crate) struct Spawner {
 #[derive(Debug, Default)]
 struct Spawned {
     tasks: Vec<AbortHandle>,
-    look_at: usize,
+    prune_at: usize,
 }
 
 impl Spawner {
@@ -60,12 +61,12 @@ impl Spawner {
     fn spawn_boxed<T: Send + 'static>(&self, task: BoxFuture<'static, T>) -> JoinHandle<T> {
         let task = self.handle.spawn(task);
         if let Some(spawned) = &self.spawned {
-            let mut spawned = spawned.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut spawned = spawned.lock();
             // Prune only when the list has doubled, so that the amortized cost per spawn is
             // constant.
-            if spawned.tasks.len() >= spawned.look_at.max(TASKS_KEPT) {
+            if spawned.tasks.len() >= spawned.prune_at.max(PRUNE_THRESHOLD_MIN) {
                 spawned.tasks.retain(|task| !task.is_finished());
-                spawned.look_at = spawned.tasks.len() * 2;
+                spawned.prune_at = spawned.tasks.len() * 2;
             }
             spawned.tasks.push(task.abort_handle());
         }
@@ -80,12 +81,7 @@ impl Spawner {
     /// Aborts the tasks that were spawned on the caller's runtime.
     pub(crate) fn end(&self) {
         let Some(spawned) = &self.spawned else { return };
-        for task in spawned
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .tasks
-            .drain(..)
-        {
+        for task in spawned.lock().tasks.drain(..) {
             task.abort();
         }
     }
@@ -109,12 +105,8 @@ impl Inline {
     }
 
     /// Configures an instance with virtual clocks and seeded randomness.
-    pub(crate) fn furnish(&self, builder: &mut WasiCtxBuilder) {
-        let mut rng = self
-            .rng
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .fork();
+    pub(crate) fn configure(&self, builder: &mut WasiCtxBuilder) {
+        let mut rng = self.rng.lock().fork();
         let mut drawn = || {
             Deterministic::new(
                 (0..DRAWN_BYTES / 8)

@@ -36,7 +36,7 @@ mod tests {
     use super::{weight, while_spinning};
 
     #[test]
-    fn a_guest_that_spins_is_the_nicer_the_less_it_asks_for() {
+    fn a_smaller_cpu_request_gives_a_spinning_guest_a_higher_niceness() {
         assert_eq!(
             [0, 10, 100, 200, 1_000, 8_000].map(while_spinning),
             [19, 19, 15, 12, 5, 5]

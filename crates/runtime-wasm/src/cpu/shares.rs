@@ -15,48 +15,48 @@ use std::time::Duration;
 const STEP: i32 = 3;
 /// The maximum boost. Even with it, a spinning thread never outranks the threads that handle
 /// requests.
-const EARLIER_MAX: i32 = 18;
+const BOOST_MAX: i32 = 18;
 
 /// The measurements since the last adjustment, and the current boost.
 #[derive(Debug, Default)]
 pub(crate) struct Shares {
     /// The number of spinning threads. Without any, services need no measuring.
     spinning: AtomicUsize,
-    answered: Seen,
-    spun: Seen,
+    service_usage: CpuUsage,
+    spun: CpuUsage,
     /// The CPU time that the spinning guests would have had with a core each.
-    wanted: AtomicU64,
+    demand: AtomicU64,
     /// The amount subtracted from the niceness of spinning guests.
-    earlier: AtomicI32,
+    boost: AtomicI32,
 }
 
 /// The CPU time used by one class of guests.
 #[derive(Debug, Default)]
-struct Seen {
+struct CpuUsage {
     nanos: AtomicU64,
     /// The sum of each measurement times its container's CPU request in millicores.
-    asked: AtomicU64,
+    weighted_nanos: AtomicU64,
 }
 
-impl Seen {
+impl CpuUsage {
     fn add(&self, nanos: u64, weight: u64) {
         self.nanos.fetch_add(nanos, Ordering::Relaxed);
-        self.asked
+        self.weighted_nanos
             .fetch_add(nanos.saturating_mul(weight), Ordering::Relaxed);
     }
 
     /// Returns the total CPU time and the average request, and resets both.
     fn take(&self) -> (f64, f64) {
-        let [nanos, asked] =
-            [&self.nanos, &self.asked].map(|seen| seen.swap(0, Ordering::Relaxed) as f64);
-        (nanos, asked / nanos.max(1.0))
+        let [nanos, weighted_nanos] =
+            [&self.nanos, &self.weighted_nanos].map(|seen| seen.swap(0, Ordering::Relaxed) as f64);
+        (nanos, weighted_nanos / nanos.max(1.0))
     }
 }
 
 /// A guard that counts a thread as spinning.
-pub(crate) struct Spins<'a>(&'a Shares);
+pub(crate) struct SpinGuard<'a>(&'a Shares);
 
-impl Drop for Spins<'_> {
+impl Drop for SpinGuard<'_> {
     fn drop(&mut self) {
         self.0.spinning.fetch_sub(1, Ordering::SeqCst);
     }
@@ -64,16 +64,16 @@ impl Drop for Spins<'_> {
 
 impl Shares {
     /// Records the CPU time of a service that requests `weight` millicores.
-    pub(crate) fn answered(&self, nanos: u64, weight: u64) {
+    pub(crate) fn record_service(&self, nanos: u64, weight: u64) {
         if self.is_spinning() {
-            self.answered.add(nanos, weight);
+            self.service_usage.add(nanos, weight);
         }
     }
 
     /// Counts the current thread as spinning until the guard is dropped.
-    pub(crate) fn spins(&self) -> Spins<'_> {
+    pub(crate) fn spins(&self) -> SpinGuard<'_> {
         self.spinning.fetch_add(1, Ordering::SeqCst);
-        Spins(self)
+        SpinGuard(self)
     }
 
     /// Whether any thread spins, or pauses between two slices.
@@ -85,35 +85,35 @@ impl Shares {
     /// requests `weight` millicores.
     pub(crate) fn spun(&self, nanos: u64, weight: u64, took: Duration) {
         self.spun.add(nanos, weight);
-        self.wanted.fetch_add(
+        self.demand.fetch_add(
             u64::try_from(took.as_nanos()).unwrap_or(u64::MAX),
             Ordering::Relaxed,
         );
     }
 
     /// Adjusts the boost from the latest measurements, and resets them.
-    pub(crate) fn look(&self) {
-        let wanted = self.wanted.swap(0, Ordering::Relaxed) as f64;
-        let (answered, services_ask) = self.answered.take();
-        let (spun, ask) = self.spun.take();
+    pub(crate) fn adjust(&self) {
+        let demand = self.demand.swap(0, Ordering::Relaxed) as f64;
+        let (service_usage, service_request) = self.service_usage.take();
+        let (spun, request) = self.spun.take();
         // The services' share, scaled to the spinning guests' requests.
-        let as_much = answered * ask / services_ask.max(1.0);
-        let earlier = self.earlier.load(Ordering::Relaxed);
-        // Capping at `wanted` avoids boosting guests that could not use more CPU time anyway.
-        let next = if spun < as_much.min(wanted) / 2.0 {
-            (earlier + STEP).min(EARLIER_MAX)
-        } else if spun > as_much {
-            (earlier - STEP).max(0)
+        let service_share = service_usage * request / service_request.max(1.0);
+        let boost = self.boost.load(Ordering::Relaxed);
+        // Capping at `demand` avoids boosting guests that could not use more CPU time anyway.
+        let next = if spun < service_share.min(demand) / 2.0 {
+            (boost + STEP).min(BOOST_MAX)
+        } else if spun > service_share {
+            (boost - STEP).max(0)
         } else {
             // This includes a period without measurements, because a slice may outlast it.
-            earlier
+            boost
         };
-        self.earlier.store(next, Ordering::Relaxed);
+        self.boost.store(next, Ordering::Relaxed);
     }
 
     /// Applies the current boost to a spinning guest's own niceness.
     pub(crate) fn niceness(&self, own: i32) -> i32 {
-        (own - self.earlier.load(Ordering::Relaxed)).max(0)
+        (own - self.boost.load(Ordering::Relaxed)).max(0)
     }
 }
 
@@ -123,55 +123,55 @@ mod tests {
 
     const OWN: i32 = 19;
 
-    /// Returns the niceness after `looks` adjustments. Each period has the given nanoseconds of
+    /// Returns the niceness after `periods` adjustments. Each period has the given nanoseconds of
     /// service time, spinning time and wanted spinning time, with the given requests.
     fn after(
         shares: &Shares,
-        looks: u32,
-        [answered, spun, wanted]: [u64; 3],
-        [services_ask, ask]: [u64; 2],
+        periods: u32,
+        [service_usage, spun, demand]: [u64; 3],
+        [service_request, request]: [u64; 2],
     ) -> i32 {
         let _spins = shares.spins();
-        for _ in 0..looks {
-            shares.answered(answered, services_ask);
-            shares.spun(spun, ask, Duration::from_nanos(wanted));
-            shares.look();
+        for _ in 0..periods {
+            shares.record_service(service_usage, service_request);
+            shares.spun(spun, request, Duration::from_nanos(demand));
+            shares.adjust();
         }
         shares.niceness(OWN)
     }
 
     #[test]
-    fn who_spins_comes_earlier_while_services_leave_it_little() {
+    fn spinning_guests_are_boosted_while_services_starve_them() {
         let shares = Shares::default();
         let alike = [100, 100];
         assert_eq!(after(&shares, 5, [300, 900, 1_000], alike), OWN);
         assert_eq!(
             after(&shares, 20, [1_000, 10, 1_000], alike),
-            OWN - EARLIER_MAX
+            OWN - BOOST_MAX
         );
         assert_eq!(
             after(&shares, 20, [1_000, 700, 1_000], alike),
-            OWN - EARLIER_MAX
+            OWN - BOOST_MAX
         );
         assert_eq!(after(&shares, 20, [300, 900, 1_000], alike), OWN);
     }
 
     #[test]
-    fn what_is_little_follows_from_what_both_ask_for() {
+    fn the_fair_share_is_weighted_by_cpu_requests() {
         let shares = Shares::default();
         assert_eq!(after(&shares, 20, [1_000, 100, 1_000], [1_000, 100]), OWN);
         assert_eq!(
             after(&shares, 20, [1_000, 20, 1_000], [1_000, 100]),
-            OWN - EARLIER_MAX
+            OWN - BOOST_MAX
         );
         assert_eq!(
             after(&Shares::default(), 20, [100, 400, 1_000], [100, 1_000]),
-            OWN - EARLIER_MAX
+            OWN - BOOST_MAX
         );
     }
 
     #[test]
-    fn who_has_all_that_it_wants_does_not_come_earlier_however_little_that_is() {
+    fn a_guest_that_gets_all_the_cpu_it_can_use_is_not_boosted() {
         assert_eq!(
             after(&Shares::default(), 20, [1_000, 10, 11], [100, 100]),
             OWN

@@ -12,21 +12,21 @@ use crate::cpu::slices::Slicing;
 
 /// The maximum time to wait for the last slices. A guest that is blocked on a pipe never finishes
 /// its slice.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
-const LOOK: Duration = Duration::from_millis(1);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Shuts down the pools in the background once no guest is in a slice. The caller must have closed
 /// `slicing`, so that no new slice begins.
-pub(crate) fn after_guests(pools: [Runtime; 2], slicing: Slicing, patience: Duration) {
+pub(crate) fn after_guests(pools: [Runtime; 2], slicing: Slicing, time_limit: Duration) {
     let handle = pools[0].handle().clone();
     handle.spawn(async move {
         let quiet = async {
-            let mut looks = interval(LOOK);
+            let mut ticks = interval(POLL_INTERVAL);
             while slicing.runs_guests() {
-                looks.tick().await;
+                ticks.tick().await;
             }
         };
-        let _ = timeout(patience, quiet).await;
+        let _ = timeout(time_limit, quiet).await;
         for pool in pools {
             pool.shutdown_background();
         }
@@ -53,14 +53,14 @@ mod tests {
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
         let pools = [Runtime::new().unwrap(), Runtime::new().unwrap()];
         let handle = pools[0].handle().clone();
-        let (says, said) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let (allows, allowed) = mpsc::channel::<()>();
         let guest = poll_fn(move |cx| {
             if std::thread::current().name() == Some("coracle-spins") {
-                says.send("spins").unwrap();
+                sender.send("spins").unwrap();
                 allowed.recv().unwrap();
                 assert!(timeout(long, pending::<()>()).now_or_never().is_none());
-                says.send("has timers").unwrap();
+                sender.send("has timers").unwrap();
             }
             while !slices::is_over() {
                 std::thread::yield_now();
@@ -76,13 +76,13 @@ mod tests {
             &slicing,
         ));
         handle.spawn(Sliced::new(guest, account, slicing.clone()));
-        assert_eq!(said.recv(), Ok("spins"));
+        assert_eq!(receiver.recv(), Ok("spins"));
         slicing.close();
         after_guests(pools, slicing, long);
-        let timer = handle.spawn(async { timeout(LOOK, pending::<()>()).await });
-        assert!(timer.await.is_ok(), "the pool has ended during a slice");
+        let timer = handle.spawn(async { timeout(POLL_INTERVAL, pending::<()>()).await });
+        assert!(timer.await.is_ok(), "the pool shut down during a slice");
         allows.send(()).unwrap();
-        assert_eq!(said.recv(), Ok("has timers"));
-        assert!(said.recv().is_err(), "the guest has had another slice");
+        assert_eq!(receiver.recv(), Ok("has timers"));
+        assert!(receiver.recv().is_err(), "the guest has had another slice");
     }
 }

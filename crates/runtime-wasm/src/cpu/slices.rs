@@ -6,7 +6,7 @@
 //!    that yield. The ticker sleeps while no guest runs.
 //! 2. `Sliced` charges each poll to the container (`account.rs`), and a container that is over its
 //!    quota sleeps. `thread_time.rs` measures the poll.
-//! 3. A guest that waits before its slice ends is *answering*. It runs on tokio's worker threads,
+//! 3. A guest that waits before its slice ends is *interactive*. It runs on tokio's worker threads,
 //!    alongside its connections.
 //! 4. A guest that uses up its slice is *spinning*. It moves to a dedicated thread (`spinning.rs`)
 //!    until it waits again. `wakes.rs` distinguishes a yield from a wait: a future that yields
@@ -24,7 +24,7 @@
 //! - Ticks are less frequent while only spinning guests run.
 //! - A spinning guest over its quota sleeps on its own thread, so the pause wakes no other thread.
 //! - The number of spinning threads is limited. Beyond the limit, guests take turns.
-//! - Services and commands answer on separate threads.
+//! - Services and commands run on separate threads.
 //! - A reused instance that wakes itself continues immediately, because tokio would otherwise wake
 //!   another thread (`wakes.rs`, `reuse.rs`).
 //! - A reused instance with several requests lets its connections read more, and then responds to
@@ -45,21 +45,22 @@ use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker, ready};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 use tokio::task::block_in_place;
 use tokio::time::Sleep;
 use wasmtime::{Engine, EngineWeak};
 
 use crate::cpu::account::Account;
-use crate::cpu::shares::{Shares, Spins};
-use crate::cpu::spinning::{Away, Left, Threads};
-use crate::cpu::thread_time::{Turn, Whole};
-use crate::cpu::wakes::{Noted, Notes};
+use crate::cpu::shares::{Shares, SpinGuard};
+use crate::cpu::spinning::{Cancellation, ThreadTask, Threads};
+use crate::cpu::thread_time::{ThreadClock, Turn};
+use crate::cpu::wakes::{TrackingWaker, WakeTracker};
 
 /// The length of an epoch tick, and of a time slice.
 const TICK: Duration = Duration::from_millis(1);
@@ -70,10 +71,10 @@ const SPINNING_TICK: Duration = Duration::from_millis(4);
 const IDLE_TICKS: u32 = 5;
 /// The period of the CPU share adjustment. A shorter one would undercount a guest that has just
 /// begun.
-const LOOK: Duration = Duration::from_millis(500);
+const ADJUST_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of guests per CPU that may spin at once, each on its own thread. The kernel shares
 /// the CPU among them according to their requests.
-const SPINNING_EACH: usize = 8;
+const SPINNING_PER_CPU: usize = 8;
 /// How long a spinning guest may run while others are waiting for a turn.
 const TURN: Duration = Duration::from_millis(10);
 /// The maximum number of guests with files that run at once. Each has a thread that may block on a
@@ -82,7 +83,7 @@ pub(crate) const WITH_FILES_MAX: usize = 512;
 
 thread_local! {
     /// The slice state of the guest that runs on this thread.
-    static SLICE: Cell<Slice> = const { Cell::new(Slice::Runs) };
+    static SLICE: Cell<Slice> = const { Cell::new(Slice::Running) };
     /// When that guest's current slice began.
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
     /// Whether that guest has files.
@@ -94,7 +95,7 @@ enum Slice {
     /// The guest has just resumed after a wait, and has not seen a tick yet.
     Begins,
     /// The next tick ends the slice.
-    Runs,
+    Running,
     /// The guest was busy when it had to yield.
     Ended,
 }
@@ -107,9 +108,13 @@ pub(crate) fn is_over() -> bool {
     let is_over = match SLICE.get() {
         // A host call may have used up the whole slice already.
         Slice::Begins => SINCE.get().is_none_or(|since| since.elapsed() >= TICK),
-        Slice::Runs | Slice::Ended => true,
+        Slice::Running | Slice::Ended => true,
     };
-    SLICE.set(if is_over { Slice::Ended } else { Slice::Runs });
+    SLICE.set(if is_over {
+        Slice::Ended
+    } else {
+        Slice::Running
+    });
     is_over
 }
 
@@ -119,7 +124,7 @@ pub(crate) fn is_interrupted() -> bool {
 }
 
 /// Whether this thread's guest may continue, because its slice is not over.
-pub(crate) fn goes_on() -> bool {
+pub(crate) fn can_continue() -> bool {
     let Some(since) = SINCE.get() else {
         return false;
     };
@@ -132,8 +137,8 @@ pub(crate) fn goes_on() -> bool {
 
 /// Keeps this thread's guest on the shared threads although its slice is over. On a busy machine,
 /// an expired slice does not prove spinning.
-pub(crate) fn may_answer() {
-    SLICE.set(Slice::Runs);
+pub(crate) fn keep_on_shared_thread() {
+    SLICE.set(Slice::Running);
 }
 
 /// Yields if this thread's guest has run for a whole tick. Long host calls use this, because ticks
@@ -165,7 +170,7 @@ pub(crate) async fn has_files() {
         }
         // Yield once without counting as spinning, so that the next poll happens where blocking is
         // allowed.
-        may_answer();
+        keep_on_shared_thread();
         cx.waker().wake_by_ref();
         Poll::Pending
     })
@@ -176,7 +181,7 @@ pub(crate) async fn has_files() {
 pub(crate) struct Ticker {
     /// Counts turns on the shared threads. The upper 32 bits count all turns so far, and the lower
     /// 32 bits count those in progress.
-    answering: AtomicU64,
+    turns: AtomicU64,
     /// Whether the ticker is parked, either until it is woken or for longer than a slice.
     parked: AtomicBool,
     closed: AtomicBool,
@@ -188,7 +193,7 @@ pub(crate) struct Ticker {
     spinning: Arc<Semaphore>,
     /// Permits for throttled guests to sleep on their own thread, which is the cheapest way to
     /// pause.
-    dozing: Semaphore,
+    sleep_permits: Semaphore,
     /// Permits for guests with files. They are separate so that a guest that blocks forever can
     /// delay only other guests with files.
     with_files: Arc<Semaphore>,
@@ -197,17 +202,17 @@ pub(crate) struct Ticker {
 impl fmt::Debug for Ticker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Ticker")
-            .field("answering", &self.answering)
+            .field("turns", &self.turns)
             .finish_non_exhaustive()
     }
 }
 
 impl Ticker {
     /// Starts the ticker's thread, for guests running on this many CPUs.
-    pub(crate) fn start(processors: usize) -> std::io::Result<Arc<Self>> {
-        let spinning = processors * SPINNING_EACH;
+    pub(crate) fn start(cpus: usize) -> std::io::Result<Arc<Self>> {
+        let spinning = cpus * SPINNING_PER_CPU;
         let ticker = Arc::new(Self {
-            answering: AtomicU64::new(0),
+            turns: AtomicU64::new(0),
             parked: AtomicBool::new(false),
             closed: AtomicBool::new(false),
             thread: OnceLock::new(),
@@ -215,7 +220,7 @@ impl Ticker {
             threads: Threads::new(2 * spinning + WITH_FILES_MAX),
             shares: Shares::default(),
             spinning: Arc::new(Semaphore::new(spinning)),
-            dozing: Semaphore::new(spinning),
+            sleep_permits: Semaphore::new(spinning),
             with_files: Arc::new(Semaphore::new(WITH_FILES_MAX)),
         });
         let shared = Arc::clone(&ticker);
@@ -228,10 +233,7 @@ impl Ticker {
 
     /// Adds an engine whose epoch to advance.
     pub(crate) fn add(&self, engine: &Engine) {
-        self.engines
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(engine.weak());
+        self.engines.lock().push(engine.weak());
     }
 
     /// Stops the ticker's thread once no guest remains that might need to be interrupted.
@@ -248,20 +250,20 @@ impl Ticker {
 
     fn tick(&self) {
         let mut idle = 0_u32;
-        let mut answered = 0;
+        let mut last_turns = 0;
         let mut seen = Duration::ZERO;
         while self.advance() || !self.closed.load(Ordering::SeqCst) {
-            if seen >= LOOK {
-                self.shares.look();
+            if seen >= ADJUST_INTERVAL {
+                self.shares.adjust();
                 seen = Duration::ZERO;
             }
-            let answering = self.answering.load(Ordering::SeqCst);
+            let turns = self.turns.load(Ordering::SeqCst);
             // Idle means that no turn has begun since the last tick, and none is in progress.
-            let is_idle = answering == answered && answering as u32 == 0;
+            let is_idle = turns == last_turns && turns as u32 == 0;
             idle = if is_idle { idle.saturating_add(1) } else { 0 };
-            answered = answering;
+            last_turns = turns;
             let began = Instant::now();
-            if idle <= IDLE_TICKS || self.rest(answered) {
+            if idle <= IDLE_TICKS || self.rest(last_turns) {
                 std::thread::sleep(TICK);
             }
             // Time without a running guest does not count.
@@ -271,7 +273,7 @@ impl Ticker {
 
     /// Sleeps until a service runs, or for one slice of the spinning guests. Returns whether a
     /// service runs, which needs a full slice before the next tick.
-    fn rest(&self, answered: u64) -> bool {
+    fn rest(&self, last_turns: u64) -> bool {
         // Set the flag, then check the counter again. A starting guest does the reverse, so one of
         // the two always sees the other and no wake-up is lost.
         self.parked.store(true, Ordering::SeqCst);
@@ -282,43 +284,42 @@ impl Ticker {
             (true, _) => SPINNING_TICK,
             // A leftover handle to a dropped runtime can keep this thread alive, so wake up only
             // rarely.
-            (false, true) => LOOK,
+            (false, true) => ADJUST_INTERVAL,
             (false, false) => Duration::MAX,
         };
-        if self.answering.load(Ordering::SeqCst) == answered {
+        if self.turns.load(Ordering::SeqCst) == last_turns {
             std::thread::park_timeout(rest);
         }
         self.parked.store(false, Ordering::SeqCst);
-        self.answering.load(Ordering::SeqCst) != answered
+        self.turns.load(Ordering::SeqCst) != last_turns
     }
 
     /// Advances every engine's epoch, and returns `false` if no engine is left. A guest keeps its
     /// engine alive, so it still gets ticks while threads that are shutting down poll it a few last
     /// times.
     fn advance(&self) -> bool {
-        let mut engines = self.engines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut engines = self.engines.lock();
         engines.retain(|engine| engine.upgrade().inspect(Engine::increment_epoch).is_some());
         !engines.is_empty()
     }
 
     /// Sleeps on this thread for `pause`. Returns `false` if no permit is free, or if the caller
     /// stops waiting.
-    fn doze(&self, pause: Duration, left: &Left) -> bool {
-        self.dozing
+    fn sleep_throttled(&self, pause: Duration, cancellation: &Cancellation) -> bool {
+        self.sleep_permits
             .try_acquire()
-            .is_ok_and(|_dozes| left.sleep(pause))
+            .is_ok_and(|_permit| cancellation.sleep(pause))
     }
 
     /// Marks a guest's turn on a shared thread.
-    fn answers(&self) -> Answers<'_> {
-        self.answering
-            .fetch_add((1 << u32::BITS) + 1, Ordering::SeqCst);
+    fn begin_turn(&self) -> TurnGuard<'_> {
+        self.turns.fetch_add((1 << u32::BITS) + 1, Ordering::SeqCst);
         self.wake_if_parked();
-        Answers(self)
+        TurnGuard(self)
     }
 
     /// Counts a guest as spinning until the guard is dropped.
-    fn spins(&self) -> Spins<'_> {
+    fn spins(&self) -> SpinGuard<'_> {
         let spins = self.shares.spins();
         self.wake_if_parked();
         spins
@@ -338,18 +339,18 @@ impl Ticker {
 }
 
 /// A guard for a guest's turn on a shared thread.
-struct Answers<'a>(&'a Ticker);
+struct TurnGuard<'a>(&'a Ticker);
 
-impl Drop for Answers<'_> {
+impl Drop for TurnGuard<'_> {
     fn drop(&mut self) {
-        self.0.answering.fetch_sub(1, Ordering::SeqCst);
+        self.0.turns.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 /// A guard that marks this thread as no longer running a guest when dropped.
-struct Runs;
+struct Running;
 
-impl Drop for Runs {
+impl Drop for Running {
     fn drop(&mut self) {
         SINCE.set(None);
     }
@@ -401,7 +402,7 @@ impl Slicing {
         let Self::Ticks(ticker) = self else {
             return false;
         };
-        ticker.shares.is_spinning() || ticker.answering.load(Ordering::SeqCst) as u32 != 0
+        ticker.shares.is_spinning() || ticker.turns.load(Ordering::SeqCst) as u32 != 0
     }
 
     /// Stops the ticker's thread, if there is one.
@@ -421,45 +422,50 @@ pub(crate) struct Sliced<F: Future> {
     slicing: Slicing,
     pause: Option<Pin<Box<Sleep>>>,
     /// The pending acquisition of a turn.
-    line: Option<Line>,
+    acquire: Option<Acquire>,
     /// `None` while the guest runs on another thread.
     guest: Option<Guest<F>>,
-    away: Option<Away<Turned<F>>>,
+    thread_task: Option<ThreadTask<TurnResult<F>>>,
 }
 
-type Line = Pin<Box<dyn Future<Output = Result<OwnedSemaphorePermit, AcquireError>> + Send>>;
+type Acquire = Pin<Box<dyn Future<Output = Result<OwnedSemaphorePermit, AcquireError>> + Send>>;
 /// A guest after its turn, with the poll's result.
-type Turned<F> = (Guest<F>, Poll<<F as Future>::Output>);
+type TurnResult<F> = (Guest<F>, Poll<<F as Future>::Output>);
 
 struct Guest<F> {
     future: Pin<Box<F>>,
-    notes: Notes,
+    wakes: WakeTracker,
     /// The guest was busy when its last slice ended.
     spins: bool,
     has_files: bool,
 }
 
 impl<F: Future> Guest<F> {
-    /// Polls the guest for one timed slice that begins at `now`. Afterwards, `notes` shows whether
+    /// Polls the guest for one timed slice that begins at `now`. Afterwards, `wakes` shows whether
     /// the guest has more work.
     fn run(&mut self, task: &Waker, slice: Slice, now: Instant) -> Poll<F::Output> {
-        let _runs = Runs;
+        let _runs = Running;
         SLICE.set(slice);
         SINCE.set(Some(now));
         HAS_FILES.set(self.has_files);
         let polled = self
             .future
             .as_mut()
-            .poll(&mut Context::from_waker(self.notes.begin(task)));
-        self.notes.end();
+            .poll(&mut Context::from_waker(self.wakes.begin(task)));
+        self.wakes.end();
         self.spins = SLICE.get() == Slice::Ended;
         self.has_files = HAS_FILES.get();
         polled
     }
 
     /// Runs one slice on a shared thread.
-    fn answer(&mut self, ticker: &Ticker, account: &Account, task: &Waker) -> Poll<F::Output> {
-        let _answers = ticker.answers();
+    fn run_on_shared_thread(
+        &mut self,
+        ticker: &Ticker,
+        account: &Account,
+        task: &Waker,
+    ) -> Poll<F::Output> {
+        let _turn = ticker.begin_turn();
         if ticker.is_closed() {
             return Poll::Pending;
         }
@@ -470,7 +476,7 @@ impl<F: Future> Guest<F> {
         account.charge_cpu(nanos);
         ticker
             .shares
-            .answered(nanos, account.weight.load(Ordering::Relaxed));
+            .record_service(nanos, account.weight.load(Ordering::Relaxed));
         polled
     }
 
@@ -479,30 +485,36 @@ impl<F: Future> Guest<F> {
     /// changes.
     fn spin(
         &mut self,
-        (ticker, account, task): (&Ticker, &Account, &Waker),
+        ticker: &Ticker,
+        account: &Account,
+        task: &Waker,
         niceness: i32,
         mut turn: Option<OwnedSemaphorePermit>,
-        left: &Left,
+        cancellation: &Cancellation,
     ) -> Poll<F::Output> {
         let _spins = ticker.spins();
         // A guest with files may open many in a slice.
-        let _is_watched = self.has_files.then(|| ticker.answers());
+        let _is_watched = self.has_files.then(|| ticker.begin_turn());
         let mut since = Instant::now();
         let mut slice = Slice::Begins;
-        let mut time = Whole::begin();
+        let mut time = ThreadClock::begin();
         loop {
             if ticker.is_closed() {
                 return Poll::Pending;
             }
             let now = Instant::now();
             let polled = self.run(task, slice, now);
-            slice = Slice::Runs;
-            let nanos = time.look();
+            slice = Slice::Running;
+            let nanos = time.lap();
             account.charge_cpu(nanos);
             ticker
                 .shares
                 .spun(nanos, account.weight.load(Ordering::Relaxed), now.elapsed());
-            if polled.is_ready() || !self.spins || !self.notes.is_due(task) || left.is_so() {
+            if polled.is_ready()
+                || !self.spins
+                || !self.wakes.is_due(task)
+                || cancellation.is_canceled()
+            {
                 return polled;
             }
             loop {
@@ -511,7 +523,9 @@ impl<F: Future> Guest<F> {
                     break;
                 }
                 turn = turn.and_then(|turn| {
-                    next_turn(turn, || pause.is_none_or(|pause| ticker.doze(pause, left)))
+                    next_turn(turn, || {
+                        pause.is_none_or(|pause| ticker.sleep_throttled(pause, cancellation))
+                    })
                 });
                 // A thread's niceness is fixed, so the guest must move to another thread when its
                 // own changes.
@@ -552,7 +566,7 @@ where
     pub(crate) fn new(guest: F, account: Arc<Account>, slicing: Slicing) -> Self {
         let guest = Guest {
             future: Box::pin(guest),
-            notes: Notes::default(),
+            wakes: WakeTracker::default(),
             spins: false,
             has_files: account.may_block,
         };
@@ -560,9 +574,9 @@ where
             account,
             slicing,
             pause: None,
-            line: None,
+            acquire: None,
             guest: Some(guest),
-            away: None,
+            thread_task: None,
         }
     }
 
@@ -589,24 +603,24 @@ where
         turns: &Arc<Semaphore>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<OwnedSemaphorePermit>> {
-        let line = self
-            .line
+        let acquire = self
+            .acquire
             .get_or_insert_with(|| Box::pin(Arc::clone(turns).acquire_owned()));
         // The semaphore never closes. An error would just let the guest run.
-        let turn = ready!(line.as_mut().poll(cx)).ok();
-        self.line = None;
+        let turn = ready!(acquire.as_mut().poll(cx)).ok();
+        self.acquire = None;
         Poll::Ready(turn)
     }
 
     /// Runs the guest's next timed turn, either on this thread or on a spinning thread.
-    fn poll_ticks(&mut self, ticker: &Arc<Ticker>, cx: &mut Context<'_>) -> Poll<Turned<F>> {
-        if self.away.is_none() {
+    fn poll_ticks(&mut self, ticker: &Arc<Ticker>, cx: &mut Context<'_>) -> Poll<TurnResult<F>> {
+        if self.thread_task.is_none() {
             if ticker.is_closed() {
                 return Poll::Pending;
             }
             if self.poll_quotas(cx).is_pending() {
                 // Leave the queue while paused, so that another guest can have the turn.
-                self.line = None;
+                self.acquire = None;
                 return Poll::Pending;
             }
             let (spins, has_files) = self
@@ -622,7 +636,7 @@ where
                 return Poll::Pending;
             };
             if !spins {
-                let mut run = || guest.answer(ticker, &self.account, cx.waker());
+                let mut run = || guest.run_on_shared_thread(ticker, &self.account, cx.waker());
                 let polled = if has_files {
                     block_in_place(run)
                 } else {
@@ -636,16 +650,16 @@ where
             let niceness = ticker
                 .shares
                 .niceness(account.niceness.load(Ordering::Relaxed));
-            self.away = Some(ticker.threads.run(niceness, move |left| {
-                let polled = guest.spin((&ticks, &account, &task), niceness, turn, left);
+            self.thread_task = Some(ticker.threads.run(niceness, move |cancellation| {
+                let polled = guest.spin(&ticks, &account, &task, niceness, turn, cancellation);
                 (guest, polled)
             }));
         }
-        let Some(away) = &mut self.away else {
+        let Some(thread_task) = &mut self.thread_task else {
             return Poll::Pending;
         };
-        let turned = ready!(away.poll(cx));
-        self.away = None;
+        let turned = ready!(thread_task.poll(cx));
+        self.thread_task = None;
         Poll::Ready(turned)
     }
 
@@ -655,10 +669,10 @@ where
         let Some(guest) = &mut self.guest else {
             return Poll::Pending;
         };
-        let noted = Noted::new(cx.waker());
-        let waker = Waker::from(Arc::clone(&noted));
+        let tracker = TrackingWaker::new(cx.waker());
+        let waker = Waker::from(Arc::clone(&tracker));
         let polled = guest.future.as_mut().poll(&mut Context::from_waker(&waker));
-        if polled.is_pending() && noted.was_woken() {
+        if polled.is_pending() && tracker.was_woken() {
             self.pause = Some(Box::pin(tokio::time::sleep(self.account.charge_slice())));
         }
         polled
@@ -680,9 +694,9 @@ where
         loop {
             let (guest, polled) = ready!(self.poll_ticks(&ticker, cx));
             let spins = guest.spins;
-            let goes_on = polled.is_pending() && guest.notes.is_due(cx.waker());
+            let can_continue = polled.is_pending() && guest.wakes.is_due(cx.waker());
             self.guest = Some(guest);
-            if !goes_on {
+            if !can_continue {
                 return polled;
             }
             // A guest on a shared thread yields to tokio's other tasks. A spinning guest loops, and
@@ -713,13 +727,13 @@ mod tests {
     use coracle_runtime::Limits;
 
     use super::*;
-    use crate::http::exchange::Asked;
-    use crate::http::reuse::{Busy as _, Counted, Seen};
+    use crate::http::exchange::RequestBody;
+    use crate::http::reuse::{CountingOwner, PoolOwner as _, Tracked};
     use crate::memory::NodeMemory;
 
     /// Resumes after all tasks that were woken earlier. tokio's own `yield_now` would wait until
     /// the runtime next checks the clock.
-    async fn behind_others() {
+    async fn yield_now() {
         let mut was = false;
         poll_fn(|cx| {
             if std::mem::replace(&mut was, true) {
@@ -741,7 +755,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_call_of_the_host_leaves_the_thread_to_others_after_a_slice() {
+    async fn a_long_host_call_leaves_the_shared_thread_after_a_slice() {
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
         let guest = async {
             let mut threads = Vec::new();
@@ -762,15 +776,15 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_of_a_service_that_lets_others_go_first_goes_on_in_its_slice() {
+    fn a_service_guest_that_yields_continues_within_its_slice() {
         const STEPS: usize = 1_000;
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
         let guest = async {
             for _ in 0..STEPS {
-                behind_others().await;
+                yield_now().await;
             }
         };
-        let guest = Seen::new(guest, Arc::default(), Arc::<Counted>::default());
+        let guest = Tracked::new(guest, Arc::default(), Arc::<CountingOwner>::default());
         let mut guest = std::pin::pin!(Sliced::new(guest, account(&slicing), slicing.clone()));
         let mut slices = 1;
         while guest
@@ -786,11 +800,10 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_has_another_turn_after_others_where_it_has_several_requests_and_not_for_a_single_one()
-     {
+    fn an_instance_yields_to_other_tasks_only_if_it_has_several_requests() {
         const TURNS: usize = 1_000;
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
-        let service = Arc::<Counted>::default();
+        let service = Arc::<CountingOwner>::default();
         let has_more = Arc::new(AtomicBool::new(false));
         let work = Arc::clone(&has_more);
         let guest = poll_fn(move |cx| {
@@ -799,11 +812,11 @@ mod tests {
             }
             Poll::<()>::Pending
         });
-        let guest = Seen::new(guest, Arc::default(), Arc::clone(&service));
+        let guest = Tracked::new(guest, Arc::default(), Arc::clone(&service));
         let mut guest = std::pin::pin!(Sliced::new(guest, account(&slicing), slicing.clone()));
         let mut is_woken_by_a_turn = || {
             has_more.store(true, Ordering::Relaxed);
-            let task = Noted::new(Waker::noop());
+            let task = TrackingWaker::new(Waker::noop());
             assert!(
                 guest
                     .as_mut()
@@ -812,7 +825,12 @@ mod tests {
             );
             task.was_woken()
         };
-        let ask = || service.pool().ask(http::Request::new(Asked::default())).0;
+        let ask = || {
+            service
+                .pool()
+                .enqueue(http::Request::new(RequestBody::default()))
+                .0
+        };
         let _one = ask();
         // An expired slice also wakes the task, and on a busy machine some slices do expire.
         assert!((0..TURNS).any(|_| !is_woken_by_a_turn()));
@@ -822,7 +840,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_guest_over_its_quota_pauses_on_the_thread_that_it_has_for_itself() {
+    async fn a_throttled_guest_sleeps_on_its_own_thread() {
         const SLICES: usize = 50;
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
         let limits = Limits {
@@ -866,18 +884,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn guests_that_spin_leave_the_thread_and_take_turns_however_many_they_are() {
+    async fn any_number_of_spinning_guests_leave_the_shared_thread_and_take_turns() {
         let slicing = Slicing::Ticks(Ticker::start(1).unwrap());
         let account = account(&slicing);
         let here = std::thread::current().id();
         // Counts the slices that ran on this thread and on others.
-        let slices: Arc<[[AtomicUsize; 2]; 3 * SPINNING_EACH]> = Arc::default();
+        let slices: Arc<[[AtomicUsize; 2]; 3 * SPINNING_PER_CPU]> = Arc::default();
         for number in 0..slices.len() {
             let slices = Arc::clone(&slices);
             // This guest sees two ticks each time it runs, and never finishes.
             let guest = poll_fn(move |cx| {
-                let is_elsewhere = usize::from(std::thread::current().id() != here);
-                slices[number][is_elsewhere]
+                let is_other_thread = usize::from(std::thread::current().id() != here);
+                slices[number][is_other_thread]
                     .fetch_add(usize::from(is_over() | is_over()), Ordering::Relaxed);
                 cx.waker().wake_by_ref();
                 Poll::<()>::Pending
@@ -890,7 +908,7 @@ mod tests {
                 .map(move |slices| slices[place].load(Ordering::Relaxed))
         };
         while count(1).any(|slices| slices < 5) {
-            behind_others().await;
+            yield_now().await;
         }
         assert!(count(0).all(|slices| slices == 1), "{slices:?}");
         slicing.close();

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{io, panic};
 
+use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 
@@ -34,7 +35,7 @@ impl Threads {
     }
 
     fn pool(&self, niceness: i32) -> io::Result<Handle> {
-        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pools = self.pools.lock();
         let pool = match pools.entry(niceness) {
             Entry::Occupied(pool) => pool.into_mut(),
             Entry::Vacant(vacant) => {
@@ -54,66 +55,62 @@ impl Threads {
     pub(crate) fn run<T: Send + 'static>(
         &self,
         niceness: i32,
-        work: impl FnOnce(&Left) -> T + Send + 'static,
-    ) -> Away<T> {
+        work: impl FnOnce(&Cancellation) -> T + Send + 'static,
+    ) -> ThreadTask<T> {
         let here = Handle::current();
-        let left = Arc::<Left>::default();
-        let told = Arc::clone(&left);
+        let cancellation = Arc::<Cancellation>::default();
+        let shared = Arc::clone(&cancellation);
         // If the pool cannot be created, fall back to the caller's blocking threads.
         let pool = self.pool(niceness).unwrap_or_else(|_| here.clone());
         let work = pool.spawn_blocking(move || {
             let _here = here.enter();
-            work(&told)
+            work(&shared)
         });
-        Away { work, left }
+        ThreadTask { work, cancellation }
     }
 }
 
 impl Drop for Threads {
     fn drop(&mut self) {
         // Dropping a runtime normally waits for its threads, and panics in an async context.
-        let pools = std::mem::take(self.pools.get_mut().unwrap_or_else(PoisonError::into_inner));
+        let pools = std::mem::take(self.pools.get_mut());
         pools.into_values().for_each(Runtime::shutdown_background);
     }
 }
 
 /// Whether the caller has stopped waiting for a thread's work.
 #[derive(Debug, Default)]
-pub(crate) struct Left {
-    left: Mutex<bool>,
-    told: Condvar,
+pub(crate) struct Cancellation {
+    is_canceled: Mutex<bool>,
+    changed: Condvar,
 }
 
-impl Left {
-    fn lock(&self) -> MutexGuard<'_, bool> {
-        self.left.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn is_so(&self) -> bool {
-        *self.lock()
+impl Cancellation {
+    pub(crate) fn is_canceled(&self) -> bool {
+        *self.is_canceled.lock()
     }
 
     /// Sleeps for `time`. Returns false early if the caller stops waiting.
     pub(crate) fn sleep(&self, time: Duration) -> bool {
-        let slept = self
-            .told
-            .wait_timeout_while(self.lock(), time, |left| !*left);
-        !*slept.unwrap_or_else(PoisonError::into_inner).0
+        let mut is_canceled = self.is_canceled.lock();
+        self.changed
+            .wait_while_for(&mut is_canceled, |is_canceled| !*is_canceled, time);
+        !*is_canceled
     }
 
-    fn say(&self) {
-        *self.lock() = true;
-        self.told.notify_all();
+    fn cancel(&self) {
+        *self.is_canceled.lock() = true;
+        self.changed.notify_all();
     }
 }
 
 /// A handle to a thread's work. Dropping it notifies the thread.
-pub(crate) struct Away<T> {
+pub(crate) struct ThreadTask<T> {
     work: JoinHandle<T>,
-    left: Arc<Left>,
+    cancellation: Arc<Cancellation>,
 }
 
-impl<T> Away<T> {
+impl<T> ThreadTask<T> {
     /// Polls for the result, and propagates a panic. Stays pending forever if the pool shuts down
     /// first.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<T> {
@@ -127,9 +124,9 @@ impl<T> Away<T> {
     }
 }
 
-impl<T> Drop for Away<T> {
+impl<T> Drop for ThreadTask<T> {
     fn drop(&mut self) {
-        self.left.say();
+        self.cancellation.cancel();
         self.work.abort();
     }
 }
@@ -141,16 +138,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_thread_that_sleeps_is_woken_when_nobody_waits_for_it_any_more() {
+    async fn cancellation_wakes_a_sleeping_thread() {
         let (begins, begun) = mpsc::channel();
         let (ends, ended) = mpsc::channel();
         let threads = Threads::new(1);
-        let away = threads.run(priority::while_spinning(0), move |left| {
+        let thread_task = threads.run(priority::while_spinning(0), move |cancellation| {
             begins.send(()).unwrap();
-            ends.send(left.sleep(Duration::from_hours(1))).unwrap();
+            ends.send(cancellation.sleep(Duration::from_hours(1)))
+                .unwrap();
         });
         begun.recv().unwrap();
-        drop(away);
+        drop(thread_task);
         assert!(!ended.recv().unwrap());
     }
 }

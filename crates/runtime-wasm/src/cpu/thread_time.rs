@@ -52,15 +52,15 @@ fn read(now: Instant) -> u64 {
 }
 
 /// All CPU time of this thread, including the cost of sleeping and waking.
-pub(crate) struct Whole(u64);
+pub(crate) struct ThreadClock(u64);
 
-impl Whole {
+impl ThreadClock {
     pub(crate) fn begin() -> Self {
         Self(cpu_nanos())
     }
 
     /// Returns the nanoseconds of CPU time since the last call.
-    pub(crate) fn look(&mut self) -> u64 {
+    pub(crate) fn lap(&mut self) -> u64 {
         let now = cpu_nanos();
         now.saturating_sub(std::mem::replace(&mut self.0, now))
     }
@@ -77,12 +77,12 @@ mod tests {
     }
 
     #[test]
-    fn a_turn_that_waited_for_the_core_is_told_without_the_wait() {
-        let mut whole = Whole::begin();
+    fn a_turn_is_not_charged_for_waiting_for_a_core() {
+        let mut whole = ThreadClock::begin();
         let turn = Turn::begin(Instant::now());
         work(3_000_000);
         std::thread::sleep(Duration::from_millis(30));
-        for told in [turn.end(Instant::now()), whole.look()] {
+        for told in [turn.end(Instant::now()), whole.lap()] {
             assert!((3_000_000..6_000_000).contains(&told), "{told}");
         }
     }

@@ -15,12 +15,12 @@ const WOKEN: u8 = 2;
 ///
 /// It wakes the task at most once, and not at all during a poll whose caller checks afterwards.
 /// Waking a running task would start another thread, which may take this thread's CPU.
-pub(crate) struct Noted {
+pub(crate) struct TrackingWaker {
     state: AtomicU8,
     task: Waker,
 }
 
-impl Noted {
+impl TrackingWaker {
     pub(crate) fn new(task: &Waker) -> Arc<Self> {
         Arc::new(Self {
             state: AtomicU8::new(ASLEEP),
@@ -33,7 +33,7 @@ impl Noted {
     }
 }
 
-impl Wake for Noted {
+impl Wake for TrackingWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -48,84 +48,84 @@ impl Wake for Noted {
 /// The waker for one part of a task. It is reused for as long as the task's own waker stays the
 /// same.
 #[derive(Default)]
-pub(crate) struct Notes(Option<(Arc<Noted>, Waker)>);
+pub(crate) struct WakeTracker(Option<(Arc<TrackingWaker>, Waker)>);
 
-impl Notes {
+impl WakeTracker {
     /// Returns whether this part needs polling, because it was woken or has no waker for this task
     /// yet.
     pub(crate) fn is_due(&self, task: &Waker) -> bool {
         self.0
             .as_ref()
-            .is_none_or(|(noted, _)| noted.was_woken() || !noted.task.will_wake(task))
+            .is_none_or(|(tracker, _)| tracker.was_woken() || !tracker.task.will_wake(task))
     }
 
     /// Returns the waker for this task, and clears any recorded wake-up.
     pub(crate) fn waker(&mut self, task: &Waker) -> &Waker {
-        self.waker_that_is(ASLEEP, task)
+        self.waker_in_state(ASLEEP, task)
     }
 
     /// Returns the waker for a poll that will be followed by [`end`](Self::end). Until then,
     /// wake-ups are recorded but do not wake the task.
     pub(crate) fn begin(&mut self, task: &Waker) -> &Waker {
-        self.waker_that_is(POLLED, task)
+        self.waker_in_state(POLLED, task)
     }
 
     /// Finishes a poll, and returns whether a wake-up arrived during it.
     pub(crate) fn end(&self) -> bool {
-        let Some((noted, _)) = &self.0 else {
+        let Some((tracker, _)) = &self.0 else {
             return false;
         };
-        noted
+        tracker
             .state
             .compare_exchange(POLLED, ASLEEP, Ordering::SeqCst, Ordering::SeqCst)
             .is_err()
     }
 
-    fn waker_that_is(&mut self, state: u8, task: &Waker) -> &Waker {
+    fn waker_in_state(&mut self, state: u8, task: &Waker) -> &Waker {
         if self
             .0
             .as_ref()
-            .is_some_and(|(noted, _)| !noted.task.will_wake(task))
+            .is_some_and(|(tracker, _)| !tracker.task.will_wake(task))
         {
             self.0 = None;
         }
-        let (noted, waker) = self.0.get_or_insert_with(|| {
-            let noted = Noted::new(task);
-            (Arc::clone(&noted), Waker::from(noted))
+        let (tracker, waker) = self.0.get_or_insert_with(|| {
+            let tracker = TrackingWaker::new(task);
+            (Arc::clone(&tracker), Waker::from(tracker))
         });
         // A swap instead of a store makes the earlier waker's writes visible.
-        noted.state.swap(state, Ordering::SeqCst);
+        tracker.state.swap(state, Ordering::SeqCst);
         waker
     }
 }
 
 /// A future that is polled only when its own waker fires, so other wake-ups of its task cost almost
 /// nothing.
-pub(crate) struct Aside<F> {
+pub(crate) struct PollOnWake<F> {
     future: Pin<Box<F>>,
-    notes: Notes,
+    wakes: WakeTracker,
 }
 
-impl<F> Aside<F> {
+impl<F> PollOnWake<F> {
     pub(crate) fn new(future: F) -> Self {
         Self {
             future: Box::pin(future),
-            notes: Notes::default(),
+            wakes: WakeTracker::default(),
         }
     }
 }
 
-impl<F: Future> Future for Aside<F> {
+impl<F: Future> Future for PollOnWake<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        if !self.notes.is_due(cx.waker()) {
+        if !self.wakes.is_due(cx.waker()) {
             return Poll::Pending;
         }
-        let Self { future, notes } = &mut *self;
+        let Self { future, wakes } = &mut *self;
         future
             .as_mut()
-            .poll(&mut Context::from_waker(notes.waker(cx.waker())))
+            .poll(&mut Context::from_waker(wakes.waker(cx.waker())))
     }
 }
 
@@ -136,25 +136,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_is_woken_when_its_part_is_unless_that_is_polled_by_somebody_who_looks_afterwards() {
-        let task = Noted::new(Waker::noop());
+    fn a_wake_up_during_a_tracked_poll_does_not_wake_the_task() {
+        let task = TrackingWaker::new(Waker::noop());
         let waker_of_task = Waker::from(Arc::clone(&task));
-        let mut notes = Notes::default();
-        let waker = notes.begin(&waker_of_task).clone();
+        let mut wakes = WakeTracker::default();
+        let waker = wakes.begin(&waker_of_task).clone();
         waker.wake_by_ref();
         waker.wake();
-        assert!(notes.end() && !task.was_woken());
-        let waker = notes.begin(&waker_of_task).clone();
-        assert!(!notes.end());
+        assert!(wakes.end() && !task.was_woken());
+        let waker = wakes.begin(&waker_of_task).clone();
+        assert!(!wakes.end());
         waker.wake();
         assert!(task.was_woken());
     }
 
     #[test]
-    fn a_future_aside_is_polled_when_it_is_woken_and_not_when_its_task_is() {
+    fn poll_on_wake_ignores_other_wake_ups_of_its_task() {
         let mut polls = 0;
         let mut waker = None;
-        let mut aside = Aside::new(poll_fn(|cx| {
+        let mut on_wake = PollOnWake::new(poll_fn(|cx| {
             polls += 1;
             waker = Some(cx.waker().clone());
             if polls < 3 {
@@ -163,18 +163,18 @@ mod tests {
                 Poll::Ready(())
             }
         }));
-        let task = Noted::new(Waker::noop());
+        let task = TrackingWaker::new(Waker::noop());
         let waker_of_task = Waker::from(Arc::clone(&task));
         let mut cx = Context::from_waker(&waker_of_task);
         for _ in 0..3 {
-            assert!(Pin::new(&mut aside).poll(&mut cx).is_pending());
+            assert!(Pin::new(&mut on_wake).poll(&mut cx).is_pending());
         }
-        aside.notes.0.as_ref().unwrap().1.wake_by_ref();
+        on_wake.wakes.0.as_ref().unwrap().1.wake_by_ref();
         assert!(task.was_woken());
-        assert!(Pin::new(&mut aside).poll(&mut cx).is_pending());
+        assert!(Pin::new(&mut on_wake).poll(&mut cx).is_pending());
         // A later waker of the task is notified too.
         assert!(
-            Pin::new(&mut aside)
+            Pin::new(&mut on_wake)
                 .poll(&mut Context::from_waker(Waker::noop()))
                 .is_ready()
         );

@@ -19,7 +19,7 @@ use tokio_util::io::SyncIoBridge;
 
 use crate::container;
 use crate::container::guest::environment::Stdio;
-use crate::container::termination::Ending;
+use crate::container::termination::TerminationRequest;
 use crate::container::{Container, Input, Writers, exit};
 use crate::cpu::slices::Sliced;
 use crate::exec::terminal::{Keyboard, Screen, Terminal};
@@ -49,27 +49,27 @@ pub(crate) fn open(shared: &Arc<Shared>, spec: &SessionSpec) -> Result<Session, 
         .ok_or_else(|| OpenError::other(format!("container not found ({:?})", spec.container)))?;
     // `kubectl cp` needs the built-in `tar` and `test`, even if the container's program has the
     // same name.
-    let own = program_of(&container.environment.surroundings.args);
+    let own = program_of(&container.environment.wasi_env.args);
     let is_own = |command: &[String]| program_of(command) == own && !matches!(own, "tar" | "test");
     match &spec.kind {
         SessionKind::Attach => Ok(attach(&container, spec)),
         SessionKind::Exec(command) if is_own(command) => exec(shared, &container, command, spec),
         SessionKind::Exec(command) => match Tool::of(command) {
             Some(Ok(tool)) => Ok(tool_session(&container, tool, spec)),
-            Some(Err(why)) => Ok(told(&format!("{why}\n"), 2, spec)),
+            Some(Err(reason)) => Ok(message_session(&format!("{reason}\n"), 2, spec)),
             None if ABSENT.contains(&program_of(command)) => {
-                let why = format!(
+                let reason = format!(
                     "exec: {:?}: a Wasm container has no shell and no other programs than its own. {OFFER}\n",
                     command[0]
                 );
-                Ok(told(&why, NOT_FOUND, spec))
+                Ok(message_session(&reason, NOT_FOUND, spec))
             }
             None if is_module(own) && is_module(program_of(command)) => {
-                let why = format!(
+                let reason = format!(
                     "exec: {:?}: only {own} runs in this container; name another module in a pod's command\n",
                     command[0]
                 );
-                Ok(told(&why, NOT_FOUND, spec))
+                Ok(message_session(&reason, NOT_FOUND, spec))
             }
             // Any other command becomes the arguments of the container's own program.
             None => exec(shared, &container, command, spec),
@@ -92,9 +92,9 @@ fn is_module(program: &str) -> bool {
 }
 
 /// Creates a session that prints one message and exits with `code`.
-fn told(text: &str, code: i32, spec: &SessionSpec) -> Session {
-    let said = |wanted: bool, text: &str| {
-        wanted.then(|| {
+fn message_session(text: &str, code: i32, spec: &SessionSpec) -> Session {
+    let output_stream = |is_requested: bool, text: &str| {
+        is_requested.then(|| {
             let flow = Flow::default();
             GuestOut {
                 flow: flow.clone(),
@@ -110,8 +110,8 @@ fn told(text: &str, code: i32, spec: &SessionSpec) -> Session {
         stdin: spec
             .stdin
             .then(|| Box::pin(ToGuest(closed())) as ByteWriter),
-        stdout: said(spec.stdout, to_stdout),
-        stderr: said(spec.stderr, text),
+        stdout: output_stream(spec.stdout, to_stdout),
+        stderr: output_stream(spec.stderr, text),
         resize: resize(spec),
         exit: Box::pin(std::future::ready(Ok(code))),
     }
@@ -130,9 +130,9 @@ fn closed() -> Flow {
 }
 
 /// A task that is aborted when its handle is dropped.
-struct Owned<T>(JoinHandle<T>);
+struct AbortOnDrop<T>(JoinHandle<T>);
 
-impl<T> Drop for Owned<T> {
+impl<T> Drop for AbortOnDrop<T> {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -147,15 +147,15 @@ fn exec(
     let code = container.program.code();
     let Some(entry) = code
         .entry()
-        .map_err(OpenError::other)?
+        .map_err(|error| OpenError::other(error.to_string()))?
         .filter(|_| container.application.is_none())
     else {
-        let why = "the container's program only serves HTTP or calls: it exports no wasi:cli/run that a command could be given to";
-        return Err(OpenError::other(format!("{why}. {OFFER}")));
+        let reason = "the container's program only serves HTTP or calls: it exports no wasi:cli/run that a command could be given to";
+        return Err(OpenError::other(format!("{reason}. {OFFER}")));
     };
     let permit = shared.instances.try_acquire();
-    let permit =
-        permit.ok_or_else(|| OpenError::other("the node runs as many Wasm instances as it may"))?;
+    let permit = permit
+        .ok_or_else(|| OpenError::other("the node has reached its limit of Wasm instances"))?;
     let stdin = Flow::default();
     let stdout = Flow::default();
     let stderr = Flow::default();
@@ -167,10 +167,10 @@ fn exec(
         terminal: spec.tty,
     };
     let mut environment = container.environment.clone();
-    let surroundings = Arc::make_mut(&mut environment.surroundings);
-    surroundings.args = command.to_vec();
+    let wasi_env = Arc::make_mut(&mut environment.wasi_env);
+    wasi_env.args = command.to_vec();
     if spec.tty {
-        name_terminal(&mut surroundings.env);
+        name_terminal(&mut wasi_env.env);
     }
     environment.stdio = Stdio::Streams {
         stdin: GuestIn {
@@ -201,8 +201,8 @@ fn exec(
         Arc::clone(&container.account),
         shared.slicing.clone(),
     );
-    let mut task = Owned(shared.guests.spawn(guest));
-    let interrupted = watch::Sender::new(Ending::No);
+    let mut task = AbortOnDrop(shared.guests.spawn(guest));
+    let interrupted = watch::Sender::new(TerminationRequest::No);
     let mut interrupt = interrupted.subscribe();
     let container = Arc::clone(container);
     let words = stderr.clone();
@@ -211,7 +211,7 @@ fn exec(
     let watched = shared.io.spawn(async move {
         let exit = tokio::select! {
             biased;
-            ended = &mut task.0 => match ended {
+            joined = &mut task.0 => match joined {
                 Ok(result) => {
                     if let Err(error) = &result && exit::is_unexplained(error) {
                         words.put(format!("{}\n", exit::explanation(error).trim_end()).as_bytes());
@@ -221,16 +221,16 @@ fn exec(
                 Err(error) => Err(OpenError::other(format!("the runtime failed: {error}"))),
             },
             // Like a process, the command is terminated along with its container's program.
-            ending = container::asked(&container, container.ended_by()) => {
-                Ok(exit::asked_for(ending).code)
+            termination = container::termination_requested(&container, container.terminated_at()) => {
+                Ok(exit::terminated_by(termination).code)
             }
             () = container.wait() => Ok(exit::killed().code),
-            Ok(_) = interrupt.wait_for(|ending| *ending > Ending::No) => Ok(exit::asked_for(Ending::Interrupt).code),
+            Ok(_) = interrupt.wait_for(|termination| *termination > TerminationRequest::No) => Ok(exit::terminated_by(TerminationRequest::Interrupt).code),
         };
         written.iter().for_each(Flow::end);
         exit
     });
-    let mut watched = Owned(watched);
+    let mut watched = AbortOnDrop(watched);
     Ok(Session {
         stdin: spec.stdin.then(|| {
             if spec.tty {
@@ -267,7 +267,7 @@ impl<W: Write> Write for TerminalLines<W> {
 }
 
 fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> Session {
-    let surroundings = Arc::clone(&container.environment.surroundings);
+    let wasi_env = Arc::clone(&container.environment.wasi_env);
     let pipe = || tokio::io::duplex(TOOL_BUFFER);
     let (client_in, own_in) = pipe();
     let (own_out, client_out) = pipe();
@@ -287,11 +287,11 @@ fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> S
             // most one line per argument.
             let mut screen = TerminalLines(&mut stdout);
             let mut errors = Vec::<u8>::new();
-            let code = tool.run(&surroundings.mounts, &mut *stdin, &mut screen, &mut errors);
+            let code = tool.run(&wasi_env.mounts, &mut *stdin, &mut screen, &mut errors);
             let _ = screen.write_all(&errors);
             code
         } else {
-            tool.run(&surroundings.mounts, &mut *stdin, &mut stdout, &mut stderr)
+            tool.run(&wasi_env.mounts, &mut *stdin, &mut stdout, &mut stderr)
         };
         let _ = (stdout.shutdown(), stderr.shutdown());
         code
@@ -309,8 +309,8 @@ fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> S
 }
 
 fn attach(container: &Arc<Container>, spec: &SessionSpec) -> Session {
-    let watch = |stream, wanted: bool| {
-        wanted.then(|| {
+    let watch = |stream, is_requested: bool| {
+        is_requested.then(|| {
             let flow = Flow::default();
             container.environment.outputs.add(stream, flow.clone());
             Box::pin(FromGuest(flow)) as ByteReader
@@ -390,11 +390,11 @@ async fn read(reader: Option<ByteReader>) -> String {
         return String::new();
     };
     let mut reader = reader.compat();
-    let mut kept = Vec::new();
+    let mut captured = Vec::new();
     let _ = (&mut reader)
         .take(PROBE_OUTPUT_MAX as u64)
-        .read_to_end(&mut kept)
+        .read_to_end(&mut captured)
         .await;
     let _ = tokio::io::copy(&mut reader, &mut tokio::io::sink()).await;
-    String::from_utf8_lossy(&kept).into_owned()
+    String::from_utf8_lossy(&captured).into_owned()
 }

@@ -3,12 +3,13 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use crate::container::termination::Ending;
+use crate::container::termination::TerminationRequest;
 use crate::network::flow::{Flow, GuestOut};
 use crate::wasi::stdio::Log;
 
@@ -36,10 +37,10 @@ impl Screen {
         }
     }
 
-    fn poll_room(&self, context: &Context<'_>, bytes: usize) -> bool {
+    fn poll_capacity(&self, context: &Context<'_>, bytes: usize) -> bool {
         match self {
-            Self::Client(out) => out.flow.poll_room(context, bytes),
-            Self::Container(log) => log.poll_room(context, bytes),
+            Self::Client(out) => out.flow.poll_capacity(context, bytes),
+            Self::Container(log) => log.poll_capacity(context, bytes),
         }
     }
 }
@@ -51,16 +52,20 @@ pub(crate) struct Terminal {
     to_guest: Flow,
     screen: Screen,
     /// Used to interrupt the guest on Ctrl-C.
-    ending: watch::Sender<Ending>,
+    termination: watch::Sender<TerminationRequest>,
 }
 
 impl Terminal {
-    pub(crate) fn new(to_guest: Flow, screen: Screen, ending: watch::Sender<Ending>) -> Self {
+    pub(crate) fn new(
+        to_guest: Flow,
+        screen: Screen,
+        termination: watch::Sender<TerminationRequest>,
+    ) -> Self {
         Self {
             line: Vec::new(),
             to_guest,
             screen,
-            ending,
+            termination,
         }
     }
 
@@ -69,13 +74,13 @@ impl Terminal {
             INTERRUPT => {
                 self.screen.put(b"^C\n");
                 self.line.clear();
-                Ending::Interrupt.ask(&self.ending);
+                TerminationRequest::Interrupt.escalate(&self.termination);
             }
             END_OF_FILE if self.line.is_empty() => self.to_guest.end(),
             // As on Unix, Ctrl-D in the middle of a line only flushes that line.
             END_OF_FILE => self.to_guest.put(&std::mem::take(&mut self.line)),
-            KILL_LINE => while self.rub_out() {},
-            byte if BACKSPACES.contains(&byte) => _ = self.rub_out(),
+            KILL_LINE => while self.erase_char() {},
+            byte if BACKSPACES.contains(&byte) => _ = self.erase_char(),
             b'\r' | b'\n' => {
                 self.screen.put(b"\n");
                 self.line.push(b'\n');
@@ -95,7 +100,7 @@ impl Terminal {
     }
 
     /// Erases the last character, and returns whether there was one.
-    fn rub_out(&mut self) -> bool {
+    fn erase_char(&mut self) -> bool {
         let Some(mut last) = self.line.pop() else {
             return false;
         };
@@ -117,10 +122,11 @@ impl Terminal {
     /// Returns whether the terminal can take more input. It applies backpressure if the guest stops
     /// reading, or if a client stops reading the echo. The first Ctrl-C always gets through.
     fn poll_ready(&self, context: &Context<'_>, bytes: &[u8]) -> bool {
-        let interrupts = bytes.contains(&INTERRUPT) && *self.ending.borrow() < Ending::Interrupt;
+        let interrupts = bytes.contains(&INTERRUPT)
+            && *self.termination.borrow() < TerminationRequest::Interrupt;
         interrupts
-            || self.to_guest.poll_room(context, 2 * LINE_MAX)
-                && self.screen.poll_room(context, SHOWN_MAX * LINE_MAX)
+            || self.to_guest.poll_capacity(context, 2 * LINE_MAX)
+                && self.screen.poll_capacity(context, SHOWN_MAX * LINE_MAX)
     }
 }
 
@@ -154,13 +160,9 @@ impl Keyboard {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Terminal> {
-        self.terminal.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn leave(&self) {
         if self.only {
-            self.lock().to_guest.end();
+            self.terminal.lock().to_guest.end();
         }
     }
 }
@@ -172,7 +174,7 @@ impl futures_io::AsyncWrite for Keyboard {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let typed = &bytes[..bytes.len().min(LINE_MAX)];
-        let mut terminal = self.lock();
+        let mut terminal = self.terminal.lock();
         if !terminal.poll_ready(context, typed) {
             return Poll::Pending;
         }
@@ -209,7 +211,7 @@ mod tests {
     struct Typing {
         to_guest: Flow,
         shown: Flow,
-        ending: watch::Sender<Ending>,
+        termination: watch::Sender<TerminationRequest>,
         keyboard: Keyboard,
     }
 
@@ -217,16 +219,17 @@ mod tests {
         fn new() -> Self {
             let to_guest = Flow::default();
             let shown = Flow::default();
-            let ending = watch::Sender::new(Ending::No);
+            let termination = watch::Sender::new(TerminationRequest::No);
             let screen = Screen::Client(GuestOut {
                 flow: shown.clone(),
                 terminal: true,
             });
-            let keyboard = Keyboard::only(Terminal::new(to_guest.clone(), screen, ending.clone()));
+            let keyboard =
+                Keyboard::only(Terminal::new(to_guest.clone(), screen, termination.clone()));
             Self {
                 to_guest,
                 shown,
-                ending,
+                termination,
                 keyboard,
             }
         }
@@ -242,12 +245,12 @@ mod tests {
         let mut typing = Typing::new();
         assert!(matches!(typing.write(text), Poll::Ready(Ok(count)) if count == text.len()));
         let text = |flow: &Flow| String::from_utf8(flow.taken()).unwrap();
-        let interrupted = *typing.ending.borrow() == Ending::Interrupt;
+        let interrupted = *typing.termination.borrow() == TerminationRequest::Interrupt;
         (text(&typing.to_guest), text(&typing.shown), interrupted)
     }
 
     #[test]
-    fn a_line_is_echoed_and_given_when_it_is_whole() {
+    fn a_line_is_echoed_and_delivered_when_it_is_complete() {
         assert_eq!(typed(b"ab"), (String::new(), "ab".into(), false));
         assert_eq!(typed(b"ab\r"), ("ab\n".into(), "ab\r\n".into(), false));
         assert_eq!(typed(b"ab\x04"), ("ab".into(), "ab".into(), false));
@@ -269,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn who_types_and_looks_at_nothing_waits_but_for_the_first_ctrl_c() {
+    fn a_client_that_types_without_reading_blocks_except_for_the_first_ctrl_c() {
         let mut typing = Typing::new();
         // Each letter is erased immediately, so the guest never receives any input.
         let fidgets = b"a\x7f".repeat(LINE_MAX / 2);

@@ -3,7 +3,7 @@
 //!
 //! They see only the guest's volumes. Each volume is a capability, so no link can escape from it.
 
-mod look;
+mod inspect;
 
 use std::cell::Cell;
 use std::io::{self, Read, Write};
@@ -29,24 +29,45 @@ const HEADERS_MAX: u64 = 64 << 10;
 pub(crate) enum Tool {
     /// `tar cf - PATH`: to standard output.
     Pack(Vec<String>),
-    /// `tar xf - -C FOLDER`: from standard input.
-    Unpack { folder: String },
+    /// `tar xf - -C DIRECTORY`: from standard input.
+    Unpack { directory: String },
     /// `test -d PATH`, or `-e` or `-f`.
     Test { kind: char, path: String },
     /// `ls PATH..`.
-    List(look::Listing, Vec<String>),
+    List(inspect::Listing, Vec<String>),
     /// `cat FILE..`.
     Cat(Vec<String>),
 }
 
+/// The arguments of a built-in program are invalid or unsupported.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum UsageError {
+    #[error("ls: only -l, -a, -A and -1 are supported")]
+    LsOption,
+    #[error("test: only -d, -e and -f with one path are supported")]
+    TestArguments,
+    #[error("tar: the option {0} is not supported")]
+    TarOption(String),
+    #[error("tar: only the archive `-` is supported")]
+    TarArchive,
+    #[error("tar: -C requires a directory")]
+    TarMissingDirectory,
+    #[error("tar: there is nothing to archive")]
+    TarMissingPaths,
+    #[error("tar: extracting individual members is not supported")]
+    TarMembers,
+    #[error("tar: you must specify one of -c or -x")]
+    TarMissingMode,
+}
+
 impl Tool {
-    /// Parses a command. Returns `None` if it does not name a built-in program, and an error
-    /// message if its arguments are invalid.
-    pub(crate) fn of(command: &[String]) -> Option<Result<Self, String>> {
+    /// Parses a command. Returns `None` if it does not name a built-in program, and an error if
+    /// its arguments are invalid.
+    pub(crate) fn of(command: &[String]) -> Option<Result<Self, UsageError>> {
         let program = command.first()?.rsplit('/').next()?;
         match program {
             "tar" => Some(tar(&command[1..])),
-            "ls" => Some(look::ls(&command[1..])),
+            "ls" => Some(inspect::ls(&command[1..])),
             "cat" if command.len() > 1 => Some(Ok(Self::Cat(command[1..].to_vec()))),
             "test" => match &command[1..] {
                 [flag, path] if matches!(flag.as_str(), "-d" | "-e" | "-f") => {
@@ -56,9 +77,7 @@ impl Tool {
                         path: path.clone(),
                     }))
                 }
-                _ => Some(Err(
-                    "test: only -d, -e and -f with one path are supported".into()
-                )),
+                _ => Some(Err(UsageError::TestArguments)),
             },
             _ => None,
         }
@@ -74,13 +93,15 @@ impl Tool {
     ) -> i32 {
         let result = match self {
             Self::Pack(paths) => pack(mounts, paths, stdout),
-            Self::Unpack { folder } => unpack(mounts, folder, stdin),
+            Self::Unpack { directory } => unpack(mounts, directory, stdin),
             Self::Test { kind, path } => return i32::from(!test(mounts, *kind, path)),
             Self::Cat(paths) => {
-                return look::each("cat", paths, stderr, |path| look::cat(mounts, path, stdout));
+                return inspect::each("cat", paths, stderr, |path| {
+                    inspect::cat(mounts, path, stdout)
+                });
             }
             Self::List(listing, paths) => {
-                return look::each("ls", paths, stderr, |path| {
+                return inspect::each("ls", paths, stderr, |path| {
                     listing.list(mounts, path, paths.len() > 1, stdout)
                 });
             }
@@ -96,9 +117,9 @@ impl Tool {
 }
 
 /// Parses the subset of `tar`'s arguments that `kubectl cp` uses.
-fn tar(arguments: &[String]) -> Result<Tool, String> {
+fn tar(arguments: &[String]) -> Result<Tool, UsageError> {
     let mut mode = None;
-    let mut folder = ".".to_owned();
+    let mut directory = ".".to_owned();
     let mut paths = Vec::new();
     let mut rest = arguments.iter();
     let mut first = true;
@@ -110,7 +131,7 @@ fn tar(arguments: &[String]) -> Result<Tool, String> {
                     argument.as_str(),
                     "--no-same-permissions" | "--no-same-owner"
                 ) {
-                    return Err(format!("tar: the option {argument} is not supported"));
+                    return Err(UsageError::TarOption(argument.clone()));
                 }
                 continue;
             }
@@ -129,19 +150,24 @@ fn tar(arguments: &[String]) -> Result<Tool, String> {
                 'm' | 'p' | 'o' | 'v' | 'h' => {}
                 'f' => match rest.next().map(String::as_str) {
                     Some("-") => {}
-                    _ => return Err("tar: only the archive `-` is supported".into()),
+                    _ => return Err(UsageError::TarArchive),
                 },
-                'C' => folder = rest.next().cloned().ok_or("tar: -C names no folder")?,
-                other => return Err(format!("tar: the option -{other} is not supported")),
+                'C' => {
+                    directory = rest
+                        .next()
+                        .cloned()
+                        .ok_or(UsageError::TarMissingDirectory)?;
+                }
+                other => return Err(UsageError::TarOption(format!("-{other}"))),
             }
         }
     }
     match mode {
         Some('c') if !paths.is_empty() => Ok(Tool::Pack(paths)),
-        Some('c') => Err("tar: there is nothing to pack".into()),
-        Some('x') if paths.is_empty() => Ok(Tool::Unpack { folder }),
-        Some('x') => Err("tar: members cannot be named".into()),
-        _ => Err("tar: say c or x".into()),
+        Some('c') => Err(UsageError::TarMissingPaths),
+        Some('x') if paths.is_empty() => Ok(Tool::Unpack { directory }),
+        Some('x') => Err(UsageError::TarMembers),
+        _ => Err(UsageError::TarMissingMode),
     }
 }
 
@@ -172,7 +198,7 @@ fn test(mounts: &Mounts, kind: char, path: &str) -> bool {
 
 fn pack(mounts: &Mounts, paths: &[String], stdout: &mut dyn Write) -> io::Result<()> {
     let open = Cell::new(true);
-    let mut archive = tar::Builder::new(WhileOpen {
+    let mut archive = tar::Builder::new(ClosableWriter {
         inner: stdout,
         open: &open,
     });
@@ -194,12 +220,12 @@ fn pack(mounts: &Mounts, paths: &[String], stdout: &mut dyn Write) -> io::Result
 }
 
 /// A writer that discards everything once it is closed.
-struct WhileOpen<'a> {
+struct ClosableWriter<'a> {
     inner: &'a mut dyn Write,
     open: &'a Cell<bool>,
 }
 
-impl Write for WhileOpen<'_> {
+impl Write for ClosableWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if self.open.get() {
             self.inner.write(bytes)
@@ -240,7 +266,7 @@ fn append<W: Write>(
         archive.append_data(&mut header, name, io::empty())?;
         // Close the directory before recursing, so that a deep tree needs no more descriptors than
         // a flat one.
-        let entries = look::names(&at)?;
+        let entries = inspect::names(&at)?;
         drop(at);
         for entry in entries {
             append(
@@ -265,7 +291,7 @@ fn append<W: Write>(
         archive.append_data(
             &mut header,
             name,
-            Exactly {
+            ExactReader {
                 file: file.take(size),
                 left: size,
             },
@@ -275,12 +301,12 @@ fn append<W: Write>(
 }
 
 /// A reader that fails if the file ends before the expected size.
-struct Exactly<R> {
+struct ExactReader<R> {
     file: io::Take<R>,
     left: u64,
 }
 
-impl<R: Read> Read for Exactly<R> {
+impl<R: Read> Read for ExactReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.file.read(buffer)?;
         self.left -= count as u64;
@@ -305,25 +331,25 @@ fn mode_of(found: &cap_std::fs::Metadata) -> u32 {
     if found.is_dir() { 0o755 } else { 0o644 }
 }
 
-fn unpack(mounts: &Mounts, folder: &str, stdin: &mut dyn Read) -> io::Result<()> {
-    let base = guest_path(mounts, folder);
-    let found = locate(mounts, folder)?;
+fn unpack(mounts: &Mounts, directory: &str, stdin: &mut dyn Read) -> io::Result<()> {
+    let base = guest_path(mounts, directory);
+    let found = locate(mounts, directory)?;
     if found.read_only {
         return Err(io::Error::new(
             io::ErrorKind::ReadOnlyFilesystem,
-            format!("{folder}: read-only file system"),
+            format!("{directory}: read-only file system"),
         ));
     }
     if !found.metadata()?.is_dir() {
         return Err(io::Error::new(
             io::ErrorKind::NotADirectory,
-            format!("{folder}: not a directory"),
+            format!("{directory}: not a directory"),
         ));
     }
     // The read budget alternates between `HEADERS_MAX` for a member's headers and the member's own
     // size for its data.
     let left = Cell::new(HEADERS_MAX);
-    let mut archive = tar::Archive::new(Rationed {
+    let mut archive = tar::Archive::new(LimitedReader {
         input: stdin,
         left: &left,
     });
@@ -338,7 +364,7 @@ fn unpack(mounts: &Mounts, folder: &str, stdin: &mut dyn Read) -> io::Result<()>
             .components()
             .any(|part| matches!(part, Component::ParentDir | Component::Prefix(_)))
         {
-            return Err(named(io::Error::other("the name leads out of the folder")));
+            return Err(named(io::Error::other("the name escapes the directory")));
         }
         let name_inside = name.strip_prefix("/").unwrap_or(&name);
         let path = base.join(name_inside);
@@ -352,12 +378,12 @@ fn unpack(mounts: &Mounts, folder: &str, stdin: &mut dyn Read) -> io::Result<()>
 }
 
 /// A reader that fails after `left` bytes.
-struct Rationed<'a> {
+struct LimitedReader<'a> {
     input: &'a mut dyn Read,
     left: &'a Cell<u64>,
 }
 
-impl Read for Rationed<'_> {
+impl Read for LimitedReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.input.read(buffer)?;
         let left = self.left.get().checked_sub(read as u64);
@@ -369,9 +395,9 @@ impl Read for Rationed<'_> {
 
 fn place<R: Read>(mounts: &Mounts, path: &Path, entry: &mut tar::Entry<'_, R>) -> io::Result<()> {
     if entry.header().entry_type() == tar::EntryType::Directory {
-        return mounts.locate(path, Access::CreateFolders).map(drop);
+        return mounts.locate(path, Access::CreateDirectories).map(drop);
     }
-    mounts.locate(path.parent().unwrap_or(path), Access::CreateFolders)?;
+    mounts.locate(path.parent().unwrap_or(path), Access::CreateDirectories)?;
     let at = mounts.locate(path, Access::NoFollow)?;
     if at.read_only {
         return Err(io::ErrorKind::ReadOnlyFilesystem.into());
@@ -406,7 +432,7 @@ fn place<R: Read>(mounts: &Mounts, path: &Path, entry: &mut tar::Entry<'_, R>) -
         tar::EntryType::Symlink => {
             let target = entry
                 .link_name()?
-                .ok_or_else(|| io::Error::other("the link leads nowhere"))?;
+                .ok_or_else(|| io::Error::other("the link has no target"))?;
             vacate()?;
             at.symlink(&target)
         }
@@ -441,7 +467,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut mounts = Mounts::default();
         mounts.preopens.push(crate::volume::Preopen {
-            folder: dir.path().to_owned().into(),
+            directory: dir.path().to_owned().into(),
             guest: "/data".into(),
             read_only,
         });
@@ -568,7 +594,7 @@ mod tests {
             Some(Ok(Tool::Pack(vec!["/data/a".into()])))
         );
         let unpack = Some(Ok(Tool::Unpack {
-            folder: "/data".into(),
+            directory: "/data".into(),
         }));
         assert_eq!(of("tar -xmf - -C /data"), unpack);
         assert_eq!(
@@ -583,11 +609,11 @@ mod tests {
             }))
         );
         assert_eq!(of("web --port 1"), None);
-        assert!(of("tar czf - a").is_some_and(|tool| tool.unwrap_err().contains("-z")));
+        assert!(of("tar czf - a").is_some_and(|tool| tool.unwrap_err().to_string().contains("-z")));
     }
 
     #[test]
-    fn a_folder_goes_out_and_comes_back_the_same() {
+    fn a_directory_round_trips_through_tar() {
         let (from, mounts) = volume(false);
         std::fs::create_dir(from.path().join("site")).unwrap();
         std::fs::write(from.path().join("site/index.html"), "hello").unwrap();
@@ -603,7 +629,7 @@ mod tests {
     }
 
     #[test]
-    fn no_link_and_no_name_leads_out_of_a_volume() {
+    fn no_link_or_name_escapes_a_volume() {
         let (dir, mounts) = volume(false);
         std::os::unix::fs::symlink("/etc", dir.path().join("out")).unwrap();
         let (code, _, err) = run(&mounts, "tar cf - /data/out/passwd", b"");
@@ -640,7 +666,7 @@ mod tests {
         let (_dir, mounts) = volume(false);
         let deep = ["a"; DEPTH_MAX + 1].join("/");
         let long = "a".repeat(HEADERS_MAX as usize);
-        for (name, why) in [
+        for (name, reason) in [
             (deep, "too deep"),
             (long, "the headers of a member are too long"),
         ] {
@@ -654,7 +680,7 @@ mod tests {
                 "tar -xmf - -C /data",
                 &archive.into_inner().unwrap(),
             );
-            assert_eq!((code, err.contains(why)), (TAR_FAILED, true), "{why}");
+            assert_eq!((code, err.contains(reason)), (TAR_FAILED, true), "{reason}");
         }
     }
 
@@ -679,7 +705,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_only_volume_takes_nothing() {
+    fn a_read_only_volume_rejects_writes() {
         let (_dir, mounts) = volume(true);
         let (code, _, err) = run(&mounts, "tar -xmf - -C /data", b"");
         assert_eq!(

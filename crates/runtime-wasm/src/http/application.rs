@@ -5,6 +5,7 @@
 //! the container's limits, ports and log.
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
@@ -29,8 +30,11 @@ pub trait ApplicationFormat: Debug + Send + Sync {
     ///
     /// # Errors
     ///
-    /// Returns a message for the container's status if the application cannot run.
-    fn load(&self, source: &ApplicationSource<'_>) -> Result<Application, String>;
+    /// Fails if the application cannot run. The error's message goes into the container's status.
+    fn load(
+        &self,
+        source: &ApplicationSource<'_>,
+    ) -> Result<Application, Box<dyn Error + Send + Sync>>;
 
     /// Converts a program built by the format's toolchains into one that the runtime can link.
     /// Returns `None` to leave the program unchanged.
@@ -50,7 +54,7 @@ pub struct ApplicationSource<'a> {
     /// Looks up one of the image's files by digest. The file must not be modified.
     pub content: &'a dyn Fn(&str) -> Option<PathBuf>,
     /// An empty directory for the components' files. The node removes it with the pod.
-    pub folder: &'a Path,
+    pub directory: &'a Path,
     /// The container's environment variables in order, including values from ConfigMaps and
     /// Secrets.
     pub env: &'a [(String, String)],
@@ -65,7 +69,7 @@ pub struct ApplicationSource<'a> {
 impl Debug for ApplicationSource<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ApplicationSource")
-            .field("folder", &self.folder)
+            .field("directory", &self.directory)
             .finish_non_exhaustive()
     }
 }
@@ -117,7 +121,7 @@ pub enum Route {
     /// Send the request to the component with this index.
     Component(usize),
     /// Respond directly, without calling a component.
-    Answer(Response<Bytes>),
+    Respond(Response<Bytes>),
 }
 
 /// A use of the network other than an HTTP request.
@@ -146,15 +150,23 @@ pub trait Router: Debug + Send + Sync {
     ///
     /// # Errors
     ///
-    /// Returns a message for the log if the component may not send the request.
-    fn outgoing(&self, component: usize, request: &mut Parts) -> Result<Option<Route>, String>;
+    /// Fails if the component may not send the request. The error's message is logged.
+    fn outgoing(
+        &self,
+        component: usize,
+        request: &mut Parts,
+    ) -> Result<Option<Route>, Box<dyn Error + Send + Sync>>;
 
     /// Authorizes a component's use of a socket, including use within its own pod.
     ///
     /// # Errors
     ///
-    /// Returns a message for the log if the use is not allowed.
-    fn socket(&self, component: usize, wanted: SocketUse<'_>) -> Result<(), String>;
+    /// Fails if the use is not allowed. The error's message is logged.
+    fn socket(
+        &self,
+        component: usize,
+        socket_use: SocketUse<'_>,
+    ) -> Result<(), Box<dyn Error + Send + Sync>>;
 }
 
 /// Converts a program with the first format that applies to it.

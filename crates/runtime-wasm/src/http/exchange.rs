@@ -37,7 +37,7 @@ pub(crate) struct Exchanges {
     /// sent.
     open: AtomicUsize,
     /// Whether the service is terminating.
-    ending: AtomicBool,
+    is_closing: AtomicBool,
     /// Whether the client expects the close, because it was announced, the client asked for it, or
     /// a response was cut short.
     expected: AtomicBool,
@@ -59,33 +59,33 @@ impl Exchanges {
     /// Records the start of a request.
     pub(crate) fn begin<B>(self: &Arc<Self>, request: &Request<B>) -> Exchange {
         self.open.fetch_add(1, Ordering::AcqRel);
-        let asks = |value: &http::HeaderValue| {
+        let has_close_token = |value: &http::HeaderValue| {
             value
                 .to_str()
                 .is_ok_and(|text| text.to_lowercase().contains("close"))
         };
-        let asks_for_close = request
+        let requests_close = request
             .headers()
             .get_all(http::header::CONNECTION)
             .iter()
-            .any(asks);
-        if request.version() < Version::HTTP_11 || asks_for_close {
+            .any(has_close_token);
+        if request.version() < Version::HTTP_11 || requests_close {
             self.expected.store(true, Ordering::Release);
         }
         Exchange {
             exchanges: Arc::clone(self),
             head: request.method() == Method::HEAD,
-            answered: false,
+            responded: false,
         }
     }
 
     /// Wraps a request's body, which counts as open until it has been read to the end.
-    pub(crate) fn request(self: &Arc<Self>, body: Source) -> Asked {
+    pub(crate) fn request(self: &Arc<Self>, body: Source) -> RequestBody {
         let exchanges = (!body.is_end_stream()).then(|| {
             self.open.fetch_add(1, Ordering::AcqRel);
             Arc::clone(self)
         });
-        Asked {
+        RequestBody {
             body: Some(body),
             exchanges,
         }
@@ -93,13 +93,13 @@ impl Exchanges {
 
     /// Records that the service is terminating. Call this before closing the connection.
     pub(crate) fn drain(&self) {
-        self.ending.store(true, Ordering::Release);
+        self.is_closing.store(true, Ordering::Release);
     }
 
     /// Returns whether the terminating service closed the connection between requests, without the
     /// client expecting it.
     pub(crate) fn are_drained(&self) -> bool {
-        self.ending.load(Ordering::Acquire)
+        self.is_closing.load(Ordering::Acquire)
             && !self.expected.load(Ordering::Acquire)
             && self.open.load(Ordering::Acquire) == 0
     }
@@ -110,13 +110,13 @@ impl Exchanges {
 pub(crate) struct Exchange {
     exchanges: Arc<Exchanges>,
     head: bool,
-    answered: bool,
+    responded: bool,
 }
 
 impl Exchange {
     /// Wraps the response. Call this just before sending it.
-    pub(crate) fn response(mut self, response: Response<WasiBody>) -> Response<Answered> {
-        if self.exchanges.ending.load(Ordering::Acquire) {
+    pub(crate) fn response(mut self, response: Response<WasiBody>) -> Response<ResponseBody> {
+        if self.exchanges.is_closing.load(Ordering::Acquire) {
             // From now on every response says `connection: close`.
             self.exchanges.expected.store(true, Ordering::Release);
         }
@@ -125,8 +125,8 @@ impl Exchange {
             StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED
         );
         // hyper does not poll the body of such a response, so mark it complete here.
-        self.answered = self.head || bodyless || response.body().is_end_stream();
-        response.map(|body| Answered {
+        self.responded = self.head || bodyless || response.body().is_end_stream();
+        response.map(|body| ResponseBody {
             body: WakeOnEnd::new(body),
             exchange: self,
         })
@@ -135,7 +135,7 @@ impl Exchange {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        if !self.answered {
+        if !self.responded {
             self.exchanges.expected.store(true, Ordering::Release);
         }
         self.exchanges.open.fetch_sub(1, Ordering::AcqRel);
@@ -184,14 +184,14 @@ impl Body for Source {
 
 /// The body of a request.
 #[derive(Default)]
-pub(crate) struct Asked {
+pub(crate) struct RequestBody {
     /// Taken only in `drop`.
     body: Option<Source>,
     /// Present until the body is read to its end.
     exchanges: Option<Arc<Exchanges>>,
 }
 
-impl Asked {
+impl RequestBody {
     /// Wraps the body of an HTTP/2 stream, whose connection is unaffected by an unread remainder.
     pub(crate) fn of_stream(body: Incoming) -> Self {
         Self {
@@ -201,7 +201,7 @@ impl Asked {
     }
 }
 
-impl Body for Asked {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = Error;
 
@@ -235,7 +235,7 @@ impl Body for Asked {
 
 /// Discards the rest of a body that the guest left unread. Otherwise the connection would close
 /// after the response without warning, and the client would lose its next request.
-impl Drop for Asked {
+impl Drop for RequestBody {
     fn drop(&mut self) {
         let (Some(exchanges), Some(body)) = (self.exchanges.take(), self.body.take()) else {
             return;
@@ -244,7 +244,7 @@ impl Drop for Asked {
         let Ok(handle) = Handle::try_current() else {
             return;
         };
-        // The task must not hold an `Asked`. A runtime that shuts down drops each new task, and
+        // The task must not hold a `RequestBody`. A runtime that shuts down drops each new task, and
         // that drop would spawn the next.
         handle.spawn(async move {
             // If the rest is too long or too slow, the connection closes after this request and
@@ -271,12 +271,12 @@ async fn discard(mut body: Source) -> bool {
 
 /// The body of a response.
 #[derive(Debug)]
-pub(crate) struct Answered {
+pub(crate) struct ResponseBody {
     body: WakeOnEnd<WasiBody>,
     exchange: Exchange,
 }
 
-impl Body for Answered {
+impl Body for ResponseBody {
     type Data = <WasiBody as Body>::Data;
     type Error = <WasiBody as Body>::Error;
 
@@ -289,7 +289,7 @@ impl Body for Answered {
             Some(frame) => frame.is_ok() && self.body.is_end_stream(),
             None => true,
         };
-        self.exchange.answered |= is_over;
+        self.exchange.responded |= is_over;
         Poll::Ready(frame)
     }
 
@@ -316,12 +316,12 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::cpu::wakes::Noted;
+    use crate::cpu::wakes::TrackingWaker;
 
     /// A client that sends its next request while the end of a response is being written to it.
     #[derive(Default)]
     struct Eager {
-        answers: Arc<AtomicUsize>,
+        responses: Arc<AtomicUsize>,
         sent: usize,
     }
 
@@ -331,7 +331,7 @@ mod tests {
             _cx: &mut Context<'_>,
             buffer: &mut ReadBuf<'_>,
         ) -> Poll<io::Result<()>> {
-            if self.sent > self.answers.load(Ordering::Relaxed) {
+            if self.sent > self.responses.load(Ordering::Relaxed) {
                 return Poll::Pending;
             }
             self.sent += 1;
@@ -346,7 +346,7 @@ mod tests {
             _cx: &mut Context<'_>,
             bytes: &[u8],
         ) -> Poll<io::Result<usize>> {
-            self.answers.fetch_add(
+            self.responses.fetch_add(
                 usize::from(bytes.ends_with(b"0\r\n\r\n")),
                 Ordering::Relaxed,
             );
@@ -383,11 +383,11 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_comes_with_the_end_of_an_answer_is_answered() {
+    fn a_request_that_arrives_as_a_response_ends_is_handled() {
         const REQUESTS: usize = 100;
         let exchanges = Arc::<Exchanges>::default();
         let client = Eager::default();
-        let answers = Arc::clone(&client.answers);
+        let responses = Arc::clone(&client.responses);
         let service = service_fn(|request: Request<Incoming>| {
             let response = Response::new(Late(0).map_err(|never| match never {}).boxed_unsync());
             std::future::ready(Ok::<_, Infallible>(
@@ -396,15 +396,18 @@ mod tests {
         });
         let mut connection =
             pin!(http1::Builder::new().serve_connection(TokioIo::new(client), service));
-        while answers.load(Ordering::Relaxed) < REQUESTS {
-            let task = Noted::new(Waker::noop());
+        while responses.load(Ordering::Relaxed) < REQUESTS {
+            let task = TrackingWaker::new(Waker::noop());
             assert!(
                 connection
                     .as_mut()
                     .poll(&mut Context::from_waker(&Waker::from(Arc::clone(&task))))
                     .is_pending()
             );
-            assert!(task.was_woken(), "nobody goes on after {answers:?} answers");
+            assert!(
+                task.was_woken(),
+                "the task was not woken after {responses:?} responses"
+            );
         }
     }
 
@@ -422,11 +425,15 @@ mod tests {
             .await
             .unwrap();
         let began = Instant::now();
-        let mut answer = String::new();
-        let closed = timeout(Duration::from_hours(1), client.read_to_string(&mut answer)).await;
+        let mut received = String::new();
+        let closed = timeout(
+            Duration::from_hours(1),
+            client.read_to_string(&mut received),
+        )
+        .await;
         assert!(
-            closed.is_ok() && answer.ends_with("hello"),
-            "{closed:?}: {answer}"
+            closed.is_ok() && received.ends_with("hello"),
+            "{closed:?}: {received}"
         );
         assert_eq!(began.elapsed().as_secs(), 60);
     }

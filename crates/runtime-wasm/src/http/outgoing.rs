@@ -43,8 +43,8 @@ async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: Reques
             .routing
             .router
             .outgoing(component.index, &mut head)
-            .map_err(|why| {
-                net.platform.log.line(&format!("coracle: {why}"));
+            .map_err(|reason| {
+                net.platform.log.line(&format!("coracle: {reason}"));
                 Error::HttpRequestDenied
             })?;
         request = Request::from_parts(head, body);
@@ -98,9 +98,9 @@ async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: Reques
         // The client drives the connection, because it outlives the request.
         Ok(response) => Ok((response, Box::new(std::future::ready(Ok(()))))),
         Err(failure) => {
-            if let Some(why) = failure.explanation {
+            if let Some(reason) = failure.explanation {
                 net.platform.log.line(&format!(
-                    "coracle: the request to https://{}:{} failed: {why}",
+                    "coracle: the request to https://{}:{} failed: {reason}",
                     to.host, to.port
                 ));
             }

@@ -3,17 +3,18 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use coracle_runtime::ByteStream;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The size of the read-ahead buffer, in bytes.
-const AHEAD: usize = 8 << 10;
+const BUFFER_BYTES: usize = 8 << 10;
 
 /// Adapts the client's stream for hyper. Only one task uses the lock, so it never blocks.
-pub(crate) struct Line(Arc<Mutex<Inner>>);
+pub(crate) struct ReadAhead(Arc<Mutex<Inner>>);
 
 struct Inner {
     /// `None` once the stream has been given back.
@@ -23,18 +24,18 @@ struct Inner {
     from: usize,
     to: usize,
     /// Whether the client has closed its write half.
-    ended: bool,
+    is_eof: bool,
 }
 
-impl Line {
+impl ReadAhead {
     pub(crate) fn new(client: ByteStream) -> Self {
-        let bytes = vec![0; AHEAD].into_boxed_slice();
+        let bytes = vec![0; BUFFER_BYTES].into_boxed_slice();
         Self(Arc::new(Mutex::new(Inner {
             client: Some(client),
             bytes,
             from: 0,
             to: 0,
-            ended: false,
+            is_eof: false,
         })))
     }
 
@@ -46,8 +47,8 @@ impl Line {
     pub(crate) fn broken(&self) -> impl Future<Output = ()> + Send + Unpin + use<> {
         let inner = Arc::clone(&self.0);
         std::future::poll_fn(move |cx| {
-            let mut inner = lock(&inner);
-            while !inner.ended && inner.to < inner.bytes.len() {
+            let mut inner = inner.lock();
+            while !inner.is_eof && inner.to < inner.bytes.len() {
                 if ready!(inner.poll_fill(cx)).is_err() {
                     return Poll::Ready(());
                 }
@@ -57,8 +58,8 @@ impl Line {
     }
 
     /// Returns the client's stream, along with any bytes that were read from it but not consumed.
-    pub(crate) fn give_back(&self) -> Option<(ByteStream, Vec<u8>)> {
-        let mut inner = lock(&self.0);
+    pub(crate) fn take_stream(&self) -> Option<(ByteStream, Vec<u8>)> {
+        let mut inner = self.0.lock();
         let rest = inner.bytes[inner.from..inner.to].to_vec();
         Some((inner.client.take()?, rest))
     }
@@ -67,15 +68,11 @@ impl Line {
         &self,
         poll: impl FnOnce(Pin<&mut (dyn coracle_runtime::Duplex + 'static)>) -> Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        match &mut lock(&self.0).client {
+        match &mut self.0.lock().client {
             Some(client) => poll(client.as_mut()),
             None => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
         }
     }
-}
-
-fn lock(inner: &Mutex<Inner>) -> MutexGuard<'_, Inner> {
-    inner.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Inner {
@@ -86,19 +83,19 @@ impl Inner {
         };
         let read = ready!(client.as_mut().poll_read(cx, &mut self.bytes[self.to..]))?;
         self.to += read;
-        self.ended = read == 0;
+        self.is_eof = read == 0;
         Poll::Ready(Ok(()))
     }
 }
 
-impl AsyncRead for Line {
+impl AsyncRead for ReadAhead {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut inner = lock(&self.0);
-        if inner.from == inner.to && !inner.ended {
+        let mut inner = self.0.lock();
+        if inner.from == inner.to && !inner.is_eof {
             inner.from = 0;
             inner.to = 0;
             ready!(inner.poll_fill(cx))?;
@@ -114,7 +111,7 @@ impl AsyncRead for Line {
     }
 }
 
-impl AsyncWrite for Line {
+impl AsyncWrite for ReadAhead {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,

@@ -24,8 +24,8 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
@@ -35,6 +35,7 @@ use futures_util::stream::FuturesUnordered;
 use http::{Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 use wasmtime::component::Accessor;
@@ -45,13 +46,13 @@ use wasmtime_wasi_http::{WasiBody, WasiHttpView as _, p3};
 
 use crate::container::guest::{Guest, charge_fuel, charge_last_fuel};
 use crate::cpu::slices;
-use crate::cpu::wakes::Notes;
-use crate::http::exchange::Asked;
+use crate::cpu::wakes::WakeTracker;
+use crate::http::exchange::RequestBody;
 
 /// The number of requests that an instance handles in its lifetime, as in `wasmtime serve`.
 const REQUESTS_MAX: usize = 128;
 /// The maximum number of concurrent requests per instance, as in `wasmtime serve`.
-const AT_ONCE_MAX: usize = 16;
+const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// How long an idle instance is kept, as in `wasmtime serve`.
 const IDLE_MAX: Duration = Duration::from_secs(1);
 /// How long the background tasks of finished requests may keep running once a client has
@@ -60,11 +61,11 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 const LINGER_MAX: Duration = Duration::from_mins(5);
 /// The number of full time slices after which an instance's queued requests go to another instance.
 /// On a busy machine, a thread that is scheduled late can use up one or two.
-const USED_UP_MAX: u32 = 5;
+const FULL_SLICES_MAX: u32 = 5;
 
 /// The number of polls for which an instance still counts as having several requests after it last
 /// did. This bridges the gaps between batches, when it has one request or none.
-const CROWDED_TURNS: u32 = 16;
+const BATCHING_POLLS: u32 = 16;
 
 /// A service's instances, and the requests that none of them has taken yet. The service's limits on
 /// connections and streams also limit the queue.
@@ -98,7 +99,7 @@ pub(crate) struct Worker {
     has_failed: AtomicBool,
     /// Whether the instance has sent a response since it last had no tasks. If so, that request may
     /// have left a task running.
-    has_answered: AtomicBool,
+    has_responded: AtomicBool,
     /// Signals that no client waits for the instance's remaining work.
     abandoned: Notify,
 }
@@ -121,20 +122,20 @@ struct Load {
 
 /// A request, with the channel for its response and a record of which instance took it.
 pub(crate) struct Job {
-    request: Request<Asked>,
-    answer: oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>,
+    request: Request<RequestBody>,
+    response_sender: oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>,
     location: Arc<Location>,
 }
 
 /// An instance's next action.
-#[expect(clippy::large_enum_variant, reason = "it is taken apart at once")]
+#[expect(clippy::large_enum_variant, reason = "it is destructured immediately")]
 enum Next {
     /// The instance starts on this request.
     Take(Job),
     /// The instance continues its current work.
-    GoOn,
+    Continue,
     /// The instance continues, and the pool needs another.
-    CallAnother,
+    AddInstance,
 }
 
 /// Where a request is.
@@ -150,24 +151,18 @@ enum At {
     Nowhere,
 }
 
-impl Location {
-    fn lock(&self) -> MutexGuard<'_, At> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// The client's end of a request.
 #[derive(Debug)]
 pub(crate) struct Ticket {
     location: Arc<Location>,
-    answer: oneshot::Receiver<Result<Response<WasiBody>, ErrorCode>>,
+    response_receiver: oneshot::Receiver<Result<Response<WasiBody>, ErrorCode>>,
     /// Whether the response was delivered in full.
     finished: bool,
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        let at = std::mem::replace(&mut *self.location.lock(), At::Nowhere);
+        let at = std::mem::replace(&mut *self.location.0.lock(), At::Nowhere);
         if let At::Instance(worker) = at {
             worker.leave(self.finished);
         }
@@ -175,14 +170,10 @@ impl Drop for Ticket {
 }
 
 impl Worker {
-    fn load(&self) -> MutexGuard<'_, Load> {
-        self.load.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records that a request's client is gone. `finished` says whether it got the whole response.
     fn leave(&self, finished: bool) {
-        let mut load = self.load();
-        let was_full = load.taken == AT_ONCE_MAX;
+        let mut load = self.load.lock();
+        let was_full = load.taken == CONCURRENT_REQUESTS_MAX;
         load.taken -= 1;
         load.left |= !finished;
         load.closed |= load.left;
@@ -196,32 +187,32 @@ impl Worker {
 
     /// Stops taking requests if none is open. Returns whether the instance was idle.
     fn close_if_idle(&self) -> bool {
-        let mut load = self.load();
+        let mut load = self.load.lock();
         load.closed |= load.taken == 0;
         load.taken == 0
     }
 
     fn is_closed(&self) -> bool {
-        self.load().closed
+        self.load.lock().closed
     }
 
     /// Completes when the instance must be terminated because its clients have left. Returns a line
     /// for the log if this may cut short the tasks of finished requests.
     pub(crate) async fn abandoned(&self) -> Option<String> {
         self.abandoned.notified().await;
-        if !self.has_answered.load(Ordering::Acquire) {
+        if !self.has_responded.load(Ordering::Acquire) {
             return None;
         }
         tokio::time::sleep(LINGER_MAX).await;
         Some(format!(
-            "coracle: the node ends an instance whose tasks still run {LINGER_MAX:?} after its last client"
+            "coracle: the node terminates an instance whose tasks are still running {LINGER_MAX:?} after its last client"
         ))
     }
 }
 
 impl Load {
-    fn have_room(&self) -> bool {
-        !self.closed && self.taken < AT_ONCE_MAX
+    fn has_capacity(&self) -> bool {
+        !self.closed && self.taken < CONCURRENT_REQUESTS_MAX
     }
 
     fn take(&mut self) {
@@ -245,7 +236,7 @@ impl Waiting {
             return false;
         }
         self.free.last().is_none_or(|worker| {
-            worker.load().wake();
+            worker.load.lock().wake();
             false
         })
     }
@@ -255,7 +246,7 @@ impl Waiting {
     /// An instance does this only once. Otherwise each of its polls would add an instance until the
     /// first new one had started.
     fn withdraw(&self, worker: &Worker) -> bool {
-        let withdrawn = std::mem::replace(&mut worker.load().withdrawn, true);
+        let withdrawn = std::mem::replace(&mut worker.load.lock().withdrawn, true);
         !withdrawn && self.call()
     }
 
@@ -267,56 +258,52 @@ impl Waiting {
 }
 
 impl Pool {
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues a request for the next free instance. The flag is `true` if the pool needs another
     /// instance.
-    pub(crate) fn ask(&self, request: Request<Asked>) -> (Ticket, bool) {
-        let (answer, answered) = oneshot::channel();
+    pub(crate) fn enqueue(&self, request: Request<RequestBody>) -> (Ticket, bool) {
+        let (response_sender, response_receiver) = oneshot::channel();
         let location = Arc::<Location>::default();
         let ticket = Ticket {
             location: Arc::clone(&location),
-            answer: answered,
+            response_receiver,
             finished: false,
         };
-        let mut waiting = self.lock();
+        let mut waiting = self.0.lock();
         waiting.requests.push_back(Job {
             request,
-            answer,
+            response_sender,
             location,
         });
         (ticket, waiting.call())
     }
 
     /// Returns whether an instance's open requests and the queued ones add up to more than one.
-    fn is_crowded(&self, worker: &Worker) -> bool {
-        let waiting = self.lock();
-        waiting.requests.len() + worker.load().taken > 1
+    fn has_multiple_requests(&self, worker: &Worker) -> bool {
+        let waiting = self.0.lock();
+        waiting.requests.len() + worker.load.lock().taken > 1
     }
 
     /// Returns whether requests are queued but no instance is free.
-    pub(crate) fn is_short(&self) -> bool {
-        self.lock().call()
+    pub(crate) fn needs_instance(&self) -> bool {
+        self.0.lock().call()
     }
 
     /// Decides an instance's next action, given whether it may take a request.
     fn next(&self, worker: &Arc<Worker>, may_take: bool) -> Next {
-        let mut waiting = self.lock();
+        let mut waiting = self.0.lock();
         waiting.forget(worker);
-        let mut load = worker.load();
-        if !may_take || !load.have_room() {
+        let mut load = worker.load.lock();
+        if !may_take || !load.has_capacity() {
             drop(load);
             return if waiting.withdraw(worker) {
-                Next::CallAnother
+                Next::AddInstance
             } else {
-                Next::GoOn
+                Next::Continue
             };
         }
         load.withdrawn = false;
         while let Some(job) = waiting.requests.pop_front() {
-            let mut at = job.location.lock();
+            let mut at = job.location.0.lock();
             // The client dropped its ticket while the request was queued.
             if matches!(*at, At::Nowhere) {
                 continue;
@@ -330,13 +317,13 @@ impl Pool {
         drop(load);
         worker.waits.store(true, Ordering::Release);
         waiting.free.push(Arc::clone(worker));
-        Next::GoOn
+        Next::Continue
     }
 
     /// Removes an instance that has exited or will be busy for a while. Returns whether the pool
     /// needs another one.
     fn lose(&self, worker: &Arc<Worker>) -> bool {
-        let mut waiting = self.lock();
+        let mut waiting = self.0.lock();
         waiting.forget(worker);
         waiting.withdraw(worker)
     }
@@ -344,23 +331,23 @@ impl Pool {
     /// Fails all waiting requests, because no instance can start.
     pub(crate) fn refuse(&self) {
         // Take the requests out first, so that they are dropped after the lock is released.
-        let refused = std::mem::take(&mut self.lock().requests);
+        let refused = std::mem::take(&mut self.0.lock().requests);
         drop(refused);
     }
 }
 
 impl Ticket {
     /// Waits for the response. Returns `None` if the instance exited without responding.
-    pub(crate) async fn answer(
+    pub(crate) async fn response(
         mut self,
         is_head: bool,
     ) -> Option<Result<Response<WasiBody>, ErrorCode>> {
-        match (&mut self.answer).await {
+        match (&mut self.response_receiver).await {
             Ok(Ok(response)) => {
                 // The server never reads the body of such a response.
                 self.finished = is_head
                     || matches!(response.status().as_u16(), 204 | 304)
-                    || is_whole(response.body());
+                    || is_complete(response.body());
                 Some(Ok(
                     response.map(|body| Taken { body, ticket: self }.boxed_unsync())
                 ))
@@ -376,7 +363,7 @@ impl Ticket {
 
 /// Returns whether the client has received the whole body. The server stops polling at
 /// `content-length`, which must not be mistaken for a disconnect.
-fn is_whole(body: &WasiBody) -> bool {
+fn is_complete(body: &WasiBody) -> bool {
     body.is_end_stream() || body.size_hint().exact() == Some(0)
 }
 
@@ -397,11 +384,11 @@ impl Body for Taken {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         // wasmtime ends the body of a dropped instance as if it were complete.
         if frame.is_none()
-            && matches!(&*self.ticket.location.lock(), At::Instance(worker) if worker.has_failed.load(Ordering::Acquire))
+            && matches!(&*self.ticket.location.0.lock(), At::Instance(worker) if worker.has_failed.load(Ordering::Acquire))
         {
             return Poll::Ready(Some(Err(wasmtime_wasi_http::Error::HttpResponseIncomplete)));
         }
-        self.ticket.finished |= frame.is_none() || is_whole(&self.body);
+        self.ticket.finished |= frame.is_none() || is_complete(&self.body);
         Poll::Ready(frame)
     }
 
@@ -415,29 +402,29 @@ impl Body for Taken {
 }
 
 /// Wraps a guest's future to track whether the guest is waiting or busy.
-pub(crate) struct Seen<F, B> {
+pub(crate) struct Tracked<F, B> {
     guest: Pin<Box<F>>,
     worker: Arc<Worker>,
     service: B,
-    notes: Notes,
+    wakes: WakeTracker,
     /// The number of slices that the guest has used up since it last waited.
-    used_up: u32,
+    full_slices: u32,
     /// Slices that ended for any reason since the guest last waited.
-    ended: u32,
+    ended_slices: u32,
     /// The remaining polls for which the instance counts as having several requests.
-    crowded: u32,
+    batching_polls: u32,
 }
 
-impl<F, B: Busy> Seen<F, B> {
+impl<F, B: PoolOwner> Tracked<F, B> {
     pub(crate) fn new(guest: F, worker: Arc<Worker>, service: B) -> Self {
         Self {
             guest: Box::pin(guest),
             worker,
             service,
-            notes: Notes::default(),
-            used_up: 0,
-            ended: 0,
-            crowded: 0,
+            wakes: WakeTracker::default(),
+            full_slices: 0,
+            ended_slices: 0,
+            batching_polls: 0,
         }
     }
 
@@ -450,7 +437,7 @@ impl<F, B: Busy> Seen<F, B> {
     }
 }
 
-impl<F: Future, B: Busy + Unpin> Future for Seen<F, B> {
+impl<F: Future, B: PoolOwner + Unpin> Future for Tracked<F, B> {
     type Output = F::Output;
 
     /// A guest that wakes itself has more work, so it continues until its slice ends and its output
@@ -461,31 +448,31 @@ impl<F: Future, B: Busy + Unpin> Future for Seen<F, B> {
     /// thread's other tasks, which read more requests, while other threads look for work. With a
     /// single request, that would only take CPU time from the thread that is responding.
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        let is_crowded = self.service.pool().is_crowded(&self.worker);
-        self.crowded = if is_crowded {
-            CROWDED_TURNS
+        let has_multiple_requests = self.service.pool().has_multiple_requests(&self.worker);
+        self.batching_polls = if has_multiple_requests {
+            BATCHING_POLLS
         } else {
-            self.crowded.saturating_sub(1)
+            self.batching_polls.saturating_sub(1)
         };
         let mut has_worked = false;
         loop {
-            let Self { guest, notes, .. } = &mut *self;
+            let Self { guest, wakes, .. } = &mut *self;
             let polled = guest
                 .as_mut()
-                .poll(&mut Context::from_waker(notes.begin(cx.waker())));
-            let was_woken = notes.end();
+                .poll(&mut Context::from_waker(wakes.begin(cx.waker())));
+            let was_woken = wakes.end();
             if polled.is_ready() {
                 return polled;
             }
             if was_woken {
-                let is_at_work = slices::is_interrupted();
-                if !slices::goes_on() {
-                    self.used_up = self.used_up.saturating_add(u32::from(is_at_work));
-                    self.ended = self.ended.saturating_add(1);
-                    if self.ended < USED_UP_MAX {
-                        slices::may_answer();
+                let is_busy = slices::is_interrupted();
+                if !slices::can_continue() {
+                    self.full_slices = self.full_slices.saturating_add(u32::from(is_busy));
+                    self.ended_slices = self.ended_slices.saturating_add(1);
+                    if self.ended_slices < FULL_SLICES_MAX {
+                        slices::keep_on_shared_thread();
                     }
-                    if self.used_up >= USED_UP_MAX {
+                    if self.full_slices >= FULL_SLICES_MAX {
                         self.give_up_requests();
                     }
                     cx.waker().wake_by_ref();
@@ -494,10 +481,10 @@ impl<F: Future, B: Busy + Unpin> Future for Seen<F, B> {
                 has_worked = true;
                 continue;
             }
-            self.used_up = 0;
-            self.ended = 0;
+            self.full_slices = 0;
+            self.ended_slices = 0;
             if self.worker.waits.swap(true, Ordering::AcqRel) {
-                if has_worked && self.crowded > 0 {
+                if has_worked && self.batching_polls > 0 {
                     cx.waker().wake_by_ref();
                 }
                 return Poll::Pending;
@@ -507,7 +494,7 @@ impl<F: Future, B: Busy + Unpin> Future for Seen<F, B> {
 }
 
 /// A service as its instances see it.
-pub(crate) trait Busy: Send + Sync {
+pub(crate) trait PoolOwner: Send + Sync {
     fn pool(&self) -> &Pool;
     /// Starts another instance, if the limits allow it.
     fn more(&self);
@@ -516,13 +503,13 @@ pub(crate) trait Busy: Send + Sync {
 /// A test service that counts how often another instance was requested.
 #[cfg(test)]
 #[derive(Debug, Default)]
-pub(crate) struct Counted {
+pub(crate) struct CountingOwner {
     pool: Pool,
     called: std::sync::atomic::AtomicUsize,
 }
 
 #[cfg(test)]
-impl Busy for Arc<Counted> {
+impl PoolOwner for Arc<CountingOwner> {
     fn pool(&self) -> &Pool {
         &self.pool
     }
@@ -534,14 +521,14 @@ impl Busy for Arc<Counted> {
 
 /// A guard for a running instance. However the instance exits, its queued requests go to other
 /// instances.
-pub(crate) struct AtWork<B: Busy> {
+pub(crate) struct WorkerGuard<B: PoolOwner> {
     pub(crate) worker: Arc<Worker>,
     pub(crate) service: B,
 }
 
-impl<B: Busy> Drop for AtWork<B> {
+impl<B: PoolOwner> Drop for WorkerGuard<B> {
     fn drop(&mut self) {
-        self.worker.load().closed = true;
+        self.worker.load.lock().closed = true;
         if self.service.pool().lose(&self.worker) {
             self.service.more();
         }
@@ -553,19 +540,19 @@ pub(crate) async fn work(
     mut store: Store<Guest>,
     service: ServicePre<Guest>,
     worker: Arc<Worker>,
-    busy: impl Busy,
+    owner: impl PoolOwner,
 ) -> wasmtime::Result<()> {
     let service = match service.instantiate_async(&mut store).await {
         Ok(service) => service,
         Err(error) => {
             // Another instance would fail in the same way, so fail the queued requests.
-            busy.pool().refuse();
+            owner.pool().refuse();
             return Err(error);
         }
     };
-    let mut failing = Failing(Some(&worker));
+    let mut failing = FailureGuard(Some(&worker));
     let worked = store
-        .run_concurrent(async |accessor| answer_all(accessor, &service, &worker, &busy).await)
+        .run_concurrent(async |accessor| handle_requests(accessor, &service, &worker, &owner).await)
         .await;
     charge_last_fuel(&store);
     worked.flatten().inspect(|()| failing.disarm())
@@ -573,15 +560,15 @@ pub(crate) async fn work(
 
 /// Marks an instance as failed when dropped. It must be dropped before the store, so that response
 /// bodies see the flag when they end.
-struct Failing<'a>(Option<&'a Worker>);
+struct FailureGuard<'a>(Option<&'a Worker>);
 
-impl Failing<'_> {
+impl FailureGuard<'_> {
     fn disarm(&mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for Failing<'_> {
+impl Drop for FailureGuard<'_> {
     fn drop(&mut self) {
         if let Some(worker) = self.0 {
             worker.has_failed.store(true, Ordering::Release);
@@ -589,22 +576,22 @@ impl Drop for Failing<'_> {
     }
 }
 
-async fn answer_all(
+async fn handle_requests(
     accessor: &Accessor<Guest>,
     service: &Service,
     worker: &Arc<Worker>,
-    busy: &impl Busy,
+    owner: &impl PoolOwner,
 ) -> wasmtime::Result<()> {
     let function = *service.wasi_http_handler().func_handle().func();
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     // Use one timer for the instance's whole life, and recheck the deadline when it fires.
     let mut timer = pin!(tokio::time::sleep(IDLE_MAX));
     let mut idle_since = None;
     poll_fn(|cx| {
-        worker.load().waker = Some(cx.waker().clone());
+        worker.load.lock().waker = Some(cx.waker().clone());
         loop {
-            if let Poll::Ready(Some(answered)) = under_way.poll_next_unpin(cx) {
-                answered?;
+            if let Poll::Ready(Some(handled)) = in_flight.poll_next_unpin(cx) {
+                handled?;
                 // Charge here too, because the instance may live long without ever finishing a time
                 // slice.
                 accessor.with(|mut access| charge_fuel(access.as_context_mut()))?;
@@ -612,23 +599,23 @@ async fn answer_all(
             }
             // Take another request only while the current ones are waiting, or it would queue
             // behind a busy guest.
-            let may_take = (under_way.is_empty() || worker.waits.load(Ordering::Acquire))
+            let may_take = (in_flight.is_empty() || worker.waits.load(Ordering::Acquire))
                 && accessor
                     .poll_ready_for_concurrent_call(function, cx)
                     .is_ready();
-            match busy.pool().next(worker, may_take) {
+            match owner.pool().next(worker, may_take) {
                 Next::Take(job) => {
                     idle_since = None;
-                    under_way.push(answer(accessor, service, worker, job));
+                    in_flight.push(handle_job(accessor, service, worker, job));
                     continue;
                 }
-                Next::GoOn => {}
-                Next::CallAnother => busy.more(),
+                Next::Continue => {}
+                Next::AddInstance => owner.more(),
             }
-            if !under_way.is_empty() || accessor.poll_no_interesting_tasks(cx).is_pending() {
+            if !in_flight.is_empty() || accessor.poll_no_interesting_tasks(cx).is_pending() {
                 return Poll::Pending;
             }
-            worker.has_answered.store(false, Ordering::Release);
+            worker.has_responded.store(false, Ordering::Release);
             let now = Instant::now();
             let until = *idle_since.get_or_insert(now) + IDLE_MAX;
             if worker.is_closed() || now >= until {
@@ -654,27 +641,29 @@ async fn answer_all(
 type Sent = Pin<Box<dyn Future<Output = Result<(), wasmtime_wasi_http::Error>> + Send>>;
 
 /// Has the guest handle one request.
-async fn answer(
+async fn handle_job(
     accessor: &Accessor<Guest>,
     service: &Service,
     worker: &Worker,
     job: Job,
 ) -> wasmtime::Result<()> {
     let Job {
-        request, answer, ..
+        request,
+        response_sender,
+        ..
     } = job;
     let (request, sent) = accessor.with(|mut access| {
         let (request, sent) = p3::Request::from_http(access.data_mut().http().hooks, request);
         (request, Box::pin(sent) as Sent)
     });
     let handled = service.handle(accessor, request).await?;
-    worker.has_answered.store(true, Ordering::Release);
+    worker.has_responded.store(true, Ordering::Release);
     match handled {
         Ok(response) => {
             let response = accessor.with(|mut access| response.into_http(&mut access, sent))?;
-            let _ = answer.send(Ok(response));
+            let _ = response_sender.send(Ok(response));
         }
-        Err(code) => _ = answer.send(Err(code)),
+        Err(code) => _ = response_sender.send(Err(code)),
     }
     Ok(())
 }
@@ -683,64 +672,64 @@ async fn answer(
 mod tests {
     use super::*;
 
-    fn request() -> Request<Asked> {
-        Request::new(Asked::default())
+    fn request() -> Request<RequestBody> {
+        Request::new(RequestBody::default())
     }
 
     /// Returns the job that a free worker takes.
     fn takes(pool: &Pool, worker: &Arc<Worker>) -> Option<Job> {
         match pool.next(worker, true) {
             Next::Take(job) => Some(job),
-            Next::GoOn | Next::CallAnother => None,
+            Next::Continue | Next::AddInstance => None,
         }
     }
 
     #[test]
-    fn a_request_waits_for_an_instance_that_is_free_and_another_is_made_where_none_is() {
+    fn a_request_goes_to_a_free_instance_or_adds_one() {
         let pool = Pool::default();
         let worker = Arc::<Worker>::default();
-        let (_first, short) = pool.ask(request());
+        let (_first, short) = pool.enqueue(request());
         assert!(short);
         assert!(takes(&pool, &worker).is_some() && takes(&pool, &worker).is_none());
         // The worker is now waiting for more requests.
-        let (_second, short) = pool.ask(request());
+        let (_second, short) = pool.enqueue(request());
         assert!(!short);
         // If the worker turns out to be busy, the pool needs another.
-        assert!(matches!(pool.next(&worker, false), Next::CallAnother));
+        assert!(matches!(pool.next(&worker, false), Next::AddInstance));
         let other = Arc::<Worker>::default();
-        assert!(takes(&pool, &other).is_some() && !pool.is_short());
+        assert!(takes(&pool, &other).is_some() && !pool.needs_instance());
     }
 
     #[test]
     fn a_busy_instance_asks_for_another_only_once_after_each_request() {
         let pool = Pool::default();
         let worker = Arc::<Worker>::default();
-        let _tickets = [(); 3].map(|()| pool.ask(request()));
+        let _tickets = [(); 3].map(|()| pool.enqueue(request()));
         for _ in 0..2 {
             assert!(takes(&pool, &worker).is_some());
-            assert!(matches!(pool.next(&worker, false), Next::CallAnother));
-            assert!(matches!(pool.next(&worker, false), Next::GoOn));
+            assert!(matches!(pool.next(&worker, false), Next::AddInstance));
+            assert!(matches!(pool.next(&worker, false), Next::Continue));
         }
         assert!(!pool.lose(&worker));
         assert!(
             pool.lose(&Arc::default()),
-            "the new instance has ended before it took the request"
+            "the new instance exited before it took the request"
         );
     }
 
     #[test]
-    fn an_instance_is_at_sixteen_requests_and_answers_so_many_in_its_life() {
+    fn an_instance_limits_its_concurrent_and_total_requests() {
         let pool = Pool::default();
         let worker = Arc::<Worker>::default();
         let mut tickets = Vec::new();
         for number in 1..=REQUESTS_MAX + 1 {
-            if tickets.len() == AT_ONCE_MAX {
-                let (_waits, _) = pool.ask(request());
+            if tickets.len() == CONCURRENT_REQUESTS_MAX {
+                let (_waits, _) = pool.enqueue(request());
                 assert!(takes(&pool, &worker).is_none());
                 let mut first: Ticket = tickets.remove(0);
                 first.finished = true;
             }
-            tickets.push(pool.ask(request()).0);
+            tickets.push(pool.enqueue(request()).0);
             assert_eq!(
                 takes(&pool, &worker).is_some(),
                 number <= REQUESTS_MAX,
@@ -756,11 +745,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_instance_whose_client_goes_away_ends_with_its_last_request() {
+    async fn an_instance_whose_client_disconnects_exits_after_its_last_request() {
         let pool = Pool::default();
         let worker = Arc::<Worker>::default();
-        let (gone, _) = pool.ask(request());
-        let (mut other, _) = pool.ask(request());
+        let (gone, _) = pool.enqueue(request());
+        let (mut other, _) = pool.enqueue(request());
         assert!(takes(&pool, &worker).is_some() && takes(&pool, &worker).is_some());
         drop(gone);
         assert!(worker.is_closed() && !worker.close_if_idle());
@@ -770,12 +759,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_tasks_of_an_answered_request_get_their_time_and_the_log_tells_of_their_end() {
+    async fn background_tasks_get_a_grace_period_and_their_termination_is_logged() {
         let pool = Pool::default();
         let worker = Arc::<Worker>::default();
-        let (gone, _) = pool.ask(request());
+        let (gone, _) = pool.enqueue(request());
         assert!(takes(&pool, &worker).is_some());
-        worker.has_answered.store(true, Ordering::Release);
+        worker.has_responded.store(true, Ordering::Release);
         drop(gone);
         let left = Instant::now();
         assert!(worker.abandoned().await.is_some());
@@ -783,25 +772,29 @@ mod tests {
     }
 
     #[test]
-    fn a_request_whose_client_goes_away_before_it_is_taken_is_left_out() {
+    fn a_queued_request_is_skipped_if_its_client_disconnects() {
         let pool = Pool::default();
         let worker = Arc::<Worker>::default();
-        drop(pool.ask(request()));
+        drop(pool.enqueue(request()));
         assert!(takes(&pool, &worker).is_none() && !worker.is_closed());
     }
 
     #[test]
-    fn a_request_is_somebody_elses_where_the_instance_that_was_free_is_at_work_for_longer() {
-        let service = Arc::<Counted>::default();
+    fn a_request_moves_to_another_instance_if_the_free_one_stays_busy() {
+        let service = Arc::<CountingOwner>::default();
         let worker = Arc::<Worker>::default();
         assert!(takes(&service.pool, &worker).is_none());
-        assert!(!service.pool.ask(request()).1);
+        assert!(!service.pool.enqueue(request()).1);
         let guest = poll_fn(|cx| {
             assert!(slices::is_over());
             cx.waker().wake_by_ref();
             Poll::<()>::Pending
         });
-        let mut guest = pin!(Seen::new(guest, Arc::clone(&worker), Arc::clone(&service)));
+        let mut guest = pin!(Tracked::new(
+            guest,
+            Arc::clone(&worker),
+            Arc::clone(&service)
+        ));
         for called in [0, 0, 0, 0, 1, 1] {
             assert!(
                 guest

@@ -8,8 +8,8 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1::{self, Parts};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::AbortHandle;
@@ -32,15 +33,15 @@ use wasmtime_wasi_http::{WasiBody, WasiHttpView};
 use self::outcome::Outcome;
 use crate::compiler::program::{Code, Handler};
 use crate::container::guest::{Guest, charge_last_fuel};
-use crate::container::termination::Ending;
-use crate::container::{Container, asked, exit};
+use crate::container::termination::TerminationRequest;
+use crate::container::{Container, exit, termination_requested};
 use crate::cpu::slices::Sliced;
-use crate::cpu::wakes::Aside;
-use crate::http::exchange::{Asked, Exchanges, Source};
+use crate::cpu::wakes::PollOnWake;
+use crate::http::exchange::{Exchanges, RequestBody, Source};
 use crate::http::http2::{self, Admitted};
-use crate::http::read_ahead::Line;
+use crate::http::read_ahead::ReadAhead;
 use crate::http::reuse;
-use crate::http::reuse::{AtWork, Busy, Pool, Seen, Worker};
+use crate::http::reuse::{Pool, PoolOwner, Tracked, Worker, WorkerGuard};
 use crate::memory::permits::{Instances, Permit};
 use crate::network::{HttpService, pipe};
 use crate::shared::Shared;
@@ -126,7 +127,7 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> E
     let pod = &container.id().pod;
     match shared.network.serve(&*shared.host, pod, &ports, &service) {
         Ok(outside) => {
-            *service.outside() = outside;
+            *service.outside.lock() = outside;
             container.environment.platform.serves();
         }
         Err(port) => {
@@ -135,17 +136,17 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> E
             return exit::failed(&message);
         }
     }
-    let served = Served(service);
-    served.0.serve_to_the_end().await
+    let served = PortGuard(service);
+    served.0.serve_until_closed().await
 }
 
 /// A guard that releases a service's ports. The network and the service would otherwise keep each
 /// other alive.
-struct Served(Arc<Service>);
+struct PortGuard(Arc<Service>);
 
-impl Drop for Served {
+impl Drop for PortGuard {
     fn drop(&mut self) {
-        self.0.unserve();
+        self.0.release_ports();
         self.0.close();
     }
 }
@@ -157,7 +158,7 @@ impl HttpService for Service {
         let exchanges = Arc::<Exchanges>::default();
         let (theirs, ours) = pipe::pair(&exchanges);
         let left = Arc::clone(&exchanges);
-        let left = Aside::new(async move { left.left().await });
+        let left = PollOnWake::new(async move { left.left().await });
         let connection = Arc::clone(&self).connection(ours, from, left, exchanges);
         self.shared.services.spawn(async move {
             drop(connection.await);
@@ -178,7 +179,7 @@ impl HttpService for Service {
         let Ok(permit) = Arc::clone(&self.connections).try_acquire_owned() else {
             return Err(client);
         };
-        let line = Line::new(client);
+        let line = ReadAhead::new(client);
         let broken = line.broken();
         let connection = Arc::clone(&self).connection(line, from, broken, Arc::default());
         let task = self.shared.services.spawn(async move {
@@ -186,7 +187,7 @@ impl HttpService for Service {
             drop(counted);
             drop(permit);
             let (line, begun) = drained?;
-            let (client, rest) = line.give_back()?;
+            let (client, rest) = line.take_stream()?;
             Some(Unserved {
                 client,
                 sent: [&begun[..], &rest].concat(),
@@ -195,9 +196,9 @@ impl HttpService for Service {
         // Dropping the returned future closes the connection.
         let guard = AbortOnDrop(Some(task.abort_handle()));
         Ok(Box::pin(async move {
-            let ended = task.await;
+            let finished = task.await;
             guard.keep();
-            ended.ok().flatten()
+            finished.ok().flatten()
         }))
     }
 
@@ -222,40 +223,38 @@ impl HttpService for Service {
 }
 
 impl Service {
-    async fn serve_to_the_end(&self) -> Exit {
-        let ending = tokio::select! {
-            ending = asked(&self.container, Ending::Interrupt) => ending,
+    async fn serve_until_closed(&self) -> Exit {
+        let termination = tokio::select! {
+            termination = termination_requested(&self.container, TerminationRequest::Interrupt) => termination,
             exit = self.failed() => {
                 // Close the connections now, so that each open request logs its path before the log
                 // closes.
-                self.unserve();
+                self.release_ports();
                 self.close();
                 let _ = tokio::time::timeout(CLOSE_MAX, self.connections.acquire_many(CONNECTIONS_MAX)).await;
                 return exit;
             }
         };
-        if ending == Ending::Kill {
+        if termination == TerminationRequest::Kill {
             return exit::killed();
         }
         // Stop accepting connections, then drain. Each connection holds a permit, so acquiring them
         // all waits for the last one.
-        self.unserve();
+        self.release_ports();
         self.phase.send_replace(Phase::Draining);
         tokio::select! {
             _ = self.connections.acquire_many(CONNECTIONS_MAX) => exit::code(0),
-            _ = asked(&self.container, Ending::Kill) => exit::killed(),
+            _ = termination_requested(&self.container, TerminationRequest::Kill) => exit::killed(),
             exit = self.failed() => exit,
         }
     }
 
-    fn outside(&self) -> MutexGuard<'_, Vec<OpenPort>> {
-        self.outside.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn unserve(&self) {
+    fn release_ports(&self) {
         // Close the outside ports first, or a new client would loop back to them.
-        self.outside().clear();
-        self.shared.network.unserve(&self.container.id().pod, self);
+        self.outside.lock().clear();
+        self.shared
+            .network
+            .release_ports(&self.container.id().pod, self);
     }
 
     async fn failed(&self) -> Exit {
@@ -305,20 +304,20 @@ impl Service {
         let mut connection = builder.serve_connection(TokioIo::new(stream), service);
         // A client's EOF may be a half-close, and hyper never learns of the full close, so watch
         // `left` as well.
-        let ended = tokio::select! {
+        let finished = tokio::select! {
             biased;
             () = &mut left => return None,
-            ended = poll_fn(|cx| connection.poll_without_shutdown(cx)) => Some(ended),
-            () = Aside::new(self.reached(Phase::Draining)) => None,
+            finished = poll_fn(|cx| connection.poll_without_shutdown(cx)) => Some(finished),
+            () = PollOnWake::new(self.reached(Phase::Draining)) => None,
         };
-        if ended.is_none() {
+        if finished.is_none() {
             exchanges.drain();
             Pin::new(&mut connection).graceful_shutdown();
             tokio::select! {
                 biased;
                 () = &mut left => return None,
                 _ = poll_fn(|cx| connection.poll_without_shutdown(cx)) => {}
-                () = Aside::new(self.reached(Phase::Closed)) => return None,
+                () = PollOnWake::new(self.reached(Phase::Closed)) => return None,
             }
         }
         let Parts { io, read_buf, .. } = connection.into_parts();
@@ -328,7 +327,9 @@ impl Service {
         }
         // An HTTP/2 client shows up as an HTTP/1.1 parse error, with the preface still in the
         // buffer.
-        if ended.is_some_and(|ended| ended.is_err()) && read_buf.starts_with(http2::PREFACE) {
+        if finished.is_some_and(|finished| finished.is_err())
+            && read_buf.starts_with(http2::PREFACE)
+        {
             // Boxed, so that HTTP/1.1 connections do not reserve space for this future.
             Box::pin(self.http2_connection(read_buf, Box::new(stream), from)).await;
         } else {
@@ -352,7 +353,11 @@ impl Service {
                 let permit = Arc::clone(&service.streams).try_acquire_owned().ok();
                 join_cookies(request.headers_mut());
                 let response = match permit {
-                    Some(_) => service.respond(request.map(Asked::of_stream), from).await,
+                    Some(_) => {
+                        service
+                            .respond(request.map(RequestBody::of_stream), from)
+                            .await
+                    }
                     None => plain(
                         StatusCode::SERVICE_UNAVAILABLE,
                         "the service has too many open requests\n",
@@ -365,18 +370,18 @@ impl Service {
             pin!(http2::server().serve_connection(http2::rewound(read, stream), service));
         tokio::select! {
             _ = connection.as_mut() => return,
-            () = Aside::new(self.reached(Phase::Draining)) => connection.as_mut().graceful_shutdown(),
+            () = PollOnWake::new(self.reached(Phase::Draining)) => connection.as_mut().graceful_shutdown(),
         }
         tokio::select! {
             _ = connection => {}
-            () = Aside::new(self.reached(Phase::Closed)) => {}
+            () = PollOnWake::new(self.reached(Phase::Closed)) => {}
         }
     }
 
     /// Handles one request.
     async fn respond(
         self: &Arc<Self>,
-        request: Request<Asked>,
+        request: Request<RequestBody>,
         from: Option<SocketAddr>,
     ) -> Response<WasiBody> {
         if request.uri().authority().is_none()
@@ -392,9 +397,9 @@ impl Service {
             // Boxed, so that requests to ordinary services do not reserve space for this future.
             Box::pin(self.respond_by_route(application, request, from)).await
         } else if self.reuses_instances() {
-            self.respond_among_others(request).await
+            self.respond_pooled(request).await
         } else {
-            self.respond_alone(request, None).await
+            self.respond_unpooled(request, None).await
         }
     }
 
@@ -406,20 +411,20 @@ impl Service {
     }
 
     /// Handles a request with a pooled instance.
-    async fn respond_among_others(
+    async fn respond_pooled(
         self: &Arc<Self>,
-        mut request: Request<Asked>,
+        mut request: Request<RequestBody>,
     ) -> Response<WasiBody> {
         if !name_host(&mut request) {
             return plain(StatusCode::BAD_REQUEST, "invalid Host header\n");
         }
         let is_head = request.method() == http::Method::HEAD;
         let outcome = Outcome::of(self, &request);
-        let (ticket, is_short) = self.pool.ask(request);
-        if is_short {
+        let (ticket, needs_instance) = self.pool.enqueue(request);
+        if needs_instance {
             self.more();
         }
-        outcome.answer(ticket.answer(is_head).await)
+        outcome.respond(ticket.response(is_head).await)
     }
 
     /// Starts a pooled instance.
@@ -442,24 +447,24 @@ impl Service {
             Arc::clone(&worker),
             Arc::clone(self),
         );
-        let guest = Arc::clone(self).noting(guest, permit);
-        let guest = Seen::new(guest, Arc::clone(&worker), Arc::clone(self));
+        let guest = Arc::clone(self).run_and_record(guest, permit);
+        let guest = Tracked::new(guest, Arc::clone(&worker), Arc::clone(self));
         let guest = Sliced::new(
             guest,
             Arc::clone(&self.container.account),
             self.shared.slicing.clone(),
         );
-        let at_work = AtWork {
+        let at_work = WorkerGuard {
             worker,
             service: Arc::clone(self),
         };
         self.shared.services.spawn(async move {
-            let AtWork { worker, service } = &at_work;
+            let WorkerGuard { worker, service } = &at_work;
             tokio::select! {
                 biased;
-                () = Aside::new(service.reached(Phase::Closed)) => {}
-                overdue = Aside::new(worker.abandoned()) => if let Some(why) = overdue {
-                    service.container.stderr(&service.shared).line(&why);
+                () = PollOnWake::new(service.reached(Phase::Closed)) => {}
+                overdue = PollOnWake::new(worker.abandoned()) => if let Some(reason) = overdue {
+                    service.container.stderr(&service.shared).line(&reason);
                 },
                 () = guest => {}
             }
@@ -467,9 +472,9 @@ impl Service {
     }
 
     /// Handles a request with a fresh instance. Waits for a permit if none is given.
-    async fn respond_alone(
+    async fn respond_unpooled(
         self: &Arc<Self>,
-        request: Request<Asked>,
+        request: Request<RequestBody>,
         permit: Option<Permit>,
     ) -> Response<WasiBody> {
         let permit = if permit.is_some() {
@@ -490,7 +495,7 @@ impl Service {
             Ok(store) => store,
             Err(error) => return self.broken(&error),
         };
-        let guest = Arc::clone(self).noting(handle(store, code, request, sender), permit);
+        let guest = Arc::clone(self).run_and_record(handle(store, code, request, sender), permit);
         let guest = Sliced::new(
             guest,
             Arc::clone(&self.container.account),
@@ -500,21 +505,21 @@ impl Service {
         let task = self.shared.services.spawn(async move {
             tokio::select! {
                 biased;
-                () = Aside::new(service.reached(Phase::Closed)) => {}
+                () = PollOnWake::new(service.reached(Phase::Closed)) => {}
                 () = guest => {}
             }
         });
         // If the client disconnects before the response arrives, abort the guest.
         let guard = AbortOnDrop(Some(task.abort_handle()));
-        let answer = receiver.await.ok();
-        if answer.is_some() {
+        let handler_result = receiver.await.ok();
+        if handler_result.is_some() {
             guard.keep();
         }
-        outcome.answer(answer)
+        outcome.respond(handler_result)
     }
 
     /// Runs an instance and records its failure here, because the waiting client may leave at once.
-    async fn noting(
+    async fn run_and_record(
         self: Arc<Self>,
         guest: impl Future<Output = wasmtime::Result<()>>,
         _permit: Permit,
@@ -538,7 +543,7 @@ impl Service {
     }
 }
 
-impl Busy for Arc<Service> {
+impl PoolOwner for Arc<Service> {
     fn pool(&self) -> &Pool {
         &self.pool
     }
@@ -564,7 +569,7 @@ impl Busy for Arc<Service> {
             service.waits_for_permit.store(false, Ordering::Release);
             match permit {
                 // An existing instance may have emptied the queue during the wait.
-                Some(permit) if service.pool.is_short() => service.start(permit),
+                Some(permit) if service.pool.needs_instance() => service.start(permit),
                 Some(_) => {}
                 None => service.pool.refuse(),
             }
@@ -588,16 +593,16 @@ impl Drop for AbortOnDrop {
     }
 }
 
-type Answer = oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>;
+type ResponseSender = oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>;
 
 /// The instance for one request. If it is dropped before its handler returns, it aborts the
 /// response, so that the client can tell that it is incomplete.
-struct Handling {
+struct RequestInstance {
     store: Store<Guest>,
     has_returned: bool,
 }
 
-impl Drop for Handling {
+impl Drop for RequestInstance {
     fn drop(&mut self) {
         charge_last_fuel(&self.store);
         if !self.has_returned {
@@ -609,19 +614,19 @@ impl Drop for Handling {
 async fn handle(
     store: Store<Guest>,
     code: Arc<Code>,
-    request: Request<Asked>,
-    answer: Answer,
+    request: Request<RequestBody>,
+    response_sender: ResponseSender,
 ) -> wasmtime::Result<()> {
     let Some(Handler::Wasi2(handler)) = code.handler() else {
         return Err(wasmtime::Error::msg(
             "the program has no handler of WASI 0.2",
         ));
     };
-    let mut handling = Handling {
+    let mut handling = RequestInstance {
         store,
         has_returned: false,
     };
-    let Handling {
+    let RequestInstance {
         store,
         has_returned,
     } = &mut handling;
@@ -629,7 +634,10 @@ async fn handle(
         .data_mut()
         .http()
         .new_incoming_request(Scheme::Http, request)?;
-    let out = store.data_mut().http().new_response_outparam(answer)?;
+    let out = store
+        .data_mut()
+        .http()
+        .new_response_outparam(response_sender)?;
     let proxy = handler.instantiate_async(&mut *store).await?;
     proxy
         .wasi_http_incoming_handler()
@@ -641,7 +649,7 @@ async fn handle(
 
 /// Copies the `Host` header into the request's URI, where WASI 0.3 handlers look for it. Returns
 /// `false` if the host is invalid.
-fn name_host(request: &mut Request<Asked>) -> bool {
+fn name_host(request: &mut Request<RequestBody>) -> bool {
     let mut parts = request.uri().clone().into_parts();
     parts.scheme.get_or_insert(http::uri::Scheme::HTTP);
     if parts.authority.is_none() {

@@ -8,11 +8,11 @@ use tokio::sync::watch;
 /// Admission control for the compilations of all nodes in a process. It admits everything until the
 /// first measurement of the machine.
 #[derive(Debug)]
-pub(crate) struct CompileMemory(watch::Sender<Room>);
+pub(crate) struct CompileMemory(watch::Sender<Budget>);
 
 /// All amounts are bytes.
 #[derive(Clone, Copy, Debug)]
-struct Room {
+struct Budget {
     /// The memory that a compilation could get if no guest or other program held any.
     most: u64,
     /// The memory that was free at the last measurement.
@@ -22,7 +22,7 @@ struct Room {
     reserved: u64,
 }
 
-impl Room {
+impl Budget {
     fn fits(&self, bytes: u64) -> bool {
         bytes <= self.free.saturating_sub(self.reserved)
     }
@@ -36,7 +36,7 @@ impl Room {
     .needed.div_ceil(1 << 20),
     .most >> 20
 )]
-pub(crate) struct NeverFits {
+pub(crate) struct InsufficientMemory {
     needed: u64,
     most: u64,
 }
@@ -44,13 +44,13 @@ pub(crate) struct NeverFits {
 /// The memory reserved for one running compilation. Dropping it releases the reservation.
 #[derive(Debug)]
 pub(crate) struct Reservation {
-    room: watch::Sender<Room>,
+    budget: watch::Sender<Budget>,
     bytes: u64,
 }
 
 impl CompileMemory {
     pub(super) fn new() -> Self {
-        Self(watch::Sender::new(Room {
+        Self(watch::Sender::new(Budget {
             most: u64::MAX,
             free: u64::MAX,
             reserved: 0,
@@ -60,11 +60,11 @@ impl CompileMemory {
     /// Records a measurement: the bytes that a compilation could get on an idle node, and the bytes
     /// that it can get now.
     pub(super) fn measured(&self, most: u64, free: u64) {
-        self.0.send_modify(|room| {
-            *room = Room {
+        self.0.send_modify(|budget| {
+            *budget = Budget {
                 most,
                 free,
-                ..*room
+                ..*budget
             }
         });
     }
@@ -72,16 +72,16 @@ impl CompileMemory {
     /// Reserves bytes if they are free now.
     pub(crate) fn try_reserve(&self, bytes: u64) -> Option<Reservation> {
         let mut fits = false;
-        self.0.send_if_modified(|room| {
-            fits = room.fits(bytes);
+        self.0.send_if_modified(|budget| {
+            fits = budget.fits(bytes);
             if fits {
-                room.reserved += bytes;
+                budget.reserved += bytes;
             }
             // Do not notify waiters, since there is now less room rather than more.
             false
         });
         fits.then(|| Reservation {
-            room: self.0.clone(),
+            budget: self.0.clone(),
             bytes,
         })
     }
@@ -92,20 +92,20 @@ impl CompileMemory {
         &self,
         bytes: u64,
         on_wait: impl Fn(u64),
-    ) -> Result<(), NeverFits> {
+    ) -> Result<(), InsufficientMemory> {
         let mut changes = self.0.subscribe();
         loop {
-            let room = *changes.borrow_and_update();
-            if room.fits(bytes) {
+            let budget = *changes.borrow_and_update();
+            if budget.fits(bytes) {
                 return Ok(());
             }
-            if bytes > room.most {
-                return Err(NeverFits {
+            if bytes > budget.most {
+                return Err(InsufficientMemory {
                     needed: bytes,
-                    most: room.most,
+                    most: budget.most,
                 });
             }
-            on_wait(room.free.saturating_sub(room.reserved));
+            on_wait(budget.free.saturating_sub(budget.reserved));
             // `self` holds the sender, so the channel stays open.
             let _ = changes.changed().await;
         }
@@ -120,7 +120,8 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.room.send_modify(|room| room.reserved -= self.bytes);
+        self.budget
+            .send_modify(|budget| budget.reserved -= self.bytes);
     }
 }
 
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_compilation_waits_until_the_first_has_given_its_memory_back() {
+    fn a_second_compilation_waits_until_the_first_releases_its_memory() {
         let memory = CompileMemory::new();
         memory.measured(100, 80);
         let first = memory.try_reserve(50).unwrap();

@@ -17,7 +17,9 @@ const RETRY: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub(crate) struct Limiter(pub(crate) InstanceMemory);
 
-async fn patiently(mut grow: impl FnMut() -> wasmtime::Result<bool>) -> wasmtime::Result<bool> {
+async fn grow_with_retry(
+    mut grow: impl FnMut() -> wasmtime::Result<bool>,
+) -> wasmtime::Result<bool> {
     let mut waited = Duration::ZERO;
     loop {
         let grown = grow();
@@ -41,7 +43,7 @@ impl ResourceLimiterAsync for Limiter {
         desired: usize,
         most: Option<usize>,
     ) -> wasmtime::Result<bool> {
-        patiently(|| self.0.memory_growing(current, desired, most)).await
+        grow_with_retry(|| self.0.memory_growing(current, desired, most)).await
     }
 
     fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
@@ -54,7 +56,7 @@ impl ResourceLimiterAsync for Limiter {
         desired: usize,
         most: Option<usize>,
     ) -> wasmtime::Result<bool> {
-        patiently(|| self.0.table_growing(current, desired, most)).await
+        grow_with_retry(|| self.0.table_growing(current, desired, most)).await
     }
 
     fn table_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {

@@ -6,7 +6,9 @@
 
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::compilations::CompileMemory;
 use super::{MemoryAccount, MemoryExceeded, reserve};
@@ -74,19 +76,19 @@ impl NodeMemory {
         let at_least = resident.saturating_sub(self.used.load(Ordering::Relaxed));
         let own_when_idle = resident.min(OWN_BYTES).min(capacity / 8);
         let own = at_least.max(own_when_idle);
-        let kept_free = FREE_BYTES.min(capacity / 16);
-        let room = available
+        let headroom = FREE_BYTES.min(capacity / 16);
+        let usable = available
             .saturating_add(resident - own)
-            .saturating_sub(kept_free);
-        let room_when_idle = capacity.saturating_sub(own_when_idle + kept_free);
-        let unused = room.saturating_sub(self.used.load(Ordering::Relaxed));
+            .saturating_sub(headroom);
+        let usable_when_idle = capacity.saturating_sub(own_when_idle + headroom);
+        let unused = usable.saturating_sub(self.used.load(Ordering::Relaxed));
         self.compilations.measured(
-            room_when_idle.saturating_sub(self.eviction_threshold),
+            usable_when_idle.saturating_sub(self.eviction_threshold),
             unused.saturating_sub(self.eviction_threshold),
         );
-        self.limit.store(self.most.min(room), Ordering::Relaxed);
+        self.limit.store(self.most.min(usable), Ordering::Relaxed);
         if self.used.load(Ordering::Relaxed) > self.limit() {
-            self.make_room(None, 0);
+            self.reclaim(None, 0);
         }
     }
 
@@ -94,12 +96,8 @@ impl NodeMemory {
         self.limit.load(Ordering::Relaxed)
     }
 
-    fn killable(&self) -> MutexGuard<'_, Vec<Weak<MemoryAccount>>> {
-        self.killable.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn add(&self, account: &Arc<MemoryAccount>) {
-        let mut killable = self.killable();
+        let mut killable = self.killable.lock();
         // Prune dropped accounts only when the vector would otherwise grow.
         if killable.len() == killable.capacity() {
             killable.retain(|account| account.strong_count() > 0);
@@ -122,7 +120,7 @@ impl NodeMemory {
         if reserve(&self.used, limit, bytes) {
             return Ok(());
         }
-        if !self.make_room(Some(account), bytes) {
+        if !self.reclaim(Some(account), bytes) {
             return Err(MemoryExceeded::Node { limit });
         }
         if !overdraws {
@@ -134,8 +132,8 @@ impl NodeMemory {
 
     /// Kills the guests that are furthest above their requests until `bytes` more will fit. If
     /// `growing` itself would be a victim, this kills nobody and returns `false`.
-    fn make_room(&self, growing: Option<&MemoryAccount>, bytes: u64) -> bool {
-        let killable = self.killable();
+    fn reclaim(&self, growing: Option<&MemoryAccount>, bytes: u64) -> bool {
+        let killable = self.killable.lock();
         let limit = self.limit();
         let mut missing = self
             .used
@@ -201,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn the_guest_furthest_above_its_request_gives_way_and_the_growing_one_waits_for_its_memory() {
+    fn the_guest_furthest_above_its_request_is_killed_and_the_growing_one_waits() {
         let node = Arc::new(NodeMemory::new(100));
         let large = guest(&node, 55, 60);
         let hog = guest(&node, 0, 30);
@@ -245,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_falls_and_rises_with_the_room_that_other_programs_leave() {
+    fn the_limit_follows_the_memory_that_other_processes_leave_free() {
         let node = Arc::new(NodeMemory::new(768 * MIB));
         let hog = guest(&node, 0, 600 * MIB);
         let small = guest(&node, 0, 10 * MIB);

@@ -10,22 +10,22 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 #[derive(Debug)]
 pub(crate) struct Permits {
     free: Arc<Semaphore>,
-    at_most: AtomicUsize,
+    limit: AtomicUsize,
 }
 
 impl Permits {
-    pub(crate) fn new(at_most: usize) -> Self {
+    pub(crate) fn new(limit: usize) -> Self {
         Self {
-            free: Arc::new(Semaphore::new(at_most)),
-            at_most: AtomicUsize::new(at_most),
+            free: Arc::new(Semaphore::new(limit)),
+            limit: AtomicUsize::new(limit),
         }
     }
 
     /// Lowers the number of permits. It never rises.
-    pub(crate) fn lower_to(&self, at_most: usize) {
-        let before = self.at_most.fetch_min(at_most, Ordering::Relaxed);
-        if before > at_most {
-            self.free.forget_permits(before - at_most);
+    pub(crate) fn lower_to(&self, limit: usize) {
+        let before = self.limit.fetch_min(limit, Ordering::Relaxed);
+        if before > limit {
+            self.free.forget_permits(before - limit);
         }
     }
 
@@ -39,7 +39,7 @@ impl Permits {
 
     /// One service's share of the permits.
     fn share(&self) -> usize {
-        self.at_most.load(Ordering::Relaxed).div_ceil(2)
+        self.limit.load(Ordering::Relaxed).div_ceil(2)
     }
 }
 
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_service_that_takes_all_that_it_may_leaves_room_for_others() {
+    async fn a_service_at_its_limit_leaves_permits_for_others() {
         let node = Arc::new(Permits::new(4));
         let greedy = Instances::new(&node);
         let other = Instances::new(&node);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_finds_twice_that_it_can_have_fewer_keeps_these() {
+    fn lowering_the_limit_twice_has_no_further_effect() {
         let node = Arc::new(Permits::new(10));
         let before = Instances::new(&node);
         node.lower_to(4);

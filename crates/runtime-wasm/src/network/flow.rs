@@ -6,10 +6,11 @@
 use std::collections::VecDeque;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use wasmtime_wasi::cli::{IsTerminal, StdinStream, StdoutStream};
 use wasmtime_wasi::p2::{InputStream, OutputStream, Pollable, StreamError, StreamResult};
@@ -27,9 +28,9 @@ pub(crate) struct Flow(Arc<Mutex<State>>);
 struct State {
     bytes: VecDeque<u8>,
     /// The writer has closed the queue.
-    ended: bool,
+    writer_closed: bool,
     /// The reader is gone.
-    deaf: bool,
+    reader_closed: bool,
     waiting: Vec<Waker>,
 }
 
@@ -50,7 +51,7 @@ impl State {
         self.waiting.drain(..).for_each(Waker::wake);
     }
 
-    fn room(&self) -> usize {
+    fn free_capacity(&self) -> usize {
         CAPACITY.saturating_sub(self.bytes.len())
     }
 
@@ -62,34 +63,30 @@ impl State {
 }
 
 impl Flow {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Closes the queue for writing.
     pub(crate) fn end(&self) {
-        let mut state = self.lock();
-        state.ended = true;
+        let mut state = self.0.lock();
+        state.writer_closed = true;
         state.changed();
     }
 
     fn leave(&self) {
-        let mut state = self.lock();
-        state.deaf = true;
+        let mut state = self.0.lock();
+        state.reader_closed = true;
         state.bytes.clear();
         state.changed();
     }
 
     /// Returns how many bytes can be written now, or `None` if the queue is closed.
-    pub(crate) fn room(&self) -> Option<usize> {
-        let state = self.lock();
-        (!state.deaf && !state.ended).then(|| state.room())
+    pub(crate) fn free_capacity(&self) -> Option<usize> {
+        let state = self.0.lock();
+        (!state.reader_closed && !state.writer_closed).then(|| state.free_capacity())
     }
 
     /// Writes without checking for room, which is the caller's responsibility.
     pub(crate) fn put(&self, bytes: &[u8]) {
-        let mut state = self.lock();
-        if !state.deaf && !state.ended {
+        let mut state = self.0.lock();
+        if !state.reader_closed && !state.writer_closed {
             state.bytes.extend(bytes);
             state.changed();
         }
@@ -98,8 +95,8 @@ impl Flow {
     /// Waits until there is room or the reader is gone.
     pub(crate) async fn writable(&self) {
         std::future::poll_fn(|context| {
-            let mut state = self.lock();
-            if state.deaf || state.ended || state.room() > 0 {
+            let mut state = self.0.lock();
+            if state.reader_closed || state.writer_closed || state.free_capacity() > 0 {
                 return Poll::Ready(());
             }
             state.wait(context.waker());
@@ -109,24 +106,24 @@ impl Flow {
     }
 
     /// Returns whether `bytes` fit or the queue is closed. If not, registers the waker.
-    pub(crate) fn poll_room(&self, context: &Context<'_>, bytes: usize) -> bool {
-        let mut state = self.lock();
-        let there = state.deaf || state.ended || state.room() >= bytes;
-        if !there {
+    pub(crate) fn poll_capacity(&self, context: &Context<'_>, bytes: usize) -> bool {
+        let mut state = self.0.lock();
+        let is_ready = state.reader_closed || state.writer_closed || state.free_capacity() >= bytes;
+        if !is_ready {
             state.wait(context.waker());
         }
-        there
+        is_ready
     }
 
     /// Drains the queue.
     #[cfg(test)]
     pub(crate) fn taken(&self) -> Vec<u8> {
-        self.lock().take(usize::MAX).to_vec()
+        self.0.lock().take(usize::MAX).to_vec()
     }
 
     fn poll_take(&self, context: &Context<'_>, count: usize) -> Poll<Bytes> {
-        let mut state = self.lock();
-        if state.bytes.is_empty() && !state.ended {
+        let mut state = self.0.lock();
+        if state.bytes.is_empty() && !state.writer_closed {
             state.wait(context.waker());
             return Poll::Pending;
         }
@@ -134,11 +131,11 @@ impl Flow {
     }
 
     fn poll_put(&self, context: &Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let mut state = self.lock();
-        if state.deaf || state.ended {
+        let mut state = self.0.lock();
+        if state.reader_closed || state.writer_closed {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
-        let count = state.room().min(bytes.len());
+        let count = state.free_capacity().min(bytes.len());
         if count == 0 && !bytes.is_empty() {
             state.wait(context.waker());
             return Poll::Pending;
@@ -249,8 +246,8 @@ impl StdinStream for GuestIn {
 
 impl InputStream for GuestIn {
     fn read(&mut self, size: usize) -> StreamResult<Bytes> {
-        let mut state = self.flow.lock();
-        if state.bytes.is_empty() && state.ended {
+        let mut state = self.flow.0.lock();
+        if state.bytes.is_empty() && state.writer_closed {
             return Err(StreamError::Closed);
         }
         Ok(state.take(size))
@@ -264,8 +261,8 @@ impl Pollable for GuestIn {
         Self: 'future,
     {
         Box::pin(std::future::poll_fn(|context| {
-            let mut state = self.flow.lock();
-            if !state.bytes.is_empty() || state.ended {
+            let mut state = self.flow.0.lock();
+            if !state.bytes.is_empty() || state.writer_closed {
                 return Poll::Ready(());
             }
             state.wait(context.waker());
@@ -300,7 +297,7 @@ pub(crate) struct GuestOut {
 impl GuestOut {
     pub(crate) fn put(&self, bytes: &[u8]) {
         if self.terminal {
-            self.flow.put(&with_returns(bytes));
+            self.flow.put(&to_crlf(bytes));
         } else {
             self.flow.put(bytes);
         }
@@ -308,7 +305,7 @@ impl GuestOut {
 }
 
 /// Adds carriage returns to a program's output, as a terminal does.
-pub(crate) fn with_returns(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn to_crlf(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + bytes.len() / 8);
     for byte in bytes {
         if *byte == b'\n' {
@@ -346,7 +343,7 @@ impl OutputStream for GuestOut {
     }
 
     fn check_write(&mut self) -> StreamResult<usize> {
-        self.flow.room().ok_or(StreamError::Closed)
+        self.flow.free_capacity().ok_or(StreamError::Closed)
     }
 }
 
@@ -370,13 +367,13 @@ impl AsyncWrite for GuestOut {
             return self.flow.poll_put(context, bytes);
         }
         // Each byte may be a newline, which takes two bytes as CRLF.
-        if !self.flow.poll_room(context, 2) {
+        if !self.flow.poll_capacity(context, 2) {
             return Poll::Pending;
         }
-        let Some(room) = self.flow.room() else {
+        let Some(free_capacity) = self.flow.free_capacity() else {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         };
-        let count = bytes.len().min((room / 2).max(1));
+        let count = bytes.len().min((free_capacity / 2).max(1));
         self.put(&bytes[..count]);
         Poll::Ready(Ok(count))
     }
@@ -449,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn a_terminals_lines_end_with_a_return() {
-        assert_eq!(with_returns(b"a\nb"), b"a\r\nb");
+    fn terminal_lines_end_with_crlf() {
+        assert_eq!(to_crlf(b"a\nb"), b"a\r\nb");
     }
 }

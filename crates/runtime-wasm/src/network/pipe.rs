@@ -19,7 +19,7 @@ const BUFFER: usize = 64 << 10;
 pub(crate) fn pair(exchanges: &Arc<Exchanges>) -> (ByteStream, DuplexStream) {
     let (stream, ours) = tokio::io::duplex(BUFFER);
     (
-        Box::pin(Outside {
+        Box::pin(ClientEnd {
             stream,
             exchanges: Arc::clone(exchanges),
         }),
@@ -28,36 +28,36 @@ pub(crate) fn pair(exchanges: &Arc<Exchanges>) -> (ByteStream, DuplexStream) {
 }
 
 /// The client's end of a connection to a service.
-struct Outside {
+struct ClientEnd {
     stream: DuplexStream,
     exchanges: Arc<Exchanges>,
 }
 
-impl Drop for Outside {
+impl Drop for ClientEnd {
     fn drop(&mut self) {
         self.exchanges.leave();
     }
 }
 
-impl futures_io::AsyncRead for Outside {
+impl futures_io::AsyncRead for ClientEnd {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        let room = bytes.len();
+        let capacity = bytes.len();
         let mut buffer = ReadBuf::new(bytes);
         ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer))?;
         match buffer.filled().len() {
             // Report `Drained` instead of EOF, so that the client knows that its request was never
             // seen.
-            0 if room > 0 && self.exchanges.are_drained() => Poll::Ready(Err(Drained.into())),
+            0 if capacity > 0 && self.exchanges.are_drained() => Poll::Ready(Err(Drained.into())),
             read => Poll::Ready(Ok(read)),
         }
     }
 }
 
-impl futures_io::AsyncWrite for Outside {
+impl futures_io::AsyncWrite for ClientEnd {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -79,9 +79,9 @@ impl futures_io::AsyncWrite for Outside {
 }
 
 /// Adapts a [`ByteStream`] for tokio and hyper.
-pub(crate) struct Inside(pub(crate) ByteStream);
+pub(crate) struct TokioStream(pub(crate) ByteStream);
 
-impl AsyncRead for Inside {
+impl AsyncRead for TokioStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -93,7 +93,7 @@ impl AsyncRead for Inside {
     }
 }
 
-impl AsyncWrite for Inside {
+impl AsyncWrite for TokioStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

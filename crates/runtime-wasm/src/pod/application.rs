@@ -7,16 +7,17 @@ use std::io::{self, Read as _};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use coracle_disk::folders;
+use coracle_disk::directories;
 use coracle_images::{Image, content_name};
 use coracle_runtime::{ContainerSpec, RuntimeEvent, Sandbox};
 use coracle_sandbox::pod_files::one_component;
 
-use super::{PodWorker, blocking, chosen_program};
+use super::error::{ApplicationError, PodError, truncate};
+use super::{PodWorker, blocking, resolve_program};
 use crate::compiler::program::Program;
 use crate::container::guest::environment::{Environment, Stdio};
 use crate::container::platform::{ContainerHandle, Platform};
-use crate::container::{Assembly, Container};
+use crate::container::{ApplicationParts, Container};
 use crate::cpu::account::Account;
 use crate::cpu::slices::Metering;
 use crate::http::application::{Application, ApplicationSource, Component};
@@ -24,7 +25,7 @@ use crate::http::membership::{Membership, Routing};
 use crate::invocation::environment;
 use crate::shared::Shared;
 use crate::volume::{Access, Mounts, PodDir, Preopen, Prepared};
-use crate::wasi::environment::Surroundings;
+use crate::wasi::environment::WasiEnvironment;
 use crate::wasi::stdio::Outputs;
 
 /// The maximum number of components in an application. The image store tracks the same number of
@@ -34,11 +35,9 @@ const COMPONENTS_MAX: usize = 64;
 const DOCUMENT_BYTES_MAX: u64 = 4 << 20;
 /// The maximum number of Events about ignored settings per container.
 const IGNORED_EVENTS_MAX: usize = 16;
-/// The maximum number of characters in a format's message, which may quote the image's contents.
-const SENTENCE_CHARS_MAX: usize = 1_024;
 
 impl PodWorker {
-    /// Creates an application's container. The error is a message for the container's status.
+    /// Creates an application's container.
     pub(super) async fn application(
         &self,
         sandbox: &Sandbox,
@@ -47,18 +46,21 @@ impl PodWorker {
         prepared: Prepared,
         mut account: Account,
         metering: Metering,
-    ) -> Result<Container, String> {
+    ) -> Result<Container, PodError> {
         let shared = &self.shared;
         let env = environment(spec, sandbox, &[]);
         let dir = self.dir()?;
         let mounts = Arc::clone(&prepared.mounts);
         let own = Arc::clone(shared);
-        let wanted = spec.clone();
+        let owned_spec = spec.clone();
         let stored = image.clone();
         let variables = env.clone();
         let application = blocking(move || {
-            let loaded = load(&own, &stored, &wanted, &variables, &dir, &mounts);
-            loaded.map_err(|why| format!("image {:?}: {why:.SENTENCE_CHARS_MAX$}", wanted.image))
+            let loaded = load(&own, &stored, &owned_spec, &variables, &dir, &mounts);
+            loaded.map_err(|cause| PodError::Application {
+                image: owned_spec.image.clone(),
+                cause,
+            })
         })
         .await?;
         // Compile every component first, because that can update the account that they all share.
@@ -67,9 +69,10 @@ impl PodWorker {
             let program = self
                 .handler(spec, image, component, metering, &mut account)
                 .await;
-            programs.push(
-                program.map_err(|why| format!("the component {:.64}: {why}", component.name))?,
-            );
+            programs.push(program.map_err(|cause| PodError::Component {
+                name: component.name.clone(),
+                cause: Box::new(cause),
+            })?);
         }
         let missing: BTreeSet<String> = programs
             .iter()
@@ -80,18 +83,18 @@ impl PodWorker {
         let account = Arc::new(account);
         let outputs = Arc::new(Outputs::new(spec.terminal.tty));
         let platform = Arc::new(Platform::new(&shared.host, spec, &outputs, None)?);
-        for (number, sentence) in application.ignored.iter().enumerate() {
-            let message = format!("{sentence:.SENTENCE_CHARS_MAX$}");
+        for (number, message) in application.ignored.iter().enumerate() {
+            let message = truncate(message);
             platform.log.line(&format!("coracle: {message}"));
             if number < IGNORED_EVENTS_MAX {
-                self.tell(RuntimeEvent::SettingIgnored {
+                self.emit(RuntimeEvent::SettingIgnored {
                     id: spec.id.clone(),
                     message,
                 });
             }
         }
         let container = |program, platform, name, env, mounts, ports, states: Option<_>| {
-            let surroundings = Arc::new(Surroundings {
+            let wasi_env = Arc::new(WasiEnvironment {
                 args: vec![name],
                 env,
                 working_dir: "/".into(),
@@ -100,7 +103,7 @@ impl PodWorker {
             let environment = Environment {
                 states: states.as_ref().map(Arc::downgrade),
                 id: spec.id.clone(),
-                surroundings,
+                wasi_env,
                 stdio: Stdio::default(),
                 outputs: Arc::clone(&outputs),
                 platform,
@@ -113,7 +116,7 @@ impl PodWorker {
                 ports,
                 message,
                 None,
-                (None, states),
+                states,
             )
         };
         let routing = Arc::new(Routing {
@@ -145,7 +148,7 @@ impl PodWorker {
                 &shared.host,
                 spec,
                 &outputs,
-                Some((membership, platform.ending.clone())),
+                Some((membership, platform.termination.clone())),
             )?);
             let states = self
                 .states(
@@ -155,7 +158,7 @@ impl PodWorker {
                 .await?;
             let mut mounts = Mounts::default();
             mounts.preopens.extend(root.map(|root| Preopen {
-                folder: root.into(),
+                directory: root.into(),
                 guest: "/".into(),
                 read_only: true,
             }));
@@ -174,8 +177,8 @@ impl PodWorker {
         let first = Arc::clone(&programs[0]);
         let name = spec.id.container.clone();
         let mounts = Arc::clone(&prepared.mounts);
-        let whole = container(first, platform, name, env, mounts, application.ports, None);
-        Ok(whole.with_application(Assembly {
+        let parent = container(first, platform, name, env, mounts, application.ports, None);
+        Ok(parent.with_application(ApplicationParts {
             routing,
             components,
         }))
@@ -189,14 +192,15 @@ impl PodWorker {
         component: &Component,
         metering: Metering,
         account: &mut Account,
-    ) -> Result<Arc<Program>, String> {
-        let file = content_name(&component.program).ok_or("its program has no SHA-256 digest")?;
-        let chosen = chosen_program(&self.shared, image.clone(), &file, "/", &[]).await?;
+    ) -> Result<Arc<Program>, PodError> {
+        let file = content_name(&component.program).ok_or(PodError::InvalidDigest)?;
+        let chosen = resolve_program(&self.shared, image.clone(), &file, "/", &[]).await?;
         let program = self.program(spec, &chosen, metering, account).await?;
         let code = program.code();
-        code.linked.as_ref().map_err(String::clone)?;
-        code.handler()
-            .ok_or("it exports no handler of wasi:http 0.2 or 0.3")?;
+        code.linked
+            .as_ref()
+            .map_err(|error| PodError::Link(error.clone()))?;
+        code.handler().ok_or(PodError::NoHttpHandler)?;
         Ok(program)
     }
 }
@@ -209,60 +213,64 @@ fn load(
     env: &[(String, String)],
     dir: &PodDir,
     files: &Mounts,
-) -> Result<Application, String> {
+) -> Result<Application, ApplicationError> {
     let described = image
         .config
         .application
         .as_ref()
-        .ok_or("it is no application")?;
+        .ok_or(ApplicationError::NotAnApplication)?;
     let format = shared
         .compiler
         .formats
         .iter()
         .find(|format| format.media_type() == described.media_type);
-    let format = format.ok_or_else(|| {
-        let kind = &described.media_type;
-        format!("it is an application of type {kind:?}, and this node's program has not added that format")
-    })?;
+    let format =
+        format.ok_or_else(|| ApplicationError::UnknownFormat(described.media_type.clone()))?;
     let contents = shared
         .images
         .files(image)
-        .ok_or("it was removed meanwhile")?;
+        .ok_or(ApplicationError::ImageRemoved)?;
     let content =
         |digest: &str| Some(contents.join(content_name(digest)?)).filter(|path| path.is_file());
     let description = content(&described.digest)
         .ok_or(io::ErrorKind::NotFound.into())
         .and_then(File::open);
     let description = description
-        .and_then(whole)
-        .map_err(|error| format!("its description: {error}"))?;
+        .and_then(read_document)
+        .map_err(ApplicationError::ReadDescription)?;
     // Keep this outside the containers' directories, because an image's files do not count toward
     // the pod's disk usage.
-    let folder = dir
+    let directory = dir
         .0
         .join("components")
         .join(one_component(&spec.id.container)?);
-    let emptied = folders::remove_dir(&folder).and_then(|()| folders::create_private_dir(&folder));
-    emptied.map_err(|error| format!("make the folder of its components: {error}"))?;
+    let emptied = directories::remove_dir(&directory)
+        .and_then(|()| directories::create_private_dir(&directory));
+    emptied.map_err(ApplicationError::CreateDirectory)?;
     let mounts: Vec<String> = spec.mounts.iter().map(|mount| mount.path.clone()).collect();
-    let application = format.load(&ApplicationSource {
-        description: &description,
-        content: &content,
-        folder: &folder,
-        env,
-        ports: &spec.ports,
-        mounts: &mounts,
-        read: &|path: &Path| whole(files.locate(path, Access::Follow)?.open_file()?.into_std()),
-    })?;
+    let application = format
+        .load(&ApplicationSource {
+            description: &description,
+            content: &content,
+            directory: &directory,
+            env,
+            ports: &spec.ports,
+            mounts: &mounts,
+            read: &|path: &Path| {
+                read_document(files.locate(path, Access::Follow)?.open_file()?.into_std())
+            },
+        })
+        .map_err(ApplicationError::Format)?;
     match application.components.len() {
         1..=COMPONENTS_MAX => Ok(application),
-        count => Err(format!(
-            "it has {count} components to serve, and needs from 1 to {COMPONENTS_MAX}"
-        )),
+        count => Err(ApplicationError::ComponentCount {
+            count,
+            limit: COMPONENTS_MAX,
+        }),
     }
 }
 
-fn whole(file: File) -> io::Result<Vec<u8>> {
+fn read_document(file: File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     // Read one extra byte to tell a file at the limit from one above it.
     if file.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > DOCUMENT_BYTES_MAX {

@@ -2,11 +2,13 @@
 //! component's sockets must also be allowed by its router.
 
 use std::collections::VecDeque;
+use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
-use coracle_api::annotations::outgoing::{ALLOWED_HOSTS, AllowedHosts, Transport};
+use coracle_api::annotations::outgoing::{ALLOWED_HOSTS, AllowedHosts, AnnotationError, Transport};
 use coracle_runtime::ContainerSpec;
+use parking_lot::Mutex;
 
 use crate::http::application::SocketUse;
 use crate::http::membership::Membership;
@@ -14,6 +16,11 @@ use crate::wasi::stdio::Log;
 
 /// The number of lookup results that a container remembers. New results evict the oldest.
 const RESOLVED_MAX: usize = 256;
+
+/// The pod's annotation of allowed hosts is malformed.
+#[derive(Debug, thiserror::Error)]
+#[error("the pod's annotation {ALLOWED_HOSTS}: {0}")]
+pub(crate) struct InvalidAllowedHosts(AnnotationError);
 
 /// The host filter of one container. WASI's errors carry no message, so the filter explains each
 /// rejection in the container's log.
@@ -34,15 +41,14 @@ impl HostFilter {
         spec: &ContainerSpec,
         component: Option<Arc<Membership>>,
         log: Log,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, InvalidAllowedHosts> {
         let allowed = spec
             .pod
             .annotations
             .get(ALLOWED_HOSTS)
             .map(|text| AllowedHosts::parse(text))
             .transpose();
-        let allowed =
-            allowed.map_err(|why| format!("the pod's annotation {ALLOWED_HOSTS}: {why}"))?;
+        let allowed = allowed.map_err(InvalidAllowedHosts)?;
         Ok(Self {
             allowed,
             component,
@@ -75,7 +81,8 @@ impl HostFilter {
         let address = to.ip().to_canonical();
         allow(&address.to_string())
             || self
-                .resolved()
+                .resolved
+                .lock()
                 .iter()
                 .any(|(found, name)| *found == address && allow(name))
             || self.refuse(&format!("a socket to {to}"))
@@ -86,7 +93,7 @@ impl HostFilter {
     pub(crate) fn router_allows(
         &self,
         to: SocketAddr,
-        wanted: fn(&str, u16) -> SocketUse<'_>,
+        socket_use: fn(&str, u16) -> SocketUse<'_>,
     ) -> bool {
         let Some(component) = &self.component else {
             return true;
@@ -95,14 +102,15 @@ impl HostFilter {
             component
                 .routing
                 .router
-                .socket(component.index, wanted(host, to.port()))
+                .socket(component.index, socket_use(host, to.port()))
         };
         let address = to.ip().to_canonical();
         let is_by_name = self
-            .resolved()
+            .resolved
+            .lock()
             .iter()
             .any(|(found, name)| *found == address && check(name).is_ok());
-        is_by_name || self.obey(check(&address.to_string()))
+        is_by_name || self.enforce(check(&address.to_string()))
     }
 
     /// Whether the guest may look up a name.
@@ -114,7 +122,7 @@ impl HostFilter {
             || name == "localhost"
             || self.refuse(&format!("the lookup of {name:?}"));
         let of_router = |own: &Arc<Membership>| {
-            self.obey(
+            self.enforce(
                 own.routing
                     .router
                     .socket(own.index, SocketUse::Lookup(name)),
@@ -123,26 +131,22 @@ impl HostFilter {
         of_pod && self.component.as_ref().is_none_or(of_router)
     }
 
-    fn obey(&self, decision: Result<(), String>) -> bool {
+    fn enforce(&self, decision: Result<(), Box<dyn Error + Send + Sync>>) -> bool {
         decision
-            .inspect_err(|why| self.log.line(&format!("coracle: {why}")))
+            .inspect_err(|reason| self.log.line(&format!("coracle: {reason}")))
             .is_ok()
     }
 
     /// Remembers the result of an allowed lookup.
-    pub(crate) fn note_lookup(&self, name: &str, addresses: &[IpAddr]) {
+    pub(crate) fn record_lookup(&self, name: &str, addresses: &[IpAddr]) {
         if self.allowed.is_none() && self.component.is_none() {
             return;
         }
-        let mut resolved = self.resolved();
+        let mut resolved = self.resolved.lock();
         resolved.retain(|(address, own)| own != name || !addresses.contains(address));
         resolved.extend(addresses.iter().map(|address| (*address, name.to_owned())));
         let excess = resolved.len().saturating_sub(RESOLVED_MAX);
         resolved.drain(..excess);
-    }
-
-    fn resolved(&self) -> MutexGuard<'_, VecDeque<(IpAddr, String)>> {
-        self.resolved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn refuse(&self, what: &str) -> bool {

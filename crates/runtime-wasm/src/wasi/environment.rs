@@ -5,7 +5,7 @@
 //! directory takes two system calls. A module gets them up front.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use wasmtime::component::{Linker, Resource, ResourceTable};
 use wasmtime_wasi::filesystem::{Descriptor, WasiFilesystemView as _};
@@ -33,16 +33,16 @@ fn perms(preopen: &Preopen) -> FsPerms {
 
 /// The environment that all instances of a container share.
 #[derive(Clone, Debug)]
-pub(crate) struct Surroundings {
+pub(crate) struct WasiEnvironment {
     pub(crate) args: Vec<String>,
     pub(crate) env: Vec<(String, String)>,
     pub(crate) working_dir: String,
     pub(crate) mounts: Arc<Mounts>,
 }
 
-impl Surroundings {
+impl WasiEnvironment {
     /// Builds the WASI context for a module, which gets everything up front.
-    pub(crate) fn furnish(
+    pub(crate) fn configure(
         &self,
         mut builder: WasiCtxBuilder,
         files: &OpenFiles,
@@ -51,7 +51,7 @@ impl Surroundings {
         let mut permits = Vec::new();
         for preopen in &self.mounts.preopens {
             permits.push(files.acquire()?);
-            builder.preopened_dir(&preopen.folder.host, &preopen.guest, perms(preopen))?;
+            builder.preopened_dir(&preopen.directory.host, &preopen.guest, perms(preopen))?;
         }
         let mut wasi = builder.build_p1();
         let mut preopens = Vec::new();
@@ -63,7 +63,7 @@ impl Surroundings {
         for (((dir, _), permit), preopen) in opened.zip(&self.mounts.preopens) {
             let dir = wasi.ctx().table.delete(dir)?;
             permit.keep_for(file_of(&dir));
-            preopens.push((dir, Metered::Directory(preopen.folder.meter.clone())));
+            preopens.push((dir, Metered::Directory(preopen.directory.meter.clone())));
         }
         Ok((wasi, ModuleFiles::new(preopens)))
     }
@@ -76,18 +76,14 @@ impl Surroundings {
         files: &OpenFiles,
     ) -> wasmtime::Result<Vec<(Resource<Descriptor>, String)>> {
         let open = |preopen: &Preopen| {
-            let dir = preopen.folder.open().map_err(|error| {
+            let dir = preopen.directory.open().map_err(|error| {
                 wasmtime::Error::new(error)
                     .context(format!("cannot open the volume at {}", preopen.guest))
             })?;
-            let mut dir = filesystem::folder(dir, preopen.read_only, true);
+            let mut dir = filesystem::directory(dir, preopen.read_only, true);
             // Instances share one descriptor, so that a service's open requests do not use up its
             // pod's budget.
-            let mut in_use = preopen
-                .folder
-                .in_use
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut in_use = preopen.directory.in_use.lock();
             if let Some(shared) = in_use.upgrade() {
                 dir.dir = shared;
             } else {
@@ -97,7 +93,7 @@ impl Surroundings {
             let handle = table.push(Descriptor::Dir(dir))?;
             meters.insert(
                 handle.rep(),
-                Metered::Directory(preopen.folder.meter.clone()),
+                Metered::Directory(preopen.directory.meter.clone()),
             );
             Ok((handle, preopen.guest.clone()))
         };
@@ -124,13 +120,13 @@ fn add_to_linker(
     linker.allow_shadowing(true);
     let mut environment = linker.instance(&format!("wasi:cli/environment@{version}"))?;
     environment.func_wrap("get-environment", |guest, (): ()| {
-        Ok((guest.data().surroundings.env.clone(),))
+        Ok((guest.data().wasi_env.env.clone(),))
     })?;
     environment.func_wrap("get-arguments", |guest, (): ()| {
-        Ok((guest.data().surroundings.args.clone(),))
+        Ok((guest.data().wasi_env.args.clone(),))
     })?;
     environment.func_wrap(working_dir, |guest, (): ()| {
-        Ok((Some(guest.data().surroundings.working_dir.clone()),))
+        Ok((Some(guest.data().wasi_env.working_dir.clone()),))
     })?;
     linker
         .instance(&format!("wasi:cli/exit@{version}"))?
@@ -142,7 +138,7 @@ fn add_to_linker(
             // where it moves to a thread that may block.
             slices::has_files().await;
             let guest = &mut **guest.data_mut();
-            Ok((guest.surroundings.open(
+            Ok((guest.wasi_env.open(
                 guest.wasi.ctx().table,
                 &mut guest.meters,
                 &guest.network.pod.files,

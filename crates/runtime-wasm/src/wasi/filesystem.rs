@@ -38,26 +38,26 @@ macro_rules! own_calls {
     ($link:ident) => {
         $link!("set-size" (file: Handle, size: u64), |guest| writer(guest, &file)?.set_len(size)?);
         $link!("create-directory-at" (dir: Handle, path: String), |guest| {
-            NameChange::CreateDirectory(path_at(guest, &dir, path)?).carry_out(&guest.surroundings.mounts)?;
+            NameChange::CreateDirectory(path_at(guest, &dir, path)?).execute(&guest.wasi_env.mounts)?;
         });
         $link!("symlink-at" (dir: Handle, target: String, path: String), |guest| {
-            NameChange::Symlink { target, at: path_at(guest, &dir, path)? }.carry_out(&guest.surroundings.mounts)?;
+            NameChange::Symlink { target, at: path_at(guest, &dir, path)? }.execute(&guest.wasi_env.mounts)?;
         });
         $link!("remove-directory-at" (dir: Handle, path: String), |guest| {
-            NameChange::RemoveDirectory(path_at(guest, &dir, path)?).carry_out(&guest.surroundings.mounts)?;
+            NameChange::RemoveDirectory(path_at(guest, &dir, path)?).execute(&guest.wasi_env.mounts)?;
         });
         $link!("unlink-file-at" (dir: Handle, path: String), |guest| {
-            NameChange::Unlink(path_at(guest, &dir, path)?).carry_out(&guest.surroundings.mounts)?;
+            NameChange::Unlink(path_at(guest, &dir, path)?).execute(&guest.wasi_env.mounts)?;
         });
         $link!("rename-at" (dir: Handle, path: String, new_dir: Handle, new_path: String), |guest| {
             let change = NameChange::Rename { from: path_at(guest, &dir, path)?, to: path_at(guest, &new_dir, new_path)? };
-            change.carry_out(&guest.surroundings.mounts)?;
+            change.execute(&guest.wasi_env.mounts)?;
         });
         $link!("link-at" (dir: Handle, flags: PathFlags, path: String, new_dir: Handle, new_path: String), |guest| {
             let from = path_at(guest, &dir, path)?;
             let to = path_at(guest, &new_dir, new_path)?;
             let change = NameChange::Link { from, to, follows: flags.contains(PathFlags::SYMLINK_FOLLOW) };
-            change.carry_out(&guest.surroundings.mounts)?;
+            change.execute(&guest.wasi_env.mounts)?;
         });
     };
 }
@@ -136,7 +136,7 @@ pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     macro_rules! link_own {
         ($name:literal ($($argument:ident: $type:ty),*), |$guest:ident| $work:expr) => {
             types.define(concat!("[method]descriptor.", $name), |mut store, ($($argument,)*): ($($type,)*)| {
-                answer(store.data_mut(), wasi2_code, |$guest| {
+                run_operation(store.data_mut(), wasi2_code, |$guest| {
                     let value = $work;
                     Ok(value)
                 })
@@ -215,7 +215,7 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
             types.define_concurrent(concat!("[method]descriptor.", $name), |store, ($($argument,)*): ($($type,)*)| {
                 Box::pin(async move {
                     store.with(|mut store| {
-                        answer(store.data_mut(), wasi3_code, |$guest| {
+                        run_operation(store.data_mut(), wasi3_code, |$guest| {
                             $work;
                             Ok(())
                         })
@@ -331,7 +331,7 @@ fn entries(
 
 /// Runs a call that the node implements. An `io::Error` from `work` becomes the guest's error code,
 /// and any other error is a trap.
-fn answer<T, E>(
+fn run_operation<T, E>(
     guest: &mut Guest,
     code: fn(&Platform, &io::Error) -> E,
     work: impl FnOnce(&mut Guest) -> wasmtime::Result<T>,
@@ -416,11 +416,11 @@ impl Call {
         access: Access,
     ) -> wasmtime::Result<(Handle, String)> {
         let path = path_at(guest, &dir, path)?;
-        if guest.surroundings.mounts.is_plain() {
+        if guest.wasi_env.mounts.is_plain() {
             self.meter = path.meter;
             return Ok((dir, path.path));
         }
-        let found = for_wasmtime(path.locate(&guest.surroundings.mounts, access)?, true)?;
+        let found = for_wasmtime(path.locate(&guest.wasi_env.mounts, access)?, true)?;
         self.meter = found.meter;
         // wasmtime takes the directory as a resource, so keep it in the guest's table until
         // `finish`.
@@ -441,7 +441,7 @@ impl Call {
             return Ok(Open::ByWasmtime { dir, path });
         }
         let path = path_at(guest, &dir, path)?;
-        let opened = request.open(&path, &guest.surroundings.mounts)?;
+        let opened = request.open(&path, &guest.wasi_env.mounts)?;
         self.meter = opened.meter;
         let mode = if request.reads {
             OpenMode::READ | OpenMode::WRITE
@@ -495,14 +495,14 @@ fn for_wasmtime(found: Location, blocks: bool) -> io::Result<Resolved> {
         .into_string()
         .map_err(|_| io::Error::from_raw_os_error(coracle_os::errno::EILSEQ))?;
     Ok(Resolved {
-        dir: Descriptor::Dir(folder(found.dir, found.read_only, blocks)),
+        dir: Descriptor::Dir(directory(found.dir, found.read_only, blocks)),
         name,
         meter: found.meter,
     })
 }
 
 /// Wraps an open directory in wasmtime's descriptor type.
-pub(crate) fn folder(dir: cap_std::fs::Dir, read_only: bool, blocks: bool) -> Dir {
+pub(crate) fn directory(dir: cap_std::fs::Dir, read_only: bool, blocks: bool) -> Dir {
     let (perms, mode) = if read_only {
         (FsPerms::ReadOnly, OpenMode::READ)
     } else {

@@ -17,6 +17,42 @@ use crate::container::platform::ContainerHandle;
 use crate::wasi::offers::{self, Calls};
 use crate::wasi::panics;
 
+/// Why a node cannot offer an [`Interface`].
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum InterfaceError {
+    #[error("cannot link {}: {cause:#}", .names.join(", "))]
+    Link {
+        names: Vec<String>,
+        cause: wasmtime::Error,
+    },
+    #[error(
+        "add_to_linker defines no interface {0}; compare the name and version with the WIT file"
+    )]
+    NotDefined(String),
+    #[error("the interface with the state {state} has no name")]
+    Unnamed { state: &'static str },
+    #[error(
+        "the interface name {0:?} must have the form NAMESPACE:PACKAGE/INTERFACE@VERSION, with at \
+         most 62 characters"
+    )]
+    InvalidName(String),
+    #[error("the node already offers {0}, or a compatible version of it")]
+    DuplicateName(String),
+    #[error(
+        "two interfaces have the state {state}; add them as one world, or give each its own type"
+    )]
+    DuplicateState { state: &'static str },
+}
+
+/// The function that creates an interface's state panicked.
+#[derive(Debug, thiserror::Error)]
+#[error("the state of {}: {cause}", .names.join(", "))]
+pub(crate) struct StatePanicked {
+    names: Vec<String>,
+    cause: panics::Panicked,
+}
+
 /// The receiver of a host function. Implement the `Host` traits of `bindgen!` for `Caller<'_, S>`,
 /// where `S` is your state.
 #[derive(Debug)]
@@ -131,7 +167,7 @@ impl Interface {
 
     /// Validates the interfaces by linking them into a scratch linker, and returns the kind of
     /// engine that they need.
-    fn check(&self) -> Result<Calls, String> {
+    fn check(&self) -> Result<Calls, InterfaceError> {
         let link = |is_concurrent| {
             let mut config = Config::new();
             config
@@ -143,8 +179,10 @@ impl Interface {
         // Try the cheaper engine first, and use concurrent calls only if linking fails there.
         let linked = link(false).map(|linker| (linker, Calls::Single));
         let linked = linked.or_else(|_| link(true).map(|linker| (linker, Calls::Concurrent)));
-        let (mut linker, calls) =
-            linked.map_err(|error| format!("cannot link {}: {error:#}", self.names.join(", ")))?;
+        let (mut linker, calls) = linked.map_err(|cause| InterfaceError::Link {
+            names: self.names.clone(),
+            cause,
+        })?;
         // A linker cannot list its names, but it refuses to define one twice. So if defining a name
         // succeeds, that name was missing.
         match self
@@ -152,13 +190,10 @@ impl Interface {
             .iter()
             .find(|name| linker.root().func_wrap(name, |_, (): ()| Ok(())).is_ok())
         {
-            Some(name) => Err(format!(
-                "add_to_linker defines no interface {name}; compare the name and version with the WIT file"
-            )),
-            None if self.names.is_empty() => Err(format!(
-                "the interface with the state {} has no name",
-                self.state_type.1
-            )),
+            Some(name) => Err(InterfaceError::NotDefined(name.clone())),
+            None if self.names.is_empty() => Err(InterfaceError::Unnamed {
+                state: self.state_type.1,
+            }),
             None => Ok(calls),
         }
     }
@@ -173,24 +208,23 @@ struct Entry {
     interface: Interface,
     calls: Calls,
     /// Whether the interface comes from the host program rather than being built in.
-    is_of_host: bool,
+    is_from_host: bool,
 }
 
 impl Interfaces {
     /// Validates the interfaces. The error describes the first problem.
-    pub(crate) fn new(builtin: Vec<Interface>, of_host: Vec<Interface>) -> Result<Self, String> {
+    pub(crate) fn new(
+        builtin: Vec<Interface>,
+        from_host: Vec<Interface>,
+    ) -> Result<Self, InterfaceError> {
         let mut labels: Vec<String> = offers::core().filter_map(|name| label(&name)).collect();
         let mut entries: Vec<Entry> = Vec::new();
         let own = builtin.len();
-        for interface in builtin.into_iter().chain(of_host) {
+        for interface in builtin.into_iter().chain(from_host) {
             for name in &interface.names {
-                let form = "must have the form NAMESPACE:PACKAGE/INTERFACE@VERSION, with at most 62 characters";
-                let label =
-                    label(name).ok_or_else(|| format!("the interface name {name:?} {form}"))?;
+                let label = label(name).ok_or_else(|| InterfaceError::InvalidName(name.clone()))?;
                 if labels.contains(&label) {
-                    return Err(format!(
-                        "the node already offers {name}, or a compatible version of it"
-                    ));
+                    return Err(InterfaceError::DuplicateName(name.clone()));
                 }
                 labels.push(label);
             }
@@ -200,14 +234,12 @@ impl Interfaces {
                 .any(|entry| entry.interface.state_type.0 == interface.state_type.0)
             {
                 let state = interface.state_type.1;
-                return Err(format!(
-                    "two interfaces have the state {state}; add them as one world, or give each its own type"
-                ));
+                return Err(InterfaceError::DuplicateState { state });
             }
             entries.push(Entry {
                 calls: interface.check()?,
                 interface,
-                is_of_host: entries.len() >= own,
+                is_from_host: entries.len() >= own,
             });
         }
         Ok(Self(entries))
@@ -251,14 +283,14 @@ impl Interfaces {
     }
 
     /// Whether this node's host program offers an import.
-    pub(crate) fn is_of_host(&self, import: &str) -> bool {
-        self.entry(import).is_some_and(|entry| entry.is_of_host)
+    pub(crate) fn is_from_host(&self, import: &str) -> bool {
+        self.entry(import).is_some_and(|entry| entry.is_from_host)
     }
 
     /// Whether a function of an import may block its thread.
     pub(crate) fn may_block(&self, import: &str) -> bool {
         self.entry(import)
-            .is_some_and(|entry| entry.is_of_host && entry.interface.may_block)
+            .is_some_and(|entry| entry.is_from_host && entry.interface.may_block)
     }
 
     /// Whether an import requires the pod to have permission.
@@ -278,7 +310,7 @@ impl Interfaces {
         &self,
         imports: &[String],
         container: ContainerHandle,
-    ) -> Result<Arc<States>, String> {
+    ) -> Result<Arc<States>, StatePanicked> {
         let mut imported: Vec<&Interface> = imports
             .iter()
             .filter_map(|name| Some(&self.entry(name)?.interface))
@@ -287,13 +319,10 @@ impl Interfaces {
         imported.sort_by_key(|interface| &interface.names);
         imported.dedup_by_key(|interface| interface.state_type.0);
         let state = |interface: &&Interface| {
-            let made = catch_unwind(AssertUnwindSafe(|| (interface.state)(&container)));
-            made.map_err(|panic| {
-                format!(
-                    "the state of {}: {}",
-                    interface.names.join(", "),
-                    panics::error(&*panic)
-                )
+            let created = catch_unwind(AssertUnwindSafe(|| (interface.state)(&container)));
+            created.map_err(|panic| StatePanicked {
+                names: interface.names.clone(),
+                cause: panics::error(&*panic),
             })
         };
         let all = imported.iter().map(state).collect::<Result<_, _>>()?;

@@ -192,3 +192,6 @@ impl client::HostWithStore<Guest> for HasClient {
         WasiHttp::send(&accessor.with_getter::<WasiHttp>(Guest::http), request).await
     }
 }
+
+#[cfg(test)]
+mod tests;

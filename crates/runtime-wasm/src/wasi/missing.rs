@@ -20,8 +20,8 @@ const LISTED_BYTES_MAX: usize = 3 << 10;
 /// The type of every resource without an implementation. No value of it exists.
 struct Absent;
 
-fn called(name: &str, why: &str) -> wasmtime::Error {
-    wasmtime::format_err!("the guest called the missing import {name}: {why}")
+fn called(name: &str, reason: &str) -> wasmtime::Error {
+    wasmtime::format_err!("the guest called the missing import {name}: {reason}")
 }
 
 /// Adds a trap for each function that a module imports and the linker lacks, and returns their
@@ -39,16 +39,16 @@ pub(crate) fn trap_in_module<T: 'static>(
     linker.allow_shadowing(false);
     for import in module.imports() {
         let name = format!("{}::{}", import.module(), import.name());
-        let why = offers::why_not_module(import.module());
+        let reason = offers::unavailable_module_reason(import.module());
         let ExternType::Func(ty) = import.ty() else {
-            bail!("it imports {name}, which is no function: {why}")
+            bail!("it imports {name}, which is not a function: {reason}")
         };
-        let told = name.clone();
+        let import_name = name.clone();
         // A linker cannot list its names, but it refuses to define one twice. So if this succeeds,
         // the import was missing.
         if linker
             .func_new(import.module(), import.name(), ty, move |_, _, _| {
-                Err(called(&told, &why))
+                Err(called(&import_name, &reason))
             })
             .is_ok()
         {
@@ -92,14 +92,14 @@ pub(crate) fn trap_in_component<T>(
             );
             missing.append(&mut traps.linked);
         } else {
-            let why = offers::why_not(name, offered);
+            let reason = offers::unavailable_reason(name, offered);
             // First shadow whatever the linker has under this name with a dummy function, so that
             // none of it stays callable. The traps then replace the dummy.
             linker
                 .allow_shadowing(true)
                 .root()
                 .func_wrap(name, |_, (): ()| Ok(()))?;
-            traps.link(&mut linker.root(), name, name, &import.ty, &why);
+            traps.link(&mut linker.root(), name, name, &import.ty, &reason);
             missing
                 .extend((!std::mem::take(&mut traps.linked).is_empty()).then(|| name.to_owned()));
         }
@@ -125,9 +125,9 @@ impl Traps<'_> {
         name: &str,
         full: &str,
         item: &ComponentItem,
-        why: &str,
+        reason: &str,
     ) {
-        let texts = (full.to_owned(), why.to_owned());
+        let texts = (full.to_owned(), reason.to_owned());
         let error = move || called(&texts.0, &texts.1);
         let defined = match item {
             ComponentItem::ComponentInstance(instance) => {
@@ -135,7 +135,13 @@ impl Traps<'_> {
                     return;
                 };
                 for (name, export) in instance.exports(self.component.engine()) {
-                    self.link(&mut inner, name, &format!("{full}#{name}"), &export.ty, why);
+                    self.link(
+                        &mut inner,
+                        name,
+                        &format!("{full}#{name}"),
+                        &export.ty,
+                        reason,
+                    );
                 }
                 return;
             }
@@ -159,10 +165,11 @@ impl Traps<'_> {
 
 /// Builds the Event message about an image's missing imports.
 pub(crate) fn message(image: &str, missing: &[String]) -> String {
-    let mut room = LISTED_BYTES_MAX;
+    let mut remaining = LISTED_BYTES_MAX;
     let fits = |name: &&str| {
-        room.checked_sub(name.len() + 2)
-            .inspect(|left| room = *left)
+        remaining
+            .checked_sub(name.len() + 2)
+            .inspect(|left| remaining = *left)
             .is_some()
     };
     let listed: Vec<&str> = missing.iter().map(String::as_str).filter(fits).collect();
@@ -181,11 +188,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_counts_the_names_beyond_its_bound() {
-        let told = message("web", &vec!["a".repeat(1_000); 9]);
+    fn an_event_counts_the_names_beyond_its_limit() {
+        let import_name = message("web", &vec!["a".repeat(1_000); 9]);
         assert!(
-            told.ends_with(" and 6 more") && told.len() < LISTED_BYTES_MAX + 100,
-            "{told}"
+            import_name.ends_with(" and 6 more") && import_name.len() < LISTED_BYTES_MAX + 100,
+            "{import_name}"
         );
     }
 }

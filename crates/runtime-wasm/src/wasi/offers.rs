@@ -183,7 +183,7 @@ const FOREIGN_MODULES: &[(&str, &str)] = &[
     ),
     (
         "env",
-        "what a linker did not find, or what Emscripten brings; build the program for wasm32-wasip1",
+        "a symbol that the linker did not resolve, or part of Emscripten; build the program for wasm32-wasip1",
     ),
     (
         "wbg",
@@ -332,7 +332,7 @@ fn of_module(binary: &[u8]) -> Option<Vec<String>> {
 }
 
 /// Explains why a core module's import from `module` is missing.
-pub(crate) fn why_not_module(module: &str) -> String {
+pub(crate) fn unavailable_module_reason(module: &str) -> String {
     match FOREIGN_MODULES
         .iter()
         .find(|(foreign, _)| *foreign == module)
@@ -346,7 +346,7 @@ pub(crate) fn why_not_module(module: &str) -> String {
 }
 
 /// Explains why a component's import is missing, and suggests the closest offered interface.
-pub(crate) fn why_not(import: &str, offered: &[String]) -> String {
+pub(crate) fn unavailable_reason(import: &str, offered: &[String]) -> String {
     let (path, version) = split(import);
     let Some((package, interface)) = path.split_once('/') else {
         return "this node offers interfaces of packages only".to_owned();
@@ -374,13 +374,14 @@ fn split(name: &str) -> (&str, &str) {
 }
 
 /// Whether two names are the same, apart from compatible versions.
-pub(crate) fn satisfies(offered: &str, wanted: &str) -> bool {
+pub(crate) fn satisfies(offered: &str, requested: &str) -> bool {
     let (path, version) = split(offered);
-    let (wanted_path, wanted_version) = split(wanted);
+    let (requested_path, requested_version) = split(requested);
     let is_compatible = || {
-        compatible_part(version).is_some_and(|part| compatible_part(wanted_version) == Some(part))
+        compatible_part(version)
+            .is_some_and(|part| compatible_part(requested_version) == Some(part))
     };
-    path == wanted_path && (version == wanted_version || is_compatible())
+    path == requested_path && (version == requested_version || is_compatible())
 }
 
 /// Returns the absolute differences between the major, minor and patch numbers of two versions.

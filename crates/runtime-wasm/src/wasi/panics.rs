@@ -16,7 +16,10 @@ pub(crate) fn error(panic: &(dyn Any + Send)) -> Panicked {
         .downcast_ref::<String>()
         .map(String::as_str)
         .or_else(|| panic.downcast_ref().copied());
-    Panicked(text.unwrap_or("the payload is no text").to_owned())
+    Panicked(
+        text.unwrap_or("the panic payload is not a string")
+            .to_owned(),
+    )
 }
 
 /// Runs a guest and catches panics. wasmtime carries a host function's panic across the guest's
@@ -28,5 +31,5 @@ pub(crate) fn caught<T>(
 ) -> impl Future<Output = wasmtime::Result<T>> {
     AssertUnwindSafe(guest)
         .catch_unwind()
-        .map(|ended| ended.unwrap_or_else(|panic| Err(error(&*panic).into())))
+        .map(|outcome| outcome.unwrap_or_else(|panic| Err(error(&*panic).into())))
 }

@@ -26,8 +26,8 @@ use crate::cpu::placement::Spawner;
 use crate::memory::{MemoryAccount, MemoryExceeded};
 use crate::network::{Network, PodNetwork};
 
-pub(crate) use self::lookup::{Lookup, LookupFault};
-pub(crate) use self::tcp::{Accepting, Arrivals, TcpSocket};
+pub(crate) use self::lookup::{Lookup, LookupFailure};
+pub(crate) use self::tcp::{AcceptQueue, Accepting, TcpSocket};
 pub(crate) use self::udp::{Inbox, Mailbox, Port, UdpSocket};
 pub(crate) use self::wasi2::add_to_linker as add_wasi2_to_linker;
 pub(crate) use self::wasi3::add_to_linker as add_wasi3_to_linker;
@@ -108,12 +108,12 @@ impl Family {
 
 /// Why a socket operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Fault {
+pub(crate) enum SocketFailure {
     #[error("invalid argument")]
     InvalidArgument,
     #[error("invalid state")]
     InvalidState,
-    #[error("the pod has as many sockets as it may")]
+    #[error("the pod has reached its socket limit")]
     TooMany,
     #[error("the address is not the pod's")]
     NotBindable,
@@ -139,7 +139,7 @@ pub(crate) enum Fault {
     Exceeded(#[from] MemoryExceeded),
 }
 
-impl From<&OpenError> for Fault {
+impl From<&OpenError> for SocketFailure {
     fn from(error: &OpenError) -> Self {
         match error.kind {
             OpenErrorKind::TimedOut => Self::Timeout,

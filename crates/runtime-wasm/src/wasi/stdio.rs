@@ -2,18 +2,19 @@
 
 use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use coracle_runtime::{ContainerId, LogStream, RuntimeHost};
+use parking_lot::Mutex;
 use tokio::io::AsyncWrite;
 use wasmtime_wasi::cli::{IsTerminal, StdoutStream};
 use wasmtime_wasi::p2::{OutputStream, Pollable, StreamResult};
 
 use crate::cpu::slices;
-use crate::network::flow::{Flow, with_returns};
+use crate::network::flow::{Flow, to_crlf};
 
 /// The maximum size of one write in bytes, which is WASI 0.2's limit for a blocking write. Every
 /// byte could end a line, and logging a line takes about 100 ns.
@@ -30,7 +31,7 @@ pub(crate) struct Outputs {
     pub(crate) terminal: bool,
     any: AtomicBool,
     /// Whether the container has exited. It is read and written under the lock of `attached`.
-    has_ended: AtomicBool,
+    is_closed: AtomicBool,
     attached: Mutex<Vec<(LogStream, Flow)>>,
 }
 
@@ -44,9 +45,9 @@ impl Outputs {
 
     /// Attaches a client to one of the output streams.
     pub(crate) fn add(&self, stream: LogStream, flow: Flow) {
-        let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut attached = self.attached.lock();
         // The container may have exited since the client found it running.
-        if self.has_ended.load(Ordering::Relaxed) {
+        if self.is_closed.load(Ordering::Relaxed) {
             return flow.end();
         }
         if attached.len() >= ATTACHED_MAX {
@@ -62,8 +63,8 @@ impl Outputs {
         if !self.any.load(Ordering::Acquire) {
             return Vec::new();
         }
-        let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
-        attached.retain(|(_, flow)| flow.room().is_some());
+        let mut attached = self.attached.lock();
+        attached.retain(|(_, flow)| flow.free_capacity().is_some());
         self.any.store(!attached.is_empty(), Ordering::Release);
         attached
             .iter()
@@ -74,8 +75,8 @@ impl Outputs {
 
     /// Closes the attached clients' streams, because the container has exited.
     pub(crate) fn end(&self) {
-        let mut attached = self.attached.lock().unwrap_or_else(PoisonError::into_inner);
-        self.has_ended.store(true, Ordering::Relaxed);
+        let mut attached = self.attached.lock();
+        self.is_closed.store(true, Ordering::Relaxed);
         attached.drain(..).for_each(|(_, flow)| flow.end());
     }
 }
@@ -111,13 +112,13 @@ impl Log {
 
     pub(crate) fn put(&self, bytes: &[u8]) {
         if self.outputs.terminal {
-            self.put_as_it_is(&with_returns(bytes));
+            self.put_raw(&to_crlf(bytes));
         } else {
-            self.put_as_it_is(bytes);
+            self.put_raw(bytes);
         }
     }
 
-    fn put_as_it_is(&self, bytes: &[u8]) {
+    fn put_raw(&self, bytes: &[u8]) {
         // List the clients before writing the log. A client that reads the log and then attaches
         // must not get these bytes again.
         let attached = self.outputs.of(self.stream);
@@ -128,11 +129,11 @@ impl Log {
     }
 
     /// Whether every attached client has room for `bytes`. Otherwise registers the waker.
-    pub(crate) fn poll_room(&self, context: &Context<'_>, bytes: usize) -> bool {
+    pub(crate) fn poll_capacity(&self, context: &Context<'_>, bytes: usize) -> bool {
         self.outputs
             .of(self.stream)
             .iter()
-            .all(|flow| flow.poll_room(context, bytes))
+            .all(|flow| flow.poll_capacity(context, bytes))
     }
 
     /// Waits until every attached client has room for more output.
@@ -181,7 +182,7 @@ impl OutputStream for Log {
             .outputs
             .of(self.stream)
             .iter()
-            .filter_map(Flow::room)
+            .filter_map(Flow::free_capacity)
             .fold(WRITE_MAX, usize::min))
     }
 }
@@ -210,7 +211,7 @@ impl AsyncWrite for Log {
     ) -> Poll<io::Result<usize>> {
         ready!(slices::poll_yield(context));
         // An attached client that stops reading blocks the guest.
-        if !self.poll_room(context, 1) {
+        if !self.poll_capacity(context, 1) {
             return Poll::Pending;
         }
         let count = bytes.len().min(WRITE_MAX);

@@ -10,7 +10,7 @@ use coracle_runtime_wasm::WasmOptions;
 use crate::support::{POD, World, block_on, filler, spec};
 
 /// A module that writes `text` to a descriptor and exits.
-fn says(text: &str, descriptor: u32, code: u32) -> String {
+fn prints(text: &str, descriptor: u32, code: u32) -> String {
     format!(
         r#"(module
             (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
@@ -46,10 +46,10 @@ const FIRST_BYTE: &str = r#"(module
 #[test]
 fn output_reaches_the_log_and_the_exit_code_the_agent() {
     let world = World::new();
-    let id = world.launch(&says("hello", 1, 0), |_| {});
+    let id = world.launch(&prints("hello", 1, 0), |_| {});
     assert_eq!(world.exit(&id).code, 0);
     assert_eq!(world.log(&id, "stdout"), "hello");
-    let id = world.launch(&says("no database", 2, 3), |spec| spec.id.instance = 1);
+    let id = world.launch(&prints("no database", 2, 3), |spec| spec.id.instance = 1);
     assert_eq!(world.exit(&id).code, 3);
     assert_eq!(world.log(&id, "stderr"), "no database");
 }
@@ -58,13 +58,13 @@ fn output_reaches_the_log_and_the_exit_code_the_agent() {
 fn an_exit_status_from_126_on_is_the_programs_own() {
     let world = World::new();
     for (instance, (given, code)) in (0..).zip([(126, 126), (u32::MAX, 255)]) {
-        let exit = world.run(&says("", 1, given), |spec| spec.id.instance = instance);
+        let exit = world.run(&prints("", 1, given), |spec| spec.id.instance = instance);
         assert_eq!((exit.code, exit.message), (code, None));
     }
 }
 
 #[test]
-fn a_program_that_cannot_start_within_its_memory_limit_says_how_much_it_asks_for() {
+fn a_program_that_cannot_start_within_its_memory_limit_reports_what_it_needs() {
     let exit = World::new().run(
         r#"(module (memory 257) (func (export "_start")))"#,
         |spec| spec.limits.memory = Some(16 << 20),
@@ -80,9 +80,9 @@ fn a_program_that_cannot_start_within_its_memory_limit_says_how_much_it_asks_for
 /// wasmtime's documentation says that Winch does not support epochs. It does, and the quick start
 /// depends on that.
 #[test]
-fn a_large_image_says_that_it_compiles_and_its_quick_code_can_be_stopped() {
+fn a_large_image_reports_compiling_and_its_quick_code_can_be_stopped() {
     let world = World::new();
-    let spins = says("spins", 1, 0).replace(
+    let spins = prints("spins", 1, 0).replace(
         "(call $exit (i32.const 0))",
         &format!("(loop (br 0)) return {}", filler()),
     );
@@ -102,7 +102,7 @@ fn a_large_image_says_that_it_compiles_and_its_quick_code_can_be_stopped() {
 }
 
 #[test]
-fn a_trap_is_134_and_says_what_it_was() {
+fn a_trap_exits_with_134_and_reports_its_cause() {
     let world = World::new();
     let id = world.launch(r#"(module (func (export "_start") unreachable))"#, |_| {});
     let exit = world.exit(&id);
@@ -112,7 +112,7 @@ fn a_trap_is_134_and_says_what_it_was() {
 }
 
 #[test]
-fn what_is_no_program_is_not_created() {
+fn creating_a_container_from_an_invalid_program_fails() {
     let world = World::new();
     let refusal = |bytes: &[u8], instance| {
         world.runtime.import("guest", bytes).unwrap();
@@ -129,7 +129,7 @@ fn what_is_no_program_is_not_created() {
 }
 
 #[test]
-fn an_absent_image_says_how_to_import_it() {
+fn a_missing_image_explains_how_to_import_it() {
     let mut options = WasmOptions::default();
     options.registries = None;
     let world = World::with(options);
@@ -175,7 +175,7 @@ fn an_absent_image_says_how_to_import_it() {
 }
 
 #[test]
-fn volumes_are_folders_that_guests_open() {
+fn volumes_are_directories_that_guests_open() {
     let world = World::new();
     let file = VolumeFile {
         path: "code".to_owned(),
@@ -214,20 +214,20 @@ fn stopping_a_command_is_143_and_killing_it_137_even_while_it_spins() {
 }
 
 #[test]
-fn removing_a_sandbox_ends_its_containers_and_removes_its_files() {
+fn removing_a_sandbox_terminates_its_containers_and_removes_its_files() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = WasmOptions::default();
     options.state_dir = Some(dir.path().to_owned());
     let world = World::with(options);
     let id = world.launch(r#"(module (func (export "_start") (loop (br 0))))"#, |_| {});
-    let folder = dir.path().join("pods").join(POD);
-    assert!(folder.exists());
+    let directory = dir.path().join("pods").join(POD);
+    assert!(directory.exists());
     world.send(RuntimeCommand::RemoveSandbox(POD.into()));
     world.host.wait("SandboxRemoved", |event| {
         matches!(event, RuntimeEvent::SandboxRemoved { .. }).then_some(())
     });
     assert_eq!(world.exit(&id).code, 137);
-    assert!(!folder.exists());
+    assert!(!directory.exists());
     world.send(RuntimeCommand::RemoveContainer(id));
     world.host.wait("ContainerRemoved", |event| {
         matches!(event, RuntimeEvent::ContainerRemoved { .. }).then_some(())
@@ -235,13 +235,13 @@ fn removing_a_sandbox_ends_its_containers_and_removes_its_files() {
 }
 
 #[test]
-fn a_runtime_without_a_folder_leaves_none_behind() {
+fn a_runtime_without_a_directory_leaves_none_behind() {
     let world = World::new();
     world.launch(r#"(module (func (export "_start") (loop (br 0))))"#, |_| {});
     // Include the process ID, because another test run may have its own directories there.
     let name = format!("lonely-{}", std::process::id());
-    let folder = format!("pods/{POD}/containers/{name}-0");
-    let ours = |entry: &std::fs::DirEntry| entry.path().join(&folder).exists();
+    let directory = format!("pods/{POD}/containers/{name}-0");
+    let ours = |entry: &std::fs::DirEntry| entry.path().join(&directory).exists();
     let count = || {
         std::fs::read_dir(std::env::temp_dir())
             .unwrap()
@@ -257,13 +257,13 @@ fn a_runtime_without_a_folder_leaves_none_behind() {
 }
 
 #[test]
-fn compiled_code_is_kept_and_used_again() {
+fn compiled_code_is_stored_and_reused() {
     let dir = tempfile::tempdir().unwrap();
     let mut options = WasmOptions::default();
     options.state_dir = Some(dir.path().to_owned());
     assert_eq!(
         World::with(options.clone())
-            .run(&says("hello", 1, 7), |_| {})
+            .run(&prints("hello", 1, 7), |_| {})
             .code,
         7
     );

@@ -209,7 +209,7 @@ fn a_root_and_its_pod_have_limits_and_a_restart_frees_only_the_root() {
 
 #[needs_wasm_targets]
 #[test]
-fn pods_that_share_a_claim_share_its_size_and_each_answers_for_its_own_writes() {
+fn pods_that_share_a_claim_share_its_size_and_are_charged_for_their_own_writes() {
     let world = World::new();
     world.runtime.import("wasi1", everything()).unwrap();
     world.add_other_pod();
@@ -246,7 +246,7 @@ fn pods_that_share_a_claim_share_its_size_and_each_answers_for_its_own_writes() 
 
     world.send(RuntimeCommand::MeasureClaims {
         pod: POD.into(),
-        folders: vec![claim.path().to_owned()],
+        directories: vec![claim.path().to_owned()],
     });
     let used = world.host.wait("ClaimsMeasured", |event| match event {
         RuntimeEvent::ClaimsMeasured { used, .. } => Some(used.clone()),

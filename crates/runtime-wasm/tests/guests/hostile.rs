@@ -15,7 +15,7 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 use crate::mounts;
 use crate::support::{OTHER_POD, POD, World, block_on, component, spec};
 
-const SAYS_HELLO: &str = r#"(module
+const PRINTS_HELLO: &str = r#"(module
     (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
     (memory (export "memory") 1)
     (data (i32.const 0) "\10\00\00\00\05\00\00\00")
@@ -24,10 +24,10 @@ const SAYS_HELLO: &str = r#"(module
 
 /// Checks that another container runs unaffected.
 #[track_caller]
-fn neighbour_is_well(world: &World, name: &str) {
+fn neighbor_is_healthy(world: &World, name: &str) {
     world
         .runtime
-        .import("neighbour", SAYS_HELLO.as_bytes())
+        .import("neighbour", PRINTS_HELLO.as_bytes())
         .unwrap();
     let id = ContainerId {
         pod: POD.into(),
@@ -48,15 +48,15 @@ fn neighbour_is_well(world: &World, name: &str) {
 /// A pod whose volume is inside a host directory that also contains a secret.
 struct Volume {
     world: World,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Volume {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("secret"), "outside").unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("secret"), "outside").unwrap();
         let mut options = WasmOptions::default();
-        options.state_dir = Some(folder.path().to_owned());
+        options.state_dir = Some(directory.path().to_owned());
         let world = World::with(options);
         let source = VolumeSource::EmptyDir {
             size_limit: None,
@@ -71,7 +71,7 @@ impl Volume {
             .runtime
             .import("hostile", &component("hostile"))
             .unwrap();
-        Self { world, folder }
+        Self { world, directory }
     }
 
     fn launch(&self, container: &str, args: &[&str]) -> ContainerId {
@@ -103,7 +103,7 @@ impl Volume {
 
 #[needs_wasm_targets]
 #[test]
-fn a_guest_that_calls_itself_without_end_traps() {
+fn infinite_recursion_traps() {
     let world = World::new();
     let recurses = r#"(module (func $down (param i64) (result i64)
         (i64.add (call $down (i64.add (local.get 0) (i64.const 1))) (i64.const 1)))
@@ -113,12 +113,12 @@ fn a_guest_that_calls_itself_without_end_traps() {
         (exit.code, exit.message.as_deref()),
         (134, Some("wasm trap: call stack exhausted"))
     );
-    neighbour_is_well(&world, "neighbour");
+    neighbor_is_healthy(&world, "neighbour");
 }
 
 #[needs_wasm_targets]
 #[test]
-fn a_guest_whose_table_grows_without_end_is_oom_killed() {
+fn a_guest_whose_table_grows_forever_is_oom_killed() {
     let world = World::new();
     let grows = r#"(module (table 0 funcref) (func (export "_start")
         (loop $again (drop (table.grow (ref.null func) (i32.const 4096))) (br $again))))"#;
@@ -127,12 +127,12 @@ fn a_guest_whose_table_grows_without_end_is_oom_killed() {
         (exit.code, exit.reason.as_deref()),
         (137, Some("OOMKilled"))
     );
-    neighbour_is_well(&world, "neighbour");
+    neighbor_is_healthy(&world, "neighbour");
 }
 
 #[needs_wasm_targets]
 #[test]
-fn no_path_and_no_link_leads_a_guest_out_of_its_volume() {
+fn no_path_or_link_lets_a_guest_escape_its_volume() {
     let volume = Volume::new();
     let id = volume.launch("main", &["escape"]);
     let exit = volume.world.exit(&id);
@@ -143,7 +143,7 @@ fn no_path_and_no_link_leads_a_guest_out_of_its_volume() {
         "{said}"
     );
     assert_eq!(
-        std::fs::read_to_string(volume.folder.path().join("secret")).unwrap(),
+        std::fs::read_to_string(volume.directory.path().join("secret")).unwrap(),
         "outside"
     );
 }
@@ -166,12 +166,12 @@ fn a_guest_that_swaps_links_while_another_one_reads_gets_neither_out() {
 
 #[needs_wasm_targets]
 #[test]
-fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_ended() {
+fn guests_blocked_on_a_file_do_not_starve_others_and_can_be_terminated() {
     let volume = Volume::new();
     // Another program in the pod could leave a named pipe there, and opening it blocks until there
     // is a writer.
     let pipe = volume
-        .folder
+        .directory
         .path()
         .join(format!("pods/{POD}/volumes/data/pipe"));
     assert!(
@@ -185,7 +185,7 @@ fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_en
     let waiting: Vec<_> = (0..150)
         .map(|number| volume.launch(&format!("waits-{number}"), &["wait"]))
         .collect();
-    neighbour_is_well(&volume.world, "neighbour");
+    neighbor_is_healthy(&volume.world, "neighbour");
     let looks = volume.launch("looks", &["look", "10"]);
     assert_eq!(volume.world.exit(&looks).code, 0);
     for id in &waiting {
@@ -197,12 +197,12 @@ fn guests_that_wait_for_a_file_for_ever_keep_no_thread_from_others_and_can_be_en
 #[needs_wasm_targets]
 #[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
-fn a_guest_that_opens_files_without_end_is_ended_and_gives_them_back() {
+fn a_guest_that_opens_files_forever_is_terminated_and_releases_them() {
     // Raise the limit as the `coracle` binary does, since it opens more files than its guests.
     let most = getrlimit(Resource::Nofile).maximum.unwrap_or(1 << 16);
     with_files(
         most,
-        "a_guest_that_opens_files_without_end_is_ended_and_gives_them_back",
+        "a_guest_that_opens_files_forever_is_terminated_and_releases_them",
         endless_files,
     );
 }
@@ -214,7 +214,7 @@ fn endless_files() {
     let said = volume.world.log(&id, "stdout");
     assert_eq!(exit.code, 134, "{said}{}", volume.world.log(&id, "stderr"));
     assert!(said.ends_with(" are open\n"), "{said}");
-    neighbour_is_well(&volume.world, "neighbour");
+    neighbor_is_healthy(&volume.world, "neighbour");
     let id = volume.launch("again", &["open"]);
     assert_eq!(volume.world.exit(&id).code, 134);
     assert_eq!(volume.world.log(&id, "stdout"), said, "as many as before");
@@ -247,10 +247,10 @@ fn with_files(count: u64, test: &str, run: impl FnOnce()) {
 
 #[needs_wasm_targets]
 #[test]
-fn a_guest_with_many_files_ends_before_the_process_has_none_left_for_others() {
+fn a_guest_with_many_files_exits_before_the_process_runs_out_of_descriptors() {
     with_files(
         4_000,
-        "a_guest_with_many_files_ends_before_the_process_has_none_left_for_others",
+        "a_guest_with_many_files_exits_before_the_process_runs_out_of_descriptors",
         many_files,
     );
 }
@@ -265,16 +265,16 @@ fn many_files() {
         "{} {why}",
         exit.code
     );
-    neighbour_is_well(&volume.world, "neighbour");
+    neighbor_is_healthy(&volume.world, "neighbour");
 }
 
 #[needs_wasm_targets]
 #[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
-fn a_pod_that_keeps_all_files_that_it_gets_leaves_some_to_the_node_and_to_other_pods() {
+fn a_pod_that_hoards_files_leaves_descriptors_for_the_node_and_other_pods() {
     with_files(
         1_024,
-        "a_pod_that_keeps_all_files_that_it_gets_leaves_some_to_the_node_and_to_other_pods",
+        "a_pod_that_hoards_files_leaves_descriptors_for_the_node_and_other_pods",
         kept_files,
     );
 }
@@ -363,10 +363,10 @@ fn kept_connections() {
 
 #[needs_wasm_targets]
 #[test]
-fn there_is_no_other_pod_where_it_would_take_the_last_open_files() {
+fn a_pod_is_rejected_if_it_would_take_the_last_file_descriptors() {
     with_files(
         1_000,
-        "there_is_no_other_pod_where_it_would_take_the_last_open_files",
+        "a_pod_is_rejected_if_it_would_take_the_last_file_descriptors",
         last_files,
     );
 }
@@ -375,7 +375,7 @@ fn last_files() {
     let world = World::new();
     // By then the files that the runtime opens at startup are closed, and leave no gaps in the
     // descriptor numbers.
-    neighbour_is_well(&world, "first");
+    neighbor_is_healthy(&world, "first");
     let mut taken = Vec::new();
     while taken
         .last()
@@ -391,14 +391,14 @@ fn last_files() {
     };
     world.add_other_pod();
     let refused = world.host.wait("answer", created).unwrap_err();
-    assert!(refused.contains("ulimit -n"), "{refused}");
+    assert!(refused.message().contains("ulimit -n"), "{refused}");
     taken.clear();
     world.add_other_pod();
     world.host.wait("sandbox", |event| created(event)?.ok());
 }
 
 /// Waits for input on stdin, then writes 1 MiB in 32 KiB pieces.
-const POURS: &str = r#"(module
+const FLOODS_STDOUT: &str = r#"(module
     (import "wasi_snapshot_preview1" "fd_read" (func $read (param i32 i32 i32 i32) (result i32)))
     (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
     (memory (export "memory") 2)
@@ -413,9 +413,12 @@ const POURS: &str = r#"(module
 
 #[needs_wasm_targets]
 #[test]
-fn a_guest_that_pours_out_text_is_held_up_by_who_is_attached_and_reads_nothing() {
+fn an_attached_client_that_does_not_read_blocks_a_guests_output() {
     let world = World::new();
-    world.runtime.import("core", POURS.as_bytes()).unwrap();
+    world
+        .runtime
+        .import("core", FLOODS_STDOUT.as_bytes())
+        .unwrap();
     world
         .runtime
         .import("command", &crate::wasi3::guest("command"))
@@ -437,7 +440,7 @@ fn a_guest_that_pours_out_text_is_held_up_by_who_is_attached_and_reads_nothing()
         let mut attached = attach(&world, &image);
         block_on(attached.stdin.as_mut().unwrap().write_all(b"!")).unwrap();
         world.wait_for_output(&id);
-        neighbour_is_well(&world, &format!("beside-{image}"));
+        neighbor_is_healthy(&world, &format!("beside-{image}"));
         let written = world.log(&id, "stdout").len();
         assert!(written < 512 << 10, "{image} went on: {written} bytes");
         let mut all = vec![0; 1 << 20];
@@ -461,7 +464,7 @@ fn attach(world: &World, container: &str) -> Session {
 
 #[needs_wasm_targets]
 #[test]
-fn a_guest_with_more_tasks_than_it_may_have_is_ended() {
+fn a_guest_over_its_task_limit_is_terminated() {
     let world = World::new();
     world
         .runtime
@@ -481,5 +484,5 @@ fn a_guest_with_more_tasks_than_it_may_have_is_ended() {
     world.start(&id).unwrap();
     let exit = world.exit(&id);
     assert_eq!(exit.code, 134, "{exit:?}");
-    neighbour_is_well(&world, "neighbour");
+    neighbor_is_healthy(&world, "neighbour");
 }

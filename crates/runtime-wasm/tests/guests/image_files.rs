@@ -90,7 +90,7 @@ fn run(world: &World, instance: u32, command: &[&str]) -> Result<i32, String> {
     Ok(world.exit(&id).code)
 }
 
-fn furnished() -> Vec<u8> {
+fn with_files_layer() -> Vec<u8> {
     let lower = tar(&[
         ("static/index", &[10]),
         ("app/server.wasm", &module(1)),
@@ -110,7 +110,7 @@ fn furnished() -> Vec<u8> {
 #[test]
 fn each_start_has_the_files_of_the_layers_and_its_command_chooses_the_module() {
     let world = World::new();
-    world.runtime.import("app", &furnished()).unwrap();
+    world.runtime.import("app", &with_files_layer()).unwrap();
     assert_eq!(run(&world, 0, &[]), Ok(21));
     assert_eq!(run(&world, 1, &["/app/migrate.wasm"]), Ok(22));
     assert_eq!(run(&world, 2, &["migrate.wasm", "up"]), Ok(22));
@@ -165,7 +165,7 @@ fn an_image_without_an_entry_point_runs_its_only_module_or_needs_a_command() {
 }
 
 #[test]
-fn a_link_of_an_image_leads_the_node_to_no_folder_of_the_machine() {
+fn a_link_in_an_image_cannot_point_the_node_at_a_host_directory() {
     let world = World::new();
     let outside = tempfile::tempdir().unwrap();
     let target = outside.path().to_str().unwrap();
@@ -194,7 +194,7 @@ fn the_files_outlast_a_restart_and_go_with_the_last_name() {
     let world = World::with(options.clone());
     let files = state.path().join("images/files");
     for name in ["app", "same"] {
-        world.runtime.import(name, &furnished()).unwrap();
+        world.runtime.import(name, &with_files_layer()).unwrap();
     }
     assert_eq!(run(&world, 0, &["migrate.wasm"]), Ok(22));
     world.end();
@@ -209,7 +209,7 @@ fn the_files_outlast_a_restart_and_go_with_the_last_name() {
 
 #[test]
 fn an_archive_with_a_damaged_layer_is_refused() {
-    let mut damaged = furnished();
+    let mut damaged = with_files_layer();
     damaged[4_096] ^= 1;
     let why = World::new()
         .runtime
@@ -225,13 +225,13 @@ fn no_container_starts_from_damaged_files_and_a_new_import_replaces_them() {
     let mut options = WasmOptions::default();
     options.state_dir = Some(state.path().to_owned());
     let world = World::with(options);
-    let image = world.runtime.import("app", &furnished()).unwrap();
+    let image = world.runtime.import("app", &with_files_layer()).unwrap();
     let files = world.runtime.images().files(&image).unwrap();
     for (instance, file) in [(0, "app/migrate.wasm"), (2, "static/index")] {
         std::fs::write(files.join(file), module(66)).unwrap();
         let why = run(&world, instance, &["migrate.wasm"]).unwrap_err();
         assert!(why.contains("is damaged"), "{file}: {why}");
-        world.runtime.import("app", &furnished()).unwrap();
+        world.runtime.import("app", &with_files_layer()).unwrap();
         assert_eq!(
             run(&world, instance + 1, &["migrate.wasm"]),
             Ok(22),

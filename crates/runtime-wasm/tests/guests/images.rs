@@ -34,11 +34,13 @@ fn an_image_for_wasi_runs_the_file_that_it_names_with_its_arguments() {
     let layer = archive.into_inner().unwrap();
     let config = json!({"os": "wasi", "architecture": "wasm", "config":
         {"Entrypoint": ["/bin/app.wasm", "serve"], "Cmd": ["--port", "80"]}});
-    let layer = ("application/vnd.oci.image.layer.v1.tar", layer.as_slice());
+    let layer_type = "application/vnd.oci.image.layer.v1.tar";
     registry.image(
         "web",
-        (IMAGE_CONFIG, config.to_string().into_bytes()),
-        layer,
+        IMAGE_CONFIG,
+        config.to_string().into_bytes(),
+        layer_type,
+        &layer,
     );
     let image = format!("{}/web:v1", registry.host);
     pulled(&world, &image);
@@ -53,13 +55,15 @@ fn an_image_for_wasi_runs_the_file_that_it_names_with_its_arguments() {
 }
 
 #[test]
-fn images_that_were_fetched_can_be_removed_and_imported_ones_are_not_told_of() {
+fn pulled_images_can_be_removed_and_imported_ones_are_not_listed() {
     let world = World::new();
     let registry = Registry::start();
     registry.image(
         "web",
-        (WASM_CONFIG, b"{}".to_vec()),
-        ("application/wasm", MODULE),
+        WASM_CONFIG,
+        b"{}".to_vec(),
+        "application/wasm",
+        MODULE,
     );
     world.runtime.import("own:1", MODULE).unwrap();
     let info = pulled(&world, &format!("{}/web:v1", registry.host));
@@ -142,8 +146,10 @@ fn a_damaged_copy_of_a_pulled_image_is_pulled_again_if_the_policy_allows() {
     let registry = Registry::start();
     registry.image(
         "web",
-        (WASM_CONFIG, b"{}".to_vec()),
-        ("application/wasm", &exiting_with(7)),
+        WASM_CONFIG,
+        b"{}".to_vec(),
+        "application/wasm",
+        &exiting_with(7),
     );
     let image = format!("{}/web:v1", registry.host);
     let world = World::with(options.clone());

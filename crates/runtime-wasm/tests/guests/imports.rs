@@ -73,7 +73,7 @@ fn a_module_that_imports_a_memory_is_refused_with_its_name() {
         panic!("it must not be created")
     };
     assert!(
-        message.starts_with("image \"guest\": it imports env::memory, which is no function"),
+        message.starts_with("image \"guest\": it imports env::memory, which is not a function"),
         "{message}"
     );
 }

@@ -33,8 +33,7 @@ fn recurses(depth: u32, padding: &str) -> String {
 }
 
 #[test]
-fn a_deep_recursion_fits_the_stack_on_quick_and_on_optimised_code_unless_the_node_has_a_smaller_one()
- {
+fn deep_recursion_fits_the_stack_on_quick_and_optimized_code_unless_the_stack_is_smaller() {
     for padding in [String::new(), filler()] {
         let program = recurses(10_000, &padding);
         assert_eq!(World::new().run(&program, |_| {}).code, 0);
@@ -119,7 +118,7 @@ fn a_guest_one_step_past_its_memory_is_oom_killed_and_one_just_under_runs() {
 }
 
 #[test]
-fn on_a_full_node_the_guest_furthest_above_its_request_is_oom_killed_and_the_growing_one_goes_on() {
+fn on_a_full_node_the_guest_furthest_above_its_request_is_oom_killed() {
     let mut options = WasmOptions::default();
     options.memory = Arc::new(NodeMemory::new(64 << 20));
     let world = World::with(options);
@@ -170,7 +169,7 @@ fn an_image_whose_compilation_can_never_fit_the_machine_is_refused_with_both_siz
 }
 
 #[test]
-fn a_compilation_waits_for_memory_and_says_so() {
+fn a_compilation_waits_for_memory_and_reports_it() {
     let (world, memory) = on_a_machine(1_024 * MIB, 65 * MIB);
     world.send(RuntimeCommand::CreateContainer(Box::new(spec("guest"))));
     let message = world.host.wait("Compiling", |event| match event {
@@ -190,7 +189,7 @@ fn a_compilation_waits_for_memory_and_says_so() {
 }
 
 #[test]
-fn a_guest_whose_first_memory_is_too_much_is_oom_killed() {
+fn a_guest_whose_initial_memory_exceeds_its_limit_is_oom_killed() {
     let world = World::new();
     let exit = world.run(r#"(module (memory 32) (func (export "_start")))"#, |spec| {
         spec.limits.memory = Some(1 << 20);
@@ -202,7 +201,7 @@ fn a_guest_whose_first_memory_is_too_much_is_oom_killed() {
 }
 
 #[test]
-fn a_guest_that_used_up_its_fuel_ends_and_one_with_enough_does_not() {
+fn a_guest_is_terminated_only_if_it_runs_out_of_fuel() {
     let world = World::new();
     let exit = world.run(SPIN, |spec| spec.limits.fuel = Some(1_000_000));
     assert_eq!(
@@ -217,7 +216,7 @@ fn a_guest_that_used_up_its_fuel_ends_and_one_with_enough_does_not() {
 }
 
 #[test]
-fn a_rate_of_fuel_slows_a_guest_and_does_not_end_it() {
+fn a_fuel_rate_throttles_a_guest_without_terminating_it() {
     let world = World::new();
     // This is about 100 million instructions at 500 million per second. The guest pauses after each
     // slice to pay off its overrun.
@@ -254,7 +253,7 @@ fn a_limited_spinner_gets_its_share_of_time() {
 
 /// Pins this thread, and any threads that it starts later, to its current CPU.
 #[cfg(target_os = "linux")]
-fn stay_on_one_processor() {
+fn stay_on_one_cpu() {
     #[expect(
         unsafe_code,
         reason = "the standard library cannot say where a thread runs"
@@ -273,16 +272,16 @@ fn stay_on_one_processor() {
 /// load from other tests could leave a whole CPU to the guests that have no CPU request.
 #[cfg(target_os = "linux")]
 #[test]
-fn guests_that_all_want_more_than_there_is_have_it_by_their_requests() {
+fn contending_guests_share_the_cpu_by_their_requests() {
     let test = std::thread::spawn(|| {
-        stay_on_one_processor();
-        they_have_it_by_their_requests();
+        stay_on_one_cpu();
+        check_cpu_is_shared_by_requests();
     });
     test.join().unwrap();
 }
 
 #[cfg(target_os = "linux")]
-fn they_have_it_by_their_requests() {
+fn check_cpu_is_shared_by_requests() {
     // This guest counts for about 100 ms, and then reports that it has finished.
     let counts = r#"(module
         (import "wasi_snapshot_preview1" "fd_write" (func $write (param i32 i32 i32 i32) (result i32)))
@@ -316,7 +315,7 @@ fn they_have_it_by_their_requests() {
 }
 
 #[test]
-fn a_guest_that_spins_ends_with_its_runtime() {
+fn a_spinning_guest_terminates_with_its_runtime() {
     let world = World::new();
     world.launch(SPIN, |_| {});
     while world.usage().cpu_nanos == 0 {

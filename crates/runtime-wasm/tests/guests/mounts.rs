@@ -212,14 +212,14 @@ fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
             ("rename:~/share/mine:~/mine", "ok"),
             ("link:~/mine/file:~/mine/again", "ok"),
             ("remove:~/mine/file", "ok"),
-            ("symlink:share/data:~/folder", "ok"),
+            ("symlink:share/data:~/directory", "ok"),
             ("symlink:share/data/token:~/file", "ok"),
             ("read:~/share/data/token", "fails"),
             ("read:~/mine/../share/data/token", "fails"),
-            ("read:~/folder/token", "fails"),
+            ("read:~/directory/token", "fails"),
             ("read:~/file", "fails"),
             ("size:~/file", "fails"),
-            ("list:~/folder/", "fails"),
+            ("list:~/directory/", "fails"),
             ("read:~/config", "fails"),
             ("append:~/later", "fails"),
             ("append:~/share/data/new", "fails"),
@@ -250,7 +250,7 @@ fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_guest_that_swaps_links_gets_no_other_guest_into_a_protected_folder() {
+fn a_guest_that_swaps_links_gets_no_other_guest_into_a_protected_directory() {
     let world = world();
     let node = tempfile::tempdir().unwrap();
     fs::create_dir(node.path().join("data")).unwrap();

@@ -43,7 +43,7 @@ fn what_a_component_logs_is_a_line_each_with_its_level_and_context() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_component_that_asks_for_its_termination_is_told_and_ends_by_itself() {
+fn a_component_that_imports_termination_is_notified_and_exits_by_itself() {
     let world = World::new();
     let id = world.launch_component("steadfast", |_| {});
     world.wait_for_log(&id, "stdout", "terminating false");
@@ -58,7 +58,7 @@ fn a_component_that_asks_for_its_termination_is_told_and_ends_by_itself() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_component_that_is_told_before_it_asks_hears_it_at_once() {
+fn a_component_that_subscribes_after_the_stop_is_notified_immediately() {
     let world = World::new();
     let id = world.launch_component("steadfast", |_| {});
     world.send(RuntimeCommand::StopContainer(id.clone()));
@@ -67,7 +67,7 @@ fn a_component_that_is_told_before_it_asks_hears_it_at_once() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_component_that_was_told_and_goes_on_is_killed() {
+fn a_component_that_ignores_termination_is_killed() {
     let world = World::new();
     let id = world.launch_component("steadfast", |spec| spec.args = vec!["deaf".to_owned()]);
     world.send(RuntimeCommand::StopContainer(id.clone()));
@@ -77,7 +77,7 @@ fn a_component_that_was_told_and_goes_on_is_killed() {
 }
 
 #[test]
-fn a_component_that_asks_for_nothing_ends_at_once() {
+fn a_component_that_does_not_import_termination_is_terminated_immediately() {
     let world = World::new();
     let spins = r#"(component
         (core module $m (func (export "run") (result i32) (loop (br 0)) (i32.const 0)))
@@ -92,14 +92,14 @@ fn a_component_that_asks_for_nothing_ends_at_once() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_component_says_whether_it_is_ready_and_a_repetition_is_not_told() {
+fn a_component_reports_readiness_and_repeats_are_suppressed() {
     let world = World::new();
     let id = world.launch_component("steadfast", |spec| spec.args = vec!["unready".to_owned()]);
     world.wait_for_log(&id, "stdout", "terminating false");
-    assert_eq!(world.host.said_ready(), [false]);
+    assert_eq!(world.host.readiness_reports(), [false]);
     world.send(RuntimeCommand::StopContainer(id.clone()));
     assert_eq!(world.exit(&id).code, 1);
-    assert_eq!(world.host.said_ready(), [false, true]);
+    assert_eq!(world.host.readiness_reports(), [false, true]);
 }
 
 #[needs_wasm_targets]
@@ -119,7 +119,7 @@ fn a_key_value_store_that_does_not_answer_is_an_error_of_the_guests_call() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_component_reads_what_its_pod_is() {
+fn a_component_reads_its_pods_metadata() {
     let world = World::new();
     let id = world.launch_component("steadfast", |spec| {
         spec.pod = PodMetadata {

@@ -12,7 +12,7 @@ use coracle_runtime::{
 use coracle_test_targets::needs_wasm_targets;
 use futures_io::{AsyncRead, AsyncWrite};
 
-use crate::support::{POD, World, block_on, check_broken_answer, spec};
+use crate::support::{POD, World, block_on, check_truncated_response, spec};
 
 /// The example's first release.
 const WEB: &[u8] = include_bytes!("../../../cli/images/web.wasm");
@@ -125,7 +125,7 @@ fn a_service_answers_on_its_port_and_logs() {
 
 #[needs_wasm_targets]
 #[test]
-fn an_answer_whose_handler_traps_is_cut_and_logged_with_its_path() {
+fn a_response_whose_handler_traps_is_truncated_and_logged_with_its_path() {
     let world = World::new();
     let id = world.launch_component("half", |_| {});
     while world.probe(ProbeAction::Tcp {
@@ -133,7 +133,7 @@ fn an_answer_whose_handler_traps_is_cut_and_logged_with_its_path() {
         port: 8080,
     }) != ProbeResult::Success
     {}
-    check_broken_answer(&world, &id);
+    check_truncated_response(&world, &id);
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn a_guests_requests_go_through_the_hosts_dialer() {
 }
 
 #[test]
-fn a_service_whose_start_fails_ends_with_its_exit_code_and_never_listens() {
+fn a_service_whose_startup_fails_exits_with_its_code_and_never_listens() {
     let world = World::new();
     let id = launch(&world, "wrong");
     assert_eq!(world.exit(&id).code, 1);
@@ -195,7 +195,7 @@ fn a_stopped_service_refuses_connections_and_exits_with_0() {
 }
 
 #[test]
-fn a_stopped_service_answers_the_requests_that_it_is_at() {
+fn a_stopped_service_finishes_its_in_flight_requests() {
     let world = World::new();
     let id = serving(&world);
     let mut stream = world.open(3000).unwrap();
@@ -229,7 +229,7 @@ fn a_killed_service_is_137() {
 }
 
 #[test]
-fn a_stopped_service_gives_back_what_it_has_not_begun() {
+fn a_stopped_service_returns_the_connections_that_it_has_not_started() {
     let world = World::new();
     let id = serving(&world);
     let mut fresh = world.open(3000).unwrap();
@@ -270,7 +270,7 @@ fn a_client_is_served_on_its_own_stream_and_comes_back_when_the_service_ends() {
 }
 
 #[test]
-fn a_request_ends_with_whoever_waits_for_its_client() {
+fn a_request_is_canceled_with_the_task_that_waits_for_its_client() {
     let world = World::new();
     let id = serving(&world);
     let port = StreamSpec::Port {
@@ -417,7 +417,7 @@ fn a_request_ends_with_its_client() {
 }
 
 #[test]
-fn a_service_ends_with_its_runtime() {
+fn a_service_terminates_with_its_runtime() {
     let world = World::new();
     serving(&world);
     world.end();

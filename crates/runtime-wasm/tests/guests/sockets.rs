@@ -22,8 +22,8 @@ pub(crate) fn program() -> &'static [u8] {
 /// Builds a single-file program from `tests/programs`.
 pub(crate) fn build(name: &str) -> Vec<u8> {
     let source = format!("{}/tests/programs/{name}.rs", env!("CARGO_MANIFEST_DIR"));
-    let folder = tempfile::tempdir().unwrap();
-    let built = folder.path().join("program.wasm");
+    let directory = tempfile::tempdir().unwrap();
+    let built = directory.path().join("program.wasm");
     let flags = [
         "--edition",
         "2024",
@@ -118,7 +118,7 @@ fn a_client_that_a_shared_sandbox_accepts_before_the_guest_listens_is_answered()
 
 #[needs_wasm_targets]
 #[test]
-fn a_guest_listens_at_a_port_that_it_names_and_answers_whoever_comes() {
+fn a_guest_listens_on_a_port_of_its_choice_and_serves_any_client() {
     let world = world();
     let id = serving(&world, POD, "main", &["serve", "0.0.0.0:7000"]);
     assert_eq!(world.log(&id, "stdout"), "listening at 0.0.0.0:7000\n");
@@ -145,7 +145,7 @@ fn a_guest_listens_at_a_port_that_it_names_and_answers_whoever_comes() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_guest_that_listens_where_its_pods_clients_expect_it_is_told_of() {
+fn listening_on_a_declared_port_is_reported() {
     let world = world();
     for (container, at, port) in [
         ("other", "0.0.0.0:7001", 7000),
@@ -227,7 +227,7 @@ fn containers_of_a_pod_share_its_ports_and_its_loopback() {
 
 #[needs_wasm_targets]
 #[test]
-fn what_listens_on_loopback_is_reached_from_inside_alone() {
+fn a_loopback_listener_is_reachable_only_inside_its_pod() {
     let world = world();
     serving(&world, POD, "main", &["serve", "127.0.0.1:7000"]);
     assert!(world.open(7000).is_err());
@@ -257,7 +257,7 @@ fn what_listens_on_loopback_is_reached_from_inside_alone() {
 
 #[needs_wasm_targets]
 #[test]
-fn megabytes_arrive_whole_however_slowly_they_are_taken() {
+fn large_transfers_arrive_intact_with_a_slow_reader() {
     let world = world();
     let id = serving(&world, POD, "main", &["pour", "0.0.0.0:7000", "3000000"]);
     let stream = world.open(7000).unwrap();
@@ -301,7 +301,7 @@ fn datagrams_go_between_pods_and_come_back_to_the_port_that_sent_them() {
 
 #[needs_wasm_targets]
 #[test]
-fn names_are_the_nodes() {
+fn names_are_resolved_by_the_node() {
     let world = world();
     assert_eq!(
         run(&world, POD, "known", &["lookup", "other.test"]),
@@ -312,7 +312,7 @@ fn names_are_the_nodes() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_stopped_guest_that_waits_for_connections_ends_and_gives_its_port_back() {
+fn a_stopped_guest_blocked_in_accept_exits_and_releases_its_port() {
     let world = world();
     let id = serving(&world, POD, "main", &["serve", "0.0.0.0:7000"]);
     world.send(RuntimeCommand::StopContainer(id.clone()));
@@ -323,7 +323,7 @@ fn a_stopped_guest_that_waits_for_connections_ends_and_gives_its_port_back() {
 
 #[needs_wasm_targets]
 #[test]
-fn connections_count_as_memory_of_who_opens_them() {
+fn connections_are_charged_to_the_container_that_opens_them() {
     let world = world();
     serving(&world, OTHER_POD, "main", &["hold", "0.0.0.0:7000"]);
     let limits = |memory: u64| Limits {
@@ -424,7 +424,7 @@ fn a_socket_at_the_ipv6_wildcard_answers_the_datagrams_of_an_ipv4_client() {
 
 #[needs_wasm_targets]
 #[test]
-fn allowed_hosts_bound_the_lookups_connections_and_datagrams_of_sockets() {
+fn allowed_hosts_restrict_the_lookups_connections_and_datagrams_of_sockets() {
     let world = world();
     serving(&world, OTHER_POD, "tcp", &["serve", "0.0.0.0:7000"]);
     serving(&world, OTHER_POD, "udp", &["udp-serve", "0.0.0.0:7001"]);

@@ -16,8 +16,8 @@ pub(crate) fn everything() -> &'static [u8] {
     static PROGRAM: OnceLock<Vec<u8>> = OnceLock::new();
     PROGRAM.get_or_init(|| {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/everything.rs");
-        let folder = tempfile::tempdir().unwrap();
-        let built = folder.path().join("everything.wasm");
+        let directory = tempfile::tempdir().unwrap();
+        let built = directory.path().join("everything.wasm");
         let status = Command::new("rustc")
             .args([
                 "--edition",
@@ -78,11 +78,11 @@ lists [("file", true), ("y", true), ("z", true)]
 not empty: Some(55)
 gone: true
 outside: Err(Some(63))
-a folder: Err(Some(8))
+a directory: Err(Some(8))
 below a file: Err(Some(54))
 there: Err(Some(63))
 given stays: Err(Some(63))
-no folder: true
+no directory: true
 slept 0 s, 0 s by the wall
 "#;
 
@@ -122,7 +122,7 @@ fn a_program_of_the_standard_library_finds_its_files_in_an_empty_dir() {
 
 #[needs_wasm_targets]
 #[test]
-fn it_finds_the_same_in_a_folder_of_the_node() {
+fn it_finds_the_same_in_a_directory_of_the_node() {
     let node = tempfile::tempdir().unwrap();
     check_with(crate::mounts::host_path(
         node.path(),

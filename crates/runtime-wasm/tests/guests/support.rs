@@ -20,11 +20,11 @@ use tokio::sync::Semaphore;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 /// Longer than anything here takes on any machine, so a test that waits this long has failed.
-const PATIENCE: Duration = Duration::from_mins(2);
+const TIMEOUT: Duration = Duration::from_mins(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Host {
-    heard: Mutex<Heard>,
+    recorded: Mutex<Recorded>,
     changed: Condvar,
     runtime: OnceLock<Weak<WasmRuntime>>,
     /// The channel closes when this host is dropped.
@@ -62,7 +62,7 @@ impl Default for Gate {
 }
 
 #[derive(Debug, Default)]
-struct Heard {
+struct Recorded {
     events: Vec<RuntimeEvent>,
     logs: BTreeMap<(ContainerId, LogStreamName), Vec<u8>>,
 }
@@ -71,7 +71,7 @@ type LogStreamName = &'static str;
 
 impl RuntimeHost for Host {
     fn event(&self, event: RuntimeEvent) {
-        self.heard.lock().unwrap().events.push(event);
+        self.recorded.lock().unwrap().events.push(event);
         self.changed.notify_all();
     }
 
@@ -81,8 +81,8 @@ impl RuntimeHost for Host {
         } else {
             "stderr"
         };
-        let mut heard = self.heard.lock().unwrap();
-        heard
+        let mut recorded = self.recorded.lock().unwrap();
+        recorded
             .logs
             .entry((container.clone(), stream))
             .or_default()
@@ -163,36 +163,40 @@ impl Host {
         what: &str,
         mut answer: impl FnMut(&RuntimeEvent) -> Option<T>,
     ) -> T {
-        let heard = self.heard.lock().unwrap();
+        let recorded = self.recorded.lock().unwrap();
         let mut found = None;
-        let (heard, timeout) = self
+        let (recorded, timeout) = self
             .changed
-            .wait_timeout_while(heard, PATIENCE, |heard| {
-                found = heard.events.iter().find_map(&mut answer);
+            .wait_timeout_while(recorded, TIMEOUT, |recorded| {
+                found = recorded.events.iter().find_map(&mut answer);
                 found.is_none()
             })
             .unwrap();
-        assert!(!timeout.timed_out(), "no {what}; heard {:?}", heard.events);
+        assert!(
+            !timeout.timed_out(),
+            "no {what}; heard {:?}",
+            recorded.events
+        );
         found.unwrap()
     }
 }
 
 impl Host {
     /// Waits until the recorded events meet a condition.
-    fn wait_until(&self, what: &str, holds: impl Fn(&Heard) -> bool) {
-        let heard = self.heard.lock().unwrap();
-        let (heard, timeout) = self
+    fn wait_until(&self, what: &str, holds: impl Fn(&Recorded) -> bool) {
+        let recorded = self.recorded.lock().unwrap();
+        let (recorded, timeout) = self
             .changed
-            .wait_timeout_while(heard, PATIENCE, |heard| !holds(heard))
+            .wait_timeout_while(recorded, TIMEOUT, |recorded| !holds(recorded))
             .unwrap();
-        assert!(!timeout.timed_out(), "no {what}; heard {heard:?}");
+        assert!(!timeout.timed_out(), "no {what}; heard {recorded:?}");
     }
 
     /// All readiness reports.
-    pub(crate) fn said_ready(&self) -> Vec<bool> {
-        let heard = self.heard.lock().unwrap();
-        let said = heard.events.iter().filter_map(|event| match event {
-            RuntimeEvent::ReadinessSaid { ready, .. } => Some(*ready),
+    pub(crate) fn readiness_reports(&self) -> Vec<bool> {
+        let recorded = self.recorded.lock().unwrap();
+        let said = recorded.events.iter().filter_map(|event| match event {
+            RuntimeEvent::ReadinessReported { ready, .. } => Some(*ready),
             _ => None,
         });
         said.collect()
@@ -200,8 +204,8 @@ impl Host {
 
     /// The containers reported as listening.
     pub(crate) fn listening(&self) -> Vec<String> {
-        let heard = self.heard.lock().unwrap();
-        let told = heard.events.iter().filter_map(|event| match event {
+        let recorded = self.recorded.lock().unwrap();
+        let told = recorded.events.iter().filter_map(|event| match event {
             RuntimeEvent::Listening { id } => Some(id.container.clone()),
             _ => None,
         });
@@ -210,12 +214,12 @@ impl Host {
 
     /// Removes the last `Stats` event, and returns the usage of its only container.
     fn take_usage(&self) -> Usage {
-        let mut heard = self.heard.lock().unwrap();
-        let usage = heard.events.iter().rev().find_map(|event| match event {
+        let mut recorded = self.recorded.lock().unwrap();
+        let usage = recorded.events.iter().rev().find_map(|event| match event {
             RuntimeEvent::Stats(usage) => usage.values().next().cloned(),
             _ => None,
         });
-        heard
+        recorded
             .events
             .retain(|event| !matches!(event, RuntimeEvent::Stats(_)));
         usage.expect("a container runs")
@@ -310,8 +314,8 @@ impl World {
         times: usize,
     ) {
         self.host
-            .wait_until(&format!("{words:?} in the log of {id}"), |heard| {
-                let said = heard.logs.get(&(id.clone(), stream));
+            .wait_until(&format!("{words:?} in the log of {id}"), |recorded| {
+                let said = recorded.logs.get(&(id.clone(), stream));
                 said.is_some_and(|said| {
                     String::from_utf8_lossy(said).matches(words).count() >= times
                 })
@@ -346,7 +350,7 @@ impl World {
         host.exists.set(exists).unwrap();
         drop((runtime, host));
         assert_eq!(
-            gone.recv_timeout(PATIENCE),
+            gone.recv_timeout(TIMEOUT),
             Err(RecvTimeoutError::Disconnected),
             "something of the runtime goes on"
         );
@@ -427,8 +431,8 @@ impl World {
     }
 
     pub(crate) fn log(&self, id: &ContainerId, stream: LogStreamName) -> String {
-        let heard = self.host.heard.lock().unwrap();
-        let bytes = heard
+        let recorded = self.host.recorded.lock().unwrap();
+        let bytes = recorded
             .logs
             .get(&(id.clone(), stream))
             .cloned()
@@ -515,7 +519,7 @@ pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
         .enable_time()
         .build()
         .unwrap();
-    let done = runtime.block_on(async { tokio::time::timeout(PATIENCE, future).await });
+    let done = runtime.block_on(async { tokio::time::timeout(TIMEOUT, future).await });
     done.expect("it ends sooner")
 }
 
@@ -560,7 +564,7 @@ pub(crate) fn filler() -> String {
 
 /// Calls a handler that starts its response and then traps at the first byte of the request body.
 /// Checks that both the client and the log show the failure.
-pub(crate) fn check_broken_answer(world: &World, id: &ContainerId) {
+pub(crate) fn check_truncated_response(world: &World, id: &ContainerId) {
     let mut stream = world.open(8080).unwrap().compat();
     let answer = block_on(async {
         let head = "POST /half?secret HTTP/1.1\r\nhost: web\r\nconnection: close\r\ncontent-length: 1\r\n\r\n";
@@ -577,5 +581,5 @@ pub(crate) fn check_broken_answer(world: &World, id: &ContainerId) {
         answer.contains("chunked") && answer.ends_with("half\r\n"),
         "the body has no last chunk: {answer:?}"
     );
-    world.wait_for_log(id, "stderr", "POST /half: the answer broke off");
+    world.wait_for_log(id, "stderr", "POST /half: the response was truncated");
 }

@@ -82,7 +82,7 @@ fn talkative(world: &World) -> ContainerId {
 
 #[needs_wasm_targets]
 #[test]
-fn who_is_attached_to_a_terminal_types_lines_and_the_next_one_goes_on() {
+fn an_attached_client_types_lines_and_the_next_client_continues() {
     let world = World::new();
     let id = talkative(&world);
     assert_eq!(
@@ -107,7 +107,7 @@ fn who_is_attached_to_a_terminal_types_lines_and_the_next_one_goes_on() {
 
 #[needs_wasm_targets]
 #[test]
-fn ctrl_c_ends_a_container_as_sigint_would() {
+fn ctrl_c_terminates_a_container_as_sigint_would() {
     let world = World::new();
     let id = talkative(&world);
     let mut client = session(&world, SessionKind::Attach);
@@ -118,7 +118,7 @@ fn ctrl_c_ends_a_container_as_sigint_would() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_program_that_ends_by_itself_is_told_of_ctrl_c() {
+fn a_program_that_handles_termination_is_notified_of_ctrl_c() {
     let world = World::new();
     let id = world.launch_component("steadfast", |spec| spec.terminal = AT_A_TERMINAL);
     world.wait_for_log(&id, "stdout", "terminating false");

@@ -13,7 +13,7 @@ use coracle_runtime_wasm::WasmOptions;
 use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{
-    OTHER_POD, POD, World, block_on, check_broken_answer, exchange_over, filler, spec,
+    OTHER_POD, POD, World, block_on, check_truncated_response, exchange_over, filler, spec,
 };
 
 /// `tests/programs/wasi3`, built once in each process that runs tests.
@@ -143,7 +143,7 @@ fn split(answer: &str) -> (u16, String) {
 
 #[needs_wasm_targets]
 #[test]
-fn a_command_prints_and_ends_with_its_own_code() {
+fn a_command_prints_and_exits_with_its_own_code() {
     let world = world();
     let (exit, said) = run(&world, "hello", &["hello", "world"], Limits::default());
     assert_eq!((exit.code, said.as_str()), (0, "hello world\n"));
@@ -172,7 +172,7 @@ fn a_command_prints_and_ends_with_its_own_code() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_command_at_a_terminal_knows_it_and_its_lines_end_with_a_return() {
+fn a_command_detects_its_terminal_and_its_lines_end_with_crlf() {
     let world = world();
     let terminal = Terminal {
         tty: true,
@@ -193,7 +193,7 @@ fn a_command_at_a_terminal_knows_it_and_its_lines_end_with_a_return() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_command_ends_when_it_is_asked_to_even_while_it_spins() {
+fn a_command_can_be_stopped_even_while_it_spins() {
     let world = world();
     let id = start(&world, POD, "spin", &["spin"], Limits::default());
     world.send(RuntimeCommand::StopContainer(id.clone()));
@@ -205,7 +205,7 @@ fn a_command_ends_when_it_is_asked_to_even_while_it_spins() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_command_that_asks_for_its_termination_is_told_while_it_does_other_things() {
+fn a_command_that_imports_termination_is_notified_while_it_does_other_work() {
     let world = World::new();
     world
         .runtime
@@ -219,11 +219,11 @@ fn a_command_that_asks_for_its_termination_is_told_while_it_does_other_things() 
         "stdout",
         &format!("{POD} is asked to end: false\nit works\nit works\n"),
     );
-    assert_eq!(world.host.said_ready(), [false]);
+    assert_eq!(world.host.readiness_reports(), [false]);
     world.send(RuntimeCommand::StopContainer(id.clone()));
     assert_eq!(world.exit(&id).code, 7);
     world.wait_for_log(&id, "stdout", "it is asked to end: true\n");
-    assert_eq!(world.host.said_ready(), [false, true]);
+    assert_eq!(world.host.readiness_reports(), [false, true]);
 }
 
 #[needs_wasm_targets]
@@ -349,7 +349,7 @@ fn an_instance_answers_many_requests_and_another_comes_after_its_last() {
 
 #[needs_wasm_targets]
 #[test]
-fn an_instance_that_has_nothing_to_do_goes() {
+fn an_idle_instance_exits() {
     let world = world();
     serving(&world, Limits::default());
     for _ in 0..2 {
@@ -417,7 +417,7 @@ fn requests_of_a_guest_go_through_the_hosts_dialer() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_body_is_given_back_as_it_comes() {
+fn a_body_is_echoed_as_it_streams_in() {
     let world = world();
     serving(&world, Limits::default());
     let body = "y".repeat(40_000);
@@ -456,17 +456,17 @@ fn a_large_service_answers_every_request_while_its_quick_code_is_replaced() {
     while instances_since < 2 {
         let (status, body) = get(&world, "/count");
         assert_eq!(status, 200);
-        let is_optimised = std::fs::read_dir(dir.path().join("compiled"))
+        let is_optimized = std::fs::read_dir(dir.path().join("compiled"))
             .unwrap()
             .next()
             .is_some();
-        instances_since += u32::from(is_optimised && body.starts_with("request 1 of"));
+        instances_since += u32::from(is_optimized && body.starts_with("request 1 of"));
     }
 }
 
 #[needs_wasm_targets]
 #[test]
-fn a_trap_is_500_for_those_it_was_at_and_the_service_goes_on() {
+fn a_trap_fails_the_in_flight_requests_with_500_and_the_service_continues() {
     let world = world();
     let id = serving(&world, Limits::default());
     assert_eq!(get(&world, "/count").0, 200);
@@ -475,11 +475,11 @@ fn a_trap_is_500_for_those_it_was_at_and_the_service_goes_on() {
     world.wait_for_log(
         &id,
         "stderr",
-        "GET /trap: the guest ended without an answer",
+        "GET /trap: the guest exited without a response",
     );
-    check_broken_answer(&world, &id);
+    check_truncated_response(&world, &id);
     assert_eq!(get(&world, "/error").0, 500);
-    world.wait_for_log(&id, "stderr", "answered with an error");
+    world.wait_for_log(&id, "stderr", "responded with an error");
     assert_eq!(get(&world, "/count").0, 200);
 }
 

@@ -86,7 +86,7 @@ fn main() {
         fs::read("/own/../given/sub/word").map_err(|error| error.raw_os_error())
     );
     println!(
-        "a folder: {:?}",
+        "a directory: {:?}",
         fs::read("/given/sub").map_err(|error| error.raw_os_error())
     );
     println!(
@@ -102,7 +102,7 @@ fn main() {
         fs::remove_file("/given/sub/word").map_err(|error| error.raw_os_error())
     );
     println!(
-        "no folder: {:?}",
+        "no directory: {:?}",
         fs::File::create("/own/x/y")
             .map_err(|error| error.raw_os_error())
             .is_err()

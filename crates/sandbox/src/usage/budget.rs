@@ -1,11 +1,10 @@
 //! A limit on disk usage, and the usage that counts against it.
 
 use std::fs::File;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use coracle_runtime::Footprint;
-
-use super::lock;
+use parking_lot::Mutex;
 
 /// A change would exceed a limit. This is the source of an error of kind
 /// [`std::io::ErrorKind::StorageFull`].
@@ -41,7 +40,7 @@ impl State {
         self.unlinked.retain(|inode| inode.is_open());
         self.unlinked
             .iter()
-            .filter_map(|inode| lock(&inode.0).unlinked)
+            .filter_map(|inode| inode.0.lock().unlinked)
             .fold(self.named, Footprint::plus)
     }
 }
@@ -55,21 +54,21 @@ impl Budget {
     }
 
     pub(super) fn set_limit(&self, bytes: Option<u64>) {
-        lock(&self.state).limit = bytes;
+        self.state.lock().limit = bytes;
     }
 
     pub(super) fn used(&self) -> Footprint {
-        lock(&self.state).used()
+        self.state.lock().used()
     }
 
     /// The usage without the unlinked files.
     pub(super) fn named(&self) -> Footprint {
-        lock(&self.state).named
+        self.state.lock().named
     }
 
     /// Adds an amount, if the usage then stays within the limit.
     pub(super) fn try_add(&self, amount: Footprint) -> Result<(), Full> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let limit = state.limit.unwrap_or(u64::MAX);
         if state
             .used()
@@ -88,13 +87,13 @@ impl Budget {
 
     /// Records that files have changed their size, regardless of the limit.
     pub(super) fn replace(&self, before: Footprint, after: Footprint) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.named = state.named.plus(after).minus(before);
     }
 
     /// Counts an unlinked file until its last descriptor closes.
     pub(super) fn hold(&self, inode: &Arc<OpenInode>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.unlinked.retain(|inode| inode.is_open());
         state.unlinked.push(Arc::clone(inode));
     }
@@ -122,7 +121,8 @@ impl OpenInode {
     }
 
     pub(super) fn is_open(&self) -> bool {
-        lock(&self.0)
+        self.0
+            .lock()
             .descriptors
             .iter()
             .any(|descriptor| descriptor.strong_count() > 0)
@@ -131,7 +131,7 @@ impl OpenInode {
     /// Adds a descriptor. Returns `false` if all the others have closed, because the inode number
     /// may belong to another file by now.
     pub(super) fn join(&self, descriptor: &Arc<File>) -> bool {
-        let mut opened = lock(&self.0);
+        let mut opened = self.0.lock();
         opened
             .descriptors
             .retain(|descriptor| descriptor.strong_count() > 0);
@@ -144,6 +144,6 @@ impl OpenInode {
 
     /// Sets the size of an unlinked file. Returns `true` the first time.
     pub(super) fn set_unlinked(&self, size: Footprint) -> bool {
-        lock(&self.0).unlinked.replace(size).is_none()
+        self.0.lock().unlinked.replace(size).is_none()
     }
 }

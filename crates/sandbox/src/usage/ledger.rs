@@ -12,14 +12,14 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cap_std::fs::Metadata;
 use coracle_runtime::Footprint;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::budget::{Budget, Full, OpenInode};
-use super::lock;
 use super::walk::{WalkError, walk};
 use crate::volume::{Identity, identity, links};
 
@@ -56,7 +56,7 @@ pub(super) struct Ledger {
     /// claim without the node noticing, so it is recounted when it appears full.
     claim: Option<PathBuf>,
     /// Locked during a change. It holds the earliest time of the next walk.
-    turn: Mutex<Option<Instant>>,
+    change_lock: Mutex<Option<Instant>>,
     open: Mutex<OpenInodes>,
 }
 
@@ -88,10 +88,10 @@ impl Ledger {
 
     /// Recounts the ledger's directory, unless it was walked recently.
     pub(super) fn count(&self, directory: &Path) -> Result<(), WalkError> {
-        self.count_in_turn(&mut lock(&self.turn), directory)
+        self.count_locked(&mut self.change_lock.lock(), directory)
     }
 
-    fn count_in_turn(
+    fn count_locked(
         &self,
         next_walk: &mut Option<Instant>,
         directory: &Path,
@@ -122,7 +122,7 @@ impl Ledger {
 
     /// Returns all usage to the pod's budget, because the directory was removed.
     pub(super) fn close(&self) {
-        let _turn = lock(&self.turn);
+        let _guard = self.change_lock.lock();
         // A limit of zero makes any later growth fail.
         self.budget.set_limit(Some(0));
         self.replace(self.budget.named(), Footprint::default());
@@ -176,7 +176,7 @@ impl Meter {
     }
 
     pub(super) fn added(&self) -> Footprint {
-        *lock(&self.added)
+        *self.added.lock()
     }
 
     /// Whether both meters count the same directory.
@@ -188,7 +188,7 @@ impl Meter {
     pub(crate) fn begin(&self) -> Change<'_> {
         Change {
             meter: self,
-            next_walk: lock(&self.ledger.turn),
+            next_walk: self.ledger.change_lock.lock(),
             reserved: Footprint::default(),
         }
     }
@@ -197,7 +197,7 @@ impl Meter {
     pub(super) fn opened(&self, descriptor: &Arc<File>) -> io::Result<Arc<OpenInode>> {
         // A change takes this lock after it unlinks a file. So either that change finds the
         // descriptor, or this call sees that the file has no links.
-        let mut open = lock(&self.ledger.open);
+        let mut open = self.ledger.open.lock();
         let found = Metadata::from_file(descriptor)?;
         if let Some(inode) = open.by_identity.get(&identity(&found))
             && inode.join(descriptor)
@@ -235,7 +235,7 @@ impl Change<'_> {
         // Something else may have freed space in a claim, so recount before failing.
         if let (Err(_), Some(directory)) = (&reserved, &ledger.claim) {
             ledger
-                .count_in_turn(&mut self.next_walk, directory)
+                .count_locked(&mut self.next_walk, directory)
                 .map_err(io::Error::other)?;
             reserved = ledger.try_add(amount);
         }
@@ -247,7 +247,7 @@ impl Change<'_> {
     /// Records the cost of some inodes before and after the change.
     pub(crate) fn record(&self, before: Footprint, after: Footprint) {
         self.meter.ledger.replace(before, after);
-        let mut added = lock(&self.meter.added);
+        let mut added = self.meter.added.lock();
         *added = added.plus(after).minus(before);
     }
 
@@ -258,7 +258,7 @@ impl Change<'_> {
             return;
         }
         let ledger = &self.meter.ledger;
-        if let Some(inode) = lock(&ledger.open).by_identity.get(&identity(found))
+        if let Some(inode) = ledger.open.lock().by_identity.get(&identity(found))
             && inode.is_open()
         {
             ledger.hold(inode, cost(found));

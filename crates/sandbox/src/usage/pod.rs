@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use cap_std::ambient_authority;
 use cap_std::fs::Dir;
-use coracle_runtime::{ClaimsUse, ContainerSpec, Footprint, GUEST_ROOT_BYTES_MAX, StorageUse};
+use coracle_runtime::{ClaimsUsage, ContainerSpec, Footprint, GUEST_ROOT_BYTES_MAX, StorageUsage};
+use parking_lot::Mutex;
 
 use super::budget::Budget;
 use super::ledger::{Ledger, Meter};
-use super::lock;
 use super::walk::measure_claims;
 use crate::volume::{Identity, identity};
 
@@ -67,7 +67,9 @@ impl PodUsage {
             let subject = format!("the volume {volume:?} (its sizeLimit)");
             Meter::new(Arc::new(Ledger::ephemeral(subject, &self.total)))
         };
-        let meter = lock(&self.meters)
+        let meter = self
+            .meters
+            .lock()
             .empty_dirs
             .entry(volume.to_owned())
             .or_insert_with(new)
@@ -82,7 +84,7 @@ impl PodUsage {
         let ledger = ledger_of_claim(directory)?;
         ledger.budget.set_limit(Some(limit));
         ledger.count(directory).map_err(io::Error::other)?;
-        let mut meters = lock(&self.meters);
+        let mut meters = self.meters.lock();
         // Reuse the pod's existing meter if the claim is being resized, or if the pod mounts it
         // twice.
         let known = meters
@@ -102,7 +104,7 @@ impl PodUsage {
 
     /// Returns a volume's meter, or `None` if the volume is not metered.
     pub(crate) fn volume(&self, volume: &str) -> Option<Meter> {
-        let meters = lock(&self.meters);
+        let meters = self.meters.lock();
         meters
             .empty_dirs
             .get(volume)
@@ -120,7 +122,9 @@ impl PodUsage {
             .budget
             .set_limit(Some(spec.storage.container.unwrap_or(GUEST_ROOT_BYTES_MAX)));
         self.total.set_limit(spec.storage.pod);
-        let last = lock(&self.meters)
+        let last = self
+            .meters
+            .lock()
             .roots
             .insert(spec.id.container.clone(), meter.clone());
         if let Some(last) = last {
@@ -130,24 +134,24 @@ impl PodUsage {
     }
 
     /// The usage of the files that are removed with the pod.
-    pub fn ephemeral(&self) -> StorageUse {
-        let meters = lock(&self.meters);
+    pub fn ephemeral(&self) -> StorageUsage {
+        let meters = self.meters.lock();
         let bytes =
             |(name, meter): (&String, &Meter)| (name.clone(), meter.ledger.budget.used().bytes);
-        StorageUse {
+        StorageUsage {
             volumes: meters.empty_dirs.iter().map(bytes).collect(),
             containers: meters.roots.iter().map(bytes).collect(),
             inodes: self.total.used().inodes,
             is_enforced: true,
-            ..StorageUse::default()
+            ..StorageUsage::default()
         }
     }
 
     /// Returns the usage of the claims in these directories. It falls back to walking them unless
     /// all of them are metered.
-    pub fn claims(&self, directories: &[PathBuf]) -> ClaimsUse {
+    pub fn claims(&self, directories: &[PathBuf]) -> ClaimsUsage {
         let meter_of = |directory: &PathBuf| {
-            let meters = lock(&self.meters);
+            let meters = self.meters.lock();
             meters
                 .claims
                 .values()
@@ -169,7 +173,7 @@ impl PodUsage {
             .iter()
             .map(Meter::added)
             .fold(Footprint::default(), Footprint::plus);
-        ClaimsUse {
+        ClaimsUsage {
             total,
             added: Some(added),
             error: None,
@@ -179,7 +183,7 @@ impl PodUsage {
 
 fn ledger_of_claim(directory: &Path) -> io::Result<Arc<Ledger>> {
     let found = Dir::open_ambient_dir(directory, ambient_authority())?.dir_metadata()?;
-    let mut claims = lock(&CLAIMS);
+    let mut claims = CLAIMS.lock();
     claims.retain(|_, ledger| ledger.strong_count() > 0);
     let known = claims
         .entry((directory.to_owned(), identity(&found)))

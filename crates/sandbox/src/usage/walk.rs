@@ -11,7 +11,7 @@ use std::{fs, io};
 
 use cap_std::ambient_authority;
 use cap_std::fs::{Dir, Metadata};
-use coracle_runtime::{ClaimsUse, Footprint, StorageUse};
+use coracle_runtime::{ClaimsUsage, Footprint, StorageUsage};
 
 use crate::volume::{Identity, expect, identity, links};
 
@@ -40,8 +40,8 @@ pub fn measure(top: &Path) -> Measured {
 }
 
 /// Measures each directory in `parent` as a volume of that name.
-pub fn measure_volumes(parent: &Path) -> StorageUse {
-    let mut used = StorageUse::default();
+pub fn measure_volumes(parent: &Path) -> StorageUsage {
+    let mut used = StorageUsage::default();
     let entries = fs::read_dir(parent).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let entries = entries.unwrap_or_else(|cause| {
         if cause.kind() != io::ErrorKind::NotFound {
@@ -68,8 +68,8 @@ pub fn measure_volumes(parent: &Path) -> StorageUse {
 }
 
 /// Measures the directories of a pod's claims.
-pub fn measure_claims(directories: &[PathBuf]) -> ClaimsUse {
-    let mut used = ClaimsUse::default();
+pub fn measure_claims(directories: &[PathBuf]) -> ClaimsUsage {
+    let mut used = ClaimsUsage::default();
     for directory in directories {
         let Measured { footprint, error } = measure(directory);
         used.total = used.total.plus(footprint);
@@ -192,7 +192,7 @@ impl Walk {
         let mut subdirectories = Vec::new();
         let listed = dir.entries().and_then(|entries| {
             for entry in entries {
-                subdirectories.extend(self.visit(dir, own, &entry?.file_name()));
+                subdirectories.extend(self.visit(dir, own.0, &entry?.file_name()));
             }
             Ok(())
         });
@@ -203,7 +203,7 @@ impl Walk {
     }
 
     /// Counts one entry, and returns it if it is a directory to enter.
-    fn visit(&mut self, dir: &Dir, (device, _): Identity, name: &OsStr) -> Option<Subdirectory> {
+    fn visit(&mut self, dir: &Dir, device: u64, name: &OsStr) -> Option<Subdirectory> {
         let found = dir
             .symlink_metadata(name)
             .map_err(|error| self.note(error))

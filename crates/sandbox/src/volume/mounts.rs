@@ -15,7 +15,7 @@ use cap_std::fs::{Dir, File, Metadata};
 use coracle_os::errno::{EBUSY, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, EPERM};
 use coracle_os::names;
 
-use super::{Folder, Preopen};
+use super::{Directory, Preopen};
 use crate::usage::Meter;
 
 /// The maximum number of symbolic links in one path, as on Linux.
@@ -42,7 +42,7 @@ pub struct Mounts {
 /// A single file of a volume.
 #[derive(Debug)]
 pub(super) struct MountedFile {
-    pub(super) folder: Folder,
+    pub(super) directory: Directory,
     pub(super) name: OsString,
     pub(super) read_only: bool,
 }
@@ -58,7 +58,7 @@ pub enum Access {
     Move,
     /// Requires it to be a directory. Missing directories along the whole path are created, unless
     /// the mount is read-only.
-    CreateFolders,
+    CreateDirectories,
 }
 
 impl Access {
@@ -129,7 +129,7 @@ impl Mounts {
         file: MountedFile,
     ) -> io::Result<()> {
         self.host_files
-            .insert(path, file.folder.host.join(&file.name));
+            .insert(path, file.directory.host.join(&file.name));
         self.files
             .insert((identity(&at.dir.dir_metadata()?), at.name), file);
         Ok(())
@@ -154,17 +154,17 @@ impl Mounts {
     /// Resolves a guest's absolute path.
     pub fn locate(&self, path: &Path, access: Access) -> io::Result<Location> {
         let Some((preopen, rest)) = self.innermost(path) else {
-            let why = format!(
+            let reason = format!(
                 "{}: not in a volume; a Wasm container has no other files",
                 path.display()
             );
-            return Err(io::Error::new(io::ErrorKind::NotFound, why));
+            return Err(io::Error::new(io::ErrorKind::NotFound, reason));
         };
-        let folder = &preopen.folder;
+        let directory = &preopen.directory;
         self.resolve(
-            folder.open()?,
+            directory.open()?,
             preopen.read_only,
-            folder.meter.as_ref(),
+            directory.meter.as_ref(),
             &Path::new(".").join(rest),
             access,
         )
@@ -174,14 +174,14 @@ impl Mounts {
     /// currently would.
     pub fn host_path(&self, path: &Path) -> io::Result<PathBuf> {
         self.locate(path, Access::Follow)?;
-        let in_folder = || {
+        let in_directory = || {
             self.innermost(path)
-                .map(|(preopen, rest)| preopen.folder.host.iter().chain(rest).collect())
+                .map(|(preopen, rest)| preopen.directory.host.iter().chain(rest).collect())
         };
         self.host_files
             .get(path)
             .cloned()
-            .or_else(in_folder)
+            .or_else(in_directory)
             .ok_or_else(|| errno(ENOENT))
     }
 
@@ -207,10 +207,10 @@ impl Mounts {
             PATH_MAX.. => return Err(errno(ENAMETOOLONG)),
             _ => {}
         }
-        let wants_folder = bytes.ends_with(b"/");
+        let wants_directory = bytes.ends_with(b"/");
         // As in POSIX, a trailing slash makes a final symbolic link be followed, except for a move.
-        let follows = access == Access::Follow || (wants_folder && access != Access::Move);
-        let enters = bytes.ends_with(b"/.") || access == Access::CreateFolders;
+        let follows = access == Access::Follow || (wants_directory && access != Access::Move);
+        let enters = bytes.ends_with(b"/.") || access == Access::CreateDirectories;
         let mut left: Vec<OsString> = enters.then(|| ".".into()).into_iter().collect();
         push_names(&mut left, path)?;
         let hidden = Hidden::of(&self.protected, access);
@@ -233,13 +233,13 @@ impl Mounts {
             let entry = (here, name);
             if let Some(file) = self.files.get(&entry) {
                 return match access {
-                    _ if !is_last || wants_folder => Err(errno(ENOTDIR)),
+                    _ if !is_last || wants_directory => Err(errno(ENOTDIR)),
                     Access::Move => Err(errno(EBUSY)),
                     _ => Ok(Location {
-                        dir: file.folder.open()?,
+                        dir: file.directory.open()?,
                         name: file.name.clone(),
                         read_only: file.read_only,
-                        meter: file.folder.meter.clone(),
+                        meter: file.directory.meter.clone(),
                     }),
                 };
             }
@@ -248,12 +248,12 @@ impl Mounts {
             let found = match dir.symlink_metadata(&name) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 Err(_) if is_last => return Ok(location(dir, name)),
-                Err(_) if access == Access::CreateFolders && !read_only => {
+                Err(_) if access == Access::CreateDirectories && !read_only => {
                     // Another container may be creating the same directory, so the error matters
                     // only if it is still missing.
-                    let made = location(dir.try_clone()?, name.clone()).create_dir();
+                    let created = location(dir.try_clone()?, name.clone()).create_dir();
                     dir.symlink_metadata(&name)
-                        .map_err(|missing| made.err().unwrap_or(missing))?
+                        .map_err(|missing| created.err().unwrap_or(missing))?
                 }
                 found => found?,
             };
@@ -269,7 +269,7 @@ impl Mounts {
             } else if !is_last {
                 dir = open_dir(&dir, &name, &found)?;
                 above.push(std::mem::replace(&mut here, identity(&found)));
-            } else if wants_folder && !found.is_dir() {
+            } else if wants_directory && !found.is_dir() {
                 return Err(errno(ENOTDIR));
             } else {
                 return Ok(location(dir, name));
@@ -294,10 +294,10 @@ impl Mounts {
         let existing = path
             .ancestors()
             .find_map(|above| Some((above, above.canonicalize().ok()?)));
-        let (above, mut whole) = existing.ok_or_else(|| errno(ENOENT))?;
-        whole.extend(path.strip_prefix(above).into_iter().flatten());
-        let top = whole.ancestors().last().unwrap_or(&whole);
-        let rest = Path::new(".").join(whole.strip_prefix(top).unwrap_or(&whole));
+        let (above, mut resolved) = existing.ok_or_else(|| errno(ENOENT))?;
+        resolved.extend(path.strip_prefix(above).into_iter().flatten());
+        let top = resolved.ancestors().last().unwrap_or(&resolved);
+        let rest = Path::new(".").join(resolved.strip_prefix(top).unwrap_or(&resolved));
         self.resolve(
             Dir::open_ambient_dir(top, ambient_authority())?,
             false,
@@ -334,9 +334,9 @@ impl Hidden {
             ..Self::default()
         };
         for path in protected {
-            let folder = path.parent().and_then(|folder| of(folder, true));
+            let directory = path.parent().and_then(|directory| of(directory, true));
             hidden.names.extend(
-                folder.zip(
+                directory.zip(
                     path.file_name()
                         .map(|name| names::folded(name).into_owned()),
                 ),
@@ -357,7 +357,7 @@ impl Hidden {
         let is_named = self
             .names
             .iter()
-            .any(|(folder, name)| *folder == entry.0 && *name == names::folded(&entry.1));
+            .any(|(directory, name)| *directory == entry.0 && *name == names::folded(&entry.1));
         if is_named || (self.applies && is_proc(dir)?) {
             Err(protected())
         } else {
@@ -380,8 +380,8 @@ impl Hidden {
 }
 
 fn protected() -> io::Error {
-    let why = "the node hides its data, its keys, its kubeconfig, /proc and devices from WebAssembly pods";
-    io::Error::new(io::ErrorKind::PermissionDenied, why)
+    let reason = "the node hides its data, its keys, its kubeconfig, /proc and devices from WebAssembly pods";
+    io::Error::new(io::ErrorKind::PermissionDenied, reason)
 }
 
 pub(super) fn errno(code: i32) -> io::Error {

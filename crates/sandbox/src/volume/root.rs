@@ -5,14 +5,14 @@ use std::{fs, io};
 
 use coracle_runtime::ContainerSpec;
 
-use super::{Access, Folder, Mounts, Preopen};
+use super::{Access, Directory, Mounts, Preopen, VolumeError};
 use crate::invocation::absolute;
 use crate::open_files::OpenFiles;
 use crate::usage::Meter;
 
 /// The maximum depth of a directory created for a path from a manifest. It is limited because the
 /// libraries create directories recursively.
-const LEVELS_MAX: usize = 64;
+pub(super) const LEVELS_MAX: usize = 64;
 
 /// The root of a container that has not run yet, so no guest can have put a link in it. Links from
 /// the image cannot escape from it.
@@ -29,7 +29,7 @@ impl Root {
         spec: &ContainerSpec,
         mounts: &[Preopen],
         meter: Option<Meter>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, VolumeError> {
         let root = Self {
             host,
             read_only: spec.security.read_only_root,
@@ -40,29 +40,31 @@ impl Root {
             .chain(mounts.iter().map(|mount| mount.guest.as_str()))
             .chain(spec.working_dir.as_deref())
         {
-            root.folder(path)?;
+            root.directory(path)?;
         }
         Ok(root)
     }
 
     /// Creates the directory that the guest sees at a path, and returns its path on the host.
-    pub(super) fn folder(&self, guest: &str) -> Result<PathBuf, String> {
-        coracle_os::names::check(guest).map_err(|error| format!("make {guest}: {error}"))?;
+    pub(super) fn directory(&self, guest: &str) -> Result<PathBuf, VolumeError> {
+        let failed = |cause| VolumeError::CreateDir {
+            path: guest.to_owned(),
+            cause,
+        };
+        coracle_os::names::check(guest).map_err(failed)?;
         let inside = PathBuf::from(format!(".{}", absolute(guest)));
         if inside.components().count() > LEVELS_MAX {
-            return Err(format!(
-                "a path of the container has more than {LEVELS_MAX} levels"
-            ));
+            return Err(VolumeError::TooDeep);
         }
-        let folder = self.host.join(inside);
-        fs::create_dir_all(&folder).map_err(|error| format!("make {guest}: {error}"))?;
-        Ok(folder)
+        let directory = self.host.join(inside);
+        fs::create_dir_all(&directory).map_err(failed)?;
+        Ok(directory)
     }
 
     pub(super) fn preopen(&self) -> Preopen {
-        let folder = Folder::counted(self.host.clone(), self.meter.clone());
+        let directory = Directory::counted(self.host.clone(), self.meter.clone());
         Preopen {
-            folder,
+            directory,
             guest: "/".to_owned(),
             read_only: self.read_only,
         }
@@ -72,18 +74,18 @@ impl Root {
 /// Copies an image's files into a new root. Hard links would not do, because the guest may write to
 /// the files.
 pub(super) fn copy(image: &Path, root: &Path) -> io::Result<()> {
-    let mut folders = vec![PathBuf::new()];
-    while let Some(folder) = folders.pop() {
-        fs::create_dir(root.join(&folder))?;
-        for entry in fs::read_dir(image.join(&folder))? {
+    let mut directories = vec![PathBuf::new()];
+    while let Some(directory) = directories.pop() {
+        fs::create_dir(root.join(&directory))?;
+        for entry in fs::read_dir(image.join(&directory))? {
             let entry = entry?;
-            let path = folder.join(entry.file_name());
+            let path = directory.join(entry.file_name());
             let kind = entry.file_type()?;
             if kind.is_dir() {
-                folders.push(path);
+                directories.push(path);
             } else if kind.is_symlink() {
                 let target = fs::read_link(entry.path())?;
-                if !stays_inside(&target, folder.iter().count()) {
+                if !stays_inside(&target, directory.iter().count()) {
                     return Err(io::Error::other(format!(
                         "the link /{} leads out of the image",
                         path.display()
@@ -119,7 +121,7 @@ pub(super) fn start_in(
     mounts: &mut Mounts,
     working_dir: &str,
     open: &OpenFiles,
-) -> Result<(), String> {
+) -> Result<(), VolumeError> {
     let path = Path::new(working_dir);
     if let Some(index) = mounts
         .preopens
@@ -129,19 +131,24 @@ pub(super) fn start_in(
         mounts.preopens[..=index].rotate_right(1);
         return Ok(());
     }
-    let failed = |error| format!("enter the working directory {working_dir}: {error}");
+    let failed = |cause| VolumeError::WorkingDir {
+        path: working_dir.to_owned(),
+        cause,
+    };
     // Other containers may put links in a volume, so create and open the directory through the
     // mounts rather than by host path.
-    let found = mounts.locate(path, Access::CreateFolders).map_err(failed)?;
+    let found = mounts
+        .locate(path, Access::CreateDirectories)
+        .map_err(failed)?;
     let host = mounts
         .innermost(path)
-        .map(|(above, rest)| above.folder.host.join(rest))
+        .map(|(above, rest)| above.directory.host.join(rest))
         .unwrap_or_default();
-    let folder = Folder::inside(found.dir, &host, found.meter, open).map_err(failed)?;
+    let directory = Directory::inside(found.dir, &host, found.meter, open).map_err(failed)?;
     mounts.preopens.insert(
         0,
         Preopen {
-            folder,
+            directory,
             guest: working_dir.to_owned(),
             read_only: found.read_only,
         },

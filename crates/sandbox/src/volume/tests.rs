@@ -76,7 +76,8 @@ fn paths_that_lead_out_of_a_volume_are_refused() {
     for path in ["../a", "/etc/passwd", "", "a/../../b"] {
         let error = pod
             .write_volume("config", &VolumeSource::Files(vec![file(path, "1")]))
-            .unwrap_err();
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("is not a path inside a volume"), "{error}");
     }
     assert!(
@@ -122,7 +123,7 @@ fn a_mounted_file_and_the_termination_message_lie_in_the_root() {
     assert_eq!(termination_message(&prepared.termination_message), None);
     fs::write(
         prepared.mounts.preopens[0]
-            .folder
+            .directory
             .host
             .join("dev/termination-log"),
         "x".repeat(5_000),
@@ -190,7 +191,7 @@ fn the_files_of_a_root_count_as_the_containers_storage_until_it_starts_again() {
     for instance in [0, 0, 1] {
         spec.id.instance = instance;
         let root = prepare(&pod, &spec).unwrap().mounts.preopens[0]
-            .folder
+            .directory
             .host
             .clone();
         assert!(pod.used().containers["web"] < 1 << 20);
@@ -239,7 +240,7 @@ fn links_of_a_guest_lead_nowhere() {
 }
 
 #[test]
-fn files_from_the_cluster_are_read_only_whatever_the_mount_says() {
+fn projected_files_are_read_only_regardless_of_the_mount() {
     let dir = tempfile::tempdir().unwrap();
     let pod = PodDir(dir.path().into());
     pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")]))
@@ -259,7 +260,7 @@ fn files_from_the_cluster_are_read_only_whatever_the_mount_says() {
 /// instance followed that link.
 #[cfg(unix)]
 #[test]
-fn a_mounted_folder_stays_the_same_whatever_a_guest_puts_in_its_place() {
+fn a_mounted_directory_stays_the_same_whatever_a_guest_puts_in_its_place() {
     let dir = tempfile::tempdir().unwrap();
     let pod = PodDir(dir.path().join("pod"));
     let volume = dir.path().join("pod/volumes/config");
@@ -280,7 +281,7 @@ fn a_mounted_folder_stays_the_same_whatever_a_guest_puts_in_its_place() {
         fs::read_to_string(volume.join("a/b/file")).unwrap(),
         "outside"
     );
-    let seen = &prepared.mounts.preopens[1].folder;
+    let seen = &prepared.mounts.preopens[1].directory;
     assert_eq!(
         fs::read_to_string(seen.host.join("file")).unwrap(),
         "inside"
@@ -301,7 +302,7 @@ fn a_volume_may_be_the_root() {
     let prepared = prepare(&pod, &spec(vec![mount("/", None)])).unwrap();
     assert_eq!(
         prepared.mounts.preopens[0]
-            .folder
+            .directory
             .open()
             .unwrap()
             .read_to_string("a")
@@ -311,7 +312,7 @@ fn a_volume_may_be_the_root() {
 }
 
 #[test]
-fn a_file_from_the_cluster_is_mounted_in_any_folder_and_keeps_its_contents() {
+fn a_file_from_the_cluster_is_mounted_in_any_directory_and_keeps_its_contents() {
     let dir = tempfile::tempdir().unwrap();
     let pod = PodDir(dir.path().into());
     pod.write_volume("config", &VolumeSource::Files(vec![file("a", "1")]))
@@ -359,18 +360,19 @@ fn no_field_of_a_pod_leads_to_a_protected_path() {
     ] {
         let error = pod
             .write_volume("config", &source(home.join(path)))
-            .unwrap_err();
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("the node hides"), "{path}: {error}");
     }
     let mut node = NodeFiles::default();
     node.note("config", &source(home.into()));
-    let whole = || {
+    let resolved = || {
         spec(vec![Mount {
             read_only: false,
             ..mount("/host", None)
         }])
     };
-    let mut file_inside = whole();
+    let mut file_inside = resolved();
     fs::write(home.join("file"), "").unwrap();
     file_inside
         .mounts
@@ -380,7 +382,7 @@ fn no_field_of_a_pod_leads_to_a_protected_path() {
     for spec in parts.into_iter().chain([
         ContainerSpec {
             working_dir: Some("/host/link".into()),
-            ..whole()
+            ..resolved()
         },
         file_inside,
     ]) {
@@ -395,7 +397,7 @@ fn no_field_of_a_pod_leads_to_a_protected_path() {
     assert!(!home.join("data/made").exists());
     let spec = ContainerSpec {
         termination_message_path: "/host/data/token".into(),
-        ..whole()
+        ..resolved()
     };
     let prepared = pod.prepare(&spec, &node).unwrap();
     assert_eq!(termination_message(&prepared.termination_message), None);

@@ -16,7 +16,7 @@ use crate::pod_info::PodInfo;
 use crate::volumes::Patches;
 
 /// How long binding a claim may take before the pod is reported as unschedulable.
-const PATIENCE: Duration = Duration::from_secs(5);
+const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Reservation {
@@ -40,7 +40,7 @@ impl Scheduler {
         // Only new writes restart the deadline. Otherwise retries would postpone it forever.
         let until = before
             .filter(|_| patches.is_empty())
-            .map_or(self.now + PATIENCE, |before| before.until);
+            .map_or(self.now + BIND_TIMEOUT, |before| before.until);
         let writing = patches.iter().map(|(key, _)| key.clone()).collect();
         let reservation = Reservation {
             pod: Arc::clone(pod),
@@ -52,7 +52,7 @@ impl Scheduler {
         if until <= self.now {
             return self.refuse(
                 pod,
-                format!("persistentvolumeclaim {claim:?} is not bound yet: its Events say why"),
+                format!("persistentvolumeclaim {claim:?} is not bound yet: see its Events"),
             );
         }
         Decision::Reserve {

@@ -7,7 +7,7 @@ use coracle_base::Rng;
 use coracle_store::View;
 
 use super::Scheduler;
-use crate::affinity::Surroundings;
+use crate::affinity::TopologyCounts;
 use crate::cluster_view::Node;
 use crate::filter::refusal;
 use crate::pod_info::PodInfo;
@@ -21,7 +21,7 @@ use crate::volumes::Volumes;
 const SAMPLE_MIN: usize = 100;
 /// The sample size during a flood, for pods without preferences. With that many pods, the rotation
 /// alone reaches every node.
-const SAMPLE_IN_FLOOD: usize = 16;
+const SAMPLE_UNDER_LOAD: usize = 16;
 
 /// The controllers that replace a deleted pod without counting it as a failure.
 const REPLICATING: [&str; 3] = ["ReplicaSet", "ReplicationController", "StatefulSet"];
@@ -35,7 +35,7 @@ impl Scheduler {
         volumes: &Volumes,
         rng: &mut Rng,
     ) -> Result<Arc<str>, Vec<(Arc<str>, Refusal)>> {
-        let around = self.cluster.surroundings(pod);
+        let pod_topology = self.cluster.topology_counts(pod);
         let cluster = &self.cluster;
         // In a single-node cluster, skip the runtime check: the node itself reports more precisely
         // what it lacks.
@@ -46,14 +46,15 @@ impl Scheduler {
             .map(|stored| Needs::of(view, stored, &runtimes))
             .unwrap_or_default();
         let check = |node: &Node| {
-            let lack = node
+            let unsupported = node
                 .spec
                 .runtimes
                 .as_deref()
                 .and_then(|runtimes| needs.refusal(runtimes));
-            let lack = lack.map(|why| Refusal::after(None, why.into(), false));
-            lack.or_else(|| volumes.refusal(node))
-                .or_else(|| refusal(cluster, pod, &around, node))
+            let unsupported = unsupported.map(|reason| Refusal::after(None, reason.into(), false));
+            unsupported
+                .or_else(|| volumes.refusal(node))
+                .or_else(|| refusal(cluster, pod, &pod_topology, node))
         };
         // Fast path for pods that are pinned to one node, such as those of a DaemonSet.
         if let Some(node) = pod.only_node.as_deref().and_then(|name| cluster.node(name))
@@ -62,20 +63,20 @@ impl Scheduler {
             return Ok(Arc::clone(&node.name));
         }
         let total = cluster.nodes().len();
-        let hurries = total > SAMPLE_MIN
-            && !has_preferences(pod, &around)
+        let samples_fewer = total > SAMPLE_MIN
+            && !has_preferences(pod, &pod_topology)
             && !self.full_samples.take(self.now);
         let enough = sample(total);
         let mut untainted = 0;
         let mut fit = Vec::new();
         let mut refused = Vec::new();
         for node in cluster.nodes_from(Arc::clone(&self.next_node)) {
-            if fit.len() >= enough || (hurries && untainted >= SAMPLE_IN_FLOOD) {
+            if fit.len() >= enough || (samples_fewer && untainted >= SAMPLE_UNDER_LOAD) {
                 self.next_node = Arc::clone(&node.name);
                 break;
             }
-            if let Some(why) = check(node) {
-                refused.push((node, why));
+            if let Some(reason) = check(node) {
+                refused.push((node, reason));
             } else {
                 untainted += usize::from(untolerated(pod, node) == 0);
                 fit.push(node);
@@ -99,21 +100,26 @@ impl Scheduler {
         {
             fit.retain(|node| runs_containers(node) != Some(false));
         }
-        best(pod, &around, &fit, rng).ok_or_else(|| {
+        best(pod, &pod_topology, &fit, rng).ok_or_else(|| {
             refused
                 .into_iter()
-                .map(|(node, why)| (Arc::clone(&node.name), why))
+                .map(|(node, reason)| (Arc::clone(&node.name), reason))
                 .collect()
         })
     }
 }
 
 /// Returns the node with the highest score, breaking ties at random.
-fn best(pod: &PodInfo, around: &Surroundings, fit: &[&Node], rng: &mut Rng) -> Option<Arc<str>> {
+fn best(
+    pod: &PodInfo,
+    pod_topology: &TopologyCounts,
+    fit: &[&Node],
+    rng: &mut Rng,
+) -> Option<Arc<str>> {
     if let [only] = fit {
         return Some(Arc::clone(&only.name));
     }
-    let scores = scores(pod, around, fit);
+    let scores = scores(pod, pod_topology, fit);
     let highest = scores.iter().max()?;
     let top: Vec<&&Node> = fit
         .iter()

@@ -7,7 +7,7 @@ use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::affinity::Surroundings;
+use crate::affinity::TopologyCounts;
 
 /// A store and a scheduler that sees its changes; decisions are carried out at once.
 struct Cluster {
@@ -137,11 +137,11 @@ impl Cluster {
             .schedule(&view, self.now, &mut self.rng, 10_000);
         decisions
             .iter()
-            .map(|decision| self.carry_out(decision))
+            .map(|decision| self.execute(decision))
             .collect()
     }
 
-    fn carry_out(&mut self, decision: &Decision) -> String {
+    fn execute(&mut self, decision: &Decision) -> String {
         let view = self.store.view();
         let mut value = view.object(decision.pod()).unwrap().value(None);
         if let Some(metadata) = value["metadata"].as_object_mut() {
@@ -187,7 +187,7 @@ fn pod_key(name: &str) -> ObjectKey {
 }
 
 #[test]
-fn pods_go_where_the_most_is_free() {
+fn pods_are_placed_on_the_least_allocated_node() {
     let mut c = Cluster::new();
     c.node("a", json!({}));
     c.node("b", json!({}));
@@ -334,7 +334,7 @@ fn a_shrinking_pod_holds_its_room_until_its_node_reports_the_new_size() {
 }
 
 #[test]
-fn without_nodes_the_pod_is_told_so() {
+fn without_nodes_the_pod_is_unschedulable() {
     let mut c = Cluster::new();
     c.pod("p", json!({}));
     assert_eq!(c.schedule(), ["p: no nodes available to schedule pods"]);
@@ -461,7 +461,8 @@ fn anti_affinity_keeps_pods_apart_and_affinity_brings_them_together() {
 }
 
 #[test]
-fn a_waiting_pod_is_placed_once_its_companion_arrives_or_its_rival_gets_other_labels() {
+fn a_waiting_pod_is_placed_once_its_affinity_target_arrives_or_its_anti_affinity_target_is_relabeled()
+ {
     let pod = |app: &str, node: &str| {
         json!({"metadata": {"name": "x", "uid": "x", "labels": {"app": app}},
             "spec": {"schedulerName": "default-scheduler", "nodeName": node}})
@@ -490,7 +491,7 @@ fn a_waiting_pod_is_placed_once_its_companion_arrives_or_its_rival_gets_other_la
 }
 
 #[test]
-fn spread_constraints_bound_the_skew() {
+fn spread_constraints_limit_the_skew() {
     let mut c = Cluster::new();
     c.node("a", json!({"metadata": {"labels": {"zone": "1"}}}));
     c.node(
@@ -563,7 +564,7 @@ fn the_more_important_pod_goes_first_and_takes_the_place_of_the_least_important(
 }
 
 #[test]
-fn a_pod_that_never_preempts_says_so() {
+fn a_pod_that_never_preempts_reports_it() {
     let mut c = Cluster::new();
     c.node("a", json!({}));
     c.cpu("low", "4", json!({"priority": 1}));
@@ -646,7 +647,7 @@ fn three_thousand_pods_fill_a_hundred_nodes_evenly() {
 }
 
 #[test]
-fn a_pod_that_ends_makes_room_and_a_status_that_changes_does_not() {
+fn a_pod_that_terminates_makes_room_and_a_status_that_changes_does_not() {
     let mut c = Cluster::new();
     c.node("a", json!({}));
     c.cpu("full", "4", json!({}));
@@ -661,8 +662,7 @@ fn a_pod_that_ends_makes_room_and_a_status_that_changes_does_not() {
 }
 
 #[test]
-fn a_pod_that_makes_the_scheduler_panic_waits_and_the_others_are_placed_with_all_that_is_known_made_anew()
- {
+fn a_pod_that_makes_the_scheduler_panic_waits_and_the_others_are_placed_with_a_rebuilt_cache() {
     let mut c = Cluster::new();
     c.node("a", json!({}));
     c.cpu("placed", "1", json!({}));
@@ -679,10 +679,7 @@ fn a_pod_that_makes_the_scheduler_panic_waits_and_the_others_are_placed_with_all
         scheduler.cluster.remove_node("a");
         panic!("a fault");
     });
-    assert_eq!(
-        c.carry_out(&decision),
-        format!("bad: {}", reasons::PANICKED)
-    );
+    assert_eq!(c.execute(&decision), format!("bad: {}", reasons::PANICKED));
     let decided = c.schedule();
     assert!(
         decided[0].starts_with("large: 0/1 nodes are available: 1 Insufficient cpu."),
@@ -725,7 +722,7 @@ fn a_pod_that_waits_for_its_volume_keeps_its_place_through_a_panic() {
     let bad = Arc::clone(&c.scheduler.pods[&pod_key("bad")]);
     assert_eq!(c.scheduler.queue.pop(c.now.mono), Some(pod_key("bad")));
     let decision = c.scheduler.attempt(&bad, |_| panic!("a fault"));
-    c.carry_out(&decision);
+    c.execute(&decision);
     let decided = c.schedule();
     assert!(
         decided[0].starts_with("large: 0/1 nodes are available: 1 Insufficient cpu."),
@@ -734,7 +731,7 @@ fn a_pod_that_waits_for_its_volume_keeps_its_place_through_a_panic() {
 }
 
 #[test]
-fn requests_beyond_all_bounds_fit_nowhere_and_leave_room_to_count() {
+fn requests_of_extreme_size_fit_nowhere_and_do_not_overflow() {
     let mut c = Cluster::new();
     c.node("a", json!({}));
     c.cpu("low", "1", json!({"priority": 1}));
@@ -759,10 +756,10 @@ fn requests_beyond_all_bounds_fit_nowhere_and_leave_room_to_count() {
 #[test]
 fn a_flood_fills_a_large_cluster_evenly_and_still_follows_preferences() {
     let mut c = Cluster::new();
-    let shunned = json!({"spec": {"taints": [{"key": "k", "effect": "PreferNoSchedule"}]}});
+    let tainted = json!({"spec": {"taints": [{"key": "k", "effect": "PreferNoSchedule"}]}});
     let roomy = json!({"status": {"allocatable": {"pods": "110", "cpu": "32", "memory": "32Gi"}}});
     for n in 0..40 {
-        c.node(&format!("shunned-{n}"), shunned.clone());
+        c.node(&format!("shunned-{n}"), tainted.clone());
     }
     for n in 0..150 {
         c.node(&format!("roomy-{n}"), roomy.clone());
@@ -801,7 +798,7 @@ fn equal_pods_share_their_template_and_labels() {
 }
 
 #[test]
-fn adjusted_surroundings_equal_those_counted_anew() {
+fn adjusted_topology_counts_equal_a_recount() {
     let mut c = Cluster::new();
     for (name, zone) in [("a", "1"), ("b", "1"), ("c", "2")] {
         c.node(name, json!({"metadata": {"labels": {"zone": zone}}}));
@@ -817,8 +814,8 @@ fn adjusted_surroundings_equal_those_counted_anew() {
     }
     let pod = Arc::clone(&c.scheduler.pods[&pod_key("one")]);
     let check = |c: &mut Cluster| {
-        let adjusted = c.scheduler.cluster.surroundings(&pod);
-        assert_eq!(*adjusted, Surroundings::of(&c.scheduler.cluster, &pod));
+        let adjusted = c.scheduler.cluster.topology_counts(&pod);
+        assert_eq!(*adjusted, TopologyCounts::of(&c.scheduler.cluster, &pod));
     };
     c.schedule();
     check(&mut c);

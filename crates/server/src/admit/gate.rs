@@ -18,20 +18,20 @@ const APPLICATIONS_MAX: usize = 8;
 /// Admits new members.
 #[derive(Debug)]
 pub struct Gate {
-    room: Semaphore,
+    permits: Semaphore,
 }
 
 impl Default for Gate {
     fn default() -> Self {
         Self {
-            room: Semaphore::new(APPLICATIONS_MAX),
+            permits: Semaphore::new(APPLICATIONS_MAX),
         }
     }
 }
 
 impl Gate {
     /// Admits a machine, or returns the reason for rejecting it.
-    pub async fn admit(&self, api: &ApiServer, asked: &[u8]) -> Result<Admission, Status> {
+    pub async fn admit(&self, api: &ApiServer, application: &[u8]) -> Result<Admission, Status> {
         let busy = || {
             Status::failure(
                 429,
@@ -39,17 +39,17 @@ impl Gate {
                 "too many machines join at once; try again",
             )
         };
-        let _room = self.room.try_acquire().map_err(|_| busy())?;
-        let asked: Application = serde_json::from_slice(asked)
+        let _permit = self.permits.try_acquire().map_err(|_| busy())?;
+        let application: Application = serde_json::from_slice(application)
             .map_err(|error| Status::bad_request(error.to_string()))?;
         // Validate first, so that an invalid request does not use up a token.
-        let key = check(&asked)?;
+        let key = check(&application)?;
         let admit = Admit {
-            credential: asked.credential,
-            name: asked.name,
-            addresses: asked.addresses,
+            credential: application.credential,
+            name: application.name,
+            addresses: application.addresses,
             identity: credentials::identity(&key),
-            is_worker: asked.worker,
+            is_worker: application.worker,
         };
         let Admitted {
             record,
@@ -61,12 +61,12 @@ impl Gate {
             "a machine joins the cluster"
         );
         // A worker never receives the cluster's keys, so its certificate is signed here.
-        let grant = if asked.worker {
+        let grant = if application.worker {
             let certificates = WorkerCertificates {
-                own: credentials::sign(record.id, &identity.peer_authority, &key)
+                own: credentials::sign(record.id, &identity.peer_ca, &key)
                     .map_err(Status::internal)?,
-                peer_authority: identity.peer_authority.certificate.clone(),
-                authority: identity.authority.certificate.clone(),
+                peer_ca: identity.peer_ca.certificate.clone(),
+                ca: identity.ca.certificate.clone(),
                 short_name: identity.short_name(),
             };
             Grant::Worker {
@@ -86,15 +86,15 @@ impl Gate {
 }
 
 /// Validates a join request and returns its public key.
-fn check(asked: &Application) -> Result<PublicKey, Status> {
-    coracle_peers::presence::check_addresses(&asked.addresses)?;
-    if !coracle_api::selector::is_dns_subdomain(&asked.name) {
+fn check(application: &Application) -> Result<PublicKey, Status> {
+    coracle_peers::presence::check_addresses(&application.addresses)?;
+    if !coracle_api::selector::is_dns_subdomain(&application.name) {
         return Err(Status::bad_request(format!(
             "{:?} cannot be the name of a node",
-            asked.name
+            application.name
         )));
     }
-    let request = CertificateSigningRequestParams::from_pem(&asked.request);
+    let request = CertificateSigningRequestParams::from_pem(&application.request);
     Ok(request
         .map_err(|error| Status::bad_request(format!("the machine's key is unusable: {error}")))?
         .public_key)

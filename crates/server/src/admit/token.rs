@@ -11,17 +11,17 @@ use coracle_routes::types::{NewToken, Token, TokenList, TokenRequest};
 
 use crate::api_server::ApiServer;
 
-/// Creates a token on behalf of the member `maker`.
+/// Creates a token on behalf of the member `issuer`.
 pub(crate) async fn create(
     api: &ApiServer,
-    maker: MemberId,
-    asked: &TokenRequest,
+    issuer: MemberId,
+    request: &TokenRequest,
 ) -> Result<NewToken, Status> {
     let options = TokenOptions {
-        life: asked.ttl_seconds.map(Duration::from_secs),
-        uses: asked.uses,
-        is_for_workers: asked.worker,
-        description: asked.description.clone(),
+        ttl: request.ttl_seconds.map(Duration::from_secs),
+        uses: request.uses,
+        is_for_workers: request.worker,
+        description: request.description.clone(),
     };
     // An invalid request must not delete another token to make room.
     options.check()?;
@@ -29,7 +29,7 @@ pub(crate) async fn create(
     make_room(api).await?;
     let random = random_token().map_err(Status::internal)?;
     let now = api.replica.now().wall;
-    let new = options.issue(maker, &*api.keyring.identity(), now, &random)?;
+    let new = options.issue(issuer, &*api.keyring.identity(), now, &random)?;
     send(api, new.request).await?;
     Ok(NewToken {
         id: new.id,

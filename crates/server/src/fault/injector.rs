@@ -2,16 +2,16 @@
 //! journal of a test client. `http/faults.rs` applies the faults.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coracle_api::Revision;
 use coracle_store::View;
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{Effect, Fault, Subject};
+use super::{Effect, Fault, FaultError, Subject};
 
 /// The maximum number of faults per client or server.
 const FAULTS_MAX: usize = 256;
@@ -36,7 +36,7 @@ pub struct Injector {
 #[derive(Debug, Default)]
 struct State {
     rules: Vec<Rule>,
-    holds: Vec<Holding>,
+    holds: Vec<ActiveHold>,
     older: VecDeque<Older>,
     journal: VecDeque<Record>,
     /// The number of records that have been evicted from the journal.
@@ -59,7 +59,7 @@ pub struct Rule {
 
 /// The injector's handle to a watch fault in progress.
 #[derive(Debug)]
-struct Holding {
+struct ActiveHold {
     ended: CancellationToken,
     steps: Option<u32>,
 }
@@ -158,17 +158,11 @@ impl Injector {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds all of these faults, or none.
-    pub fn inject(&self, faults: Vec<Fault>) -> Result<(), String> {
-        let mut state = self.state();
+    pub fn inject(&self, faults: Vec<Fault>) -> Result<(), FaultError> {
+        let mut state = self.state.lock();
         if state.rules.len() + faults.len() > FAULTS_MAX {
-            return Err(format!(
-                "at most {FAULTS_MAX} faults fit; remove the earlier ones first"
-            ));
+            return Err(FaultError::TooMany { limit: FAULTS_MAX });
         }
         state.rules.extend(faults.into_iter().map(|fault| Rule {
             fault,
@@ -179,12 +173,12 @@ impl Injector {
     }
 
     pub fn rules(&self) -> Vec<Rule> {
-        self.state().rules.clone()
+        self.state.lock().rules.clone()
     }
 
     /// Removes all faults, and ends the watch faults in progress.
     pub fn heal(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.rules.clear();
         state.older.clear();
         state
@@ -196,7 +190,7 @@ impl Injector {
     /// Counts and records a request or event. Returns its position in the journal, and the first
     /// fault that triggers.
     pub(crate) fn arrive(&self, mut exchange: Exchange, can_crash: bool) -> (usize, Option<Fault>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let applies = |fault: &Fault| {
             fault.selects(&exchange.subject) && (can_crash || fault.effect != Effect::Crash)
         };
@@ -221,7 +215,7 @@ impl Injector {
 
     /// Appends an entry to the journal, and returns its position.
     pub fn record(&self, what: Recorded) -> usize {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let place = state.dropped + state.journal.len();
         if self.has_journal {
             if state.journal.len() == RECORDS_MAX {
@@ -238,7 +232,7 @@ impl Injector {
 
     /// Records the outcome of the request at journal position `place`.
     pub(crate) fn answered(&self, place: usize, mut outcome: Outcome) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let record = place
             .checked_sub(state.dropped)
             .and_then(|index| state.journal.get_mut(index));
@@ -256,7 +250,7 @@ impl Injector {
 
     /// Returns the records starting at position `from`, and the position after them.
     pub fn journal(&self, from: usize) -> (Vec<Record>, usize) {
-        let state = self.state();
+        let state = self.state.lock();
         let first = from.saturating_sub(state.dropped).min(state.journal.len());
         (
             state.journal.range(first..).cloned().collect(),
@@ -271,7 +265,7 @@ impl Injector {
 
     /// Records the end of a fault, to which the client has yet to react.
     pub fn note(&self, text: String) {
-        self.state().disturbed = Some(Instant::now());
+        self.state.lock().disturbed = Some(Instant::now());
         self.record(Recorded::Note(text));
     }
 
@@ -279,7 +273,7 @@ impl Injector {
     pub async fn wait(&self, duration: Duration) {
         let hold = Hold::new(duration);
         {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             state.waits.retain(|ended| !ended.is_cancelled());
             state.waits.push(hold.ended.clone());
         }
@@ -288,7 +282,7 @@ impl Injector {
 
     /// Returns when a fault last kept the client from being quiet.
     pub fn disturbed(&self) -> Option<Instant> {
-        let state = self.state();
+        let state = self.state.lock();
         if state.waits.iter().all(CancellationToken::is_cancelled) {
             state.disturbed
         } else {
@@ -299,9 +293,9 @@ impl Injector {
     /// Starts a watch fault.
     pub(crate) fn hold(&self, fault: &Fault) -> Hold {
         let hold = Hold::new(fault.duration());
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.holds.retain(|holding| !holding.ended.is_cancelled());
-        state.holds.push(Holding {
+        state.holds.push(ActiveHold {
             ended: hold.ended.clone(),
             steps: fault.steps,
         });
@@ -310,7 +304,8 @@ impl Injector {
 
     /// Returns whether a watch fault is in progress.
     pub fn is_holding(&self) -> bool {
-        self.state()
+        self.state
+            .lock()
             .holds
             .iter()
             .any(|holding| !holding.ended.is_cancelled())
@@ -321,7 +316,8 @@ impl Injector {
     pub fn end_step(&self, ends_all: bool) -> bool {
         let mut has_ended = false;
         for holding in self
-            .state()
+            .state
+            .lock()
             .holds
             .iter_mut()
             .filter(|holding| !holding.ended.is_cancelled())
@@ -340,7 +336,7 @@ impl Injector {
         let user = watch.user.clone();
         let resource = watch.resource.clone();
         let until = Instant::now() + OLDER_VIEW_WAIT;
-        let older = &mut self.state().older;
+        let older = &mut self.state.lock().older;
         older.push_front(Older {
             user,
             resource,
@@ -351,13 +347,17 @@ impl Injector {
         older.truncate(OLDER_VIEWS_MAX);
     }
 
-    fn older<T>(&self, subject: &Subject, look: impl FnOnce(&mut Older) -> Option<T>) -> Option<T> {
-        let older = &mut self.state().older;
+    fn older<T>(
+        &self,
+        subject: &Subject,
+        inspect: impl FnOnce(&mut Older) -> Option<T>,
+    ) -> Option<T> {
+        let older = &mut self.state.lock().older;
         older.retain(|older| older.until > Instant::now());
         older
             .iter_mut()
             .find(|older| older.user == subject.user && older.resource == subject.resource)
-            .and_then(look)
+            .and_then(inspect)
     }
 
     /// Returns the older view for a list that accepts any `resourceVersion`.

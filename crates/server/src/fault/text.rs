@@ -15,7 +15,7 @@ pub fn describe(fault: &Fault, subject: &Subject) -> String {
     match fault.effect() {
         Effect::Error => format!("the server refuses `{subject}` with {}", fault.code()),
         Effect::ErrorAfterWrite => {
-            format!("the server carries out `{subject}` but reports an error")
+            format!("the server executes `{subject}` but reports an error")
         }
         Effect::LostAnswer => format!("the answer to `{subject}` is lost"),
         Effect::Conflict => format!("another client changes the object just before `{subject}`"),
@@ -63,9 +63,9 @@ pub fn hint(effect: Effect) -> &'static str {
 pub fn mark(effect: Effect) -> &'static str {
     match effect {
         Effect::Crash => "the controller crashes",
-        Effect::Error => "not carried out",
-        Effect::ErrorAfterWrite => "carried out",
-        Effect::LostAnswer => "carried out, but the connection breaks",
+        Effect::Error => "not executed",
+        Effect::ErrorAfterWrite => "executed",
+        Effect::LostAnswer => "executed, but the connection breaks",
         Effect::Conflict => "another client was first",
         Effect::Delay => "delayed",
         Effect::Lag => "this and later events wait",

@@ -16,7 +16,7 @@ use coracle_engine::worker::secrets_of;
 use coracle_engine::{ClusterRecord, Input, MemberRecord, Wants};
 use coracle_peers::removal;
 use coracle_raft::MemberId;
-use coracle_replica::supervisor::Order;
+use coracle_replica::supervisor::MemberCommand;
 use coracle_routes::Operation as _;
 use coracle_routes::table::{Shutdown, StopMember};
 use coracle_routes::types::{
@@ -50,7 +50,7 @@ async fn statistics(server: &HttpServer) -> Option<coracle_engine::Statistics> {
     let (reply, statistics) = tokio::sync::oneshot::channel();
     server
         .replica
-        .brain
+        .control_loop
         .try_send(coracle_replica::inbox::Message::Statistics(reply));
     tokio::time::timeout(STATISTICS_WAIT, statistics)
         .await
@@ -63,7 +63,7 @@ pub(super) async fn metrics(server: &HttpServer, parts: &Parts) -> coracle_api::
     let peers = server.api.peers.network().map(|network| &network.traffic);
     let text = server
         .metrics
-        .text((&server.api.options, &server.replica.view()), plane, peers);
+        .text(&server.api.options, &server.replica.view(), plane, peers);
     coracle_replica::metrics::negotiate(text, super::accept(&parts.headers).as_deref())
 }
 
@@ -85,10 +85,10 @@ pub(super) async fn inspect_image(
         copies
             .provide(&name, &|| ())
             .await
-            .map_err(|why| coracle_engine::unavailable(&why))?;
+            .map_err(|error| coracle_engine::unavailable(&error.to_string()))?;
     }
     let found = tokio::task::spawn_blocking(move || server.images.inspect(&name)).await;
-    found.map_err(|error| Status::internal(format!("the image was not read: {error}")))?
+    found.map_err(|error| Status::internal(format!("cannot read the image: {error}")))?
 }
 
 pub(super) async fn list_images(server: &HttpServer) -> Result<ImageList, Status> {
@@ -124,7 +124,7 @@ pub(super) async fn remove_image(server: &HttpServer, image: NameParameters) -> 
         .copies()
         .remove(&name, locally)
         .await
-        .map_err(|why| coracle_engine::unavailable(&why))?
+        .map_err(|error| coracle_engine::unavailable(&error.to_string()))?
 }
 
 /// Admits a joining machine. Returns its `Admission` as JSON.
@@ -173,19 +173,22 @@ async fn member(server: &HttpServer, record: MemberRecord, feature_level: Option
 }
 
 /// Looks for other members at an address that a user gave.
-pub(super) async fn meet(server: &HttpServer, address: &str) -> Result<FoundMember, Status> {
+pub(super) async fn discover_member(
+    server: &HttpServer,
+    address: &str,
+) -> Result<FoundMember, Status> {
     let Some(network) = server.api.peers.network() else {
         return Err(Status::bad_request(
             "the members of this cluster share a process, so they need no new addresses",
         ));
     };
-    let met = network.meet(address).await.map_err(|why| {
+    let met = network.discover(address).await.map_err(|error| {
         Status::bad_request(format!(
-            "no other member is found at {address:?}: {why}; the address is HOST:PORT"
+            "no other member is found at {address:?}: {error}; the address is HOST:PORT"
         ))
     })?;
     let name = network
-        .roster
+        .peer_table
         .named(met)
         .map_or_else(|| format!("member {}", met.0), |(_, name, _)| name);
     Ok(FoundMember { id: met.0, name })
@@ -231,8 +234,9 @@ pub(super) async fn stop_member(
     let member = named_member(&server.replica.view(), named)?;
     let Some(network) = server.api.peers.network() else {
         // With no member running, nothing could serve a request to restart one or stop the process.
-        let runs_beside =
-            |other: &MemberRecord| other.id != member.id && !server.api.peers.is_away(other.id);
+        let runs_beside = |other: &MemberRecord| {
+            other.id != member.id && !server.api.peers.is_member_unresponsive(other.id)
+        };
         if !MemberRecord::all(&server.replica.view())
             .iter()
             .any(runs_beside)
@@ -242,7 +246,7 @@ pub(super) async fn stop_member(
                 "member {id} is the last one that runs; `coracle down` stops it"
             )));
         }
-        order(server, Order::Stop(member.id), &member)?;
+        send_order(server, MemberCommand::Stop(member.id), &member)?;
         return Ok(reply(StopMember, &Empty {}));
     };
     if member.id == network.me {
@@ -254,17 +258,21 @@ pub(super) async fn stop_member(
         .map_err(|error| Status::internal(error.to_string()))?
         .into_parts();
     network
-        .pass_on(member.id, user, &mut parts, Body::empty(), ())
+        .proxy_request(member.id, user, &mut parts, Body::empty(), ())
         .await
 }
 
 pub(super) fn start_member(server: &HttpServer, named: MemberParameters) -> Result<(), Status> {
     let member = named_member(&server.replica.view(), named)?;
-    order(server, Order::Start(member.id), &member)
+    send_order(server, MemberCommand::Start(member.id), &member)
 }
 
 /// Asks the embedding program to stop or start one of its members.
-fn order(server: &HttpServer, order: Order, member: &MemberRecord) -> Result<(), Status> {
+fn send_order(
+    server: &HttpServer,
+    order: MemberCommand,
+    member: &MemberRecord,
+) -> Result<(), Status> {
     if server.api.peers.network().is_some() {
         let message = format!(
             "member {} runs on another machine; run `coracle up` on {}",
@@ -276,7 +284,7 @@ fn order(server: &HttpServer, order: Order, member: &MemberRecord) -> Result<(),
         .supervisor
         .orders
         .try_send(order)
-        .map_err(|_| Status::bad_request("the program does not stop or start its members"))
+        .map_err(|_| Status::bad_request("the host process does not stop or start its members"))
 }
 
 /// Removes a member, and waits for the deletion of its node and its pods.
@@ -327,7 +335,7 @@ pub(super) async fn transfer_lead(
     check_can_vote(&member)?;
     let sent = server
         .replica
-        .brain
+        .control_loop
         .send(Input::TransferLead(member.id))
         .await;
     sent.then_some(())
@@ -351,9 +359,9 @@ pub(super) fn check_is_master(client: &UserInfo, because: &str) -> Result<(), St
 pub fn sign_user(
     server: &HttpServer,
     client: &UserInfo,
-    asked: &UserRequest,
+    user_request: &UserRequest,
 ) -> Result<UserCertificate, Status> {
-    let group = asked.group.as_deref();
+    let group = user_request.group.as_deref();
     // Otherwise anyone allowed to use this route could make themselves a member of
     // `system:masters`.
     if group.is_some_and(|group| group.starts_with("system:")) {
@@ -362,27 +370,28 @@ pub fn sign_user(
             "a group that begins with \"system:\" is reserved for the cluster",
         )?;
     }
-    let user = asked.user.as_deref().unwrap_or_default();
+    let user = user_request.user.as_deref().unwrap_or_default();
     if user.is_empty() || user.len() > NAME_MAX || user.starts_with("system:") {
-        let why =
+        let message =
             format!("a user's name has 1 to {NAME_MAX} bytes and does not begin with \"system:\"");
-        return Err(Status::bad_request(why));
+        return Err(Status::bad_request(message));
     }
-    let days = asked.days.unwrap_or(DAYS_DEFAULT);
+    let days = user_request.days.unwrap_or(DAYS_DEFAULT);
     if !(1..=DAYS_MAX).contains(&days) {
         return Err(Status::bad_request(format!(
             "a certificate is valid for 1 to {DAYS_MAX} days"
         )));
     }
-    let request = asked.request.as_deref().unwrap_or_default();
+    let request = user_request.request.as_deref().unwrap_or_default();
     let signed = server
         .api
         .keyring
         .identity()
-        .authority
+        .ca
         .sign_user(
             request,
-            (user, group),
+            user,
+            group,
             days as i64,
             server.replica.view().revision(),
         )
@@ -418,7 +427,7 @@ pub(super) async fn replace_keys(
     server: &HttpServer,
     client: &UserInfo,
 ) -> Result<NewCredentials, Status> {
-    if server.access.stands_in {
+    if server.access.is_envtest {
         return Err(Status::bad_request(
             "the test suite has supplied this server's keys, so they cannot be replaced",
         ));
@@ -432,7 +441,7 @@ pub(super) async fn replace_keys(
     admit::sweep(&server.api).await;
     let identity = server.api.keyring.identity();
     Ok(NewCredentials {
-        ca_certificate: identity.authority.certificate.clone(),
+        ca_certificate: identity.ca.certificate.clone(),
         token: identity.token.clone(),
     })
 }
@@ -443,9 +452,9 @@ pub(super) async fn snapshot(
     user: &UserInfo,
     request: SnapshotRequest,
 ) -> Result<Response<Body>, Status> {
-    let pieces = server.save(request.passphrase, !request.state_only).await?;
+    let chunks = server.save(request.passphrase, !request.state_only).await?;
     tracing::info!(user = user.name, "a backup is saved");
-    let mut response = Response::new(Body::from_stream(pieces));
+    let mut response = Response::new(Body::from_stream(chunks));
     response.headers_mut().insert(
         CONTENT_TYPE,
         HeaderValue::from_static("application/octet-stream"),

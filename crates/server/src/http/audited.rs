@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use coracle_api::{Reason, Request, Status, UserInfo};
-use coracle_apiserver::audit::{Answered, Arrival, Record, Stage};
+use coracle_apiserver::audit::{Arrival, AuditedResponse, Record, Stage};
 use http::Response;
 use http::request::Parts;
 
-use super::{Outside, body, header, method, query};
+use super::{RemoteClient, body, header, method, query};
 use crate::audit::AuditLog;
 use crate::http::HttpServer;
 
@@ -20,7 +20,7 @@ struct Recording {
     server: Arc<HttpServer>,
     record: Record,
     /// The response to record, if it is known before the HTTP response is built.
-    answered: Option<Answered>,
+    answered: Option<AuditedResponse>,
     /// Whether the response keeps streaming after its head.
     is_stream: bool,
 }
@@ -52,7 +52,7 @@ impl Audited {
                 .unwrap_or_default(),
             source: parts
                 .extensions
-                .get::<Outside>()
+                .get::<RemoteClient>()
                 .map(|outside| outside.from.to_string())
                 .unwrap_or_default(),
             received: server.replica.now().wall,
@@ -84,7 +84,7 @@ impl Audited {
     pub(super) fn keeps_answers(&self) -> bool {
         self.0
             .as_ref()
-            .is_some_and(|recording| recording.record.keeps_answers())
+            .is_some_and(|recording| recording.record.logs_response_bodies())
     }
 
     /// Records a complete response.
@@ -94,13 +94,13 @@ impl Audited {
         let object = || {
             recording
                 .record
-                .keeps_answers()
+                .logs_response_bodies()
                 .then(|| response.value())
                 .filter(|object| !object.is_null())
         };
-        let answered = response.failure().map(Answered::Failed);
+        let answered = response.failure().map(AuditedResponse::Failed);
         recording.answered =
-            Some(answered.unwrap_or_else(|| Answered::Code(response.status, object())));
+            Some(answered.unwrap_or_else(|| AuditedResponse::Code(response.status, object())));
     }
 
     /// Marks the response as a stream.
@@ -114,38 +114,38 @@ impl Audited {
     /// dropped.
     pub(super) async fn ended(
         self,
-        answer: Result<Response<Body>, Status>,
+        result: Result<Response<Body>, Status>,
     ) -> Result<Response<Body>, Status> {
         let Some(mut recording) = self.0 else {
-            return answer;
+            return result;
         };
-        let answered = match (&answer, recording.answered.take()) {
-            (Err(status), _) => Answered::Failed(status.clone()),
+        let answered = match (&result, recording.answered.take()) {
+            (Err(status), _) => AuditedResponse::Failed(status.clone()),
             (Ok(_), Some(answered)) => answered,
-            (Ok(response), None) => Answered::Code(response.status().as_u16(), None),
+            (Ok(response), None) => AuditedResponse::Code(response.status().as_u16(), None),
         };
         let now = recording.server.replica.now().wall;
         if recording.is_stream
-            && let Ok(response) = answer
+            && let Ok(response) = result
         {
             let line = recording
                 .record
                 .line(Stage::ResponseStarted, Some(answered), now);
             recording.log.write(line).await;
-            return Ok(response.map(|body| body::holding(body, Some(Ending(recording)))));
+            return Ok(response.map(|body| body::holding(body, Some(StreamEndGuard(recording)))));
         }
         let line = recording
             .record
             .line(Stage::ResponseComplete, Some(answered), now);
         recording.log.write(line).await;
-        answer
+        result
     }
 }
 
 /// A guard that records the end of a stream when it is dropped.
-struct Ending(Recording);
+struct StreamEndGuard(Recording);
 
-impl Drop for Ending {
+impl Drop for StreamEndGuard {
     fn drop(&mut self) {
         let now = self.0.server.replica.now().wall;
         let line = self.0.record.line(Stage::ResponseComplete, None, now);
@@ -154,7 +154,7 @@ impl Drop for Ending {
 }
 
 /// Records a request that failed authentication.
-pub(super) async fn sent_away(
+pub(super) async fn record_unauthenticated(
     server: &Arc<HttpServer>,
     parts: &Parts,
     id: &str,
@@ -164,7 +164,7 @@ pub(super) async fn sent_away(
     let mut audited = Audited::begin(server, parts, id, parts.uri.path(), &nobody).await;
     if let Some(recording) = &mut audited.0 {
         let message = "Authentication failed, attempted: bearer";
-        recording.answered = Some(Answered::Failed(Status::failure(
+        recording.answered = Some(AuditedResponse::Failed(Status::failure(
             401,
             Some(Reason::Unauthorized),
             message,

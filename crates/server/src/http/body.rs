@@ -20,7 +20,7 @@ const GZIP_BYTES: usize = 128 << 10;
 /// Kubernetes' `defaultGzipContentEncodingLevel`.
 const GZIP_LEVEL: u32 = 1;
 /// The maximum number of bytes to compress at once, which takes about a millisecond.
-const GZIP_PIECE_BYTES: usize = 256 << 10;
+const GZIP_CHUNK_BYTES: usize = 256 << 10;
 /// An HTTP/2 frame has 16,384 bytes by default, plus a header of nine. With this size, a frame fits
 /// exactly one TLS record.
 const FRAME_BYTES: usize = 16_384 - 9;
@@ -74,9 +74,9 @@ pub(crate) fn holding<T: Send + 'static>(body: Body, held: Option<T>) -> Body {
     let Some(held) = held else { return body };
     Body::from_stream(stream::unfold(
         (body.into_data_stream(), held),
-        |(mut pieces, held)| async move {
-            let piece = pieces.next().await?;
-            Some((piece, (pieces, held)))
+        |(mut chunks, held)| async move {
+            let chunk = chunks.next().await?;
+            Some((chunk, (chunks, held)))
         },
     ))
 }
@@ -112,18 +112,18 @@ fn accepts_gzip(parts: &Parts) -> bool {
             .any(|coding| coding.trim() == "gzip")
 }
 
-fn streamed(pieces: impl Iterator<Item = Bytes> + Send + 'static) -> Body {
-    Body::from_stream(stream::iter(pieces.map(Ok::<_, Infallible>)))
+fn streamed(chunks: impl Iterator<Item = Bytes> + Send + 'static) -> Body {
+    Body::from_stream(stream::iter(chunks.map(Ok::<_, Infallible>)))
 }
 
-/// Splits the bytes into nonempty chunks of at most `most` bytes.
-fn cut(mut pieces: impl Iterator<Item = Bytes>, most: usize) -> impl Iterator<Item = Bytes> {
+/// Splits the bytes into nonempty chunks of at most `limit` bytes.
+fn cut(mut chunks: impl Iterator<Item = Bytes>, limit: usize) -> impl Iterator<Item = Bytes> {
     let mut rest = Bytes::new();
     std::iter::from_fn(move || {
         while rest.is_empty() {
-            rest = pieces.next()?;
+            rest = chunks.next()?;
         }
-        Some(rest.split_to(rest.len().min(most)))
+        Some(rest.split_to(rest.len().min(limit)))
     })
 }
 
@@ -131,15 +131,15 @@ fn cut(mut pieces: impl Iterator<Item = Bytes>, most: usize) -> impl Iterator<It
 fn compressed(
     status: u16,
     headers: &[(&'static str, String)],
-    pieces: impl Iterator<Item = Bytes> + Send + 'static,
+    chunks: impl Iterator<Item = Bytes> + Send + 'static,
 ) -> Response<Body> {
-    let mut pieces = cut(pieces, GZIP_PIECE_BYTES);
+    let mut chunks = cut(chunks, GZIP_CHUNK_BYTES);
     let mut encoder = Some(GzEncoder::new(Vec::new(), Compression::new(GZIP_LEVEL)));
     let compressed = std::iter::from_fn(move || {
         while let Some(writer) = &mut encoder {
-            let Some(piece) = pieces.next() else { break };
+            let Some(chunk) = chunks.next() else { break };
             writer
-                .write_all(&piece)
+                .write_all(&chunk)
                 .expect("bytes are compressed in memory");
             if !writer.get_ref().is_empty() {
                 return Some(Bytes::from(std::mem::take(writer.get_mut())));
@@ -151,14 +151,14 @@ fn compressed(
             .expect("bytes are compressed in memory");
         Some(Bytes::from(rest))
     });
-    let mut answer = with_head(status, headers, None, streamed(compressed));
-    answer
+    let mut response = with_head(status, headers, None, streamed(compressed));
+    response
         .headers_mut()
         .insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
-    answer
+    response
         .headers_mut()
         .append(VARY, HeaderValue::from_static("Accept-Encoding"));
-    answer
+    response
 }
 
 fn with_head(
@@ -195,14 +195,14 @@ mod tests {
     use super::*;
 
     fn list() -> coracle_api::Response {
-        let pieces: Vec<Bytes> = (0..5_u8).map(|n| Bytes::from(vec![n; 100_000])).collect();
+        let chunks: Vec<Bytes> = (0..5_u8).map(|n| Bytes::from(vec![n; 100_000])).collect();
         coracle_api::Response {
-            body: pieces,
+            body: chunks,
             ..coracle_api::Response::json(200, "")
         }
     }
 
-    fn asked(method: Method, version: Version, encoding: &str) -> Parts {
+    fn request_parts(method: Method, version: Version, encoding: &str) -> Parts {
         let request = http::Request::builder()
             .method(method)
             .version(version)
@@ -211,10 +211,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_large_answer_is_compressed_for_who_accepts_it() {
+    async fn a_large_response_is_compressed_if_the_client_accepts_gzip() {
         let response = respond(
             list(),
-            &asked(Method::GET, Version::HTTP_11, "deflate, gzip"),
+            &request_parts(Method::GET, Version::HTTP_11, "deflate, gzip"),
         );
         assert_eq!(response.headers()[CONTENT_ENCODING], "gzip");
         assert_eq!(response.headers()[VARY], "Accept-Encoding");
@@ -229,13 +229,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_small_or_changes_something_or_was_not_asked_for_is_not_compressed() {
+    async fn small_responses_writes_and_clients_without_gzip_get_no_compression() {
         let small = coracle_api::Response::json(200, vec![b' '; GZIP_BYTES - 1]);
-        let gzip = asked(Method::GET, Version::HTTP_11, "gzip");
+        let gzip = request_parts(Method::GET, Version::HTTP_11, "gzip");
         for (response, parts) in [
             (small, gzip),
-            (list(), asked(Method::DELETE, Version::HTTP_11, "gzip")),
-            (list(), asked(Method::GET, Version::HTTP_11, "identity")),
+            (
+                list(),
+                request_parts(Method::DELETE, Version::HTTP_11, "gzip"),
+            ),
+            (
+                list(),
+                request_parts(Method::GET, Version::HTTP_11, "identity"),
+            ),
         ] {
             let response = respond(response, &parts);
             assert!(!response.headers().contains_key(CONTENT_ENCODING));
@@ -259,7 +265,10 @@ mod tests {
 
     #[tokio::test]
     async fn frames_of_http_2_fill_tls_records() {
-        let response = respond(list(), &asked(Method::GET, Version::HTTP_2, "identity"));
+        let response = respond(
+            list(),
+            &request_parts(Method::GET, Version::HTTP_2, "identity"),
+        );
         let mut body = response.into_body();
         let mut all = Vec::new();
         let mut full = 0;

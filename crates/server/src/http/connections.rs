@@ -1,14 +1,15 @@
 //! Counts a member's connections, and keeps a reserve for administrators and other members.
 //!
 //! The server learns who a client is only after accepting its connection. So a connection that
-//! exceeds the limits goes into the reserve, and keeps its slot once it proves to belong to an
+//! exceeds the limits goes into the reserve, and keeps its slot once it is known to belong to an
 //! administrator or a member. Until then, a newer connection may displace it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::limits::Limits;
@@ -41,7 +42,7 @@ pub(super) struct Reserved {
 }
 
 /// A guard that counts one connection until it is dropped.
-pub(super) struct Counted {
+pub(super) struct ConnectionGuard {
     connections: Arc<Connections>,
     address: IpAddr,
     /// `None` if the connection is within the limits.
@@ -66,8 +67,8 @@ impl Connections {
 
     /// Counts a new connection. Returns `None` if the reserve is full of administrators and
     /// members.
-    pub(super) fn enter(self: &Arc<Self>, address: IpAddr) -> Option<Counted> {
-        let mut open = self.lock();
+    pub(super) fn enter(self: &Arc<Self>, address: IpAddr) -> Option<ConnectionGuard> {
+        let mut open = self.open.lock();
         let mut reserved = None;
         if open.total < self.total_max
             && open
@@ -88,17 +89,11 @@ impl Connections {
             open.reserve
                 .push_back(Arc::clone(reserved.insert(Arc::default())));
         }
-        Some(Counted {
+        Some(ConnectionGuard {
             connections: Arc::clone(self),
             address,
             reserved,
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Open> {
-        self.open
-            .lock()
-            .expect("nothing panics while it holds the lock")
     }
 }
 
@@ -109,7 +104,7 @@ impl Reserved {
     }
 }
 
-impl Counted {
+impl ConnectionGuard {
     /// Completes when a newer connection has displaced this one from the reserve.
     pub(super) async fn displaced(&self) {
         match &self.reserved {
@@ -119,9 +114,9 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
-        let mut open = self.connections.lock();
+        let mut open = self.connections.open.lock();
         if let Some(reserved) = &self.reserved {
             return open.reserve.retain(|other| !Arc::ptr_eq(other, reserved));
         }
@@ -147,7 +142,7 @@ mod tests {
     const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
     #[test]
-    fn an_address_has_so_many_connections_and_further_ones_enter_the_reserve() {
+    fn connections_beyond_the_limit_of_an_address_enter_the_reserve() {
         let connections = Connections::new(
             &Limits {
                 connections_per_address: 2,
@@ -164,7 +159,7 @@ mod tests {
         assert!(is_ordinary(IpAddr::V4(Ipv4Addr::BROADCAST)));
         drop(open);
         assert!(is_ordinary(HERE));
-        let open = connections.lock();
+        let open = connections.open.lock();
         assert!(open.total == 0 && open.by_address.is_empty() && open.reserve.is_empty());
     }
 
@@ -183,7 +178,7 @@ mod tests {
         let open: Vec<_> = (0..=RESERVE_MAX)
             .map(|_| connections.enter(HERE).unwrap())
             .collect();
-        let keep = |counted: &Counted| counted.reserved.as_ref().unwrap().keep();
+        let keep = |counted: &ConnectionGuard| counted.reserved.as_ref().unwrap().keep();
         keep(&open[1]);
         let newest = connections.enter(HERE).unwrap();
         let displaced: Vec<_> = (0..open.len())

@@ -20,7 +20,7 @@ use http::header::{AUTHORIZATION, CONTENT_SECURITY_POLICY, ORIGIN, UPGRADE};
 use http::request::Parts;
 use http::{HeaderValue, Method, Response};
 
-use super::Certified;
+use super::CertificateUser;
 use crate::http::HttpServer;
 
 pub(super) mod files;
@@ -210,7 +210,7 @@ pub(super) fn link(
     // A browser may present a client certificate automatically, on behalf of any page.
     if parts.extensions.get::<Session>().is_some() || parts.headers.contains_key(ORIGIN) {
         return Err(forbidden(
-            "a browser cannot make a link; run `coracle dashboard`",
+            "a browser cannot create a link; run `coracle dashboard`",
         ));
     }
     let seconds = request.seconds.unwrap_or(SECONDS_DEFAULT);
@@ -222,7 +222,7 @@ pub(super) fn link(
     let now = server.replica.now().wall;
     let expires = now + Duration::from_secs(seconds);
     // A session must not outlive the certificate that created it.
-    let session = match parts.extensions.get::<Certified>() {
+    let session = match parts.extensions.get::<CertificateUser>() {
         Some(certified) => Session::new(user.clone(), None, expires.min(certified.expires)),
         None => Session::new(user.clone(), bearer(parts).map(str::to_owned), expires),
     };
@@ -235,13 +235,13 @@ pub(super) fn link(
     let own = MemberRecord::all(&server.replica.view())
         .into_iter()
         .find(|member| member.name == server.api.data_plane.node);
-    let asked = requested_host(parts);
+    let requested = requested_host(parts);
     let others = own
         .iter()
         .flat_map(|own| &own.addresses)
         .map(String::as_str)
-        .filter(|host| Some(*host) != asked);
-    let links: Vec<_> = asked
+        .filter(|host| Some(*host) != requested);
+    let links: Vec<_> = requested
         .into_iter()
         .chain(others)
         .map(|host| format!("https://{host}{}#code={code}", files::ROOT))
@@ -300,8 +300,12 @@ pub(super) async fn calls(server: &HttpServer, user: &UserInfo) -> ConnectionLis
     }
 }
 
-fn forbidden(why: &str) -> Status {
-    Status::failure(403, Some(Reason::Forbidden), format!("forbidden: {why}"))
+fn forbidden(message: &str) -> Status {
+    Status::failure(
+        403,
+        Some(Reason::Forbidden),
+        format!("forbidden: {message}"),
+    )
 }
 
 #[cfg(test)]

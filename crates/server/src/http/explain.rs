@@ -16,7 +16,7 @@ use coracle_routes::Operation as _;
 use coracle_routes::table::ListMembers;
 use coracle_routes::types::{ExplainParameters, StatusParameters};
 use coracle_store::View;
-use coracle_why::{Explanation, KINDS, Log, Members, Overview, Sight};
+use coracle_why::{AuthorizedView, Explanation, KINDS, Log, Members, Overview};
 use tokio::time::timeout;
 use tower::ServiceExt as _;
 
@@ -99,14 +99,14 @@ impl<'a> Caller<'a> {
         )
     }
 
-    fn look<T>(
+    fn with_view<T>(
         &self,
         members: Option<&Members>,
         logs: &[Log],
-        look: impl FnOnce(&Sight<'_>) -> T,
+        with_view: impl FnOnce(&AuthorizedView<'_>) -> T,
     ) -> T {
         let may = |key: &ObjectKey| path_of(key).is_some_and(|path| self.check(&path).is_ok());
-        look(&Sight::new(
+        with_view(&AuthorizedView::new(
             &self.view,
             self.server.replica.now().wall,
             &may,
@@ -126,17 +126,20 @@ impl<'a> Caller<'a> {
         let members = self.members().await;
         let machine = members.is_some().then(|| self.server.machine_facts());
         let members = members.as_ref();
-        let mut overview = self.look(members, &[], |sight| {
-            coracle_why::overview(sight, namespace, machine)
+        let mut overview = self.with_view(members, &[], |authorized| {
+            coracle_why::overview(authorized, namespace, machine)
         });
-        let unwell = overview.pods.iter_mut().flat_map(|pods| &mut pods.unwell);
-        let quoting: Vec<_> = unwell.map(|pod| self.quote(members, pod)).collect();
+        let unhealthy = overview
+            .pods
+            .iter_mut()
+            .flat_map(|pods| &mut pods.unhealthy);
+        let quoting: Vec<_> = unhealthy.map(|pod| self.quote(members, pod)).collect();
         futures_util::future::join_all(quoting).await;
         overview
     }
 
     /// Adds the last log line of a crash to its cause, if the caller may read the log.
-    async fn quote(&self, members: Option<&Members>, pod: &mut coracle_why::Unwell) {
+    async fn quote(&self, members: Option<&Members>, pod: &mut coracle_why::UnhealthyObject) {
         let (Some(namespace), Some(log)) = (pod.namespace.clone(), pod.wanted.clone()) else {
             return;
         };
@@ -146,7 +149,9 @@ impl<'a> Caller<'a> {
             .and_then(Result::ok)
             .unwrap_or_default();
         if !lines.is_empty() {
-            self.look(members, &[Log { lines, ..log }], |sight| pod.quote(sight));
+            self.with_view(members, &[Log { lines, ..log }], |authorized| {
+                pod.quote(authorized);
+            });
         }
     }
 
@@ -192,8 +197,8 @@ impl<'a> Caller<'a> {
         let key = self.subject(object)?;
         let members = self.members().await;
         let explain = |logs: &[Log]| {
-            self.look(members.as_ref(), logs, |sight| {
-                coracle_why::explain(sight, &key)
+            self.with_view(members.as_ref(), logs, |authorized| {
+                coracle_why::explain(authorized, &key)
             })
         };
         // The first pass finds out which logs are needed, and the second one explains with them.
@@ -210,9 +215,9 @@ impl<'a> Caller<'a> {
             .collect();
         let read = futures_util::future::join_all(reading).await;
         for (log, lines) in draft.wanted.into_iter().zip(read) {
-            match lines.unwrap_or(Err(NO_ANSWER)) {
+            match lines.unwrap_or(Err(LogError::NoResponse)) {
                 Ok(lines) => logs.push(Log { lines, ..log }),
-                Err(why) => unread = Some(format!("logs of pod/{}: {why}", log.pod)),
+                Err(error) => unread = Some(format!("logs of pod/{}: {error}", log.pod)),
             }
         }
         let mut explanation = explain(&logs)?;
@@ -222,7 +227,7 @@ impl<'a> Caller<'a> {
 
     /// Reads a log by sending a request as the caller, so that the member authorizes it, audits it
     /// and forwards it to the pod's machine.
-    async fn lines(&self, namespace: &str, log: &Log) -> Result<Vec<String>, &'static str> {
+    async fn lines(&self, namespace: &str, log: &Log) -> Result<Vec<String>, LogError> {
         let Log {
             pod,
             container,
@@ -242,13 +247,13 @@ impl<'a> Caller<'a> {
             .extension(Trusted(self.request.user.clone()))
             .body(Body::empty());
         let Ok(response) = router(Arc::clone(self.server))
-            .oneshot(request.map_err(|_| "invalid name")?)
+            .oneshot(request.map_err(|_| LogError::InvalidName)?)
             .await;
         match response.status().as_u16() {
             200 => {
                 let bytes = axum::body::to_bytes(response.into_body(), LOG_BYTES_MAX)
                     .await
-                    .map_err(|_| NO_ANSWER)?;
+                    .map_err(|_| LogError::NoResponse)?;
                 Ok(String::from_utf8_lossy(&bytes)
                     .lines()
                     .take(LOG_LINES)
@@ -257,13 +262,22 @@ impl<'a> Caller<'a> {
             }
             // The node has no log for this container instance.
             400 => Ok(Vec::new()),
-            403 => Err("forbidden"),
-            _ => Err(NO_ANSWER),
+            403 => Err(LogError::Forbidden),
+            _ => Err(LogError::NoResponse),
         }
     }
 }
 
-const NO_ANSWER: &str = "the node does not answer";
+/// The reason why a container's log could not be read.
+#[derive(Debug, thiserror::Error)]
+enum LogError {
+    #[error("invalid name")]
+    InvalidName,
+    #[error("forbidden")]
+    Forbidden,
+    #[error("the node does not answer")]
+    NoResponse,
+}
 
 /// Returns the API path of an object or list. Returns `None` if a name is not a valid path segment,
 /// since the authorizer would then check a different path.

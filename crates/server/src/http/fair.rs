@@ -9,9 +9,10 @@
 //! Fairness.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use coracle_api::{Reason, Status, StatusDetails, UserInfo};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -55,7 +56,7 @@ struct State {
     body_bytes: usize,
     clients: BTreeMap<Arc<str>, Client>,
     /// The round-robin rotation of clients that have waiting requests.
-    circle: VecDeque<Arc<str>>,
+    round_robin: VecDeque<Arc<str>>,
 }
 
 #[derive(Debug)]
@@ -186,7 +187,7 @@ impl BodyShare {
         let Some(more) = bytes.checked_sub(self.bytes).filter(|more| *more > 0) else {
             return Ok(());
         };
-        let mut state = self.queue.lock();
+        let mut state = self.queue.state.lock();
         let State {
             body_bytes,
             clients,
@@ -213,7 +214,7 @@ impl BodyShare {
 
 impl Drop for BodyShare {
     fn drop(&mut self) {
-        let mut state = self.queue.lock();
+        let mut state = self.queue.state.lock();
         state.body_bytes -= self.bytes;
         if let Some(client) = state.clients.get_mut(&self.client) {
             client.body_bytes -= self.bytes;
@@ -223,9 +224,9 @@ impl Drop for BodyShare {
 
 impl FairQueue {
     async fn take(self: &Arc<Self>, client: &str) -> Result<Turn, Status> {
-        let waiting = match self.ask(client)? {
-            Asked::Go(turn) => return Ok(turn),
-            Asked::Wait(waiting) => waiting,
+        let waiting = match self.try_acquire(client)? {
+            Acquisition::Granted(turn) => return Ok(turn),
+            Acquisition::Wait(waiting) => waiting,
         };
         match tokio::time::timeout(self.limits.wait, waiting).await {
             Ok(Ok(turn)) => Ok(turn),
@@ -233,12 +234,12 @@ impl FairQueue {
         }
     }
 
-    fn ask(self: &Arc<Self>, name: &str) -> Result<Asked, Status> {
-        let mut state = self.lock();
+    fn try_acquire(self: &Arc<Self>, name: &str) -> Result<Acquisition, Status> {
+        let mut state = self.state.lock();
         let State {
             running,
             clients,
-            circle,
+            round_robin,
             ..
         } = &mut *state;
         let (key, client) = self.client(clients, name);
@@ -249,7 +250,7 @@ impl FairQueue {
         if *running < self.limits.requests && client.running < self.limits.requests_per_client {
             *running += 1;
             client.running += 1;
-            return Ok(Asked::Go(Turn {
+            return Ok(Acquisition::Granted(Turn {
                 queue: Arc::clone(self),
                 client: key,
             }));
@@ -263,14 +264,14 @@ impl FairQueue {
         }
         let (sender, receiver) = oneshot::channel();
         if client.waiting.is_empty() {
-            circle.push_back(key);
+            round_robin.push_back(key);
         }
         client.waiting.push_back(sender);
-        Ok(Asked::Wait(receiver))
+        Ok(Acquisition::Wait(receiver))
     }
 
     fn stream(self: &Arc<Self>, name: &str) -> Result<Arc<StreamPermit>, Status> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let State {
             streams, clients, ..
         } = &mut *state;
@@ -326,33 +327,33 @@ impl FairQueue {
     }
 
     /// Gives free slots to the waiting clients in turn.
-    fn give(self: &Arc<Self>) {
-        let mut given = Vec::new();
-        let mut state = self.lock();
+    fn grant_slots(self: &Arc<Self>) {
+        let mut granted = Vec::new();
+        let mut state = self.state.lock();
         let State {
             running,
             clients,
-            circle,
+            round_robin,
             ..
         } = &mut *state;
         // A client at its limit stays in the rotation and is skipped.
         let mut passed = 0;
-        while *running < self.limits.requests && passed < circle.len() {
-            let Some(name) = circle.pop_front() else {
+        while *running < self.limits.requests && passed < round_robin.len() {
+            let Some(name) = round_robin.pop_front() else {
                 break;
             };
             let Some(client) = clients.get_mut(&name) else {
                 continue;
             };
             if client.running >= self.limits.requests_per_client {
-                circle.push_back(name);
+                round_robin.push_back(name);
                 passed += 1;
                 continue;
             }
             if let Some(waiting) = client.next_waiting() {
                 *running += 1;
                 client.running += 1;
-                given.push((
+                granted.push((
                     waiting,
                     Turn {
                         queue: Arc::clone(self),
@@ -362,26 +363,20 @@ impl FairQueue {
                 passed = 0;
             }
             if !client.waiting.is_empty() {
-                circle.push_back(name);
+                round_robin.push_back(name);
             }
         }
         // Unlock before sending, because dropping an undelivered turn takes the lock again.
         drop(state);
-        for (waiting, turn) in given {
+        for (waiting, turn) in granted {
             // If the request was just canceled, dropping the turn releases the slot.
             let _ = waiting.send(turn);
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state
-            .lock()
-            .expect("nothing panics while it holds the lock")
-    }
 }
 
-enum Asked {
-    Go(Turn),
+enum Acquisition {
+    Granted(Turn),
     Wait(oneshot::Receiver<Turn>),
 }
 
@@ -425,20 +420,20 @@ impl Turn {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        let mut state = self.queue.lock();
+        let mut state = self.queue.state.lock();
         state.running -= 1;
         if let Some(client) = state.clients.get_mut(&self.client) {
             client.running -= 1;
         }
-        // `give` takes the same lock.
+        // `grant_slots` takes the same lock.
         drop(state);
-        self.queue.give();
+        self.queue.grant_slots();
     }
 }
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        let mut state = self.queue.lock();
+        let mut state = self.queue.state.lock();
         state.streams -= 1;
         if let Some(client) = state.clients.get_mut(&self.client) {
             client.streams -= 1;
@@ -447,8 +442,8 @@ impl Drop for StreamPermit {
 }
 
 /// Builds a 429 with Kubernetes' standard message, followed by the reason.
-pub(super) fn too_many(why: &str) -> Status {
-    let message = format!("Too many requests, please try again later: {why}");
+pub(super) fn too_many(reason: &str) -> Status {
+    let message = format!("Too many requests, please try again later: {reason}");
     let details = StatusDetails {
         retry_after_seconds: 1,
         ..StatusDetails::default()
@@ -475,7 +470,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_asks_for_little_goes_before_who_floods() {
+    async fn a_light_client_goes_before_a_flooding_one() {
         let turns = turns(|limits| limits.waiting_per_client = 100);
         let mut flood = Vec::new();
         for _ in 0..3 {
@@ -488,7 +483,7 @@ mod tests {
             let order = Arc::clone(&order);
             tasks.push(tokio::spawn(async move {
                 let turn = turns.take(client).await.unwrap();
-                order.lock().unwrap().push(client);
+                order.lock().push(client);
                 drop(turn);
             }));
         };
@@ -504,13 +499,13 @@ mod tests {
             task.await.unwrap();
         }
         assert_eq!(
-            *order.lock().unwrap(),
+            *order.lock(),
             ["calm"],
             "the flood has all that one may have"
         );
         drop(flood);
         tokio::time::sleep(Duration::from_millis(1)).await;
-        assert_eq!(order.lock().unwrap().len(), 11);
+        assert_eq!(order.lock().len(), 11);
     }
 
     #[tokio::test(start_paused = true)]
@@ -520,8 +515,12 @@ mod tests {
         for _ in 0..3 {
             held.push(turns.take("a").await.unwrap());
         }
-        let waiting: Vec<_> = (0..2).map(|_| turns.ask("a").unwrap()).collect();
-        assert!(waiting.iter().all(|asked| matches!(asked, Asked::Wait(_))));
+        let waiting: Vec<_> = (0..2).map(|_| turns.try_acquire("a").unwrap()).collect();
+        assert!(
+            waiting
+                .iter()
+                .all(|acquisition| matches!(acquisition, Acquisition::Wait(_)))
+        );
         let refused = turns.take("a").await.unwrap_err();
         assert_eq!(
             (refused.code, refused.details.unwrap().retry_after_seconds),
@@ -530,11 +529,14 @@ mod tests {
         turns.take("b").await.unwrap();
         // A canceled request frees its place in the queue.
         drop(waiting);
-        assert!(matches!(turns.ask("a").unwrap(), Asked::Wait(_)));
+        assert!(matches!(
+            turns.try_acquire("a").unwrap(),
+            Acquisition::Wait(_)
+        ));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_request_waits_so_long_and_no_longer() {
+    async fn a_queued_request_times_out() {
         let turns = turns(|limits| (limits.requests, limits.wait) = (1, Duration::from_secs(15)));
         let held = turns.take("a").await.unwrap();
         let begun = Instant::now();
@@ -565,7 +567,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn streams_are_counted_apart_and_given_back() {
+    async fn streams_are_counted_separately_and_released() {
         let turns = turns(|limits| (limits.streams, limits.streams_per_client) = (3, 2));
         let a = [turns.stream("a").unwrap(), turns.stream("a").unwrap()];
         assert_eq!(turns.stream("a").unwrap_err().code, 429);

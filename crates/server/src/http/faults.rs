@@ -22,11 +22,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::api_server::ApiServer;
 use crate::fault::injector::{Exchange, Hold, Injector, Rule};
-use crate::fault::{Effect, Fault, Subject, without_group};
+use crate::fault::{Effect, Fault, FaultError, Subject, without_group};
 
 /// Marks a request from a test client, which has its own faults.
 #[derive(Clone, Debug)]
-pub struct Tested {
+pub struct TestClientInfo {
     pub injector: Arc<Injector>,
     /// Canceling this terminates the controller that sent the request.
     pub controller: Option<CancellationToken>,
@@ -38,7 +38,7 @@ pub struct Broken;
 
 /// A request passing through an injector. The steps that need the server are in `server.rs`.
 pub(super) struct Interception {
-    pub(super) tested: Tested,
+    pub(super) tested: TestClientInfo,
     pub(super) info: RequestInfo,
     pub(super) subject: Subject,
     pub(super) accepts_stale: bool,
@@ -100,12 +100,12 @@ pub(super) fn refusal(code: u16) -> Status {
 }
 
 /// A simulated stale member that has seen nothing after `view`.
-pub(super) struct Behind<'a> {
+pub(super) struct StaleMember<'a> {
     pub(super) member: &'a ApiServer,
     pub(super) view: View,
 }
 
-impl KeyHolder for Behind<'_> {
+impl KeyHolder for StaleMember<'_> {
     type Keys = Identity;
 
     fn trust(&self) -> Arc<Trust> {
@@ -117,7 +117,7 @@ impl KeyHolder for Behind<'_> {
     }
 }
 
-impl Published for Behind<'_> {
+impl Published for StaleMember<'_> {
     fn readiness(&self) -> Readiness {
         Readiness::Current
     }
@@ -283,12 +283,13 @@ pub(super) fn list(injector: &Injector) -> Bytes {
 }
 
 pub(super) fn inject(injector: &Injector, view: &View, body: &[u8]) -> Result<(), Status> {
-    let faults = read(body, view).map_err(Status::bad_request)?;
-    injector.inject(faults).map_err(Status::bad_request)
+    read(body, view)
+        .and_then(|faults| injector.inject(faults))
+        .map_err(|error| Status::bad_request(error.to_string()))
 }
 
 /// Parses and validates either one fault or a list of them.
-fn read(body: &[u8], view: &View) -> Result<Vec<Fault>, String> {
+fn read(body: &[u8], view: &View) -> Result<Vec<Fault>, FaultError> {
     let faults = if body.trim_ascii_start().starts_with(b"[") {
         serde_json::from_slice(body)
     } else {
@@ -296,14 +297,12 @@ fn read(body: &[u8], view: &View) -> Result<Vec<Fault>, String> {
     };
     let check = |fault: Fault| {
         if fault.effect() == Effect::Crash || fault.steps.is_some() {
-            return Err(
-                "only a test that runs the controller can use the effect \"crash\" and the field \"steps\"".into()
-            );
+            return Err(FaultError::NeedsController);
         }
         fault.checked(&view.registry())
     };
     faults
-        .map_err(|error| format!("the body is no fault: {error}"))?
+        .map_err(FaultError::Malformed)?
         .into_iter()
         .map(check)
         .collect()

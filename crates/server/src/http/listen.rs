@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use coracle_credentials::keyring::{Credential, Holder};
-use coracle_credentials::tls::{Authority, ServerCertificate};
+use coracle_credentials::tls::{CertificateAuthority, ServerCertificate};
 use coracle_network::discard_unread;
 use coracle_peers::credentials::{CONTROL, is_peer};
 use coracle_peers::{Network, Transport};
@@ -23,8 +23,8 @@ use tokio_rustls::server::TlsStream;
 
 use super::connections::{Connections, Reserved};
 use super::request_body::WINDOW_BYTES;
-use super::stall::{Movement, Watched};
-use super::{Certified, Outside};
+use super::stall::{StallTracker, Watched};
+use super::{CertificateUser, RemoteClient};
 use crate::http::HttpServer;
 
 /// How long a client may take for its TLS handshake.
@@ -32,13 +32,13 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may take to send a request's headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// The idle time before TCP keepalive starts, and the interval of its probes.
-const SILENCE: Duration = Duration::from_secs(30);
-const ASK_EVERY: Duration = Duration::from_secs(10);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum size and number of a request's headers.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 const HEADERS_MAX: usize = 128;
 /// The interval of the check for stalled bodies.
-const STALL_LOOK: Duration = Duration::from_secs(5);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of streams per HTTP/2 connection. client-go runs one watch per kind over a
 /// single connection.
 const STREAMS_MAX: u32 = 1000;
@@ -63,7 +63,7 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, Error> {
 
 /// The endpoints behind the socket: the API server, and the member's peer network.
 #[derive(Clone, Debug)]
-pub struct Doors {
+pub struct Endpoints {
     pub certificate: Arc<ServerCertificate>,
     /// A test suite's TLS configuration, which overrides `certificate`.
     pub stand_in: Option<Arc<rustls::ServerConfig>>,
@@ -71,7 +71,7 @@ pub struct Doors {
 }
 
 /// Accepts connections until the cluster stops.
-pub async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors: Doors) {
+pub async fn serve(server: Arc<HttpServer>, listener: TcpListener, endpoints: Endpoints) {
     #[cfg(unix)]
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     #[cfg(not(unix))]
@@ -92,25 +92,25 @@ pub async fn serve(server: Arc<HttpServer>, listener: TcpListener, doors: Doors)
                 continue;
             }
         };
-        let Some(counted) = connections.enter(from.ip()) else {
+        let Some(guard) = connections.enter(from.ip()) else {
             tracing::debug!(%from, "too many connections are open");
             continue;
         };
-        let doors = doors.clone();
+        let endpoints = endpoints.clone();
         let server = Arc::clone(&server);
         coracle_network::task::spawn(async move {
             tokio::select! {
-                () = connection(&server, doors, (stream, from), counted.reserved.clone()) => {}
-                () = counted.displaced() => {}
+                () = connection(&server, endpoints, stream, from, guard.reserved.clone()) => {}
+                () = guard.displaced() => {}
             }
         });
     }
 }
 
 /// Performs the TLS handshake. For a peer connection, also returns the peer network.
-async fn shake_hands(
-    doors: Doors,
-    authority: &Authority,
+async fn tls_handshake(
+    endpoints: Endpoints,
+    authority: &CertificateAuthority,
     stream: TcpStream,
 ) -> std::io::Result<(TlsStream<Transport>, Option<Arc<Network>>)> {
     // Peers and clients share the port but trust different CAs, so read the ClientHello before
@@ -118,10 +118,10 @@ async fn shake_hands(
     let start =
         LazyConfigAcceptor::new(rustls::server::Acceptor::default(), Transport::Left(stream))
             .await?;
-    let api = doors
+    let api = endpoints
         .stand_in
-        .map_or_else(|| doors.certificate.config(authority), Ok);
-    match doors.network.filter(|_| is_peer(&start.client_hello())) {
+        .map_or_else(|| endpoints.certificate.config(authority), Ok);
+    match endpoints.network.filter(|_| is_peer(&start.client_hello())) {
         Some(network) => {
             let config = Arc::clone(&network.credentials.server);
             Ok((start.into_stream(config).await?, Some(network)))
@@ -137,19 +137,20 @@ async fn shake_hands(
 
 async fn connection(
     server: &Arc<HttpServer>,
-    doors: Doors,
-    (stream, from): (TcpStream, SocketAddr),
+    endpoints: Endpoints,
+    stream: TcpStream,
+    from: SocketAddr,
     reserved: Option<Arc<Reserved>>,
 ) {
     let _ = stream.set_nodelay(true);
     let keepalive = TcpKeepalive::new()
-        .with_time(SILENCE)
-        .with_interval(ASK_EVERY);
+        .with_time(KEEPALIVE_IDLE)
+        .with_interval(KEEPALIVE_INTERVAL);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
     let identity = server.api.keyring.identity();
     let handshake = tokio::time::timeout(
         HANDSHAKE_TIMEOUT,
-        shake_hands(doors, &identity.authority, stream),
+        tls_handshake(endpoints, &identity.ca, stream),
     );
     let stream = match handshake.await {
         Ok(Ok((stream, Some(network)))) => {
@@ -178,17 +179,17 @@ async fn connection(
             signed_at: coracle_credentials::tls::signed_at(certificate),
         };
         Some((
-            Certified {
+            CertificateUser {
                 user,
                 expires: coracle_credentials::tls::end_of(certificate)?,
             },
             Credential::new(&*identity, holder),
         ))
     });
-    let movement = Arc::new(Movement::default());
+    let stall_tracker = Arc::new(StallTracker::default());
     let stall = server.access.requests.limits().stall;
-    let outside = Outside {
-        movement: Arc::clone(&movement),
+    let outside = RemoteClient {
+        stall_tracker: Arc::clone(&stall_tracker),
         from: from.ip(),
     };
     let own = Arc::clone(server);
@@ -232,11 +233,11 @@ async fn connection(
         .max_header_list_size(HEAD_BYTES_MAX as u32)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));
-    let stream = TokioIo::new(Watched::new(stream, Arc::clone(&movement), stall));
+    let stream = TokioIo::new(Watched::new(stream, Arc::clone(&stall_tracker), stall));
     let connection = builder.serve_connection_with_upgrades(stream, service);
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
-        () = stalled(&movement, stall) => return tracing::debug!("a client stopped reading its response"),
+        () = stalled(&stall_tracker, stall) => return tracing::debug!("a client stopped reading its response"),
         result = connection.as_mut() => {
             if let Err(error) = result {
                 tracing::debug!(error = %error, "connection ended");
@@ -251,11 +252,11 @@ async fn connection(
 }
 
 /// Completes when one of the connection's response bodies stalls.
-async fn stalled(movement: &Movement, longest: Duration) {
-    let mut looks = tokio::time::interval(STALL_LOOK.min(longest));
+async fn stalled(stall_tracker: &StallTracker, longest: Duration) {
+    let mut checks = tokio::time::interval(STALL_CHECK_INTERVAL.min(longest));
     loop {
-        looks.tick().await;
-        if movement.is_stalled(longest) {
+        checks.tick().await;
+        if stall_tracker.is_stalled(longest) {
             return;
         }
     }

@@ -85,12 +85,12 @@ impl RequestBody {
         let stall = server.access.requests.limits().stall;
         while let Some(frame) = timeout_at(began + stall, body.frame())
             .await
-            .map_err(|_| late())?
+            .map_err(|_| timed_out())?
         {
-            let Ok(piece) = frame.map_err(|error| unreadable(&error))?.into_data() else {
+            let Ok(chunk) = frame.map_err(|error| unreadable(&error))?.into_data() else {
                 continue;
             };
-            let length = bytes.len() + piece.len();
+            let length = bytes.len() + chunk.len();
             if length > limit {
                 let message = format!("Request entity too large: limit is {limit}");
                 return Err(Status::failure(
@@ -109,7 +109,7 @@ impl RequestBody {
             }
             // Copy the chunk. Keeping it would pin the connection's whole buffer, however short the
             // chunk is.
-            bytes.extend_from_slice(&piece);
+            bytes.extend_from_slice(&chunk);
             // An image upload may take any amount of time, as long as it keeps making progress.
             if limit > server.api.options.max_body.max(MANIFEST_BYTES_MAX) {
                 began = Instant::now();
@@ -120,11 +120,11 @@ impl RequestBody {
 }
 
 /// The error for a body that stalls.
-pub(super) fn late() -> Status {
+pub(super) fn timed_out() -> Status {
     Status::failure(
         408,
         Some(Reason::Timeout),
-        "the body of the request did not come in time",
+        "timed out reading the request body",
     )
 }
 

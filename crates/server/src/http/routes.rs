@@ -28,7 +28,7 @@ use http::request::Parts;
 use super::fair::{Flow, Turn};
 use super::request_body::RequestBody;
 use super::{
-    HttpServer, Outside, accept, admin, body, caller, check_head, dashboard, explain, faults,
+    HttpServer, RemoteClient, accept, admin, body, caller, check_head, dashboard, explain, faults,
     method, passed_headers, query, wait_for_turn,
 };
 use crate::admit;
@@ -174,10 +174,16 @@ impl<'a> Incoming<'a> {
                 // Use only the path. Otherwise the query could name one ServiceAccount in a request
                 // that lists the buckets of all of them.
                 let bucket = ListKeys.parameters(&request.path, &[]);
-                let owner = (bucket.namespace.as_str(), bucket.service_account.as_str());
                 // The handler also relies on this barrier to see every acknowledged write.
                 server.replica.read().await?;
-                check_key_values(options, &server.replica.view(), request, verb, owner)
+                check_key_values(
+                    options,
+                    &server.replica.view(),
+                    request,
+                    verb,
+                    &bucket.namespace,
+                    &bucket.service_account,
+                )
             }
             #[cfg(feature = "wasm")]
             Permission::Call => {
@@ -235,8 +241,8 @@ impl<'a> Incoming<'a> {
                 reply(GetStatus, &Box::pin(status).await)
             }
             RouteId::Explain => {
-                let why = explain::why(server, &self.request, self.parameters(Explain));
-                reply(Explain, &Box::pin(why).await?)
+                let explanation = explain::why(server, &self.request, self.parameters(Explain));
+                reply(Explain, &Box::pin(explanation).await?)
             }
             RouteId::ListPorts => {
                 let tcp = server.open_ports.tcp().into_iter().collect();
@@ -304,7 +310,7 @@ impl<'a> Incoming<'a> {
             RouteId::ListMembers => reply(ListMembers, &admin::members(server).await),
             RouteId::MeetMember => {
                 let address = self.parameters(MeetMember).address;
-                reply(MeetMember, &admin::meet(server, &address).await?)
+                reply(MeetMember, &admin::discover_member(server, &address).await?)
             }
             RouteId::TransferLeader => {
                 admin::transfer_lead(server, self.parameters(TransferLeader)).await?;
@@ -333,7 +339,7 @@ impl<'a> Incoming<'a> {
             }
 
             RouteId::GetCa => {
-                let certificate = server.api.keyring.identity().authority.certificate.clone();
+                let certificate = server.api.keyring.identity().ca.certificate.clone();
                 reply(GetCa, &certificate.into())
             }
             RouteId::Join => reply(Join, &admin::join(server, &bytes).await?),
@@ -398,36 +404,46 @@ impl<'a> Incoming<'a> {
     }
 
     /// Serves images and volume files to other members, and receives the files of a restore.
-    async fn transfer(&self, route: RouteId, piece: Bytes) -> Result<Body, Status> {
+    async fn transfer(&self, route: RouteId, chunk: Bytes) -> Result<Body, Status> {
         let copies = self.server.api.copies();
         let volumes = self.server.api.volumes();
-        let body = match route {
+        match route {
             RouteId::OfferImage => {
                 let image = self.parameters(OfferImage);
-                copies.offer(&image.name).await.map(|()| Body::empty())
+                copies
+                    .offer(&image.name)
+                    .await
+                    .map(|()| Body::empty())
+                    .map_err(|error| Status::bad_request(error.to_string()))
             }
             RouteId::ReadImage => {
                 let image = self.parameters(ReadImage);
                 let checksum = image.checksum.unwrap_or_default();
                 let contents = copies.contents(&image.node, &image.name, &checksum).await;
-                contents.map(Body::from_stream)
+                contents
+                    .map(Body::from_stream)
+                    .map_err(|error| Status::bad_request(error.to_string()))
             }
             RouteId::ReadVolume => {
                 let volume = self.parameters(ReadVolume);
                 let files = volumes.files(&volume.node, &volume.name).await;
-                files.map(Body::from_stream)
+                files
+                    .map(Body::from_stream)
+                    .map_err(|error| Status::bad_request(error.to_string()))
             }
             RouteId::UploadVolume => {
                 let place = self.parameters(UploadVolume);
                 let offset = place
                     .offset
                     .ok_or_else(|| Status::bad_request("the query must have the piece's offset"))?;
-                let uploaded = volumes.upload(&place.node, &place.upload, offset, piece);
-                uploaded.await.map(|()| Body::empty())
+                let uploaded = volumes.upload(&place.node, &place.upload, offset, chunk);
+                uploaded
+                    .await
+                    .map(|()| Body::empty())
+                    .map_err(|error| Status::bad_request(error.to_string()))
             }
             _ => unreachable!("{route:?} is not a transfer"),
-        };
-        body.map_err(Status::bad_request)
+        }
     }
 
     /// Applies or deletes a whole manifest. Each object becomes a separate request on behalf of the
@@ -458,9 +474,9 @@ impl<'a> Incoming<'a> {
                 let mut caller = caller(self.server, self.request.user.clone());
                 // Carry over the client's address, credential and impersonation, so that limits,
                 // revocation and auditing apply to each object.
-                if let Some(Outside { from, .. }) = parts.extensions.get() {
-                    caller.extensions.insert(Outside {
-                        movement: Arc::default(),
+                if let Some(RemoteClient { from, .. }) = parts.extensions.get() {
+                    caller.extensions.insert(RemoteClient {
+                        stall_tracker: Arc::default(),
                         from: *from,
                     });
                 }

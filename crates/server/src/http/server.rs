@@ -7,7 +7,7 @@ use coracle_api::{Method, Request, Status, UserInfo};
 use coracle_apiserver::RequestInfo;
 use coracle_credentials::keyring::Credential;
 use coracle_disk::BackupSource;
-use coracle_engine::{Answer, Requester};
+use coracle_engine::{Reply, Requester};
 use coracle_network::services::OpenPorts;
 use coracle_node_driver::images::Images;
 use coracle_node_driver::logs::LogStore;
@@ -22,7 +22,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::dashboard::Sessions;
 use super::fair::{PriorityLevels, Turn};
-use super::faults::{Behind, Interception, Tested, refusal};
+use super::faults::{Interception, StaleMember, TestClientInfo, refusal};
 use crate::admit::Gate;
 use crate::api_server::ApiServer;
 use crate::audit::AuditLog;
@@ -38,7 +38,7 @@ const CONFLICT_ANNOTATION: &str = "coracle.dev/conflict";
 pub struct Access {
     pub sessions: Sessions,
     /// Whether a test suite has supplied the server's keys.
-    pub stands_in: bool,
+    pub is_envtest: bool,
     /// The limits on requests.
     pub requests: PriorityLevels,
     /// Limits the number of WebAssembly images in memory, which are too large for
@@ -75,8 +75,8 @@ pub struct HttpServer {
 impl HttpServer {
     /// Returns the handles that this member uses to call pods.
     #[cfg(feature = "wasm")]
-    pub fn reach(&self) -> coracle_node_driver::component::Reach {
-        coracle_node_driver::component::Reach {
+    pub fn reach(&self) -> coracle_node_driver::component::CallContext {
+        coracle_node_driver::component::CallContext {
             plane: Arc::clone(&self.api.data_plane),
             libraries: Arc::clone(&self.api.nodes.libraries),
         }
@@ -87,15 +87,15 @@ impl HttpServer {
     pub async fn join_token(
         &self,
         client: Option<&Credential>,
-        asked: &TokenRequest,
+        request: &TokenRequest,
     ) -> Result<NewToken, Status> {
         self.replica.check_is_full()?;
         if self.access.gate.is_none() {
             let message = "no other machine can join this cluster: it is in memory, or its members share a process";
             return Err(Status::bad_request(message));
         }
-        let maker = client.and_then(|client| self.api.keyring.trust().member_of(client));
-        crate::admit::create(&self.api, maker.unwrap_or(self.origin.id), asked).await
+        let issuer = client.and_then(|client| self.api.keyring.trust().member_of(client));
+        crate::admit::create(&self.api, issuer.unwrap_or(self.origin.id), request).await
     }
 
     /// Streams a backup of every write acknowledged before this call. It is sealed with the data
@@ -115,16 +115,23 @@ impl HttpServer {
             ..self.backup.clone()
         };
         let (reply, state) = oneshot::channel();
-        self.replica.brain.send(Message::State(reply)).await;
-        let (view, place) = state.await.map_err(|_| stopping())?;
+        self.replica.control_loop.send(Message::State(reply)).await;
+        let (view, (index, term)) = state.await.map_err(|_| stopping())?;
         let files = with_files.then(|| (self.api.copies(), self.api.volumes(), view.clone()));
         let now = self.replica.now().wall;
         let saved = tokio::task::spawn_blocking(move || {
-            coracle_node_driver::backup::save(&source, &view, place, now, passphrase.as_deref())
+            coracle_node_driver::backup::save(
+                &source,
+                &view,
+                index,
+                term,
+                now,
+                passphrase.as_deref(),
+            )
         });
         let saved = saved
             .await
-            .map_err(|error| Status::internal(format!("the backup was not made: {error}")))?;
+            .map_err(|error| Status::internal(format!("cannot create the backup: {error}")))?;
         Ok(coracle_node_driver::backup::parts::stream(
             saved.map_err(|error| Status::bad_request(error.to_string()))?,
             files,
@@ -141,12 +148,15 @@ impl Interception {
         request: &Request,
     ) -> Option<Box<Self>> {
         let of_server = || {
-            Some(Tested {
+            Some(TestClientInfo {
                 injector: server.faults.clone()?,
                 controller: None,
             })
         };
-        let tested = extensions.get::<Tested>().cloned().or_else(of_server)?;
+        let tested = extensions
+            .get::<TestClientInfo>()
+            .cloned()
+            .or_else(of_server)?;
         let info = RequestInfo::of(&server.replica.view().registry(), request)?;
         let slash = if info.subresource.is_empty() { "" } else { "/" };
         let subject = Subject {
@@ -191,7 +201,7 @@ impl Interception {
         server: &HttpServer,
         request: Request,
         turn: Option<&mut Turn>,
-    ) -> Option<Answer> {
+    ) -> Option<Reply> {
         let injector = &self.tested.injector;
         let effect = self.fault.as_ref().map(Fault::effect);
         if effect == Some(Effect::Conflict) {
@@ -212,7 +222,7 @@ impl Interception {
             .flatten();
         let answer = match (&self.fault, older) {
             (Some(fault), _) if fault.effect() == Effect::Error => {
-                Answer::Response(refusal(fault.code()).into())
+                Reply::Response(refusal(fault.code()).into())
             }
             (_, Some(view)) => {
                 injector.record(Recorded::Note(format!(
@@ -220,7 +230,7 @@ impl Interception {
                     self.subject
                 )));
                 let member = &*server.api;
-                let behind = Behind { member, view };
+                let behind = StaleMember { member, view };
                 member
                     .answer_from(&behind, request, Requester::Unconditional, turn)
                     .await
@@ -231,7 +241,7 @@ impl Interception {
             code: Some(200),
             ..Outcome::default()
         };
-        if let Answer::Response(response) = &answer {
+        if let Reply::Response(response) = &answer {
             outcome.code = Some(response.status);
             outcome.message = response
                 .failure()
@@ -256,7 +266,7 @@ impl Interception {
                 let status = Status::failure(500, None, "etcdserver: request timed out");
                 outcome.code = Some(status.code);
                 outcome.message.clone_from(&status.message);
-                Some(Answer::Response(status.into()))
+                Some(Reply::Response(status.into()))
             }
             Some(Effect::LostAnswer | Effect::Crash) => {
                 outcome.code = None;
@@ -293,7 +303,7 @@ impl Interception {
                 .failure()
             {
                 tracing::warn!(
-                    why = status.message,
+                    reason = status.message,
                     "the change that causes a conflict is refused"
                 );
             }

@@ -1,14 +1,14 @@
 //! Closes the connections of clients that stop reading.
 //!
 //! A client can stall in two ways. The writer ([`Watched`]) detects a full socket buffer. The body
-//! ([`Moving`]) detects an HTTP/2 stream whose window stays closed even though the connection
-//! responds to pings. The connection's task polls [`Movement::is_stalled`] for the second case.
+//! ([`TrackedBody`]) detects an HTTP/2 stream whose window stays closed even though the connection
+//! responds to pings. The connection's task polls [`StallTracker::is_stalled`] for the second case.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -17,32 +17,34 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, FusedFuture as _, Shared};
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
 
 /// Tracks the progress of one connection's response bodies.
 #[derive(Debug, Default)]
-pub struct Movement {
+pub struct StallTracker {
     /// The bodies that have not been polled since their last frame, with that frame's time.
-    given: Mutex<Given>,
+    pending: Mutex<PendingBodies>,
     /// Whether the connection has become a tunnel, whose ends may be arbitrarily slow.
     is_tunnel: AtomicBool,
-    cut: OnceLock<Mutex<Cut>>,
+    cut: OnceLock<Mutex<Revocation>>,
 }
 
 /// Completes when the connection's credentials are no longer valid.
-type Cut = Shared<BoxFuture<'static, ()>>;
+type Revocation = Shared<BoxFuture<'static, ()>>;
 
 #[derive(Debug, Default)]
-struct Given {
+struct PendingBodies {
     next: u64,
     since: BTreeMap<u64, Instant>,
 }
 
-impl Movement {
+impl StallTracker {
     /// Returns whether any body has waited more than `longest` to be polled for its next frame.
     pub(crate) fn is_stalled(&self, longest: Duration) -> bool {
-        self.lock()
+        self.pending
+            .lock()
             .since
             .values()
             .any(|since| since.elapsed() > longest)
@@ -62,35 +64,33 @@ impl Movement {
         let Some(cut) = self.cut.get() else {
             return false;
         };
-        let mut cut = cut.lock().expect("nothing panics while it holds the lock");
+        let mut cut = cut.lock();
         cut.is_terminated() || cut.poll_unpin(cx).is_ready()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Given> {
-        self.given
-            .lock()
-            .expect("nothing panics while it holds the lock")
     }
 }
 
 /// A response body that records its progress.
-pub(crate) struct Moving {
+pub(crate) struct TrackedBody {
     body: Body,
     id: u64,
-    movement: Arc<Movement>,
+    stall_tracker: Arc<StallTracker>,
 }
 
-impl Moving {
-    pub(crate) fn new(body: Body, movement: Arc<Movement>) -> Self {
-        let mut given = movement.lock();
-        given.next += 1;
-        let id = given.next;
-        drop(given);
-        Self { body, id, movement }
+impl TrackedBody {
+    pub(crate) fn new(body: Body, stall_tracker: Arc<StallTracker>) -> Self {
+        let mut pending = stall_tracker.pending.lock();
+        pending.next += 1;
+        let id = pending.next;
+        drop(pending);
+        Self {
+            body,
+            id,
+            stall_tracker,
+        }
     }
 }
 
-impl HttpBody for Moving {
+impl HttpBody for TrackedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -100,10 +100,14 @@ impl HttpBody for Moving {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         // The timer runs only between yielding a frame and the next poll. A body that is waiting
         // for its own data, such as a quiet watch, is not stalled.
-        self.movement.lock().since.remove(&self.id);
+        self.stall_tracker.pending.lock().since.remove(&self.id);
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         if frame.is_some() {
-            self.movement.lock().since.insert(self.id, Instant::now());
+            self.stall_tracker
+                .pending
+                .lock()
+                .since
+                .insert(self.id, Instant::now());
         }
         Poll::Ready(frame)
     }
@@ -117,9 +121,9 @@ impl HttpBody for Moving {
     }
 }
 
-impl Drop for Moving {
+impl Drop for TrackedBody {
     fn drop(&mut self) {
-        self.movement.lock().since.remove(&self.id);
+        self.stall_tracker.pending.lock().since.remove(&self.id);
     }
 }
 
@@ -127,29 +131,29 @@ impl Drop for Moving {
 #[derive(Debug)]
 pub(crate) struct Watched<S> {
     stream: S,
-    movement: Arc<Movement>,
+    stall_tracker: Arc<StallTracker>,
     longest: Duration,
     /// The timer that runs while a write is pending.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> Watched<S> {
-    pub(crate) fn new(stream: S, movement: Arc<Movement>, longest: Duration) -> Self {
+    pub(crate) fn new(stream: S, stall_tracker: Arc<StallTracker>, longest: Duration) -> Self {
         Self {
             stream,
-            movement,
+            stall_tracker,
             longest,
             deadline: None,
         }
     }
 
     /// Returns a write's result, or an error if the write has been pending too long.
-    fn judge<T>(
+    fn check_deadline<T>(
         &mut self,
         cx: &mut Context<'_>,
         written: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        if written.is_ready() || self.movement.is_tunnel.load(Ordering::Relaxed) {
+        if written.is_ready() || self.stall_tracker.is_tunnel.load(Ordering::Relaxed) {
             self.deadline = None;
             return written;
         }
@@ -171,7 +175,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.movement.is_cut(cx) {
+        if self.stall_tracker.is_cut(cx) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         Pin::new(&mut self.stream).poll_read(cx, buffer)
@@ -185,16 +189,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.judge(cx, written)
+        self.check_deadline(cx, written)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
+        buffers: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, pieces);
-        self.judge(cx, written)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, buffers);
+        self.check_deadline(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -203,12 +207,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        self.judge(cx, flushed)
+        self.check_deadline(cx, flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let closed = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.judge(cx, closed)
+        self.check_deadline(cx, closed)
     }
 }
 
@@ -222,14 +226,14 @@ mod tests {
     const LONGEST: Duration = Duration::from_mins(1);
 
     #[tokio::test(start_paused = true)]
-    async fn a_write_that_nobody_takes_ends_the_connection_and_a_slow_one_does_not() {
+    async fn a_stalled_write_closes_the_connection_and_a_slow_one_does_not() {
         let (mut client, server) = tokio::io::duplex(16);
         let mut server = Watched::new(server, Arc::default(), LONGEST);
         let slow = tokio::spawn(async move {
-            let mut piece = [0; 16];
+            let mut chunk = [0; 16];
             for _ in 0..4 {
                 tokio::time::sleep(LONGEST.mul_f64(0.9)).await;
-                client.read_exact(&mut piece).await.unwrap();
+                client.read_exact(&mut chunk).await.unwrap();
             }
             client
         });
@@ -244,9 +248,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_tunnel_may_be_as_slow_as_its_ends() {
         let (mut client, server) = tokio::io::duplex(16);
-        let movement = Arc::new(Movement::default());
-        movement.become_tunnel();
-        let mut server = Watched::new(server, movement, LONGEST);
+        let stall_tracker = Arc::new(StallTracker::default());
+        stall_tracker.become_tunnel();
+        let mut server = Watched::new(server, stall_tracker, LONGEST);
         let writing = tokio::spawn(async move { server.write_all(&[7; 32]).await });
         tokio::time::sleep(10 * LONGEST).await;
         client.read_exact(&mut [0; 32]).await.unwrap();
@@ -254,26 +258,26 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_is_not_asked_for_more_stalls_and_one_that_has_nothing_does_not() {
-        let movement = Arc::new(Movement::default());
+    async fn a_body_that_is_not_polled_stalls_and_an_idle_one_does_not() {
+        let stall_tracker = Arc::new(StallTracker::default());
         let frames = futures_util::stream::iter([Ok::<_, io::Error>("a"), Ok("b")]);
         let endless = futures_util::StreamExt::chain(frames, futures_util::stream::pending());
-        let mut body = Moving::new(Body::from_stream(endless), Arc::clone(&movement));
+        let mut body = TrackedBody::new(Body::from_stream(endless), Arc::clone(&stall_tracker));
         let _ = body.frame().await.unwrap();
         tokio::time::sleep(LONGEST / 2).await;
-        assert!(!movement.is_stalled(LONGEST));
+        assert!(!stall_tracker.is_stalled(LONGEST));
         tokio::time::sleep(LONGEST).await;
-        assert!(movement.is_stalled(LONGEST));
+        assert!(stall_tracker.is_stalled(LONGEST));
         let _ = body.frame().await.unwrap();
-        assert!(!movement.is_stalled(LONGEST));
+        assert!(!stall_tracker.is_stalled(LONGEST));
         // The body is waiting for the next event, so the client is not stalling.
         assert!(
             tokio::time::timeout(2 * LONGEST, body.frame())
                 .await
                 .is_err()
         );
-        assert!(!movement.is_stalled(LONGEST));
+        assert!(!stall_tracker.is_stalled(LONGEST));
         drop(body);
-        assert!(!movement.is_stalled(Duration::ZERO));
+        assert!(!stall_tracker.is_stalled(Duration::ZERO));
     }
 }

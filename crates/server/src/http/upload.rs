@@ -14,7 +14,7 @@ use coracle_node_driver::images::{
 use coracle_replica::replica::stopping;
 use futures_util::{Stream, StreamExt as _, stream};
 
-use super::request_body::{RequestBody, late, unreadable};
+use super::request_body::{RequestBody, timed_out, unreadable};
 use crate::http::HttpServer;
 
 /// How many WebAssembly images a member receives concurrently. Each is held entirely in memory, so
@@ -34,13 +34,13 @@ pub async fn image(
         .size_hint()
         .upper()
         .is_some_and(|size| size <= IMAGE_BYTES_MAX as u64);
-    let (head, rest) = begin(body, stall).await?;
+    let (head, rest) = split_head(body, stall).await?;
     let passes_through = is_archive(&head) && !may_be_wasm;
-    let whole = stream::iter([Ok(head)]).chain(rest);
+    let full_body = stream::iter([Ok(head)]).chain(rest);
     if passes_through {
         return server
             .images
-            .load(&name, bounded(whole, stall, ARCHIVE_BYTES_MAX))
+            .load(&name, bounded(full_body, stall, ARCHIVE_BYTES_MAX))
             .await;
     }
     let _permit = server
@@ -50,7 +50,7 @@ pub async fn image(
         .await
         .map_err(|_| stopping())?;
     // No flow is charged, because the permit above already limits this memory.
-    let bytes = RequestBody::admit(None, Body::from_stream(whole))?
+    let bytes = RequestBody::admit(None, Body::from_stream(full_body))?
         .read(server, IMAGE_BYTES_MAX)
         .await?;
     if is_for_docker(&bytes) {
@@ -65,49 +65,53 @@ pub async fn image(
 }
 
 /// Splits a body into the first bytes, which identify its format, and the rest.
-async fn begin(body: Body, stall: Duration) -> Result<(Bytes, BodyDataStream), Status> {
-    let mut pieces = body.into_data_stream();
+async fn split_head(body: Body, stall: Duration) -> Result<(Bytes, BodyDataStream), Status> {
+    let mut chunks = body.into_data_stream();
     let mut head = Vec::new();
     while head.len() < ARCHIVE_HEAD_BYTES {
-        match tokio::time::timeout(stall, pieces.next())
+        match tokio::time::timeout(stall, chunks.next())
             .await
-            .map_err(|_| late())?
+            .map_err(|_| timed_out())?
         {
             None => break,
-            Some(Ok(piece)) => head.extend_from_slice(&piece),
+            Some(Ok(chunk)) => head.extend_from_slice(&chunk),
             Some(Err(error)) => return Err(unreadable(&error)),
         }
     }
-    Ok((head.into(), pieces))
+    Ok((head.into(), chunks))
 }
 
-/// Wraps a body so that it fails if the client stalls or sends more than `most` bytes. The error
+/// Wraps a body so that it fails if the client stalls or sends more than `limit` bytes. The error
 /// keeps an incomplete archive from being imported.
 fn bounded(
-    pieces: impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static,
+    chunks: impl Stream<Item = Result<Bytes, axum::Error>> + Send + 'static,
     stall: Duration,
-    most: u64,
+    limit: u64,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
     stream::unfold(
-        (Box::pin(pieces), 0_u64),
-        move |(mut pieces, sent)| async move {
-            let piece = match tokio::time::timeout(stall, pieces.next()).await {
+        (Box::pin(chunks), 0_u64),
+        move |(mut chunks, sent)| async move {
+            let chunk = match tokio::time::timeout(stall, chunks.next()).await {
                 Err(_) => Err(io::Error::new(
                     io::ErrorKind::TimedOut,
-                    "the archive did not come in time",
+                    "timed out reading the archive",
                 )),
                 Ok(next) => next?.map_err(io::Error::other),
             };
-            let sent = sent + piece.as_ref().map_or(0, |piece| piece.len() as u64);
+            let sent = sent + chunk.as_ref().map_or(0, |chunk| chunk.len() as u64);
             let too_large = || {
                 io::Error::new(
                     io::ErrorKind::FileTooLarge,
-                    format!("the archive has over {most} bytes"),
+                    format!("the archive has over {limit} bytes"),
                 )
             };
             Some((
-                if sent > most { Err(too_large()) } else { piece },
-                (pieces, sent),
+                if sent > limit {
+                    Err(too_large())
+                } else {
+                    chunk
+                },
+                (chunks, sent),
             ))
         },
     )
@@ -119,15 +123,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_archive_breaks_off_where_its_client_stalls_or_sends_too_much() {
-        let piece = || Ok(Bytes::from_static(b"1234"));
+    async fn an_upload_fails_if_its_client_stalls_or_sends_too_much() {
+        let chunk = || Ok(Bytes::from_static(b"1234"));
         let stall = Duration::from_secs(1);
-        let all: Vec<_> = bounded(stream::iter([piece(), piece()]), stall, 8)
+        let all: Vec<_> = bounded(stream::iter([chunk(), chunk()]), stall, 8)
             .collect()
             .await;
         assert!(all.len() == 2 && all.iter().all(Result::is_ok));
         let mut stalls = Box::pin(bounded(
-            stream::iter([piece()]).chain(stream::pending()),
+            stream::iter([chunk()]).chain(stream::pending()),
             stall,
             8,
         ));
@@ -137,7 +141,7 @@ mod tests {
             io::ErrorKind::TimedOut
         );
         let mut large = Box::pin(bounded(
-            stream::iter([piece(), piece(), piece()]),
+            stream::iter([chunk(), chunk(), chunk()]),
             stall,
             11,
         ));

@@ -1,5 +1,5 @@
 //! Serves a watch as a stream. The watcher pulls from the latest view at its own pace, so the
-//! control loop does not know about it.
+//! control loop does not need to track it.
 
 use std::sync::Arc;
 
@@ -55,7 +55,7 @@ pub(super) fn respond(
 
 /// Like [`respond`], but sends the frames as WebSocket text messages. As in Kubernetes, the client
 /// must send an `Origin` header. It may name any single subprotocol, which has no effect.
-pub(super) fn tell(
+pub(super) fn serve(
     server: &Arc<HttpServer>,
     watcher: Box<Watcher>,
     permit: Option<Arc<StreamPermit>>,
@@ -64,8 +64,8 @@ pub(super) fn tell(
     headers: &HeaderMap,
 ) -> Result<Response<Body>, Status> {
     if headers.get(ORIGIN).is_none_or(HeaderValue::is_empty) {
-        let why = "unable to upgrade: a watch over a WebSocket needs the header Origin";
-        return Err(Status::failure(403, Some(Reason::Forbidden), why));
+        let message = "unable to upgrade: a watch over a WebSocket needs the header Origin";
+        return Err(Status::failure(403, Some(Reason::Forbidden), message));
     }
     let named: Vec<_> = websocket
         .requested_protocols()
@@ -77,7 +77,7 @@ pub(super) fn tell(
         Err(none) if none.is_empty() => {}
         Err(_) => {
             return Err(Status::bad_request(
-                "unable to upgrade: a watch has one subprotocol at most",
+                "unable to upgrade: a watch accepts at most one subprotocol",
             ));
         }
     }
@@ -88,7 +88,7 @@ pub(super) fn tell(
             .map(|frame| Utf8Bytes::try_from(frame).expect("JSON is text"));
         stream::iter(texts.map(Message::Text))
     });
-    Ok(coracle_network::tunnel::tell(
+    Ok(coracle_network::tunnel::send_messages(
         websocket, messages, stall, None,
     ))
 }
@@ -141,7 +141,7 @@ async fn next(state: &mut State) -> Option<Vec<Bytes>> {
         } else {
             state
                 .watcher
-                .answered(state.server.api.call_webhooks(&calls, None).await.ok()?);
+                .on_responses(state.server.api.call_webhooks(&calls, None).await.ok()?);
         }
     }
     None

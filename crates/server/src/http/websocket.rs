@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderValue};
 /// The prefix of a subprotocol that carries a bearer token.
 pub const TOKEN: &str = "base64url.bearer.authorization.k8s.io.";
 
-fn is_asked(headers: &HeaderMap) -> bool {
+fn is_upgrade_requested(headers: &HeaderMap) -> bool {
     requested_upgrade(headers)
         .is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
@@ -23,14 +23,14 @@ fn is_asked(headers: &HeaderMap) -> bool {
 /// # Errors
 ///
 /// Fails if the upgrade request is incomplete or the connection cannot be upgraded.
-pub(super) async fn asked(parts: &mut Parts) -> Result<Option<WebSocketUpgrade>, Status> {
-    if !is_asked(&parts.headers) {
+pub(super) async fn extract_upgrade(parts: &mut Parts) -> Result<Option<WebSocketUpgrade>, Status> {
+    if !is_upgrade_requested(&parts.headers) {
         return Ok(None);
     }
     let websocket = WebSocketUpgrade::from_request_parts(parts, &()).await;
-    websocket
-        .map(Some)
-        .map_err(|why| Status::bad_request(format!("unable to upgrade: {}", why.body_text())))
+    websocket.map(Some).map_err(|rejection| {
+        Status::bad_request(format!("unable to upgrade: {}", rejection.body_text()))
+    })
 }
 
 /// Removes the bearer token from the subprotocols, so that one of the others can be negotiated.
@@ -39,7 +39,7 @@ pub(super) async fn asked(parts: &mut Parts) -> Result<Option<WebSocketUpgrade>,
 ///
 /// Fails if the token is malformed, there are several tokens, or no other subprotocol is offered.
 pub(super) fn take_token(headers: &mut HeaderMap) -> Result<Option<String>, Status> {
-    if !is_asked(headers) {
+    if !is_upgrade_requested(headers) {
         return Ok(None);
     }
     let lines = headers
@@ -70,7 +70,7 @@ mod tests {
 
     use super::*;
 
-    fn asking(protocols: &str) -> HeaderMap {
+    fn offering(protocols: &str) -> HeaderMap {
         let lines = [
             ("connection", "keep-alive, Upgrade"),
             ("upgrade", "WebSocket"),
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn a_browser_names_its_token_among_the_subprotocols() {
         let token = format!("{TOKEN}{}", URL_SAFE_NO_PAD.encode("secret?"));
-        let mut headers = asking(&format!("{token}, v4.channel.k8s.io,channel.k8s.io"));
+        let mut headers = offering(&format!("{token}, v4.channel.k8s.io,channel.k8s.io"));
         assert_eq!(
             take_token(&mut headers).unwrap().as_deref(),
             Some("secret?")
@@ -101,12 +101,12 @@ mod tests {
             format!("{TOKEN}!, a"),
         ] {
             assert_eq!(
-                take_token(&mut asking(&wrong)).unwrap_err().code,
+                take_token(&mut offering(&wrong)).unwrap_err().code,
                 401,
                 "{wrong}"
             );
         }
-        let mut other = asking(&format!("{token}, a"));
+        let mut other = offering(&format!("{token}, a"));
         other.remove("upgrade");
         assert_eq!(take_token(&mut other).unwrap(), None, "it is no WebSocket");
     }

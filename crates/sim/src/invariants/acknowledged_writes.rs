@@ -8,10 +8,10 @@ use super::{Broken, Checked};
 
 /// `before` is the state at the time of the crash, which contains every acknowledged write.
 pub(super) fn check(before: &View, now: &View) -> Checked {
-    let broken = |why| {
+    let broken = |violation| {
         Err(Broken {
             property: "no acknowledged write is lost",
-            why,
+            violation,
         })
     };
     if now.revision() < before.revision() {
@@ -25,7 +25,7 @@ pub(super) fn check(before: &View, now: &View) -> Checked {
         Ok(then) if then.digest() != before.digest() => {
             let what = difference(before, &then);
             broken(format!(
-                "the state of revision {} is another one than before the crash: {what}",
+                "the state of revision {} differs from that before the crash: {what}",
                 before.revision()
             ))
         }
@@ -41,7 +41,7 @@ fn objects(before: &View, now: &View) -> Checked {
         for object in before.list(&resource, None) {
             let found = now.object(object.key());
             if let Some(found) = found.filter(|found| found.revision() < object.revision()) {
-                let why = format!(
+                let violation = format!(
                     "{} fell from revision {} to {}",
                     object.key(),
                     object.revision(),
@@ -49,7 +49,7 @@ fn objects(before: &View, now: &View) -> Checked {
                 );
                 return Err(Broken {
                     property: "no acknowledged write is lost",
-                    why,
+                    violation,
                 });
             }
         }
@@ -84,5 +84,5 @@ fn difference(before: &View, now: &View) -> String {
     }
     found
         .pop()
-        .unwrap_or_else(|| "the objects are equal, what is allotted is not".into())
+        .unwrap_or_else(|| "the objects are equal, but the allocations differ".into())
 }

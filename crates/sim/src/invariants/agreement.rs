@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 use super::{Broken, Checked};
 
 /// The interval, in revisions, between comparisons of whole states.
-const WHOLE_EVERY: u64 = 32;
+const FULL_CHECK_EVERY: u64 = 32;
 
 type Hash = [u8; 32];
 
@@ -39,10 +39,10 @@ impl Agreement {
         if other == member {
             return Ok(());
         }
-        let why = format!("members {} and {} lead in term {term}", other.0, member.0);
+        let violation = format!("members {} and {} lead in term {term}", other.0, member.0);
         Err(Broken {
-            property: "one leader a term",
-            why,
+            property: "one leader per term",
+            violation,
         })
     }
 
@@ -74,13 +74,13 @@ impl Agreement {
                 .or_insert((hash, before));
             let other_before = before.is_some() && known.1.is_some() && known.1 != before;
             if known.0 != hash || other_before {
-                let why = format!(
-                    "entry {} of term {} is another one on member {}",
+                let violation = format!(
+                    "entry {} of term {} differs on member {}",
                     entry.index, entry.term, member.0
                 );
                 return Err(Broken {
                     property: "log matching",
-                    why,
+                    violation,
                 });
             }
             known.1 = known.1.or(before);
@@ -92,10 +92,10 @@ impl Agreement {
     /// Checks the changes that a member has applied, which are in revision order.
     pub(crate) fn changed(&mut self, member: MemberId, view: &View, changes: &[Change]) -> Checked {
         let broken = |revision: Revision| {
-            let why = format!("revision {revision} is another one on member {}", member.0);
+            let violation = format!("revision {revision} differs on member {}", member.0);
             Err(Broken {
                 property: "state machine safety",
-                why,
+                violation,
             })
         };
         for group in changes.chunk_by(|a, b| a.revision == b.revision) {
@@ -107,27 +107,27 @@ impl Agreement {
                 return broken(group[0].revision);
             }
         }
-        if view.revision().0.is_multiple_of(WHOLE_EVERY) {
-            self.whole(member, view)
+        if view.revision().0.is_multiple_of(FULL_CHECK_EVERY) {
+            self.check_full_state(member, view)
         } else {
             Ok(())
         }
     }
 
     /// Compares a member's whole state.
-    pub(crate) fn whole(&mut self, member: MemberId, view: &View) -> Checked {
+    pub(crate) fn check_full_state(&mut self, member: MemberId, view: &View) -> Checked {
         let digest = view.digest();
         if *self.states.entry(view.revision()).or_insert(digest) == digest {
             return Ok(());
         }
-        let why = format!(
-            "the state of revision {} is another one on member {}",
+        let violation = format!(
+            "the state of revision {} differs on member {}",
             view.revision(),
             member.0
         );
         Err(Broken {
             property: "state machine safety",
-            why,
+            violation,
         })
     }
 }

@@ -51,7 +51,7 @@ impl ImageHolders {
                 if stored != Some(listed) && !data.is_lost {
                     return Err(Broken {
                         property: "no image lost while a holder lives",
-                        why: format!("{node} had {name} at {listed}, and now has {stored:?}"),
+                        violation: format!("{node} had {name} at {listed}, and now has {stored:?}"),
                     });
                 }
             }

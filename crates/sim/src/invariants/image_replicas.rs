@@ -9,10 +9,10 @@ use crate::data_directory::DataDirectories;
 
 /// Checks the stores of `nodes`, which are those of the cluster's members.
 pub(crate) fn check(view: &View, directories: &DataDirectories, nodes: &[String]) -> Checked {
-    let broken = |why: String| {
+    let broken = |violation: String| {
         Err(Broken {
             property: "every image has its copies",
-            why,
+            violation,
         })
     };
     for object in view.list(&IMAGES, None) {

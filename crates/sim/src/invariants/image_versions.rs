@@ -34,10 +34,10 @@ impl ImageVersions {
             return Ok(());
         };
         let name = &old.version.name;
-        let broken = |why| {
+        let broken = |violation| {
             Err(Broken {
                 property: "only a user replaces an image",
-                why,
+                violation,
             })
         };
         let holders = old.holders().map(str::to_owned).collect();

@@ -26,7 +26,7 @@ pub(crate) fn check_gone(view: &View, machines: &Containers) -> Checked {
     left.map_or(Ok(()), |object| {
         Err(Broken {
             property: "a lost machine's Node and pods go away",
-            why: format!("{} is still there", object.key()),
+            violation: format!("{} is still there", object.key()),
         })
     })
 }
@@ -34,10 +34,10 @@ pub(crate) fn check_gone(view: &View, machines: &Containers) -> Checked {
 /// Checks that every workload has its ready pods, and that the runtimes agree. Each pod must have
 /// one container.
 pub(crate) fn check_workloads_run(view: &View, machines: &Containers) -> Checked {
-    let broken = |why| {
+    let broken = |violation| {
         Err(Broken {
             property: "every workload runs again",
-            why,
+            violation,
         })
     };
     if let Some(object) = unfinished(view, view.time()) {

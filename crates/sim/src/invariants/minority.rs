@@ -34,7 +34,7 @@ impl Exits {
         }
         Err(Broken {
             property: "a minority never stops a majority",
-            why: format!("member {} exits, and nobody has removed it", id.0),
+            violation: format!("member {} exits, and nobody has removed it", id.0),
         })
     }
 }

@@ -24,24 +24,24 @@ impl OneInstance {
                 if let Some((other, instance)) =
                     self.running.insert(key, (node.to_owned(), id.instance))
                 {
-                    let why =
+                    let violation =
                         format!("{id} started on {node} while instance {instance} runs on {other}");
                     return Err(Broken {
                         property: "one instance of a container",
-                        why,
+                        violation,
                     });
                 }
-                let elsewhere = self.running.range((id.pod.clone(), String::new())..);
-                let mut elsewhere = elsewhere.take_while(|((pod, _), _)| *pod == id.pod);
+                let instances = self.running.range((id.pod.clone(), String::new())..);
+                let mut instances = instances.take_while(|((pod, _), _)| *pod == id.pod);
                 if let Some(((_, container), (other, _))) =
-                    elsewhere.find(|(_, (other, _))| other != node)
+                    instances.find(|(_, (other, _))| other != node)
                 {
-                    let why = format!(
+                    let violation = format!(
                         "{id} started on {node} while {container} of its pod runs on {other}"
                     );
                     return Err(Broken {
                         property: "one node of a pod",
-                        why,
+                        violation,
                     });
                 }
             }
@@ -78,10 +78,10 @@ pub(super) fn changed(changes: &[Change]) -> Checked {
         let before = old.attribute("spec.nodeName");
         let now = new.attribute("spec.nodeName");
         if !before.is_empty() && before != now {
-            let why = format!("{} went from {before} to {now:?}", new.key());
+            let violation = format!("{} went from {before} to {now:?}", new.key());
             return Err(Broken {
                 property: "one node of a pod",
-                why,
+                violation,
             });
         }
     }

@@ -7,10 +7,10 @@ use coracle_store::{Change, View};
 use super::{Broken, Checked};
 
 pub(super) fn check(before: Revision, view: &View, changes: &[Change]) -> Checked {
-    let broken = |why| {
+    let broken = |violation| {
         Err(Broken {
             property: "revisions rise",
-            why,
+            violation,
         })
     };
     if view.revision() <= before {

@@ -52,7 +52,7 @@ impl VolumeCopies {
             };
             let broken = |what: String| Broken {
                 property: "no volume without a complete copy",
-                why: format!("{volume} is on {node}, which {what}"),
+                violation: format!("{volume} is on {node}, which {what}"),
             };
             let directory = directory.ok_or_else(|| broken("has no directory for it".into()))?;
             // Records are appended in the order of their numbers.

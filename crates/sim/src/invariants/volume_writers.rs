@@ -18,7 +18,9 @@ pub(crate) fn check(
         Some(Home { node, directory }) if directory.is_none_or(|home| home.inode != inode) => {
             Err(Broken {
                 property: "no write to a discarded copy of a volume",
-                why: format!("{volume} is on {node}, but a container writes to another directory"),
+                violation: format!(
+                    "{volume} is on {node}, but a container writes to another directory"
+                ),
             })
         }
         _ => Ok(()),

@@ -12,7 +12,7 @@ use super::{Broken, Checked};
 
 /// A change, as a watch reports it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Fact {
+struct ExpectedEvent {
     revision: Revision,
     kind: &'static str,
     namespace: String,
@@ -30,10 +30,10 @@ pub(crate) struct Topic {
     since: Revision,
     /// Some changes up to this revision left the window before they could be recorded.
     unseen: Revision,
-    facts: Vec<Fact>,
+    expected_events: Vec<ExpectedEvent>,
     /// The changes in other namespaces. A resource has one window, as in Kubernetes, so these can
     /// also expire a watch.
-    elsewhere: Vec<(Revision, Timestamp)>,
+    other_changes: Vec<(Revision, Timestamp)>,
 }
 
 /// A client's position in a topic.
@@ -47,15 +47,15 @@ pub(crate) struct Cursor {
 
 impl Cursor {
     /// Whether the client has received the first `changes` changes.
-    pub(crate) fn has_heard(&self, changes: usize) -> bool {
+    pub(crate) fn has_received(&self, changes: usize) -> bool {
         self.next >= changes
     }
 }
 
-fn broken(why: String) -> Checked {
+fn broken(violation: String) -> Checked {
     Err(Broken {
         property: "watches are gapless and in order",
-        why,
+        violation,
     })
 }
 
@@ -66,8 +66,8 @@ impl Topic {
             namespace,
             since,
             unseen: Revision(0),
-            facts: Vec::new(),
-            elsewhere: Vec::new(),
+            expected_events: Vec::new(),
+            other_changes: Vec::new(),
         }
     }
 
@@ -85,9 +85,9 @@ impl Topic {
             if self
                 .namespace
                 .as_ref()
-                .is_some_and(|wanted| *wanted != namespace)
+                .is_some_and(|watched| *watched != namespace)
             {
-                self.elsewhere.push((change.revision, before));
+                self.other_changes.push((change.revision, before));
                 continue;
             }
             let kind = match (&change.old, &change.new) {
@@ -95,7 +95,7 @@ impl Topic {
                 (Some(_), Some(_)) => "MODIFIED",
                 (Some(_), None) => "DELETED",
             };
-            self.facts.push(Fact {
+            self.expected_events.push(ExpectedEvent {
                 revision: change.revision,
                 kind,
                 namespace,
@@ -118,7 +118,7 @@ impl Topic {
 
     /// The number of changes so far.
     pub(crate) fn len(&self) -> usize {
-        self.facts.len()
+        self.expected_events.len()
     }
 
     /// Checks that a list response matches the state at its revision.
@@ -152,7 +152,9 @@ impl Topic {
                 ));
             }
         }
-        let next = self.facts.partition_point(|fact| fact.revision <= revision);
+        let next = self
+            .expected_events
+            .partition_point(|fact| fact.revision <= revision);
         *cursor = Cursor {
             position: revision,
             next,
@@ -161,7 +163,7 @@ impl Topic {
     }
 
     /// Checks that a watch frame is the next expected change.
-    pub(crate) fn heard(&self, cursor: &mut Cursor, frame: &Value) -> Checked {
+    pub(crate) fn received(&self, cursor: &mut Cursor, frame: &Value) -> Checked {
         let metadata = &frame["object"]["metadata"];
         let (kind, Some(revision)) = (text(&frame["type"]), revision(metadata)) else {
             return broken(format!("a frame has no revision: {frame}"));
@@ -170,15 +172,15 @@ impl Topic {
         if cursor.position < self.unseen {
             cursor.position = cursor.position.max(revision);
             cursor.next = self
-                .facts
+                .expected_events
                 .partition_point(|fact| fact.revision <= cursor.position);
             return Ok(());
         }
-        let next = self.facts.get(cursor.next);
+        let next = self.expected_events.get(cursor.next);
         if kind == "BOOKMARK" {
             if let Some(next) = next.filter(|next| next.revision <= revision) {
                 return broken(format!(
-                    "a bookmark is at {revision}, and nobody told of {next:?}"
+                    "a bookmark is at {revision}, but {next:?} was not reported"
                 ));
             }
             cursor.position = cursor.position.max(revision);
@@ -212,10 +214,10 @@ impl Topic {
     /// Checks that a client was rightly told that its revision is too old. `now` is the time of the
     /// newest entry.
     pub(crate) fn expired(&self, cursor: Cursor, window: Duration, now: Timestamp) -> Checked {
-        match self.facts.get(cursor.next) {
+        match self.expected_events.get(cursor.next) {
             _ if cursor.position < self.since.max(self.unseen) => Ok(()),
             _ if self
-                .elsewhere
+                .other_changes
                 .iter()
                 .any(|(revision, at)| *revision > cursor.position && *at + window < now) =>
             {
@@ -223,11 +225,11 @@ impl Topic {
             }
             Some(missed) if missed.at + window < now => Ok(()),
             missed => {
-                let why = format!(
+                let violation = format!(
                     "{} is too old, and what comes next is {missed:?}, at {now}",
                     cursor.position
                 );
-                broken(why)
+                broken(violation)
             }
         }
     }
@@ -253,16 +255,16 @@ mod tests {
     use super::*;
 
     fn topic() -> Topic {
-        let fact = |revision, kind| Fact {
+        let fact = |revision, kind| ExpectedEvent {
             revision: Revision(revision),
             kind,
             namespace: "default".into(),
             name: "a".into(),
             at: Timestamp::EPOCH,
         };
-        let facts = vec![fact(3, "ADDED"), fact(5, "MODIFIED"), fact(9, "DELETED")];
+        let expected_events = vec![fact(3, "ADDED"), fact(5, "MODIFIED"), fact(9, "DELETED")];
         Topic {
-            facts,
+            expected_events,
             ..Topic::new(CONFIG_MAPS, None, Revision(0))
         }
     }
@@ -273,17 +275,17 @@ mod tests {
         json!({"type": kind, "object": {"metadata": metadata}})
     }
 
-    fn hear(frames: &[(&str, u64)]) -> Result<Cursor, Broken> {
+    fn receive(frames: &[(&str, u64)]) -> Result<Cursor, Broken> {
         let topic = topic();
         let mut cursor = Cursor::default();
-        frames
-            .iter()
-            .try_for_each(|(kind, revision)| topic.heard(&mut cursor, &frame(kind, *revision)))?;
+        frames.iter().try_for_each(|(kind, revision)| {
+            topic.received(&mut cursor, &frame(kind, *revision))
+        })?;
         Ok(cursor)
     }
 
     #[test]
-    fn every_change_once_and_in_order_is_what_a_watch_tells() {
+    fn a_watch_reports_every_change_once_and_in_order() {
         let all = [
             ("ADDED", 3),
             ("MODIFIED", 5),
@@ -291,7 +293,7 @@ mod tests {
             ("DELETED", 9),
             ("BOOKMARK", 12),
         ];
-        assert_eq!(hear(&all).unwrap().position, Revision(12));
+        assert_eq!(receive(&all).unwrap().position, Revision(12));
     }
 
     #[test]
@@ -302,14 +304,14 @@ mod tests {
             &[("ADDED", 3), ("BOOKMARK", 5)],
             &[("ADDED", 3), ("MODIFIED", 5), ("DELETED", 9), ("ADDED", 10)],
         ] {
-            hear(wrong).unwrap_err();
+            receive(wrong).unwrap_err();
         }
     }
 
     #[test]
     fn a_revision_is_too_old_only_when_what_came_next_is_older_than_the_window() {
         let topic = topic();
-        let cursor = hear(&[("ADDED", 3)]).unwrap();
+        let cursor = receive(&[("ADDED", 3)]).unwrap();
         let expired = |seconds| {
             topic
                 .expired(

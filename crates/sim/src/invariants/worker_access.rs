@@ -25,10 +25,10 @@ pub(crate) enum Intent {
 
 /// Checks a worker's objects after a batch, which the sender has selected from `source`.
 pub(crate) fn check_objects(node: &str, mirror: &View, source: &View) -> Checked {
-    let broken = |why| {
+    let broken = |violation| {
         Err(Broken {
             property: "a worker sees exactly what it may",
-            why,
+            violation,
         })
     };
     let own_pods: Vec<&Arc<Object>> = source.indexed(&PODS, "spec.nodeName", node).collect();
@@ -97,7 +97,7 @@ pub(crate) fn check_write(
     intent: Intent,
     response: &Response,
 ) -> Checked {
-    let why = match (intent, response.failure()) {
+    let violation = match (intent, response.failure()) {
         (Intent::Honest, Some(status)) if status.code == 403 => {
             format!("its agent needs {request}, but: {}", status.message)
         }
@@ -109,7 +109,7 @@ pub(crate) fn check_write(
     };
     Err(Broken {
         property: "a worker writes exactly what it may",
-        why: format!("{node}: {why}"),
+        violation: format!("{node}: {violation}"),
     })
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct WorkerSide {
     node: String,
     incarnation: Incarnation,
     /// When the last batch arrived.
-    heard: Instant,
+    last_contact: Instant,
     /// The incarnations that answered while the worker's own had a majority.
     outlived: BTreeSet<Incarnation>,
 }
@@ -34,7 +34,7 @@ impl WorkerSide {
         Self {
             node: node.to_owned(),
             incarnation,
-            heard: now,
+            last_contact: now,
             outlived: BTreeSet::new(),
         }
     }
@@ -58,21 +58,21 @@ impl WorkerSide {
             "its majority has outlived that recovery"
         } else if connected.contains(&self.incarnation) {
             "a member of its own cluster answers"
-        } else if now < self.heard + SILENCE_MIN {
+        } else if now < self.last_contact + SILENCE_MIN {
             "its own cluster has only just fallen silent"
         } else {
             return Ok(());
         };
         Err(Broken {
             property: "a worker follows the right side of a recovery",
-            why: format!("{} follows {chosen:?}, although {although}", self.node),
+            violation: format!("{} follows {chosen:?}, although {although}", self.node),
         })
     }
 
     /// Records a batch, which proves that the sender's cluster has a majority.
     pub(crate) fn received(&mut self, now: Instant, from: Incarnation, connected: &[Incarnation]) {
         self.incarnation = from;
-        self.heard = now;
+        self.last_contact = now;
         self.outlived
             .extend(connected.iter().filter(|other| **other != from));
     }

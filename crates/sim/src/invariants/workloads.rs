@@ -97,13 +97,13 @@ fn class_of(change: &Change) -> Option<Class> {
     }
 }
 
-fn require(holds: bool, property: &'static str, why: impl FnOnce() -> String) -> Checked {
+fn require(holds: bool, property: &'static str, violation: impl FnOnce() -> String) -> Checked {
     if holds {
         Ok(())
     } else {
         Err(Broken {
             property,
-            why: why(),
+            violation: violation(),
         })
     }
 }

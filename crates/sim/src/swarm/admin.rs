@@ -19,8 +19,8 @@ use crate::world::{Delivery, HOST_NAME, Process};
 use crate::{MemberId, Mutation, Wants, Who};
 
 /// The salts that separate the draws of this module from all others.
-const PLAN_DRAWS: u64 = 0x6b65_7973;
-const RUN_DRAWS: u64 = 0x61_646d_696e;
+const PLAN_SALT: u64 = 0x6b65_7973;
+const RUN_SALT: u64 = 0x61_646d_696e;
 /// The maximum number of operations in a burst, and the maximum gap between two. A write takes a
 /// few milliseconds on a good network.
 const BURST_MAX: u64 = 3;
@@ -78,7 +78,7 @@ const OPERATIONS: [Operation; 12] = [
 
 /// The mean interval between bursts in the plan of a seed. Half of the plans have none.
 pub(super) fn drawn_interval(seed: u64) -> Option<Duration> {
-    let rng = &mut Rng::seeded(seed ^ PLAN_DRAWS);
+    let rng = &mut Rng::seeded(seed ^ PLAN_SALT);
     (rng.below(2) == 0).then(|| Duration::from_millis(500 + rng.below(1_000)))
 }
 
@@ -109,7 +109,7 @@ pub(super) struct Administrators {
 impl Administrators {
     pub(super) fn new(seed: u64) -> Self {
         Self {
-            rng: Rng::seeded(seed ^ RUN_DRAWS),
+            rng: Rng::seeded(seed ^ RUN_SALT),
             due: Duration::ZERO,
             changes: 0,
         }
@@ -184,7 +184,7 @@ impl Run<'_> {
         }
         self.admins.due = self.c.elapsed() + interval / 2 + self.admins.up_to(interval);
         self.start_admitted_machines();
-        self.hand_out();
+        self.issue_credential_or_token();
         let operation = self.admins.pick(&OPERATIONS).expect("there are operations");
         for _ in 0..=self.admins.rng.below(BURST_MAX) {
             self.begin_operation(operation);
@@ -239,7 +239,7 @@ impl Run<'_> {
     }
 
     /// Asks for a new credential or join token, so that there is always something to revoke.
-    fn hand_out(&mut self) -> Option<()> {
+    fn issue_credential_or_token(&mut self) -> Option<()> {
         let via = self.next_process()?;
         if self.admins.rng.below(2) == 0 {
             self.issue_credential(via);
@@ -326,14 +326,14 @@ impl Run<'_> {
             .collect();
         let tokens = ledger.tokens.len();
         let repeats = self.admins.rng.below(2) == 0;
-        let asked = match self.admins.pick(&trying).filter(|_| repeats) {
-            Some(machine) => self.ask_to_join(machine),
+        let submitted = match self.admins.pick(&trying).filter(|_| repeats) {
+            Some(machine) => self.request_join(machine),
             None => self
                 .admins
                 .recent(tokens)
                 .and_then(|token| self.join_new_machine(token)),
         };
-        asked.is_some()
+        submitted.is_some()
     }
 
     fn join_new_machine(&mut self, token: usize) -> Option<()> {
@@ -342,8 +342,8 @@ impl Run<'_> {
             .iter()
             .filter(|machine| machine.join != Join::Refused)
             .partition(|machine| machine.is_worker);
-        let has_room = self.plan.members > 1 && self.plan.members + full.len() < MEMBERS_MAX;
-        let is_worker = !has_room || self.admins.rng.below(2) == 0;
+        let has_capacity = self.plan.members > 1 && self.plan.members + full.len() < MEMBERS_MAX;
+        let is_worker = !has_capacity || self.admins.rng.below(2) == 0;
         if is_worker && workers.len() >= WORKERS_MAX {
             return None;
         }
@@ -354,14 +354,14 @@ impl Run<'_> {
             is_worker,
             join: Join::Trying,
         });
-        self.ask_to_join(machine)
+        self.request_join(machine)
     }
 
-    fn ask_to_join(&mut self, machine: usize) -> Option<()> {
+    fn request_join(&mut self, machine: usize) -> Option<()> {
         let via = self.next_process()?;
         let deliveries = [Delivery::Arrives, Delivery::Arrives, Delivery::Lost];
         let delivery = self.admins.pick(&deliveries)?;
-        self.c.world.ask_to_join(via, machine, delivery);
+        self.c.world.request_join(via, machine, delivery);
         Some(())
     }
 
@@ -415,7 +415,7 @@ impl Run<'_> {
         ledger.tokens.get(token)?;
         ledger.machines[machine].token = token;
         ledger.machines[machine].join = Join::Trying;
-        self.ask_to_join(machine);
+        self.request_join(machine);
         self.c.run_for(Duration::from_secs(1));
         Some(())
     }

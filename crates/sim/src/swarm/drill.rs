@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use coracle_base::Rng;
 
-use super::{Fault, Plan, Report, Run, calm};
+use super::{Fault, Plan, Report, Run, healthy_network};
 use crate::invariants::Checked;
 use crate::invariants::lost_machines::{self, Containers};
 use crate::{Class, MemberId, Side, Wants, Who};
 
 /// The salt that separates a drill's draws from all others.
-const DRAWS: u64 = 0x64_7269_6c6c;
+const SEED_SALT: u64 = 0x64_7269_6c6c;
 /// The number of full members at the start of every disaster.
 const MEMBERS: usize = 3;
 /// The maximum duration of the faults before or after a disaster.
@@ -48,7 +48,7 @@ const FAULTS: [Fault; 22] = [
     Fault::Pause,
     Fault::ClockJump,
     Fault::TransferLead,
-    Fault::Weather,
+    Fault::NetworkConditions,
     Fault::SlowDisk,
     Fault::KillNode,
     Fault::RestartNode,
@@ -83,7 +83,7 @@ pub(super) struct Drill {
 impl Drill {
     /// The drill of a seed. One seed in three has one, because a second cluster takes time.
     pub(super) fn drawn(seed: u64) -> Option<Self> {
-        let mut rng = Rng::seeded(seed ^ DRAWS);
+        let mut rng = Rng::seeded(seed ^ SEED_SALT);
         if rng.below(3) != 0 {
             return None;
         }
@@ -128,7 +128,7 @@ impl Drill {
                 Disaster::MistakenRecovery => run.recover_by_mistake(),
                 Disaster::LostCluster => run.lose_the_cluster(),
             }
-            run.check_cluster_is_whole();
+            run.check_cluster_is_complete();
         }
         run.end()
     }
@@ -143,7 +143,7 @@ impl fmt::Display for Drill {
 // The disasters.
 impl Run<'_> {
     fn remove_a_machine(&mut self) {
-        self.endure_faults(FAULTS_MAX);
+        self.run_under_faults(FAULTS_MAX);
         let candidates = if self.coin() {
             self.c.member_ids()
         } else {
@@ -159,10 +159,10 @@ impl Run<'_> {
         }
         // The faults may swallow this request, so the administrator repeats it later.
         if let Some(via) = self.c.running_members().first() {
-            self.c.ask(*via, leaving, Wants::Removed);
+            self.c.request_role(*via, leaving, Wants::Removed);
         }
-        self.endure_faults(FAULTS_MAX);
-        self.heal_everybody();
+        self.run_under_faults(FAULTS_MAX);
+        self.heal_all();
         self.c.want(leaving, Wants::Removed);
         if !is_dead {
             self.wait_until("a removed machine exits", |run| !run.c.is_on(leaving));
@@ -174,7 +174,7 @@ impl Run<'_> {
 
     fn lose_the_majority(&mut self) {
         let marker = self.write_marker();
-        self.endure_faults(FAULTS_MAX);
+        self.run_under_faults(FAULTS_MAX);
         let mut lost = self.c.member_ids();
         let survivor = self.pick(&lost);
         lost.retain(|id| *id != survivor);
@@ -185,8 +185,8 @@ impl Run<'_> {
             for id in &lost {
                 self.c.power_on(*id);
             }
-            self.endure_faults(FAULTS_MAX);
-            self.heal_everybody();
+            self.run_under_faults(FAULTS_MAX);
+            self.heal_all();
             for id in &lost {
                 self.c.discard(*id);
             }
@@ -212,8 +212,8 @@ impl Run<'_> {
         self.wait_for_workers();
         self.c.run_for(Duration::from_secs(3));
 
-        self.endure_faults(FAULTS_MAX);
-        self.heal_everybody();
+        self.run_under_faults(FAULTS_MAX);
+        self.heal_all();
         let majority = self.c.member_ids();
         for id in &majority {
             self.switch_off(*id);
@@ -233,7 +233,7 @@ impl Run<'_> {
         for id in &majority {
             self.c.power_on(*id);
         }
-        self.heal_everybody();
+        self.heal_all();
         self.c.want(laptop, Wants::Removed);
         self.c.discard(laptop);
     }
@@ -245,7 +245,7 @@ impl Run<'_> {
         self.run_up_to(Duration::from_secs(2));
         let leader = self.c.who(Who::Leader);
         let backup = self.c.back_up(leader);
-        self.endure_faults(FAULTS_MAX);
+        self.run_under_faults(FAULTS_MAX);
         for id in self.machines() {
             self.switch_off(id);
         }
@@ -272,7 +272,7 @@ impl Run<'_> {
 
     fn wait_out_downtime(&mut self) {
         self.c.heal();
-        self.c.weather(calm());
+        self.c.set_network(healthy_network());
         self.c.run_for(DOWNTIME);
     }
 
@@ -287,13 +287,13 @@ impl Run<'_> {
             self.c.restart(member);
         }
         let marker = marker.to_string();
-        let kept = self.c.get("configmap/marker");
+        let stored = self.c.get("configmap/marker");
         assert!(
-            kept.is_some_and(|kept| kept["data"]["value"] == marker),
+            stored.is_some_and(|stored| stored["data"]["value"] == marker),
             "a new incarnation lacks a write that every member had"
         );
         self.overwrite_registers(member);
-        self.heal_everybody();
+        self.heal_all();
         self.wait_for_workers();
     }
 }
@@ -336,14 +336,14 @@ impl Run<'_> {
                 .iter()
                 .all(|status| status.membership.voters == members)
         });
-        self.check_cluster_is_whole();
+        self.check_cluster_is_complete();
         // A worker that has saved no objects yet would follow any incarnation after a restart.
         self.c.run_for(Duration::from_secs(3));
     }
 
     /// Checks that only the current machines have Nodes and pods, and that all workloads run on
     /// them.
-    fn check_cluster_is_whole(&mut self) {
+    fn check_cluster_is_complete(&mut self) {
         self.wait_for_workers();
         self.eventually(CHANGE_MAX, lost_machines::check_gone);
         self.eventually(WORKLOADS_MAX, lost_machines::check_workloads_run);

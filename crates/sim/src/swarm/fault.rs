@@ -37,7 +37,7 @@ pub(super) enum Fault {
     Pause,
     ClockJump,
     TransferLead,
-    Weather,
+    NetworkConditions,
     SlowDisk,
     Join,
     Remove,
@@ -75,7 +75,7 @@ impl Fault {
         Self::Pause,
         Self::ClockJump,
         Self::TransferLead,
-        Self::Weather,
+        Self::NetworkConditions,
         Self::SlowDisk,
         Self::Join,
         Self::Remove,
@@ -91,7 +91,7 @@ impl Fault {
     ];
 
     /// Whether this is a fault rather than a repair.
-    pub(super) fn hurts(self) -> bool {
+    pub(super) fn is_disruptive(self) -> bool {
         !matches!(
             self,
             Self::Restart | Self::Heal | Self::RestartNode | Self::HealNode
@@ -106,12 +106,12 @@ impl Fault {
         );
         cuts || matches!(
             self,
-            Self::Heal | Self::Weather | Self::TransferLead | Self::Join
+            Self::Heal | Self::NetworkConditions | Self::TransferLead | Self::Join
         )
     }
 
     /// Injects the fault. Returns `false` if it is not possible right now.
-    pub(super) fn strike(self, run: &mut Run<'_>) -> bool {
+    pub(super) fn inject(self, run: &mut Run<'_>) -> bool {
         match self {
             _ if self.needs_peers() && run.plan.members == 1 => false,
             Self::Crash => run.with_victim(|run, member| run.c.crash(member)),
@@ -140,9 +140,9 @@ impl Fault {
                 run.c.set_wall_clock(ahead);
             }),
             Self::TransferLead => run.with_running(1, |run, member| run.c.transfer_lead(member)),
-            Self::Weather => run.with_any(|run, _| {
-                let weather = plan::weather(&mut run.rng);
-                run.c.weather(weather);
+            Self::NetworkConditions => run.with_any(|run, _| {
+                let network_conditions = plan::network_conditions(&mut run.rng);
+                run.c.set_network(network_conditions);
             }),
             Self::SlowDisk => run.with_running(1, |run, member| {
                 let time = run.up_to(Duration::from_secs(5));
@@ -170,31 +170,31 @@ impl Run<'_> {
         Duration::from_micros(self.rng.below(most.as_micros() as u64))
     }
 
-    fn with_any(&mut self, strike: impl FnOnce(&mut Self, MemberId)) -> bool {
+    fn with_any(&mut self, inject: impl FnOnce(&mut Self, MemberId)) -> bool {
         let all = self.c.member_ids();
         let member = self.pick(&all);
-        strike(self, member);
+        inject(self, member);
         true
     }
 
     /// Applies a fault to one running member, if at least `least` are running.
-    fn with_running(&mut self, least: usize, strike: impl FnOnce(&mut Self, MemberId)) -> bool {
+    fn with_running(&mut self, least: usize, inject: impl FnOnce(&mut Self, MemberId)) -> bool {
         let running = self.c.running_members();
         let possible = running.len() >= least;
         if possible {
             let member = self.pick(&running);
-            strike(self, member);
+            inject(self, member);
         }
         possible
     }
 
     /// Applies a fault to a member that may crash. In a cluster of several, the last running one is
     /// spared.
-    fn with_victim(&mut self, strike: impl FnOnce(&mut Self, MemberId)) -> bool {
-        self.with_running(self.plan.members.min(2), strike)
+    fn with_victim(&mut self, inject: impl FnOnce(&mut Self, MemberId)) -> bool {
+        self.with_running(self.plan.members.min(2), inject)
     }
 
-    fn with_down(&mut self, strike: impl FnOnce(&mut Self, MemberId)) -> bool {
+    fn with_down(&mut self, inject: impl FnOnce(&mut Self, MemberId)) -> bool {
         let running = self.c.running_members();
         let down: Vec<MemberId> = self
             .c
@@ -205,7 +205,7 @@ impl Run<'_> {
         let possible = !down.is_empty();
         if possible {
             let member = self.pick(&down);
-            strike(self, member);
+            inject(self, member);
         }
         possible
     }
@@ -354,7 +354,7 @@ impl Run<'_> {
             Wants::Auto
         };
         let new = self.c.start_joining();
-        self.with_running(1, |run, via| run.c.ask(via, new, wants))
+        self.with_running(1, |run, via| run.c.request_role(via, new, wants))
     }
 
     fn remove(&mut self) -> bool {
@@ -373,18 +373,18 @@ impl Run<'_> {
         }
         let gone = self.pick(&left);
         self.removed.push(gone);
-        self.with_running(1, |run, via| run.c.ask(via, gone, Wants::Removed))
+        self.with_running(1, |run, via| run.c.request_role(via, gone, Wants::Removed))
     }
 }
 
 // Nodes.
 impl Run<'_> {
-    fn with_node(&mut self, strike: impl FnOnce(&mut Self, String)) -> bool {
+    fn with_node(&mut self, inject: impl FnOnce(&mut Self, String)) -> bool {
         let running = self.c.running_nodes();
         let possible = !running.is_empty();
         if possible {
             let node = self.pick(&running);
-            strike(self, node);
+            inject(self, node);
         }
         possible
     }

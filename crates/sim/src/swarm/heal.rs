@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::load::DEPLOYMENTS;
-use super::{Run, calm};
+use super::{Run, healthy_network};
 use crate::{Class, MemberId, Outcome, Propagation, Side, Wants, Who};
 
 /// How long a healed quorum may take until all its members accept writes.
@@ -24,7 +24,7 @@ impl Run<'_> {
         };
         self.c.count(Class::Quorums);
         self.c.heal();
-        self.c.weather(calm());
+        self.c.set_network(healthy_network());
         let running = self.c.running_members();
         if self.rng.below(2) == 0 && running.contains(&left) {
             self.c.crash(left);
@@ -55,8 +55,8 @@ impl Run<'_> {
             .all(|status| status.membership == membership);
         let members = membership.members();
         let is_stable = self.c.member_ids().into_iter().all(|id| {
-            let goes = self.removed.contains(&id);
-            members.contains(&id) != goes
+            let is_removed = self.removed.contains(&id);
+            members.contains(&id) != is_removed
         });
         let spare = agreed && is_stable && !membership.is_joint() && membership.voters.len() >= 3;
         spare.then(|| self.pick(&membership.voters))
@@ -69,7 +69,7 @@ impl Run<'_> {
     }
 
     /// Writes through this member until a write is acknowledged.
-    fn must_write(&mut self, member: MemberId, why: &str) {
+    fn must_write(&mut self, member: MemberId, reason: &str) {
         let until = self.c.elapsed() + QUORUM_MAX;
         loop {
             self.value += 1;
@@ -80,7 +80,7 @@ impl Run<'_> {
             }
             assert!(
                 self.c.elapsed() < until,
-                "{why}: {outcome:?} through member {}",
+                "{reason}: {outcome:?} through member {}",
                 member.0
             );
             self.c.run_for(Duration::from_secs(1));
@@ -100,9 +100,9 @@ impl Run<'_> {
 
     /// Heals everything, and checks that the members agree, every request has completed, and every
     /// register is linearizable.
-    pub(super) fn heal_everybody(&mut self) {
+    pub(super) fn heal_all(&mut self) {
         self.c.heal();
-        self.c.weather(calm());
+        self.c.set_network(healthy_network());
         for member in self.c.member_ids() {
             self.wake(member);
         }
@@ -119,7 +119,7 @@ impl Run<'_> {
         }
         self.c.run_for(REQUEST_MAX);
         self.finish_joins();
-        self.repeat_what_was_asked();
+        self.repeat_membership_requests();
         self.c.run_until_members_agree();
         let members: Vec<MemberId> = self
             .c
@@ -134,18 +134,18 @@ impl Run<'_> {
                 self.c.read(member, &format!("r{register}"));
             }
         }
-        self.c.run_until_told();
+        self.c.run_until_watches_catch_up();
         for record in self.c.history().records() {
             assert!(
                 record.outcome != Outcome::Pending,
-                "a request has no end: {record:?}"
+                "a request never finished: {record:?}"
             );
         }
         self.c.history().check_linearizable();
     }
 
     /// Repeats the lost changes of the member list.
-    fn repeat_what_was_asked(&mut self) {
+    fn repeat_membership_requests(&mut self) {
         for id in self.c.member_ids() {
             if self.removed.contains(&id) {
                 self.c.want(id, Wants::Removed);
@@ -164,18 +164,18 @@ impl Run<'_> {
             self.c.crash(status.id);
         }
         let until = self.c.elapsed() + CHANGES_MAX;
-        while !self.group_is_as_asked() {
+        while !self.group_matches_requests() {
             let statuses = self.c.statuses();
             assert!(
                 self.c.elapsed() < until,
-                "the group is not as asked, without {:?}: {statuses:#?}",
+                "the group is not as requested, without {:?}: {statuses:#?}",
                 self.removed
             );
             self.c.run_for(Duration::from_millis(500));
         }
     }
 
-    fn group_is_as_asked(&self) -> bool {
+    fn group_matches_requests(&self) -> bool {
         let statuses = self.c.statuses();
         let Some(newest) = statuses.iter().max_by_key(|status| status.applied) else {
             return false;
@@ -218,7 +218,7 @@ impl Run<'_> {
         }
         self.c.run_until_converged();
         self.check_containers();
-        self.c.run_until_told();
+        self.c.run_until_watches_catch_up();
         assert!(
             self.c.list("replicasets").is_empty() && self.c.list("pods").is_empty(),
             "dependents were left behind"
@@ -236,17 +236,17 @@ impl Run<'_> {
         for _ in 0..=self.rng.below(8) {
             self.must_write(leader, "a healed cluster takes no write");
         }
-        self.c.run_until_told();
+        self.c.run_until_watches_catch_up();
         let restored = self.c.restore(&backup);
         self.must_write(restored, "a restored cluster takes no write");
         self.must_read(restored);
-        self.c.run_until_told();
+        self.c.run_until_watches_catch_up();
     }
 
     /// Checks that the number of running containers equals the desired number of pods.
     pub(super) fn check_containers(&mut self) {
         let deployments = self.c.list("deployments");
-        let wanted: u64 = deployments
+        let desired: u64 = deployments
             .iter()
             .map(|deployment| deployment["spec"]["replicas"].as_u64().unwrap_or_default())
             .sum();
@@ -258,7 +258,7 @@ impl Run<'_> {
         let pods = self.c.show("pods");
         let containers = self.c.show_containers();
         assert_eq!(
-            running as u64, wanted,
+            running as u64, desired,
             "a container of no pod runs, or a pod has none:\n{pods}\n{containers}"
         );
     }

@@ -36,17 +36,17 @@ impl Run<'_> {
     /// Scales a Deployment up through this member.
     pub(super) fn scale_up(&mut self, via: MemberId, replicas: u64) {
         let name = self.pick(&DEPLOYMENTS);
-        let asked = self
+        let submitted = self
             .c
             .apply_via(via, &format!("deployment/{name} replicas={replicas}"));
-        self.tickets.extend(asked);
+        self.tickets.extend(submitted);
     }
 
     /// Whether any ReplicaSet is still missing pods.
     pub(super) fn is_short_of_pods(&self) -> bool {
         let view = self.c.view();
         view.list(&REPLICA_SETS, None).any(|set| {
-            let wanted = set.value(None)["spec"]["replicas"]
+            let desired = set.value(None)["spec"]["replicas"]
                 .as_u64()
                 .unwrap_or_default();
             let pods = set
@@ -54,7 +54,7 @@ impl Run<'_> {
                 .uid
                 .as_ref()
                 .map_or(0, |uid| view.owned_by(uid).count());
-            wanted > pods as u64
+            desired > pods as u64
         })
     }
 
@@ -147,7 +147,7 @@ impl Run<'_> {
         if self.rng.below(4) == 0 {
             self.attack(member, name);
         }
-        let asked = match self.rng.below(5) {
+        let submitted = match self.rng.below(5) {
             0 => {
                 let how = self.pick(&[Propagation::Foreground, Propagation::Background]);
                 vec![self.c.delete_via(member, &object, how)]
@@ -157,6 +157,6 @@ impl Run<'_> {
                 .c
                 .apply_via(member, &format!("{object} replicas={replicas}")),
         };
-        self.tickets.extend(asked);
+        self.tickets.extend(submitted);
     }
 }

@@ -9,21 +9,21 @@ use super::Fault;
 use super::drill::Drill;
 use super::storage::StoragePlan;
 use super::workloads::{WORKLOADS, Workload};
-use crate::{Mutation, Weather};
+use crate::{Mutation, NetworkConditions};
 
 /// The longest run of a flapping container, in microseconds. This is much less than it needs to
 /// become available.
 const FLAP_MAX: u64 = 3_000_000;
 /// The salt that separates a plan's draws from its run's.
-const DRAWS: u64 = 0x706c_616e;
+const SEED_SALT: u64 = 0x706c_616e;
 /// The salt of the draws for the workloads beside Deployments.
-const WORKLOAD_DRAWS: u64 = 0x776f_726b;
+const WORKLOAD_SALT: u64 = 0x776f_726b;
 /// The maximum relative weight of a kind of fault.
 const WEIGHT_MAX: u64 = 8;
 /// The extra weight of the fault that exposes a mutation.
-const EMPHASIS: u64 = 60;
+const MUTATION_WEIGHT: u64 = 60;
 /// The extra weight of repairs.
-const MENDS: u64 = 6;
+const REPAIR_WEIGHT: u64 = 6;
 
 /// A run's options, all of them drawn from its seed.
 #[derive(Clone, Debug)]
@@ -57,7 +57,7 @@ pub struct Plan {
     pub(super) tail: u64,
     pub(super) window: Duration,
     pub(super) disk: (Duration, Duration),
-    pub(super) weather: Weather,
+    pub(super) network_conditions: NetworkConditions,
     pub(super) skew: Vec<Duration>,
     pub(super) ready_after: Duration,
     pub(super) stop_after: Option<Duration>,
@@ -93,7 +93,7 @@ impl Plan {
     /// The plan of a seed.
     pub fn drawn(seed: u64) -> Self {
         let mut plan = Self::basic(seed);
-        let rng = &mut Rng::seeded(seed ^ WORKLOAD_DRAWS);
+        let rng = &mut Rng::seeded(seed ^ WORKLOAD_SALT);
         plan.faults.push((Fault::WallClockJump, weight(rng)));
         plan.drill = Drill::drawn(seed);
         Self {
@@ -113,7 +113,7 @@ impl Plan {
 
     /// The plan of a seed with only registers and Deployments, which suffice to test a driver.
     fn basic(seed: u64) -> Self {
-        let rng = &mut Rng::seeded(seed ^ DRAWS);
+        let rng = &mut Rng::seeded(seed ^ SEED_SALT);
         let members = [5, 3, 3, 3, 3, 3, 1, 1][rng.below(8) as usize];
         // Half of the runs have pods, which cost most of the time.
         let nodes = [0, 0, 2, 3][rng.below(4) as usize];
@@ -124,10 +124,10 @@ impl Plan {
             .collect();
         // Every plan has at least one fault, and some repairs.
         for (fault, weight) in &mut faults {
-            *weight += if fault.hurts() {
+            *weight += if fault.is_disruptive() {
                 u64::from(*fault == Fault::Crash)
             } else {
-                MENDS
+                REPAIR_WEIGHT
             };
         }
         Self {
@@ -148,7 +148,7 @@ impl Plan {
             tail: rng.below(40),
             window: Duration::from_secs([10, 30, 300][rng.below(3) as usize]),
             disk: (least, least + micros(rng, 300, 8_000)),
-            weather: weather(rng),
+            network_conditions: network_conditions(rng),
             skew: (0..members.max(3))
                 .map(|_| micros(rng, 0, 400_000))
                 .collect(),
@@ -196,14 +196,14 @@ impl Plan {
             plan.members.max(3)
         };
         let shown_by = match mutation {
-            Mutation::WordBeforeFsync => Some(Fault::LoseMajority),
+            Mutation::AckBeforeFsync => Some(Fault::LoseMajority),
             Mutation::VoteForgotten => Some(Fault::Flap),
             Mutation::OldLeaderActs => Some(Fault::CutWorkingLeader),
             _ => None,
         };
         for (fault, weight) in &mut plan.faults {
             *weight += if shown_by == Some(*fault) {
-                EMPHASIS
+                MUTATION_WEIGHT
             } else {
                 0
             };
@@ -231,7 +231,7 @@ impl Plan {
             work_every: never,
             faults_least: 0,
             registers: 16,
-            weather: super::calm(),
+            network_conditions: super::healthy_network(),
             faults: Vec::new(),
             ..Self::basic(seed)
         }
@@ -239,8 +239,8 @@ impl Plan {
 }
 
 /// Draws network conditions anywhere between good and bad.
-pub(super) fn weather(rng: &mut Rng) -> Weather {
-    Weather {
+pub(super) fn network_conditions(rng: &mut Rng) -> NetworkConditions {
+    NetworkConditions {
         loss: rng.below(80),
         duplicates: rng.below(80),
         delay: micros(rng, 1_000, 50_000),
@@ -294,7 +294,7 @@ impl fmt::Display for Plan {
         writeln!(
             f,
             "  disk {:?}, slow {} times; {:?}",
-            self.disk, self.slow_factor, self.weather
+            self.disk, self.slow_factor, self.network_conditions
         )?;
         writeln!(
             f,

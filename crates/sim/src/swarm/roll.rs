@@ -19,9 +19,9 @@ const ROLLOUTS: u64 = 3;
 /// The maximum time until the next rollout interrupts the current one.
 const ROLLOUT_MAX: Duration = Duration::from_mins(1);
 /// The minimum and maximum interval between faults.
-const FAULTS_APART: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(20));
+const FAULT_INTERVAL: (Duration, Duration) = (Duration::from_secs(3), Duration::from_secs(20));
 /// The maximum outage of a member or a node, which is too short for its pods to count as lost.
-const AWAY_MAX: Duration = Duration::from_secs(8);
+const DOWNTIME_MAX: Duration = Duration::from_secs(8);
 /// The `minReadySeconds` when containers flap. A flapping container exits at least 16 seconds
 /// earlier, because failing members may reject its node's report for that long.
 pub(super) const MIN_READY: u64 = 20;
@@ -51,7 +51,7 @@ impl Run<'_> {
                 .apply(&format!("{object} minReadySeconds={min_ready}"));
         }
         self.c.run_until_converged();
-        self.c.begin_promises();
+        self.c.begin_rollout_checks();
         for _ in 0..ROLLOUTS {
             for object in &objects {
                 let image = self.pick(images);
@@ -67,14 +67,14 @@ impl Run<'_> {
         }
         self.c.run_until_converged();
         self.check_containers();
-        self.c.end_promises();
+        self.c.end_rollout_checks();
     }
 
     /// Runs for a while, during which members and nodes fail briefly, one at a time.
     fn fail_for(&mut self, time: Duration) {
         let until = self.c.elapsed() + time;
         loop {
-            let (least, most) = FAULTS_APART;
+            let (least, most) = FAULT_INTERVAL;
             let apart = least + self.up_to(most.saturating_sub(least));
             self.c
                 .run_for(apart.min(until.saturating_sub(self.c.elapsed())));
@@ -85,29 +85,29 @@ impl Run<'_> {
             let nodes = self.c.running_nodes();
             let member = self.pick(&members);
             let node = self.pick(&nodes);
-            let away = self.up_to(AWAY_MAX);
+            let downtime = self.up_to(DOWNTIME_MAX);
             match self.rng.below(7) {
                 0 => {
                     self.c.crash(member);
-                    self.c.run_for(away);
+                    self.c.run_for(downtime);
                     self.c.restart(member);
                 }
                 1 => {
                     self.c.cut(member, Side::All);
-                    self.c.run_for(away);
+                    self.c.run_for(downtime);
                     self.c.heal_member(member);
                 }
-                2 => self.pause_member(member, away),
+                2 => self.pause_member(member, downtime),
                 3 => self.c.transfer_lead(member),
                 4 => self.c.restart_agent(&node),
                 5 => {
                     self.c.cut_node(&node);
-                    self.c.run_for(away);
+                    self.c.run_for(downtime);
                     self.c.heal_node(&node);
                 }
                 _ => {
                     self.c.kill_node(&node);
-                    self.c.run_for(away);
+                    self.c.run_for(downtime);
                     self.c.restart_node(&node);
                 }
             }

@@ -14,8 +14,8 @@ use crate::data_directory::DataDirectory;
 use crate::{MemberId, Propagation, TestCluster};
 
 /// The salts that separate the draws of the plan and of the run from all others.
-const PLAN_DRAWS: u64 = 0x766f_6c75_6d65;
-pub(super) const RUN_DRAWS: u64 = 0x0069_6d61_6765;
+const PLAN_SALT: u64 = 0x766f_6c75_6d65;
+pub(super) const RUN_SALT: u64 = 0x0069_6d61_6765;
 
 const CLAIMS: [&str; 2] = ["notes", "ledger"];
 const IMAGES: [&str; 2] = ["filter", "report"];
@@ -35,12 +35,12 @@ pub(super) struct StoragePlan {
 impl StoragePlan {
     /// Draws the storage plan of a seed. A third of the seeds have one.
     pub(super) fn drawn(seed: u64) -> Option<Self> {
-        let is_included = Rng::seeded(seed ^ PLAN_DRAWS).fork().below(3) == 0;
+        let is_included = Rng::seeded(seed ^ PLAN_SALT).fork().below(3) == 0;
         is_included.then(|| Self::of(seed))
     }
 
     pub(super) fn of(seed: u64) -> Self {
-        let rng = &mut Rng::seeded(seed ^ PLAN_DRAWS);
+        let rng = &mut Rng::seeded(seed ^ PLAN_SALT);
         Self {
             command_every: micros(rng, 500_000, 2_000_000),
             disk_errors: [0, 0, 10, 50][rng.below(4) as usize],
@@ -123,8 +123,8 @@ impl Run<'_> {
     /// Loses a member with its volumes and images, and removes it. If the cluster has no member to
     /// spare, adds one instead.
     fn lose_member(&mut self) {
-        if !Fault::Remove.strike(self) {
-            Fault::Join.strike(self);
+        if !Fault::Remove.inject(self) {
+            Fault::Join.inject(self);
         } else if let Some(lost) = self.removed.last() {
             self.c.destroy_data(*lost);
         }
@@ -190,7 +190,9 @@ impl Run<'_> {
         self.c.list("persistentvolumes").iter().all(|value| {
             let volume = coracle_api::typed::PersistentVolume(value);
             let former = volume.metadata().annotations().get(MOVED_FROM);
-            let awaits_move = volume.pending_move().is_some_and(|order| runs(&order.to));
+            let awaits_move = volume
+                .pending_move()
+                .is_some_and(|volume_move| runs(&volume_move.to));
             let awaits_removal = former.is_some_and(runs) && volume.local_node().is_some_and(runs);
             !awaits_move && !awaits_removal
         })

@@ -86,7 +86,7 @@ pub(super) const WORKLOADS: [Workload; 7] = [
     },
 ];
 
-const DEFINITION: &str = "
+const CRD: &str = "
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: widgets.example.com}
@@ -123,7 +123,7 @@ impl Run<'_> {
         }
         self.c.world.invariants.workloads = Some(Workloads::default());
         self.c.apply(&format!("namespace/{NAMESPACE}"));
-        self.c.apply(DEFINITION);
+        self.c.apply(CRD);
         for rule in [BUDGET].into_iter().chain(plan.has_quota.then_some(QUOTA)) {
             let line = self.line(&[rule]);
             self.c.apply(&line);

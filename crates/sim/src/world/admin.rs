@@ -206,7 +206,7 @@ impl World {
     }
 
     /// A machine of the ledger asks to join. It may have asked before.
-    pub(crate) fn ask_to_join(&mut self, process: Process, machine: usize, delivery: Delivery) {
+    pub(crate) fn request_join(&mut self, process: Process, machine: usize, delivery: Delivery) {
         let ledger = &self.invariants.ledger;
         let applicant = &ledger.machines[machine];
         let token = applicant.token;

@@ -20,7 +20,12 @@ use super::{EventKey, World};
 /// A member controller whose calls the simulator can answer.
 pub(super) trait Simulated: MemberController {
     /// Starts the IO of a call. It must run `reply` once, unless the process crashes first.
-    fn call(world: &mut World, process: Process, call: Self::Call, reply: Callback<Self::Answer>);
+    fn call(
+        world: &mut World,
+        process: Process,
+        call: Self::Call,
+        reply: Callback<Self::CallResult>,
+    );
 }
 
 /// The controllers of a running member.
@@ -41,12 +46,12 @@ struct Running {
 
 /// The part of a [`MemberManager`] that does not depend on its controller's type.
 trait AnyManager: Any + Debug + Send {
-    fn has_news(&self, view: &View) -> bool;
+    fn has_changes(&self, view: &View) -> bool;
 }
 
 impl<C: MemberController> AnyManager for MemberManager<C> {
-    fn has_news(&self, view: &View) -> bool {
-        self.news()(view)
+    fn has_changes(&self, view: &View) -> bool {
+        self.change_filter()(view)
     }
 }
 
@@ -87,7 +92,7 @@ impl World {
             .controllers
             .by_name
             .values()
-            .filter(|running| has_lead_changed || running.manager.has_news(view))
+            .filter(|running| has_lead_changed || running.manager.has_changes(view))
             .map(|running| running.wake)
             .collect();
         self.members[m].controllers.seen = Some(current);
@@ -101,7 +106,7 @@ impl World {
     pub(super) fn step_controller<C: Simulated>(
         &mut self,
         process: Process,
-        input: Input<C::Answer>,
+        input: Input<C::CallResult>,
     ) {
         let now = self.time_of(process.member);
         let member = &mut self.members[process.member];
@@ -146,8 +151,8 @@ impl World {
             }
             Job::Call(call) => {
                 let label = format!("{} calls for {key}", C::NAME);
-                let reply = Callback::new(move |world, answer| {
-                    world.step_controller::<C>(process, Input::Answered(key, answer));
+                let reply = Callback::new(move |world, result| {
+                    world.step_controller::<C>(process, Input::CallFinished(key, result));
                 });
                 self.after(process, Duration::ZERO, label, move |world| {
                     C::call(world, process, call, reply);

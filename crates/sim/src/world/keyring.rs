@@ -1,8 +1,8 @@
 //! A member's keyring, which follows the replicated state, saves new keys and publishes the
 //! member's admin token.
 //!
-//! A key is a name here, and a signature is valid if the names are equal. Everything else is the
-//! engine's [`Trust`], as in production.
+//! In the simulator, a key is just a name, and a signature is valid if the names are equal.
+//! Everything else is the engine's [`Trust`], as in production.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::invariants::credentials::{ClusterKeys, keys_of_removed_members};
 
 /// How long it takes to write keys into the data directory.
 const SAVE_TIME: Duration = Duration::from_millis(5);
-/// The wait after a failure to publish the admin token, as in production.
+/// How long to wait before retrying if publishing the admin token fails, as in production.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// The cluster's keys, and one member's admin token.
@@ -45,8 +45,8 @@ impl MemberKeys {
         let ca = rng.uuid();
         NextKeys {
             public: PublicKeys {
-                authority: ca.clone(),
-                front_proxy_authority: rng.uuid(),
+                ca: ca.clone(),
+                front_proxy_ca: rng.uuid(),
                 token_keys: r#"{"keys":[]}"#.into(),
             },
             replacement: ClusterKeys {
@@ -124,7 +124,7 @@ impl KeyHolder for Member {
 
 impl World {
     /// Loads the keys and revocations from a member's state. This runs before a step's outputs, so
-    /// no request sees a view that is newer than the trust.
+    /// no request sees a view that is newer than the member's `Trust`.
     pub(super) fn follow_keys(&mut self, m: usize) {
         let member = &mut self.members[m];
         let Some(plane) = &member.plane else { return };

@@ -1,5 +1,5 @@
-//! Members on machines of their own. Each has a key, a node and a [`Roster`], and greets its peers
-//! as the production network does.
+//! Members on machines of their own. Each has a key, a node and a [`PeerTable`], and greets its
+//! peers as the production network does.
 //!
 //! A member without a [`Machine`] is like one of several in a process: it admits every peer.
 
@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use coracle_api::Revision;
 use coracle_base::Rng;
-use coracle_engine::membership::{Rejection, Roster, Verdict};
+use coracle_engine::membership::{PeerTable, Rejection, Verdict};
 use coracle_engine::{Input, MEMBERS, MemberRecord, PeerMessage};
 use coracle_node::NodeConfig;
 use coracle_raft::{MemberId, Membership};
@@ -23,9 +23,9 @@ use crate::invariants::worker_side::Incarnation;
 use crate::node_config::node_config;
 
 /// The salt that separates the draws of machines and workers from all others.
-const DRAWS: u64 = 0x6d61_6368_696e;
+const SEED_SALT: u64 = 0x6d61_6368_696e;
 /// How often a member greets its peers. The production network retries at least every two seconds.
-const GREET_EVERY: Duration = Duration::from_secs(1);
+const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The machine of a full member.
 #[derive(Debug)]
@@ -35,10 +35,10 @@ pub(crate) struct Machine {
     /// Stands for the member's public key.
     pub(crate) identity: String,
     pub(super) incarnation: Incarnation,
-    pub(super) roster: Roster,
+    pub(super) peer_table: PeerTable,
     /// The member list on disk, which the member uses to greet its peers after a start.
     saved_list: Vec<MemberRecord>,
-    /// The last change of the member list, and the Raft group, that the roster has seen.
+    /// The last change of the member list, and the Raft group, that the peer table has seen.
     followed: Option<(Revision, Membership)>,
 }
 
@@ -61,7 +61,7 @@ impl Machines {
             observed: Incarnation::default(),
             newest: Incarnation::default(),
             exits: Exits::default(),
-            rng: Rng::seeded(seed ^ DRAWS),
+            rng: Rng::seeded(seed ^ SEED_SALT),
         }
     }
 }
@@ -95,7 +95,7 @@ impl World {
             name: record.name.clone(),
             identity: record.identity.clone(),
             incarnation: self.machines.observed,
-            roster: Roster::default(),
+            peer_table: PeerTable::default(),
             saved_list: MemberRecord::all(&self.seen),
             followed: None,
         });
@@ -116,20 +116,20 @@ impl World {
         config
     }
 
-    /// Loads a starting member's roster from its saved list, and starts its greetings.
+    /// Loads a starting member's peer table from its saved list, and starts its handshakes.
     pub(super) fn start_machine(&mut self, m: usize) {
         let Some(machine) = &mut self.members[m].machine else {
             return;
         };
-        machine.roster = Roster::default();
-        machine.roster.update(machine.saved_list.clone());
+        machine.peer_table = PeerTable::default();
+        machine.peer_table.update(machine.saved_list.clone());
         machine.followed = None;
-        self.update_roster(m);
-        self.greet_later(self.process(m));
+        self.update_peer_table(m);
+        self.schedule_handshakes(self.process(m));
     }
 
-    /// Passes a changed member list or Raft group to a member's roster.
-    pub(super) fn update_roster(&mut self, m: usize) {
+    /// Passes a changed member list or Raft group to a member's peer table.
+    pub(super) fn update_peer_table(&mut self, m: usize) {
         let member = &mut self.members[m];
         let (Some(machine), Some(plane)) = (&mut member.machine, &member.plane) else {
             return;
@@ -141,8 +141,8 @@ impl World {
             return;
         }
         machine.followed = Some((listed, group.clone()));
-        machine.roster.follow(plane.view(), group);
-        machine.saved_list = machine.roster.records().cloned().collect();
+        machine.peer_table.follow(plane.view(), group);
+        machine.saved_list = machine.peer_table.records().cloned().collect();
     }
 
     /// Returns two members' verdicts on each other.
@@ -151,8 +151,8 @@ impl World {
         let receiver = &self.members[to];
         match (&sender.machine, &receiver.machine) {
             (Some(sending), Some(receiving)) => Verdicts {
-                of_sender: receiving.roster.verdict(sender.id, &sending.identity),
-                of_receiver: sending.roster.verdict(receiver.id, &receiving.identity),
+                of_sender: receiving.peer_table.verdict(sender.id, &sending.identity),
+                of_receiver: sending.peer_table.verdict(receiver.id, &receiving.identity),
             },
             _ => Verdicts {
                 of_sender: Verdict::Known,
@@ -161,42 +161,46 @@ impl World {
         }
     }
 
-    /// The machine of a member that would answer a greeting of `from` now.
+    /// The machine of a member that would respond to a handshake from `from` now.
     pub(super) fn answering_machine(&self, from: MemberId, m: usize) -> Option<&Machine> {
         let member = &self.members[m];
-        let answers = member.is_running()
+        let is_reachable = member.is_running()
             && !member.is_behind(self.now.mono)
             && !self.network.is_cut(from, member.id)
             && !self.network.is_cut(member.id, from);
-        member.machine.as_ref().filter(|_| answers)
+        member.machine.as_ref().filter(|_| is_reachable)
     }
 
-    fn greet_later(&mut self, process: Process) {
-        let due = self.now.mono + GREET_EVERY;
+    fn schedule_handshakes(&mut self, process: Process) {
+        let due = self.now.mono + HANDSHAKE_INTERVAL;
         self.sleep_until(process, due, "greets its peers", move |world| {
-            world.greet_later(process);
+            world.schedule_handshakes(process);
             for peer in (0..world.members.len()).filter(|peer| *peer != process.member) {
-                world.greet(process.member, peer);
+                world.handshake(process.member, peer);
             }
         });
     }
 
     /// Runs one handshake. A connection stays open exactly as long as a new one would be accepted,
     /// so the simulator need not model connections.
-    fn greet(&mut self, m: usize, peer: usize) {
+    fn handshake(&mut self, m: usize, peer: usize) {
         let peer_id = self.members[peer].id;
         let verdicts = self.verdicts(m, peer);
-        let answering = self.answering_machine(self.members[m].id, peer);
-        let Some(answering) = answering.filter(|_| verdicts.of_receiver.may_connect()) else {
+        let responder = self.answering_machine(self.members[m].id, peer);
+        let Some(responder) = responder.filter(|_| verdicts.of_receiver.may_connect()) else {
             return;
         };
-        let welcome = self.misread(answering.roster.welcome(verdicts.of_sender));
+        let handshake_response =
+            self.misread(responder.peer_table.handshake_response(verdicts.of_sender));
         let Some(machine) = &mut self.members[m].machine else {
             return;
         };
-        match machine.roster.take_welcome(peer_id, welcome) {
+        match machine
+            .peer_table
+            .handle_handshake_response(peer_id, handshake_response)
+        {
             Err(Rejection::Removed) => {
-                self.tell_member(m, Input::Peer(peer_id, PeerMessage::Removed));
+                self.send_input(m, Input::Peer(peer_id, PeerMessage::Removed));
             }
             Err(Rejection::Separate) => self.totals.add(Class::SeparateGreetings, 1),
             Ok(()) | Err(Rejection::Unknown) => {}

@@ -54,7 +54,7 @@ pub(crate) struct Member {
     /// The state before the last crash, which must not be lost.
     pub(super) lost: Option<View>,
     /// The member's last state, kept only for the `AppliedTwice` mutation.
-    kept: Option<Vec<u8>>,
+    stale_snapshot: Option<Vec<u8>>,
     /// The cluster's revision when this member started, which it must reach before it serves.
     pub(super) owed: coracle_api::Revision,
     /// The last revision that was observed, and the last view that the invariants checked. The view
@@ -63,7 +63,7 @@ pub(crate) struct Member {
     pub(super) checked: Option<View>,
     /// The fake nodes, while the member's process is running.
     pub(crate) fake_nodes: Option<NodeSet>,
-    pub(super) looking: bool,
+    pub(super) is_node_sync_scheduled: bool,
     pub(super) controllers: Controllers,
     /// How far the member's wall clock is ahead, and its time at the last step.
     pub(super) ahead: Duration,
@@ -127,12 +127,12 @@ impl Member {
             held: VecDeque::new(),
             serving: false,
             lost: None,
-            kept: None,
+            stale_snapshot: None,
             owed: coracle_api::Revision(0),
             noted: coracle_api::Revision(0),
             checked: None,
             fake_nodes: None,
-            looking: false,
+            is_node_sync_scheduled: false,
             controllers: Controllers::default(),
             ahead: Duration::ZERO,
             last_step: None,
@@ -208,7 +208,7 @@ impl Member {
     pub(super) fn waiting_flows(&self) -> Vec<u64> {
         self.reads
             .values()
-            .chain(self.proposals.values().map(|(flow, _)| flow))
+            .chain(self.proposals.values().map(|proposer| &proposer.flow))
             .copied()
             .collect()
     }
@@ -216,7 +216,7 @@ impl Member {
     /// Drops the reads and proposals of a request.
     pub(super) fn forget_waits(&mut self, flow: u64) {
         self.reads.retain(|_, waiting| *waiting != flow);
-        self.proposals.retain(|_, (waiting, _)| *waiting != flow);
+        self.proposals.retain(|_, proposer| proposer.flow != flow);
     }
 
     /// Whether a new event must wait, because the member is paused or still has a backlog from its
@@ -263,12 +263,11 @@ impl World {
             let term = restored.as_ref().map_or(0, |(_, log)| log.hard_state.term);
             self.agreement.started(id, term);
         }
-        let kept = member
-            .kept
-            .take()
-            .map(|kept| Store::restore(store.clone(), &kept).expect("a state is whole"));
+        let stale_snapshot = member.stale_snapshot.take().map(|stale_snapshot| {
+            Store::restore(store.clone(), &stale_snapshot).expect("a snapshot is intact")
+        });
         let restored = restored.map(|(store, raft)| Restored {
-            store: kept.or(store),
+            store: stale_snapshot.or(store),
             raft,
         });
         let options = self.plane_options(id, voters, seed);
@@ -288,10 +287,10 @@ impl World {
     fn stop_member(&mut self, m: usize) {
         let seen = self.seen.clone();
         let alone = self.members.len() == 1;
-        let keeps = self.is_wrong(Mutation::AppliedTwice);
+        let applies_twice = self.has_mutation(Mutation::AppliedTwice);
         let member = &mut self.members[m];
         let plane = member.plane.take().expect("the member runs");
-        member.kept = keeps.then(|| plane.view().snapshot());
+        member.stale_snapshot = applies_twice.then(|| plane.view().snapshot());
         member.wakeup = None;
         member.fake_nodes = None;
         member.controllers = Controllers::default();
@@ -312,7 +311,7 @@ impl World {
             .drain(..)
             .chain(member.ordinary.drain(..))
             .collect();
-        member.looking &= alone;
+        member.is_node_sync_scheduled &= alone;
         let mut rng = member.rng.fork();
         let lost = member.disk.crash(&mut rng);
         self.totals.add(Class::TornWrites, u64::from(lost > 0));
@@ -326,7 +325,7 @@ impl World {
         self.requests_lost(m);
         self.streams_lost(m);
         if !alone {
-            self.nodes_go_elsewhere(m);
+            self.reconnect_nodes_of(m);
         }
     }
 
@@ -427,16 +426,16 @@ impl World {
         let lead_changed = led != plane.is_leading();
         *wakeup = plane.next_wakeup();
         self.follow_keys(m);
-        self.update_roster(m);
+        self.update_peer_table(m);
         for output in outputs {
-            self.carry_out(m, output);
+            self.execute(m, output);
         }
         if serves && !std::mem::replace(&mut self.members[m].serving, true) {
             self.serve(m);
         }
         self.interrupt_without_quorum(m);
         if lead_changed {
-            self.look_soon(m, Duration::ZERO);
+            self.schedule_node_sync(m, Duration::ZERO);
         }
     }
 
@@ -459,7 +458,7 @@ impl World {
         self.start_controllers(m);
     }
 
-    fn carry_out(&mut self, m: usize, output: Output) {
+    fn execute(&mut self, m: usize, output: Output) {
         let boot = self.members[m].boot;
         match output {
             Output::Persist(id, batch) => {
@@ -483,14 +482,14 @@ impl World {
             Output::Send { to, message, after } => match after {
                 Some(after)
                     if after > self.members[m].durable
-                        && !self.is_wrong(Mutation::WordBeforeFsync) =>
+                        && !self.has_mutation(Mutation::AckBeforeFsync) =>
                 {
                     self.members[m].held.push_back((after, to, message));
                 }
                 _ => self.transmit(m, to, &message),
             },
             Output::SendSnapshot { to, message, mark } => {
-                self.send_state(m, to, message, mark.index);
+                self.send_snapshot(m, to, message, mark.index);
             }
             Output::Outcome(id, outcome) => {
                 if let Some(from) = self.members[m].proposals.remove(&id) {
@@ -520,7 +519,7 @@ impl World {
                 let down = others
                     .into_iter()
                     .filter(|other| !self.is_linked(self.members[m].id, *other));
-                self.tell_member(
+                self.send_input(
                     m,
                     Input::LinksDown(
                         down.map(|other| (other, format!("member-{}", other.0)))
@@ -529,12 +528,12 @@ impl World {
                 );
             }
             Output::Prepare { id, term, request } => {
-                let flow = Flow::new(Origin::Brain(m, boot, id), Some(term), request).via(m);
+                let flow = Flow::new(Origin::ControlLoop(m, boot, id), Some(term), request).via(m);
                 self.schedule(Duration::ZERO, Event::Arrive(Box::new(flow)));
             }
             Output::SaveSnapshot { index, term, view } => {
                 let bytes = view.snapshot();
-                let took = self.pieces(m);
+                let took = self.snapshot_latency(m);
                 self.schedule(
                     took,
                     Event::Snapshot {
@@ -607,14 +606,20 @@ impl World {
     }
 
     /// Transfers a snapshot to another member.
-    fn send_state(&mut self, m: usize, to: MemberId, message: coracle_raft::Message, index: u64) {
+    fn send_snapshot(
+        &mut self,
+        m: usize,
+        to: MemberId,
+        message: coracle_raft::Message,
+        index: u64,
+    ) {
         let from = self.members[m].id;
         let boot = self.members[m].boot;
         let target = self.members.iter().position(|member| member.id == to);
         let bytes = self.members[m].disk.snapshot(index);
         let arrives = target.is_some_and(|target| self.members[target].is_running())
             && !self.network.is_cut(from, to);
-        let took = self.pieces(m);
+        let took = self.snapshot_latency(m);
         match (target, bytes) {
             (Some(target), Some(bytes)) if arrives => {
                 let receiver = self.members[target].boot;
@@ -634,7 +639,7 @@ impl World {
                 let input = Input::SnapshotSent(to, false);
                 self.schedule(
                     took,
-                    Event::Brain {
+                    Event::ControlLoop {
                         member: m,
                         boot,
                         input,
@@ -645,15 +650,17 @@ impl World {
     }
 
     /// Draws how long a member's disk takes for a snapshot, which needs several operations.
-    fn pieces(&mut self, m: usize) -> Duration {
+    fn snapshot_latency(&mut self, m: usize) -> Duration {
         let now = self.now.mono;
         let Member { disk, rng, .. } = &mut self.members[m];
         (0..8).map(|_| disk.latency(now, rng)).sum()
     }
 
-    pub(super) fn state_arrived(
+    pub(super) fn snapshot_arrived(
         &mut self,
-        (from, to, boot): (usize, usize, u64),
+        from: usize,
+        to: usize,
+        boot: u64,
         message: coracle_raft::Message,
         index: u64,
         bytes: Vec<u8>,
@@ -665,8 +672,8 @@ impl World {
             && self.verdicts(from, to).allow_snapshot();
         if complete {
             let mut store =
-                Store::restore(self.settings.store.clone(), &bytes).expect("a state is whole");
-            if self.is_wrong(Mutation::HalfSnapshot) {
+                Store::restore(self.settings.store.clone(), &bytes).expect("a snapshot is intact");
+            if self.has_mutation(Mutation::HalfSnapshot) {
                 store = half(&store);
             }
             self.members[to].disk.keep_snapshot(index, bytes);
@@ -683,7 +690,7 @@ impl World {
         let input = Input::SnapshotSent(target, complete);
         self.schedule(
             Duration::from_millis(1),
-            Event::Brain {
+            Event::ControlLoop {
                 member: from,
                 boot,
                 input,
@@ -724,11 +731,11 @@ impl World {
 // A scenario's operations on a member.
 impl World {
     /// Schedules an input for a member's control loop.
-    pub(crate) fn tell_member(&mut self, m: usize, input: Input) {
+    pub(crate) fn send_input(&mut self, m: usize, input: Input) {
         let boot = self.members[m].boot;
         self.schedule(
             Duration::ZERO,
-            Event::Brain {
+            Event::ControlLoop {
                 member: m,
                 boot,
                 input,
@@ -756,7 +763,7 @@ impl World {
     pub(crate) fn check_replicas(&mut self) {
         for member in self.members.iter().filter(|member| !member.is_outside) {
             if let Some(plane) = member.plane()
-                && let Err(broken) = self.agreement.whole(member.id, plane.view())
+                && let Err(broken) = self.agreement.check_full_state(member.id, plane.view())
             {
                 panic!("{broken}");
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coracle_api::GroupResource;
 use coracle_api::cluster::settings::SETTINGS;
 use coracle_api::resources::{CONFIG_MAPS, NODES, SECRETS};
-use coracle_engine::membership::{Welcome, removed_node};
+use coracle_engine::membership::{HandshakeResponse, removed_node};
 use coracle_engine::worker::Item;
 use coracle_engine::{CLUSTERS, MEMBERS, PeerMessage};
 use coracle_runtime::RuntimeEvent;
@@ -30,7 +30,7 @@ impl World {
         else {
             return;
         };
-        if self.is_wrong(Mutation::ForwardedTwice) {
+        if self.has_mutation(Mutation::ForwardedTwice) {
             let delay = Duration::from_micros(AGAIN_MICROS.0 + self.mutant.below(AGAIN_MICROS.1));
             let transactions = transactions.clone();
             let boot = *boot;
@@ -47,7 +47,7 @@ impl World {
 
     /// Repeats a controller's transaction later, under any leader.
     pub(super) fn note_work(&mut self, from: usize, number: u64, transaction: &Transaction) {
-        if transaction.term.is_some() && self.is_wrong(Mutation::OldLeaderActs) {
+        if transaction.term.is_some() && self.has_mutation(Mutation::OldLeaderActs) {
             let delay = Duration::from_micros(AGAIN_MICROS.0 + self.mutant.below(AGAIN_MICROS.1));
             let transactions = vec![(
                 number,
@@ -126,7 +126,7 @@ impl World {
     pub(super) fn listens_too_early(&self, event: &RuntimeEvent) -> Option<RuntimeEvent> {
         match event {
             RuntimeEvent::ContainerStarted { id, result: Ok(()) }
-                if self.is_wrong(Mutation::ReadyAtOnce) =>
+                if self.has_mutation(Mutation::ReadyAtOnce) =>
             {
                 Some(RuntimeEvent::Listening { id: id.clone() })
             }
@@ -136,7 +136,7 @@ impl World {
 
     /// Deletes the marks with which a new incarnation asks for the deletion of the lost Nodes.
     pub(super) fn lose_removal_marks(&self, store: &mut Store) {
-        if !self.is_wrong(Mutation::LostNodesStay) {
+        if !self.has_mutation(Mutation::LostNodesStay) {
             return;
         }
         let view = store.view();
@@ -156,16 +156,16 @@ impl World {
     }
 
     /// Returns a peer's response to a greeting, without its incarnation under `IncarnationIgnored`.
-    pub(super) fn misread(&self, mut welcome: Welcome) -> Welcome {
-        if self.is_wrong(Mutation::IncarnationIgnored) {
-            welcome.incarnation = None;
+    pub(super) fn misread(&self, mut handshake_response: HandshakeResponse) -> HandshakeResponse {
+        if self.has_mutation(Mutation::IncarnationIgnored) {
+            handshake_response.incarnation = None;
         }
-        welcome
+        handshake_response
     }
 
     /// The Secrets that a member adds to each batch for a worker.
     pub(super) fn leak_secrets(&self, view: &View) -> Vec<Item> {
-        if !self.is_wrong(Mutation::SecretsLeaked) {
+        if !self.has_mutation(Mutation::SecretsLeaked) {
             return Vec::new();
         }
         view.list(&SECRETS, None)
@@ -175,12 +175,12 @@ impl World {
 
     /// Whether an event of a watch gets lost.
     pub(super) fn loses_event(&mut self) -> bool {
-        self.is_wrong(Mutation::LostWatchEvent) && self.mutant.below(LOST_OF) == 0
+        self.has_mutation(Mutation::LostWatchEvent) && self.mutant.below(LOST_OF) == 0
     }
 }
 
 /// Predicts a transaction's outcome, assuming that no other write comes first.
-pub(super) fn foretell(view: &View, transaction: &Transaction) -> Result<Applied, Refused> {
+pub(super) fn predict(view: &View, transaction: &Transaction) -> Result<Applied, Refused> {
     let mut store = copy(view);
     let entry = Entry {
         transactions: vec![transaction.clone()],
@@ -193,8 +193,8 @@ pub(super) fn foretell(view: &View, transaction: &Transaction) -> Result<Applied
 }
 
 /// Returns a copy of a store without half of its objects.
-pub(super) fn half(whole: &Store) -> Store {
-    let view = whole.view();
+pub(super) fn half(complete: &Store) -> Store {
+    let view = complete.view();
     let mut store = copy(&view);
     let objects = view.resources().into_iter().flat_map(|resource| {
         view.list(&resource, None)

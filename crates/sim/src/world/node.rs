@@ -12,7 +12,7 @@ use std::time::Duration;
 use coracle_api::resources::NODES;
 use coracle_api::{ObjectKey, Request, Response, Revision};
 use coracle_engine::{
-    Input as BrainInput, NodeRequest, NodeSet, NodeSetInput, NodeSetOutput, unavailable,
+    Input as ControlLoopInput, NodeRequest, NodeSet, NodeSetInput, NodeSetOutput, unavailable,
 };
 use coracle_node::fake::FakeRuntime;
 use coracle_node::{Checkpoint, Input, NodeAgent, NodeConfig};
@@ -21,7 +21,7 @@ use coracle_store::View;
 
 use super::request::{Flow, Origin};
 use super::{Call, Event, World};
-use crate::disk::{LATENCY, latency};
+use crate::disk::LATENCY;
 
 /// How long a node waits before it looks for a member again.
 const RECONNECT_WAIT: Duration = Duration::from_secs(1);
@@ -65,14 +65,14 @@ pub(crate) struct SimulatedNode {
     /// The member that the node is connected to.
     member: usize,
     /// The last revision that the agent got. No other member may show it an older one.
-    told: Revision,
+    seen_revision: Revision,
     /// The checkpoint on the node's disk.
     checkpoint: Option<Vec<u8>>,
 }
 
 impl SimulatedNode {
     /// Whether a member's views reach the node's agent directly.
-    pub(super) fn hears(&self) -> bool {
+    pub(super) fn receives_views(&self) -> bool {
         self.connected && self.agent.is_some() && !self.is_in_worker
     }
 
@@ -128,7 +128,7 @@ impl World {
             connected: true,
             listed_by: None,
             member,
-            told: Revision(0),
+            seen_revision: Revision(0),
             checkpoint: None,
         }
     }
@@ -203,24 +203,24 @@ impl World {
 
     /// Connects a node to its member, or to another one that responds. Retries later if none does.
     pub(super) fn reconnect(&mut self, node: &str) {
-        if !self.node_mut(node).hears() {
+        if !self.node_mut(node).receives_views() {
             return;
         }
         let first = self.node_mut(node).member;
         let members = self.members.len();
         let now = self.now.mono;
-        let told = self.node_mut(node).told;
-        let answers = |m: &usize| {
+        let seen_revision = self.node_mut(node).seen_revision;
+        let is_reachable = |m: &usize| {
             let member = &self.members[*m];
             // An agent must never see a view that is older than one it has already seen.
             let newer = member
                 .serving_view()
-                .is_some_and(|view| view.revision() >= told);
+                .is_some_and(|view| view.revision() >= seen_revision);
             newer && member.paused.is_none_or(|until| until <= now)
         };
         let Some(member) = (0..members)
             .map(|next| (first + next) % members)
-            .find(answers)
+            .find(is_reachable)
         else {
             // A single member feeds its nodes when it starts, but not when it resumes after a
             // pause.
@@ -242,7 +242,7 @@ impl World {
     }
 
     /// Reconnects the nodes of a stopped member to other members.
-    pub(super) fn nodes_go_elsewhere(&mut self, member: usize) {
+    pub(super) fn reconnect_nodes_of(&mut self, member: usize) {
         let nodes: Vec<String> = self
             .nodes
             .iter()
@@ -250,7 +250,7 @@ impl World {
             .map(|(name, _)| name.clone())
             .collect();
         for node in nodes {
-            let delay = self.travel();
+            let delay = self.network_delay();
             self.schedule(delay, Event::Reconnect { node });
         }
     }
@@ -258,7 +258,9 @@ impl World {
     /// Sends a full listing to each agent that is connected to a member.
     pub(super) fn feed_nodes(&mut self, member: usize, view: &View) {
         let connected = self.nodes.iter().filter(|(_, simulated)| {
-            simulated.hears() && simulated.member == member && simulated.told <= view.revision()
+            simulated.receives_views()
+                && simulated.member == member
+                && simulated.seen_revision <= view.revision()
         });
         let connected: Vec<String> = connected.map(|(name, _)| name.clone()).collect();
         for node in connected {
@@ -269,7 +271,7 @@ impl World {
     /// Sends an agent a full listing.
     pub(super) fn feed_node(&mut self, node: &str, view: &View) {
         let member = self.node_mut(node).member;
-        self.node_mut(node).told = view.revision();
+        self.node_mut(node).seen_revision = view.revision();
         self.node_mut(node).listed_by = Some((member, self.members[member].boot));
         self.step_set(
             &Host::Node(node.to_owned()),
@@ -278,8 +280,8 @@ impl World {
     }
 
     /// Passes a member's newest view to the nodes that follow it.
-    pub(super) fn look(&mut self, member: usize) {
-        self.members[member].looking = false;
+    pub(super) fn sync_nodes(&mut self, member: usize) {
+        self.members[member].is_node_sync_scheduled = false;
         let Some(view) = self.members[member].serving_view().cloned() else {
             return;
         };
@@ -288,9 +290,9 @@ impl World {
         for (name, simulated) in self
             .nodes
             .iter_mut()
-            .filter(|(_, simulated)| simulated.hears() && simulated.listed_by == listed_by)
+            .filter(|(_, simulated)| simulated.receives_views() && simulated.listed_by == listed_by)
         {
-            simulated.told = view.revision();
+            simulated.seen_revision = view.revision();
             following.push(Host::Node(name.clone()));
         }
         for host in following {
@@ -328,7 +330,7 @@ impl World {
         }
     }
 
-    pub(super) fn answer_node(
+    pub(super) fn respond_to_node(
         &mut self,
         Requester {
             host,
@@ -346,7 +348,7 @@ impl World {
             } else {
                 unavailable("the network is down").into()
             };
-            self.step_set(&host, NodeSetInput::Answer(node, id, response));
+            self.step_set(&host, NodeSetInput::Response(node, id, response));
         }
     }
 
@@ -403,16 +405,16 @@ impl World {
             None => self.timers.remove(host),
         }
         for (node, output) in outputs {
-            self.carry_out_for(host, node, output);
+            self.execute_for(host, node, output);
         }
         // A separate node's views arrive over the network, so only a member can provide one
         // immediately.
         if let (true, Host::Member(m)) = (wants_view, host) {
-            self.look_soon(*m, Duration::ZERO);
+            self.schedule_node_sync(*m, Duration::ZERO);
         }
     }
 
-    fn carry_out_for(&mut self, host: &Host, node: Arc<str>, output: NodeSetOutput) {
+    fn execute_for(&mut self, host: &Host, node: Arc<str>, output: NodeSetOutput) {
         let (start, member, connected) = self.connection(host);
         match output {
             NodeSetOutput::Request(id, request) => {
@@ -429,7 +431,7 @@ impl World {
             NodeSetOutput::Runtime(command) => self.command(&node, &command),
             NodeSetOutput::Checkpoint(checkpoint) => {
                 let bytes = serde_json::to_vec(&checkpoint).expect("a checkpoint is JSON");
-                let took = latency(LATENCY, &mut self.rng);
+                let took = LATENCY.sample(&mut self.rng);
                 let power = self.node_mut(&node).power;
                 self.schedule(
                     took,
@@ -445,14 +447,14 @@ impl World {
                 self.call_from_worker(&node, Call::Heartbeat);
             }
             NodeSetOutput::Heartbeat(_) if connected => {
-                let delay = self.travel();
+                let delay = self.network_delay();
                 let boot = self.members[member].boot;
                 self.schedule(
                     delay,
-                    Event::Brain {
+                    Event::ControlLoop {
                         member,
                         boot,
-                        input: BrainInput::Heartbeat(node.to_string()),
+                        input: ControlLoopInput::Heartbeat(node.to_string()),
                     },
                 );
             }
@@ -489,7 +491,7 @@ impl World {
         if self.machines.workers.contains_key(&*node) {
             return self.call_from_worker(&node, Call::Agent(requester, request));
         }
-        let delay = self.travel();
+        let delay = self.network_delay();
         let (_, member, connected) = self.connection(&requester.host);
         let sender = match requester.host {
             Host::Member(m) => coracle_engine::Requester::NodeOf(self.members[m].id),
@@ -500,7 +502,7 @@ impl World {
             let flow = Flow::new(origin, None, request).by(sender).via(member);
             self.schedule(delay, Event::Arrive(Box::new(flow)));
         } else {
-            self.answer(origin, unavailable("the network is down").into());
+            self.respond(origin, unavailable("the network is down").into());
         }
     }
 }

@@ -7,12 +7,12 @@ use coracle_api::{Method, Request, Response, Revision, Status};
 use coracle_apiserver::{Callout, Heartbeats, WebhookScript};
 use coracle_base::Instant;
 use coracle_engine::{
-    ActionId, Answer, Input, Interrupted, ProposalOutcome, RequestHandler, Step, Wait, Waited,
+    ActionId, Input, Interrupted, ProposalOutcome, Reply, RequestHandler, Step, Wait, Waited,
     unavailable,
 };
 use coracle_store::Transaction;
 
-use super::mutant::foretell;
+use super::mutant::predict;
 use super::node::Requester;
 use super::task::{Callback, Process};
 use super::{Event, EventKey, World};
@@ -25,7 +25,7 @@ pub(crate) enum Origin {
     /// The test.
     Test(Ticket),
     /// A member's control plane, in one of its runs.
-    Brain(usize, u64, ActionId),
+    ControlLoop(usize, u64, ActionId),
     /// A client that follows a resource, in one of its attempts.
     Follower { follower: usize, attempt: u64 },
     /// A node.
@@ -35,7 +35,11 @@ pub(crate) enum Origin {
 }
 
 /// The request that a proposal belongs to, and its index in that request's batch of proposals.
-pub(super) type Proposer = (u64, usize);
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Proposer {
+    pub(super) flow: u64,
+    index: usize,
+}
 
 /// A request on its way to a member.
 #[derive(Debug)]
@@ -113,7 +117,7 @@ impl World {
     /// preferring those that are serving.
     pub(super) fn arrive(&mut self, flow: Flow) {
         let is_local = match &flow.origin {
-            Origin::Brain(..) | Origin::Task(..) => true,
+            Origin::ControlLoop(..) | Origin::Task(..) => true,
             Origin::Node(requester) => self.member_with(&requester.node).is_some(),
             Origin::Test(_) | Origin::Follower { .. } => false,
         };
@@ -125,7 +129,7 @@ impl World {
             running.min_by_key(|m| *m != flow.member && !self.members[*m].is_serving())
         else {
             // Nothing has been done yet, so the request can safely be retried.
-            return self.answer(flow.origin, unavailable("the server is not up").into());
+            return self.respond(flow.origin, unavailable("the server is not up").into());
         };
         if let Some(until) = self.members[member]
             .paused
@@ -140,10 +144,10 @@ impl World {
             ..
         } = flow;
         let rng = self.rng.fork();
-        let server = (&self.options, &Heartbeats::default());
         let (handler, step) = RequestHandler::start(
             &self.members[member],
-            server,
+            &self.options,
+            &Heartbeats::default(),
             self.now,
             request,
             requester,
@@ -200,16 +204,16 @@ impl World {
 
     fn take_step(&mut self, id: u64, member: usize, step: Step) {
         match step {
-            Step::Done(answer) => {
+            Step::Done(reply) => {
                 let waiter = self.flows.remove(&id).map(|flow| flow.waiter);
                 let Some(Waiter::Request(origin, _)) = waiter else {
                     panic!("only a running request takes steps");
                 };
-                match (origin, answer) {
-                    (Origin::Follower { follower, attempt }, Answer::Watch(watcher)) => {
+                match (origin, reply) {
+                    (Origin::Follower { follower, attempt }, Reply::Watch(watcher)) => {
                         self.stream(member, follower, attempt, watcher);
                     }
-                    (origin, answer) => self.answer(origin, answer.into_response()),
+                    (origin, reply) => self.respond(origin, reply.into_response()),
                 }
             }
             Step::Wait(wait) => self.start_wait(id, member, wait),
@@ -227,7 +231,7 @@ impl World {
             }
             Step::Call(_) => {
                 let status = Status::internal("no script answers this callout");
-                self.take_step(id, member, Step::Done(Answer::Response(status.into())));
+                self.take_step(id, member, Step::Done(Reply::Response(status.into())));
             }
         }
     }
@@ -235,7 +239,7 @@ impl World {
     fn start_wait(&mut self, id: u64, member: usize, wait: Wait) {
         match wait {
             Wait::Read
-                if self.is_wrong(Mutation::StaleRead) && self.members[member].is_serving() =>
+                if self.has_mutation(Mutation::StaleRead) && self.members[member].is_serving() =>
             {
                 self.resume(id, Waited::Read(Ok(())));
             }
@@ -246,7 +250,7 @@ impl World {
             }
             Wait::Submit { transaction, until } => {
                 self.begin_wait(id, Waiting::Submit, Some(until));
-                self.submit(member, (id, 0), transaction);
+                self.submit(member, Proposer { flow: id, index: 0 }, transaction);
             }
             Wait::SubmitAll {
                 transactions,
@@ -258,7 +262,7 @@ impl World {
                     Some(until),
                 );
                 for (index, transaction) in transactions.into_iter().enumerate() {
-                    self.submit(member, (id, index), transaction);
+                    self.submit(member, Proposer { flow: id, index }, transaction);
                 }
             }
             Wait::Revision { revision, until } => {
@@ -271,19 +275,19 @@ impl World {
         self.damage(&mut transaction);
         let proposal = self.members[member].propose(from);
         if matches!(
-            self.flows[&from.0].waiter,
+            self.flows[&from.flow].waiter,
             Waiter::Request(Origin::Test(_), _)
-        ) && matches!(self.flows[&from.0].waiting, Some(Waiting::Submit))
-            && self.is_wrong(Mutation::AnswerBeforeCommit)
-            && let Some(foretold) = self.members[member]
+        ) && matches!(self.flows[&from.flow].waiting, Some(Waiting::Submit))
+            && self.has_mutation(Mutation::AnswerBeforeCommit)
+            && let Some(predicted) = self.members[member]
                 .serving_view()
-                .map(|view| foretell(view, &transaction))
+                .map(|view| predict(view, &transaction))
         {
-            self.members[member].forget_waits(from.0);
-            self.proposal_ended(from, ProposalOutcome::Applied(foretold));
+            self.members[member].forget_waits(from.flow);
+            self.proposal_ended(from, ProposalOutcome::Applied(predicted));
         }
         self.note_work(member, proposal.0, &transaction);
-        self.tell_member(member, Input::Submit(proposal, transaction));
+        self.send_input(member, Input::Submit(proposal, transaction));
     }
 
     fn begin_wait(&mut self, id: u64, waiting: Waiting, until: Option<Instant>) {
@@ -315,19 +319,19 @@ impl World {
         );
     }
 
-    /// Ends a request's wait without the member's answer. A later answer is dropped.
-    pub(super) fn interrupt(&mut self, id: u64, why: Interrupted) {
+    /// Ends a request's wait without the member's reply. A later answer is dropped.
+    pub(super) fn interrupt(&mut self, id: u64, cause: Interrupted) {
         let Some(flow) = self.flows.get(&id) else {
             return;
         };
         self.members[flow.member].forget_waits(id);
         self.end_wait(id, |waiting| match waiting {
-            Waiting::Read => Waited::Read(Err(why)),
-            Waiting::Submit => Waited::Submitted(Err(why)),
+            Waiting::Read => Waited::Read(Err(cause)),
+            Waiting::Submit => Waited::Submitted(Err(cause)),
             Waiting::SubmitAll(outcomes) => Waited::SubmittedAll(
                 outcomes
                     .into_iter()
-                    .map(|outcome| outcome.ok_or_else(|| why.clone()))
+                    .map(|outcome| outcome.ok_or_else(|| cause.clone()))
                     .collect(),
             ),
             Waiting::Revision(_) => Waited::Revision { reached: false },
@@ -354,7 +358,8 @@ impl World {
 
     /// Handles a proposal's outcome. The request resumes once all the proposals of its batch have
     /// one.
-    pub(super) fn proposal_ended(&mut self, (id, index): Proposer, outcome: ProposalOutcome) {
+    pub(super) fn proposal_ended(&mut self, from: Proposer, outcome: ProposalOutcome) {
+        let Proposer { flow: id, index } = from;
         let Some(Waiting::SubmitAll(outcomes)) = self
             .flows
             .get_mut(&id)
@@ -371,7 +376,7 @@ impl World {
 
     /// Resumes the requests that waited for this revision on a member.
     pub(super) fn reached(&mut self, member: usize, revision: Revision) {
-        let is_reached = |flow: &Running| matches!(flow.waiting, Some(Waiting::Revision(wanted)) if wanted <= revision);
+        let is_reached = |flow: &Running| matches!(flow.waiting, Some(Waiting::Revision(awaited)) if awaited <= revision);
         let reached = self
             .flows
             .iter()
@@ -396,14 +401,14 @@ impl World {
             };
             match origin {
                 Origin::Test(ticket) => self.history.end(self.now.mono, ticket, Outcome::Unknown),
-                Origin::Brain(..) | Origin::Task(..) => {}
-                origin => self.answer(origin, unavailable("the connection was lost").into()),
+                Origin::ControlLoop(..) | Origin::Task(..) => {}
+                origin => self.respond(origin, unavailable("the connection was lost").into()),
             }
         }
     }
 
     /// Delivers a response to the request's sender.
-    pub(super) fn answer(&mut self, origin: Origin, response: Response) {
+    pub(super) fn respond(&mut self, origin: Origin, response: Response) {
         match origin {
             Origin::Test(ticket) => {
                 let outcome = match response.failure() {
@@ -417,11 +422,11 @@ impl World {
             Origin::Follower { follower, attempt } => {
                 self.follower_answered(follower, attempt, &response);
             }
-            Origin::Brain(member, boot, id) => {
-                let input = Input::Answered(id, response);
+            Origin::ControlLoop(member, boot, id) => {
+                let input = Input::Responded(id, response);
                 self.schedule(
                     Duration::ZERO,
-                    Event::Brain {
+                    Event::ControlLoop {
                         member,
                         boot,
                         input,
@@ -429,8 +434,8 @@ impl World {
                 );
             }
             Origin::Node(to) => {
-                let delay = self.travel();
-                self.schedule(delay, Event::Answer { to, response });
+                let delay = self.network_delay();
+                self.schedule(delay, Event::Response { to, response });
             }
             Origin::Task(process, then) => {
                 let label = format!("is answered {}", response.status);

@@ -44,10 +44,10 @@ impl World {
             .retain(|_, event| !matches!(event, Event::Peer { .. } | Event::State { .. }));
 
         let read = || {
-            Store::restore(self.settings.store.clone(), &backup.state).expect("a backup is whole")
+            Store::restore(self.settings.store.clone(), &backup.state).expect("a backup is intact")
         };
         let mut cluster = recovery::restore(read(), backup.mark, &self.machines.rng.uuid());
-        if self.is_wrong(Mutation::RevisionReused) {
+        if self.has_mutation(Mutation::RevisionReused) {
             cluster.store = read();
         }
         let m = self.index_of(FIRST_MEMBER);

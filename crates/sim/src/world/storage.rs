@@ -31,7 +31,7 @@ use crate::invariants::image_versions::ImageVersions;
 use crate::invariants::volume_copies::VolumeCopies;
 
 /// The salt that separates these draws from all others.
-const DRAWS: u64 = 0x0073_746f_7261_6765;
+const SEED_SALT: u64 = 0x0073_746f_7261_6765;
 /// The duration of each half of an operation, in disk writes.
 const WRITES_PER_HALF: u32 = 4;
 
@@ -80,7 +80,7 @@ impl Storage {
             volume_copies: VolumeCopies::default(),
             image_holders: ImageHolders::default(),
             image_versions: ImageVersions::default(),
-            rng: Rng::seeded(seed ^ DRAWS),
+            rng: Rng::seeded(seed ^ SEED_SALT),
             counter: 0,
             transfers: BTreeMap::new(),
             writers: writers::Writers::default(),

@@ -142,7 +142,7 @@ impl World {
             let Waited::Read(passed) = waited else {
                 panic!("a read ended with {waited:?}");
             };
-            then(world, passed.map_err(|why| why.read_status()));
+            then(world, passed.map_err(|cause| cause.read_status()));
         });
     }
 

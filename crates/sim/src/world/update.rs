@@ -14,7 +14,7 @@ use crate::Class;
 
 /// Starts the IO of an update's call. It must run the callback once, unless the process crashes.
 type Io<U> = Arc<dyn Fn(&mut World, <U as Update<Member>>::Call, Reply<U>) + Send + Sync>;
-type Reply<U> = Callback<Result<<U as Update<Member>>::Answer, Status>>;
+type Reply<U> = Callback<Result<<U as Update<Member>>::CallResult, Status>>;
 
 /// An update that a member runs.
 struct Running<U: Update<Member>> {
@@ -82,15 +82,15 @@ where
             }
             UpdateStep::Call(call) => {
                 let io = Arc::clone(&self.io);
-                let reply = Callback::new(|world, answer| {
-                    self.resume(world, UpdateInput::Answered(answer));
+                let reply = Callback::new(|world, call_result| {
+                    self.resume(world, UpdateInput::CallFinished(call_result));
                 });
                 io(world, call, reply);
             }
         }
     }
 
-    fn resume(mut self, world: &mut World, input: UpdateInput<U::Answer>) {
+    fn resume(mut self, world: &mut World, input: UpdateInput<U::CallResult>) {
         let now = world.time_of(self.process.member);
         let member = &world.members[self.process.member];
         let step = self.handler.resume(member, now, input);

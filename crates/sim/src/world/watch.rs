@@ -19,7 +19,7 @@ const LASTS_SECONDS: (u64, u64) = (3, 12);
 /// The maximum delay before a client retries.
 const RETRY: Duration = Duration::from_millis(500);
 /// How long a client waits for a response.
-const PATIENCE: Duration = Duration::from_secs(8);
+const TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A client that lists and watches a resource.
 #[derive(Debug)]
@@ -69,11 +69,11 @@ impl World {
             stream: None,
             rng,
         });
-        self.ask_again(self.followers.len() - 1);
+        self.retry_watch(self.followers.len() - 1);
     }
 
     /// Schedules a client's next attempt, at a random member.
-    fn ask_again(&mut self, f: usize) {
+    fn retry_watch(&mut self, f: usize) {
         let follower = &mut self.followers[f];
         follower.stream = None;
         follower.attempt += 1;
@@ -115,7 +115,7 @@ impl World {
         .via(member);
         self.schedule(Duration::ZERO, Event::Arrive(Box::new(flow)));
         self.schedule(
-            PATIENCE,
+            TIMEOUT,
             Event::Unfollow {
                 follower: f,
                 attempt,
@@ -127,7 +127,7 @@ impl World {
     pub(super) fn stop_waiting(&mut self, f: usize, attempt: u64) {
         let follower = &self.followers[f];
         if follower.attempt == attempt && follower.stream.is_none() {
-            self.ask_again(f);
+            self.retry_watch(f);
         }
     }
 
@@ -152,7 +152,7 @@ impl World {
             Some(status) if status.code == 410 => self.expired(f),
             Some(_) => {}
         }
-        self.ask_again(f);
+        self.retry_watch(f);
     }
 
     /// Checks that a 410 was justified, and makes the client list again.
@@ -201,7 +201,7 @@ impl World {
 
     fn poll_watch(&mut self, f: usize) {
         let now = self.now;
-        let delay = self.travel();
+        let delay = self.network_delay();
         let follower = &mut self.followers[f];
         let Some(stream) = &mut follower.stream else {
             return;
@@ -217,7 +217,7 @@ impl World {
                 .iter()
                 .map(|call| self.webhooks.get(&call.name).unwrap_or(&absent).play(call));
             let (took, outcomes): (Vec<_>, _) = played.unzip();
-            stream.watcher.answered(outcomes);
+            stream.watcher.on_responses(outcomes);
             stream.arrives =
                 stream.arrives.max(now.mono) + took.into_iter().max().unwrap_or_default();
             poll.wake_at = Some(now.mono);
@@ -285,12 +285,12 @@ impl World {
                 continue;
             }
             let follower = &mut self.followers[f];
-            if let Err(broken) = follower.topic.heard(&mut follower.cursor, &frame) {
+            if let Err(broken) = follower.topic.received(&mut follower.cursor, &frame) {
                 panic!("{broken}");
             }
         }
         if closed {
-            self.ask_again(f);
+            self.retry_watch(f);
         }
     }
 
@@ -302,7 +302,7 @@ impl World {
                 .as_ref()
                 .is_some_and(|stream| stream.member == member)
             {
-                self.ask_again(f);
+                self.retry_watch(f);
             }
         }
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use coracle_api::Revision;
 use coracle_api::well_known::WORKER_ROLE;
 use coracle_base::Instant;
-use coracle_engine::membership::{Rejection, Roster};
+use coracle_engine::membership::{PeerTable, Rejection};
 use coracle_engine::worker::{Links, Mirror, RETRY_WAIT, SILENCE_MAX, SavedObjects, Upstreams};
 use coracle_engine::{MemberRecord, QuorumLoss};
 use coracle_raft::MemberId;
@@ -55,7 +55,7 @@ struct WorkerDisk {
 #[derive(Debug)]
 struct WorkerProcess {
     mirror: Mirror,
-    roster: Roster,
+    peer_table: PeerTable,
     /// The full members that accepted the last greeting.
     connected: Vec<MemberId>,
     stream: Option<Stream>,
@@ -157,13 +157,13 @@ impl World {
         };
         let disk = &worker.disk;
         let mirror = Mirror::new(now, worker.id, disk.objects.clone(), disk.upstreams.clone());
-        let mut roster = Roster::default();
-        roster.update(disk.list.clone());
-        roster.resume_mirror(&mirror.view());
+        let mut peer_table = PeerTable::default();
+        peer_table.update(disk.list.clone());
+        peer_table.resume_mirror(&mirror.view());
         worker.starts += 1;
         worker.process = Some(WorkerProcess {
             mirror,
-            roster,
+            peer_table,
             connected: Vec::new(),
             stream: None,
             followed: None,
@@ -244,7 +244,7 @@ impl World {
 
     /// Does everything for which the production worker has a timer.
     fn tick_worker(&mut self, run: WorkerRun) {
-        if self.greet_members(&run) == Err(Rejection::Removed) {
+        if self.handshake_with_members(&run) == Err(Rejection::Removed) {
             self.totals.add(Class::WorkerRemovals, 1);
             let id = self.worker(&run.node).id;
             self.check_exit(id);
@@ -256,7 +256,7 @@ impl World {
             Some(stream) => {
                 let is_reset =
                     !self.is_alive(stream.sender) && self.has_path(&run.node, stream.sender.member);
-                if is_reset || now >= stream.heard + SILENCE_MAX {
+                if is_reset || now >= stream.last_contact + SILENCE_MAX {
                     self.end_stream(&run);
                 }
             }
@@ -272,7 +272,7 @@ impl World {
 
     /// Greets every full member, and notes which ones accept. Fails only with
     /// [`Rejection::Removed`].
-    fn greet_members(&mut self, run: &WorkerRun) -> Result<(), Rejection> {
+    fn handshake_with_members(&mut self, run: &WorkerRun) -> Result<(), Rejection> {
         let worker = self.worker(&run.node);
         let id = worker.id;
         let identity = worker.identity.clone();
@@ -284,17 +284,20 @@ impl World {
                 continue;
             };
             let member_identity = machine.identity.clone();
-            let verdict = machine.roster.verdict(id, &identity);
-            let welcome = machine.roster.welcome(verdict);
+            let verdict = machine.peer_table.verdict(id, &identity);
+            let handshake_response = machine.peer_table.handshake_response(verdict);
             let process = self.running(run);
             if !process
-                .roster
+                .peer_table
                 .verdict(member, &member_identity)
                 .may_connect()
             {
                 continue;
             }
-            match process.roster.take_welcome(member, welcome) {
+            match process
+                .peer_table
+                .handle_handshake_response(member, handshake_response)
+            {
                 Ok(()) => process.connected.push(member),
                 Err(Rejection::Removed) => return Err(Rejection::Removed),
                 Err(Rejection::Separate | Rejection::Unknown) => {}
@@ -308,7 +311,7 @@ impl World {
         let now = self.now.mono;
         let process = self.running(run);
         let links = Links {
-            roster: &process.roster,
+            peer_table: &process.peer_table,
             connected: &process.connected,
         };
         let attempt = process.mirror.choose(now, links);
@@ -347,7 +350,7 @@ impl WorkerProcess {
     }
 
     fn note_quorum_loss(&mut self, now: Instant) {
-        if let Some(loss) = self.mirror.quorum_loss(now, &self.roster) {
+        if let Some(loss) = self.mirror.quorum_loss(now, &self.peer_table) {
             self.quorum_loss = Some(loss);
         }
     }

@@ -5,7 +5,7 @@ use crate::locked::Locked;
 
 /// Builds a router in which each route has its own component, named `c` followed by its index.
 /// Every component may call `hosts`.
-fn router(routes: &[Value], hosts: &[&str]) -> Result<(SpinRouter, Vec<String>), String> {
+fn router(routes: &[Value], hosts: &[&str]) -> Result<(SpinRouter, Vec<String>), LoadError> {
     let ids = || (0..routes.len()).map(|index| format!("c{index}"));
     let trigger = |(id, route)| json!({"trigger_type": "http", "trigger_config": {"component": id, "route": route}});
     let locked = json!({"spin_lock_version": 0, "triggers": ids().zip(routes).map(trigger).collect::<Value>(),
@@ -45,7 +45,7 @@ fn outcome(route: Route, request: &Parts) -> String {
             "c{index} {}",
             request.headers["spin-path-info"].to_str().unwrap()
         ),
-        Route::Answer(answer) => answer.status().as_str().to_owned(),
+        Route::Respond(answer) => answer.status().as_str().to_owned(),
     }
 }
 
@@ -118,6 +118,7 @@ fn a_route_that_cannot_match_is_refused_and_one_that_gets_no_request_is_named() 
         assert!(
             router(std::slice::from_ref(&route), &[])
                 .unwrap_err()
+                .to_string()
                 .starts_with("the route"),
             "{route}"
         );
@@ -137,7 +138,7 @@ fn a_component_reaches_its_application_and_other_components_only_by_its_allowed_
         let mut request = request(uri);
         let route = router.outgoing(0, &mut request);
         route.map_or_else(
-            |why| why,
+            |error| error.to_string(),
             |route| route.map_or("network".into(), |route| outcome(route, &request)),
         )
     };

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Revision};
 use coracle_base::Timestamp;
-use coracle_base::wire::{self, Damage, append, take};
+use coracle_base::wire::{self, WireError, append, take};
 use sha2::{Digest, Sha256};
 
 use super::error;
@@ -60,7 +60,7 @@ pub(crate) fn decode_snapshot(options: StoreOptions, bytes: &[u8]) -> Result<Sto
     read_snapshot(options, bytes).map_err(error("snapshot"))
 }
 
-fn read_snapshot(options: StoreOptions, bytes: &[u8]) -> Result<Store, Damage> {
+fn read_snapshot(options: StoreOptions, bytes: &[u8]) -> Result<Store, WireError> {
     let content = bytes
         .len()
         .checked_sub(CHECKSUM_LEN)
@@ -104,7 +104,7 @@ fn write_state(out: &mut Vec<u8>, root: &Root) {
     }
 }
 
-fn read_state(input: &mut &[u8], options: &StoreOptions) -> Result<Root, Damage> {
+fn read_state(input: &mut &[u8], options: &StoreOptions) -> Result<Root, WireError> {
     let mut root = Root::new(&options.indexed);
     (root.revision, root.compacted) = take(input)?;
     for _ in 0..take::<usize>(input)? {
@@ -145,7 +145,8 @@ fn stored(object: &Object) -> (Revision, &Attributes, &Bytes) {
     (object.revision(), object.attributes(), object.body())
 }
 
-fn object(key: ObjectKey, (revision, attributes, body): Stored) -> Result<Arc<Object>, Damage> {
+fn object(key: ObjectKey, stored: Stored) -> Result<Arc<Object>, WireError> {
+    let (revision, attributes, body) = stored;
     let object = Object::from_body(key, revision, body, attributes);
     object
         .map(Arc::new)
@@ -177,7 +178,7 @@ struct Undone {
 
 /// Rebuilds the window by undoing the changes from newest to oldest, then replaying them on a new
 /// window.
-fn read_window(input: &mut &[u8], root: &mut Root) -> Result<Window, Damage> {
+fn read_window(input: &mut &[u8], root: &mut Root) -> Result<Window, WireError> {
     let floors: Vec<(GroupResource, Revision)> = take(input)?;
     let mut undone = Vec::new();
     for _ in 0..take::<usize>(input)? {
@@ -225,7 +226,7 @@ fn undo(
     input: &mut &[u8],
     root: &mut Root,
     floors: &[(GroupResource, Revision)],
-) -> Result<(ObjectKey, Option<Arc<Object>>), Damage> {
+) -> Result<(ObjectKey, Option<Arc<Object>>), WireError> {
     let (key, old): (ObjectKey, Option<Stored>) = take(input)?;
     let floor = floors
         .iter()

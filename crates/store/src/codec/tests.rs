@@ -88,7 +88,7 @@ fn sealed(mut content: Vec<u8>) -> Vec<u8> {
 }
 
 #[test]
-fn an_entry_is_read_as_it_was_written() {
+fn an_entry_round_trips() {
     let entry = entry();
     assert_eq!(Entry::decode(&entry.encode()), Ok(entry));
 }
@@ -124,7 +124,7 @@ fn a_known_resource_is_decoded_as_its_constant() {
 }
 
 #[test]
-fn what_is_cut_off_anywhere_is_refused() {
+fn truncated_input_is_rejected() {
     let entry = entry().encode();
     for length in 0..entry.len() {
         assert!(
@@ -142,7 +142,7 @@ fn what_is_cut_off_anywhere_is_refused() {
 }
 
 #[test]
-fn what_follows_the_end_is_refused() {
+fn trailing_bytes_are_rejected() {
     let mut entry = entry().encode().to_vec();
     entry.push(0);
     assert_eq!(

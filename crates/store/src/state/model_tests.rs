@@ -285,7 +285,7 @@ fn objects(view: &View) -> Objects {
 }
 
 /// The state of a watcher that knew `before` and received these changes.
-fn told(mut before: Objects, changes: Vec<Change>) -> Objects {
+fn replay(mut before: Objects, changes: Vec<Change>) -> Objects {
     for change in changes {
         let key = change.object().unwrap().key().clone();
         if let Some(new) = change.new {
@@ -327,7 +327,7 @@ fn assert_past_holds(view: &View, past: &[Model]) {
         for resource in [CONFIG_MAPS, PODS] {
             match view.changes_after(&resource, model.revision) {
                 Ok(changes) => assert_eq!(
-                    told(of(&resource, &model.objects), changes),
+                    replay(of(&resource, &model.objects), changes),
                     of(&resource, present)
                 ),
                 Err(expired) => assert!(view.at(model.revision).is_err(), "{expired}"),
@@ -341,7 +341,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_store_says_what_a_plain_map_says(steps in steps()) {
+    fn the_store_agrees_with_a_plain_map(steps in steps()) {
         let options = StoreOptions { window: Duration::from_mins(1), window_bytes: 100_000, ..StoreOptions::default() };
         let mut store = Store::new(options.clone());
         let mut past = vec![Model::default()];

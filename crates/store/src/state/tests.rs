@@ -92,7 +92,7 @@ fn all_writes_of_a_transaction_share_a_revision() {
 }
 
 #[test]
-fn what_changes_nothing_makes_no_revision() {
+fn a_no_op_creates_no_revision() {
     let mut store = Store::new(StoreOptions::default());
     assert_eq!(revision(apply(&mut store, write([put("a", 1)]))), 1);
     let again = apply(&mut store, write([put("a", 1), delete("gone")])).unwrap();
@@ -104,7 +104,7 @@ fn what_changes_nothing_makes_no_revision() {
 }
 
 #[test]
-fn a_transaction_is_refused_whole() {
+fn a_transaction_is_rejected_atomically() {
     let mut store = Store::new(StoreOptions::default());
     apply(&mut store, write([put("a", 1)])).unwrap();
     let before = store.view();
@@ -139,7 +139,7 @@ fn a_transaction_is_refused_whole() {
                 ..write([put("b", 1)])
             },
             Refused::Term {
-                made: 2,
+                created_in: 2,
                 applied: 1,
             },
         ),
@@ -158,7 +158,7 @@ fn a_transaction_is_refused_whole() {
 }
 
 #[test]
-fn nothing_is_created_in_what_is_going_away() {
+fn nothing_is_created_in_a_terminating_parent() {
     let mut store = Store::new(StoreOptions::default());
     let namespace = |name: &str| ObjectKey::new(NAMESPACES, "", name);
     let requiring = |name| Transaction {
@@ -206,7 +206,7 @@ fn service(name: &str, want: Want) -> Transaction {
 }
 
 #[test]
-fn an_address_is_chosen_at_apply_and_given_back_with_its_owner() {
+fn an_address_is_allocated_at_apply_and_released_with_its_owner() {
     let mut store = Store::new(StoreOptions::default());
     let a = apply(&mut store, service("a", Want::Any))
         .unwrap()
@@ -246,12 +246,12 @@ fn an_address_is_chosen_at_apply_and_given_back_with_its_owner() {
 }
 
 #[test]
-fn what_is_tried_out_is_given_values_and_leaves_no_trace() {
+fn a_dry_run_allocates_values_and_changes_nothing() {
     let mut store = Store::new(StoreOptions::default());
     apply(&mut store, service("a", Want::Any)).unwrap();
     let view = store.view();
     let tried = view
-        .try_out(&service("b", Want::Any))
+        .try_apply(&service("b", Want::Any))
         .unwrap()
         .objects
         .remove(0)
@@ -262,7 +262,7 @@ fn what_is_tried_out_is_given_values_and_leaves_no_trace() {
         value: 0x0a2b_0001,
     };
     assert_eq!(
-        view.try_out(&service("b", Want::Exactly(0x0a2b_0001))),
+        view.try_apply(&service("b", Want::Exactly(0x0a2b_0001))),
         Err(taken)
     );
     let now = store.view();
@@ -313,7 +313,7 @@ fn a_deferred_op_that_cannot_be_written_is_refused() {
 }
 
 #[test]
-fn a_watcher_is_told_what_happened_after_its_revision() {
+fn a_watcher_receives_the_changes_after_its_revision() {
     let mut store = Store::new(StoreOptions::default());
     apply(&mut store, write([put("a", 1), put("b", 1)])).unwrap();
     apply(&mut store, write([put("a", 2)])).unwrap();
@@ -340,7 +340,7 @@ fn a_watcher_is_told_what_happened_after_its_revision() {
     assert_eq!(
         gone.object().unwrap().revision(),
         Revision(3),
-        "a deletion is told of at its own revision"
+        "a deletion is reported at its own revision"
     );
 }
 
@@ -365,7 +365,7 @@ fn earlier_states_are_served_as_long_as_they_are_kept() {
     assert_eq!(
         view.at(Revision(1)).unwrap_err(),
         Expired {
-            asked: Revision(1),
+            requested: Revision(1),
             oldest: Revision(2)
         }
     );
@@ -380,7 +380,7 @@ fn earlier_states_are_served_as_long_as_they_are_kept() {
 }
 
 #[test]
-fn the_window_is_bounded_by_bytes() {
+fn the_window_is_limited_in_bytes() {
     let mut store = Store::new(StoreOptions {
         window_bytes: 100_000,
         ..StoreOptions::default()
@@ -395,7 +395,7 @@ fn the_window_is_bounded_by_bytes() {
 }
 
 #[test]
-fn the_window_keeps_the_last_entry_whole() {
+fn the_window_keeps_all_of_the_last_entry() {
     let mut store = Store::new(StoreOptions {
         window_bytes: 1,
         ..StoreOptions::default()
@@ -427,7 +427,7 @@ fn every_revision_between_two_kept_roots_is_restored_exactly() {
 }
 
 #[test]
-fn a_bump_forgets_the_past_for_every_resource() {
+fn a_bump_compacts_every_resource() {
     let mut store = Store::new(StoreOptions::default());
     apply(&mut store, write([put("a", 1)])).unwrap();
     store.bump(1_000_000_000);
@@ -498,7 +498,7 @@ fn pods_are_found_by_their_node() {
 }
 
 #[test]
-fn a_page_goes_on_behind_the_last_name() {
+fn a_page_continues_after_the_last_name() {
     let mut store = Store::new(StoreOptions::default());
     for (namespace, name) in [("a", "1"), ("a", "2"), ("b", "1"), ("c", "1")] {
         let key = ObjectKey::new(CONFIG_MAPS, namespace, name);
@@ -509,8 +509,8 @@ fn a_page_goes_on_behind_the_last_name() {
         .unwrap();
     }
     let view = store.view();
-    let page = |namespace, after| -> Vec<String> {
-        let objects = view.list_after(&CONFIG_MAPS, namespace, after);
+    let page = |namespace, (after_namespace, after_name)| -> Vec<String> {
+        let objects = view.list_after(&CONFIG_MAPS, namespace, after_namespace, after_name);
         objects
             .map(|object| format!("{}/{}", object.key().namespace, object.key().name))
             .collect()

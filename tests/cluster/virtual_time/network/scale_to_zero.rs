@@ -52,7 +52,7 @@ async fn an_idle_deployment_stops_and_answers_a_guests_first_connection_or_datag
         for name in [format!("{client}-first"), format!("{client}-second")] {
             run(&cluster, &name, &[client, "web:80", "hello"], "Never").await;
             assert!(
-                said(&cluster, &name, "Succeeded")
+                last_message(&cluster, &name, "Succeeded")
                     .await
                     .contains("heard \"hello\"")
             );

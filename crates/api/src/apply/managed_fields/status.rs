@@ -22,7 +22,8 @@ pub fn track_status(
     schema: &Schema,
     type_id: TypeId,
     record: &[u8],
-    (live, new): (&Value, &Value),
+    live: &Value,
+    new: &Value,
     options: &UpdateOptions<'_>,
 ) -> Option<Vec<u8>> {
     let own = compare_owned(
@@ -41,13 +42,13 @@ pub fn track_status(
     let texts = items(record)
         .ok()
         .filter(|texts| (1..UPDATE_ENTRIES_MAX).contains(&texts.len()))?;
-    let mut concerned = Managed::default();
+    let mut affected = Managed::default();
     let mut written = Vec::new();
     for (index, text) in texts.into_iter().enumerate() {
         // This substring occurs in every entry of the subresource and in every entry that owns
         // `f:status`. A false match only costs time.
-        let is_concerned = std::str::from_utf8(text).ok()?.contains("status\"");
-        let value = if is_concerned {
+        let is_affected = std::str::from_utf8(text).ok()?.contains("status\"");
+        let value = if is_affected {
             parse(text)
         } else {
             HEAD.read(text)
@@ -56,20 +57,20 @@ pub fn track_status(
         if entry.api_version != options.api_version {
             return None;
         }
-        if is_concerned {
-            concerned.entries.insert(identity, entry);
+        if is_affected {
+            affected.entries.insert(identity, entry);
         } else {
             written.push((identity, entry, text.to_vec()));
         }
     }
-    concerned.update(
+    affected.update(
         Changes {
             own,
-            elsewhere: BTreeMap::new(),
+            other_versions: BTreeMap::new(),
         },
         options,
     );
-    for (identity, mut entry) in concerned.entries {
+    for (identity, mut entry) in affected.entries {
         let fields = std::mem::take(&mut entry.fields);
         let head = canonical_json(&entry.encode(&identity));
         let mut outline = Outline::of(&head);

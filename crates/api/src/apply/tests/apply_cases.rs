@@ -31,7 +31,7 @@ fn an_apply_that_changes_what_others_own_is_a_conflict() {
 }
 
 #[test]
-fn one_conflict_is_told_in_one_line() {
+fn a_single_conflict_is_reported_in_one_line() {
     let kind = Kind::config_map();
     let live = kind
         .apply(None, &config_map(json!({"a": "1"})), "m1")
@@ -122,7 +122,7 @@ fn applying_the_same_again_changes_nothing_not_even_times() {
 }
 
 #[test]
-fn what_is_given_up_is_removed_with_what_held_it() {
+fn an_omitted_field_is_pruned_with_its_empty_parents() {
     let kind = Kind::deployment();
     let mut config = deployment_config(1, "nginx:1");
     config["spec"]["template"]["spec"]["securityContext"] = json!({"runAsUser": 1});
@@ -204,7 +204,7 @@ fn an_empty_struct_stays_while_any_manager_applies_it() {
 }
 
 #[test]
-fn what_nobody_applied_stays_where_something_holds_it() {
+fn unowned_fields_stay_while_their_parent_is_owned() {
     let kind = Kind::deployment();
     let mut live = kind
         .apply(None, &deployment_config(1, "nginx:1"), "m1")
@@ -279,7 +279,7 @@ fn a_set_merges_its_members() {
 }
 
 #[test]
-fn a_null_takes_a_value_away_and_says_nothing_of_what_merges() {
+fn a_null_removes_a_leaf_but_not_a_mergeable_value() {
     let kind = Kind::deployment();
     let live = kind
         .apply(None, &deployment_config(2, "nginx:1"), "m1")
@@ -303,9 +303,9 @@ fn a_null_takes_a_value_away_and_says_nothing_of_what_merges() {
         Some(&Value::Null),
         "the label itself was given up"
     );
-    let kept = kind.force(Some(&live), &config, "m2").unwrap();
+    let retained = kind.force(Some(&live), &config, "m2").unwrap();
     assert_eq!(
-        kept["metadata"]["labels"],
+        retained["metadata"]["labels"],
         json!({"a": "b"}),
         "it was never this one's to give up"
     );
@@ -333,7 +333,7 @@ fn a_missing_key_counts_with_the_default_of_the_schema() {
 }
 
 #[test]
-fn a_configuration_that_does_not_fit_is_refused_in_kubernetes_words() {
+fn a_schema_mismatch_is_rejected_with_kubernetes_message() {
     let kind = Kind::deployment();
     let config = |edit: &dyn Fn(&mut Value)| {
         let mut config = deployment_config(3, "nginx:1");
@@ -411,7 +411,7 @@ fn managed_fields_and_foreign_types_are_bad_requests() {
 }
 
 #[test]
-fn an_object_without_a_record_gets_one_of_the_past_at_its_first_apply() {
+fn an_object_without_managed_fields_gets_a_before_first_apply_entry() {
     let kind = Kind::config_map();
     let live = config_map(json!({"a": "1", "b": "2"}));
     let applied = kind
@@ -514,7 +514,7 @@ fn kubectl_does_not_take_over_what_was_changed_since() {
 }
 
 #[test]
-fn two_managers_conflicts_are_told_one_after_the_other() {
+fn conflicts_are_grouped_by_manager() {
     let kind = Kind::config_map();
     let live = kind.update(None, &config_map(json!({"a": "1"})), "one");
     let live = kind.update(
@@ -535,7 +535,7 @@ fn two_managers_conflicts_are_told_one_after_the_other() {
 }
 
 #[test]
-fn a_record_that_does_not_read_is_a_server_error() {
+fn undecodable_managed_fields_are_a_server_error() {
     let mut live = config_map(json!({"a": "1"}));
     live["metadata"]["managedFields"] =
         json!([{"manager": "m", "operation": "Update", "apiVersion": "v1"}]);

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_creator_of_a_deployment_owns_what_it_gave_and_what_was_defaulted() {
+fn the_creator_of_a_deployment_owns_its_set_and_defaulted_fields() {
     let golden = recorded("deployment_created");
     let time = Timestamp::parse("2026-11-22T10:31:34Z").unwrap();
     let created = Kind::deployment().update_at(None, &without_record(&golden), "m1", "", time);
@@ -54,7 +54,7 @@ fn the_scheduler_owns_the_condition_that_it_added() {
 }
 
 #[test]
-fn a_custom_object_is_owned_with_what_holds_the_fields() {
+fn the_manager_of_a_custom_object_also_owns_the_parent_fields() {
     let foo = |spec: Value| json!({"apiVersion": "ex.io/v1", "kind": "Foo", "metadata": {"name": "a"}, "spec": spec});
     let kind = Kind::custom();
     let created = kind.update(None, &foo(json!({"color": "red", "list": [1]})), "probe");
@@ -79,7 +79,7 @@ fn a_custom_object_is_owned_with_what_holds_the_fields() {
 }
 
 #[test]
-fn a_value_that_turns_into_an_object_changes_hands() {
+fn a_value_that_becomes_an_object_changes_owner() {
     let foo = |spec: Value| json!({"apiVersion": "ex.io/v1", "kind": "Foo", "metadata": {"name": "a"}, "spec": spec});
     let kind = Kind::custom();
     let created = kind.update(None, &foo(json!({"x": "text"})), "a");
@@ -102,7 +102,7 @@ fn a_value_that_turns_into_an_object_changes_hands() {
 }
 
 #[test]
-fn who_changes_a_field_takes_it_and_who_removes_it_frees_it() {
+fn changing_a_field_takes_ownership_and_removing_it_releases_ownership() {
     let kind = Kind::config_map();
     let one = kind.update(
         None,
@@ -124,7 +124,7 @@ fn who_changes_a_field_takes_it_and_who_removes_it_frees_it() {
 }
 
 #[test]
-fn a_write_that_changes_nothing_leaves_the_record_and_its_times() {
+fn a_no_op_write_keeps_the_managed_fields_and_their_times() {
     let kind = Kind::config_map();
     let one = kind.update(None, &config_map(json!({"a": "1"})), "first");
     let later = Timestamp::from_secs(now().as_secs() + 60);
@@ -139,7 +139,7 @@ fn a_write_that_changes_nothing_leaves_the_record_and_its_times() {
 }
 
 #[test]
-fn an_empty_record_sent_by_a_client_starts_it_anew() {
+fn a_client_can_reset_the_managed_fields() {
     let kind = Kind::config_map();
     let one = kind.update(None, &config_map(json!({"a": "1"})), "first");
     for reset in [json!([]), json!([{}])] {
@@ -157,7 +157,7 @@ fn an_empty_record_sent_by_a_client_starts_it_anew() {
 }
 
 #[test]
-fn a_record_sent_by_a_client_counts_and_a_broken_one_does_not() {
+fn managed_fields_from_a_client_are_used_only_if_valid() {
     let kind = Kind::config_map();
     let one = kind.update(None, &config_map(json!({"a": "1"})), "first");
     let mut new = one.clone();
@@ -172,7 +172,7 @@ fn a_record_sent_by_a_client_counts_and_a_broken_one_does_not() {
 }
 
 #[test]
-fn old_updates_are_thrown_together() {
+fn old_updates_are_merged() {
     let kind = Kind::config_map();
     let mut data = serde_json::Map::new();
     let mut live: Option<Value> = None;
@@ -199,7 +199,7 @@ fn a_manager_without_a_name_is_unknown() {
 }
 
 #[test]
-fn a_write_that_differs_in_times_only_is_no_write() {
+fn a_write_that_differs_only_in_times_is_a_no_op() {
     let kind = Kind::config_map();
     let live = kind.update(None, &config_map(json!({"a": "1"})), "first");
     let mut new = live.clone();
@@ -218,10 +218,10 @@ fn a_write_that_differs_in_times_only_is_no_write() {
         *other.pointer_mut(pointer).unwrap() = value;
         assert!(!keep_times_if_unchanged(&live, &mut other), "{pointer}");
     }
-    let mut labelled = live.clone();
-    labelled["metadata"]["labels"] = json!({"a": "b"});
-    assert!(!keep_times_if_unchanged(&live, &mut labelled));
-    assert!(!keep_times_if_unchanged(&labelled, &mut live.clone()));
+    let mut labeled = live.clone();
+    labeled["metadata"]["labels"] = json!({"a": "b"});
+    assert!(!keep_times_if_unchanged(&live, &mut labeled));
+    assert!(!keep_times_if_unchanged(&labeled, &mut live.clone()));
 }
 
 #[test]
@@ -244,7 +244,7 @@ fn items_given_twice_are_owned_as_a_whole() {
 }
 
 #[test]
-fn a_reference_is_one_value_but_for_the_claim_of_a_volume() {
+fn references_are_atomic_except_for_a_claim_ref() {
     let kind = Kind::builtin("core.v1", "v1", "PersistentVolume");
     let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "v"}, "spec": {
         "claimRef": {"name": "c", "uid": "u"}, "csi": {"driver": "d", "nodePublishSecretRef": {"name": "s", "namespace": "n"}}

@@ -8,6 +8,31 @@ use jiff::civil::{DateTime, date};
 use serde_json::Value;
 
 use crate::Quantity;
+use crate::quantity::ParseQuantityError;
+
+/// An invalid quantity, time or base64 string.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ScalarError {
+    #[error(transparent)]
+    QuantityFormat(ParseQuantityError),
+    #[error("unable to parse numeric part of quantity")]
+    QuantityNumber,
+    #[error("unable to parse quantity's suffix")]
+    QuantitySuffix,
+    #[error("illegal base64 data at input byte {offset}")]
+    Base64 { offset: usize },
+    #[error("parsing time {text:?} as {layout:?}: cannot parse {rest:?} as {element:?}")]
+    TimeLayout {
+        text: String,
+        layout: &'static str,
+        rest: String,
+        element: &'static str,
+    },
+    #[error("parsing time {text:?}: {element} out of range")]
+    TimeRange { text: String, element: &'static str },
+    #[error("parsing time {text:?}: extra text: {rest:?}")]
+    TimeExtraText { text: String, rest: String },
+}
 
 /// Converts a number as Go writes a `float64`. A whole number has no fraction, so `2.0` becomes the
 /// integer 2.
@@ -20,7 +45,7 @@ pub fn float(number: f64) -> Value {
 }
 
 /// Rewrites a quantity in its canonical form.
-pub(super) fn quantity(text: &str) -> Result<Value, String> {
+pub(super) fn quantity(text: &str) -> Result<Value, ScalarError> {
     let text = text.trim();
     Quantity::canonical(text)
         .map(Value::String)
@@ -33,11 +58,11 @@ pub(super) fn quantity(text: &str) -> Result<Value, String> {
             let exponent = suffix.trim_start_matches(|c| "eEinumkKMGTP".contains(c));
             let digits = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
             if number.is_empty() || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-                error.to_string()
+                ScalarError::QuantityFormat(error)
             } else if number.matches('.').count() > 1 || number == "." {
-                "unable to parse numeric part of quantity".to_owned()
+                ScalarError::QuantityNumber
             } else {
-                "unable to parse quantity's suffix".to_owned()
+                ScalarError::QuantitySuffix
             }
         })
 }
@@ -52,7 +77,7 @@ const GO_BASE64: GeneralPurpose = GeneralPurpose::new(
 );
 
 /// Validates base64 and re-encodes it without line breaks.
-pub(super) fn base64(text: &str) -> Result<Value, String> {
+pub(super) fn base64(text: &str) -> Result<Value, ScalarError> {
     let joined: String;
     let compact = if text.contains(['\r', '\n']) {
         joined = text.replace(['\r', '\n'], "");
@@ -62,10 +87,9 @@ pub(super) fn base64(text: &str) -> Result<Value, String> {
     };
     match GO_BASE64.decode(compact) {
         Ok(bytes) => Ok(Value::String(GO_BASE64.encode(bytes))),
-        Err(_) => Err(format!(
-            "illegal base64 data at input byte {}",
-            corrupt_byte(text)
-        )),
+        Err(_) => Err(ScalarError::Base64 {
+            offset: corrupt_byte(text),
+        }),
     }
 }
 
@@ -105,7 +129,7 @@ const MICRO_LENGTH: usize = "2006-01-02T15:04:05.000000".len();
 const ZERO_TIME: DateTime = date(1, 1, 1).at(0, 0, 0, 0);
 
 /// Normalizes a `metav1.Time` by truncating it to seconds and converting it to UTC.
-pub(super) fn time(text: &str) -> Result<Value, String> {
+pub(super) fn time(text: &str) -> Result<Value, ScalarError> {
     let time = read_time(text, RFC3339, Fraction::Any)?;
     // A valid time of this length has neither a fraction nor an offset, so it is canonical.
     if time.is_some() && text.len() == "2006-01-02T15:04:05Z".len() {
@@ -117,7 +141,7 @@ pub(super) fn time(text: &str) -> Result<Value, String> {
 }
 
 /// Normalizes a `metav1.MicroTime` to UTC with exactly six fractional digits.
-pub(super) fn micro_time(text: &str) -> Result<Value, String> {
+pub(super) fn micro_time(text: &str) -> Result<Value, ScalarError> {
     let time = read_time(text, RFC3339_MICRO, Fraction::Micro)?;
     Ok(time.map_or(Value::Null, |time| Value::String(format!("{time:.6}Z"))))
 }
@@ -141,24 +165,31 @@ enum TimeError {
 
 /// Parses a time like Go's `time.Parse` and converts it to UTC. Only the years 0 to 9999 are valid.
 /// Returns `None` for Go's zero time.
-fn read_time(text: &str, layout: &str, fraction: Fraction) -> Result<Option<DateTime>, String> {
+fn read_time(
+    text: &str,
+    layout: &'static str,
+    fraction: Fraction,
+) -> Result<Option<DateTime>, ScalarError> {
+    let out_of_range = |element: &'static str| ScalarError::TimeRange {
+        text: text.to_owned(),
+        element,
+    };
     match scan_time(text.as_bytes(), fraction) {
         Ok(()) => {
-            let time =
-                utc(text).ok_or_else(|| format!("parsing time {text:?}: day out of range"))?;
+            let time = utc(text).ok_or_else(|| out_of_range("day"))?;
             Ok(Some(time).filter(|time| *time != ZERO_TIME))
         }
-        Err(TimeError::Shape { at, element }) => {
-            let rest = &text[at..];
-            Err(format!(
-                "parsing time {text:?} as {layout:?}: cannot parse {rest:?} as {element:?}"
-            ))
-        }
-        Err(TimeError::Range(what)) => Err(format!("parsing time {text:?}: {what} out of range")),
-        Err(TimeError::Extra { at }) => Err(format!(
-            "parsing time {text:?}: extra text: {:?}",
-            &text[at..]
-        )),
+        Err(TimeError::Shape { at, element }) => Err(ScalarError::TimeLayout {
+            text: text.to_owned(),
+            layout,
+            rest: text[at..].to_owned(),
+            element,
+        }),
+        Err(TimeError::Range(element)) => Err(out_of_range(element)),
+        Err(TimeError::Extra { at }) => Err(ScalarError::TimeExtraText {
+            text: text.to_owned(),
+            rest: text[at..].to_owned(),
+        }),
     }
 }
 

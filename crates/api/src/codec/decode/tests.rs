@@ -256,7 +256,7 @@ fn the_struct_of_an_error_is_the_one_around_the_field_also_behind_a_child() {
 }
 
 #[test]
-fn texts_with_rules_fail_with_their_rules_words() {
+fn formatted_strings_fail_with_the_message_of_their_format() {
     let regex = "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'";
     for (quantity, expected) in [
         (r#""1x""#, regex),
@@ -315,7 +315,7 @@ fn texts_with_rules_fail_with_their_rules_words() {
 }
 
 #[test]
-fn a_text_that_is_no_json_fails_before_its_types_are_looked_at() {
+fn syntax_errors_take_precedence_over_type_errors() {
     check_error(
         "core.v1.ConfigMap",
         r#"{"metadata":"#,
@@ -366,14 +366,14 @@ fn kind_and_version_are_read_without_a_type() {
 
 proptest::proptest! {
     #[test]
-    fn no_bytes_make_it_panic(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..200)) {
+    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..200)) {
         let schema = Schema::builtin();
         let id = schema.find("io.k8s.api.core.v1.Pod").unwrap();
         let _ = decode_json(&schema, id, &bytes, Strictness::Strict);
     }
 
     #[test]
-    fn no_time_makes_it_panic(text in "[0-9]{4}-?.{0,30}") {
+    fn arbitrary_times_never_panic(text in "[0-9]{4}-?.{0,30}") {
         let _ = scalar::time(&text);
         let _ = scalar::micro_time(&text);
         let _ = scalar::base64(&text);

@@ -11,7 +11,9 @@ use serde::de::{
 use serde_json::{Map, Number, Value};
 
 use super::prune::Pruned;
+use super::scalar::ScalarError;
 use super::{DecodeError, Decoded, Strictness, scalar};
+use crate::codec::go_json::SyntaxError;
 use crate::schema::{Field, Schema, Shape, TypeId};
 
 /// The maximum number of unknown and duplicate fields to report, as in Kubernetes.
@@ -69,9 +71,13 @@ impl<'s> Context<'s> {
         })
     }
 
-    pub(super) fn fail(self, error: &serde_json::Error, syntax: Result<(), String>) -> DecodeError {
+    pub(super) fn fail(
+        self,
+        error: &serde_json::Error,
+        syntax: Result<(), SyntaxError>,
+    ) -> DecodeError {
         match (syntax, self.failure) {
-            (Err(text), _) => DecodeError::Syntax(text),
+            (Err(syntax), _) => DecodeError::Syntax(syntax.to_string()),
             (Ok(()), Some(text)) => DecodeError::Type(text),
             (Ok(()), None) => DecodeError::Syntax(error.to_string()),
         }
@@ -108,14 +114,14 @@ impl<'s> Context<'s> {
         }
     }
 
-    fn mismatch(&self, found: &str, wanted: &str) -> String {
+    fn mismatch(&self, found: &str, expected: &str) -> String {
         match self.parent {
-            None => format!("json: cannot unmarshal {found} into Go value of type {wanted}"),
+            None => format!("json: cannot unmarshal {found} into Go value of type {expected}"),
             Some(parent) => {
                 let name = self.schema.get(parent).short_name();
                 let path = self.fields.join(".");
                 format!(
-                    "json: cannot unmarshal {found} into Go struct field {name}.{path} of type {wanted}"
+                    "json: cannot unmarshal {found} into Go struct field {name}.{path} of type {expected}"
                 )
             }
         }
@@ -227,24 +233,24 @@ impl<'c, 's, 'p> Seed<'c, 's, 'p> {
         // serde adds a position to custom errors, so keep Go's exact message in the context. The
         // returned error only stops the decoder.
         self.context.failure = Some(text);
-        Err(E::custom("the value is not of its type"))
+        Err(E::custom("the value has the wrong type"))
     }
 
-    fn checked<E: serde::de::Error>(self, result: Result<Value, String>) -> Result<Value, E> {
-        result.or_else(|text| self.fail(text))
+    fn checked<E: serde::de::Error>(self, result: Result<Value, ScalarError>) -> Result<Value, E> {
+        result.or_else(|error| self.fail(error.to_string()))
     }
 
     fn number<E: serde::de::Error>(self, number: Number) -> Result<Value, E> {
-        let whole = number.as_i64();
+        let integer = number.as_i64();
         match self.shape {
-            Shape::Number if whole.is_none() => {
+            Shape::Number if integer.is_none() => {
                 Ok(number.as_f64().map_or(Value::Null, scalar::float))
             }
             Shape::Any | Shape::Number => Ok(Value::Number(number)),
             Shape::Quantity => self.checked(scalar::quantity(&number.to_string())),
-            Shape::Integer { bits: 64 } if whole.is_some() => Ok(Value::Number(number)),
+            Shape::Integer { bits: 64 } if integer.is_some() => Ok(Value::Number(number)),
             Shape::Integer { .. } | Shape::IntOrString
-                if whole.is_some_and(|n| i32::try_from(n).is_ok()) =>
+                if integer.is_some_and(|n| i32::try_from(n).is_ok()) =>
             {
                 Ok(Value::Number(number))
             }

@@ -88,14 +88,14 @@ impl<'a> Reader<'a> {
         mut each: impl FnMut(&'a [u8], &'a [u8]),
     ) -> Result<(), Error> {
         self.skip_byte(b'{')?;
-        let mut ended = self.peek()? == b'}';
-        while !ended {
+        let mut is_closed = self.peek()? == b'}';
+        while !is_closed {
             let [b'"', name @ .., b'"'] = self.raw()? else {
-                return Err(Error::custom("a field has no name"));
+                return Err(Error::custom("expected a field name"));
             };
             self.skip_byte(b':')?;
             each(name, self.raw()?);
-            ended = self.is_last(b'}')?;
+            is_closed = self.is_last(b'}')?;
         }
         Ok(())
     }
@@ -104,10 +104,10 @@ impl<'a> Reader<'a> {
     pub(super) fn items(&mut self) -> Result<Vec<&'a [u8]>, Error> {
         self.skip_byte(b'[')?;
         let mut items = Vec::new();
-        let mut ended = self.peek()? == b']';
-        while !ended {
+        let mut is_closed = self.peek()? == b']';
+        while !is_closed {
             items.push(self.raw()?);
-            ended = self.is_last(b']')?;
+            is_closed = self.is_last(b']')?;
         }
         Ok(items)
     }
@@ -131,13 +131,13 @@ impl<'a> Reader<'a> {
         }
         loop {
             if self.peek()? != b'"' {
-                return Err(Error::custom("a field has no name"));
+                return Err(Error::custom("expected a field name"));
             }
             let name = self.raw()?;
             // Match the raw name, so that only the names of selected fields are decoded.
             let below = fields.below(&name[1..name.len() - 1]);
             if self.peek()? != b':' {
-                return Err(Error::custom("a field has no value"));
+                return Err(Error::custom("expected a field value"));
             }
             self.at += 1;
             if let Some(value) = self.value(below)?
@@ -173,14 +173,14 @@ impl<'a> Reader<'a> {
         match next {
             b',' => Ok(false),
             other if other == closing => Ok(true),
-            _ => Err(Error::custom("neither a comma nor an end")),
+            _ => Err(Error::custom("expected a comma or a closing bracket")),
         }
     }
 
     /// Skips whitespace and returns the next byte without consuming it.
     fn peek(&mut self) -> Result<u8, Error> {
         self.skip_space();
-        self.text.get(self.at).copied().ok_or_else(early)
+        self.text.get(self.at).copied().ok_or_else(unexpected_end)
     }
 
     fn skip_space(&mut self) {
@@ -203,13 +203,13 @@ impl<'a> Reader<'a> {
             .parts
             .length_at(rest)
             .or_else(|| brackets_end(rest))
-            .ok_or_else(early)?;
+            .ok_or_else(unexpected_end)?;
         Ok(())
     }
 
     /// Skips a string, including both quotes.
     fn skip_text(&mut self) -> Result<(), Error> {
-        self.at = text_end(self.text, self.at + 1).ok_or_else(early)?;
+        self.at = text_end(self.text, self.at + 1).ok_or_else(unexpected_end)?;
         Ok(())
     }
 }
@@ -279,6 +279,6 @@ fn decode(raw: &[u8]) -> Result<Value, Error> {
     super::parse(raw)
 }
 
-fn early() -> Error {
-    Error::custom("the text ends early")
+fn unexpected_end() -> Error {
+    Error::custom("unexpected end of input")
 }

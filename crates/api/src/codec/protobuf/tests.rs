@@ -304,7 +304,7 @@ fn packed_numbers_are_read() {
 }
 
 #[test]
-fn bytes_that_are_no_message_are_refused() {
+fn malformed_messages_are_rejected() {
     let pod = |raw: &[u8]| decode("io.k8s.api.core.v1.Pod", &body("v1", "Pod", raw));
     assert_eq!(Envelope::open(b"{}"), Err(ProtobufError::NoPrefix));
     assert_eq!(pod(b"\x0a\x05"), Err(ProtobufError::UnexpectedEnd));
@@ -327,7 +327,7 @@ fn bytes_that_are_no_message_are_refused() {
 }
 
 #[test]
-fn nesting_is_bounded() {
+fn nesting_is_limited() {
     let mut field = crate::schema::Field::new("a", Shape::Object(TypeId(0)));
     field.proto_number = 1;
     let schema = Schema::new(vec![crate::schema::Type {
@@ -348,14 +348,14 @@ fn nesting_is_bounded() {
 
 proptest::proptest! {
     #[test]
-    fn no_bytes_make_it_panic(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..300)) {
+    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..300)) {
         let _ = decode("io.k8s.api.core.v1.Pod", &body("v1", "Pod", &bytes));
         let _ = decode("io.k8s.api.core.v1.Pod", &[&PREFIX[..], &bytes].concat());
         let _ = decode("io.k8s.api.core.v1.Pod", &bytes);
     }
 
     #[test]
-    fn no_broken_message_makes_it_panic(at in 0_usize..200, byte in proptest::num::u8::ANY) {
+    fn corrupt_messages_never_panic(at in 0_usize..200, byte in proptest::num::u8::ANY) {
         let schema = Schema::builtin();
         let id = schema.find("io.k8s.api.core.v1.Pod").unwrap();
         let pod = json!({"metadata": {"name": "p", "labels": {"a": "b"}, "creationTimestamp": "2026-11-22T10:31:34Z"},

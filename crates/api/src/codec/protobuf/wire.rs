@@ -26,7 +26,7 @@ impl<'a> Payload<'a> {
         }
     }
 
-    fn wrong(&self, field: &str) -> ProtobufError {
+    fn wrong_type_error(&self, field: &str) -> ProtobufError {
         ProtobufError::WrongWireType {
             found: self.wire_type(),
             field: field.to_owned(),
@@ -37,7 +37,7 @@ impl<'a> Payload<'a> {
         if let Self::Varint(number) = self {
             Ok(*number)
         } else {
-            Err(self.wrong(field))
+            Err(self.wrong_type_error(field))
         }
     }
 
@@ -45,7 +45,7 @@ impl<'a> Payload<'a> {
         if let Self::Fixed64(bits) = self {
             Ok(f64::from_bits(*bits))
         } else {
-            Err(self.wrong(field))
+            Err(self.wrong_type_error(field))
         }
     }
 
@@ -53,7 +53,7 @@ impl<'a> Payload<'a> {
         if let Self::Bytes(bytes) = self {
             Ok(bytes)
         } else {
-            Err(self.wrong(field))
+            Err(self.wrong_type_error(field))
         }
     }
 

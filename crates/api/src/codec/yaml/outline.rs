@@ -79,9 +79,9 @@ impl Outline {
             // A key may contain dots, so prefer the longest match.
             let keyed = self.children.iter().filter(|child| !child.key.is_empty());
             let rests = keyed.filter_map(|child| Some((child, path.strip_prefix(&*child.key)?)));
-            let whole =
+            let matching =
                 rests.filter(|(_, rest)| rest.is_empty() || rest.starts_with(['.', '[', ':']));
-            return whole.max_by_key(|(child, _)| child.key.len());
+            return matching.max_by_key(|(child, _)| child.key.len());
         };
         let (inner, rest) = bracketed.split_once(']')?;
         let child = match inner.parse::<usize>() {
@@ -98,13 +98,13 @@ impl Outline {
     fn has_keys(&self, keys: &str) -> bool {
         keys.split(',')
             .filter_map(|pair| pair.split_once('='))
-            .all(|(key, wanted)| {
+            .all(|(key, expected)| {
                 let found = if key.is_empty() {
                     Some(self)
                 } else {
                     self.children.iter().find(|child| child.key == key)
                 };
-                found.is_none_or(|found| found.text == wanted.trim_matches('"'))
+                found.is_none_or(|found| found.text == expected.trim_matches('"'))
             })
     }
 }

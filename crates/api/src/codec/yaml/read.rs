@@ -148,8 +148,8 @@ pub(super) fn yaml(
                     },
                 });
             }
-            Err(Fault::Content(error)) => return Err(error),
-            Err(Fault::Syntax(error)) => error,
+            Err(ReadError::Content(error)) => return Err(error),
+            Err(ReadError::Syntax(error)) => error,
         };
         let Some((left, repaired)) = budget
             .repair_bytes_left
@@ -202,18 +202,18 @@ pub(super) fn position(origin: Position, marker: &Marker) -> Position {
     })
 }
 
-enum Fault {
+enum ReadError {
     Syntax(ScanError),
     Content(YamlError),
 }
 
-impl From<YamlError> for Fault {
+impl From<YamlError> for ReadError {
     fn from(error: YamlError) -> Self {
         Self::Content(error)
     }
 }
 
-fn fault<T>(at: Position, message: impl Into<String>) -> Result<T, Fault> {
+fn read_error<T>(at: Position, message: impl Into<String>) -> Result<T, ReadError> {
     Err(YamlError::new(at, message).into())
 }
 
@@ -236,12 +236,12 @@ struct Reader<'a> {
 type Placed<'a> = (Event<'a>, Position);
 
 impl<'a> Reader<'a> {
-    fn event(&mut self) -> Result<Placed<'a>, Fault> {
+    fn event(&mut self) -> Result<Placed<'a>, ReadError> {
         let next = self
             .parser
             .next_event()
             .transpose()
-            .map_err(Fault::Syntax)?;
+            .map_err(ReadError::Syntax)?;
         Ok(
             next.map_or((Event::StreamEnd, self.origin), |(event, span)| {
                 (event, position(self.origin, &span.start))
@@ -249,34 +249,33 @@ impl<'a> Reader<'a> {
         )
     }
 
-    fn document(&mut self) -> Result<(Value, Position), Fault> {
+    fn document(&mut self) -> Result<(Value, Position), ReadError> {
         let mut found = (Value::Null, self.origin);
         loop {
             match self.event()? {
                 (Event::StreamEnd, _) => return Ok(found),
                 (event, _) if !event.is_node() => {}
-                (event, at) if found.0.is_null() => found = (self.node((event, at), 1)?, at),
+                (event, at) if found.0.is_null() => found = (self.node(event, at, 1)?, at),
                 // kubectl silently drops such a document, so report it rather than lose it.
-                (_, at) => return fault(at, "a document behind `...` needs a line `---`"),
+                (_, at) => return read_error(at, "a document after `...` must start with `---`"),
             }
         }
     }
 
-    fn node(&mut self, (event, at): Placed<'a>, depth: usize) -> Result<Value, Fault> {
-        let too_deep = || fault(at, format!("the document has more than {DEPTH_MAX} levels"));
+    fn node(&mut self, event: Event<'a>, at: Position, depth: usize) -> Result<Value, ReadError> {
+        let too_deep = || read_error(at, format!("the document has more than {DEPTH_MAX} levels"));
         let before = self.budget;
         let anchor = event.anchor_id();
         self.budget
             .spend(1, event.scalar().map_or(0, |(text, _)| text.len()), at)?;
         let value = match event {
-            Event::Scalar(text, style, _, tag) => {
-                scalar::value(text, style, tag.as_deref()).map_err(|why| YamlError::new(at, why))?
-            }
+            Event::Scalar(text, style, _, tag) => scalar::value(text, style, tag.as_deref())
+                .map_err(|error| YamlError::new(at, error.to_string()))?,
             Event::Alias(id) => {
                 // Anchors are registered once their value is complete, so a missing one is still
                 // being read.
                 let Some(anchored) = self.anchors.get(&id) else {
-                    return fault(at, "an anchor contains itself");
+                    return read_error(at, "an anchor contains itself");
                 };
                 // Charge for the copy before making it. This stops "billion laughs" inputs.
                 self.budget.spend(anchored.nodes, anchored.bytes, at)?;
@@ -291,12 +290,12 @@ impl<'a> Reader<'a> {
                 loop {
                     match self.event()? {
                         (Event::SequenceEnd, _) => break Value::Array(items),
-                        item => items.push(self.node(item, depth + 1)?),
+                        (item, at) => items.push(self.node(item, at, depth + 1)?),
                     }
                 }
             }
             Event::MappingStart(..) => Value::Object(self.mapping(depth)?),
-            _ => return fault(at, "a value is missing"),
+            _ => return read_error(at, "a value is missing"),
         };
         if let Some(id) = anchor {
             let nodes = self.budget.nodes - before.nodes;
@@ -315,7 +314,7 @@ impl<'a> Reader<'a> {
         Ok(value)
     }
 
-    fn mapping(&mut self, depth: usize) -> Result<Map<String, Value>, Fault> {
+    fn mapping(&mut self, depth: usize) -> Result<Map<String, Value>, ReadError> {
         let mut map = Map::new();
         let mut merged = BTreeSet::new();
         loop {
@@ -324,13 +323,13 @@ impl<'a> Reader<'a> {
                 return Ok(map);
             }
             let is_merge = event.scalar() == Some(("<<", ScalarStyle::Plain));
-            let key = match self.node((event, at), depth + 1)? {
+            let key = match self.node(event, at, depth + 1)? {
                 Value::String(text) => text,
                 key @ (Value::Bool(_) | Value::Number(_)) => key.to_string(),
-                _ => return fault(at, "a key must be a text, a number or a boolean"),
+                _ => return read_error(at, "a key must be a string, a number or a boolean"),
             };
-            let next = self.event()?;
-            let value = self.node(next, depth + 1)?;
+            let (next, next_at) = self.event()?;
+            let value = self.node(next, next_at, depth + 1)?;
             if is_merge {
                 // As in kubectl, `<<` overrides the keys above it, and the first of several sources
                 // wins.
@@ -343,7 +342,7 @@ impl<'a> Reader<'a> {
                 .rev()
                 {
                     let Value::Object(source) = source else {
-                        return fault(at, "`<<` takes a mapping or a list of them");
+                        return read_error(at, "`<<` takes a mapping or a list of them");
                     };
                     merged.extend(source.keys().cloned());
                     map.extend(source);

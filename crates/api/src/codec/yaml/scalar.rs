@@ -7,12 +7,23 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 use serde_saphyr::granit_parser::{ScalarStyle, Tag};
 
-/// Returns the value of a scalar, or a message that says why it is invalid.
+/// A scalar that has no JSON value.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ScalarError {
+    #[error("the value is not valid base64")]
+    InvalidBase64,
+    #[error("JSON has no number {0}; put it in quotes")]
+    NotFinite(String),
+    #[error("the value is not a valid !!{tag}")]
+    TagMismatch { tag: String },
+}
+
+/// Returns the value of a scalar.
 pub(super) fn value(
     text: Cow<'_, str>,
     style: ScalarStyle,
     tag: Option<&Tag>,
-) -> Result<Value, String> {
+) -> Result<Value, ScalarError> {
     let name = tag.map(|tag| {
         tag.suffix_in_namespace("tag:yaml.org,2002:")
             .unwrap_or_default()
@@ -26,19 +37,21 @@ pub(super) fn value(
         Some("binary") => {
             let bytes = STANDARD
                 .decode(text.replace(['\r', '\n'], ""))
-                .map_err(|_| "the value is not valid base64")?;
+                .map_err(|_| ScalarError::InvalidBase64)?;
             return Ok(String::from_utf8_lossy(&bytes).into());
         }
         _ => return Ok(text.into()),
     };
     if is_not_finite(&text) {
-        return Err(format!("JSON has no number {text}; put it in quotes"));
+        return Err(ScalarError::NotFinite(text.into_owned()));
     }
     let value = plain(&text).unwrap_or_else(|| text.into());
     if fits(&value) {
         Ok(value)
     } else {
-        Err(format!("the value is no !!{}", name.unwrap_or_default()))
+        Err(ScalarError::TagMismatch {
+            tag: name.unwrap_or_default().into(),
+        })
     }
 }
 

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn scalars_mean_what_kubectl_takes_them_for() {
+fn scalars_are_parsed_like_kubectl() {
     let text = "mode: 0644\nport: 80\non: yes\nquoted: \"yes\"\nratio: 0.5\nnothing: null\nempty:\ntext: 1.2.3\nmulti: |\n  a\n  b\nhex: 0x1F\n";
     assert_eq!(
         parse(text.as_bytes()).unwrap(),
@@ -37,7 +37,7 @@ fn anchors_and_merge_keys_are_resolved() {
 }
 
 #[test]
-fn an_error_is_one_line_with_its_place() {
+fn an_error_is_one_line_with_its_position() {
     for text in [
         "kind: Pod\nspec:\n  - a\n b: 1\n",
         "a: [1, 2\n",
@@ -73,13 +73,13 @@ fn an_alias_bomb_is_refused() {
     for level in 1..12 {
         let item = format!("*a{}", level - 1);
         let items = [item.as_str(); 10].join(", ");
-        writeln!(text, "a{level}: &a{level} [{items}]").expect("a text is written to memory");
+        writeln!(text, "a{level}: &a{level} [{items}]").expect("writing to memory cannot fail");
     }
     assert!(parse(text.as_bytes()).is_err());
 }
 
 #[test]
-fn nesting_is_bounded_with_and_without_aliases() {
+fn nesting_is_limited_with_and_without_aliases() {
     let nested =
         |levels: usize, inner: &str| format!("{}{inner}{}", "[".repeat(levels), "]".repeat(levels));
     assert!(parse(nested(100, "x").as_bytes()).is_ok());
@@ -99,7 +99,7 @@ fn nesting_is_bounded_with_and_without_aliases() {
 }
 
 #[test]
-fn sizes_and_counts_are_bounded() {
+fn sizes_and_counts_are_limited() {
     let refusal = |text: String| documents(text.as_bytes()).unwrap_err().problem.to_string();
     assert_eq!(
         refusal("---\n".repeat(DOCUMENTS_MAX + 1)),
@@ -125,7 +125,7 @@ fn sizes_and_counts_are_bounded() {
 }
 
 #[test]
-fn long_comments_many_aliases_many_documents_and_a_lone_dash_are_taken() {
+fn long_comments_many_aliases_many_documents_and_a_lone_dash_are_accepted() {
     let commented = format!("containers:\n{}- name: b\n", "# - name: a\n".repeat(200));
     assert_eq!(
         parse(commented.as_bytes()).unwrap(),
@@ -168,7 +168,7 @@ fn a_sequence_of_json_objects_and_utf_16_are_manifests() {
 }
 
 #[test]
-fn a_mistake_and_a_repeated_key_have_their_places() {
+fn errors_and_duplicate_keys_have_positions() {
     let error = documents(b"# head\n---\na: 1\n---\n---\nb:\n  c: *d\n").unwrap_err();
     assert_eq!((error.document, error.line, error.column), (2, 7, 6));
     let read = documents(b"a: 1\n---\nb: 1\nb: 2\n").unwrap();
@@ -208,7 +208,7 @@ fn a_path_of_the_api_server_leads_to_its_field() {
 }
 
 #[test]
-fn what_is_written_reads_back() {
+fn values_round_trip() {
     for value in [
         json!({"a": "yes", "b": "0644", "c": "1e3", "d": "null", "e": "", "f": " x ", "g": "a: b", "h": "#c", "i": "- x", "j": "multi\nline\n", "k": "0x1f", "l": "~"}),
         json!({"list": [], "map": {}, "nested": [[1], {"a": [null, true]}], "n": -1, "f": 1.5}),
@@ -222,14 +222,14 @@ fn what_is_written_reads_back() {
 
 proptest::proptest! {
     #[test]
-    fn any_text_written_reads_back(key in ".{0,12}", text in ".{0,40}") {
+    fn arbitrary_strings_round_trip(key in ".{0,12}", text in ".{0,40}") {
         let value = json!({key: {"a": text}});
         let written = to_string(&value);
         proptest::prop_assert_eq!(parse(written.as_bytes()), Ok(value), "{}", written);
     }
 
     #[test]
-    fn no_bytes_make_it_panic(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..200)) {
+    fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(proptest::num::u8::ANY, 0..200)) {
         let _ = parse_documents(&bytes);
     }
 }

@@ -9,18 +9,18 @@ use super::scalar;
 /// Writes a value as one YAML document.
 pub fn to_string(value: &Value) -> String {
     // Every JSON value can be represented in YAML, and writing to memory cannot fail.
-    serde_saphyr::to_string(&Written(value)).expect("a JSON value is written as YAML")
+    serde_saphyr::to_string(&KubectlSafe(value)).expect("a JSON value is written as YAML")
 }
 
-struct Written<'a>(&'a Value);
+struct KubectlSafe<'a>(&'a Value);
 
-impl Serialize for Written<'_> {
+impl Serialize for KubectlSafe<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self.0 {
             Value::String(text) if is_misread(text) => DoubleQuoted(text).serialize(serializer),
-            Value::Array(items) => serializer.collect_seq(items.iter().map(Written)),
+            Value::Array(items) => serializer.collect_seq(items.iter().map(KubectlSafe)),
             Value::Object(map) => {
-                serializer.collect_map(map.iter().map(|(key, value)| (key, Written(value))))
+                serializer.collect_map(map.iter().map(|(key, value)| (key, KubectlSafe(value))))
             }
             other => other.serialize(serializer),
         }

@@ -42,9 +42,9 @@ fn scalars(object: &Value, fields: &[(u64, &str)]) -> Vec<u8> {
         for value in list(&object[name]).iter().chain([&object[name]]) {
             if let Some(text) = value.as_str() {
                 nest(&[*number], text.as_bytes(), &mut out);
-            } else if let Some(whole) = value.as_u64().or(value.as_bool().map(u64::from)) {
+            } else if let Some(integer) = value.as_u64().or(value.as_bool().map(u64::from)) {
                 varint(number << 3, &mut out);
-                varint(whole, &mut out);
+                varint(integer, &mut out);
             }
         }
     }

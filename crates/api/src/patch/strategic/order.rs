@@ -7,7 +7,7 @@ use super::{PATCH, key_of};
 use crate::patch::{PatchError, go_print};
 
 /// Whether two lists hold maps rather than scalars. Returns `None` if both are empty.
-pub(super) fn hold_maps(left: &[Value], right: &[Value]) -> Result<Option<bool>, PatchError> {
+pub(super) fn contain_maps(left: &[Value], right: &[Value]) -> Result<Option<bool>, PatchError> {
     let Some(first) = left.first().or(right.first()) else {
         return Ok(None);
     };
@@ -31,19 +31,19 @@ pub(super) fn hold_maps(left: &[Value], right: &[Value]) -> Result<Option<bool>,
     Ok(Some(first.is_object()))
 }
 
-/// Sorts merged items. Items listed in `wanted` follow its order, and the others follow the order
+/// Sorts merged items. Items listed in `desired` follow its order, and the others follow the order
 /// of `before`.
 ///
 /// An unlisted item precedes a listed one only if it did so in `before`. Otherwise, the listed item
 /// comes first. `key` is the merge key, or empty for scalars.
-pub(super) fn arrange(
+pub(super) fn order_items(
     merged: Vec<Value>,
-    wanted: &[Value],
+    desired: &[Value],
     before: &[Value],
     key: &str,
 ) -> Result<Vec<Value>, PatchError> {
     if !key.is_empty() {
-        for item in merged.iter().chain(wanted).chain(before) {
+        for item in merged.iter().chain(desired).chain(before) {
             key_of(item, key)?;
         }
     }
@@ -58,7 +58,7 @@ pub(super) fn arrange(
     let mut others = Vec::new();
     for item in merged {
         let old = position(before, &item);
-        match position(wanted, &item) {
+        match position(desired, &item) {
             Some(index) => named.push((index, old, item)),
             None => others.push((old, item)),
         }
@@ -80,12 +80,12 @@ pub(super) fn arrange(
 }
 
 /// Checks that `$setElementOrder` lists all of a patch's items, in the same order.
-pub(super) fn check(patch: &[Value], wanted: &[Value], key: &str) -> Result<(), PatchError> {
-    if patch.is_empty() || wanted.is_empty() {
+pub(super) fn check(patch: &[Value], desired: &[Value], key: &str) -> Result<(), PatchError> {
+    if patch.is_empty() || desired.is_empty() {
         return Ok(());
     }
     // One iterator serves all items, so each search resumes after the previous match.
-    let mut rest = wanted.iter();
+    let mut rest = desired.iter();
     for item in patch.iter().filter(|item| item.get(PATCH).is_none()) {
         if !key.is_empty() {
             key_of(item, key)?;
@@ -94,7 +94,7 @@ pub(super) fn check(patch: &[Value], wanted: &[Value], key: &str) -> Result<(), 
             let print = |list: &[Value]| go_print(&Value::Array(list.to_vec()));
             return Err(PatchError::Order {
                 list: print(patch),
-                order: print(wanted),
+                order: print(desired),
             });
         }
     }

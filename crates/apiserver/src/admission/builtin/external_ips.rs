@@ -34,15 +34,15 @@ pub(super) fn admit(
     let spec = &object["spec"];
     let before = &old["spec"];
     let addresses = items(spec, "externalIPs");
-    let gains_address = gains(addresses, items(before, "externalIPs"), |a, b| a == b);
+    let gains_address = has_new_item(addresses, items(before, "externalIPs"), |a, b| a == b);
     let is_same_port =
         |a: &Value, b: &Value| a["port"] == b["port"] && a["protocol"] == b["protocol"];
     // A new port on an existing external address captures new traffic, just as a new address does.
-    let gains_port =
-        !addresses.is_empty() && gains(items(spec, "ports"), items(before, "ports"), is_same_port);
+    let gains_port = !addresses.is_empty()
+        && has_new_item(items(spec, "ports"), items(before, "ports"), is_same_port);
     let [balanced, balanced_before] =
         [object, old].map(|service| items(&service["status"]["loadBalancer"], "ingress"));
-    let gains_balanced = gains(balanced, balanced_before, |a, b| a["ip"] == b["ip"]);
+    let gains_balanced = has_new_item(balanced, balanced_before, |a, b| a["ip"] == b["ip"]);
 
     let denied = |what: &str| {
         format!(
@@ -51,7 +51,7 @@ pub(super) fn admit(
         )
     };
     let is_permitted = || context.may_cluster_wide(&["create"], PERMISSION);
-    let why = if gains_address && context.view.settings().deny_service_external_ips {
+    let message = if gains_address && context.view.settings().deny_service_external_ips {
         "Use of external IPs is denied by admission control".to_owned()
     } else if (gains_address || gains_port) && !is_permitted() {
         denied("spec.externalIPs, or ports at them")
@@ -67,12 +67,16 @@ pub(super) fn admit(
     Err(Status::forbidden(
         &context.resource.group_resource,
         name,
-        why,
+        message,
     ))
 }
 
 /// Whether `list` contains an item that `before` does not.
-fn gains(list: &[Value], before: &[Value], is_same: impl Fn(&Value, &Value) -> bool) -> bool {
+fn has_new_item(
+    list: &[Value],
+    before: &[Value],
+    is_same: impl Fn(&Value, &Value) -> bool,
+) -> bool {
     list.iter()
         .any(|item| !before.iter().any(|old| is_same(item, old)))
 }

@@ -139,7 +139,7 @@ fn violations(item: &Value, resources: &Value) -> Vec<String> {
     for (name, bound) in entries(item, "maxLimitRequestRatio").filter(|_| kind != CLAIM) {
         let amount = |word: &str| Quantity::of(stated(word, name)).unwrap_or_default().nanos();
         let ratio = amount("limit") as f64 / amount("request") as f64;
-        let why = match ["request", "limit"]
+        let message = match ["request", "limit"]
             .into_iter()
             .find(|word| amount(word) == 0)
         {
@@ -150,7 +150,7 @@ fn violations(item: &Value, resources: &Value) -> Vec<String> {
             None => continue,
         };
         found.push(format!(
-            "{name} max limit to request ratio per {kind} is {}, but {why}",
+            "{name} max limit to request ratio per {kind} is {}, but {message}",
             bound.as_str().unwrap_or_default()
         ));
     }

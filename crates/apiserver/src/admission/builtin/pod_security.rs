@@ -83,10 +83,10 @@ pub(super) fn admit(
         return Ok(());
     };
     let default = default_level(context, &context.path.namespace);
-    let (policy, wrong) = Policy::of(default, |label| {
+    let (policy, errors) = Policy::of(default, |label| {
         namespace.metadata().labels.get(label).map(String::as_str)
     });
-    if wrong.is_empty() && policy.asks_nothing(is_pod) {
+    if errors.is_empty() && policy.is_unrestricted(is_pod) {
         if is_pod {
             context
                 .annotations
@@ -99,10 +99,10 @@ pub(super) fn admit(
     if is_pod && old.is_some_and(|old| !changes_images(&object["spec"], &old["spec"])) {
         return Ok(());
     }
-    if !wrong.is_empty() {
+    if !errors.is_empty() {
         context.annotations.push((
             ERROR.into(),
-            format!("Failed to parse policy: {}", Cause::join(&wrong)),
+            format!("Failed to parse policy: {}", Cause::join(&errors)),
         ));
     }
     let pod = Pod::of(template);
@@ -125,7 +125,7 @@ pub(super) fn admit(
     if is_pod {
         let found = checks::violations(policy.enforce, &pod);
         if !found.is_empty() {
-            let why = format!(
+            let message = format!(
                 "violates PodSecurity \"{}\": {}",
                 policy.enforce,
                 checks::details(&found)
@@ -134,7 +134,7 @@ pub(super) fn admit(
             return Err(Status::forbidden(
                 &context.resource.group_resource,
                 name,
-                why,
+                message,
             ));
         }
     }
@@ -189,7 +189,7 @@ fn admit_namespace(
             object["metadata"]["labels"][label].as_str()
         })
     };
-    let (policy, wrong) = of(object);
+    let (policy, errors) = of(object);
     let before = old.map(of);
     // This check comes before the early return for subresources, because they can change labels
     // too.
@@ -199,23 +199,23 @@ fn admit_namespace(
         && !context.may_cluster_wide(&["update", "patch"], &context.path.subresource)
     {
         let user = &context.request.user.name;
-        let wanted = policy.enforce;
-        let why = format!(
-            "User {user:?} cannot lower PodSecurity from \"{enforce}\" to \"{wanted}\": \
+        let requested = policy.enforce;
+        let message = format!(
+            "User {user:?} cannot lower PodSecurity from \"{enforce}\" to \"{requested}\": \
              that needs a ClusterRoleBinding to a role that may update namespaces"
         );
         return Err(Status::forbidden(
             &context.resource.group_resource,
             name,
-            why,
+            message,
         ));
     }
     if !context.path.subresource.is_empty() {
         return Ok(());
     }
     // Labels that were already invalid may stay unchanged.
-    if !wrong.is_empty() && before.as_ref().is_none_or(|(_, before)| *before != wrong) {
-        return Err(error::invalid(context.resource, name, wrong));
+    if !errors.is_empty() && before.as_ref().is_none_or(|(_, before)| *before != errors) {
+        return Err(error::invalid(context.resource, name, errors));
     }
     let Some((before, _)) = before else {
         return Ok(());

@@ -36,7 +36,7 @@ pub(super) fn charges(
     let usage = Usage::of(resource, object);
     let before = old.map(|old| Usage::of(resource, old));
     let forbidden =
-        |why: String| Status::forbidden(resource, text(&object["metadata"], "name"), why);
+        |message: String| Status::forbidden(resource, text(&object["metadata"], "name"), message);
     for stored in view.list(&RESOURCE_QUOTAS, namespace) {
         let Some(quota) = view
             .decode::<Quota>(stored)
@@ -52,16 +52,16 @@ pub(super) fn charges(
         let status = &value["status"];
         let names = names.iter().filter(|name| !status["hard"][name].is_null());
         // Only new pods must specify every limited amount. An existing pod may predate the quota.
-        let unstated: Vec<_> = names
+        let unspecified: Vec<_> = names
             .clone()
             .filter(|_| old.is_none())
-            .filter_map(|name| unstated(&object["spec"], name))
+            .filter_map(|name| unspecified(&object["spec"], name))
             .collect();
-        if !unstated.is_empty() {
+        if !unspecified.is_empty() {
             return Err(forbidden(format!(
                 "failed quota: {}: must specify {}",
                 key.name,
-                unstated.join("; ")
+                unspecified.join("; ")
             )));
         }
         // If the quota did not cover the old object, the update is charged in full.
@@ -76,7 +76,8 @@ pub(super) fn charges(
         };
         let amounts: Vec<_> = names.filter_map(growth).collect();
         // This check uses the current view. The store repeats it when it applies the charge.
-        check_room(&key.name, status, &amounts).map_err(forbidden)?;
+        check_capacity(&key.name, status, &amounts)
+            .map_err(|error| forbidden(error.to_string()))?;
         if !amounts.is_empty() {
             let amounts = amounts
                 .into_iter()
@@ -93,7 +94,7 @@ pub(super) fn charges(
 
 /// Names the containers that would evade a CPU or memory quota by specifying no amount, as in
 /// `limits.cpu for: a,b`.
-fn unstated(spec: &Value, name: &str) -> Option<String> {
+fn unspecified(spec: &Value, name: &str) -> Option<String> {
     let (list, resource) = name.split_once('.').unwrap_or(("requests", name));
     let states =
         |owner: &Value| entries(&owner["resources"], list).any(|(stated, _)| stated == resource);
@@ -111,15 +112,34 @@ fn unstated(spec: &Value, name: &str) -> Option<String> {
     (!names.is_empty()).then(|| format!("{name} for: {}", names.join(",")))
 }
 
-fn check_room(quota: &str, status: &Value, amounts: &[(String, Quantity)]) -> Result<(), String> {
+/// The reason why a ResourceQuota rejects a charge.
+#[derive(Debug, thiserror::Error)]
+enum ChargeError {
+    #[error("status unknown for quota: {quota}, resources: {resource}")]
+    StatusUnknown { quota: String, resource: String },
+    #[error("exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}")]
+    Exceeded {
+        quota: String,
+        requested: String,
+        used: String,
+        limited: String,
+    },
+}
+
+fn check_capacity(
+    quota: &str,
+    status: &Value,
+    amounts: &[(String, Quantity)],
+) -> Result<(), ChargeError> {
     let mut exceeded = Vec::new();
     for (name, amount) in amounts {
         let hard = &status["hard"][name];
         let Some((used, limit)) = Quantity::of(&status["used"][name]).zip(Quantity::of(hard))
         else {
-            return Err(format!(
-                "status unknown for quota: {quota}, resources: {name}"
-            ));
+            return Err(ChargeError::StatusUnknown {
+                quota: quota.to_owned(),
+                resource: name.clone(),
+            });
         };
         if used.plus(*amount) > limit {
             exceeded.push(
@@ -138,7 +158,10 @@ fn check_room(quota: &str, status: &Value, amounts: &[(String, Quantity)]) -> Re
             .collect::<Vec<_>>()
             .join(",")
     });
-    Err(format!(
-        "exceeded quota: {quota}, requested: {requested}, used: {used}, limited: {limited}"
-    ))
+    Err(ChargeError::Exceeded {
+        quota: quota.to_owned(),
+        requested,
+        used,
+        limited,
+    })
 }

@@ -18,12 +18,13 @@ pub(super) fn admit(
     new: &Value,
     old: Option<&Value>,
 ) -> Result<(), Status> {
-    let (new, old) = (&new["spec"], &old.unwrap_or(new)["spec"]);
+    let old = &old.unwrap_or(new)["spec"];
+    let new = &new["spec"];
     if context.path.subresource != "resize" || text(new, "nodeName").is_empty() || new == old {
         return Ok(());
     }
     let name = text(new, "nodeName");
-    let forbidden = |why: String| Status::forbidden(&PODS, &context.path.name, why);
+    let forbidden = |message: String| Status::forbidden(&PODS, &context.path.name, message);
     let node = context
         .view
         .typed::<Value>(&ObjectKey::new(NODES, "", name));

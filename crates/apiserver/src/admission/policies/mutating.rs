@@ -8,7 +8,9 @@ use coracle_api::{DEPTH_MAX, Reason, Status, apply, canonical_json, is_deeper_th
 use coracle_cel::{Activation, Arena, BUDGET, Env};
 use serde_json::Value;
 
-use super::{Binding, Expression, INVOCATION_COST, Match, Misconfigured, Pass, denial, params};
+use super::{
+    Binding, EvalError, Expression, INVOCATION_COST, Match, Misconfigured, Pass, denial, params,
+};
 use crate::admission::{Attributes, Operation, Reinvocation};
 use crate::context::Context;
 
@@ -63,10 +65,10 @@ pub(in crate::admission) fn mutate(
     {
         let params = found.params.as_ref().map_err(|problem| {
             let message = match problem {
-                Misconfigured::Policy(why) => {
-                    format!("policy {:?} denied request: {why}", binding.policy)
+                Misconfigured::Policy(detail) => {
+                    format!("policy {:?} denied request: {detail}", binding.policy)
                 }
-                Misconfigured::Binding(why) => denied(binding, why),
+                Misconfigured::Binding(detail) => denied(binding, detail),
             };
             refusal(context, attributes, message, Reason::Forbidden)
         })?;
@@ -89,9 +91,9 @@ pub(in crate::admission) fn mutate(
     Ok(())
 }
 
-fn denied(binding: &Binding, why: &str) -> String {
+fn denied(binding: &Binding, detail: &str) -> String {
     format!(
-        "policy '{}' with binding '{}' denied request: {why}",
+        "policy '{}' with binding '{}' denied request: {detail}",
         binding.policy, binding.name
     )
 }
@@ -108,6 +110,23 @@ fn refusal(
     status.message = message;
     status.reason = Some(reason);
     status
+}
+
+/// The reason why a mutation failed. The failure policy decides whether it rejects the request.
+#[derive(Debug, thiserror::Error)]
+enum MutationError {
+    #[error(transparent)]
+    Eval(EvalError),
+    #[error("error applying patch: {0}")]
+    Apply(apply::MutationError),
+    #[error("the options of a connection accept only a JSON patch")]
+    JsonPatchRequired,
+    #[error("JSON Patch: {operation} operation does not apply to path {path}")]
+    OperationFailed { operation: String, path: Value },
+    #[error("JSON Patch: {0}")]
+    JsonPatch(patch::PatchError),
+    #[error("the mutated object is too large")]
+    TooLarge,
 }
 
 /// A policy with one binding and one parameter.
@@ -149,13 +168,13 @@ impl Invocation<'_> {
         &self,
         context: &Context<'_>,
         attributes: &Attributes,
-        result: Result<T, String>,
+        result: Result<T, impl std::fmt::Display>,
     ) -> Result<Option<T>, Status> {
         match result {
-            Err(why) if !self.found.policy.ignores_failures => Err(refusal(
+            Err(detail) if !self.found.policy.ignores_failures => Err(refusal(
                 context,
                 attributes,
-                denied(&self.found.binding, &why),
+                denied(&self.found.binding, &detail.to_string()),
                 Reason::Invalid,
             )),
             result => Ok(result.ok()),
@@ -187,12 +206,14 @@ impl Invocation<'_> {
             &Activation::new(&arena, &inputs, &policy.variables),
             &mut budget,
         );
-        let mutated = change.and_then(|change| match type_id {
-            _ if mutation.is_json_patch => json_patch(&versioned.object, &change),
-            Some(type_id) => apply::mutate(&schema, type_id, &versioned.object, &change)
-                .map_err(|why| format!("error applying patch: {why}")),
-            None => Err("the options of a connection take only a JSON patch".into()),
-        });
+        let mutated = change
+            .map_err(MutationError::Eval)
+            .and_then(|change| match type_id {
+                _ if mutation.is_json_patch => json_patch(&versioned.object, &change),
+                Some(type_id) => apply::mutate(&schema, type_id, &versioned.object, &change)
+                    .map_err(MutationError::Apply),
+                None => Err(MutationError::JsonPatchRequired),
+            });
         // The object's size counts toward the cost even if the mutation failed, since converting
         // and copying it is work too.
         let bytes = canonical_json(mutated.as_ref().unwrap_or(&versioned.object)).len();
@@ -203,7 +224,7 @@ impl Invocation<'_> {
             if fits {
                 Ok(object)
             } else {
-                Err("the mutated object is too large".into())
+                Err(MutationError::TooLarge)
             }
         });
         let mutated = self.unless_failed(context, attributes, mutated)?;
@@ -213,8 +234,11 @@ impl Invocation<'_> {
             .zip(type_id)
             .filter(|_| mutation.is_json_patch && context.custom.is_none())
         {
-            decode_value(&schema, type_id, object, Strictness::Strict).map_err(|why| {
-                Status::internal(format!("{why} (the patch of policy {:?})", binding.policy))
+            decode_value(&schema, type_id, object, Strictness::Strict).map_err(|detail| {
+                Status::internal(format!(
+                    "{detail} (the patch of policy {:?})",
+                    binding.policy
+                ))
             })?;
         }
         Ok(mutated)
@@ -222,15 +246,14 @@ impl Invocation<'_> {
 }
 
 /// Applies a JSON patch. A failed `test` operation skips the whole patch without an error.
-fn json_patch(object: &Value, operations: &Value) -> Result<Value, String> {
+fn json_patch(object: &Value, operations: &Value) -> Result<Value, MutationError> {
     match patch::json_patch_traced(object, operations) {
         Ok(patched) => Ok(patched),
         Err((_, Some(operation))) if operation["op"] == "test" => Ok(object.clone()),
-        Err((_, Some(operation))) => Err(format!(
-            "JSON Patch: {} operation does not apply to path {}",
-            text(operation, "op"),
-            operation["path"]
-        )),
-        Err((error, None)) => Err(format!("JSON Patch: {error}")),
+        Err((_, Some(operation))) => Err(MutationError::OperationFailed {
+            operation: text(operation, "op").to_owned(),
+            path: operation["path"].clone(),
+        }),
+        Err((error, None)) => Err(MutationError::JsonPatch(error)),
     }
 }

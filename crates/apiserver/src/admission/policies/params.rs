@@ -19,18 +19,18 @@ pub(super) fn collect(
     reference: &Value,
     namespace: &str,
 ) -> Result<Vec<Option<Arc<Object>>>, Misconfigured> {
-    let fail = |why: &str| {
+    let fail = |message: &str| {
         Err(Misconfigured::Binding(format!(
-            "failed to configure binding: {why}"
+            "failed to configure binding: {message}"
         )))
     };
     let resource = resource_of(context.registry, kind);
     if resource.is_none() && !kind.is_null() {
         let (group, version) = group_and_version(kind);
         let kind = text(kind, "kind");
-        let why = "failed to configure policy: failed to find resource referenced by paramKind";
+        let message = "failed to configure policy: failed to find resource referenced by paramKind";
         return Err(Misconfigured::Policy(format!(
-            "{why}: '{group}/{version}, Kind={kind}'"
+            "{message}: '{group}/{version}, Kind={kind}'"
         )));
     }
     let Some(resource) = resource.filter(|_| !reference.is_null()) else {

@@ -111,15 +111,15 @@ pub(in crate::admission) fn validate(
     } in &pass.matches
     {
         match params {
-            Err(Misconfigured::Policy(why)) => {
+            Err(Misconfigured::Policy(detail)) => {
                 let message = format!(
-                    "ValidatingAdmissionPolicy '{}' denied request: {why}",
+                    "ValidatingAdmissionPolicy '{}' denied request: {detail}",
                     binding.policy
                 );
                 denied = denied.or(Some((message, Reason::Invalid)));
             }
-            Err(Misconfigured::Binding(why)) => {
-                denied = denied.or(act(context, binding, Failure::error(None, why)));
+            Err(Misconfigured::Binding(detail)) => {
+                denied = denied.or(act(context, binding, Failure::error(None, detail)));
             }
             Ok(params) => {
                 let versioned = attributes.versioned(context, resource)?;
@@ -161,12 +161,13 @@ fn evaluate(
     variables: Admission<'_>,
     annotations: &mut Annotations,
 ) -> Result<Vec<Failure>, Status> {
-    let error =
-        |index, why: String| (!policy.ignores_failures).then(|| Failure::error(index, &why));
+    let error = |index, cause: &dyn std::fmt::Display| {
+        (!policy.ignores_failures).then(|| Failure::error(index, &cause.to_string()))
+    };
     match pass.conditions_hold(policy, variables)? {
         Ok(true) => {}
         Ok(false) => return Ok(Vec::new()),
-        Err(why) => return Ok(Vec::from_iter(error(Some(0), why))),
+        Err(cause) => return Ok(Vec::from_iter(error(Some(0), &cause))),
     }
     let arena = Arena::default();
     let inputs = variables.inputs();
@@ -182,7 +183,7 @@ fn evaluate(
                 message: validation.message(&activation, &mut budget),
                 reason: validation.reason,
             }),
-            Err(why) => error(Some(index), why),
+            Err(cause) => error(Some(index), &cause),
         });
     }
     for (key, expression) in &policy.annotations {
@@ -192,7 +193,7 @@ fn evaluate(
                 format!("{name}/{key}"),
                 value.as_str().unwrap_or_default().trim(),
             ),
-            Err(why) => failures.extend(error(None, why)),
+            Err(cause) => failures.extend(error(None, &cause)),
         }
     }
     pass.spend(2 * BUDGET - budget - annotations_budget)

@@ -10,7 +10,7 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use crate::admission::attributes::Versioned;
-use crate::extension::webhook::Reply;
+use crate::extension::webhook::{Reply, ReplyError};
 
 const V1: &str = "admission.k8s.io/v1";
 const KIND: &str = "AdmissionReview";
@@ -21,6 +21,49 @@ const NOTES_MAX: usize = 256;
 pub(super) enum Phase {
     Mutating,
     Validating,
+}
+
+/// The reason why a webhook call counts as failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReviewError {
+    #[error("failed to call webhook: {0}")]
+    Call(ReplyError),
+    #[error("received invalid webhook response: {0}")]
+    InvalidResponse(InvalidResponse),
+    #[error("received undecodable patch in webhook response: {0}")]
+    UndecodablePatch(UndecodablePatch),
+    #[error("unsupported patch type {0}")]
+    UnsupportedPatchType(Value),
+}
+
+/// A violation of the AdmissionReview protocol.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidResponse {
+    #[error("webhook response was absent")]
+    Absent,
+    #[error("expected response.uid={expected:?}, got {found:?}")]
+    WrongUid { expected: String, found: String },
+    #[error("expected webhook response of {V1}, Kind={KIND}, got {version}, Kind={kind}")]
+    WrongKind { version: String, kind: String },
+    #[error("webhook returned response.patch but not response.patchType")]
+    MissingPatchType,
+    #[error("webhook returned response.patchType but not response.patch")]
+    MissingPatch,
+    #[error("validating webhook may not return response.patch")]
+    UnexpectedPatch,
+    #[error("validating webhook may not return response.patchType")]
+    UnexpectedPatchType,
+}
+
+/// The reason why `response.patch` is not a JSON patch.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum UndecodablePatch {
+    #[error("{0}")]
+    Base64(base64::DecodeError),
+    #[error("{0}")]
+    Json(serde_json::Error),
+    #[error("a JSON patch must be a list of objects")]
+    NotAList,
 }
 
 /// Builds the request body of a webhook call.
@@ -42,13 +85,12 @@ pub(super) struct Verdict<'a> {
 
 impl<'a> Verdict<'a> {
     /// Parses a reply. An error counts as a failed call and is subject to the failure policy.
-    pub(super) fn read(reply: &'a Reply, version: &str, phase: Phase) -> Result<Self, String> {
+    pub(super) fn read(reply: &'a Reply, version: &str, phase: Phase) -> Result<Self, ReviewError> {
         let review = reply
             .body
             .as_ref()
-            .map_err(|why| format!("failed to call webhook: {why}"))?;
-        check(review, &reply.uid, version, phase)
-            .map_err(|why| format!("received invalid webhook response: {why}"))?;
+            .map_err(|error| ReviewError::Call(error.clone()))?;
+        check(review, &reply.uid, version, phase).map_err(ReviewError::InvalidResponse)?;
         let response = &review["response"];
         if phase == Phase::Validating || response["allowed"] != true || !has_patch(response) {
             return Ok(Self {
@@ -56,11 +98,11 @@ impl<'a> Verdict<'a> {
                 patch: None,
             });
         }
-        let operations = operations(&response["patch"]);
-        let operations = operations
-            .map_err(|why| format!("received undecodable patch in webhook response: {why}"))?;
+        let operations = operations(&response["patch"]).map_err(ReviewError::UndecodablePatch)?;
         if version == "v1" && !operations.is_empty() && response["patchType"] != "JSONPatch" {
-            return Err(format!("unsupported patch type {}", response["patchType"]));
+            return Err(ReviewError::UnsupportedPatchType(
+                response["patchType"].clone(),
+            ));
         }
         Ok(Self {
             response,
@@ -90,18 +132,18 @@ impl<'a> Verdict<'a> {
             return None;
         }
         let stated = &self.response["status"];
-        let why = [text(stated, "message"), text(stated, "reason")]
+        let reason = [text(stated, "message"), text(stated, "reason")]
             .into_iter()
-            .find(|why| !why.is_empty());
-        let why = why.map_or_else(
+            .find(|reason| !reason.is_empty());
+        let reason = reason.map_or_else(
             || " without explanation".to_owned(),
-            |why| format!(": {why}"),
+            |reason| format!(": {reason}"),
         );
         let code = stated["code"]
             .as_u64()
             .filter(|code| (400..1000).contains(code))
             .unwrap_or(400);
-        let message = format!("admission webhook {webhook:?} denied the request{why}");
+        let message = format!("admission webhook {webhook:?} denied the request{reason}");
         let status = Status::failure(
             code as u16,
             Reason::deserialize(&stated["reason"]).ok(),
@@ -120,52 +162,46 @@ fn has_patch(response: &Value) -> bool {
 
 /// Decodes a patch. Go accepts bytes as base64 or as a list of numbers, and kube-rs sends the
 /// latter.
-fn operations(patch: &Value) -> Result<Vec<Value>, String> {
+fn operations(patch: &Value) -> Result<Vec<Value>, UndecodablePatch> {
     let bytes = match patch {
         Value::String(text) => STANDARD
             .decode(text.replace(['\r', '\n'], ""))
-            .map_err(|error| error.to_string())?,
-        other => Vec::<u8>::deserialize(other).map_err(|error| error.to_string())?,
+            .map_err(UndecodablePatch::Base64)?,
+        other => Vec::<u8>::deserialize(other).map_err(UndecodablePatch::Json)?,
     };
-    match serde_json::from_slice(&bytes).map_err(|error| error.to_string())? {
+    match serde_json::from_slice(&bytes).map_err(UndecodablePatch::Json)? {
         Value::Null => Ok(Vec::new()),
         Value::Array(operations) if operations.iter().all(Value::is_object) => Ok(operations),
-        _ => Err("a JSON patch is a list of objects".into()),
+        _ => Err(UndecodablePatch::NotAList),
     }
 }
 
-fn check(review: &Value, uid: &str, version: &str, phase: Phase) -> Result<(), String> {
+fn check(review: &Value, uid: &str, version: &str, phase: Phase) -> Result<(), InvalidResponse> {
     let response = &review["response"];
     if !response.is_object() {
-        return Err("webhook response was absent".into());
+        return Err(InvalidResponse::Absent);
     }
     // v1beta1 never required the remaining checks.
     if version != "v1" {
         return Ok(());
     }
     if response["uid"] != uid {
-        return Err(format!(
-            "expected response.uid={uid:?}, got {:?}",
-            text(response, "uid")
-        ));
+        return Err(InvalidResponse::WrongUid {
+            expected: uid.to_owned(),
+            found: text(response, "uid").to_owned(),
+        });
     }
     if review["apiVersion"] != V1 || review["kind"] != KIND {
-        let version = review["apiVersion"].as_str().unwrap_or("/");
-        let kind = text(review, "kind");
-        return Err(format!(
-            "expected webhook response of {V1}, Kind={KIND}, got {version}, Kind={kind}"
-        ));
+        return Err(InvalidResponse::WrongKind {
+            version: review["apiVersion"].as_str().unwrap_or("/").to_owned(),
+            kind: text(review, "kind").to_owned(),
+        });
     }
-    let why = match (phase, has_patch(response), !response["patchType"].is_null()) {
-        (Phase::Mutating, true, false) => {
-            "webhook returned response.patch but not response.patchType"
-        }
-        (Phase::Mutating, false, true) => {
-            "webhook returned response.patchType but not response.patch"
-        }
-        (Phase::Validating, true, _) => "validating webhook may not return response.patch",
-        (Phase::Validating, _, true) => "validating webhook may not return response.patchType",
-        _ => return Ok(()),
-    };
-    Err(why.into())
+    match (phase, has_patch(response), !response["patchType"].is_null()) {
+        (Phase::Mutating, true, false) => Err(InvalidResponse::MissingPatchType),
+        (Phase::Mutating, false, true) => Err(InvalidResponse::MissingPatch),
+        (Phase::Validating, true, _) => Err(InvalidResponse::UnexpectedPatch),
+        (Phase::Validating, _, true) => Err(InvalidResponse::UnexpectedPatchType),
+        _ => Ok(()),
+    }
 }

@@ -41,7 +41,7 @@ impl Probe {
     /// How long the driver waits for the response.
     pub const TIMEOUT: Duration = Duration::from_secs(5);
     /// The maximum size of a response. A custom metrics adapter can list thousands of resources.
-    pub const ANSWER_BYTES_MAX: usize = 4 << 20;
+    pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
     /// The path of a server's OpenAPI index.
     pub const OPENAPI: &str = "/openapi/v3";
@@ -53,7 +53,17 @@ impl Probe {
 }
 
 /// The reason and the message of a condition.
-type Finding = (&'static str, String);
+#[derive(Clone, Debug)]
+struct Diagnosis {
+    reason: &'static str,
+    message: String,
+}
+
+impl Diagnosis {
+    fn new(reason: &'static str, message: String) -> Self {
+        Self { reason, message }
+    }
+}
 
 #[derive(Debug)]
 struct Watched {
@@ -63,7 +73,7 @@ struct Watched {
     due: Instant,
     backoff: Backoff,
     failures: u32,
-    finding: Option<Finding>,
+    diagnosis: Option<Diagnosis>,
 }
 
 /// The availability checks of one member.
@@ -105,17 +115,17 @@ impl Checker {
                     return write(
                         view,
                         &service,
-                        (LOCAL_REASON, LOCAL_MESSAGE.to_owned()),
+                        Diagnosis::new(LOCAL_REASON, LOCAL_MESSAGE.to_owned()),
                         now,
                     );
                 };
-                let finding = unreachable(view, &backend.endpoint).or_else(|| {
+                let diagnosis = unreachable(view, &backend.endpoint).or_else(|| {
                     let new = || Watched {
                         backend: backend.clone(),
                         due: now.mono,
                         backoff: BACKOFF,
                         failures: 0,
-                        finding: None,
+                        diagnosis: None,
                     };
                     // A changed backend starts from scratch, since earlier results say nothing
                     // about it.
@@ -129,9 +139,9 @@ impl Checker {
                         backend: backend.clone(),
                         path,
                     });
-                    watched.finding.clone()
+                    watched.diagnosis.clone()
                 });
-                write(view, &service, finding?, now)
+                write(view, &service, diagnosis?, now)
             });
         self.options
             .documents
@@ -154,7 +164,7 @@ impl Checker {
     }
 
     /// Records the outcome of a probe.
-    pub fn answered(&mut self, probe: &Probe, outcome: WebhookOutcome, now: Now) {
+    pub fn on_response(&mut self, probe: &Probe, outcome: WebhookOutcome, now: Now) {
         // Ignore the outcome if the backend changed while the probe was in flight.
         let Some(watched) = self
             .watched
@@ -168,33 +178,33 @@ impl Checker {
             probe.backend.endpoint.authority(),
             probe.path
         );
-        let why = match outcome {
+        let error = match outcome {
             Ok(response) if response.is_success() => {
                 self.options
                     .documents
                     .insert(&probe.name, &response.value());
-                watched.finding = Some(("Passed", "all checks passed".into()));
+                watched.diagnosis = Some(Diagnosis::new("Passed", "all checks passed".into()));
                 watched.failures = 0;
                 watched.backoff = BACKOFF;
                 watched.due = now.mono + PERIOD;
                 return;
             }
             Ok(response) => format!("bad status from {url}: {}", response.status),
-            Err(why) => format!("Get {url:?}: {why}"),
+            Err(error) => format!("Get {url:?}: {error}"),
         };
         watched.due = now.mono + watched.backoff.next_wait();
         watched.failures = watched.failures.saturating_add(1);
         if watched.failures >= FAILURES_MAX {
-            watched.finding = Some((
+            watched.diagnosis = Some(Diagnosis::new(
                 "FailedDiscoveryCheck",
-                format!("failing or missing response from {url}: {why}"),
+                format!("failing or missing response from {url}: {error}"),
             ));
         }
     }
 }
 
 /// Returns the reason why a Service cannot be reached, as far as the stored objects show.
-fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
+fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Diagnosis> {
     let Endpoint::Service {
         namespace,
         name,
@@ -205,7 +215,10 @@ fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
     };
     let named = format!("service/{name} in {namespace:?}");
     let Some(service) = view.typed::<Value>(&ObjectKey::new(SERVICES, namespace, name)) else {
-        return Some(("ServiceNotFound", format!("{named} is not present")));
+        return Some(Diagnosis::new(
+            "ServiceNotFound",
+            format!("{named} is not present"),
+        ));
     };
     // An ExternalName Service has no endpoints to check, so only a probe can tell.
     if service["spec"]["type"] == "ExternalName" {
@@ -215,7 +228,7 @@ fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
         .iter()
         .find(|found| found["port"] == *port)
     else {
-        return Some((
+        return Some(Diagnosis::new(
             "ServicePortError",
             format!("{named} is not listening on port {port}"),
         ));
@@ -225,7 +238,7 @@ fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
         slices.filter(|slice| slice.metadata().labels.get(SERVICE_NAME_LABEL) == Some(name));
     let slices: Vec<Arc<Value>> = slices.filter_map(|slice| view.decode(slice)).collect();
     if slices.is_empty() {
-        return Some((
+        return Some(Diagnosis::new(
             "EndpointsNotFound",
             format!("cannot find endpointslices for {named}"),
         ));
@@ -240,7 +253,7 @@ fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
                 .any(|endpoint| endpoint["conditions"]["ready"] != false)
     };
     let missing = || {
-        (
+        Diagnosis::new(
             "MissingEndpoints",
             format!("endpointslices for {named} have no addresses with port name {port:?}"),
         )
@@ -250,12 +263,8 @@ fn unreachable(view: &View, endpoint: &Endpoint) -> Option<Finding> {
 
 /// Returns the request that sets the `Available` condition, or `None` if it is up to date. Other
 /// conditions are preserved.
-fn write(
-    view: &View,
-    service: &ApiService,
-    (reason, message): Finding,
-    now: Now,
-) -> Option<Request> {
+fn write(view: &View, service: &ApiService, diagnosis: Diagnosis, now: Now) -> Option<Request> {
+    let Diagnosis { reason, message } = diagnosis;
     let old = &service.condition;
     let status = if matches!(reason, "Passed" | LOCAL_REASON) {
         "True"

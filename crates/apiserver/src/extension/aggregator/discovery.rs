@@ -2,12 +2,13 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use coracle_api::json::{items, push, text};
 use coracle_api::registry::version_priority;
 use coracle_api::{GroupVersion, Request, Response, Status, openapi};
 use coracle_store::View;
+use parking_lot::RwLock;
 use serde_json::{Value, json};
 
 use super::{ApiService, local};
@@ -32,13 +33,7 @@ pub(super) struct Document {
 
 impl Documents {
     fn change(&self, name: &str, change: impl FnOnce(&mut Document)) {
-        change(
-            self.0
-                .write()
-                .unwrap_or_else(PoisonError::into_inner)
-                .entry(name.to_owned())
-                .or_default(),
-        );
+        change(self.0.write().entry(name.to_owned()).or_default());
     }
 
     pub(super) fn insert(&self, name: &str, list: &Value) {
@@ -65,17 +60,14 @@ impl Documents {
     /// Returns the server's document, or `None` if the server is unavailable or has not yet
     /// responded to this member.
     pub(super) fn of(&self, service: &ApiService) -> Option<Document> {
-        let all = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.read();
         all.get(&service.name)
             .filter(|_| service.is_available())
             .cloned()
     }
 
     pub(super) fn retain(&self, keep: impl Fn(&str) -> bool) {
-        self.0
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .retain(|name, _| keep(name));
+        self.0.write().retain(|name, _| keep(name));
     }
 
     /// The APIVersionDiscovery of an APIService. Clients skip a stale one with a warning.
@@ -173,13 +165,13 @@ pub(crate) fn merged(
     request: &Request,
     own: &dyn Fn(&Request) -> Result<Response, Status>,
 ) -> Result<Response, Status> {
-    let asked = match request.path.trim_matches('/') {
+    let requested = match request.path.trim_matches('/') {
         "apis" => None,
         path => Some(path.strip_prefix("apis/").unwrap_or("/")),
     };
     let mut remote: BTreeMap<String, Vec<Arc<ApiService>>> = BTreeMap::new();
     for service in ApiService::all(view) {
-        if asked.is_none_or(|group| group == service.group) && service.serving().is_some() {
+        if requested.is_none_or(|group| group == service.group) && service.serving().is_some() {
             remote
                 .entry(service.group.clone())
                 .or_default()
@@ -190,7 +182,7 @@ pub(crate) fn merged(
         return own(request);
     }
     // A single group is extracted from the legacy format of the whole list.
-    let accept = request.accept.clone().filter(|_| asked.is_none());
+    let accept = request.accept.clone().filter(|_| requested.is_none());
     // The headers are dropped so that `own` cannot respond with 304. The ETag is checked below,
     // against the merged body.
     let mut response = own(&Request {
@@ -223,7 +215,7 @@ pub(crate) fn merged(
             group(name, take_list(&mut known["versions"]), services, documents),
         ));
     }
-    if asked.is_some() {
+    if requested.is_some() {
         list = groups.pop().unwrap_or_default().1;
         list["kind"] = "APIGroup".into();
         list["apiVersion"] = "v1".into();

@@ -175,7 +175,7 @@ impl Sweep {
     /// How long the driver waits for one response.
     pub const TIMEOUT: Duration = Duration::from_secs(30);
     /// The maximum size of a response, in bytes.
-    pub const ANSWER_BYTES_MAX: usize = 32 << 20;
+    pub const RESPONSE_BYTES_MAX: usize = 32 << 20;
     /// The minimum time between two sweeps.
     pub const PAUSE: Duration = Duration::from_secs(1);
     const PERIOD: Duration = Duration::from_secs(30);
@@ -196,7 +196,7 @@ impl Sweep {
         for service in services {
             let Some(document) = options.documents.of(&service) else {
                 failure = Some(format!(
-                    "APIService {:?} is not available; mend it or delete it",
+                    "APIService {:?} is not available; fix it or delete it",
                     service.name
                 ));
                 continue;
@@ -261,7 +261,7 @@ impl Sweep {
     }
 
     /// Returns the next request to send to this server, which forwards some of them, or `None` when
-    /// the sweep is done. The controller passes the response to [`Self::answered`].
+    /// the sweep is done. The controller passes the response to [`Self::on_response`].
     pub fn request(&mut self) -> Option<Request> {
         while self.tasks.is_empty() {
             (self.phase, self.tasks) = match self.phase {
@@ -285,7 +285,7 @@ impl Sweep {
     }
 
     /// Records the response to the last request. A failed request is repeated by the next sweep.
-    pub fn answered(&mut self, response: &Response) {
+    pub fn on_response(&mut self, response: &Response) {
         match self.tasks.pop() {
             Some(Task::List(collection, _)) => self.read_page(collection, response),
             Some(Task::Find(path, uid)) => {
@@ -448,7 +448,7 @@ impl Sweep {
     fn collect(&self, item: &Item) -> Option<Request> {
         let references = &item.metadata.owner_references;
         let is_deleted = item.metadata.deletion_timestamp.is_some();
-        let mut kept = Vec::new();
+        let mut retained = Vec::new();
         let mut is_orphan = false;
         // A reference is dropped if its owner is orphaning its dependents, is being deleted in the
         // foreground, or is confirmed gone.
@@ -456,25 +456,25 @@ impl Sweep {
             let stored = || waits(self.view.by_uid(&owner.uid)?.metadata());
             match self.listed.get(&owner.uid).copied().unwrap_or_else(stored) {
                 Some(ORPHAN) => is_orphan = true,
-                _ if is_deleted => kept.push(owner),
+                _ if is_deleted => retained.push(owner),
                 None if self
                     .place_of(item, owner)
                     .is_none_or(|place| !self.gone.contains(&place)) =>
                 {
-                    kept.push(owner);
+                    retained.push(owner);
                 }
-                Some(_) if self.place_of(item, owner).is_none() => kept.push(owner),
+                Some(_) if self.place_of(item, owner).is_none() => retained.push(owner),
                 _ => {}
             }
         }
-        let has_lost = kept.len() < references.len();
+        let has_lost = retained.len() < references.len();
         if !is_deleted
             && (self.terminating.contains_key(&item.namespace)
-                || has_lost && kept.is_empty() && !is_orphan)
+                || has_lost && retained.is_empty() && !is_orphan)
         {
             return Some(item.delete());
         }
-        has_lost.then(|| item.patch("ownerReferences", json!(kept)))
+        has_lost.then(|| item.patch("ownerReferences", json!(retained)))
     }
 
     /// Removes an owner's finalizer once its dependents are deleted or orphaned. This is safe only
@@ -487,20 +487,20 @@ impl Sweep {
             // The garbage collector completes the foreground deletion of a stored object.
             _ => owners.get(uid) == Some(&true) || self.view.by_uid(uid).is_some(),
         };
-        let kept = item
+        let retained = item
             .metadata
             .finalizers
             .iter()
             .filter(|name| *name != finalizer)
             .cloned();
-        (!is_held && self.failure.is_none()).then(|| item.patch("finalizers", kept.collect()))
+        (!is_held && self.failure.is_none()).then(|| item.patch("finalizers", retained.collect()))
     }
 
     /// Reports to the namespace controller whether a terminating namespace can be deleted.
     fn report(&self, namespace: &Object) -> Option<Request> {
         let name = &namespace.key().name;
         let (status, reason, message) = match (&self.failure, self.terminating.get(&**name)?) {
-            (Some(why), _) => ("Unknown", "DiscoveryFailed", why.clone()),
+            (Some(detail), _) => ("Unknown", "DiscoveryFailed", detail.clone()),
             (None, 0) => (
                 "False",
                 "ContentRemoved",

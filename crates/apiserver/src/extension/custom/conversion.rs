@@ -18,7 +18,7 @@ use coracle_store::{View, Write};
 use serde_json::{Value, json};
 
 use super::Custom;
-use crate::extension::webhook::{Calls, Reply, WebhookCall};
+use crate::extension::webhook::{Calls, Reply, ReplyError, WebhookCall};
 use crate::proposal::{Finish, Proposal, put};
 
 /// How long a conversion may take, as in Kubernetes.
@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 /// The server converts a list in batches of about this many stored bytes.
 const BATCH_BYTES: usize = 4 << 20;
 /// The maximum size of a conversion webhook's response, in bytes.
-const ANSWER_BYTES_MAX: usize = 32 << 20;
+const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// How many bytes the defaults may add to the objects of one list.
 const GROWTH_BYTES_MAX: usize = 64 << 20;
 
@@ -94,7 +94,7 @@ impl Custom {
         } else {
             // The version was removed from the CRD before its objects were migrated. The conversion
             // webhook may still support it.
-            value["apiVersion"] = format!("{}/{name}", self.definition.group_resource.group).into();
+            value["apiVersion"] = format!("{}/{name}", self.crd.group_resource.group).into();
         }
         Ok(value)
     }
@@ -125,7 +125,7 @@ impl Custom {
             _ => Err(Status::internal("the write left no object")),
         };
         if let Some(index) = self
-            .definition
+            .crd
             .versions
             .iter()
             .position(|one| one.storage)
@@ -182,10 +182,10 @@ impl Custom {
         calls: &mut Calls,
         objects: &'a mut [Value],
     ) -> Result<Vec<&'a mut Value>, Status> {
-        let wanted = self.resource().gvk.api_version();
+        let requested = self.resource().gvk.api_version();
         let mut others: Vec<&mut Value> = objects
             .iter_mut()
-            .filter(|object| object["apiVersion"] != wanted)
+            .filter(|object| object["apiVersion"] != requested)
             .collect();
         if let Some(first) = others.first()
             && let Some(webhook) = self.webhook()
@@ -196,23 +196,27 @@ impl Custom {
                 text(first, "kind")
             );
             let reply = calls.call(|uid| {
-                let request = json!({"uid": uid, "desiredAPIVersion": wanted, "objects": others});
+                let request = json!({"uid": uid, "desiredAPIVersion": requested, "objects": others});
                 let review =
                     json!({"kind": "ConversionReview", "apiVersion": webhook.review_version, "request": request});
                 WebhookCall {
-                    name: self.definition.object.key().name.to_string(),
+                    name: self.crd.object.key().name.to_string(),
                     client: Arc::clone(&webhook.client),
                     timeout: TIMEOUT,
                     body: review.to_string().into(),
-                    answer_bytes_max: ANSWER_BYTES_MAX,
+                    response_bytes_max: RESPONSE_BYTES_MAX,
                 }
             })?;
-            let failed = |why: String| {
-                Status::failure(500, None, format!("conversion webhook for {subject} {why}"))
+            let failed = |error: String| {
+                Status::failure(
+                    500,
+                    None,
+                    format!("conversion webhook for {subject} {error}"),
+                )
             };
             let converted = webhook
                 .objects_of(&reply)
-                .map_err(|why| failed(format!("failed: {why}")))?;
+                .map_err(|error| failed(format!("failed: {error}")))?;
             if converted.len() != others.len() {
                 return Err(failed(format!(
                     "returned {} objects, expected {}",
@@ -221,9 +225,9 @@ impl Custom {
                 )));
             }
             for (index, (object, converted)) in others.iter_mut().zip(converted).enumerate() {
-                **object = accepted(object, converted, &wanted).map_err(|why| {
+                **object = accepted(object, converted, &requested).map_err(|error| {
                     failed(format!(
-                        "returned invalid converted object at index {index}: {why}"
+                        "returned invalid converted object at index {index}: {error}"
                     ))
                 })?;
             }
@@ -237,7 +241,7 @@ impl Custom {
     pub(crate) fn webhook(&self) -> Option<&Webhook> {
         let read = || {
             let stored = self
-                .definition
+                .crd
                 .object
                 .fields(Only(&[("spec", Only(&[("conversion", All)]))]));
             let webhook = &stored["spec"]["conversion"]["webhook"];
@@ -255,9 +259,51 @@ impl Custom {
     }
 }
 
+/// The reason why a conversion webhook returned no objects.
+#[derive(Debug, thiserror::Error)]
+enum ConversionError {
+    #[error(transparent)]
+    Call(ReplyError),
+    #[error(
+        "expected webhook response of {expected}, Kind=ConversionReview, got {version}, Kind={kind}"
+    )]
+    WrongKind {
+        expected: String,
+        version: String,
+        kind: String,
+    },
+    #[error("no response provided")]
+    NoResponse,
+    #[error("expected response.uid={expected:?}, got {found:?}")]
+    WrongUid { expected: String, found: String },
+    #[error("response.result.status was '{0}', not 'Success'")]
+    Unsuccessful(String),
+    /// The webhook reported a failure with this message.
+    #[error("{0}")]
+    Reported(String),
+}
+
+/// The reason why an object from a conversion webhook is rejected.
+#[derive(Debug, thiserror::Error)]
+enum InvalidObject {
+    #[error("invalid groupVersion (expected {expected}, received {found})")]
+    WrongVersion { expected: String, found: String },
+    #[error("must have the same {field}: {old} != {new}")]
+    IdentityChanged {
+        field: &'static str,
+        old: String,
+        new: String,
+    },
+    #[error("{}", Cause::join(.0))]
+    Metadata(Vec<Cause>),
+}
+
 impl Webhook {
-    fn objects_of<'a>(&self, reply: &'a Reply) -> Result<&'a [Value], String> {
-        let review = reply.body.as_ref().map_err(Clone::clone)?;
+    fn objects_of<'a>(&self, reply: &'a Reply) -> Result<&'a [Value], ConversionError> {
+        let review = reply
+            .body
+            .as_ref()
+            .map_err(|error| ConversionError::Call(error.clone()))?;
         let response = &review["response"];
         let expected = &self.review_version;
         // Version v1beta1 of the protocol checks neither the kind nor the uid.
@@ -265,41 +311,40 @@ impl Webhook {
         let version = text(review, "apiVersion");
         let kind = text(review, "kind");
         if is_strict && (version != expected || kind != "ConversionReview") {
-            return Err(format!(
-                "expected webhook response of {expected}, Kind=ConversionReview, got {version}, Kind={kind}"
-            ));
+            return Err(ConversionError::WrongKind {
+                expected: expected.clone(),
+                version: version.to_owned(),
+                kind: kind.to_owned(),
+            });
         }
         if !response.is_object() {
-            return Err("no response provided".to_owned());
+            return Err(ConversionError::NoResponse);
         }
         if is_strict && response["uid"] != reply.uid {
-            return Err(format!(
-                "expected response.uid={:?}, got {:?}",
-                reply.uid,
-                text(response, "uid")
-            ));
+            return Err(ConversionError::WrongUid {
+                expected: reply.uid.clone(),
+                found: text(response, "uid").to_owned(),
+            });
         }
         match (
             text(&response["result"], "status"),
             text(&response["result"], "message"),
         ) {
             ("Success", _) => Ok(items(response, "convertedObjects")),
-            (status, "") => Err(format!(
-                "response.result.status was '{status}', not 'Success'"
-            )),
-            (_, message) => Err(message.to_owned()),
+            (status, "") => Err(ConversionError::Unsuccessful(status.to_owned())),
+            (_, message) => Err(ConversionError::Reported(message.to_owned())),
         }
     }
 }
 
 /// Validates a converted object and restores the original's metadata, of which a webhook may change
 /// only the labels and annotations.
-fn accepted(original: &Value, converted: &Value, wanted: &str) -> Result<Value, String> {
-    if converted["apiVersion"] != wanted {
-        return Err(format!(
-            "invalid groupVersion (expected {wanted}, received {})",
-            text(converted, "apiVersion")
-        ));
+fn accepted(original: &Value, converted: &Value, requested: &str) -> Result<Value, InvalidObject> {
+    if converted["apiVersion"] != requested {
+        return Err(InvalidObject::WrongVersion {
+            expected: requested.to_owned(),
+            found: text(converted, "apiVersion").to_owned(),
+        });
     }
     let identity = [
         ("kind", "/kind"),
@@ -314,7 +359,11 @@ fn accepted(original: &Value, converted: &Value, wanted: &str) -> Result<Value, 
                 .unwrap_or_default()
         });
         if was != is {
-            return Err(format!("must have the same {name}: {was} != {is}"));
+            return Err(InvalidObject::IdentityChanged {
+                field: name,
+                old: was.to_owned(),
+                new: is.to_owned(),
+            });
         }
     }
     let metadata = &converted["metadata"];
@@ -330,7 +379,7 @@ fn accepted(original: &Value, converted: &Value, wanted: &str) -> Result<Value, 
         &mut causes,
     );
     if !causes.is_empty() {
-        return Err(Cause::join(&causes.into_vec()));
+        return Err(InvalidObject::Metadata(causes.into_vec()));
     }
     let mut object = converted.clone();
     restore(&mut object, original, "metadata");

@@ -9,12 +9,12 @@ use base64::engine::general_purpose::STANDARD;
 use coracle_api::Response;
 use serde_json::{Value, json};
 
-use super::{WebhookCall, WebhookOutcome};
+use super::{WebhookCall, WebhookError, WebhookOutcome};
 
 /// Defines how a webhook responds in a test.
 #[derive(Clone)]
 pub struct WebhookScript {
-    answer: Arc<dyn Fn(&Value) -> WebhookOutcome + Send + Sync>,
+    handler: Arc<dyn Fn(&Value) -> WebhookOutcome + Send + Sync>,
     delay: Duration,
 }
 
@@ -29,18 +29,18 @@ impl fmt::Debug for WebhookScript {
 impl WebhookScript {
     /// Maps a whole AdmissionReview or ConversionReview to an HTTP response, or to a connection
     /// error.
-    pub fn http(answer: impl Fn(&Value) -> WebhookOutcome + Send + Sync + 'static) -> Self {
+    pub fn http(handler: impl Fn(&Value) -> WebhookOutcome + Send + Sync + 'static) -> Self {
         Self {
-            answer: Arc::new(answer),
+            handler: Arc::new(handler),
             delay: Duration::ZERO,
         }
     }
 
     /// Maps the `request` of a review to its `response`, such as `{"allowed": true}`. The script
     /// adds the uid and the envelope.
-    pub fn respond(answer: impl Fn(&Value) -> Value + Send + Sync + 'static) -> Self {
+    pub fn respond(handler: impl Fn(&Value) -> Value + Send + Sync + 'static) -> Self {
         Self::http(move |review| {
-            let mut response = answer(&review["request"]);
+            let mut response = handler(&review["request"]);
             coracle_api::json::default(&mut response, "uid", review["request"]["uid"].clone());
             let review = json!({"kind": review["kind"], "apiVersion": review["apiVersion"], "response": response});
             Ok(Response::json(200, review.to_string()))
@@ -68,7 +68,11 @@ impl WebhookScript {
 
     /// Refuses every connection.
     pub fn unreachable() -> Self {
-        Self::http(|_| Err("connect: connection refused".into()))
+        Self::http(|_| {
+            Err(WebhookError::Transport(
+                "connect: connection refused".into(),
+            ))
+        })
     }
 
     /// Delays the response by `delay` on the cluster's clock. A call with a shorter timeout fails
@@ -81,11 +85,11 @@ impl WebhookScript {
     /// Runs the script for a call, and returns the call's duration and outcome. This is meant for
     /// drivers.
     pub fn play(&self, call: &WebhookCall) -> (Duration, WebhookOutcome) {
-        let outcome = (self.answer)(&serde_json::from_slice(&call.body).unwrap_or_default());
+        let outcome = (self.handler)(&serde_json::from_slice(&call.body).unwrap_or_default());
         if self.delay < call.timeout {
             (self.delay, outcome)
         } else {
-            (call.timeout, Err(WebhookCall::TIMED_OUT.into()))
+            (call.timeout, Err(WebhookError::TimedOut))
         }
     }
 }

@@ -45,8 +45,8 @@ pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
         return Ok(Transaction::default());
     };
     if budgets.next().is_some() {
-        let why = "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.";
-        return Err(Status::failure(500, None, why));
+        let message = "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.";
+        return Err(Status::failure(500, None, message));
     }
     let key = stored.key();
     let mut budget = stored.value(None);
@@ -74,11 +74,11 @@ pub(super) fn spend(view: &View, pod: &Object) -> Result<Transaction, Status> {
         .iter()
         .find(|one| one["reason"] == "SyncFailed")
     {
-        let why = format!(
+        let message = format!(
             "does not allow evicting pods currently because it failed sync: {}",
             text(failed, "message")
         );
-        return Err(budget_violation(&key.name, &why, 0));
+        return Err(budget_violation(&key.name, &message, 0));
     }
     // The status is stale until the controller has seen the latest spec.
     if observed < stored.metadata().generation {

@@ -37,20 +37,20 @@ pub(super) fn begin(now: Now, value: &mut Value, options: &DeleteOptions, gracef
             return Grace::None;
         }
         // As in Kubernetes, a negative grace period counts as one second.
-        let Some(asked) = options
+        let Some(requested) = options
             .grace_period
-            .map(|asked| if asked < 0 { 1 } else { asked })
+            .map(|requested| if requested < 0 { 1 } else { requested })
         else {
             return Grace::Pending;
         };
-        if asked >= period {
+        if requested >= period {
             return Grace::Pending;
         }
         let deadline = Timestamp::parse(deadline).unwrap_or(now.wall);
         // The shorter period counts from the original deletion, not from now.
-        let shorter = deadline - seconds(period) + seconds(asked);
-        set(value, shorter, asked);
-        return if asked == 0 {
+        let shorter = deadline - seconds(period) + seconds(requested);
+        set(value, shorter, requested);
+        return if requested == 0 {
             Grace::Over
         } else {
             Grace::Running
@@ -74,8 +74,8 @@ fn pod_period(pod: &Value, options: &DeleteOptions) -> i64 {
     let scheduled = pod["spec"]["nodeName"]
         .as_str()
         .is_some_and(|node| !node.is_empty());
-    let ended = Pod(pod).is_terminal();
-    if !scheduled || ended {
+    let is_terminal = Pod(pod).is_terminal();
+    if !scheduled || is_terminal {
         return 0;
     }
     let own = pod["spec"]["terminationGracePeriodSeconds"].as_i64();
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_without_a_node_or_after_its_end_goes_at_once() {
+    fn an_unscheduled_or_terminated_pod_is_deleted_at_once() {
         for mut value in [pod("Pending", ""), pod("Succeeded", "n1")] {
             assert_eq!(
                 begin(Now::default(), &mut value, &DeleteOptions::default(), true),

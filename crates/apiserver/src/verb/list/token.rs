@@ -110,9 +110,9 @@ fn value_of(token: &str) -> Result<Value, Status> {
     })
 }
 
-fn invalid(why: String) -> Status {
+fn invalid(message: String) -> Status {
     Status::bad_request(format!(
-        "invalid continue token: continue key is not valid: {why}"
+        "invalid continue token: continue key is not valid: {message}"
     ))
 }
 
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn junk_is_refused_in_kubernetes_words() {
+    fn a_malformed_token_is_refused_with_kubernetes_messages() {
         let error = Token::decode("abc", None).unwrap_err();
         assert_eq!(
             error.message,

@@ -14,10 +14,10 @@ use serde_json::{Map, Value};
 use super::{Kind, body};
 use crate::admission;
 use crate::admission::Operation;
-use crate::answer::Shape;
 use crate::context::Context;
 use crate::proposal::{Finish, Proposal, check_storable, put_body};
 use crate::request::options::WriteOptions;
+use crate::response::Shape;
 
 /// Returns the same proposal as the general path would, or `None` to fall back to that path.
 pub(super) fn propose(
@@ -56,7 +56,8 @@ pub(super) fn propose(
         schema,
         type_id,
         metadata.text("managedFields")?,
-        (&before, &value),
+        &before,
+        &value,
         &update,
     )?;
     metadata.set_text("managedFields", record);

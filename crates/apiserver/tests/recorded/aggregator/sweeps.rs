@@ -59,8 +59,8 @@ impl Pair {
     fn finish(&mut self, mut sweep: Sweep) -> Vec<String> {
         while let Some(request) = sweep.request() {
             match self.own.run(request.clone()) {
-                Reply::Response(response) => sweep.answered(&response),
-                _ => sweep.answered(&self.sea.response(request)),
+                Reply::Response(response) => sweep.on_response(&response),
+                _ => sweep.on_response(&self.sea.response(request)),
             }
         }
         if sweep.rest() == Sweep::PAUSE {
@@ -154,7 +154,7 @@ fn a_terminating_namespace_loses_its_objects_and_names_a_server_that_does_not_an
     );
     register(&mut pair.own, "lake.example.com", "v1");
     pair.sweep();
-    let why = r#"APIService "v1.lake.example.com" is not available; mend it or delete it"#;
+    let why = r#"APIService "v1.lake.example.com" is not available; fix it or delete it"#;
     assert_eq!(
         pair.own.get(POND)["status"]["conditions"][0]["message"],
         why

@@ -4,7 +4,7 @@ use coracle_api::Method;
 use coracle_apiserver::WebhookScript;
 use serde_json::{Value, json};
 
-use super::{ACCEPTED, DEFINITION, FOO, FOOS, causes, foo, version, yaml};
+use super::{ACCEPTED, CRD, FOO, FOOS, causes, foo, version, yaml};
 use crate::harness::{Server, names};
 
 const FOOS_V2: &str = "/apis/ex.io/v2/namespaces/default/foos";
@@ -47,7 +47,7 @@ fn converting() -> Server {
     );
     assert_eq!(
         causes(server.merge(
-            DEFINITION,
+            CRD,
             json!({"spec": {"conversion": {"strategy": "Webhook", "webhook": webhook}}})
         )),
         ACCEPTED
@@ -115,7 +115,7 @@ fn an_update_without_a_change_migrates_an_object_once() {
     let before = touch(&mut server);
     server.redefine(&versions("v2"));
     assert_eq!(
-        server.get(DEFINITION)["status"]["storedVersions"],
+        server.get(CRD)["status"]["storedVersions"],
         yaml("[v1, v2]")
     );
     let migrated = touch(&mut server);
@@ -149,7 +149,7 @@ fn a_failed_conversion_names_the_webhook_and_a_webhook_cannot_change_the_identit
 }
 
 #[test]
-fn a_watch_converts_its_events_and_ends_when_the_definition_changes() {
+fn a_watch_converts_its_events_and_ends_when_the_crd_changes() {
     let mut server = converting();
     let mut watcher = server.watch(&format!(
         "{FOOS_V2}?watch=1&allowWatchBookmarks=1&fieldSelector=spec.new=1"

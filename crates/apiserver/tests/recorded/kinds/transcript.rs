@@ -10,9 +10,9 @@ use super::case::{Case, Kind};
 
 /// Reads a recording.
 #[expect(clippy::disallowed_methods, reason = "it reads a recording")]
-pub(super) fn read(folder: &str) -> Vec<Kind> {
+pub(super) fn read(directory: &str) -> Vec<Kind> {
     let lines = |name: &str| -> Vec<Value> {
-        let text = std::fs::read_to_string(format!("{folder}/{name}")).unwrap();
+        let text = std::fs::read_to_string(format!("{directory}/{name}")).unwrap();
         text.lines()
             .map(|line| serde_json::from_str(line).unwrap())
             .collect()

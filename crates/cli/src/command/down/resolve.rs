@@ -34,19 +34,19 @@ pub(super) struct Target {
 /// delete a directory that they do not name.
 pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<Target> {
     let contexts = kubeconfig::contexts(kubeconfig);
-    if let Some(directory) = &down.which.data_dir {
+    if let Some(directory) = &down.selector.data_dir {
         // The directory identifies the cluster, so a broken kubeconfig must not prevent the stop.
         let contexts = contexts
-            .inspect_err(|error| note(&format!("The kubeconfig stays as it is: {error:#}.")));
+            .inspect_err(|error| note(&format!("The kubeconfig was not changed: {error:#}.")));
         return of_directory(directory, &contexts.unwrap_or_default());
     }
     let contexts = contexts?;
-    let is_named = down.which.kubeconfig.is_some() || down.context.is_some();
+    let is_named = down.selector.kubeconfig.is_some() || down.context.is_some();
     let target = if let Some(name) = &down.context {
         let context = contexts.iter().find(|context| context.name == *name);
         of_context(context.with_context(|| {
             format!(
-                "{} has no context {name:?} of Coracle",
+                "{} has no context {name:?} that belongs to Coracle",
                 kubeconfig.display()
             )
         })?)?
@@ -65,13 +65,13 @@ pub(super) fn resolve(down: &Down, kubeconfig: &Path, default: &Path) -> Result<
         Some(other) => {
             let other = other.display();
             bail!(
-                "the cluster has its data in {other}: name it with --data-dir, and use sudo if sudo started it"
+                "the cluster has its data in {other}; pass that path with --data-dir, and use sudo if it was started with sudo"
             );
         }
         None if !is_named && default.exists() => {
             let default = default.display();
             bail!(
-                "the running cluster is in memory, and {default} has another one; name one with --context or --data-dir"
+                "the running cluster is in memory, and {default} has another one; select one with --context or --data-dir"
             );
         }
         None => {}
@@ -103,7 +103,7 @@ fn only_running(first: Target, contexts: &[Context], kubeconfig: &Path) -> Resul
             .map(|target| format!("`{}`", command(target)))
             .collect();
         bail!(
-            "{} clusters run on this machine, so nothing was done; run {}",
+            "{} clusters are running on this machine, so nothing was done; run {}",
             running.len(),
             commands.join(" or ")
         );
@@ -113,8 +113,10 @@ fn only_running(first: Target, contexts: &[Context], kubeconfig: &Path) -> Resul
 
 /// Returns the member that owns a data directory.
 fn of_directory(directory: &Path, contexts: &[Context]) -> Result<Target> {
-    let context = contexts.iter().find(|context| keeps(directory, context));
-    let recorded = context.and_then(Context::running_here);
+    let context = contexts
+        .iter()
+        .find(|context| holds_cluster(directory, context));
+    let recorded = context.and_then(Context::local_entry);
     let running = match server_file::is_held(directory) {
         Ok(true) => Some(
             connection::entry_of(directory)?
@@ -122,7 +124,7 @@ fn of_directory(directory: &Path, contexts: &[Context]) -> Result<Target> {
                 .with_context(|| {
                     let file = server_file::path(directory);
                     format!(
-                        "{} is damaged while its process runs; end that process with SIGTERM",
+                        "{} is damaged and its process is still running; stop that process with SIGTERM",
                         file.display()
                     )
                 })?,
@@ -141,18 +143,18 @@ fn of_directory(directory: &Path, contexts: &[Context]) -> Result<Target> {
 /// Returns the cluster that wrote a context. Fails if that cluster is not on this machine.
 fn of_context(context: &Context) -> Result<Target> {
     match &context.owner {
-        Some(Owner::Process(_)) if context.is_from_here() => {
+        Some(Owner::Process(_)) if context.is_local() => {
             return Ok(Target {
                 data_dir: None,
-                running: context.running_here(),
+                running: context.local_entry(),
                 context: Some(context.name.clone()),
             });
         }
-        Some(Owner::DataDir(directory)) if keeps(directory, context) => {
+        Some(Owner::DataDir(directory)) if holds_cluster(directory, context) => {
             let target = of_directory(directory, std::slice::from_ref(context))?;
             // Members share their credentials and often their path. A running member here would
             // have written its own context.
-            if target.running.is_none() || context.is_from_here() {
+            if target.running.is_none() || context.is_local() {
                 return Ok(target);
             }
         }
@@ -160,18 +162,18 @@ fn of_context(context: &Context) -> Result<Target> {
     }
     let Context { name, entry, .. } = context;
     bail!(
-        "the context {name:?} leads to {}, which no process of this machine serves; run `coracle down` on that machine, or name --data-dir",
+        "the context {name:?} points to {}, which is not served from this machine; run `coracle down` on that machine, or pass --data-dir",
         entry.server
     )
 }
 
 /// Returns whether a directory holds a context's cluster. The path alone is not enough, because a
 /// copied context may name the same path on another machine.
-fn keeps(directory: &Path, context: &Context) -> bool {
+fn holds_cluster(directory: &Path, context: &Context) -> bool {
     matches!(&context.owner, Some(Owner::DataDir(own)) if is_same(own, directory))
         && match std::fs::read_to_string(directory.join("ca.crt")) {
-            Ok(authority) => authority == context.entry.ca_certificate,
-            Err(_) => context.is_from_here(),
+            Ok(ca) => ca == context.entry.ca_certificate,
+            Err(_) => context.is_local(),
         }
 }
 
@@ -211,7 +213,7 @@ pub(in crate::command) fn command(
     options.fold("coracle down".to_owned(), |command, (name, value)| {
         format!(
             "{command} {name} {}",
-            coracle::program::shell_word(value.as_ref())
+            coracle::cli::shell_word(value.as_ref())
         )
     })
 }

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use coracle::api::Registry;
-use coracle::program::{Components, ProgramOptions as _, StandIn};
+use coracle::cli::{CliOptions as _, Components, StandIn};
 use coracle::{AuditOptions, Cluster, ClusterBuilder};
 
-use super::flags::{Flags, refusal};
+use super::flags::{Flags, unsupported};
 use super::{Options, etcd};
 use crate::descriptions;
 use crate::terminal::interrupted;
 
 /// Flags that are safe to ignore, such as those for logging, tuning and connecting to etcd. The
 /// public key for tokens is derived from the private key.
-const HARMLESS: &[&str] = &[
+const IGNORED: &[&str] = &[
     "advertise-address",
     "alsologtostderr",
     "audit-log-maxage",
@@ -83,7 +83,7 @@ pub(super) async fn run(mut flags: Flags, options: &Options) -> Result<()> {
     }
     let failure = cluster.failure().map(str::to_owned);
     cluster.shutdown().await;
-    failure.map_or(Ok(()), |why| Err(anyhow::Error::msg(why)))
+    failure.map_or(Ok(()), |reason| Err(anyhow::Error::msg(reason)))
 }
 
 fn configure(
@@ -114,7 +114,7 @@ fn configure(
         if plugin == "DenyServiceExternalIPs" {
             builder = builder.deny_service_external_ips(true);
         } else if plugin != "ServiceAccount" && !PLUGINS.contains(&plugin.as_str()) {
-            return Err(refusal(
+            return Err(unsupported(
                 "enable-admission-plugins",
                 &plugin,
                 "Coracle lacks this plugin",
@@ -127,7 +127,7 @@ fn configure(
             // Ignoring the whole flag would turn `ServiceAccount` on.
             bail!(
                 "--disable-admission-plugins={plugin} is not supported: Coracle always runs this plugin. \
-                 To run with it, give `coracle envtest` the option --ignore-flag {plugin}"
+                 To run with it, run `coracle envtest` with --ignore-flag {plugin}"
             );
         }
     }
@@ -136,26 +136,26 @@ fn configure(
     // Like kube-apiserver, write no audit log without a policy.
     if let Some((file, policy)) = flags.one("audit-log-path").zip(policy) {
         if file == "-" {
-            return Err(refusal("audit-log-path", &file, "Coracle needs a file"));
+            return Err(unsupported("audit-log-path", &file, "Coracle needs a file"));
         }
         let mut audit = AuditOptions::new(file);
         audit.policy = Some(read(policy.as_ref())?);
         builder = builder.audit(audit);
     }
 
-    let folder = flags.one("cert-dir").map(PathBuf::from);
+    let directory = flags.one("cert-dir").map(PathBuf::from);
     let mut file = |flag: &str, usual: Option<&str>| {
         let path = flags
             .one(flag)
             .map(PathBuf::from)
-            .or_else(|| Some(folder.as_ref()?.join(usual?)));
+            .or_else(|| Some(directory.as_ref()?.join(usual?)));
         path.map(|path| read(&path)).transpose()
     };
-    let missing = "the server needs a certificate: give --cert-dir, or --tls-cert-file and --tls-private-key-file";
+    let missing = "the server needs a certificate: pass --cert-dir, or --tls-cert-file and --tls-private-key-file";
     let stand_in = StandIn {
         certificate: file("tls-cert-file", Some("apiserver.crt"))?.context(missing)?,
         key: file("tls-private-key-file", Some("apiserver.key"))?.context(missing)?,
-        client_authorities: file("client-ca-file", None)?,
+        client_cas: file("client-ca-file", None)?,
         token_key: file("service-account-signing-key-file", None)?,
         // Only the first issuer signs tokens. The others are just for verification.
         issuer: flags.all("service-account-issuer").into_iter().next(),
@@ -171,7 +171,7 @@ fn configure(
         )?,
         components,
     };
-    flags.finish(HARMLESS)?;
+    flags.finish(IGNORED)?;
     Ok(builder.stand_in(stand_in))
 }
 
@@ -186,7 +186,7 @@ fn check_fixed(flags: &mut Flags) -> Result<()> {
     }
     let modes = flags.list("authorization-mode");
     if !modes.is_empty() && !modes.iter().filter(|mode| *mode != "Node").eq(["RBAC"]) {
-        return Err(refusal(
+        return Err(unsupported(
             "authorization-mode",
             &modes.join(","),
             "Coracle needs RBAC or Node,RBAC",
@@ -206,7 +206,7 @@ fn check_fixed(flags: &mut Flags) -> Result<()> {
             .is_some_and(|last| last.starts_with('v'))
             && !name.starts_with("api/");
         if !is_version || value.parse() != Ok(is_served) {
-            return Err(refusal(
+            return Err(unsupported(
                 "runtime-config",
                 &setting,
                 "Coracle serves a fixed set of API versions",

@@ -14,15 +14,15 @@ use http_body_util::{Empty, Full};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::flags::{Flags, refusal};
+use super::flags::{Flags, unsupported};
 use crate::terminal::{interrupted, note};
 
 /// The path at which an API server registers when it starts.
 const CLAIM: &str = "/coracle/claim";
 /// How long an API server waits for the response to its registration.
-const CLAIM_WAIT: Duration = Duration::from_secs(2);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Flags for peers, logging and tuning, which are safe to ignore.
-const HARMLESS: &[&str] = &[
+const IGNORED: &[&str] = &[
     "advertise-client-urls",
     "auto-compaction-",
     "election-timeout",
@@ -44,17 +44,17 @@ pub(super) async fn run(mut flags: Flags) -> Result<()> {
         address_of,
     )?;
     let address = address.unwrap_or_else(|| "127.0.0.1:2379".into());
-    if let Some(folder) = flags
+    if let Some(directory) = flags
         .one("data-dir")
-        .filter(|folder| Path::new(folder).join("member").exists())
+        .filter(|directory| Path::new(directory).join("member").exists())
     {
-        return Err(refusal(
+        return Err(unsupported(
             "data-dir",
-            &folder,
+            &directory,
             "Coracle cannot read etcd's data",
         ));
     }
-    flags.finish(HARMLESS)?;
+    flags.finish(IGNORED)?;
     let listener = TcpListener::bind(&address)
         .await
         .with_context(|| format!("cannot listen on {address}"))?;
@@ -67,7 +67,7 @@ pub(super) async fn run(mut flags: Flags) -> Result<()> {
         };
         let is_claimed = Arc::clone(&is_claimed);
         let service = hyper::service::service_fn(move |request| {
-            std::future::ready(Ok::<_, Infallible>(answer(
+            std::future::ready(Ok::<_, Infallible>(respond(
                 request.uri().path(),
                 &is_claimed,
             )))
@@ -81,7 +81,7 @@ pub(super) async fn run(mut flags: Flags) -> Result<()> {
     }
 }
 
-fn answer(path: &str, is_claimed: &AtomicBool) -> Response<Full<Bytes>> {
+fn respond(path: &str, is_claimed: &AtomicBool) -> Response<Full<Bytes>> {
     let (status, text) = match path {
         "/health" => (StatusCode::OK, r#"{"health":"true"}"#),
         CLAIM if is_claimed.swap(true, Ordering::Relaxed) => (StatusCode::CONFLICT, ""),
@@ -108,7 +108,7 @@ fn address_of(url: &str) -> Option<String> {
 /// Fails if another API server has already used this etcd. The suite would expect the first
 /// server's objects to still be there, and would silently find none.
 pub(super) async fn claim(url: &str) -> Result<()> {
-    let ask = async {
+    let register = async {
         let stream = TokioIo::new(TcpStream::connect(address_of(url)?).await.ok()?);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.ok()?;
         tokio::spawn(connection);
@@ -118,7 +118,11 @@ pub(super) async fn claim(url: &str) -> Result<()> {
             .ok()?;
         Some(sender.send_request(request).await.ok()?.status())
     };
-    match tokio::time::timeout(CLAIM_WAIT, ask).await.ok().flatten() {
+    match tokio::time::timeout(CLAIM_TIMEOUT, register)
+        .await
+        .ok()
+        .flatten()
+    {
         Some(StatusCode::NO_CONTENT) => {}
         Some(StatusCode::CONFLICT) => bail!(
             "a second kube-apiserver on one etcd is not supported: the objects are in the first one's memory, so restart both programs"

@@ -14,7 +14,7 @@ impl Flags {
         let mut words = words.into_iter().filter(|word| !word.is_empty()).peekable();
         while let Some(word) = words.next() {
             if !word.starts_with('-') {
-                bail!("{word:?} is no flag");
+                bail!("{word:?} is not a flag");
             }
             let (name, value) = match word.split_once('=') {
                 Some((name, value)) => (name, value.to_owned()),
@@ -50,15 +50,16 @@ impl Flags {
         self.all(name).pop()
     }
 
-    /// Takes a flag and parses its value. `wanted` describes the values that `read` accepts.
+    /// Takes a flag and parses its value. `expected` describes the values that `read` accepts.
     pub(super) fn read<T>(
         &mut self,
         name: &str,
-        wanted: &str,
+        expected: &str,
         read: impl Fn(&str) -> Option<T>,
     ) -> Result<Option<T>> {
         let read = |value: String| {
-            read(&value).ok_or_else(|| refusal(name, &value, &format!("Coracle needs {wanted}")))
+            read(&value)
+                .ok_or_else(|| unsupported(name, &value, &format!("Coracle needs {expected}")))
         };
         self.one(name).map(read).transpose()
     }
@@ -76,20 +77,20 @@ impl Flags {
             .collect()
     }
 
-    /// Fails on the first remaining flag that is not in `harmless`. An entry that ends in `-`
+    /// Fails on the first remaining flag that is not in `ignorable`. An entry that ends in `-`
     /// matches as a prefix.
-    pub(super) fn finish(self, harmless: &[&str]) -> Result<()> {
-        let is_harmless = |name: &str| {
-            harmless
+    pub(super) fn finish(self, ignorable: &[&str]) -> Result<()> {
+        let is_ignorable = |name: &str| {
+            ignorable
                 .iter()
                 .any(|known| name == *known || (known.ends_with('-') && name.starts_with(known)))
         };
         match self
             .0
             .iter()
-            .find(|(name, value)| !is_harmless(name) && !value.is_empty())
+            .find(|(name, value)| !is_ignorable(name) && !value.is_empty())
         {
-            Some((name, value)) => Err(refusal(
+            Some((name, value)) => Err(unsupported(
                 name,
                 value,
                 "Coracle lacks this flag, and it may change the results",
@@ -100,9 +101,9 @@ impl Flags {
 }
 
 /// Returns the error for an unsupported flag.
-pub(super) fn refusal(name: &str, value: &str, why: &str) -> anyhow::Error {
+pub(super) fn unsupported(name: &str, value: &str, reason: &str) -> anyhow::Error {
     anyhow!(
-        "--{name}={value} is not supported: {why}. To run without it, give `coracle envtest` the option --ignore-flag {name}"
+        "--{name}={value} is not supported: {reason}. To run without it, run `coracle envtest` with --ignore-flag {name}"
     )
 }
 
@@ -130,7 +131,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_flag_that_nothing_took_is_refused_with_the_remedy() {
+    fn an_unknown_flag_is_rejected_with_a_hint() {
         let error = flags("--verbose").finish(&["v"]).unwrap_err().to_string();
         assert!(
             error.starts_with("--verbose=true is not") && error.ends_with("--ignore-flag verbose"),

@@ -33,13 +33,13 @@ impl Manager {
     }
 
     pub(super) fn path(self) -> Result<PathBuf> {
-        let folder = match self {
+        let directory = match self {
             Self::System => PathBuf::from("/Library/LaunchDaemons"),
             Self::User => dirs::home_dir()
-                .context("this user has no home")?
+                .context("this user has no home directory")?
                 .join("Library/LaunchAgents"),
         };
-        Ok(folder.join(format!("{LABEL}.plist")))
+        Ok(directory.join(format!("{LABEL}.plist")))
     }
 
     pub(super) fn text(self, launch: &Launch) -> Result<String> {
@@ -93,11 +93,11 @@ impl Manager {
             "launchctl",
             &["bootstrap", &self.domain(), &self.path()?.to_string_lossy()],
         )?;
-        let has_ended = || {
+        let has_exited = || {
             self.property("last exit code")
                 .is_some_and(|code| code.starts_with(char::is_numeric))
         };
-        until("start", || Ok(self.state()? == "running" || has_ended()))
+        until("start", || Ok(self.state()? == "running" || has_exited()))
     }
 
     pub(super) fn uninstall(self) -> Result<()> {
@@ -108,9 +108,9 @@ impl Manager {
     fn unload(self) -> Result<()> {
         // The command also fails for a job that is not loaded or is still stopping, so rely on the
         // job's state instead.
-        let asked = output("launchctl", &["bootout", &self.target()]);
+        let bootout = output("launchctl", &["bootout", &self.target()]);
         until("stop", || Ok(self.property("state").is_none()))
-            .map_err(|late| asked.err().unwrap_or(late))
+            .map_err(|late| bootout.err().unwrap_or(late))
     }
 
     fn domain(self) -> String {

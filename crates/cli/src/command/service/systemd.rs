@@ -79,7 +79,7 @@ impl Manager {
 
     pub(super) fn process(self) -> Result<String> {
         self.property("MainPID")
-            .context("systemd cannot be used (`coracle up -d` needs none)")
+            .context("systemd cannot be used (`coracle up -d` works without it)")
     }
 
     pub(super) fn state(self) -> Result<String> {
@@ -100,8 +100,8 @@ impl Manager {
     }
 
     pub(super) fn restart(self, _data_dir: &Path) -> Result<()> {
-        self.ask(&["daemon-reload"])?;
-        self.ask(&["enable", NAME])?;
+        self.systemctl(&["daemon-reload"])?;
+        self.systemctl(&["enable", NAME])?;
         // Without lingering, a user's services only run while the user is logged in.
         if self == Manager::User
             && output("loginctl", &["--no-ask-password", "enable-linger"]).is_err()
@@ -110,16 +110,16 @@ impl Manager {
                 "The service runs only while you are logged in. To start it at boot: sudo loginctl enable-linger $USER",
             );
         }
-        self.ask(&["restart", NAME]).map(drop)
+        self.systemctl(&["restart", NAME]).map(drop)
     }
 
     pub(super) fn uninstall(self) -> Result<()> {
-        self.ask(&["disable", "--now", NAME])?;
+        self.systemctl(&["disable", "--now", NAME])?;
         remove_unit(&self.path()?)?;
-        self.ask(&["daemon-reload"]).map(drop)
+        self.systemctl(&["daemon-reload"]).map(drop)
     }
 
-    fn ask(self, arguments: &[&str]) -> Result<String> {
+    fn systemctl(self, arguments: &[&str]) -> Result<String> {
         output(
             "systemctl",
             &[
@@ -135,7 +135,7 @@ impl Manager {
     }
 
     fn property(self, name: &str) -> Result<String> {
-        self.ask(&["show", "--value", "--property", name, NAME])
+        self.systemctl(&["show", "--value", "--property", name, NAME])
     }
 }
 

@@ -56,15 +56,15 @@ impl Unit {
     /// If `options` is empty, keeps the options and environment of the `installed` unit, whose text
     /// may be empty.
     pub(super) fn new(manager: Manager, options: &[String], installed: &str) -> Result<Self> {
-        let kept = options.is_empty() && !installed.is_empty();
-        let damaged = "the installed service is damaged; name its options again";
-        let kept = kept
+        let previous = options.is_empty() && !installed.is_empty();
+        let damaged = "the installed service is damaged; pass its options again";
+        let previous = previous
             .then(|| Manager::parse(installed).context(damaged))
             .transpose()?;
         // Skip the first two arguments, which are the binary and `up`.
-        let options = kept
+        let options = previous
             .as_ref()
-            .and_then(|kept| kept.program_arguments.get(2..))
+            .and_then(|previous| previous.program_arguments.get(2..))
             .unwrap_or(options);
         let mut command = Up::augment_args(clap::Command::new("up")).no_binary_name(true);
         let matches = command.try_get_matches_from_mut(options).map_err(|error| {
@@ -84,11 +84,11 @@ impl Unit {
             );
         }
         let data_dir = absolute(
-            up.which
+            up.selector
                 .data_dir
                 .map_or_else(connection::default_data_dir, Ok)?,
         )?;
-        let kubeconfig = absolute(kubeconfig::path(up.which.kubeconfig.as_deref())?)?;
+        let kubeconfig = absolute(kubeconfig::path(up.selector.kubeconfig.as_deref())?)?;
         let mut words = vec![
             word(std::env::current_exe()?.as_os_str())?,
             "up".into(),
@@ -120,8 +120,8 @@ impl Unit {
         let own = VARIABLES
             .iter()
             .filter_map(|name| Some((name, std::env::var_os(name)?)));
-        let environment_variables = match kept {
-            Some(kept) => kept.environment_variables,
+        let environment_variables = match previous {
+            Some(previous) => previous.environment_variables,
             None => own
                 .map(|(name, value)| Ok(((*name).to_owned(), word(&value)?)))
                 .collect::<Result<_>>()?,
@@ -141,5 +141,5 @@ fn word(value: &OsStr) -> Result<String> {
         .to_str()
         .filter(|text| !text.contains(char::is_control));
     text.map(str::to_owned)
-        .with_context(|| format!("a unit cannot hold the value {}", value.display()))
+        .with_context(|| format!("a unit cannot contain the value {}", value.display()))
 }

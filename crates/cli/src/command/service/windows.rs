@@ -23,10 +23,10 @@ use crate::{background, connection};
 const RUN: &str = r"Software\Microsoft\Windows\CurrentVersion\Run";
 const NAME: &str = "Coracle";
 /// How often the supervisor checks the member and the unit.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same delay as in the systemd unit.
 const RESTART_DELAY: Duration = Duration::from_secs(5);
-const STOP_WAIT: Duration = Duration::from_secs(90);
+const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// This user's supervisor. It keeps a lock file and the member's PID file next to the unit.
 #[derive(Clone, Copy, Debug)]
@@ -138,7 +138,7 @@ impl Manager {
             .context("the service has no program")?;
         let lock =
             coracle_os::private::open(File::options().write(true), &path.with_extension("lock"))?;
-        lock.try_lock().context("the service runs already")?;
+        lock.try_lock().context("the service is already running")?;
         // This closes the window that Windows opens at login.
         leave_terminal()?;
         let data_dir = launch.data_dir();
@@ -155,7 +155,7 @@ impl Manager {
             // Only `service` reads the PID, so a full disk must not stop the supervisor.
             let _ = fs::write(path.with_extension("pid"), member.id().to_string());
             while member.try_wait()?.is_none() && written() == version {
-                tokio::time::sleep(LOOK_INTERVAL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             match member.try_wait()? {
                 Some(status) if status.success() => break,
@@ -164,7 +164,7 @@ impl Manager {
                     // Windows has no SIGTERM, so request a graceful stop through the API first.
                     if let Ok(Some(entry)) = connection::entry_of(&data_dir) {
                         let _ =
-                            tokio::time::timeout(STOP_WAIT, down::stop(&entry, Some(&data_dir)))
+                            tokio::time::timeout(STOP_TIMEOUT, down::stop(&entry, Some(&data_dir)))
                                 .await;
                     }
                     member.kill()?;

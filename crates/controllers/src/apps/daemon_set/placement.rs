@@ -36,7 +36,7 @@ pub(super) enum Fit {
     Leaves,
 }
 
-/// A node without its status, which is most of its size.
+/// A node without its status, which accounts for most of its size.
 #[derive(Deserialize)]
 struct Node {
     #[serde(default)]
@@ -82,14 +82,14 @@ impl<'a> Placement<'a> {
         let Some(node) = view.decode::<Node>(node) else {
             return Fit::Stays;
         };
-        let repels = |effect: &str| {
+        let has_untolerated_taint = |effect: &str| {
             NodeSpec(&node.spec)
                 .taints()
                 .any(|taint| taint.effect == effect && !taint.is_tolerated(&self.tolerations.1))
         };
-        if !is_selected || repels("NoExecute") {
+        if !is_selected || has_untolerated_taint("NoExecute") {
             Fit::Leaves
-        } else if repels("NoSchedule") {
+        } else if has_untolerated_taint("NoSchedule") {
             Fit::Stays
         } else {
             Fit::Runs

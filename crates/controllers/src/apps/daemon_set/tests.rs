@@ -76,7 +76,7 @@ fn pods_follow_the_labels_of_nodes() {
 }
 
 #[test]
-fn no_schedule_makes_a_pod_misscheduled_at_once_and_no_execute_removes_it() {
+fn no_schedule_makes_a_pod_misscheduled_immediately_and_no_execute_removes_it() {
     let mut h = running("");
     taint(&mut h, "a", "reserved", "NoSchedule");
     assert_eq!(
@@ -134,18 +134,18 @@ fn a_surge_keeps_the_old_pod_until_the_new_one_is_available() {
 fn on_delete_updates_only_the_pods_that_fail_or_are_gone() {
     let mut h = running("spec.updateStrategy.type=OnDelete");
     let failed = pod_on(&h, "a");
-    let going = pod_on(&h, "b");
+    let terminating_pod = pod_on(&h, "b");
     h.change(&format!(
-        "ds/d image=v2 \n {failed} phase=Failed \n {going} going=true"
+        "ds/d image=v2 \n {failed} phase=Failed \n {terminating_pod} going=true"
     ));
     assert_eq!(pods(&h), "a:v2 b:v1 c:v1");
-    h.world.remove(&going);
+    h.world.remove(&terminating_pod);
     h.change("");
     assert_eq!(pods(&h), "a:v2 b:v2 c:v1");
 }
 
 #[test]
-fn a_clients_copy_of_a_revision_stays_and_the_numbers_go_on_from_it() {
+fn a_clients_copy_of_a_revision_stays_and_the_numbers_continue_from_it() {
     let mut h = running("");
     let first = format!("revision/{}", h.world.names(&CONTROLLER_REVISIONS)[0]);
     let numbers = |h: &Harness| h.show(&CONTROLLER_REVISIONS, |one| one["revision"].to_string());

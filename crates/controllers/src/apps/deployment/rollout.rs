@@ -38,12 +38,12 @@ impl Rollout<'_> {
         // briefly exceeds `maxSurge`.
         let surplus =
             |index: usize| (self.sets[index].status().replicas() - self.sets[index].target).max(0);
-        let room =
+        let remaining =
             self.replicas + self.max_surge - self.total() - self.old().map(surplus).sum::<i64>();
-        if room <= 0 {
+        if remaining <= 0 {
             current
         } else {
-            current + room.min(self.replicas - current).max(0)
+            current + remaining.min(self.replicas - current).max(0)
         }
     }
 
@@ -133,7 +133,7 @@ impl Rollout<'_> {
 
     /// Whether the rollout is complete and the status has observed the current generation.
     pub(super) fn is_complete(&self) -> bool {
-        self.has_arrived()
+        self.is_rolled_out()
             && Workload(self.value).status().observed_generation()
                 >= self.object.metadata().generation
     }

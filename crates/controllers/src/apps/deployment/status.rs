@@ -63,7 +63,7 @@ impl Rollout<'_> {
     }
 
     /// Whether the new set has all pods, all are available, and no size is about to change.
-    pub(super) fn has_arrived(&self) -> bool {
+    pub(super) fn is_rolled_out(&self) -> bool {
         let counts = self.counts();
         [counts.updated, counts.replicas, counts.available] == [self.replicas; 3]
             && self.sets.iter().all(|set| set.target == set.replicas)
@@ -88,7 +88,7 @@ impl Rollout<'_> {
             };
         self.set_condition("Available", status, reason, message);
 
-        let wanted = json!({
+        let desired = json!({
             "observedGeneration": count(self.object.metadata().generation),
             "replicas": count(counts.replicas),
             "updatedReplicas": count(counts.updated),
@@ -105,7 +105,7 @@ impl Rollout<'_> {
             .iter()
             .any(|action| action.target() == self.object.key() && action.verb() == Verb::Patch)
         {
-            let status = patch_status(self.object, self.value, wanted);
+            let status = patch_status(self.object, self.value, desired);
             self.actions
                 .extend(status.map(|status| status.after(self.announced.take())));
         }
@@ -130,7 +130,7 @@ impl Rollout<'_> {
         let overdue = last_progress.is_some_and(|last| now >= last + deadline);
         let subject = self.subject();
         if !was_complete && reason != CREATE_ERROR {
-            if self.has_arrived() {
+            if self.is_rolled_out() {
                 self.set_condition(
                     PROGRESSING,
                     "True",
@@ -173,7 +173,7 @@ impl Rollout<'_> {
             .refusals
             .last()
             .iter()
-            .find(|one| one.target == *set && one.is_lasting());
+            .find(|one| one.target == *set && one.is_persistent());
         match refusal {
             _ if self.deadline().is_none() => {}
             Some(failure) => {

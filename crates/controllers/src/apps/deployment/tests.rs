@@ -27,7 +27,7 @@ fn sizes(h: &Harness) -> Vec<i64> {
         .collect()
 }
 
-fn run_to_the_end(h: &mut Harness) {
+fn run_to_completion(h: &mut Harness) {
     for _ in 0..50 {
         h.advance(Duration::from_millis(100));
         h.run_pods();
@@ -36,7 +36,7 @@ fn run_to_the_end(h: &mut Harness) {
 }
 
 #[test]
-fn a_new_deployment_gets_its_pods_and_says_that_it_is_available() {
+fn a_new_deployment_gets_its_pods_and_reports_that_it_is_available() {
     let mut h = harness("deployment/web replicas=3 spec.progressDeadlineSeconds=600");
     h.run_until_idle();
     assert_eq!(sizes(&h), [3]);
@@ -44,7 +44,7 @@ fn a_new_deployment_gets_its_pods_and_says_that_it_is_available() {
         h.world.conditions("deployment/web"),
         "Available=False MinimumReplicasUnavailable, Progressing=True ReplicaSetUpdated"
     );
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     assert_eq!(
         h.world.conditions("deployment/web"),
         "Available=True MinimumReplicasAvailable, Progressing=True NewReplicaSetAvailable"
@@ -74,7 +74,7 @@ fn a_new_deployment_gets_its_pods_and_says_that_it_is_available() {
 #[test]
 fn a_rolling_update_never_has_too_few_available_or_too_many_pods() {
     let mut h = harness("deployment/web replicas=4 spec.progressDeadlineSeconds=600");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     h.apply("deployment/web image=v2");
     for _ in 0..60 {
         h.advance(Duration::from_millis(100));
@@ -97,7 +97,7 @@ fn a_rolling_update_never_has_too_few_available_or_too_many_pods() {
 #[test]
 fn the_new_set_grows_only_after_the_old_one_has_deleted_its_surplus() {
     let mut h = harness("deployment/web replicas=4");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     h.apply("deployment/web image=v2");
     // The ReplicaSet controller lags behind.
     for _ in 0..5 {
@@ -111,19 +111,19 @@ fn the_new_set_grows_only_after_the_old_one_has_deleted_its_surplus() {
 #[test]
 fn the_old_set_does_not_shrink_for_pods_that_it_is_about_to_delete() {
     let mut h = harness("deployment/web replicas=4");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     h.world.refuse = Some(("delete Pod".into(), "not yet"));
     h.apply("deployment/web image=v2");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     assert_eq!(sizes(&h), [2, 1]);
 }
 
 #[test]
 fn an_undo_long_after_the_last_progress_does_not_keep_the_leader_busy() {
     let mut h = harness("deployment/web replicas=1 spec.progressDeadlineSeconds=600");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     h.apply("deployment/web image=v2");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     h.advance(Duration::from_secs(601));
     h.apply("deployment/web image=v1");
     crate::testing::run(&mut DeploymentController, "deployment/web", &mut h.world);
@@ -132,11 +132,11 @@ fn an_undo_long_after_the_last_progress_does_not_keep_the_leader_busy() {
 #[test]
 fn undo_takes_the_earlier_set_again_with_a_new_revision() {
     let mut h = harness("deployment/web replicas=1");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     h.apply("deployment/web image=v2");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     h.apply("deployment/web image=v1");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     assert_eq!(sizes(&h), [0, 1]);
     let annotations = h.world.field("deployment/web", "metadata.annotations");
     assert!(
@@ -173,27 +173,27 @@ fn a_stalled_rollout_is_reported_at_its_deadline_and_not_before() {
 }
 
 #[test]
-fn recreate_ends_every_old_pod_before_the_first_new_one() {
+fn recreate_terminates_every_old_pod_before_the_first_new_one() {
     let mut h = harness("deployment/web replicas=2 spec.strategy.type=Recreate");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     // This pod is slow to terminate.
     let slow = h.world.names(&PODS)[0].clone();
     h.apply(&format!("pod/{slow} metadata.finalizers=[\"slow\"]"));
     h.apply("deployment/web image=v2");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     assert_eq!(sizes(&h), [0]);
     assert_eq!(h.world.names(&PODS), [slow.as_str()]);
     h.world.remove(&format!("pod/{slow}"));
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     assert_eq!(sizes(&h), [0, 2]);
 }
 
 #[test]
 fn a_paused_deployment_scales_but_does_not_roll() {
     let mut h = harness("deployment/web replicas=2 spec.progressDeadlineSeconds=600");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     h.apply("deployment/web spec.paused=true image=v2 replicas=3");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     assert_eq!(sizes(&h), [3]);
     assert!(
         h.world
@@ -201,16 +201,16 @@ fn a_paused_deployment_scales_but_does_not_roll() {
             .contains("Progressing=Unknown DeploymentPaused")
     );
     h.apply("deployment/web spec.paused=false");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     assert_eq!(sizes(&h), [0, 3]);
 }
 
 #[test]
-fn scaling_in_the_middle_of_a_rollout_is_shared_out_in_proportion() {
+fn scaling_in_the_middle_of_a_rollout_is_distributed_in_proportion() {
     let mut h = harness(
         "deployment/web replicas=10 spec.strategy.rollingUpdate.maxSurge=3 spec.strategy.rollingUpdate.maxUnavailable=2",
     );
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     // The new template's pods never become ready: 8 old and 5 new.
     h.apply("deployment/web image=v2");
     h.advance(Duration::from_secs(1));
@@ -221,11 +221,11 @@ fn scaling_in_the_middle_of_a_rollout_is_shared_out_in_proportion() {
 }
 
 #[test]
-fn old_sets_beyond_the_history_limit_go() {
+fn old_sets_beyond_the_history_limit_are_deleted() {
     let mut h = harness("deployment/web replicas=1 spec.revisionHistoryLimit=1");
     for image in ["v1", "v2", "v3", "v4"] {
         h.apply(&format!("deployment/web image={image}"));
-        run_to_the_end(&mut h);
+        run_to_completion(&mut h);
     }
     assert_eq!(sizes(&h), [0, 1]);
 }
@@ -250,7 +250,7 @@ fn a_name_that_is_taken_is_counted_as_a_collision() {
 }
 
 #[test]
-fn a_stray_set_is_adopted_and_one_that_no_longer_matches_is_let_go() {
+fn an_orphaned_set_is_adopted_and_one_that_no_longer_matches_is_released() {
     let mut h = harness(
         "
         deployment/web  replicas=1
@@ -268,12 +268,12 @@ fn a_stray_set_is_adopted_and_one_that_no_longer_matches_is_let_go() {
 }
 
 #[test]
-fn a_deployment_of_none_scales_up_again() {
+fn a_deployment_of_zero_replicas_scales_up_again() {
     let mut h = harness("deployment/web replicas=2");
-    run_to_the_end(&mut h);
-    for (wanted, pods) in [("0", 0), ("3", 3)] {
-        h.apply(&format!("deployment/web replicas={wanted}"));
-        run_to_the_end(&mut h);
+    run_to_completion(&mut h);
+    for (desired, pods) in [("0", 0), ("3", 3)] {
+        h.apply(&format!("deployment/web replicas={desired}"));
+        run_to_completion(&mut h);
         assert_eq!(h.world.names(&PODS).len(), pods);
     }
     assert!(h.world.log.contains("Scaled up replica set"));
@@ -281,9 +281,9 @@ fn a_deployment_of_none_scales_up_again() {
 }
 
 #[test]
-fn a_rollout_goes_on_from_the_highest_revision() {
+fn a_rollout_continues_from_the_highest_revision() {
     let mut h = harness("deployment/web replicas=1");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     let view = h.world.view();
     let set = view.list(&REPLICA_SETS, None).next().unwrap();
     let annotations =
@@ -291,6 +291,6 @@ fn a_rollout_goes_on_from_the_highest_revision() {
     let body = serde_json::json!({"metadata": {"annotations": annotations}});
     h.world.act(&crate::object::patch(set, None, body)).unwrap();
     h.apply("deployment/web image=v2");
-    run_to_the_end(&mut h);
+    run_to_completion(&mut h);
     assert_eq!(sizes(&h).len(), 2);
 }

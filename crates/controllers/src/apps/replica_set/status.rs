@@ -19,7 +19,7 @@ pub(super) struct Counts {
     pub(super) all: usize,
     pub(super) active: usize,
     pub(super) available: usize,
-    labelled: usize,
+    labeled: usize,
     ready: usize,
     terminating: usize,
     /// The time until the next pod becomes available through `minReadySeconds` alone.
@@ -37,7 +37,7 @@ impl Counts {
             counts.all += cohort.pods().len();
             counts.active += cohort.active;
             counts.available += available;
-            counts.labelled += if template.matches(labels) {
+            counts.labeled += if template.matches(labels) {
                 cohort.active
             } else {
                 0
@@ -64,7 +64,7 @@ pub(super) fn of(
         .refusals
         .last()
         .iter()
-        .find(|one| is_off && one.changes_pod_count() && one.is_lasting());
+        .find(|one| is_off && one.changes_pod_count() && one.is_persistent());
     match failure.map(Failure::describe) {
         // Each attempt's message names a different pod. Keep the first one, or every attempt would
         // write the status and trigger another reconcile.
@@ -79,9 +79,9 @@ pub(super) fn of(
         ),
         None => remove_condition(&mut conditions, "ReplicaFailure"),
     }
-    let wanted = json!({
+    let desired = json!({
         "replicas": counts.active,
-        "fullyLabeledReplicas": count(counts.labelled as i64),
+        "fullyLabeledReplicas": count(counts.labeled as i64),
         "readyReplicas": count(counts.ready as i64),
         "availableReplicas": count(counts.available as i64),
         // A ReplicationController has no such field.
@@ -89,5 +89,5 @@ pub(super) fn of(
         "observedGeneration": count(object.metadata().generation),
         "conditions": if conditions.is_empty() { Value::Null } else { conditions.into() },
     });
-    patch_status(object, value, wanted)
+    patch_status(object, value, desired)
 }

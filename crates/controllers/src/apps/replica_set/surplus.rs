@@ -11,13 +11,13 @@ use super::status::Counts;
 use crate::Context;
 use crate::pod::PodEntry;
 use crate::pod_index::members;
-use crate::workload::{BATCH_MAX, Owner, first_to_go, min_ready};
+use crate::workload::{BATCH_MAX, Owner, min_ready, pods_to_delete};
 
 /// A ranking covers one in this many pods, so that the cost per deletion is independent of the
 /// set's size.
 const RANKED_ONE_IN: usize = 10;
 /// How long a ranking stays valid. Deletion costs and the pods that share a node change over time.
-const RANKING_LIFE: Duration = Duration::from_secs(10);
+const RANKING_TTL: Duration = Duration::from_secs(10);
 
 /// The unused remainder of a set's last ranking.
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ impl Ranking {
         let mut active = members(context.pods.controlled_by(set.object));
         active.retain(PodEntry::is_active);
         let share = active.len() / RANKED_ONE_IN;
-        let mut ranked = first_to_go(
+        let mut ranked = pods_to_delete(
             context,
             set.object,
             min_ready,
@@ -85,7 +85,7 @@ impl Ranking {
             .skip(size)
             .map(|entry| entry.object.key().clone())
             .collect();
-        self.until = now.mono + RANKING_LIFE;
+        self.until = now.mono + RANKING_TTL;
         ranked.truncate(size);
         ranked
     }

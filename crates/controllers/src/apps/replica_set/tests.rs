@@ -10,7 +10,7 @@ fn controller() -> ReplicaSetController {
 }
 
 #[test]
-fn creates_what_lacks_in_batches_that_double() {
+fn creates_missing_pods_in_batches_that_double() {
     check(
         controller(),
         "rs/web",
@@ -61,7 +61,7 @@ fn deletes_the_surplus() {
 }
 
 #[test]
-fn adopts_strays_and_releases_what_no_longer_matches() {
+fn adopts_orphans_and_releases_what_no_longer_matches() {
     check(
         controller(),
         "rs/web",
@@ -150,7 +150,7 @@ fn refuse_pods(h: &mut Harness) -> usize {
 }
 
 #[test]
-fn pods_that_fail_at_once_are_replaced_with_a_back_off() {
+fn pods_that_fail_immediately_are_replaced_with_a_back_off() {
     let mut h = Harness::new(vec![Box::new(controller())], "rs/web replicas=1");
     h.run_until_idle();
     let mut created = Vec::new();
@@ -175,7 +175,7 @@ fn pods_that_fail_at_once_are_replaced_with_a_back_off() {
 }
 
 #[test]
-fn a_pod_that_fails_after_it_has_run_is_replaced_at_once() {
+fn a_pod_that_fails_after_it_has_run_is_replaced_immediately() {
     let mut h = Harness::new(vec![Box::new(controller())], "rs/web replicas=1");
     for _ in 0..5 {
         h.advance(Duration::from_mins(2));
@@ -186,7 +186,7 @@ fn a_pod_that_fails_after_it_has_run_is_replaced_at_once() {
 }
 
 #[test]
-fn a_pod_that_is_not_available_yet_goes_before_one_that_is() {
+fn a_pod_that_is_not_available_yet_is_deleted_before_one_that_is() {
     let mut h = Harness::new(
         vec![Box::new(controller())],
         "
@@ -248,7 +248,7 @@ fn the_status_follows_while_full_batches_are_created() {
 }
 
 #[test]
-fn a_name_that_is_taken_is_drawn_again() {
+fn a_name_that_is_taken_is_generated_again() {
     let mut h = Harness::new(
         vec![Box::new(controller())],
         "rs/web replicas=1\npod/web-wsj4b",
@@ -278,7 +278,7 @@ fn a_new_leader_reads_all_pods_before_it_creates_any() {
 }
 
 #[test]
-fn a_pod_that_turns_unready_after_the_ranking_of_a_large_set_still_goes_first() {
+fn a_pod_that_turns_unready_after_the_ranking_of_a_large_set_is_still_deleted_first() {
     let mut h = large_set();
     for lines in [
         "rs/web replicas=599",

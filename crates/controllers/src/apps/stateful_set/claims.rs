@@ -81,7 +81,7 @@ impl Ordinals<'_> {
 
     /// Returns a claim of this ordinal that is being deleted or has lost its owners. A new pod must
     /// not write to a volume that is about to be deleted.
-    pub(super) fn doomed_claim(&self, ordinal: i64) -> Option<ObjectKey> {
+    pub(super) fn terminating_claim(&self, ordinal: i64) -> Option<ObjectKey> {
         let view = self.round.context.view;
         self.claims(ordinal).map(|(_, key)| key).find(|key| {
             view.object(key)
@@ -93,7 +93,7 @@ impl Ordinals<'_> {
     fn owner(&self, ordinal: i64) -> Option<(&Object, Gvk)> {
         let policy = self.spec.persistent_volume_claim_retention_policy();
         match self.pods.get(&ordinal) {
-            Some(entry) if policy.when_scaled() == "Delete" && !self.wanted.contains(&ordinal) => {
+            Some(entry) if policy.when_scaled() == "Delete" && !self.range.contains(&ordinal) => {
                 Some((&*entry.object, POD))
             }
             _ => {
@@ -136,19 +136,19 @@ impl Ordinals<'_> {
         ];
         let is_own = |reference: &OwnerReference| own.contains(&Some(&reference.uid));
         let present = claim.metadata().controller();
-        let wanted = self.owner(ordinal);
+        let desired = self.owner(ordinal);
         // Leave a claim alone if another controller owns it, or if it has no owner and no pod of
         // the set uses it.
         if !present.map_or(pod.is_some(), is_own)
             || present.map(|owner| &owner.uid)
-                == wanted
+                == desired
                     .as_ref()
                     .and_then(|(owner, _)| owner.metadata().uid.as_ref())
         {
             return None;
         }
-        let wanted = wanted.map(|(owner, gvk)| controller_reference(owner, &gvk));
-        let references = owner_references(claim, |reference| !is_own(reference), wanted);
+        let desired = desired.map(|(owner, gvk)| controller_reference(owner, &gvk));
+        let references = owner_references(claim, |reference| !is_own(reference), desired);
         Some(patch(
             claim,
             None,

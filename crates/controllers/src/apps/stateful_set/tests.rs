@@ -134,7 +134,7 @@ fn on_delete_updates_only_deleted_pods() {
 }
 
 #[test]
-fn an_earlier_template_gets_its_revision_back_and_the_oldest_revisions_go() {
+fn an_earlier_template_gets_its_revision_back_and_the_oldest_revisions_are_deleted() {
     let mut h = running("spec.revisionHistoryLimit=2");
     for image in ["v2", "v3", "v1", "v4"] {
         h.change(&format!("sts/db image={image}"));
@@ -209,7 +209,7 @@ fn a_pod_is_created_after_its_claim_which_replaces_the_volume_of_its_name() {
 }
 
 #[test]
-fn the_retention_policy_says_which_claims_outlive_scaling_and_deletion() {
+fn the_retention_policy_decides_which_claims_outlive_scaling_and_deletion() {
     for (scaled, deleted, after_scaling, after_deletion) in [
         ("Retain", "Retain", "0 1 2", "0 1 2"),
         ("Retain", "Delete", "0 1 2", ""),

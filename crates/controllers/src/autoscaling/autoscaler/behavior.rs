@@ -11,7 +11,7 @@ use coracle_base::Instant;
 
 /// The maximum number of entries in each series. The longest window has 240 rounds, and each change
 /// to the spec adds one.
-const KEPT_MAX: usize = 512;
+const ENTRIES_MAX: usize = 512;
 const SCALE_DOWN_WINDOW_SECONDS: i64 = 300;
 
 /// The reason and the message of a condition.
@@ -23,7 +23,7 @@ struct Series(VecDeque<(Instant, i64)>);
 
 impl Series {
     fn push(&mut self, number: i64, now: Instant) {
-        if self.0.len() == KEPT_MAX {
+        if self.0.len() == ENTRIES_MAX {
             self.0.pop_front();
         }
         self.0.push_back((now, number));
@@ -96,7 +96,7 @@ impl History {
         &self,
         spec: HorizontalPodAutoscalerSpec<'_>,
         current: i64,
-        wanted: i64,
+        desired: i64,
         now: Instant,
     ) -> (i64, Verdict) {
         let least = spec.min_replicas().unwrap_or(1);
@@ -108,7 +108,7 @@ impl History {
         let floor = self
             .reach(spec.behavior().scale_down(), -1, current, now)
             .unwrap_or(0);
-        if wanted > ceiling && ceiling < most {
+        if desired > ceiling && ceiling < most {
             (
                 ceiling,
                 (
@@ -116,7 +116,7 @@ impl History {
                     "the desired replica count is increasing faster than the maximum scale rate",
                 ),
             )
-        } else if wanted > most {
+        } else if desired > most {
             (
                 most,
                 (
@@ -124,7 +124,7 @@ impl History {
                     "the desired replica count is more than the maximum replica count",
                 ),
             )
-        } else if wanted < floor && floor > least {
+        } else if desired < floor && floor > least {
             (
                 floor,
                 (
@@ -132,7 +132,7 @@ impl History {
                     "the desired replica count is decreasing faster than the maximum scale rate",
                 ),
             )
-        } else if wanted < least {
+        } else if desired < least {
             (
                 least,
                 (
@@ -142,7 +142,7 @@ impl History {
             )
         } else {
             (
-                wanted,
+                desired,
                 (
                     "DesiredWithinRange",
                     "the desired count is within the acceptable range",

@@ -32,6 +32,29 @@ const INITIAL_READINESS: Duration = Duration::from_secs(30);
 /// The maximum number of bytes of a metrics server's error that are copied into a condition.
 const ERROR_BYTES_MAX: usize = 512;
 
+/// Why a metric yields no replica count.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MetricError {
+    #[error("the metrics API returned {status}: {message}")]
+    Api { status: u16, message: String },
+    #[error("no metrics returned from the metrics API")]
+    NoMetrics,
+    #[error("a metric value is not a valid quantity")]
+    InvalidQuantity,
+    #[error("no pod of the target is ready")]
+    NoReadyPods,
+    #[error("did not receive metrics for targeted pods (pods might be unready)")]
+    NoPodMetrics,
+    #[error("the metric has no target")]
+    NoTarget,
+    #[error("missing request for {resource} in container {container} of Pod {pod}")]
+    MissingRequest {
+        resource: String,
+        container: String,
+        pod: String,
+    },
+}
+
 /// The target of an autoscaler with its pods.
 pub(super) struct Target<'a> {
     pub(super) scale: &'a Scale,
@@ -60,7 +83,7 @@ impl<'a> Target<'a> {
         let pods = pods.selected(&scale.object.key().namespace, selector);
         let pods = pods
             .into_iter()
-            .filter(|entry| !entry.is_going() && entry.pod.status.phase != "Failed");
+            .filter(|entry| !entry.is_terminating() && entry.pod.status.phase != "Failed");
         let tolerance =
             |rules: HPAScalingRules<'_>| rules.tolerance().map_or(TOLERANCE, Quantity::as_f64);
         let tolerated = 1.0 - tolerance(spec.behavior().scale_down())
@@ -79,30 +102,33 @@ impl<'a> Target<'a> {
     pub(super) fn propose(
         &self,
         metric: &Metric<'_>,
-        answer: &Response,
-    ) -> Result<(i64, Value), String> {
-        let body: Value = serde_json::from_slice(&answer.bytes()).unwrap_or_default();
-        if !answer.is_success() {
-            let why = json::text(&body, "message");
-            return Err(format!(
-                "the metrics API answered {}: {}",
-                answer.status,
-                &why[..why.floor_char_boundary(ERROR_BYTES_MAX)]
-            ));
+        response: &Response,
+    ) -> Result<(i64, Value), MetricError> {
+        let body: Value = serde_json::from_slice(&response.bytes()).unwrap_or_default();
+        if !response.is_success() {
+            let reason = json::text(&body, "message");
+            return Err(MetricError::Api {
+                status: response.status,
+                message: reason[..reason.floor_char_boundary(ERROR_BYTES_MAX)].to_owned(),
+            });
         }
         match (metric.kind, json::items(&body, "items")) {
-            (_, []) => Err("no metrics returned from the metrics API".into()),
+            (_, []) => Err(MetricError::NoMetrics),
             ("Object" | "External", items) => self.of_total(metric.source.target(), items),
             (_, items) => self.of_pods(metric.source, items),
         }
     }
 
-    fn of_total(&self, target: MetricTarget<'_>, items: &[Value]) -> Result<(i64, Value), String> {
+    fn of_total(
+        &self,
+        target: MetricTarget<'_>,
+        items: &[Value],
+    ) -> Result<(i64, Value), MetricError> {
         let total = items
             .iter()
             .map(|item| millis(Quantity::of(&item["value"])))
             .sum::<Option<f64>>()
-            .ok_or("a value is no quantity")?;
+            .ok_or(MetricError::InvalidQuantity)?;
         if let Some(each) = millis(target.average_value()) {
             let pods = self.scale.observed.max(1) as f64;
             return Ok((
@@ -113,14 +139,18 @@ impl<'a> Target<'a> {
         let ready = self.pods.iter().filter(|pod| Pod(pod).is_ready()).count();
         let target = millis(target.value())
             .filter(|_| ready > 0)
-            .ok_or("no pod of the target is ready")?;
+            .ok_or(MetricError::NoReadyPods)?;
         Ok((
             self.replicas(total / target, ready as f64),
             json!({"value": written(total)}),
         ))
     }
 
-    fn of_pods(&self, source: MetricSource<'_>, items: &[Value]) -> Result<(i64, Value), String> {
+    fn of_pods(
+        &self,
+        source: MetricSource<'_>,
+        items: &[Value],
+    ) -> Result<(i64, Value), MetricError> {
         let samples: BTreeMap<&str, &Value> = items
             .iter()
             .map(|item| {
@@ -161,11 +191,11 @@ impl<'a> Target<'a> {
             };
         }
         if measured.weight <= 0.0 {
-            return Err("did not receive metrics for targeted pods (pods might be unready)".into());
+            return Err(MetricError::NoPodMetrics);
         }
         let target = percent
             .or_else(|| millis(source.target().average_value()))
-            .ok_or("the metric has no target")?;
+            .ok_or(MetricError::NoTarget)?;
         let level = (used / measured.weight).floor();
         let mut current = json!({"averageValue": written(used / f64::from(measured.pods))});
         if percent.is_some() {
@@ -243,23 +273,22 @@ fn usage(source: MetricSource<'_>, sample: &Value) -> Option<f64> {
         .sum()
 }
 
-fn request(source: MetricSource<'_>, pod: Pod<'_>) -> Result<f64, String> {
+fn request(source: MetricSource<'_>, pod: Pod<'_>) -> Result<f64, MetricError> {
     let resource = source.name();
     let spec = pod.spec();
     let of = |resources: ResourceRequirements<'_>| millis(resources.requests().get(resource));
-    if let Some(whole) = of(spec.resources()).filter(|_| source.container().is_empty()) {
-        return Ok(whole);
+    if let Some(pod_level) = of(spec.resources()).filter(|_| source.container().is_empty()) {
+        return Ok(pod_level);
     }
     let containers = spec
         .main_and_sidecar_containers()
         .filter(|one| is_counted(source, one.name()));
-    let lacking = |name: &str| {
-        format!(
-            "missing request for {resource} in container {name} of Pod {}",
-            pod.metadata().name()
-        )
+    let missing = |container: &str| MetricError::MissingRequest {
+        resource: resource.into(),
+        container: container.into(),
+        pod: pod.metadata().name().into(),
     };
     containers
-        .map(|one| of(one.resources()).ok_or_else(|| lacking(one.name())))
+        .map(|one| of(one.resources()).ok_or_else(|| missing(one.name())))
         .sum()
 }

@@ -18,7 +18,7 @@ pub(super) struct Selectors {
     /// Each autoscaler is indexed by one label that its selector requires, so that a round does not
     /// have to try every selector in the namespace.
     by_label: BTreeMap<Label, BTreeSet<ObjectKey>>,
-    filed_under: BTreeMap<ObjectKey, Label>,
+    indexed_under: BTreeMap<ObjectKey, Label>,
 }
 
 impl Selectors {
@@ -28,7 +28,7 @@ impl Selectors {
             return;
         }
         self.of.remove(autoscaler);
-        if let Some(label) = self.filed_under.remove(autoscaler)
+        if let Some(label) = self.indexed_under.remove(autoscaler)
             && self
                 .by_label
                 .get_mut(&label)
@@ -56,12 +56,16 @@ impl Selectors {
             .entry(rarest.clone())
             .or_default()
             .insert(autoscaler.clone());
-        self.filed_under.insert(autoscaler.clone(), rarest);
+        self.indexed_under.insert(autoscaler.clone(), rarest);
         self.of.insert(autoscaler.clone(), selector.clone());
     }
 
     /// Returns another autoscaler that selects one of this autoscaler's pods.
-    pub(super) fn rival(&self, pods: &PodIndex, autoscaler: &ObjectKey) -> Option<&ObjectKey> {
+    pub(super) fn overlapping(
+        &self,
+        pods: &PodIndex,
+        autoscaler: &ObjectKey,
+    ) -> Option<&ObjectKey> {
         let namespace = &autoscaler.namespace;
         pods.label_sets(namespace, self.of.get(autoscaler)?)
             .find_map(|labels| {

@@ -29,7 +29,7 @@ fn answer(h: &mut Harness, response: &Response) {
         .try_into()
         .unwrap();
     assert_eq!(work.actions[0].verb(), Verb::Get);
-    h.manager.answered(work.id, 0, response);
+    h.manager.on_response(work.id, 0, response);
     h.manager.finished(h.world.now, work.id, vec![Some(Ok(()))]);
     h.advance(Duration::ZERO);
 }
@@ -71,7 +71,7 @@ fn a_missing_answer_keeps_a_deployment_running_for_another_idle_time() {
 }
 
 #[test]
-fn a_new_spec_starts_the_timer_anew_and_a_new_status_does_not() {
+fn a_new_spec_restarts_the_timer_and_a_new_status_does_not() {
     let mut h = harness(&["a", "b"]);
     h.change("deployment/a replicas=2\ndeployment/b status.replicas=1");
     h.advance(Duration::from_secs(2));

@@ -76,7 +76,7 @@ fn a_suspended_cron_job_has_no_timer_and_makes_up_only_the_latest_run() {
 }
 
 #[test]
-fn a_schedule_that_moves_to_a_time_that_has_passed_starts_that_run_at_once() {
+fn a_schedule_that_moves_to_a_time_that_has_passed_starts_that_run_immediately() {
     let mut h = hourly("spec.schedule=@daily");
     pass(&mut h, 90);
     h.change("cronjob/c spec.schedule=@hourly");

@@ -11,7 +11,7 @@ use crate::pod::PodEntry;
 
 /// The action of a pod failure policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Treatment {
+pub(super) enum FailureAction {
     Count,
     Ignore,
     FailIndex,
@@ -38,7 +38,7 @@ pub(super) fn restarts(entry: &PodEntry) -> i64 {
 
 /// Returns when the pod was deleted, or else when its last container exited, or else when it was
 /// created.
-pub(super) fn ended_at(entry: &PodEntry) -> Timestamp {
+pub(super) fn terminated_at(entry: &PodEntry) -> Timestamp {
     let status = status_of(entry);
     let metadata = entry.object.metadata();
     let grace = seconds(metadata.deletion_grace_period_seconds.unwrap_or(0));
@@ -55,10 +55,10 @@ pub(super) fn ended_at(entry: &PodEntry) -> Timestamp {
 }
 
 /// Returns the action of the first rule that a failed pod matches.
-pub(super) fn treatment(spec: JobSpec<'_>, entry: &PodEntry) -> Treatment {
+pub(super) fn failure_action(spec: JobSpec<'_>, entry: &PodEntry) -> FailureAction {
     let rules = spec.pod_failure_policy().rules();
     if rules.is_empty() {
-        return Treatment::Count;
+        return FailureAction::Count;
     }
     let status = status_of(entry);
     let key = entry.object.key();
@@ -70,15 +70,15 @@ pub(super) fn treatment(spec: JobSpec<'_>, entry: &PodEntry) -> Treatment {
             continue;
         };
         return match rule.action() {
-            "Ignore" => Treatment::Ignore,
-            "FailIndex" => Treatment::FailIndex,
+            "Ignore" => FailureAction::Ignore,
+            "FailIndex" => FailureAction::FailIndex,
             "FailJob" => {
-                Treatment::FailJob(format!("{found} matching FailJob rule at index {index}"))
+                FailureAction::FailJob(format!("{found} matching FailJob rule at index {index}"))
             }
-            _ => Treatment::Count,
+            _ => FailureAction::Count,
         };
     }
-    Treatment::Count
+    FailureAction::Count
 }
 
 fn matching_exit(
@@ -90,10 +90,10 @@ fn matching_exit(
     status.init_and_main_statuses().find_map(|container| {
         let name = container.name();
         let code = Some(container.state().terminated().exit_code()).filter(|code| *code != 0)?;
-        let is_meant = requirement
+        let is_selected = requirement
             .container_name()
-            .is_none_or(|meant| meant == name);
-        (is_meant && requirement.values().any(|value| value == code) == wants_listed)
+            .is_none_or(|selected| selected == name);
+        (is_selected && requirement.values().any(|value| value == code) == wants_listed)
             .then(|| format!("Container {name} for pod {pod} failed with exit code {code}"))
     })
 }

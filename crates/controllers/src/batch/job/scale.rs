@@ -8,11 +8,11 @@ use coracle_api::{ObjectKey, Uid};
 use coracle_base::{Rng, Timestamp};
 use serde_json::{Value, json};
 
-use super::policy::ended_at;
+use super::policy::terminated_at;
 use super::tally::{Retry, Tally, index_of, is_indexed, waits_for_termination};
 use super::{FAILURES, IGNORED_FAILURES, INDEX, Progress, is_tracked, set_tracked};
 use crate::pod::PodEntry;
-use crate::workload::{Owner, PREFIX_MAX, first_to_go};
+use crate::workload::{Owner, PREFIX_MAX, pods_to_delete};
 use crate::{Action, Context};
 
 /// The delay after the first failure. It doubles with each further failure.
@@ -35,10 +35,10 @@ pub(super) struct Backoff {
 impl Backoff {
     /// Records terminated pods, which may be passed more than once. Returns the earliest time at
     /// which to create a new pod.
-    fn note(&mut self, ended: &[&PodEntry], now: Timestamp) -> Option<Timestamp> {
-        for entry in ended {
+    fn note(&mut self, terminated: &[&PodEntry], now: Timestamp) -> Option<Timestamp> {
+        for entry in terminated {
             // The time comes from another machine's clock, which may be ahead.
-            let at = ended_at(entry).min(now);
+            let at = terminated_at(entry).min(now);
             if entry.pod.status.phase == "Succeeded" {
                 self.success = self.success.max(Some(at));
             } else {
@@ -66,12 +66,12 @@ pub(super) fn scale(
     let spec = Job(job.value).spec();
     let now = context.now.wall;
     let not_before = if spec.backoff_limit_per_index().is_none() {
-        progress.backoff.note(&tally.ended, now)
+        progress.backoff.note(&tally.terminated, now)
     } else {
         None
     };
-    let wanted = wanted(spec, tally);
-    let surplus = surplus(context, job, tally, wanted);
+    let desired_active = desired_active(spec, tally);
+    let surplus = surplus(context, job, tally, desired_active);
     if !surplus.is_empty() {
         // Remove the finalizer before deleting a pod, or the pod would count as failed.
         let (tracked, free): (Vec<_>, Vec<_>) = surplus
@@ -92,9 +92,9 @@ pub(super) fn scale(
     } else {
         &[]
     };
-    let missing = wanted.saturating_sub(tally.active.len() + terminating.len());
+    let missing = desired_active.saturating_sub(tally.active.len() + terminating.len());
     if missing == 0 {
-        progress.batches.start_over();
+        progress.batches.reset();
         return None;
     }
     if not_before.is_some_and(|at| at > now) {
@@ -124,7 +124,7 @@ pub(super) fn scale(
         .filter_map(|index| {
             let retry = tally.retries.get(&index);
             let due = retry.map(|retry| {
-                ended_at(retry.pod) + delay((retry.failures + retry.ignored) as usize)
+                terminated_at(retry.pod) + delay((retry.failures + retry.ignored) as usize)
             });
             let wait = due.filter(|at| *at > now);
             waits.extend(wait);
@@ -136,7 +136,7 @@ pub(super) fn scale(
     waits.into_iter().min()
 }
 
-fn wanted(spec: JobSpec<'_>, tally: &Tally<'_>) -> usize {
+fn desired_active(spec: JobSpec<'_>, tally: &Tally<'_>) -> usize {
     let parallelism = spec.parallelism().unwrap_or(1);
     let succeeded = tally.succeeded.total();
     match spec.completions() {
@@ -155,26 +155,26 @@ fn surplus(
     context: Context<'_>,
     job: &Owner<'_>,
     tally: &Tally<'_>,
-    wanted: usize,
+    desired_active: usize,
 ) -> Vec<PodEntry> {
     let spec = Job(job.value).spec();
     let beyond = |best_first: &[PodEntry]| -> Vec<PodEntry> {
         let mut indexes = BTreeSet::new();
-        let mut kept = 0;
-        let goes = |entry: &&PodEntry| {
+        let mut retained = 0;
+        let is_surplus = |entry: &&PodEntry| {
             let has_work = !is_indexed(spec)
                 || index_of(spec, entry)
                     .is_some_and(|index| !tally.is_decided(index) && indexes.insert(index));
-            kept += usize::from(has_work);
-            !has_work || kept > wanted
+            retained += usize::from(has_work);
+            !has_work || retained > desired_active
         };
-        best_first.iter().filter(goes).cloned().collect()
+        best_first.iter().filter(is_surplus).cloned().collect()
     };
     // Ranking is costly, and most reconciles delete nothing.
     if beyond(&tally.active).is_empty() {
         return Vec::new();
     }
-    let mut ranked = first_to_go(
+    let mut ranked = pods_to_delete(
         context,
         job.object,
         Duration::ZERO,

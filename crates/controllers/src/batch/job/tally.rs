@@ -11,7 +11,7 @@ use coracle_api::typed::{Job, JobSpec, List};
 use coracle_api::workload::indexes::Indexes;
 use serde_json::{Value, json};
 
-use super::policy::{Treatment, treatment};
+use super::policy::{FailureAction, failure_action};
 use super::verdict::Verdict;
 use super::{FAILURES, IGNORED_FAILURES, INDEX, is_tracked};
 use crate::object::count;
@@ -49,11 +49,11 @@ impl<'a> Counter<'a> {
     }
 
     fn uncounted(&self) -> Value {
-        let room = UNCOUNTED_MAX.saturating_sub(self.listed.len());
+        let remaining = UNCOUNTED_MAX.saturating_sub(self.listed.len());
         let uids: BTreeSet<&str> = self
             .listed
             .iter()
-            .chain(self.new.iter().take(room))
+            .chain(self.new.iter().take(remaining))
             .copied()
             .collect();
         if uids.is_empty() {
@@ -85,7 +85,7 @@ pub(super) struct Tally<'a> {
     /// The pending retries by index. Used only with `backoffLimitPerIndex`.
     pub(super) retries: BTreeMap<i64, Retry<'a>>,
     /// The terminated pods that the stored status does not include yet.
-    pub(super) ended: Vec<&'a PodEntry>,
+    pub(super) terminated: Vec<&'a PodEntry>,
     /// The pods whose finalizer can be removed.
     pub(super) counted: Vec<&'a PodEntry>,
     /// The message of a `FailJob` rule that a pod matches.
@@ -136,7 +136,7 @@ impl<'a> Tally<'a> {
                 .collect(),
             terminating: pods
                 .iter()
-                .filter(|entry| entry.is_going() && !entry.pod.is_terminal())
+                .filter(|entry| entry.is_terminating() && !entry.pod.is_terminal())
                 .collect(),
             succeeded: Counter::of(
                 status.succeeded(),
@@ -161,25 +161,25 @@ impl<'a> Tally<'a> {
                 || tally.failed.listed.contains(uid(entry));
             let is_stray = is_indexed(spec) && index.is_none() && !entry.is_active();
             let has_failed = entry.pod.status.phase == "Failed"
-                || (entry.is_going() && !waits_for_termination(spec));
+                || (entry.is_terminating() && !waits_for_termination(spec));
             if is_listed || is_stray {
                 tally.counted.push(entry);
             } else if entry.pod.status.phase == "Succeeded" {
-                tally.ended.push(entry);
+                tally.terminated.push(entry);
                 match index {
                     Some(index) if tally.is_decided(index) => tally.counted.push(entry),
                     Some(index) => completed.push(index),
                     None => tally.succeeded.new.push(uid(entry)),
                 }
             } else if verdict.is_some_and(|verdict| verdict.succeeded)
-                && (entry.is_going() || !has_failed)
+                && (entry.is_terminating() || !has_failed)
             {
                 // The controller stops this pod because the Job has succeeded, so it does not count
                 // as a failure.
                 tally.counted.push(entry);
             } else if has_failed || verdict.is_some() {
-                tally.ended.push(entry);
-                failures.push((entry, index, treatment(spec, entry)));
+                tally.terminated.push(entry);
+                failures.push((entry, index, failure_action(spec, entry)));
             } else if job.object.is_terminating() {
                 tally.counted.push(entry);
             }
@@ -194,19 +194,21 @@ impl<'a> Tally<'a> {
         {
             tally.judge_indexes(spec, limit, &failures);
         }
-        for (entry, index, treatment) in failures {
-            let is_kept = index
+        for (entry, index, failure_action) in failures {
+            let is_retained = index
                 .and_then(|index| tally.retries.get(&index))
                 .is_some_and(|retry| uid(retry.pod) == uid(entry));
-            match treatment {
-                Treatment::FailJob(message) => {
+            match failure_action {
+                FailureAction::FailJob(message) => {
                     tally.fatal.get_or_insert(message);
                     tally.failed.new.push(uid(entry));
                 }
                 // The pod keeps its finalizer for now, because it holds the index's failure count.
-                _ if is_kept => {}
-                Treatment::Ignore => tally.counted.push(entry),
-                Treatment::Count | Treatment::FailIndex => tally.failed.new.push(uid(entry)),
+                _ if is_retained => {}
+                FailureAction::Ignore => tally.counted.push(entry),
+                FailureAction::Count | FailureAction::FailIndex => {
+                    tally.failed.new.push(uid(entry));
+                }
             }
         }
         tally
@@ -222,22 +224,22 @@ impl<'a> Tally<'a> {
         &mut self,
         spec: JobSpec<'_>,
         limit: i64,
-        failures: &[(&'a PodEntry, Option<i64>, Treatment)],
+        failures: &[(&'a PodEntry, Option<i64>, FailureAction)],
     ) {
         let mut failed = Vec::new();
-        for (pod, index, treatment) in failures {
+        for (pod, index, failure_action) in failures {
             let Some(index) = index.filter(|index| !self.is_decided(*index)) else {
                 continue;
             };
             let after =
                 |name, adds: bool| pod.pod.annotated_number(name).unwrap_or(0) + i64::from(adds);
-            let is_ignored = *treatment == Treatment::Ignore;
+            let is_ignored = *failure_action == FailureAction::Ignore;
             let retry = Retry {
                 pod,
                 failures: after(FAILURES, !is_ignored),
                 ignored: after(IGNORED_FAILURES, is_ignored),
             };
-            if *treatment == Treatment::FailIndex || retry.failures > limit {
+            if *failure_action == FailureAction::FailIndex || retry.failures > limit {
                 failed.push(index);
             }
             let last = self.retries.entry(index).or_insert(retry);

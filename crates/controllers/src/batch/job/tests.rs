@@ -127,7 +127,7 @@ fn restarts_in_place_count_against_the_backoff_limit() {
 }
 
 #[test]
-fn pods_that_a_failed_job_ends_count_as_failed() {
+fn pods_that_a_failed_job_terminates_count_as_failed() {
     let mut h = job(&format!("{INDEXED} {}", on_exit("FailJob", 42)));
     exit(&mut h, "j-1", 42);
     assert_eq!(
@@ -142,7 +142,7 @@ fn pods_that_a_failed_job_ends_count_as_failed() {
 }
 
 #[test]
-fn pods_that_a_success_policy_ends_do_not_count_as_failed() {
+fn pods_that_a_success_policy_terminates_do_not_count_as_failed() {
     let mut h = job(&format!(
         r#"{INDEXED} spec.successPolicy.rules=[{{"succeededIndexes":"1-2","succeededCount":1}}]"#
     ));
@@ -177,7 +177,7 @@ fn an_index_fails_alone_after_its_own_retries_and_ignored_failures_are_free() {
 }
 
 #[test]
-fn too_many_failed_indexes_end_the_job() {
+fn too_many_failed_indexes_fail_the_job() {
     let mut h = job(&format!(
         "{INDEXED} spec.backoffLimitPerIndex=5 spec.maxFailedIndexes=1 {}",
         on_exit("FailIndex", 9)
@@ -204,7 +204,7 @@ fn an_indexed_job_that_shrinks_drops_its_highest_indexes() {
 }
 
 #[test]
-fn suspending_removes_the_pods_and_the_start_time_and_the_deadline_starts_anew() {
+fn suspending_removes_the_pods_and_the_start_time_and_the_deadline_restarts() {
     let mut h = job("spec.activeDeadlineSeconds=60");
     change(&mut h, "job/j spec.suspend=true");
     pass(&mut h, 100);
@@ -220,7 +220,7 @@ fn suspending_removes_the_pods_and_the_start_time_and_the_deadline_starts_anew()
 }
 
 #[test]
-fn the_replacement_policy_says_whether_a_terminating_pod_keeps_its_place() {
+fn the_replacement_policy_decides_whether_a_terminating_pod_keeps_its_place() {
     for (policy, expected) in [("Failed", "null 1 null"), ("TerminatingOrFailed", "1 1 1")] {
         let mut h = job(&format!(
             r#"spec.podReplacementPolicy={policy} spec.template.metadata.finalizers=["a/b"]"#

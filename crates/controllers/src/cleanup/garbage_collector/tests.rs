@@ -67,7 +67,7 @@ fn an_orphaning_deletion_leaves_the_dependents_without_owner() {
 }
 
 #[test]
-fn one_owner_that_stays_is_enough_and_references_to_the_others_go() {
+fn one_owner_that_stays_is_enough_and_references_to_the_others_are_removed() {
     let dangling = r#"{"apiVersion":"v1","kind":"ConfigMap","name":"gone","uid":"no-such-uid"}"#;
     let mut world = check(
         GarbageCollector::default(),
@@ -96,7 +96,7 @@ fn one_owner_that_stays_is_enough_and_references_to_the_others_go() {
 }
 
 #[test]
-fn an_owner_in_another_namespace_is_none() {
+fn an_owner_in_another_namespace_does_not_count() {
     let world = check(
         GarbageCollector::default(),
         "pod/p",
@@ -131,7 +131,7 @@ fn circle(size: usize) -> Harness {
 }
 
 #[test]
-fn objects_that_own_each_other_in_a_circle_go_when_one_is_deleted_in_the_foreground() {
+fn objects_that_own_each_other_in_a_cycle_are_collected_when_one_is_deleted_in_the_foreground() {
     for size in [1, 2, 3, 5] {
         let mut h = circle(size);
         h.world
@@ -148,7 +148,7 @@ fn objects_that_own_each_other_in_a_circle_go_when_one_is_deleted_in_the_foregro
 }
 
 #[test]
-fn objects_that_own_each_other_in_a_circle_go_when_all_are_deleted_in_the_foreground() {
+fn objects_that_own_each_other_in_a_cycle_are_collected_when_all_are_deleted_in_the_foreground() {
     let mut h = circle(3);
     for name in ["pod/p1", "pod/p2", "pod/p3"] {
         h.world.delete(&key_of(name), Some("Foreground")).unwrap();
@@ -166,7 +166,7 @@ fn a_waiting_owner_wakes_no_dependent_that_already_terminates() {
         .unwrap();
     let view = h.world.view();
     assert_eq!(
-        concerned(&view, view.object(&key_of("rs/web-1")).unwrap()),
+        affected_keys(&view, view.object(&key_of("rs/web-1")).unwrap()),
         ["rs/web-1", "pod/web-b"].map(key_of)
     );
 }
@@ -219,7 +219,7 @@ fn a_cluster_scoped_dependent_of_a_namespaced_owner_gets_a_warning_and_outlives_
 }
 
 #[test]
-fn a_dependent_follows_a_deleted_owner_whose_definition_went_with_it() {
+fn a_dependent_follows_a_deleted_owner_whose_crd_was_deleted_too() {
     let mut h = harness();
     h.change(&format!("{} \n widget/a metadata.uid=w", widgets("v1")));
     for dependent in ["pvc/data", "clusterrole/role"] {

@@ -12,7 +12,7 @@ fn harness(fixture: &str) -> Harness {
 }
 
 #[test]
-fn a_new_namespace_gets_what_pods_need_and_an_empty_one_goes_at_once() {
+fn a_new_namespace_gets_what_pods_need_and_an_empty_one_is_deleted_immediately() {
     let controllers: Vec<Box<dyn Controller>> = vec![
         Box::new(NamespaceController),
         Box::new(ServiceAccountController),
@@ -34,7 +34,7 @@ fn a_new_namespace_gets_what_pods_need_and_an_empty_one_goes_at_once() {
 }
 
 #[test]
-fn pods_go_before_everything_else_and_what_remains_is_said() {
+fn pods_are_deleted_first_and_remaining_content_is_reported() {
     let mut h = harness(
         "
         namespace/test

@@ -3,7 +3,7 @@ use crate::testing::{Harness, World, key_of};
 use crate::{PodIndex, Refusals};
 
 #[test]
-fn pods_of_a_node_that_is_gone_fail_and_go_after_a_while() {
+fn pods_of_a_node_that_is_gone_fail_and_are_deleted_after_a_while() {
     let fixture = "node/a\npod/p node=a phase=Running";
     let mut h = Harness::new(vec![Box::new(PodGarbageCollector::default())], fixture);
     h.run_until_idle();
@@ -28,7 +28,7 @@ fn a_node_that_comes_back_keeps_its_pods() {
 }
 
 #[test]
-fn the_oldest_of_too_many_ended_pods_go() {
+fn the_oldest_of_too_many_terminated_pods_are_deleted() {
     let mut h = Harness::new(vec![Box::new(PodGarbageCollector::keeping(2))], "node/n");
     for n in 0..4 {
         h.apply(&format!("pod/p{n} node=n phase=Succeeded"));
@@ -38,7 +38,7 @@ fn the_oldest_of_too_many_ended_pods_go() {
 }
 
 #[test]
-fn the_deletion_of_an_ended_pod_cannot_hit_a_new_pod_of_the_same_name() {
+fn the_deletion_of_a_terminated_pod_cannot_hit_a_new_pod_of_the_same_name() {
     let mut collector = PodGarbageCollector::keeping(1);
     let mut reconcile = |world: &World, pod: &str| {
         let view = world.view();

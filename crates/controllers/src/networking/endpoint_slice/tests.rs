@@ -153,7 +153,7 @@ fn a_service_has_one_slice_at_every_moment_whether_it_has_pods_or_not() {
 }
 
 #[test]
-fn a_service_without_a_selector_is_its_users() {
+fn a_service_without_a_selector_is_left_to_its_user() {
     check(
         controller(),
         "service/web",
@@ -163,7 +163,7 @@ fn a_service_without_a_selector_is_its_users() {
 }
 
 #[test]
-fn endpoints_say_for_whom_they_are_where_the_service_asks_for_it() {
+fn endpoints_have_topology_hints_if_the_service_requests_them() {
     let fixture = "
         node/n1 label=topology.kubernetes.io/zone:east
         service/web spec.trafficDistribution=PreferSameNode

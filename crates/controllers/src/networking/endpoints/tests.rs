@@ -4,7 +4,7 @@ use super::*;
 use crate::testing::{check, run};
 
 #[test]
-fn ready_and_unready_addresses_stand_apart() {
+fn ready_and_unready_addresses_are_listed_separately() {
     let mut world = check(
         EndpointsController,
         "service/web",

@@ -48,7 +48,7 @@ fn a_failed_fake_node_takes_no_traffic_and_a_real_node_does_whatever_its_annotat
 }
 
 #[test]
-fn addresses_outside_are_told_rather_than_those_inside() {
+fn external_addresses_are_preferred_to_internal_ones() {
     let outside = r#"status.addresses=[{"type":"InternalIP","address":"192.0.2.9"},{"type":"ExternalIP","address":"198.51.100.1"}]"#;
     let mut world = World::new(&format!(
         "{NODES_OF_TWO}\nnode/n4 Ready=True {outside}\nservice/web spec.type=LoadBalancer"
@@ -84,7 +84,7 @@ fn a_worker_with_a_local_endpoint_adds_its_address_and_displaces_none() {
 }
 
 #[test]
-fn a_service_that_stays_local_is_told_of_the_nodes_that_have_it() {
+fn a_service_with_a_local_traffic_policy_lists_the_nodes_with_endpoints() {
     let slice = r#"slice/web-1 label=kubernetes.io/service-name:web endpoints=[{"nodeName":"n2","conditions":{"ready":true}},{"nodeName":"n1","conditions":{"ready":false}}]"#;
     let service = "service/web spec.type=LoadBalancer spec.externalTrafficPolicy=Local";
     let mut world = World::new(&format!("{NODES_OF_TWO}\n{service}\n{slice}"));
@@ -103,7 +103,7 @@ fn of_two_that_want_a_port_the_older_has_it_and_the_other_when_it_is_free() {
 }
 
 #[test]
-fn who_has_a_port_keeps_it_when_another_wants_it_within_the_same_second() {
+fn a_service_that_has_a_port_keeps_it_when_another_wants_it_within_the_same_second() {
     let mut world = World::new(&format!("{NODES_OF_TWO}\nservice/b spec.type=LoadBalancer"));
     assert_eq!(ingress(&mut world, "service/b").len(), 2);
     world.apply_line("service/a spec.type=LoadBalancer");

@@ -16,7 +16,7 @@ fn harness(tolerations: &str) -> Harness {
 }
 
 #[test]
-fn a_pod_without_a_toleration_goes_at_once() {
+fn a_pod_without_a_toleration_is_deleted_immediately() {
     let mut h = harness("[]");
     h.run_until_idle();
     assert!(h.world.names(&PODS).is_empty());
@@ -38,7 +38,7 @@ fn a_pod_stays_for_as_long_as_it_tolerates_the_taint() {
 }
 
 #[test]
-fn a_taint_that_goes_in_time_spares_the_pod() {
+fn a_taint_that_is_removed_in_time_spares_the_pod() {
     let mut h = harness(r#"[{"key":"k","operator":"Exists","tolerationSeconds":300}]"#);
     h.advance(Duration::from_secs(100));
     h.apply("node/a spec.taints=null");
@@ -48,7 +48,7 @@ fn a_taint_that_goes_in_time_spares_the_pod() {
 }
 
 #[test]
-fn a_toleration_without_seconds_is_for_ever() {
+fn a_toleration_without_seconds_never_expires() {
     let mut h = harness(r#"[{"key":"k","operator":"Exists"}]"#);
     h.advance(Duration::from_secs(100_000));
     assert_eq!(h.world.names(&PODS), ["p"]);

@@ -11,7 +11,7 @@ const ROLES: &str = r#"
 "#;
 
 #[test]
-fn a_role_has_the_rules_of_those_that_are_labelled_for_it_each_once() {
+fn a_role_has_the_rules_of_those_that_are_labeled_for_it_each_once() {
     let mut world = check(
         ClusterRoleAggregationController,
         "clusterrole/view",
@@ -34,7 +34,7 @@ fn a_role_has_the_rules_of_those_that_are_labelled_for_it_each_once() {
 }
 
 #[test]
-fn a_role_that_is_no_sum_keeps_its_rules() {
+fn a_role_without_an_aggregation_rule_keeps_its_rules() {
     check(
         ClusterRoleAggregationController,
         "clusterrole/c",

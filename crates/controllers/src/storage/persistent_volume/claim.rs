@@ -63,7 +63,7 @@ fn find_volume(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>) -
         return bind(object, claim, best);
     }
     if let Some(class) = class {
-        return provision::provide(view, object, claim, StorageClass(&class));
+        return provision::provision_volume(view, object, claim, StorageClass(&class));
     }
     vec![match (
         storage::class_name(claim.json()),
@@ -118,12 +118,12 @@ fn follow_named(
             bind(object, claim, &volume)
         }
         Some(volume) if !PersistentVolume(&volume.1).spec().claim_ref().exists() => {
-            match obstacle(claim, PersistentVolume(&volume.1)) {
-                Some(why) => {
+            match blocker(claim, PersistentVolume(&volume.1)) {
+                Some(detail) => {
                     vec![warning(
                         object,
                         "VolumeMismatch",
-                        format!("Cannot bind to requested volume {name:?}: {why}"),
+                        format!("Cannot bind to requested volume {name:?}: {detail}"),
                     )]
                 }
                 None => bind(object, claim, &volume),
@@ -147,10 +147,7 @@ fn follow_named(
 /// gets its volume back, even if its request has grown.
 ///
 /// Only the status proves that it was bound, because the claim's author cannot write the status.
-fn obstacle(
-    claim: PersistentVolumeClaim<'_>,
-    volume: PersistentVolume<'_>,
-) -> Option<&'static str> {
+fn blocker(claim: PersistentVolumeClaim<'_>, volume: PersistentVolume<'_>) -> Option<&'static str> {
     volume
         .mismatch(claim)
         .filter(|_| claim.status().phase() != "Bound")
@@ -231,7 +228,7 @@ mod tests {
     fn only_a_bound_claim_takes_a_free_volume_that_does_not_match() {
         let volume = json!({"spec": {"storageClassName": "fast"}});
         let refused = ["Pending", "Lost", "Bound"].map(|phase| {
-            obstacle(
+            blocker(
                 PersistentVolumeClaim(&json!({"status": {"phase": phase}})),
                 PersistentVolume(&volume),
             )

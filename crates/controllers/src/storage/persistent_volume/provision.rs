@@ -18,7 +18,7 @@ use crate::object::{notice, patch, value_of, warning};
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 const PROVISIONER_BETA: &str = "volume.beta.kubernetes.io/storage-provisioner";
 
-pub(super) fn provide(
+pub(super) fn provision_volume(
     view: &View,
     object: &Object,
     claim: PersistentVolumeClaim<'_>,
@@ -33,10 +33,10 @@ pub(super) fn provide(
             json!({"metadata": {"annotations": annotations}}),
         )]
     };
-    let failed = |why: String| vec![warning(object, "ProvisioningFailed", why)];
+    let failed = |reason: String| vec![warning(object, "ProvisioningFailed", reason)];
     if let Some(field) = unsupported(claim, class).filter(|_| provisioner == LOCAL_DRIVER) {
         return failed(format!(
-            "{LOCAL_DRIVER} makes empty folders and does not support {field}"
+            "{LOCAL_DRIVER} creates empty directories and does not support {field}"
         ));
     }
     let selected = annotations.get(SELECTED_NODE);
@@ -53,7 +53,7 @@ pub(super) fn provide(
             )]
         }
         NO_PROVISIONER => {
-            failed("no existing volume suits the claim, and its class has no provisioner".into())
+            failed("no existing volume matches the claim, and its class has no provisioner".into())
         }
         LOCAL_DRIVER => match selected.or_else(|| emptiest_node(view, class)) {
             Some(node) => local_volume(object, claim, class, node),
@@ -73,7 +73,7 @@ pub(super) fn provide(
 
 fn unsupported(claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>) -> Option<&'static str> {
     let spec = claim.spec();
-    let asked = [
+    let requested = [
         (spec.volume_mode() == Some("Block"), "volumeMode: Block"),
         (spec.selector().is_object(), "a selector"),
         (spec.data_source_ref().exists(), "a dataSource"),
@@ -87,9 +87,9 @@ fn unsupported(claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>) -> Opt
         (!class.mount_options().is_empty(), "mountOptions"),
         (!class.parameters().is_empty(), "parameters"),
     ];
-    asked
+    requested
         .into_iter()
-        .find_map(|(is_asked, field)| is_asked.then_some(field))
+        .find_map(|(is_requested, field)| is_requested.then_some(field))
 }
 
 /// Picks the node for a class with immediate binding, preferring the fewest taints and then the

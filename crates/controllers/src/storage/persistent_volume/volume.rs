@@ -1,7 +1,7 @@
 //! Reconciles a volume: its phase, its reclaim policy and its finalizers.
 
 use coracle_api::resources::{NODES, PODS};
-use coracle_api::storage::{self, BOUND_BY_CONTROLLER, FOLDER, VOLUME_PROTECTION};
+use coracle_api::storage::{self, BOUND_BY_CONTROLLER, DIRECTORY, VOLUME_PROTECTION};
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
@@ -47,8 +47,8 @@ pub(super) fn reconcile(view: &View, object: &Object, volume: PersistentVolume<'
         .local_node()
         .is_some_and(|node| view.object(&ObjectKey::new(NODES, "", node)).is_some());
     // Without its node, nothing else would ever remove this finalizer.
-    if is_held_by(object, FOLDER) && !has_node {
-        return vec![set_finalizer(object, FOLDER, false)];
+    if is_held_by(object, DIRECTORY) && !has_node {
+        return vec![set_finalizer(object, DIRECTORY, false)];
     }
     if uid.is_empty() {
         Vec::from_iter(enter(object, volume, "Available", None))
@@ -75,9 +75,9 @@ fn enter(
 }
 
 fn reclaim(object: &Object, volume: PersistentVolume<'_>) -> Vec<Action> {
-    let fail = |reason, why: &str| {
-        enter(object, volume, "Failed", Some(why)).map_or_else(Vec::new, |status| {
-            status.then(warning(object, reason, why)).into()
+    let fail = |reason, message: &str| {
+        enter(object, volume, "Failed", Some(message)).map_or_else(Vec::new, |status| {
+            status.then(warning(object, reason, message)).into()
         })
     };
     let has_deleter = volume.spec().csi().exists()
@@ -93,7 +93,7 @@ fn reclaim(object: &Object, volume: PersistentVolume<'_>) -> Vec<Action> {
         ),
         "Delete" if !has_deleter => fail(
             "VolumeFailedDelete",
-            "no provisioner made this volume: delete it and its data by hand",
+            "this volume has no provisioner: delete it and its data manually",
         ),
         "Delete" if volume.local_node().is_some() && !object.is_terminating() => {
             // Delete at the revision that was read, so that a concurrent change of the policy to
@@ -115,11 +115,11 @@ fn reclaim(object: &Object, volume: PersistentVolume<'_>) -> Vec<Action> {
 /// Emits an Event on each pod of an unready node that explains why the pod cannot move. The
 /// scheduler does this for unscheduled pods.
 fn report_absence(view: &View, volume: PersistentVolume<'_>, claim: &ObjectKey) -> Vec<Action> {
-    let is_away = |node: &&str| {
+    let is_unavailable = |node: &&str| {
         view.typed::<Value>(&ObjectKey::new(NODES, "", node))
             .is_some_and(|node| !Node(&node).is_ready())
     };
-    let Some(node) = volume.local_node().filter(is_away) else {
+    let Some(node) = volume.local_node().filter(is_unavailable) else {
         return Vec::new();
     };
     let pods = view
@@ -129,7 +129,7 @@ fn report_absence(view: &View, volume: PersistentVolume<'_>, claim: &ObjectKey) 
         warning(
             pod,
             "VolumeUnreachable",
-            storage::away(&claim.name, node, "not ready"),
+            storage::unreachable_volume_message(&claim.name, node, "not ready"),
         )
     })
     .collect()

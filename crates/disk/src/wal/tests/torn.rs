@@ -6,7 +6,7 @@ use std::path::Path;
 use coracle_raft::LogEntry;
 
 use super::*;
-use crate::faults::{Fault, Forgetful, HOME, ID, KEYS};
+use crate::faults::{Fault, FaultyDisk, HOME, ID, KEYS};
 use crate::wal::frame::SECTOR;
 
 fn batch(index: u64, bytes: usize) -> WalBatch {
@@ -46,7 +46,7 @@ fn shorter(index: u64) -> WalBatch {
 /// A log with one acknowledged record, captured before and after writing a second, unacknowledged
 /// one.
 struct Case {
-    disk: Forgetful,
+    disk: FaultyDisk,
     directory: DataDirectory,
     before: Vec<u8>,
     after: Vec<u8>,
@@ -54,7 +54,7 @@ struct Case {
 
 impl Case {
     fn of(bytes: usize) -> Self {
-        let disk = Forgetful::new(1);
+        let disk = FaultyDisk::new(1);
         let directory =
             DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS))).unwrap();
         prepare(&directory, ID, Life::New).unwrap();
@@ -103,7 +103,7 @@ impl Case {
 }
 
 #[test]
-fn a_record_that_ends_at_any_byte_is_passed_over() {
+fn a_record_torn_at_any_byte_is_skipped() {
     // Cover records of one sector, with an almost empty last sector, and of several sectors.
     for bytes in [0, 350, 370, 380, 390, 400, 1_500] {
         let case = Case::of(bytes);
@@ -125,7 +125,7 @@ fn a_record_that_ends_at_any_byte_is_passed_over() {
 }
 
 #[test]
-fn a_record_of_which_any_sectors_are_missing_is_passed_over() {
+fn a_record_with_missing_sectors_is_skipped() {
     let case = Case::of(3_000);
     let record = case.record();
     let sectors = record.len().div_ceil(SECTOR);
@@ -155,7 +155,7 @@ fn a_record_of_which_any_sectors_are_missing_is_passed_over() {
 }
 
 #[test]
-fn a_record_that_was_acknowledged_and_lost_a_sector_is_damage() {
+fn an_acknowledged_record_with_a_lost_sector_is_corruption() {
     let case = Case::of(3_000);
     let mut log = open(&case.directory, Some(ID)).unwrap().log;
     log.commit(case.directory.sealer(), &[batch(3, 10)])
@@ -176,7 +176,7 @@ fn a_record_that_was_acknowledged_and_lost_a_sector_is_damage() {
 }
 
 #[test]
-fn a_log_that_cannot_be_shortened_for_want_of_room_goes_on() {
+fn a_log_that_cannot_be_compacted_on_a_full_disk_continues() {
     let case = Case::of(100);
     let sealer = case.directory.sealer();
     for first in [3, 6] {
@@ -186,7 +186,7 @@ fn a_log_that_cannot_be_shortened_for_want_of_room_goes_on() {
         if first == 6 {
             log.commit(sealer, &[shorter(1)]).unwrap();
         }
-        case.disk.fail_at(1, Fault::NoRoom);
+        case.disk.fail_at(1, Fault::NoSpace);
         log.commit(sealer, &[batch(first, 100)]).unwrap();
         log.commit(sealer, &[shorter(2)]).unwrap();
         log.commit(sealer, &[batch(first + 1, 100), batch(first + 2, 100)])
@@ -199,9 +199,9 @@ fn a_log_that_cannot_be_shortened_for_want_of_room_goes_on() {
 }
 
 #[test]
-fn a_log_whose_process_was_killed_while_it_was_shortened_keeps_what_the_next_one_writes() {
+fn writes_after_a_kill_during_compaction_are_durable() {
     for operation in 1..=60 {
-        let disk = Forgetful::new(operation);
+        let disk = FaultyDisk::new(operation);
         let directory = || {
             let whole =
                 DataDirectory::open_on(disk.files(), Path::new(HOME), Some(Path::new(KEYS)))
@@ -230,7 +230,7 @@ fn a_log_whose_process_was_killed_while_it_was_shortened_keeps_what_the_next_one
 }
 
 #[test]
-fn a_log_opens_on_a_full_disk_uses_its_reserve_and_then_waits_for_room() {
+fn a_log_opens_on_a_full_disk_uses_its_reserve_and_then_waits_for_space() {
     let case = Case::of(3_000);
     // The power cut that precedes the start has torn the last record.
     let torn = case.record().end - SECTOR;
@@ -238,7 +238,7 @@ fn a_log_opens_on_a_full_disk_uses_its_reserve_and_then_waits_for_room() {
         &case.directory.log_path(),
         &[&case.after[..torn], &case.before[torn..]].concat(),
     );
-    case.disk.fail_at(1, Fault::NoRoom);
+    case.disk.fail_at(1, Fault::NoSpace);
     let mut log = open(&case.directory, Some(ID)).unwrap().log;
     let (sender, queue) = channel();
     let send = move |index| {
@@ -252,7 +252,7 @@ fn a_log_opens_on_a_full_disk_uses_its_reserve_and_then_waits_for_room() {
     run(&case.directory, &mut log, &queue, &drop, &|event| {
         let has_waited = events.borrow().contains(&Event::Reserve(0));
         match event {
-            Event::Reserve(0) => case.disk.make_room(),
+            Event::Reserve(0) => case.disk.free_space(),
             Event::Persisted(_) if has_waited => drop(send.take()),
             Event::Persisted(PersistId(index)) => send.borrow().as_ref().unwrap()(index + 1),
             _ => {}
@@ -308,7 +308,7 @@ fn a_log_that_was_truncated_anywhere_in_its_records_is_refused() {
 #[test]
 fn a_log_that_used_up_its_reserve_is_not_taken_for_a_truncated_one() {
     let case = Case::of(0);
-    case.disk.fail_at(1, Fault::NoRoom);
+    case.disk.fail_at(1, Fault::NoSpace);
     let mut log = open(&case.directory, Some(ID)).unwrap().log;
     // Each record takes one sector, so none of the space is left over.
     let is_full = |index: &u64| {

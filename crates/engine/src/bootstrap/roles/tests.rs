@@ -5,7 +5,7 @@ use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
 use super::*;
 
 /// Applies the actions to a store, as the API server would.
-fn carried_out(store: &mut Store, actions: Vec<Action>) {
+fn executed(store: &mut Store, actions: Vec<Action>) {
     for action in actions {
         let write = match action {
             Action::Create { key, object } | Action::Update { key, object, .. } => put(key, object),
@@ -42,7 +42,7 @@ fn change(store: &mut Store, name: &str, change: impl FnOnce(&mut Value)) {
     let mut object = role(store, name);
     change(&mut object);
     let key = ObjectKey::new(CLUSTER_ROLES, "", name);
-    carried_out(
+    executed(
         store,
         vec![Action::Update {
             key,
@@ -54,15 +54,15 @@ fn change(store: &mut Store, name: &str, change: impl FnOnce(&mut Value)) {
 
 fn bootstrapped() -> Store {
     let mut store = Store::new(StoreOptions::default());
-    let actions = wanted(&store.view());
-    carried_out(&mut store, actions);
+    let actions = desired(&store.view());
+    executed(&mut store, actions);
     store
 }
 
 #[test]
 fn a_cluster_that_has_the_default_roles_needs_nothing() {
     let store = bootstrapped();
-    assert_eq!(wanted(&store.view()), []);
+    assert_eq!(desired(&store.view()), []);
     assert_eq!(
         role(&store, "view")["metadata"]["labels"]["rbac.authorization.k8s.io/aggregate-to-edit"],
         "true"
@@ -71,22 +71,22 @@ fn a_cluster_that_has_the_default_roles_needs_nothing() {
 }
 
 #[test]
-fn what_was_taken_from_a_default_role_is_given_back_and_what_was_added_stays() {
+fn a_default_role_regains_removed_rules_and_keeps_added_ones() {
     let mut store = bootstrapped();
     change(&mut store, "system:basic-user", |role| {
         role["rules"] = json!([{"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}]);
         role["metadata"]["labels"] = json!({"mine": "1"});
     });
-    let actions = wanted(&store.view());
+    let actions = desired(&store.view());
     assert_eq!(actions.len(), 1);
-    carried_out(&mut store, actions);
+    executed(&mut store, actions);
     let role = role(&store, "system:basic-user");
     assert_eq!(role["rules"].as_array().unwrap().len(), 4, "{role}");
     assert_eq!(
         role["metadata"]["labels"],
         json!({"mine": "1", "kubernetes.io/bootstrapping": "rbac-defaults"})
     );
-    assert_eq!(wanted(&store.view()), []);
+    assert_eq!(desired(&store.view()), []);
 }
 
 #[test]
@@ -96,16 +96,16 @@ fn a_role_that_is_not_to_be_updated_is_left_alone() {
         role["rules"] = json!([]);
         role["metadata"]["annotations"][AUTOUPDATE] = "false".into();
     });
-    assert_eq!(wanted(&store.view()), []);
+    assert_eq!(desired(&store.view()), []);
 }
 
 #[test]
-fn a_default_binding_of_another_role_is_made_anew() {
+fn a_default_binding_of_another_role_is_recreated() {
     let mut store = bootstrapped();
     let key = ObjectKey::new(CLUSTER_ROLE_BINDINGS, "", "system:discovery");
     let mut binding = store.view().object(&key).unwrap().value(None);
     binding["roleRef"]["name"] = "view".into();
-    carried_out(
+    executed(
         &mut store,
         vec![Action::Update {
             key: key.clone(),
@@ -113,11 +113,11 @@ fn a_default_binding_of_another_role_is_made_anew() {
             object: binding,
         }],
     );
-    let actions = wanted(&store.view());
+    let actions = desired(&store.view());
     assert!(
         matches!(&actions[..], [Action::Delete { .. }, Action::Create { .. }]),
         "{actions:?}"
     );
-    carried_out(&mut store, actions);
-    assert_eq!(wanted(&store.view()), []);
+    executed(&mut store, actions);
+    assert_eq!(desired(&store.view()), []);
 }

@@ -15,7 +15,7 @@ struct Alone {
     now: Now,
     /// Whether the disk hangs, and the batches that it has not confirmed.
     hangs: bool,
-    owed: Option<PersistId>,
+    unconfirmed: Option<PersistId>,
     outcomes: BTreeMap<u64, ProposalOutcome>,
 }
 
@@ -37,7 +37,7 @@ impl Alone {
             plane,
             now,
             hangs: false,
-            owed: None,
+            unconfirmed: None,
             outcomes: BTreeMap::new(),
         };
         while !alone.plane.is_leading() {
@@ -77,11 +77,11 @@ impl Alone {
         while let Some(input) = inputs.pop() {
             for output in self.plane.step(self.now, input) {
                 match output {
-                    Output::Persist(id, _) if self.hangs => self.owed = Some(id),
+                    Output::Persist(id, _) if self.hangs => self.unconfirmed = Some(id),
                     Output::Persist(id, _) => inputs.push(Input::Persisted(id)),
                     Output::Outcome(id, outcomes) => drop(self.outcomes.insert(id.0, outcomes)),
                     Output::Prepare { id, .. } => {
-                        inputs.push(Input::Answered(id, Response::text(500, "not here")));
+                        inputs.push(Input::Responded(id, Response::text(500, "not here")));
                     }
                     _ => {}
                 }
@@ -99,7 +99,7 @@ impl Alone {
 }
 
 #[test]
-fn what_waits_for_the_log_is_bounded_in_bytes_and_given_up_when_the_disk_hangs() {
+fn pending_proposals_are_limited_in_bytes_and_fail_when_the_disk_hangs() {
     let mut alone = Alone::new();
     alone.hangs = true;
     (0..100).for_each(|number| alone.write(number));
@@ -121,8 +121,11 @@ fn what_waits_for_the_log_is_bounded_in_bytes_and_given_up_when_the_disk_hangs()
     alone.write(100);
     assert_eq!(alone.outcomes[&100], ProposalOutcome::Busy);
     alone.hangs = false;
-    let owed = alone.owed.take().expect("the disk was given something");
-    alone.step(Input::Persisted(owed));
+    let unconfirmed = alone
+        .unconfirmed
+        .take()
+        .expect("the disk was given something");
+    alone.step(Input::Persisted(unconfirmed));
     alone.write(101);
     for number in [0, 1, 101] {
         assert!(
@@ -164,8 +167,11 @@ fn waiting_transactions_do_not_use_the_reserve_of_a_disk_that_has_just_filled() 
         [2, 3, 4, 5]
     );
     alone.hangs = false;
-    let owed = alone.owed.take().expect("the disk was given something");
-    alone.step(Input::Persisted(owed));
+    let unconfirmed = alone
+        .unconfirmed
+        .take()
+        .expect("the disk was given something");
+    alone.step(Input::Persisted(unconfirmed));
     alone.step(Input::Reserve(100));
     alone.write(6);
     assert!(matches!(

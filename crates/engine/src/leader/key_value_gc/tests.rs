@@ -76,7 +76,7 @@ impl Alone {
                 match output {
                     Output::Persist(id, _) => inputs.push(Input::Persisted(id)),
                     Output::Prepare { id, .. } => {
-                        inputs.push(Input::Answered(id, Response::text(500, "not here")));
+                        inputs.push(Input::Responded(id, Response::text(500, "not here")));
                     }
                     _ => {}
                 }
@@ -90,7 +90,7 @@ impl Alone {
 }
 
 #[test]
-fn the_rows_of_a_namespace_go_with_it_once_its_pods_are_gone() {
+fn the_rows_of_a_deleted_namespace_are_removed_once_its_pods_are_gone() {
     let mut alone = Alone::new();
     let shop = ObjectKey::new(NAMESPACES, "", "shop");
     alone.submit(put([shop.clone()], &json!({"uid": "shop"})));

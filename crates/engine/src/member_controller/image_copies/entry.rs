@@ -4,11 +4,12 @@
 //! changes the node's store in between.
 
 use std::convert::Infallible;
+use std::fmt;
 
 use coracle_api::cluster::images::{ClusterImage, ImageCopy, ImageVersion};
 use coracle_api::{Reason, Status};
 
-use super::{ImageStep, LocalImage, Occasion, compare_image, listed_image, write_image};
+use super::{ImageStep, LocalImage, Trigger, compare_image, listed_image, write_image};
 use crate::member_controller::Context;
 use crate::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission, Update};
 
@@ -20,27 +21,27 @@ const ATTEMPTS: u32 = 32;
 pub struct ReconcileImage {
     name: String,
     node: String,
-    occasion: Occasion,
+    trigger: Trigger,
     is_worker: bool,
     /// The answer to the last call, until the next decision has used it.
-    answer: Option<StoreAnswer>,
+    call_result: Option<StoreResult>,
 }
 
 /// The I/O that [`ReconcileImage`] needs for its image.
 #[derive(Debug)]
 pub enum StoreCall {
-    /// Look the image up in the node's store, and answer with [`StoreAnswer::Found`].
+    /// Look the image up in the node's store, and return [`StoreResult::Found`].
     Find,
-    /// Remove the node's copy, which has this version. Answer with [`StoreAnswer::Removed`].
+    /// Remove the node's copy, which has this version. Return [`StoreResult::Removed`].
     Remove(ImageVersion),
     /// Send [`crate::worker::Call::ImageCopy`] to a full member, because a worker cannot propose.
-    /// Answer with [`StoreAnswer::Reported`].
+    /// Return [`StoreResult::Reported`].
     Report(Option<ImageCopy>),
 }
 
 /// The result of a [`StoreCall`].
 #[derive(Debug)]
-pub enum StoreAnswer {
+pub enum StoreResult {
     /// The node's image, if it has one.
     Found(Option<LocalImage>),
     /// The node no longer has the image.
@@ -54,13 +55,13 @@ pub enum StoreAnswer {
 
 impl ReconcileImage {
     /// The update for a canonical name on the node of a full member.
-    pub fn new(name: &str, node: &str, occasion: Occasion) -> Self {
+    pub fn new(name: &str, node: &str, trigger: Trigger) -> Self {
         Self {
             name: name.to_owned(),
             node: node.to_owned(),
-            occasion,
+            trigger,
             is_worker: false,
-            answer: None,
+            call_result: None,
         }
     }
 
@@ -76,14 +77,14 @@ impl ReconcileImage {
     /// An import or a fetch counts only for the first write. Otherwise every further comparison
     /// would list the image as new again.
     fn recorded(&mut self) {
-        self.occasion = Occasion::Watch;
+        self.trigger = Trigger::Watch;
     }
 }
 
 impl<M> Update<M> for ReconcileImage {
     type Output = Option<LocalImage>;
     type Call = StoreCall;
-    type Answer = StoreAnswer;
+    type CallResult = StoreResult;
 
     // Most comparisons find no difference, and then need no barrier.
     const POLICY: Policy = Policy {
@@ -97,11 +98,11 @@ impl<M> Update<M> for ReconcileImage {
         &mut self,
         attempt: Attempt<'_, M>,
     ) -> Result<Decision<Option<LocalImage>, StoreCall>, Status> {
-        let local = match self.answer.take() {
+        let local = match self.call_result.take() {
             None => return Ok(Decision::Call(StoreCall::Find)),
-            Some(StoreAnswer::Found(local)) => local,
+            Some(StoreResult::Found(local)) => local,
             // The store or the entry has just changed, so compare again with a current view.
-            Some(StoreAnswer::Removed | StoreAnswer::Reported { .. }) => {
+            Some(StoreResult::Removed | StoreResult::Reported { .. }) => {
                 return Ok(Decision::CatchUp);
             }
         };
@@ -110,8 +111,13 @@ impl<M> Update<M> for ReconcileImage {
             now: attempt.now,
             leads: false,
         };
-        let image = (self.name.as_str(), self.node.as_str());
-        let step = compare_image(context, image, local.as_ref(), self.occasion);
+        let step = compare_image(
+            context,
+            &self.name,
+            &self.node,
+            local.as_ref(),
+            self.trigger,
+        );
         Ok(match step {
             ImageStep::Nothing => Decision::Done(local),
             // A member that has just started may see a stale list, so catch up before changing
@@ -140,11 +146,11 @@ impl<M> Update<M> for ReconcileImage {
         self.recorded();
     }
 
-    fn answered(&mut self, answer: StoreAnswer) {
-        if matches!(answer, StoreAnswer::Reported { is_recorded: true }) {
+    fn call_finished(&mut self, call_result: StoreResult) {
+        if matches!(call_result, StoreResult::Reported { is_recorded: true }) {
             self.recorded();
         }
-        self.answer = Some(answer);
+        self.call_result = Some(call_result);
     }
 }
 
@@ -158,7 +164,7 @@ pub struct RemoveImage {
 impl<M> Update<M> for RemoveImage {
     type Output = bool;
     type Call = Infallible;
-    type Answer = Infallible;
+    type CallResult = Infallible;
 
     const POLICY: Policy = Policy {
         attempts: ATTEMPTS,
@@ -191,6 +197,6 @@ fn contended() -> Status {
     conflict("other nodes keep changing the image's entry")
 }
 
-fn conflict(message: impl Into<String>) -> Status {
-    Status::failure(409, Some(Reason::Conflict), message)
+fn conflict(message: impl fmt::Display) -> Status {
+    Status::failure(409, Some(Reason::Conflict), message.to_string())
 }

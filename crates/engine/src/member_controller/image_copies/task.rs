@@ -11,15 +11,15 @@ use coracle_api::cluster::images::{ClusterImage, ImageVersion};
 use coracle_api::phrases::{NO_NODE_SENT_IMAGE, OTHER_ARCHITECTURE};
 use coracle_store::View;
 
-use super::{ImageCall, LocalImage, Occasion, ReconcileImage, listed_image};
-use crate::member_controller::ready_nodes;
+use super::{ImageCall, LocalImage, ReconcileImage, Trigger, listed_image};
+use crate::member_controller::{DriverError, ready_nodes};
 
 /// Why a task failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     /// The driver's IO failed, or the entry cannot be written.
-    #[error("{0}")]
-    Failed(String),
+    #[error(transparent)]
+    Driver(DriverError),
     /// The node's Docker Engine cannot run a container image of this architecture.
     #[error("the imported image is for {}: {}", OTHER_ARCHITECTURE, .0)]
     OtherArchitecture(String),
@@ -28,14 +28,18 @@ pub enum ImageError {
     ChangedLocally,
     /// No source sent a valid copy. Each item is the failure of one source.
     #[error("the image was imported or built in the cluster, but {} ({})", NO_NODE_SENT_IMAGE, reasons(.0))]
-    NoSource(Vec<String>),
+    NoSource(Vec<(ImageSource, DriverError)>),
 }
 
-fn reasons(failures: &[String]) -> String {
+fn reasons(failures: &[(ImageSource, DriverError)]) -> String {
     if failures.is_empty() {
         "no node has it any more".to_owned()
     } else {
-        failures.join("; ")
+        let reasons: Vec<String> = failures
+            .iter()
+            .map(|(source, error)| format!("{source}: {error}"))
+            .collect();
+        reasons.join("; ")
     }
 }
 
@@ -64,7 +68,7 @@ pub enum ImageTask {
     Done(Result<(), ImageError>),
     /// Look for the image that the node would run under the name.
     Find(Resume<Option<LocalImage>>),
-    /// Check the node's copy. Answer with a failure if it is damaged.
+    /// Check the node's copy. Return a failure if it is damaged.
     Verify(Resume<()>),
     /// Run this update, and answer with its output.
     Reconcile(Box<ReconcileImage>, Resume<Option<LocalImage>>),
@@ -80,24 +84,24 @@ pub enum ImageTask {
 /// The continuation that takes the result of an I/O operation.
 pub struct Resume<A>(Box<Then<A>>);
 
-type Then<A> = dyn FnOnce(&View, Result<A, String>) -> ImageTask + Send;
+type Then<A> = dyn FnOnce(&View, Result<A, DriverError>) -> ImageTask + Send;
 
 impl<A> Resume<A> {
     /// Continues the task with the member's newest view, and with the answer or the reason why the
     /// IO failed.
-    pub fn with(self, view: &View, answer: Result<A, String>) -> ImageTask {
-        (self.0)(view, answer)
+    pub fn with(self, view: &View, result: Result<A, DriverError>) -> ImageTask {
+        (self.0)(view, result)
     }
 
-    fn new(then: impl FnOnce(&View, Result<A, String>) -> ImageTask + Send + 'static) -> Self {
+    fn new(then: impl FnOnce(&View, Result<A, DriverError>) -> ImageTask + Send + 'static) -> Self {
         Self(Box::new(then))
     }
 
     /// Creates a continuation that fails the task if the I/O fails.
     fn on_success(then: impl FnOnce(&View, A) -> ImageTask + Send + 'static) -> Self {
-        Self::new(|view, answer| match answer {
-            Ok(answer) => then(view, answer),
-            Err(why) => ImageTask::Done(Err(ImageError::Failed(why))),
+        Self::new(|view, result| match result {
+            Ok(result) => then(view, result),
+            Err(error) => ImageTask::Done(Err(ImageError::Driver(error))),
         })
     }
 }
@@ -117,8 +121,8 @@ pub struct NodeImage {
 }
 
 impl NodeImage {
-    fn reconcile(&self, occasion: Occasion, then: Resume<Option<LocalImage>>) -> ImageTask {
-        let update = ReconcileImage::new(&self.name, &self.node, occasion);
+    fn reconcile(&self, trigger: Trigger, then: Resume<Option<LocalImage>>) -> ImageTask {
+        let update = ReconcileImage::new(&self.name, &self.node, trigger);
         ImageTask::Reconcile(Box::new(update), then)
     }
 
@@ -140,7 +144,7 @@ impl NodeImage {
                 }
             }))
         });
-        image.reconcile(Occasion::Watch, reconciled)
+        image.reconcile(Trigger::Watch, reconciled)
     }
 
     fn lacks(&self, entry: &ClusterImage, local: Option<&LocalImage>) -> bool {
@@ -189,7 +193,7 @@ struct Fetch {
     /// The node's image before the fetch.
     local: Option<LocalImage>,
     sources: VecDeque<ImageSource>,
-    failures: Vec<String>,
+    failures: Vec<(ImageSource, DriverError)>,
 }
 
 impl Fetch {
@@ -197,11 +201,11 @@ impl Fetch {
         let Some(source) = self.sources.pop_front() else {
             return ImageTask::Done(Err(ImageError::NoSource(self.failures)));
         };
-        let asked = source.clone();
+        let tried = source.clone();
         let received = Resume::new(move |_, received| match received {
             Ok(()) => self.install(),
-            Err(why) => {
-                self.failures.push(format!("{asked}: {why}"));
+            Err(error) => {
+                self.failures.push((tried, error));
                 self.try_next_source()
             }
         });
@@ -223,11 +227,11 @@ impl Fetch {
         let name = self.image.name.clone();
         let listed = Resume::new(move |_, listed| {
             // The node has the image, which is all that a waiting pod needs.
-            if let Err(why) = listed {
-                tracing::info!(image = name, %why, "the node's copy of an image is not listed yet");
+            if let Err(error) = listed {
+                tracing::info!(image = name, %error, "the node's copy of an image is not listed yet");
             }
             ImageTask::Done(Ok(()))
         });
-        self.image.reconcile(Occasion::Fetch, listed)
+        self.image.reconcile(Trigger::Fetch, listed)
     }
 }

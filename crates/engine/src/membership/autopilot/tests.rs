@@ -72,15 +72,15 @@ impl Setting {
 
     /// The autopilot's step after some time without changes.
     fn after(&mut self, time: Duration) -> String {
-        self.look();
+        self.next_step();
         self.now = self.now + time;
-        self.look()
+        self.next_step()
     }
 
-    fn look(&mut self) -> String {
+    fn next_step(&mut self) -> String {
         match self
             .autopilot
-            .look(self.now, &self.options, &self.records, &self.status)
+            .next_step(self.now, &self.options, &self.records, &self.status)
         {
             None => "nothing".into(),
             Some(Step::TransferLead(to)) => format!("transfer to {}", to.0),
@@ -104,9 +104,9 @@ fn secs(seconds: u64) -> Duration {
 #[test]
 fn a_full_member_joins_as_a_learner_and_a_worker_stays_outside() {
     let mut setting = Setting::new(&[1], &[], &[(1, AUTO), (2, AUTO), (3, Wants::Worker)]);
-    assert_eq!(setting.look(), "2 Learner");
+    assert_eq!(setting.next_step(), "2 Learner");
     let mut setting = Setting::new(&[1], &[2], &[(1, AUTO), (2, AUTO), (3, Wants::Worker)]);
-    assert_eq!(setting.look(), "nothing");
+    assert_eq!(setting.next_step(), "nothing");
 }
 
 #[test]
@@ -144,11 +144,11 @@ fn workers_and_spares_do_not_vote_unless_they_are_asked_to() {
     let mut setting = Setting::new(&[1], &[2], &[(1, AUTO), (2, Wants::Voter)]);
     assert_eq!(setting.after(secs(5)), "2 Voter");
     let mut setting = Setting::new(&[1, 2, 3], &[], &[(1, AUTO), (2, Wants::Worker), (3, AUTO)]);
-    assert_eq!(setting.look(), "2 Outside");
+    assert_eq!(setting.next_step(), "2 Outside");
 }
 
 #[test]
-fn a_voter_that_is_silent_for_a_day_gives_its_place_to_a_spare() {
+fn a_voter_that_is_silent_for_a_day_is_replaced_by_a_spare() {
     let mut setting = Setting::new(
         &[1, 2, 3],
         &[4],
@@ -158,7 +158,7 @@ fn a_voter_that_is_silent_for_a_day_gives_its_place_to_a_spare() {
     assert_eq!(setting.after(secs(86_399)), "nothing");
     assert_eq!(setting.after(secs(1)), "2 Learner, 4 Voter");
     setting.peer(2).active = true;
-    assert_eq!(setting.look(), "nothing");
+    assert_eq!(setting.next_step(), "nothing");
     setting.peer(2).active = false;
     assert_eq!(
         setting.after(secs(100)),
@@ -174,31 +174,31 @@ fn a_voter_that_is_silent_for_a_day_gives_its_place_to_a_spare() {
 }
 
 #[test]
-fn who_was_removed_goes_and_a_leader_hands_over_first() {
+fn a_removed_member_leaves_and_a_leader_transfers_leadership_first() {
     let gone = Wants::Removed;
     let mut setting = Setting::new(
         &[1, 2, 3],
         &[4],
         &[(1, AUTO), (2, gone), (3, AUTO), (4, gone)],
     );
-    assert_eq!(setting.look(), "2 Outside");
+    assert_eq!(setting.next_step(), "2 Outside");
     let mut setting = Setting::new(&[1, 2, 3], &[], &[(1, gone), (2, AUTO), (3, AUTO)]);
     setting.peer(2).matched = 90;
-    assert_eq!(setting.look(), "transfer to 3");
+    assert_eq!(setting.next_step(), "transfer to 3");
     let mut setting = Setting::new(&[1, 2, 3], &[], &[(1, AUTO), (2, gone), (3, AUTO)]);
     setting.peer(3).active = false;
-    assert_eq!(setting.look(), "nothing", "one of two would be awake");
+    assert_eq!(setting.next_step(), "nothing", "one of two would be awake");
     let mut setting = Setting::new(&[1], &[2], &[(1, gone), (2, AUTO)]);
-    assert_eq!(setting.look(), "nothing", "nobody would vote");
+    assert_eq!(setting.next_step(), "nothing", "nobody would vote");
 }
 
 #[test]
-fn a_change_under_way_is_waited_for() {
+fn the_autopilot_waits_for_a_change_in_progress() {
     let mut setting = Setting::new(
         &[1, 2, 3],
         &[],
         &[(1, AUTO), (2, Wants::Removed), (3, AUTO)],
     );
     setting.status.membership.outgoing = vec![MemberId(1), MemberId(2), MemberId(3)];
-    assert_eq!(setting.look(), "nothing");
+    assert_eq!(setting.next_step(), "nothing");
 }

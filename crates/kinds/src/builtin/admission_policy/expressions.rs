@@ -48,7 +48,7 @@ fn check_expression(
     if source.is_empty() {
         return causes.required(&path, &format!("{field} is not specified"));
     }
-    let why = match (
+    let detail = match (
         env.compile(source)
             .map(|program| program.result_type().to_string()),
         types,
@@ -61,7 +61,7 @@ fn check_expression(
             types.join(" ")
         ),
     };
-    causes.invalid(&path, source, why);
+    causes.invalid(&path, source, detail);
 }
 
 /// Checks the match conditions and variables, and returns the CEL environment for the remaining
@@ -194,7 +194,7 @@ pub(super) fn check_validating(policy: &Value, _: &FieldPath, causes: &mut Cause
 pub(super) fn check_mutating(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     let env = check_common(spec, path, causes)
         .with_variables()
-        .with_initialisers();
+        .with_initializers();
     if items(spec, "mutations").is_empty() {
         causes.required(
             &path.child("mutations"),
@@ -236,8 +236,8 @@ pub(super) fn check_mutating(spec: &Value, path: &FieldPath, causes: &mut Causes
                 );
             }
             if !mutation[other].is_null() {
-                let why = format!("must not be specified when patchType is {patch_type}");
-                causes.invalid(&path.child(other), format!("{{{other}}}").as_str(), why);
+                let detail = format!("must not be specified when patchType is {patch_type}");
+                causes.invalid(&path.child(other), format!("{{{other}}}").as_str(), detail);
             }
         },
     );

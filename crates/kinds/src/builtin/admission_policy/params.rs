@@ -45,7 +45,7 @@ pub(super) fn authorize(
         "list"
     };
     // If the kind is unknown, it could turn out to be anything, so require access to all resources.
-    let asked = ResourceAttributes {
+    let attributes = ResourceAttributes {
         verb,
         group: if kind.is_null() {
             "*"
@@ -61,7 +61,7 @@ pub(super) fn authorize(
     let user = &context.request.user;
     if context
         .access
-        .decide(user, &Attributes::Resource(asked))
+        .decide(user, &Attributes::Resource(attributes))
         .allowed
     {
         return Ok(());

@@ -63,7 +63,7 @@ pub(super) fn check(registry: &Registry, spec: &Value) -> Value {
         .collect();
     kinds.sort_by(|a, b| a.0.cmp(&b.0));
     let mut warnings = Vec::new();
-    let mut room = WARNINGS_BYTES_MAX;
+    let mut remaining = WARNINGS_BYTES_MAX;
     for (index, validation) in items(spec, "validations").iter().enumerate() {
         for field in ["expression", "messageExpression"]
             .into_iter()
@@ -77,8 +77,8 @@ pub(super) fn check(registry: &Registry, spec: &Value) -> Value {
                         _ => None,
                     });
             let mut warning = issues.collect::<Vec<_>>().join("\n");
-            warning.truncate(warning.floor_char_boundary(room));
-            room -= warning.len();
+            warning.truncate(warning.floor_char_boundary(remaining));
+            remaining -= warning.len();
             if !warning.is_empty() {
                 warnings.push(json!({"fieldRef": format!("spec.validations[{index}].{field}"), "warning": warning}));
             }
@@ -93,10 +93,10 @@ pub(super) fn check(registry: &Registry, spec: &Value) -> Value {
 
 fn type_of(registry: &Registry, resource: &Resource) -> Type {
     let table = Schema::builtin();
-    let Some(definition) = registry.definition(&resource.group_resource) else {
+    let Some(crd) = registry.crd(&resource.group_resource) else {
         return Type::of_table(&table, resource.type_id);
     };
-    let stored = definition.object.value(None);
+    let stored = crd.object.value(None);
     let version = items(&stored["spec"], "versions")
         .iter()
         .find(|one| one["name"] == *resource.gvk.group_version.version);

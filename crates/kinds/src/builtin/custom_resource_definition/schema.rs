@@ -119,19 +119,25 @@ impl Report<'_> {
         }
     }
 
-    pub(super) fn forbidden(&mut self, at: &LazyPath<'_>, keyword: &str, why: &str) {
+    pub(super) fn forbidden(&mut self, at: &LazyPath<'_>, keyword: &str, detail: &str) {
         self.add(&LazyPath::Field(at, keyword), &|causes, path, _| {
-            causes.forbidden(path, why);
+            causes.forbidden(path, detail);
         });
     }
 
     /// Reports `Invalid value` if the keyword is present, and `Required value` if it is absent.
-    pub(super) fn wrong(&mut self, schema: &Value, at: &LazyPath<'_>, keyword: &str, why: &str) {
+    pub(super) fn invalid_or_required(
+        &mut self,
+        schema: &Value,
+        at: &LazyPath<'_>,
+        keyword: &str,
+        detail: &str,
+    ) {
         self.add(
             &LazyPath::Field(at, keyword),
             &|causes, path, _| match schema.get(keyword) {
-                Some(value) => causes.invalid(path, value.clone(), why),
-                None => causes.required(path, why),
+                Some(value) => causes.invalid(path, value.clone(), detail),
+                None => causes.required(path, detail),
             },
         );
     }
@@ -242,11 +248,11 @@ fn check_keywords(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
                 );
             }
             "uniqueItems" => {
-                let why = "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
-                report.forbidden(at, keyword, why);
+                let detail = "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
+                report.forbidden(at, keyword, detail);
             }
             "additionalProperties" if value.is_array() => {
-                report.wrong(schema, at, keyword, "boolean or JSON schema expected");
+                report.invalid_or_required(schema, at, keyword, "boolean or JSON schema expected");
             }
             "additionalProperties" if *value != true && schema.get("properties").is_some() => {
                 report.forbidden(
@@ -265,11 +271,11 @@ fn check_keywords(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
                 );
             }
             PRESERVE if *value == false => {
-                report.wrong(schema, at, keyword, "must be true or undefined");
+                report.invalid_or_required(schema, at, keyword, "must be true or undefined");
             }
             MAP_TYPE => {
                 if schema["type"] != "object" {
-                    report.wrong(
+                    report.invalid_or_required(
                         schema,
                         at,
                         "type",
@@ -280,7 +286,7 @@ fn check_keywords(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
             }
             LIST_TYPE => check_list_type(schema, at, report),
             LIST_KEYS if schema[LIST_TYPE] != "map" => {
-                report.wrong(
+                report.invalid_or_required(
                     schema,
                     at,
                     LIST_TYPE,
@@ -305,7 +311,7 @@ fn check_keywords(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
 fn check_list_type(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     const ATOMIC: &str = "must be atomic as item of a list with x-kubernetes-list-type=set";
     if schema["type"] != "array" {
-        report.wrong(
+        report.invalid_or_required(
             schema,
             at,
             "type",
@@ -318,14 +324,14 @@ fn check_list_type(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     let item_at = &LazyPath::Field(at, "items");
     match (list_type, text(item, "type")) {
         ("set", "array") if !matches!(text(item, LIST_TYPE), "" | "atomic") => {
-            report.wrong(item, item_at, LIST_TYPE, ATOMIC);
+            report.invalid_or_required(item, item_at, LIST_TYPE, ATOMIC);
         }
         ("set", "object") if item[MAP_TYPE] != "atomic" => {
-            report.wrong(item, item_at, MAP_TYPE, ATOMIC);
+            report.invalid_or_required(item, item_at, MAP_TYPE, ATOMIC);
         }
         ("map", "object") => check_list_keys(schema, at, report),
         ("map", _) => {
-            report.wrong(
+            report.invalid_or_required(
                 item,
                 item_at,
                 "type",
@@ -347,7 +353,7 @@ fn check_list_keys(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     let keys = items(schema, LIST_KEYS);
     let item = &schema["items"];
     if keys.is_empty() {
-        report.wrong(
+        report.invalid_or_required(
             schema,
             at,
             LIST_KEYS,
@@ -362,11 +368,11 @@ fn check_list_keys(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     }
     for (index, key) in keys.iter().enumerate() {
         if keys[..index].contains(key) {
-            report.wrong(schema, at, LIST_KEYS, "must not contain duplicate entries");
+            report.invalid_or_required(schema, at, LIST_KEYS, "must not contain duplicate entries");
         }
         let name = key.as_str().unwrap_or_default();
         let Some(property) = item["properties"].get(name) else {
-            report.wrong(
+            report.invalid_or_required(
                 schema,
                 at,
                 LIST_KEYS,
@@ -377,7 +383,7 @@ fn check_list_keys(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
         let properties = LazyPath::Field(at, "items.properties");
         let at = &LazyPath::Key(&properties, name);
         if matches!(text(property, "type"), "array" | "object") {
-            report.wrong(
+            report.invalid_or_required(
                 property,
                 at,
                 "type",
@@ -386,10 +392,10 @@ fn check_list_keys(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
         }
         // Every item needs a value for each key, or it could not be identified in a merge.
         if property.get("default").is_none() && !items(item, "required").contains(key) {
-            let why = format!(
+            let detail = format!(
                 "this property is in {LIST_KEYS}, so it must have a default or be a required property"
             );
-            report.wrong(property, at, "default", &why);
+            report.invalid_or_required(property, at, "default", &detail);
         }
         if property["nullable"] == true {
             report.forbidden(
@@ -409,13 +415,13 @@ fn check_rule(rule: &Value, schema: &Value, at: &LazyPath<'_>, report: &mut Repo
     };
     let has_lines = |field: &str| text(rule, field).trim().contains(['\n', '\r']);
     if is_blank("rule") {
-        report.wrong(&Value::Null, at, "rule", "rule is not specified");
+        report.invalid_or_required(&Value::Null, at, "rule", "rule is not specified");
     } else if is_blank("message") {
-        report.wrong(rule, at, "message", "must be non-empty if specified");
+        report.invalid_or_required(rule, at, "message", "must be non-empty if specified");
     } else if has_lines("message") {
-        report.wrong(rule, at, "message", "must not contain line breaks");
+        report.invalid_or_required(rule, at, "message", "must not contain line breaks");
     } else if has_lines("rule") && rule.get("message").is_none() {
-        report.wrong(
+        report.invalid_or_required(
             rule,
             at,
             "message",
@@ -423,7 +429,7 @@ fn check_rule(rule: &Value, schema: &Value, at: &LazyPath<'_>, report: &mut Repo
         );
     }
     if is_blank("messageExpression") {
-        report.wrong(
+        report.invalid_or_required(
             &Value::Null,
             at,
             "messageExpression",
@@ -432,7 +438,7 @@ fn check_rule(rule: &Value, schema: &Value, at: &LazyPath<'_>, report: &mut Repo
     }
     report.one_of(rule, at, "reason", &REASONS);
     if rule::resolve(schema, text(rule, "fieldPath")).is_err() {
-        report.wrong(rule, at, "fieldPath", "must be a valid path");
+        report.invalid_or_required(rule, at, "fieldPath", "must be a valid path");
     }
 }
 
@@ -445,7 +451,7 @@ fn check_defaults(
 ) {
     if let Some(default) = schema.get("default") {
         if has_unknown_fields(schema, default, false) {
-            report.wrong(schema, at, "default", "must not have unknown fields");
+            report.invalid_or_required(schema, at, "default", "must not have unknown fields");
         }
         let mut errors = validate::value(node, default, None, &LazyPath::Root);
         // CEL rules assume that the value has the schema's types, so run them only if it does.

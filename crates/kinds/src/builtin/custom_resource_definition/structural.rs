@@ -45,7 +45,7 @@ pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) 
         }
     }
     if kind == "array" && schema.get("items").is_none() {
-        report.wrong(schema, at, "items", "must be specified");
+        report.invalid_or_required(schema, at, "items", "must be specified");
     }
     check_restrictions(schema, at, report);
     each_child(schema, at, &mut |child, at| check(child, at, report));
@@ -53,7 +53,7 @@ pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) 
         check_resource(schema, at, report);
     }
     if embedded && !preserves && schema.get("properties").is_none() {
-        report.wrong(
+        report.invalid_or_required(
             schema,
             at,
             "properties",
@@ -69,14 +69,14 @@ pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) 
         ("", _) => Some("must not be empty for specified object fields"),
         _ => is_root.then_some("must be object at the root"),
     };
-    if let Some(why) = wrong_type {
-        report.wrong(schema, at, "type", why);
+    if let Some(detail) = wrong_type {
+        report.invalid_or_required(schema, at, "type", detail);
     }
     for name in [EMBEDDED, PRESERVE]
         .into_iter()
         .filter(|name| int_or_string && schema[name] == true)
     {
-        report.wrong(
+        report.invalid_or_required(
             schema,
             at,
             name,
@@ -94,36 +94,36 @@ pub(super) fn check(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) 
 /// Checks the schemas of `apiVersion`, `kind` and `metadata`, whose types the server defines.
 fn check_resource(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
     let properties = LazyPath::Field(at, "properties");
-    for (name, wanted) in [
+    for (name, expected) in [
         ("apiVersion", "string"),
         ("kind", "string"),
         ("metadata", "object"),
     ] {
         if let Some(property) = schema["properties"]
             .get(name)
-            .filter(|property| property["type"] != wanted)
+            .filter(|property| property["type"] != expected)
         {
-            report.wrong(
+            report.invalid_or_required(
                 property,
                 &LazyPath::Key(&properties, name),
                 "type",
-                &format!("must be {wanted}"),
+                &format!("must be {expected}"),
             );
         }
     }
     let metadata = &schema["properties"]["metadata"];
     let mut keywords =
         entries(&schema["properties"], "metadata").map(|(keyword, _)| keyword.as_str());
-    let says_more = keywords.any(|keyword| {
+    let has_other_keywords = keywords.any(|keyword| {
         !matches!(
             keyword,
             "type" | "properties" | "default" | "example" | "externalDocs"
         )
     }) || entries(metadata, "properties")
         .any(|(name, _)| name != "name" && name != "generateName");
-    if says_more && matches!(at, LazyPath::Root) {
-        let why = "must not specify anything other than name and generateName, but metadata is implicitly specified";
-        report.forbidden(at, "properties[metadata]", why);
+    if has_other_keywords && matches!(at, LazyPath::Root) {
+        let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
+        report.forbidden(at, "properties[metadata]", detail);
     }
 }
 
@@ -137,12 +137,12 @@ fn check_restrictions(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>
             check_branch(branch, at, report);
         }
     });
-    if let Some(Err(why)) = schema["pattern"].as_str().map(Pattern::new) {
-        report.wrong(
+    if let Some(Err(error)) = schema["pattern"].as_str().map(Pattern::new) {
+        report.invalid_or_required(
             schema,
             at,
             "pattern",
-            &format!("must be a valid regular expression, but isn't: {why}"),
+            &format!("must be a valid regular expression, but isn't: {error}"),
         );
     }
 }

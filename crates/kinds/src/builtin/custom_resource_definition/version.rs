@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use coracle_api::json::{items, text};
 use serde_json::{Value, json};
 
-use super::{bounded, check_label, schema};
+use super::{check_label, limited_items, schema};
 use crate::custom::rule::resolve;
 use crate::validation::field::{Causes, FieldPath};
 
@@ -29,7 +29,7 @@ const NOT_A_PATH: &str = "must be a simple json path starting with .";
 /// Checks all versions. `old` is the `spec` before an update, or null on creation.
 pub(super) fn check_all(spec: &Value, old: &Value, causes: &mut Causes) {
     let top = FieldPath::new("spec");
-    let versions = bounded(spec, "versions", &top, causes);
+    let versions = limited_items(spec, "versions", &top, causes);
     let path = top.child("versions");
     for (index, _) in versions
         .iter()
@@ -89,9 +89,10 @@ pub(super) fn check_all(spec: &Value, old: &Value, causes: &mut Causes) {
             check_scale(scale, &parent.child("subresources.scale"), causes);
         }
         if let Some(parent) = parent("additionalPrinterColumns") {
-            for (index, column) in bounded(version, "additionalPrinterColumns", parent, causes)
-                .iter()
-                .enumerate()
+            for (index, column) in
+                limited_items(version, "additionalPrinterColumns", parent, causes)
+                    .iter()
+                    .enumerate()
             {
                 check_column(
                     column,
@@ -151,7 +152,7 @@ fn check_deprecation(version: &Value, path: &FieldPath, causes: &mut Causes) {
     let Some(warning) = version["deprecationWarning"].as_str() else {
         return;
     };
-    let why = match warning.find(char::is_control) {
+    let detail = match warning.find(char::is_control) {
         _ if version["deprecated"] != true => "can only be set for deprecated versions".to_owned(),
         _ if warning.len() > WARNING_MAX => format!("must be <= {WARNING_MAX} characters long"),
         _ if warning.is_empty() => "must not be an empty string".to_owned(),
@@ -162,7 +163,7 @@ fn check_deprecation(version: &Value, path: &FieldPath, causes: &mut Causes) {
         }
         None => return,
     };
-    causes.invalid(path, warning, why);
+    causes.invalid(path, warning, detail);
 }
 
 fn check_scale(scale: &Value, path: &FieldPath, causes: &mut Causes) {
@@ -190,11 +191,11 @@ fn check_scale(scale: &Value, path: &FieldPath, causes: &mut Causes) {
 fn check_column(column: &Value, path: &FieldPath, causes: &mut Causes) {
     causes.text(column, path, "name").required();
     for (field, known) in [("type", &COLUMN_TYPES[..]), ("format", &COLUMN_FORMATS)] {
-        let why = || format!("must be one of {}", known.join(","));
+        let detail = || format!("must be one of {}", known.join(","));
         match text(column, field) {
-            "" if field == "type" => causes.required(&path.child(field), &why()),
+            "" if field == "type" => causes.required(&path.child(field), &detail()),
             given if given.is_empty() || known.contains(&given) => {}
-            given => causes.invalid(&path.child(field), given, why()),
+            given => causes.invalid(&path.child(field), given, detail()),
         }
     }
     match text(column, "jsonPath") {
@@ -229,14 +230,14 @@ fn check_selectable(version: &Value, parent: &FieldPath, causes: &mut Causes) {
                 given,
                 "is an invalid path: array notation is not allowed",
             ),
-            Err(why) => causes.invalid(&at, given, format!("is an invalid path: {why}")),
+            Err(error) => causes.invalid(&at, given, format!("is an invalid path: {error}")),
             Ok(_) if given.starts_with(".metadata.") => {
                 causes.invalid(&at, given, "must not point to fields in metadata");
             }
             Ok((_, found)) if !matches!(text(found, "type"), "string" | "boolean" | "integer") => {
-                let why = "must point to a field of type string, boolean or integer. \
+                let error = "must point to a field of type string, boolean or integer. \
                            Enum string fields and strings with formats are allowed.";
-                causes.invalid(&at, given, why);
+                causes.invalid(&at, given, error);
             }
             Ok(_) if fields[..index].contains(field) => causes.duplicate(&at, given),
             Ok(_) => {}

@@ -148,14 +148,14 @@ impl Strategy for ClaimStrategy {
             return Ok(());
         }
         let mut causes = Causes::new();
-        let why = format!(
+        let detail = format!(
             "admin access to devices requires the `{ADMIN_LABEL}: true` label on the containing namespace"
         );
         causes.forbidden(
             &FieldPath::new("spec.devices.requests")
                 .index(index)
                 .child("adminAccess"),
-            &why,
+            &detail,
         );
         Err(Status::invalid(
             "resource.k8s.io",
@@ -232,25 +232,25 @@ fn full_attribute_name(name: &str) -> Vec<String> {
 }
 
 fn check_count(request: &Value, path: &FieldPath, causes: &mut Causes) {
-    let why = match (text(request, "allocationMode"), request["count"].as_i64()) {
+    let detail = match (text(request, "allocationMode"), request["count"].as_i64()) {
         ("All", Some(_)) => "must not be specified when allocationMode is 'All'",
         ("ExactCount", Some(..=0)) => "must be greater than zero",
         _ => return,
     };
-    causes.invalid(&path.child("count"), request["count"].clone(), why);
+    causes.invalid(&path.child("count"), request["count"].clone(), detail);
 }
 
 fn check_request(request: &Value, path: &FieldPath, causes: &mut Causes) {
-    let why = "exactly one of `exactly` or `firstAvailable` is required";
+    let detail = "exactly one of `exactly` or `firstAvailable` is required";
     match (
         request["exactly"].is_null(),
         items(request, "firstAvailable").is_empty(),
     ) {
-        (true, true) => causes.required(path, why),
+        (true, true) => causes.required(path, detail),
         (false, false) => causes.invalid(
             path,
             Value::Null,
-            format!("{why}, but multiple fields are set"),
+            format!("{detail}, but multiple fields are set"),
         ),
         _ => {}
     }
@@ -267,15 +267,15 @@ fn check_constraint(constraint: &Value, path: &FieldPath, causes: &mut Causes) {
 
 /// Returns at most `ITEMS_MAX` items of a list, which keeps checks across lists cheap. Another
 /// check reports a list that is too long.
-fn bounded<'a>(value: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
+fn limited_items<'a>(value: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
     items(value, list).iter().take(ITEMS_MAX)
 }
 
 fn check_references(devices: &Value, path: &FieldPath, causes: &mut Causes) {
     for list in ["constraints", "config"] {
-        for (index, item) in bounded(devices, list).enumerate() {
+        for (index, item) in limited_items(devices, list).enumerate() {
             let at = path.child(list).index(index).child("requests");
-            for (index, name) in bounded(item, "requests")
+            for (index, name) in limited_items(item, "requests")
                 .filter_map(Value::as_str)
                 .enumerate()
             {
@@ -286,16 +286,16 @@ fn check_references(devices: &Value, path: &FieldPath, causes: &mut Causes) {
 }
 
 fn check_reference(name: &str, devices: &Value, path: &FieldPath, causes: &mut Causes) {
-    let is_meant = |request: &Value| match name.split_once('/') {
+    let is_referenced = |request: &Value| match name.split_once('/') {
         None => request["name"] == name,
         Some((parent, child)) => {
             request["name"] == parent
-                && bounded(request, "firstAvailable").any(|one| one["name"] == child)
+                && limited_items(request, "firstAvailable").any(|one| one["name"] == child)
         }
     };
-    if !bounded(devices, "requests").any(is_meant) {
-        let why = "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
-        causes.invalid(path, name, why);
+    if !limited_items(devices, "requests").any(is_referenced) {
+        let detail = "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
+        causes.invalid(path, name, detail);
     }
 }
 
@@ -319,7 +319,7 @@ fn check_status(claim: &Value, old: &Value, path: &FieldPath, causes: &mut Cause
             before,
         );
     }
-    let results = || bounded(&allocation["devices"], "results");
+    let results = || limited_items(&allocation["devices"], "results");
     for (index, result) in results().enumerate() {
         let at = path
             .child("allocation.devices.results")

@@ -159,9 +159,9 @@ fn check_nodes(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         if spec["perDeviceNodeSelection"] == true {
             check_exactly_one(device, &NODE_FIELDS[..3], &at, causes);
         } else if NODE_FIELDS.iter().any(|name| !device[*name].is_null()) {
-            let why = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true \
+            let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true \
                        in the ResourceSlice spec";
-            causes.invalid(&at, Value::Null, why);
+            causes.invalid(&at, Value::Null, detail);
         }
     }
 }
@@ -171,15 +171,15 @@ fn check_exactly_one(value: &Value, names: &[&str], path: &FieldPath, causes: &m
         value[*name] == true || value[*name].is_object() || !text(value, name).is_empty()
     };
     let given: Vec<&str> = names.iter().copied().filter(is_given).collect();
-    let why = format!("exactly one of `{}` is required", names.join("`, `"));
+    let detail = format!("exactly one of `{}` is required", names.join("`, `"));
     match given.len() {
-        0 => causes.required(path, &why),
+        0 => causes.required(path, &detail),
         1 => {}
         _ => {
             causes.invalid(
                 path,
                 format!("{{`{}`}}", given.join("`, `")),
-                format!("{why}, but multiple fields are set"),
+                format!("{detail}, but multiple fields are set"),
             );
         }
     }
@@ -188,7 +188,7 @@ fn check_exactly_one(value: &Value, names: &[&str], path: &FieldPath, causes: &m
 fn check_attributes(attributes: &Value, path: &FieldPath, causes: &mut Causes) {
     for (name, attribute) in attributes.as_object().into_iter().flatten() {
         let at = path.key(name);
-        let why = "exactly one value must be specified";
+        let detail = "exactly one value must be specified";
         if let Some(version) = attribute["version"]
             .as_str()
             .filter(|version| semver::Version::parse(version).is_err())
@@ -206,9 +206,9 @@ fn check_attributes(attributes: &Value, path: &FieldPath, causes: &mut Causes) {
             causes.too_long(&at.child(name), VALUE_MAX);
         }
         match attribute.as_object().map_or(0, serde_json::Map::len) {
-            0 => causes.invalid(&at, "", why),
+            0 => causes.invalid(&at, "", detail),
             1 => {}
-            _ => causes.invalid(&at, shown("resource.v1.DeviceAttribute", attribute), why),
+            _ => causes.invalid(&at, shown("resource.v1.DeviceAttribute", attribute), detail),
         }
     }
 }

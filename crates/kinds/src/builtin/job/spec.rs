@@ -7,7 +7,7 @@ use coracle_api::json::{items, items_mut, number, object_mut, set, text};
 use coracle_api::workload::indexes::Indexes;
 use serde_json::Value;
 
-use super::{LABELS, holds};
+use super::{LABELS, has_true_condition};
 use crate::builtin::workload::check_selects;
 use crate::rules::Check::{
     Change, Code, Fields, Format, Immutable, ImmutableAs, MaxBytes, MaxItems, Nonnegative,
@@ -136,11 +136,11 @@ fn check_generated(job: &Value, path: &FieldPath, causes: &mut Causes) {
         LABELS.map(|(name, source)| (name.to_owned(), text(&job["metadata"], source).to_owned()));
     for (name, expected) in &labels {
         let at = path.child("spec.template.metadata.labels").key(name);
-        let why = format!("must be '{expected}'");
+        let detail = format!("must be '{expected}'");
         let given = &spec["template"]["metadata"]["labels"];
         match given[name].as_str() {
-            None => causes.required(&at, &why),
-            Some(found) if found != expected => causes.invalid(&at, given.clone(), why),
+            None => causes.required(&at, &detail),
+            Some(found) if found != expected => causes.invalid(&at, given.clone(), detail),
             Some(_) => {}
         }
     }
@@ -278,10 +278,10 @@ fn check_failure_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
                 .chain(items(pod, "initContainers"))
                 .any(|one| one["name"] == name)
         {
-            let why = "must be one of the container or initContainer names in the pod template";
-            causes.invalid(&at.child("onExitCodes.containerName"), name, why);
+            let detail = "must be one of the container or initContainer names in the pod template";
+            causes.invalid(&at.child("onExitCodes.containerName"), name, detail);
         }
-        let why = match (
+        let detail = match (
             rule["onExitCodes"].is_null(),
             items(rule, "onPodConditions").is_empty(),
         ) {
@@ -289,7 +289,7 @@ fn check_failure_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
             (true, true) => "specifying one of OnExitCodes and OnPodConditions is required",
             _ => continue,
         };
-        causes.invalid_without_value(&at, why);
+        causes.invalid_without_value(&at, detail);
     }
 }
 
@@ -309,11 +309,11 @@ fn check_success_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         let count = rule["succeededCount"].as_i64();
         let mut limits = vec![(completions, "specified completions")];
         if let Some(listed) = rule["succeededIndexes"].as_str() {
-            let indexes = Indexes::parse(listed, completions).inspect_err(|why| {
+            let indexes = Indexes::parse(listed, completions).inspect_err(|error| {
                 causes.invalid(
                     &at.child("succeededIndexes"),
                     listed,
-                    format!("error parsing succeededIndexes: {why}"),
+                    format!("error parsing succeededIndexes: {error}"),
                 );
             });
             limits.push((
@@ -383,7 +383,7 @@ fn check_template_change(job: &Value, old: &Value, path: &FieldPath, causes: &mu
     let template = &job["spec"]["template"];
     let before = &old["spec"]["template"];
     let at = path.child("spec.template");
-    let has_stopped = old["status"]["startTime"].is_null() || holds(old, "Suspended");
+    let has_stopped = old["status"]["startTime"].is_null() || has_true_condition(old, "Suspended");
     if old["spec"]["suspend"] != true || !has_stopped || number(&old["status"], "active") > 0 {
         return causes.immutable_as(&at, "core.v1.PodTemplateSpec", template, before);
     }

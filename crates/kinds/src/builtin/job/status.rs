@@ -7,7 +7,7 @@ use coracle_api::json::{items, number, text};
 use coracle_api::workload::indexes::Indexes;
 use serde_json::Value;
 
-use super::{holds, time};
+use super::{has_true_condition, time};
 use crate::rules::Check::{Change, Code, Fields, Nonnegative};
 use crate::rules::{FieldRule, field};
 use crate::validation::field::{Causes, FieldPath};
@@ -49,7 +49,8 @@ fn check_uncounted(pods: &Value, path: &FieldPath, causes: &mut Causes) {
 
 fn check_conditions(job: &Value, path: &FieldPath, causes: &mut Causes) {
     let [complete, failed, met, target] =
-        ["Complete", "Failed", "SuccessCriteriaMet", "FailureTarget"].map(|name| holds(job, name));
+        ["Complete", "Failed", "SuccessCriteriaMet", "FailureTarget"]
+            .map(|name| has_true_condition(job, name));
     for (is_wrong, what) in [
         (
             complete && failed,
@@ -91,8 +92,8 @@ fn check_fields(job: &Value, path: &FieldPath, causes: &mut Causes) {
     let path = path.child("status");
     let start = time(job, "startTime");
     let end = time(job, "completionTime");
-    let complete = holds(job, "Complete");
-    let finished = complete || holds(job, "Failed");
+    let complete = has_true_condition(job, "Complete");
+    let finished = complete || has_true_condition(job, "Failed");
     if complete && end.is_none() {
         causes.required(
             &path.child("completionTime"),
@@ -108,7 +109,7 @@ fn check_fields(job: &Value, path: &FieldPath, causes: &mut Causes) {
     let uncounted = ["succeeded", "failed"]
         .iter()
         .any(|list| !items(&status["uncountedTerminatedPods"], list).is_empty());
-    for (name, is_wrong, why) in [
+    for (name, is_wrong, detail) in [
         (
             "completionTime",
             end.is_some() && !complete,
@@ -151,7 +152,7 @@ fn check_fields(job: &Value, path: &FieldPath, causes: &mut Causes) {
         ),
     ] {
         if is_wrong {
-            causes.invalid(&path.child(name), status[name].clone(), why);
+            causes.invalid(&path.child(name), status[name].clone(), detail);
         }
     }
 }
@@ -161,11 +162,11 @@ fn check_indexes(job: &Value, path: &FieldPath, causes: &mut Causes) {
     let path = path.child("status");
     let [completed, failed] = ["completedIndexes", "failedIndexes"].map(|name| {
         Indexes::parse(text(status, name), number(&job["spec"], "completions"))
-            .inspect_err(|why| {
+            .inspect_err(|error| {
                 causes.invalid(
                     &path.child(name),
                     text(status, name),
-                    format!("error parsing {name}: {why}"),
+                    format!("error parsing {name}: {error}"),
                 );
             })
             .unwrap_or_default()
@@ -184,7 +185,7 @@ fn check_change(job: &Value, old: &Value, path: &FieldPath, causes: &mut Causes)
     let before = &old["status"];
     let path = path.child("status");
     for name in ["Failed", "Complete", "FailureTarget", "SuccessCriteriaMet"] {
-        if holds(old, name) && !holds(job, name) {
+        if has_true_condition(old, name) && !has_true_condition(job, name) {
             causes.invalid_without_value(
                 &path.child("conditions"),
                 &format!("cannot disable the terminal {name}=True condition"),
@@ -216,7 +217,7 @@ fn check_change(job: &Value, old: &Value, path: &FieldPath, causes: &mut Causes)
         );
     }
     // Resuming a suspended Job resets its start time.
-    let may_restart = job["spec"]["suspend"] == true || holds(old, "Suspended");
+    let may_restart = job["spec"]["suspend"] == true || has_true_condition(old, "Suspended");
     if !before["startTime"].is_null() && status["startTime"] != before["startTime"] && !may_restart
     {
         causes.required(

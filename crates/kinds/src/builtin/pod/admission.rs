@@ -34,7 +34,7 @@ const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", ZONE_LABEL];
 /// Runs the admission steps for a new pod, modifying it or rejecting it.
 pub(super) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
     object_mut(pod, "spec");
-    super::limit_ranges::default_pod(context.view, pod).map_err(|why| forbidden(pod, why))?;
+    super::limit_ranges::default_pod(context.view, pod).map_err(|error| forbidden(pod, error))?;
     if context.components.service_account_admission {
         admit_service_account(context, pod)?;
     }
@@ -61,14 +61,14 @@ pub fn add_topology(view: &View, node: &str, object: &mut Value) {
     }
 }
 
-fn forbidden(pod: &Value, why: impl Display) -> Status {
+fn forbidden(pod: &Value, detail: impl Display) -> Status {
     let meta = &pod["metadata"];
     let name = [text(meta, "name"), text(meta, "generateName"), "Unknown"];
     let name = name
         .into_iter()
         .find(|name| !name.is_empty())
         .unwrap_or_default();
-    Status::forbidden(&resources::PODS, name, why)
+    Status::forbidden(&resources::PODS, name, detail)
 }
 
 /// Looks up an object. `namespace` is empty for a cluster-scoped resource.
@@ -113,10 +113,10 @@ fn admit_service_account(context: &mut StrategyContext<'_>, pod: &mut Value) -> 
     let namespace = text(&pod["metadata"], "namespace").to_owned();
     let name = text(&pod["spec"], "serviceAccountName").to_owned();
     let Some(account) = look_up(context, resources::SERVICE_ACCOUNTS, &namespace, &name) else {
-        let why = format!(
+        let detail = format!(
             "error looking up service account {namespace}/{name}: serviceaccount {name:?} not found"
         );
-        return Err(forbidden(pod, why));
+        return Err(forbidden(pod, detail));
     };
     let spec = &mut pod["spec"];
     let wants = spec["automountServiceAccountToken"].as_bool();
@@ -202,21 +202,21 @@ fn admit_priority(context: &StrategyContext<'_>, pod: &mut Value) -> Result<(), 
     };
     let spec = &pod["spec"];
     if let Some(given) = spec["priority"].as_i64().filter(|given| *given != priority) {
-        let why = format!(
+        let detail = format!(
             "the integer value of priority ({given}) must not be provided in pod spec; priority admission controller \
              computed {priority} from the given PriorityClass name"
         );
-        return Err(forbidden(pod, why));
+        return Err(forbidden(pod, detail));
     }
     if let Some(given) = spec["preemptionPolicy"]
         .as_str()
         .filter(|given| !policy.is_empty() && *given != policy)
     {
-        let why = format!(
+        let detail = format!(
             "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; priority admission \
              controller computed {policy} from the given PriorityClass name"
         );
-        return Err(forbidden(pod, why));
+        return Err(forbidden(pod, detail));
     }
     let spec = &mut pod["spec"];
     if !class_name.is_empty() {
@@ -265,18 +265,18 @@ fn admit_runtime_class(context: &StrategyContext<'_>, pod: &mut Value) -> Result
     };
     admit_overhead(&class["overhead"]["podFixed"], pod)?;
     for (key, value) in entries(&class["scheduling"], "nodeSelector") {
-        let wanted = value.as_str().unwrap_or_default();
+        let expected = value.as_str().unwrap_or_default();
         if let Some(given) = pod["spec"]["nodeSelector"][key.as_str()]
             .as_str()
-            .filter(|given| *given != wanted)
+            .filter(|given| *given != expected)
         {
-            let why = format!(
-                "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {wanted}; pod.spec.nodeSelector[{key}] = {given}"
+            let detail = format!(
+                "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {expected}; pod.spec.nodeSelector[{key}] = {given}"
             );
-            return Err(forbidden(pod, why));
+            return Err(forbidden(pod, detail));
         }
         if let Some(selector) = object_mut(&mut pod["spec"], "nodeSelector") {
-            set(selector, key, wanted);
+            set(selector, key, expected);
         }
     }
     for toleration in items(&class["scheduling"], "tolerations") {
@@ -292,9 +292,9 @@ fn admit_overhead(fixed: &Value, pod: &mut Value) -> Result<(), Status> {
         if none_given {
             return Ok(());
         }
-        let why =
+        let detail =
             "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
-        return Err(forbidden(pod, why));
+        return Err(forbidden(pod, detail));
     }
     if !none_given && given != fixed {
         return Err(forbidden(

@@ -14,9 +14,13 @@ use serde_json::Value;
 /// Every container gets a copy of them.
 const DEFAULTS_MAX: usize = 64;
 
-/// Fills in the missing requests and limits of a new pod's containers. The error is the reason for
-/// rejecting the pod.
-pub(super) fn default_pod(view: &View, pod: &mut Value) -> Result<(), String> {
+/// The LimitRanges of a namespace exceed [`DEFAULTS_MAX`].
+#[derive(Debug, thiserror::Error)]
+#[error("the LimitRanges of the namespace have defaults for more than {DEFAULTS_MAX} resources")]
+pub(super) struct TooManyDefaults;
+
+/// Fills in the missing requests and limits of a new pod's containers.
+pub(super) fn default_pod(view: &View, pod: &mut Value) -> Result<(), TooManyDefaults> {
     let stored = view.list(&LIMIT_RANGES, Some(text(&pod["metadata"], "namespace")));
     let ranges: Vec<Arc<Value>> = stored.filter_map(|range| view.decode(range)).collect();
     if ranges.is_empty() {
@@ -37,9 +41,7 @@ pub(super) fn default_pod(view: &View, pod: &mut Value) -> Result<(), String> {
         .iter()
         .any(|(_, amounts)| amounts.len() > DEFAULTS_MAX)
     {
-        return Err(format!(
-            "the LimitRanges of the namespace have defaults for more than {DEFAULTS_MAX} resources"
-        ));
+        return Err(TooManyDefaults);
     }
     let mut notes = Vec::new();
     for (containers, kind) in [

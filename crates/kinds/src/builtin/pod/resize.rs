@@ -13,17 +13,20 @@ use crate::validation::field::{Causes, FieldPath, same};
 /// Discards all changes except those to resources and resize policies. Changes to the names or
 /// number of containers are kept, so that [`check`] can reject them.
 pub(super) fn keep_resources_only(object: &mut Value, old: &Value) {
-    let asked = object["spec"].take();
+    let requested = object["spec"].take();
     update::restore_all(object, old);
     let spec = &mut object["spec"];
-    restore(spec, &asked, "resources");
+    restore(spec, &requested, "resources");
     for (list, _) in CONTAINER_LISTS {
-        if items(spec, list).len() != items(&asked, list).len() {
-            restore(spec, &asked, list);
+        if items(spec, list).len() != items(&requested, list).len() {
+            restore(spec, &requested, list);
         }
-        for (container, asked) in items_mut(spec, list).iter_mut().zip(items(&asked, list)) {
+        for (container, requested) in items_mut(spec, list)
+            .iter_mut()
+            .zip(items(&requested, list))
+        {
             for field in ["name", "resources", "resizePolicy"] {
-                restore(container, asked, field);
+                restore(container, requested, field);
             }
         }
     }
@@ -40,7 +43,7 @@ pub(super) fn check(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cau
         );
     }
     check_removal(new, old, path, causes);
-    let mut changes_others = changes_fixed(new, old);
+    let mut changes_others = changes_non_resizable(new, old);
     for (list, _) in CONTAINER_LISTS {
         let new = items(new, list);
         let old = items(old, list);
@@ -54,12 +57,12 @@ pub(super) fn check(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cau
         }
         for (index, (new, old)) in new.iter().zip(old).enumerate() {
             if new["name"] != old["name"] {
-                let why = format!("{list} may not be renamed or reordered on resize");
-                causes.forbidden(&path.index(index).child("name"), &why);
+                let detail = format!("{list} may not be renamed or reordered on resize");
+                causes.forbidden(&path.index(index).child("name"), &detail);
                 continue;
             }
             check_removal(new, old, &path.index(index), causes);
-            changes_others |= changes_fixed(new, old);
+            changes_others |= changes_non_resizable(new, old);
         }
     }
     if changes_others {
@@ -81,7 +84,7 @@ fn check_removal(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
 }
 
 /// Returns whether a container or pod spec changes a resource that cannot be resized.
-fn changes_fixed(new: &Value, old: &Value) -> bool {
+fn changes_non_resizable(new: &Value, old: &Value) -> bool {
     let new = &new["resources"];
     let old = &old["resources"];
     let changes = |list: &str| {

@@ -165,10 +165,10 @@ struct Restarts {
 impl Restarts {
     fn add(&mut self, container: &Value) {
         self.count += container["restartCount"].as_i64().unwrap_or(0);
-        let ended = container["lastState"]["terminated"]["finishedAt"].as_str();
+        let terminated = container["lastState"]["terminated"]["finishedAt"].as_str();
         self.last = self
             .last
-            .max(ended.and_then(|text| Timestamp::parse(text).ok()));
+            .max(terminated.and_then(|text| Timestamp::parse(text).ok()));
     }
 }
 
@@ -244,7 +244,7 @@ impl Summary {
                 continue;
             }
             self.reason = if !terminated.is_null() {
-                format!("Init:{}", ending(terminated))
+                format!("Init:{}", termination_reason(terminated))
             } else if !matches!(text(waiting, "reason"), "" | "PodInitializing") {
                 format!("Init:{}", text(waiting, "reason"))
             } else {
@@ -266,7 +266,7 @@ impl Summary {
             if !waiting.is_empty() {
                 waiting.clone_into(&mut self.reason);
             } else if !state["terminated"].is_null() {
-                self.reason = ending(&state["terminated"]);
+                self.reason = termination_reason(&state["terminated"]);
                 if state["terminated"]["exitCode"].as_i64().unwrap_or(0) != 0 {
                     failure = Some(self.reason.clone());
                 }
@@ -304,7 +304,7 @@ impl Summary {
 }
 
 /// Describes why a container terminated: its reason, or else its signal or exit code.
-fn ending(terminated: &Value) -> String {
+fn termination_reason(terminated: &Value) -> String {
     let reason = text(terminated, "reason");
     if !reason.is_empty() {
         return reason.to_owned();
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_pending_until_its_containers_say_more() {
+    fn a_pod_is_pending_until_its_containers_report_a_state() {
         assert_eq!(
             shown(&pod(json!({"phase": "Pending"}))),
             ["0/1", "Pending", "0"]
@@ -363,15 +363,15 @@ mod tests {
     }
 
     #[test]
-    fn an_ended_container_shows_its_reason_or_code_or_signal() {
-        for (ended, status) in [
+    fn a_terminated_container_shows_its_reason_or_code_or_signal() {
+        for (terminated, status) in [
             (json!({"reason": "Completed"}), "Completed"),
             (json!({"reason": "OOMKilled", "exitCode": 137}), "OOMKilled"),
             (json!({"exitCode": 3}), "ExitCode:3"),
             (json!({"exitCode": 137, "signal": 9}), "Signal:9"),
         ] {
             assert_eq!(
-                shown(&with_state("Running", json!({"terminated": ended})))[1],
+                shown(&with_state("Running", json!({"terminated": terminated})))[1],
                 status
             );
         }
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_is_going_away_is_terminating() {
+    fn a_pod_that_is_being_deleted_is_terminating() {
         let mut pod = with_state("Running", json!({"running": {}}));
         pod["metadata"]["deletionTimestamp"] = "2026-11-22T10:31:34Z".into();
         assert_eq!(shown(&pod)[1], "Terminating");
@@ -432,13 +432,13 @@ mod tests {
     }
 
     #[test]
-    fn a_gated_pod_says_so() {
+    fn a_gated_pod_shows_scheduling_gated() {
         let gated = json!({"phase": "Pending", "conditions": [{"type": "PodScheduled", "reason": "SchedulingGated"}]});
         assert_eq!(shown(&pod(gated))[1], "SchedulingGated");
     }
 
     #[test]
-    fn the_wide_cells_are_none_or_what_is_known() {
+    fn the_wide_cells_show_none_for_missing_values() {
         let mut pod = pod(json!({"phase": "Succeeded"}));
         let none = json!(["<none>", "<none>", "<none>", "<none>"]);
         assert_eq!(

@@ -2,7 +2,7 @@ use coracle_api::resources;
 use serde_json::{Value, json};
 
 use super::{SELECTABLE, rules};
-use crate::testing::{World, texts};
+use crate::testing::{TestCluster, texts};
 
 fn account(extra: &Value) -> Value {
     let mut account = json!({"metadata": {"name": "default", "namespace": "default"}});
@@ -13,8 +13,8 @@ fn account(extra: &Value) -> Value {
     account
 }
 
-fn world() -> World {
-    World::new().with(&resources::SERVICE_ACCOUNTS, account(&json!({})))
+fn test_cluster() -> TestCluster {
+    TestCluster::new().with(&resources::SERVICE_ACCOUNTS, account(&json!({})))
 }
 
 fn bare() -> Value {
@@ -23,19 +23,19 @@ fn bare() -> Value {
 }
 
 #[track_caller]
-fn created(mut world: World, mut pod: Value) -> Value {
-    world.create(&rules(), &mut pod).unwrap();
+fn created(mut test_cluster: TestCluster, mut pod: Value) -> Value {
+    test_cluster.create(&rules(), &mut pod).unwrap();
     pod
 }
 
 #[track_caller]
-fn refused(mut world: World, mut pod: Value) -> String {
-    world.create(&rules(), &mut pod).unwrap_err().message
+fn refused(mut test_cluster: TestCluster, mut pod: Value) -> String {
+    test_cluster.create(&rules(), &mut pod).unwrap_err().message
 }
 
 #[test]
 fn a_new_pod_is_the_recorded_one() {
-    let mut pod = created(world(), bare());
+    let mut pod = created(test_cluster(), bare());
     let volume = pod["spec"]["volumes"][0]["name"]
         .as_str()
         .unwrap()
@@ -65,29 +65,29 @@ fn a_new_pod_is_the_recorded_one() {
 #[test]
 fn a_pod_needs_its_service_account() {
     assert_eq!(
-        refused(World::new(), bare()),
+        refused(TestCluster::new(), bare()),
         "pods \"p1\" is forbidden: error looking up service account default/default: serviceaccount \"default\" not found"
     );
 }
 
 #[test]
-fn the_account_may_keep_its_token_and_give_its_pull_secrets() {
+fn the_account_can_disable_token_mounting_and_add_pull_secrets() {
     let extra =
         json!({"automountServiceAccountToken": false, "imagePullSecrets": [{"name": "registry"}]});
-    let world = World::new().with(&resources::SERVICE_ACCOUNTS, account(&extra));
-    let spec = &created(world, bare())["spec"];
+    let test_cluster = TestCluster::new().with(&resources::SERVICE_ACCOUNTS, account(&extra));
+    let spec = &created(test_cluster, bare())["spec"];
     assert_eq!(spec.get("volumes"), None);
     assert_eq!(spec["imagePullSecrets"], json!([{"name": "registry"}]));
 }
 
 #[test]
 fn a_pull_secret_of_the_account_without_a_name_reaches_the_pod_without_a_null() {
-    let world = World::new().with(
+    let test_cluster = TestCluster::new().with(
         &resources::SERVICE_ACCOUNTS,
         account(&json!({"imagePullSecrets": [{}]})),
     );
     assert_eq!(
-        created(world, bare())["spec"]["imagePullSecrets"],
+        created(test_cluster, bare())["spec"]["imagePullSecrets"],
         json!([{}])
     );
 }
@@ -97,16 +97,19 @@ fn the_priority_comes_from_the_class() {
     let mut pod = bare();
     pod["spec"]["priorityClassName"] = "system-node-critical".into();
     assert_eq!(
-        created(world(), pod.clone())["spec"]["priority"],
+        created(test_cluster(), pod.clone())["spec"]["priority"],
         2_000_001_000
     );
     pod["spec"]["priorityClassName"] = "nope".into();
     assert_eq!(
-        refused(world(), pod),
+        refused(test_cluster(), pod),
         "pods \"p1\" is forbidden: no PriorityClass with name nope was found"
     );
     let class = json!({"metadata": {"name": "low"}, "value": 7, "globalDefault": true, "preemptionPolicy": "Never"});
-    let spec = &created(world().with(&resources::PRIORITY_CLASSES, class), bare())["spec"];
+    let spec = &created(
+        test_cluster().with(&resources::PRIORITY_CLASSES, class),
+        bare(),
+    )["spec"];
     assert_eq!(
         (&spec["priorityClassName"], &spec["priority"]),
         (&json!("low"), &json!(7))
@@ -115,23 +118,23 @@ fn the_priority_comes_from_the_class() {
     let mut given = bare();
     given["spec"]["priority"] = 3.into();
     assert_eq!(
-        refused(world(), given),
+        refused(test_cluster(), given),
         "pods \"p1\" is forbidden: the integer value of priority (3) must not be provided in pod spec; priority admission \
          controller computed 0 from the given PriorityClass name"
     );
 }
 
 #[test]
-fn the_runtime_class_is_there_and_adds_what_it_says() {
+fn the_runtime_class_must_exist_and_is_applied_to_the_pod() {
     let mut pod = bare();
     pod["spec"]["runtimeClassName"] = "wasmtime".into();
     assert_eq!(
-        refused(world(), pod.clone()),
+        refused(test_cluster(), pod.clone()),
         "pods \"p1\" is forbidden: pod rejected: RuntimeClass \"wasmtime\" not found"
     );
     let class = json!({"metadata": {"name": "wasmtime"}, "handler": "wasmtime", "overhead": {"podFixed": {"memory": "8Mi"}},
         "scheduling": {"nodeSelector": {"wasm": "yes"}, "tolerations": [{"key": "wasm", "operator": "Exists"}]}});
-    let with_class = || world().with(&resources::RUNTIME_CLASSES, class.clone());
+    let with_class = || test_cluster().with(&resources::RUNTIME_CLASSES, class.clone());
     let spec = &created(with_class(), pod.clone())["spec"];
     assert_eq!(spec["overhead"], json!({"memory": "8Mi"}));
     assert_eq!(spec["nodeSelector"], json!({"wasm": "yes"}));
@@ -144,16 +147,16 @@ fn the_runtime_class_is_there_and_adds_what_it_says() {
     let mut overhead = bare();
     overhead["spec"]["overhead"] = json!({"cpu": "1"});
     assert!(
-        refused(world(), overhead)
+        refused(test_cluster(), overhead)
             .ends_with("Pod Overhead set without corresponding RuntimeClass defined Overhead")
     );
 }
 
 #[test]
-fn a_gated_pod_waits_and_says_why() {
+fn a_gated_pod_gets_a_scheduling_gated_condition() {
     let mut pod = bare();
     pod["spec"]["schedulingGates"] = json!([{"name": "wait"}]);
-    let pod = created(world(), pod);
+    let pod = created(test_cluster(), pod);
     assert_eq!(pod["status"]["conditions"][0]["reason"], "SchedulingGated");
 }
 
@@ -161,11 +164,11 @@ fn a_gated_pod_waits_and_says_why() {
 fn only_a_few_fields_of_a_pod_may_change() {
     let mut pod = bare();
     pod["spec"]["tolerations"] = json!([{"key": "own", "operator": "Exists"}]);
-    let old = created(world(), pod);
+    let old = created(test_cluster(), pod);
     let change = |edit: &dyn Fn(&mut Value)| {
         let mut new = old.clone();
         edit(&mut new);
-        world().update(&rules(), "", &mut new, &old).unwrap();
+        test_cluster().update(&rules(), "", &mut new, &old).unwrap();
         texts(rules().validate(&new, Some(&old), ""))
     };
     let wrong = change(&|pod| pod["spec"]["hostNetwork"] = true.into());
@@ -209,11 +212,13 @@ fn only_a_few_fields_of_a_pod_may_change() {
 
 #[test]
 fn a_status_keeps_the_spec_and_the_class() {
-    let old = created(world(), bare());
+    let old = created(test_cluster(), bare());
     let mut new = old.clone();
     new["spec"] = json!({});
     new["status"] = json!({"phase": "Running"});
-    world().update(&rules(), "status", &mut new, &old).unwrap();
+    test_cluster()
+        .update(&rules(), "status", &mut new, &old)
+        .unwrap();
     assert_eq!(new["spec"], old["spec"]);
     assert_eq!(
         new["status"],
@@ -229,7 +234,7 @@ fn a_status_keeps_the_spec_and_the_class() {
 }
 
 #[test]
-fn a_container_that_is_not_restarted_stays_ended() {
+fn a_container_that_is_not_restarted_stays_terminated() {
     let status = |state: Value| json!({"containerStatuses": [{"name": "a", "state": state}]});
     let pod = |state: Value| json!({"spec": {"restartPolicy": "Never"}, "status": status(state)});
     let old = pod(json!({"terminated": {"exitCode": 1}}));
@@ -243,13 +248,13 @@ fn a_container_that_is_not_restarted_stays_ended() {
 }
 
 #[test]
-fn ephemeral_containers_are_added_and_stay_as_they_are() {
+fn ephemeral_containers_can_be_added_but_not_changed() {
     let debugger =
         |image: &str| json!({"name": "debugger", "image": image, "targetContainerName": "a"});
     let with = |old: &Value, containers: Value| {
         let mut new = old.clone();
         new["spec"]["ephemeralContainers"] = containers;
-        world()
+        test_cluster()
             .update(&rules(), "ephemeralcontainers", &mut new, old)
             .unwrap();
         (
@@ -257,7 +262,7 @@ fn ephemeral_containers_are_added_and_stay_as_they_are() {
             new,
         )
     };
-    let (wrong, pod) = with(&created(world(), bare()), json!([debugger("tool")]));
+    let (wrong, pod) = with(&created(test_cluster(), bare()), json!([debugger("tool")]));
     assert_eq!(wrong, [""; 0]);
     assert_eq!(
         pod["spec"]["ephemeralContainers"][0]["terminationMessagePolicy"],
@@ -286,7 +291,7 @@ fn ephemeral_containers_are_added_and_stay_as_they_are() {
 
 #[test]
 fn binding_changes_no_generation_and_a_new_image_does() {
-    let old = created(world(), bare());
+    let old = created(test_cluster(), bare());
     let mut bound = old.clone();
     bound["spec"]["nodeName"] = "n".into();
     assert!(!rules().generation_changed(&bound, &old));
@@ -296,7 +301,7 @@ fn binding_changes_no_generation_and_a_new_image_does() {
 
 #[test]
 fn every_selectable_field_has_a_value() {
-    let attributes = rules().attributes(&created(world(), bare()));
+    let attributes = rules().attributes(&created(test_cluster(), bare()));
     let names: Vec<&str> = attributes.keys().map(String::as_str).collect();
     assert_eq!(names, SELECTABLE);
     assert_eq!(

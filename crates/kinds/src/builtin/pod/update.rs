@@ -42,11 +42,12 @@ pub(super) fn check_spec(new: &Value, old: &Value, path: &FieldPath, causes: &mu
     for (gate, at) in path.items(new, "schedulingGates") {
         let name = text(gate, "name");
         if !had(name) {
-            let why = format!("only deletion is allowed, but found new scheduling gate '{name}'");
-            causes.forbidden(&at.child("name"), &why);
+            let detail =
+                format!("only deletion is allowed, but found new scheduling gate '{name}'");
+            causes.forbidden(&at.child("name"), &detail);
         }
     }
-    check_rest(new, old, path, causes);
+    check_immutable_fields(new, old, path, causes);
 }
 
 /// Checks that ephemeral containers are only added, never changed or removed.
@@ -136,45 +137,49 @@ fn check_tolerations(new: &[Value], old: &[Value], path: &FieldPath, causes: &mu
 }
 
 /// Resets every mutable field in a copy of the spec, and forbids any remaining difference.
-fn check_rest(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    let mut kept = new.clone();
+fn check_immutable_fields(new: &Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
+    let mut retained = new.clone();
     for list in ["containers", "initContainers"] {
-        for (container, old) in items_mut(&mut kept, list).iter_mut().zip(items(old, list)) {
+        for (container, old) in items_mut(&mut retained, list)
+            .iter_mut()
+            .zip(items(old, list))
+        {
             restore(container, old, "image");
         }
     }
     for field in ["activeDeadlineSeconds", "tolerations", "schedulingGates"] {
-        restore(&mut kept, old, field);
+        restore(&mut retained, old, field);
     }
     let grace = "terminationGracePeriodSeconds";
-    if old[grace].as_i64().is_some_and(|seconds| seconds < 0) && kept[grace] == 1 {
-        restore(&mut kept, old, grace);
+    if old[grace].as_i64().is_some_and(|seconds| seconds < 0) && retained[grace] == 1 {
+        restore(&mut retained, old, grace);
     }
     if !items(old, "schedulingGates").is_empty() {
-        relax_gated(&mut kept, old, path, causes);
+        relax_gated(&mut retained, old, path, causes);
     }
-    if !equal(&kept, old) {
-        let why = format!(
+    if !equal(&retained, old) {
+        let detail = format!(
             "pod updates may not change fields other than {UPDATABLE}\n{}",
-            difference(old, &kept)
+            unified_diff(old, &retained)
         );
-        causes.forbidden(path, &why);
+        causes.forbidden(path, &detail);
     }
 }
 
 /// Allows additions to the `nodeSelector` of a pod that still has scheduling gates.
-fn relax_gated(kept: &mut Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
-    let new_labels = &kept["nodeSelector"];
+fn relax_gated(retained: &mut Value, old: &Value, path: &FieldPath, causes: &mut Causes) {
+    let new_labels = &retained["nodeSelector"];
     let old_labels = &old["nodeSelector"];
     if !same(new_labels, old_labels) {
-        let kept_all = old_labels
+        let retains_all = old_labels
             .as_object()
             .is_none_or(|map| map.iter().all(|(k, v)| new_labels.get(k) == Some(v)));
-        if !kept_all {
-            let why = "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
-            causes.invalid(&path.child("nodeSelector"), new_labels.clone(), why);
+        if !retains_all {
+            let detail =
+                "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
+            causes.invalid(&path.child("nodeSelector"), new_labels.clone(), detail);
         }
-        restore(kept, old, "nodeSelector");
+        restore(retained, old, "nodeSelector");
     }
 }
 
@@ -216,10 +221,12 @@ pub(super) fn check_status(new: &Value, old: &Value, causes: &mut Causes) {
 /// Returns whether `check_status` needs the old pod's spec, which is the case once a container has
 /// terminated.
 pub fn status_check_reads_spec(old: &Value) -> bool {
-    items(&old["status"], "containerStatuses").iter().any(ended)
+    items(&old["status"], "containerStatuses")
+        .iter()
+        .any(is_terminated)
 }
 
-fn ended(container: &Value) -> bool {
+fn is_terminated(container: &Value) -> bool {
     !container["state"]["terminated"].is_null()
 }
 
@@ -241,7 +248,7 @@ fn check_restarts(new: &Value, old: &Value, path: &FieldPath, causes: &mut Cause
         let Some(is) = find(items(&new["status"], "containerStatuses")) else {
             continue;
         };
-        if !ended(was) || ended(&is) {
+        if !is_terminated(was) || is_terminated(&is) {
             continue;
         }
         let own = find(items(&old["spec"], "containers")).unwrap_or_default();
@@ -285,8 +292,8 @@ fn equal(a: &Value, b: &Value) -> bool {
 }
 
 /// Formats the differing lines as one hunk of a unified diff, with three lines of context.
-fn difference(old: &Value, new: &Value) -> String {
-    const AROUND: usize = 3;
+fn unified_diff(old: &Value, new: &Value) -> String {
+    const CONTEXT_LINES: usize = 3;
     let pretty = |value: &Value| serde_json::to_string_pretty(value).unwrap_or_default();
     let old = pretty(old);
     let new = pretty(new);
@@ -301,10 +308,10 @@ fn difference(old: &Value, new: &Value) -> String {
         .take(shortest)
         .take_while(|(a, b)| a == b)
         .count();
-    let start = head.saturating_sub(AROUND);
+    let start = head.saturating_sub(CONTEXT_LINES);
     let old_end = old.len() - tail;
     let new_end = new.len() - tail;
-    let end = (old_end + AROUND).min(old.len());
+    let end = (old_end + CONTEXT_LINES).min(old.len());
     let old_count = end - start;
     let new_count = new_end + (end - old_end) - start;
     let line = start + 1;

@@ -141,8 +141,8 @@ pub(crate) fn of_template(template: &Value, at: &str) -> Vec<String> {
         }
     }
     for (index, volume) in items(spec, "volumes").iter().enumerate() {
-        for (kind, why) in VOLUMES.iter().filter(|(kind, _)| !volume[*kind].is_null()) {
-            warnings.push(format!("{at}spec.volumes[{index}].{kind}: {why}"));
+        for (kind, detail) in VOLUMES.iter().filter(|(kind, _)| !volume[*kind].is_null()) {
+            warnings.push(format!("{at}spec.volumes[{index}].{kind}: {detail}"));
         }
     }
     for (index, secret) in items(spec, "imagePullSecrets").iter().enumerate() {
@@ -168,7 +168,7 @@ pub(crate) fn of_template(template: &Value, at: &str) -> Vec<String> {
             let path = format!("{at}spec.{list}[{index}]");
             // Regular init containers exit before the others start, so their ports cannot collide.
             if list == "containers" || Container(container).is_sidecar() {
-                ports.look(container, &path, &mut warnings);
+                ports.check_container(container, &path, &mut warnings);
             }
             of_container(container, &path, &mut warnings);
         }
@@ -289,7 +289,7 @@ struct Ports<'a> {
 }
 
 impl<'a> Ports<'a> {
-    fn look(&mut self, container: &'a Value, path: &str, warnings: &mut Vec<String>) {
+    fn check_container(&mut self, container: &'a Value, path: &str, warnings: &mut Vec<String>) {
         let own = self.seen.len();
         for (index, port) in items(container, "ports").iter().enumerate() {
             let path = format!("{path}.ports[{index}]");
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_there_twice_is_told_of() {
+    fn a_duplicate_port_gets_a_warning() {
         let one = json!({"containerPort": 80, "protocol": "TCP", "name": "http"});
         let two = json!({"containerPort": 80, "protocol": "TCP"});
         check(
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_variable_that_hides_another_is_told_of() {
+    fn a_shadowed_variable_gets_a_warning() {
         check(
             &json!({"containers": [{"env": [{"name": "A", "value": "1"}, {"name": "A", "value": "2"}]}]}),
             &[
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_deprecated_is_told_of_at_its_path_in_a_template() {
+    fn deprecated_template_fields_get_a_warning_with_their_path() {
         let template = json!({
             "metadata": {"annotations": {"seccomp.security.alpha.kubernetes.io/pod": "runtime/default"}},
             "spec": {"nodeSelector": {"beta.kubernetes.io/os": "linux"}, "volumes": [{"name": "v", "gitRepo": {}}]},
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fraction_of_a_byte_is_told_of() {
+    fn a_fractional_byte_value_gets_a_warning() {
         check(
             &json!({"containers": [{"resources": {"limits": {"memory": "128m", "cpu": "100m"}}}]}),
             &[
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_no_hostname_is_told_of() {
+    fn a_name_that_is_not_a_hostname_gets_a_warning() {
         let pod = json!({"metadata": {"name": "a.b"}, "spec": {}});
         let warnings = of_pod(&pod);
         assert_eq!(warnings.len(), 1);

@@ -114,13 +114,13 @@ impl Plan {
         let automatic =
             spec["allocateLoadBalancerNodePorts"] != false || text(spec, "type") == "NodePort";
         // Allocate the requested ports first, so that the pool does not hand them out as free ones.
-        let mut asked: Vec<u64> = node_ports_of(new)
+        let mut requested: Vec<u64> = node_ports_of(new)
             .into_iter()
             .filter(|port| !had.contains(port))
             .collect();
-        asked.sort_unstable();
-        asked.dedup();
-        for port in asked {
+        requested.sort_unstable();
+        requested.dedup();
+        for port in requested {
             self.allocate(
                 node_ports(ranges),
                 Want::Exactly(port),
@@ -213,13 +213,15 @@ pub(super) fn check(
     if let Some(value) = address_of(object).filter(|_| old.and_then(address_of).is_none()) {
         match state(context, &addresses(context.ranges), object, value) {
             State::Outside => {
-                address_fault(
+                report_address_error(
                     object,
                     "the provided network does not match the current range",
                     &mut causes,
                 );
             }
-            State::Taken => address_fault(object, "provided IP is already allocated", &mut causes),
+            State::Taken => {
+                report_address_error(object, "provided IP is already allocated", &mut causes);
+            }
             State::Free => {}
         }
     }
@@ -233,12 +235,12 @@ pub(super) fn check(
             State::Outside => {
                 let low = pool.low;
                 let high = pool.high;
-                let why = format!(
+                let detail = format!(
                     "provided port is not in the valid range. The range of valid ports is {low}-{high}"
                 );
-                port_fault(object, value, &why, &mut causes);
+                report_port_error(object, value, &detail, &mut causes);
             }
-            State::Taken => port_fault(
+            State::Taken => report_port_error(
                 object,
                 value,
                 "provided port is already allocated",
@@ -288,14 +290,17 @@ fn owner_of(object: &Value) -> ObjectKey {
     )
 }
 
-fn address_fault(object: &Value, why: &str, causes: &mut Causes) {
+fn report_address_error(object: &Value, detail: &str, causes: &mut Causes) {
     let spec = &object["spec"];
     let path = FieldPath::new("spec").child("clusterIPs");
-    let why = format!("failed to allocate IP {}: {why}", text(spec, "clusterIP"));
-    causes.invalid(&path, spec["clusterIPs"].clone(), why);
+    let detail = format!(
+        "failed to allocate IP {}: {detail}",
+        text(spec, "clusterIP")
+    );
+    causes.invalid(&path, spec["clusterIPs"].clone(), detail);
 }
 
-fn port_fault(object: &Value, value: u64, why: &str, causes: &mut Causes) {
+fn report_port_error(object: &Value, value: u64, detail: &str, causes: &mut Causes) {
     let ports = items(&object["spec"], "ports");
     let index = ports
         .iter()
@@ -305,5 +310,5 @@ fn port_fault(object: &Value, value: u64, why: &str, causes: &mut Causes) {
         || spec.child("healthCheckNodePort"),
         |i| spec.child("ports").index(i).child("nodePort"),
     );
-    causes.invalid(&path, value, why);
+    causes.invalid(&path, value, detail);
 }

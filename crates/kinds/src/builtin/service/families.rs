@@ -57,10 +57,10 @@ fn check_policy(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     }
     for (list, what) in [("clusterIPs", "cluster IPs"), ("ipFamilies", "IP families")] {
         if items(spec, list).len() == 2 {
-            let why = format!(
+            let detail = format!(
                 "must be 'RequireDualStack' or 'PreferDualStack' when multiple {what} are specified"
             );
-            causes.invalid(&path.child("ipFamilyPolicy"), "SingleStack", why);
+            causes.invalid(&path.child("ipFamilyPolicy"), "SingleStack", detail);
         }
     }
 }
@@ -72,8 +72,8 @@ fn check_configured(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         return;
     }
     if text(spec, "ipFamilyPolicy") == "RequireDualStack" {
-        let why = "this cluster is not configured for dual-stack services";
-        causes.invalid(&path.child("ipFamilyPolicy"), "RequireDualStack", why);
+        let detail = "this cluster is not configured for dual-stack services";
+        causes.invalid(&path.child("ipFamilyPolicy"), "RequireDualStack", detail);
     }
     let families = items(spec, "ipFamilies");
     for (index, ip) in items(spec, "clusterIPs")

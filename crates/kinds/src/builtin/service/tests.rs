@@ -3,7 +3,7 @@ use coracle_store::{DeferredOp, Want};
 use serde_json::{Value, json};
 
 use super::rules;
-use crate::testing::{World, cells, texts};
+use crate::testing::{TestCluster, cells, texts};
 
 fn service(spec: Value) -> Value {
     json!({"metadata": {"name": "s1", "namespace": "default"}, "spec": spec})
@@ -13,27 +13,29 @@ fn service(spec: Value) -> Value {
 fn stored() -> Value {
     let mut object =
         service(json!({"clusterIP": "10.43.0.7", "selector": {"a": "b"}, "ports": [{"port": 80}]}));
-    World::new().create(&rules(), &mut object).unwrap();
+    TestCluster::new().create(&rules(), &mut object).unwrap();
     object
 }
 
 /// A world in which a Service holds 10.43.0.7 and the node port 30080.
-fn holding() -> World {
+fn holding() -> TestCluster {
     let mut held = stored();
     held["spec"]["type"] = "NodePort".into();
     held["spec"]["ports"][0]["nodePort"] = 30_080.into();
-    let deferred_ops = World::new().deferred_ops(&rules(), &held, None);
-    World::new().with_allocations(&resources::SERVICES, held, deferred_ops)
+    let deferred_ops = TestCluster::new().deferred_ops(&rules(), &held, None);
+    TestCluster::new().with_allocations(&resources::SERVICES, held, deferred_ops)
 }
 
 #[track_caller]
 fn updated(mut new: Value, old: &Value) -> Value {
-    World::new().update(&rules(), "", &mut new, old).unwrap();
+    TestCluster::new()
+        .update(&rules(), "", &mut new, old)
+        .unwrap();
     new
 }
 
-fn wrong(mut object: Value) -> Vec<String> {
-    World::new().create(&rules(), &mut object).unwrap();
+fn errors(mut object: Value) -> Vec<String> {
+    TestCluster::new().create(&rules(), &mut object).unwrap();
     texts(rules().validate(&object, None, ""))
 }
 
@@ -56,7 +58,7 @@ fn plan(object: &Value, old: Option<&Value>) -> Vec<String> {
         DeferredOp::Release { pool, value, .. } => format!("{pool} back {value}"),
         other => format!("{other:?}"),
     };
-    World::new()
+    TestCluster::new()
         .deferred_ops(&rules(), object, old)
         .into_iter()
         .map(short)
@@ -66,7 +68,7 @@ fn plan(object: &Value, old: Option<&Value>) -> Vec<String> {
 #[test]
 fn a_new_service_is_the_recorded_one_once_it_has_its_address() {
     let mut object = service(json!({"selector": {"a": "b"}, "ports": [{"port": 80}]}));
-    World::new().create(&rules(), &mut object).unwrap();
+    TestCluster::new().create(&rules(), &mut object).unwrap();
     let recorded = json!({"ports": [{"protocol": "TCP", "port": 80, "targetPort": 80}], "selector": {"a": "b"},
         "type": "ClusterIP", "sessionAffinity": "None", "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack",
         "internalTrafficPolicy": "Cluster"});
@@ -82,7 +84,7 @@ fn a_new_service_is_the_recorded_one_once_it_has_its_address() {
 }
 
 #[test]
-fn an_address_may_be_asked_for_within_the_range() {
+fn an_address_within_the_range_can_be_requested() {
     let first = u32::from(std::net::Ipv4Addr::new(10, 43, 0, 7));
     assert_eq!(
         plan(&stored(), None),
@@ -91,7 +93,7 @@ fn an_address_may_be_asked_for_within_the_range() {
     assert_eq!(stored()["spec"]["clusterIPs"], json!(["10.43.0.7"]));
     let mut outside = service(json!({"clusterIP": "10.96.0.1", "ports": [{"port": 80}]}));
     assert_eq!(
-        World::new()
+        TestCluster::new()
             .create(&rules(), &mut outside)
             .unwrap_err()
             .message,
@@ -108,7 +110,7 @@ fn an_address_may_be_asked_for_within_the_range() {
 }
 
 #[test]
-fn who_replaces_a_service_keeps_its_address() {
+fn replacing_a_service_preserves_its_address() {
     let old = stored();
     let new = updated(
         service(json!({"selector": {"a": "c"}, "ports": [{"port": 80}]})),
@@ -133,7 +135,7 @@ fn an_address_never_changes() {
 }
 
 #[test]
-fn an_external_name_gives_the_address_back() {
+fn changing_to_external_name_releases_the_address() {
     let old = stored();
     let mut new = old.clone();
     new["spec"]["type"] = "ExternalName".into();
@@ -149,7 +151,7 @@ fn an_external_name_gives_the_address_back() {
 }
 
 #[test]
-fn node_ports_come_and_go_with_the_type() {
+fn node_ports_are_allocated_and_released_with_the_type() {
     let old = stored();
     let mut new = old.clone();
     new["spec"]["type"] = "NodePort".into();
@@ -176,7 +178,7 @@ fn node_ports_come_and_go_with_the_type() {
 #[test]
 fn a_node_port_lies_in_the_range_and_is_free() {
     let mut outside = service(json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 80}]}));
-    assert!(World::new().create(&rules(), &mut outside).unwrap_err().message.ends_with(
+    assert!(TestCluster::new().create(&rules(), &mut outside).unwrap_err().message.ends_with(
         "spec.ports[0].nodePort: Invalid value: 80: provided port is not in the valid range. The range of valid ports is \
          30000-32767"
     ));
@@ -192,7 +194,7 @@ fn a_node_port_lies_in_the_range_and_is_free() {
 #[test]
 fn a_headless_service_has_no_address() {
     let mut headless = service(json!({"clusterIP": "None"}));
-    World::new().create(&rules(), &mut headless).unwrap();
+    TestCluster::new().create(&rules(), &mut headless).unwrap();
     assert_eq!(headless["spec"]["clusterIPs"], json!(["None"]));
     assert_eq!(headless["spec"]["ipFamilyPolicy"], "RequireDualStack");
     assert!(plan(&headless, None).is_empty());
@@ -201,10 +203,10 @@ fn a_headless_service_has_no_address() {
 
 #[test]
 fn ports_are_checked() {
-    assert_eq!(wrong(service(json!({}))), ["spec.ports: Required value"]);
+    assert_eq!(errors(service(json!({}))), ["spec.ports: Required value"]);
     let ports = json!([{"port": 0}, {"name": "a", "port": 80, "nodePort": 30000}, {"name": "a", "port": 80, "protocol": "X"}]);
     assert_eq!(
-        wrong(service(json!({"ports": ports}))),
+        errors(service(json!({"ports": ports}))),
         [
             "spec.ports[0].name: Required value",
             "spec.ports[0].port: Invalid value: 0: must be between 1 and 65535, inclusive",
@@ -223,7 +225,7 @@ fn types_and_policies_are_checked() {
         spec.as_object_mut()
             .unwrap()
             .append(&mut extra.as_object().unwrap().clone());
-        wrong(service(spec))
+        errors(service(spec))
     };
     assert_eq!(
         spec(json!({"type": "Odd"}))[0],
@@ -246,7 +248,7 @@ fn types_and_policies_are_checked() {
     );
     let mut dual = service(json!({"ipFamilyPolicy": "RequireDualStack", "ports": [{"port": 80}]}));
     assert_eq!(
-        World::new()
+        TestCluster::new()
             .create(&rules(), &mut dual)
             .unwrap_err()
             .message,

@@ -103,8 +103,8 @@ fn check_update(spec: &Value, old: &Value, path: &FieldPath, causes: &mut Causes
 fn check_by_type(spec: &Value, path: &FieldPath, causes: &mut Causes) {
     match text(spec, "type") {
         kind @ ("LoadBalancer" | "NodePort") if is_headless(spec) => {
-            let why = format!("may not be set to 'None' for {kind} services");
-            causes.invalid(&path.child("clusterIPs").index(0), "None", why);
+            let detail = format!("may not be set to 'None' for {kind} services");
+            causes.invalid(&path.child("clusterIPs").index(0), "None", detail);
         }
         "ExternalName" => {
             for field in ["clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
@@ -173,8 +173,12 @@ fn check_affinity(spec: &Value, path: &FieldPath, causes: &mut Causes) {
             .as_i64()
             .unwrap_or(0);
         if !(1..=AFFINITY_MAX).contains(&seconds) {
-            let why = format!("must be greater than 0 and less than {AFFINITY_MAX}");
-            causes.invalid(&at.children(&["clientIP", "timeoutSeconds"]), seconds, why);
+            let detail = format!("must be greater than 0 and less than {AFFINITY_MAX}");
+            causes.invalid(
+                &at.children(&["clientIP", "timeoutSeconds"]),
+                seconds,
+                detail,
+            );
         }
     } else if affinity == "None" && !spec["sessionAffinityConfig"].is_null() {
         causes.forbidden(&at, "must not be set when session affinity is None");
@@ -187,17 +191,21 @@ pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Cau
     let one = text(spec, "clusterIP");
     let list = items(spec, "clusterIPs");
     let at = path.child("clusterIPs");
-    let whole = || spec["clusterIPs"].clone();
+    let cluster_ips_value = || spec["clusterIPs"].clone();
     match (one, list.first()) {
         ("", None) => {}
         ("", Some(_)) => causes.invalid(
             &at,
-            whole(),
+            cluster_ips_value(),
             "must be empty when `clusterIP` is not specified",
         ),
         (_, None) => causes.required(&at, ""),
         (one, Some(first)) if first != one => {
-            causes.invalid(&at, whole(), "first value must match `clusterIP`");
+            causes.invalid(
+                &at,
+                cluster_ips_value(),
+                "first value must match `clusterIP`",
+            );
         }
         _ => {}
     }
@@ -207,11 +215,15 @@ pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Cau
         if index > 0 || ip != "None" {
             check_ip(ip, &at.index(index), causes);
         } else if list.len() > 1 {
-            causes.invalid(&at, whole(), "'None' must be the first and only value");
+            causes.invalid(
+                &at,
+                cluster_ips_value(),
+                "'None' must be the first and only value",
+            );
         }
     }
     if list.len() > 2 {
-        causes.invalid(&at, whole(), "may only hold up to 2 values");
+        causes.invalid(&at, cluster_ips_value(), "may only hold up to 2 values");
     }
     // The remaining checks compare families, which needs valid addresses.
     if causes.len() > before || is_headless(spec) {
@@ -221,7 +233,7 @@ pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Cau
     if list.len() == 2 && of_v6(&list[0]) == of_v6(&list[1]) {
         causes.invalid(
             &at,
-            whole(),
+            cluster_ips_value(),
             "may specify no more than one IP for each IP family",
         );
     }
@@ -233,8 +245,9 @@ pub(super) fn check_cluster_ips(spec: &Value, path: &FieldPath, causes: &mut Cau
         };
         if !is_of_family && matches!(family.as_str(), Some("IPv4" | "IPv6")) {
             let family = family.as_str().unwrap_or_default();
-            let why = format!("expected an {family} value as indicated by `ipFamilies[{index}]`");
-            causes.invalid(&at.index(index), ip.clone(), why);
+            let detail =
+                format!("expected an {family} value as indicated by `ipFamilies[{index}]`");
+            causes.invalid(&at.index(index), ip.clone(), detail);
         }
     }
 }
@@ -362,9 +375,9 @@ fn check_traffic(spec: &Value, path: &FieldPath, causes: &mut Causes) {
         .filter(|port| *port != 0)
         && !needs_health_check(spec)
     {
-        let why =
+        let detail =
             "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
-        causes.invalid(&path.child("healthCheckNodePort"), port, why);
+        causes.invalid(&path.child("healthCheckNodePort"), port, detail);
     }
     let policy = spec["internalTrafficPolicy"].as_str();
     let at = path.child("internalTrafficPolicy");

@@ -17,8 +17,8 @@ pub(super) fn of(object: &Value) -> Vec<String> {
     let external = items(spec, "externalIPs");
     let kind = text(spec, "type");
     let mut warnings = Vec::new();
-    let mut warn = |says: bool, text: &str| {
-        if says {
+    let mut warn = |applies: bool, text: &str| {
+        if applies {
             warnings.push(text.to_owned());
         }
     };

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::*;
 use crate::dialer::names::{Name, look_up};
-use crate::dialer::{End, Turns};
+use crate::dialer::{Balancer, End};
 
 /// The view of a store with these services and slices, all in namespace `shop`.
 fn view(services: &[Value], slices: &[Value]) -> View {
@@ -132,8 +132,8 @@ fn tried(view: &View, to: &ServicePort) -> Vec<String> {
 }
 
 #[test]
-fn remembered_endpoints_hold_for_one_revision_and_one_way_to_the_service() {
-    let turns = Turns::default();
+fn endpoints_are_cached_per_revision_and_route() {
+    let balancer = Balancer::default();
     let mut local = web();
     local["spec"]["internalTrafficPolicy"] = "Local".into();
     let slices = [
@@ -150,7 +150,7 @@ fn remembered_endpoints_hold_for_one_revision_and_one_way_to_the_service() {
         (&before, Via::Anyhow, 2),
     ] {
         assert_eq!(
-            turns
+            balancer
                 .candidates(view, &via("web", way))
                 .unwrap()
                 .endpoints
@@ -161,7 +161,7 @@ fn remembered_endpoints_hold_for_one_revision_and_one_way_to_the_service() {
 }
 
 #[test]
-fn only_ready_endpoints_are_tried_each_first_in_its_turn() {
+fn only_ready_endpoints_are_tried_in_round_robin_order() {
     let endpoints = [
         ("10.42.0.1", ""),
         ("10.42.0.2", "unready"),
@@ -179,10 +179,10 @@ fn only_ready_endpoints_are_tried_each_first_in_its_turn() {
         tried(&view, &to("web", 80)),
         ["10.42.0.1:3000", "10.42.0.4:3000", "10.42.0.9:4000"]
     );
-    let turns = Turns::default();
+    let balancer = Balancer::default();
     let now = Instant::now();
     let next = || {
-        names(&turns.order(
+        names(&balancer.order(
             &to("web", 80),
             candidates(&view, &to("web", 80)).unwrap(),
             now,
@@ -206,14 +206,14 @@ fn only_ready_endpoints_are_tried_each_first_in_its_turn() {
         Some(("n1".to_owned(), Uid::from("uid-10.42.0.1")))
     );
     assert_eq!(
-        first.while_ending,
-        WhileEnding::Refuse,
+        first.while_terminating,
+        WhileTerminating::Refuse,
         "there are others if its pod turns out to end"
     );
 }
 
 #[test]
-fn a_service_that_leads_nowhere_says_why() {
+fn an_unroutable_service_reports_the_reason() {
     let view = view(&[web()], &[slice("web", 3000, &[("10.42.0.1", "unready")])]);
     let why = |to: ServicePort| candidates(&view, &to).unwrap_err().to_string();
     assert_eq!(
@@ -229,7 +229,7 @@ fn a_service_that_leads_nowhere_says_why() {
 }
 
 #[test]
-fn where_nobody_is_ready_those_that_end_and_serve_still_are_tried() {
+fn serving_terminating_endpoints_are_tried_if_none_is_ready() {
     let ending = [
         ("10.42.0.1", "terminating"),
         ("10.42.0.2", "unready"),
@@ -245,8 +245,8 @@ fn where_nobody_is_ready_those_that_end_and_serve_still_are_tried() {
         .endpoints
         .remove(0);
     assert_eq!(
-        only.while_ending,
-        WhileEnding::Connect,
+        only.while_terminating,
+        WhileTerminating::Connect,
         "it is known to end, and there is no other"
     );
 }
@@ -268,14 +268,14 @@ fn pods_that_are_published_before_they_are_ready_are_tried() {
 }
 
 #[test]
-fn a_client_stays_with_its_endpoint_for_the_services_time_and_moves_when_it_is_gone() {
+fn session_affinity_lasts_until_its_timeout_or_until_the_endpoint_is_gone() {
     let mut sticky = web();
     sticky["spec"]["sessionAffinity"] = "ClientIP".into();
     sticky["spec"]["sessionAffinityConfig"] = json!({"clientIP": {"timeoutSeconds": 60}});
     let all = [("10.42.0.1", ""), ("10.42.0.2", ""), ("10.42.0.3", "")];
     let before = view(&[sticky.clone()], &[slice("web", 80, &all)]);
     let after = view(&[sticky], &[slice("web", 80, &all[..2])]);
-    let turns = Turns::default();
+    let balancer = Balancer::default();
     let start = Instant::now();
     let connect = |view: &View, client: usize, at: u64| {
         let to = ServicePort {
@@ -285,8 +285,8 @@ fn a_client_stays_with_its_endpoint_for_the_services_time_and_moves_when_it_is_g
         let found = candidates(view, &to).unwrap();
         let affinity = found.affinity;
         let now = start + Duration::from_secs(at);
-        let first = turns.order(&to, found, now).remove(0);
-        turns.connected(&to, &first, affinity, now);
+        let first = balancer.order(&to, found, now).remove(0);
+        balancer.connected(&to, &first, affinity, now);
         first.address.to_string()
     };
     let first: Vec<String> = (0..3).map(|client| connect(&before, client, 0)).collect();
@@ -345,7 +345,7 @@ fn local_traffic_policies_keep_connections_on_the_node_where_they_came_in() {
 }
 
 #[test]
-fn endpoints_that_say_for_which_node_or_zone_they_are_are_taken_there_first() {
+fn topology_hints_prefer_endpoints_of_the_same_node_or_zone() {
     let mut slices = slice("web", 80, &[("10.42.0.1", ""), ("10.42.1.2", "on n2")]);
     for (index, node) in ["n1", "n2"].into_iter().enumerate() {
         slices["endpoints"][index]["hints"] = json!({"forNodes": [{"name": node}]});
@@ -370,7 +370,7 @@ fn endpoints_that_say_for_which_node_or_zone_they_are_are_taken_there_first() {
 }
 
 #[test]
-fn addresses_outside_lead_to_the_service_that_has_them_and_the_port() {
+fn external_addresses_resolve_to_the_service_with_that_address_and_port() {
     let mut service = web();
     service["spec"]["externalIPs"] = json!(["192.0.2.7"]);
     service["status"] = json!({"loadBalancer": {"ingress": [{"ip": "192.0.2.8"}]}});

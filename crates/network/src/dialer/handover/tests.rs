@@ -161,7 +161,10 @@ fn without_another_endpoint_the_connection_breaks() {
         Poll::Ready(Err(error)) => error.to_string(),
         other => panic!("{other:?}"),
     };
-    assert_eq!(error, "no endpoint takes over: nobody is ready");
+    assert_eq!(
+        error,
+        "failover to another endpoint failed: nobody is ready"
+    );
 }
 
 #[test]

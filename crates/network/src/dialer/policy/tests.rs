@@ -62,7 +62,7 @@ fn check_all(specs: &[Value], connections: &[&str]) {
 }
 
 #[test]
-fn without_policies_everything_goes() {
+fn without_policies_everything_is_allowed() {
     check_all(
         &[],
         &[
@@ -212,7 +212,7 @@ fn egress_is_about_what_the_pod_opens() {
 }
 
 #[test]
-fn both_ends_have_their_say() {
+fn both_egress_and_ingress_policies_apply() {
     let egress = json!({"podSelector": {"matchLabels": {"app": "web"}}, "policyTypes": ["Egress"], "egress": [{}]});
     let ingress =
         json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"]});
@@ -232,7 +232,7 @@ fn a_pod_with_the_hosts_network_is_its_node() {
 }
 
 #[test]
-fn who_denies_is_named() {
+fn a_denial_names_the_policy() {
     let view = world(&[json!({"podSelector": {}, "policyTypes": ["Ingress"]})]);
     let denied = check(&view, &end("other-web"), &end("shop-db"), 1, Protocol::Tcp).unwrap_err();
     assert_eq!(

@@ -54,7 +54,7 @@ fn records(count: u8) -> Vec<Record> {
 }
 
 #[test]
-fn what_is_malformed_or_asks_for_something_else_is_told_so() {
+fn malformed_and_unsupported_queries_get_an_error_response() {
     let good = question(None).to_vec().unwrap();
     assert_eq!(refused(&good[..good.len() - 3]), ResponseCode::FormErr);
     let mut none = question(None);
@@ -76,7 +76,7 @@ fn what_is_malformed_or_asks_for_something_else_is_told_so() {
 }
 
 #[test]
-fn answers_and_scraps_are_dropped() {
+fn responses_and_fragments_are_dropped() {
     let mut answer = question(None);
     answer.metadata.message_type = MessageType::Response;
     assert!(matches!(
@@ -88,7 +88,7 @@ fn answers_and_scraps_are_dropped() {
 }
 
 #[test]
-fn an_answer_is_as_long_as_the_client_can_take_and_says_when_something_is_left_out() {
+fn a_response_is_truncated_to_the_clients_limit_and_flagged() {
     let cases = [
         (None, Transport::Udp, 20, false),
         (None, Transport::Udp, 60, true),
@@ -121,7 +121,7 @@ fn an_answer_is_as_long_as_the_client_can_take_and_says_when_something_is_left_o
 }
 
 #[test]
-fn what_is_only_helpful_is_left_out_first() {
+fn additional_records_are_omitted_first() {
     let question = asked(&question(None), Transport::Udp);
     let reply = Reply {
         answers: records(20),
@@ -138,7 +138,7 @@ fn what_is_only_helpful_is_left_out_first() {
 
 proptest! {
     #[test]
-    fn no_packet_does_harm(packet in proptest::collection::vec(any::<u8>(), 0..600)) {
+    fn arbitrary_packets_do_not_panic(packet in proptest::collection::vec(any::<u8>(), 0..600)) {
         if let Read::Question(question) = read(&packet, Transport::Udp) {
             let reply = question.reply(Reply { answers: records(3), ..Reply::default() });
             prop_assert!(reply.is_some());
@@ -146,7 +146,7 @@ proptest! {
     }
 
     #[test]
-    fn no_damage_to_a_question_does_harm(at in 0_usize..60, byte in any::<u8>()) {
+    fn corrupted_queries_do_not_panic(at in 0_usize..60, byte in any::<u8>()) {
         let mut packet = question(Some(1232)).to_vec().unwrap();
         let length = packet.len();
         packet[at % length] = byte;

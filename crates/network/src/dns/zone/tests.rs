@@ -76,7 +76,7 @@ fn told(answer: &Answer) -> Vec<String> {
         .iter()
         .map(|record| record.data.to_string())
         .collect();
-    if let Some(name) = &answer.elsewhere {
+    if let Some(name) = &answer.external {
         told.push(format!("elsewhere {name}"));
     }
     if answer.no_name {
@@ -145,7 +145,7 @@ fn endpoints_have_their_hostnames_or_their_addresses_for_names() {
 }
 
 #[test]
-fn names_that_are_above_others_exist_and_those_that_nobody_has_do_not() {
+fn empty_non_terminals_exist_and_unknown_names_do_not() {
     for name in [
         "cluster.local.",
         "svc.cluster.local.",
@@ -236,7 +236,7 @@ fn an_external_name_is_an_alias_that_is_followed() {
 }
 
 #[test]
-fn addresses_have_names_and_those_outside_are_left_to_the_world() {
+fn reverse_lookups_of_external_addresses_go_upstream() {
     check(
         "5.0.43.10.in-addr.arpa.",
         RecordType::PTR,
@@ -262,7 +262,7 @@ fn addresses_have_names_and_those_outside_are_left_to_the_world() {
 }
 
 #[test]
-fn the_zone_says_its_version_and_who_serves_it() {
+fn the_zone_reports_its_version_and_name_server() {
     check("dns-version.cluster.local.", RecordType::TXT, &["1.1.0"]);
     check("cluster.local.", RecordType::NS, &["ns.dns.cluster.local."]);
     assert_eq!(

@@ -91,7 +91,7 @@ impl Runtime for Pod {
 
     fn responder(&self, _spec: &StreamSpec) -> Option<Responder> {
         let responder: Responder =
-            Box::new(|_| Box::pin(async { Response::new(whole("no connection")) }));
+            Box::new(|_| Box::pin(async { Response::new(full_body("no connection")) }));
         self.is_guest.then_some(responder)
     }
 
@@ -113,11 +113,11 @@ impl Pods for Pod {
         None
     }
 
-    fn is_elsewhere(&self, _node: &str) -> bool {
+    fn is_remote(&self, _node: &str) -> bool {
         false
     }
 
-    fn is_silent(&self, _node: &str) -> bool {
+    fn is_unresponsive(&self, _node: &str) -> bool {
         false
     }
 
@@ -191,7 +191,8 @@ impl Site {
     }
 
     async fn send(&self, request: http::request::Builder) -> String {
-        self.ask("192.0.2.1", request, whole(String::new())).await
+        self.ask("192.0.2.1", request, full_body(String::new()))
+            .await
     }
 }
 
@@ -209,7 +210,7 @@ async fn clients_share_a_connection_until_it_has_been_idle_too_long() {
     let site = Site::new();
     for from in ["192.0.2.1", "192.0.2.2"] {
         assert_eq!(
-            site.ask(from, Request::get("/"), whole(String::new()))
+            site.ask(from, Request::get("/"), full_body(String::new()))
                 .await,
             "200 connection 1, HTTP/1.1, 0 bytes"
         );
@@ -245,7 +246,7 @@ async fn only_a_request_that_is_safe_to_repeat_goes_again_when_a_kept_connection
     assert!(site.send(Request::post("/close")).await.starts_with("502"));
     site.send(Request::get("/")).await;
     assert!(
-        site.ask("192.0.2.1", Request::put("/close"), whole("x"))
+        site.ask("192.0.2.1", Request::put("/close"), full_body("x"))
             .await
             .starts_with("502")
     );
@@ -266,7 +267,7 @@ async fn a_policy_holds_for_a_client_that_would_get_the_connection_of_another() 
         );
         assert!(site.send(Request::get("/")).await.starts_with("200"));
         assert!(
-            site.ask("203.0.113.1", Request::get("/"), whole(String::new()))
+            site.ask("203.0.113.1", Request::get("/"), full_body(String::new()))
                 .await
                 .starts_with("503")
         );

@@ -82,7 +82,7 @@ fn a_host_goes_before_a_wildcard_and_that_before_none() {
 }
 
 #[test]
-fn of_two_that_want_the_same_the_older_has_it() {
+fn the_older_ingress_wins_a_conflict() {
     let spec = |service: &str| json!({"ingressClassName": "coracle", "rules": [rule("h.example", &[("/", "Prefix", service)])]});
     let routes = routes(&[ingress("a", "09", spec("a")), ingress("b", "01", spec("b"))]);
     check(&routes, "h.example", "/", Some("b"));
@@ -243,20 +243,20 @@ fn what_is_missing_is_named() {
 }
 
 #[test]
-fn a_path_that_looks_like_an_expression_is_a_prefix_and_its_ingress_is_told_so() {
+fn a_path_that_looks_like_a_regex_is_a_prefix_and_is_reported() {
     let spec = json!({"ingressClassName": "coracle", "rules": [
         rule("h.example", &[("/(a|b", "ImplementationSpecific", "a"), ("/plain", "ImplementationSpecific", "a"), ("/c(d", "Exact", "a")]),
     ]});
     let routes = routes(&[ingress("i", "00", spec)]);
     check(&routes, "h.example", "/(a|b/c", Some("a"));
     check(&routes, "h.example", "/a", None);
-    let told: Vec<&str> = routes
+    let reported: Vec<&str> = routes
         .faults
         .iter()
         .map(|fault| fault.message.as_str())
         .collect();
     assert_eq!(
-        told,
+        reported,
         [
             "path \"/(a|b\" is taken as a prefix, letter by letter: there are no regular expressions here"
         ]
@@ -274,7 +274,7 @@ fn site(name: &str, created: &str, path: &str, annotation: &str) -> Value {
     site
 }
 
-fn told(routes: &Routes) -> Vec<(&str, &str)> {
+fn reported(routes: &Routes) -> Vec<(&str, &str)> {
     routes
         .faults
         .iter()
@@ -317,7 +317,7 @@ fn a_protected_path_never_falls_to_an_open_rule() {
             "{name}"
         );
         assert_eq!(
-            told(&routes).contains(&("a", "ProtectionNotSupported")),
+            reported(&routes).contains(&("a", "ProtectionNotSupported")),
             is_rest_closed,
             "{name}"
         );
@@ -350,7 +350,7 @@ fn a_host_with_protected_expressions_stays_closed_beside_open_rules_for_it_or_fo
 }
 
 #[test]
-fn an_ingress_learns_that_nobody_has_its_class_or_that_an_older_one_hides_it() {
+fn an_unknown_class_and_a_shadowed_rule_are_reported() {
     let of_class = |name, class: Value| ingress(name, "00", json!({"ingressClassName": class}));
     let routes_of = routes(&[
         of_class("a", "nginx".into()),
@@ -358,7 +358,7 @@ fn an_ingress_learns_that_nobody_has_its_class_or_that_an_older_one_hides_it() {
         of_class("c", "other".into()),
     ]);
     assert_eq!(
-        told(&routes_of),
+        reported(&routes_of),
         [("a", "IngressClassNotFound"), ("b", "IngressClassNotFound")]
     );
     let mut sites = [site("a", "00", "/", "plain"), site("b", "01", "/", "plain")];
@@ -366,7 +366,7 @@ fn an_ingress_learns_that_nobody_has_its_class_or_that_an_older_one_hides_it() {
         site["spec"]["defaultBackend"] = backend("d");
     }
     assert_eq!(
-        told(&routes(&sites)),
+        reported(&routes(&sites)),
         [
             ("b", "DefaultBackendAlreadyClaimed"),
             ("b", "PathAlreadyClaimed")

@@ -42,7 +42,7 @@ static ATTRIBUTE: LazyLock<Regex> = LazyLock::new(|| {
 });
 
 /// Keeps the target from compressing a page that a browser asks for.
-pub(super) fn ask_for_plain_pages(headers: &mut HeaderMap) {
+pub(super) fn request_uncompressed_pages(headers: &mut HeaderMap) {
     if names_html(headers, header::ACCEPT) {
         headers.remove(header::ACCEPT_ENCODING);
     }
@@ -68,14 +68,14 @@ pub(super) async fn rewrite(
         return Ok(response);
     }
     let (mut head, body) = response.into_parts();
-    let mut pieces = body.into_data_stream();
+    let mut chunks = body.into_data_stream();
     let mut page = Vec::new();
-    while let Some(piece) = pieces.next().await {
-        page.extend_from_slice(&piece.map_err(|error| unreachable(&error.to_string()))?);
+    while let Some(chunk) = chunks.next().await {
+        page.extend_from_slice(&chunk.map_err(|error| unreachable(&error.to_string()))?);
         if page.len() > PAGE_BYTES_MAX {
             return Ok(Response::from_parts(
                 head,
-                Body::from_stream(stream::iter([Ok(page.into())]).chain(pieces)),
+                Body::from_stream(stream::iter([Ok(page.into())]).chain(chunks)),
             ));
         }
     }

@@ -85,11 +85,11 @@ impl Pods for Website {
         None
     }
 
-    fn is_elsewhere(&self, _node: &str) -> bool {
+    fn is_remote(&self, _node: &str) -> bool {
         false
     }
 
-    fn is_silent(&self, _node: &str) -> bool {
+    fn is_unresponsive(&self, _node: &str) -> bool {
         false
     }
 
@@ -280,7 +280,7 @@ fn a_request_is_passed_on_without_credentials_and_with_its_path_as_it_came() {
 }
 
 #[test]
-fn the_target_hears_the_client_after_those_that_the_client_names_and_all_cookies_in_one_field() {
+fn the_client_is_appended_to_forwarded_for_and_cookies_are_joined() {
     let mut parts = parts(PATH);
     for cookie in ["a=1", "b=2"] {
         parts
@@ -306,9 +306,9 @@ fn the_target_hears_the_client_after_those_that_the_client_names_and_all_cookies
 
 #[tokio::test]
 async fn a_question_may_have_a_body_of_unknown_length() {
-    let pieces = futures_util::stream::iter([Ok::<_, Infallible>("a query")]);
+    let chunks = futures_util::stream::iter([Ok::<_, Infallible>("a query")]);
     let mut request = get(&format!("{POD}/search"));
-    *request.body_mut() = Body::from_stream(pieces);
+    *request.body_mut() = Body::from_stream(chunks);
     request
         .headers_mut()
         .insert("transfer-encoding", HeaderValue::from_static("chunked"));
@@ -319,7 +319,7 @@ async fn a_question_may_have_a_body_of_unknown_length() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_that_its_client_closed_ends_though_the_target_says_nothing() {
+async fn a_connection_closes_with_its_client_even_if_the_target_is_idle() {
     let mut request = get(&format!("{POD}/mute"));
     request
         .headers_mut()
@@ -398,7 +398,7 @@ fn redirections_within_the_target_stay_behind_the_proxy() {
 }
 
 #[tokio::test]
-async fn tls_is_spoken_where_the_name_asks_for_it_and_the_certificate_is_not_checked() {
+async fn an_https_target_uses_tls_without_verification() {
     for (resource, port, https) in [
         ("services", Some("443"), true),
         ("services", Some("https"), true),
@@ -423,7 +423,7 @@ async fn tls_is_spoken_where_the_name_asks_for_it_and_the_certificate_is_not_che
 }
 
 #[tokio::test]
-async fn ports_that_a_service_does_not_have_are_told_in_kubernetes_words() {
+async fn missing_service_ports_are_reported_in_kubernetes_wording() {
     for (port, expected) in [
         ("81", "no service port 81 found for service \"web\""),
         ("other", "no endpoints available for service \"web\""),

@@ -92,7 +92,7 @@ fn a_session_is_read() {
 }
 
 #[test]
-fn frames_may_be_cut_anywhere_and_data_is_told_as_it_comes() {
+fn frames_may_be_split_anywhere_and_data_is_emitted_as_it_arrives() {
     let mut decoder = Decoder::default();
     let mut seen = Vec::new();
     for byte in session() {
@@ -129,14 +129,14 @@ fn what_is_written_can_be_read_by_the_other_side() {
     decoder.feed(&data(3, true, b"x"));
     decoder.feed(&reset(5, ResetStatus::RefusedStream));
     decoder.feed(&ping(9));
-    let piece = Frame::Data {
+    let chunk = Frame::Data {
         stream: 3,
         fin: true,
         bytes: Bytes::from_static(b"x"),
     };
     assert_eq!(
         frames(&mut decoder),
-        [piece, Frame::Reset(5), Frame::Ping(9)]
+        [chunk, Frame::Reset(5), Frame::Ping(9)]
     );
 }
 
@@ -176,10 +176,10 @@ fn a_header_block_that_inflates_without_end_is_an_error() {
 
 proptest! {
     #[test]
-    fn garbage_is_refused_without_a_panic(pieces in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..64), 0..16)) {
+    fn garbage_is_refused_without_a_panic(chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..64), 0..16)) {
         let mut decoder = Decoder::default();
-        for piece in pieces {
-            decoder.feed(&piece);
+        for chunk in chunks {
+            decoder.feed(&chunk);
             while let Ok(Some(_)) = decoder.next() {}
         }
     }

@@ -5,7 +5,7 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use coracle_key_value::ANSWER_BYTES_MAX;
+use coracle_key_value::RESPONSE_BYTES_MAX;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The maximum number of values in a response. A parsed value takes more memory than its bytes, and
@@ -14,8 +14,19 @@ const VALUES_MAX: usize = 16_384;
 /// The maximum size of a protocol line, such as a length, a number or an error.
 const LINE_BYTES_MAX: usize = 4096;
 
+/// Why a server's response is rejected.
+#[derive(Debug, thiserror::Error)]
+enum ResponseError {
+    #[error("the response is not in the protocol of Valkey and Redis")]
+    Malformed,
+    #[error("the values are more than {RESPONSE_BYTES_MAX} bytes together")]
+    TooLarge,
+    #[error("the response has more than {VALUES_MAX} values")]
+    TooManyValues,
+}
+
 /// A stream that fails when a response exceeds the limits.
-pub(super) struct Bounded<S> {
+pub(super) struct LimitedStream<S> {
     stream: S,
     count: Count,
 }
@@ -32,7 +43,7 @@ struct Count {
     in_string: usize,
 }
 
-impl<S> Bounded<S> {
+impl<S> LimitedStream<S> {
     pub(super) fn new(stream: S) -> Self {
         Self {
             stream,
@@ -42,8 +53,7 @@ impl<S> Bounded<S> {
 }
 
 impl Count {
-    fn take(&mut self, mut bytes: &[u8]) -> Result<(), String> {
-        let malformed = || "the answer is not in the protocol of Valkey and Redis".to_owned();
+    fn take(&mut self, mut bytes: &[u8]) -> Result<(), ResponseError> {
         loop {
             let skipped = self.in_string.min(bytes.len());
             self.in_string -= skipped;
@@ -53,7 +63,7 @@ impl Count {
             bytes = rest;
             self.line.push(*byte);
             if self.line.len() > LINE_BYTES_MAX || !b"+-:$*".contains(&self.line[0]) {
-                return Err(malformed());
+                return Err(ResponseError::Malformed);
             }
             let Some(line) = self.line.strip_suffix(b"\r\n") else {
                 continue;
@@ -62,7 +72,7 @@ impl Count {
                 str::from_utf8(&line[1..])
                     .ok()
                     .and_then(|text| text.parse::<usize>().ok())
-                    .ok_or_else(malformed)
+                    .ok_or(ResponseError::Malformed)
             };
             let (string, items) = match line {
                 b"$-1" | b"*-1" => (0, 0),
@@ -78,13 +88,11 @@ impl Count {
             self.values += 1;
             self.missing = self.missing.saturating_sub(1).saturating_add(items);
             // Check the announced sizes, so that an oversized response fails before it is buffered.
-            if self.bytes > ANSWER_BYTES_MAX {
-                return Err(format!(
-                    "the values are more than {ANSWER_BYTES_MAX} bytes together"
-                ));
+            if self.bytes > RESPONSE_BYTES_MAX {
+                return Err(ResponseError::TooLarge);
             }
             if self.values.saturating_add(self.missing) > VALUES_MAX {
-                return Err(format!("the answer has more than {VALUES_MAX} values"));
+                return Err(ResponseError::TooManyValues);
             }
             // The response is complete, and the limits apply to each response separately.
             if self.missing == 0 {
@@ -95,7 +103,7 @@ impl Count {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for LimitedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -112,7 +120,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Bounded<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for LimitedStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -135,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_counted_in_pieces_of_any_size_and_a_string_may_hold_any_bytes() {
+    fn a_response_is_counted_in_chunks_of_any_size_and_a_string_may_hold_any_bytes() {
         let mut count = Count::default();
         for byte in b"*3\r\n$5\r\n\r\n?\r\n\r\n$-1\r\n*1\r\n" {
             count.take(&[*byte]).unwrap();
@@ -150,9 +158,14 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_beyond_a_bound_or_of_another_protocol_is_refused() {
-        let refusal = |text: &str| Count::default().take(text.as_bytes()).unwrap_err();
-        assert!(refusal(&format!("${}\r\n", ANSWER_BYTES_MAX + 1)).contains("bytes together"));
+    fn a_response_beyond_a_limit_or_of_another_protocol_is_rejected() {
+        let refusal = |text: &str| {
+            Count::default()
+                .take(text.as_bytes())
+                .unwrap_err()
+                .to_string()
+        };
+        assert!(refusal(&format!("${}\r\n", RESPONSE_BYTES_MAX + 1)).contains("bytes together"));
         assert!(refusal(&format!("*{VALUES_MAX}\r\n")).contains("values"));
         assert!(refusal("HTTP/1.1 400 Bad Request\r\n").contains("protocol"));
     }

@@ -23,7 +23,7 @@ const RANGES_MAX: usize = 1_000_000;
 pub(super) struct Checksum {
     /// Covers every byte. All versions use this checksum for an archive without sparse files.
     dense: Option<Context>,
-    /// Skips blocks of zeros, so that holes cost no time. This is the checksum for an archive with
+    /// Skips blocks of zeros, so that holes take no time. This is the checksum for an archive with
     /// sparse files.
     sparse: Option<Context>,
 }
@@ -222,7 +222,7 @@ fn data_ranges(file: &File, length: u64) -> io::Result<Vec<Range<u64>>> {
         }
         if ranges.len() > RANGES_MAX {
             return Err(io::Error::other(format!(
-                "a sparse file may have {RANGES_MAX} separate ranges of data"
+                "a sparse file may have at most {RANGES_MAX} separate ranges of data"
             )));
         }
     }

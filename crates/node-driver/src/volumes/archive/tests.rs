@@ -6,7 +6,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use super::*;
 
 #[test]
-fn an_archive_whose_top_is_a_link_to_another_folder_is_refused() {
+fn an_archive_whose_top_is_a_link_to_another_directory_is_refused() {
     let other = tempfile::tempdir().unwrap();
     let node = tempfile::tempdir().unwrap();
     let mut honest = Vec::new();
@@ -39,7 +39,7 @@ fn unpack_error(archive: impl Read) -> String {
     let staging = node.path().join("staging");
     let error = unpack(archive, &staging).unwrap_err();
     assert!(!staging.exists());
-    sentence(&error)
+    describe(&error)
 }
 
 #[test]

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use coracle_api::Uid;
-use coracle_runtime::{ClaimsUse, Footprint, StorageUse};
+use coracle_runtime::{ClaimsUsage, Footprint, StorageUsage};
 
 use crate::Signal;
 use crate::spec::pod_spec::PodView;
@@ -39,7 +39,7 @@ impl Files {
     /// Returns the claim growth to attribute to this pod. It takes the smaller figure, because
     /// another pod may grow the same claim or delete what this one adds.
     fn growth_of_claims(&self) -> u64 {
-        match self.added.least {
+        match self.added.lowest {
             Some(_) => self.claims.growth().min(self.added.growth()),
             None => self.claims.growth(),
         }
@@ -51,17 +51,17 @@ impl Files {
 struct Gauge {
     latest: u64,
     /// The lowest value seen, or `None` before the first measurement.
-    least: Option<u64>,
+    lowest: Option<u64>,
 }
 
 impl Gauge {
     fn set(&mut self, amount: u64) {
         self.latest = amount;
-        self.least = Some(self.least.map_or(amount, |least| least.min(amount)));
+        self.lowest = Some(self.lowest.map_or(amount, |lowest| lowest.min(amount)));
     }
 
     fn growth(&self) -> u64 {
-        self.least.map_or(0, |least| self.latest - least)
+        self.lowest.map_or(0, |lowest| self.latest - lowest)
     }
 }
 
@@ -81,7 +81,7 @@ impl PodFiles {
         }
     }
 
-    pub(super) fn set_ephemeral(&mut self, pod: &Uid, used: &StorageUse) {
+    pub(super) fn set_ephemeral(&mut self, pod: &Uid, used: &StorageUsage) {
         let amount = self.amount(Footprint {
             bytes: used.total(),
             inodes: used.inodes,
@@ -91,7 +91,7 @@ impl PodFiles {
         files.has_uncounted_inodes = used.has_uncounted_inodes;
     }
 
-    pub(super) fn set_claims(&mut self, pod: &Uid, used: &ClaimsUse) {
+    pub(super) fn set_claims(&mut self, pod: &Uid, used: &ClaimsUsage) {
         let total = self.amount(used.total);
         let added = used.added.map(|added| self.amount(added));
         let files = self.pods.entry(pod.clone()).or_default();
@@ -102,12 +102,18 @@ impl PodFiles {
     }
 
     pub(super) fn has_claims(&self) -> bool {
-        self.pods.values().any(|files| files.claims.least.is_some())
+        self.pods
+            .values()
+            .any(|files| files.claims.lowest.is_some())
     }
 
     /// Returns the pods whose eviction may help, with the usage that counts against each. `deficit`
     /// is the amount that would end the shortage.
-    pub(super) fn suspects(&self, pods: &[&PodView], deficit: u64) -> BTreeMap<Uid, u64> {
+    pub(super) fn eviction_candidates(
+        &self,
+        pods: &[&PodView],
+        deficit: u64,
+    ) -> BTreeMap<Uid, u64> {
         let unmeasured = Files::default();
         let files_of = |pod: &PodView| self.pods.get(&pod.uid).unwrap_or(&unmeasured);
         let freeable = pods
@@ -118,10 +124,10 @@ impl PodFiles {
             .pods
             .values()
             .any(|files| files.claims.latest >= deficit);
-        let is_of_inodes = self.signal == Signal::Inodes;
+        let is_inode_shortage = self.signal == Signal::Inodes;
         // A full disk stalls the node's log, so every byte is worth freeing unless a claim has
         // taken the space.
-        let counts_only_growth = freeable < deficit && (is_in_claims || is_of_inodes);
+        let counts_only_growth = freeable < deficit && (is_in_claims || is_inode_shortage);
         let suspect = |pod: &&PodView| {
             let files = files_of(pod);
             let ephemeral = if counts_only_growth {
@@ -135,7 +141,7 @@ impl PodFiles {
                 .spec()
                 .volumes()
                 .any(|volume| volume.host_path().exists());
-            let may_help = if is_of_inodes {
+            let may_help = if is_inode_shortage {
                 used >= INODES_MIN
                     || (!is_in_claims && (has_host_path || files.has_uncounted_inodes))
             } else {

@@ -27,11 +27,11 @@ fn lost_containers_start_again_after_a_restart_without_a_wait() {
 }
 
 #[test]
-fn a_container_of_which_nothing_was_kept_or_told_is_taken_over() {
+fn a_container_without_a_checkpoint_or_status_is_adopted() {
     let mut h = Harness::new();
     h.apply(pod("web"));
     h.advance(secs(10));
-    h.restart_agent_that_kept_nothing();
+    h.restart_agent_without_state();
     h.advance(secs(10));
     h.check_timeline(expect![[r#"
         +0s c/0 starts
@@ -60,14 +60,14 @@ fn a_node_without_an_api_server_runs_what_it_ran() {
     assert_eq!(h.running(), 1);
     assert_eq!(h.env("c"), ["mode=fast"]);
     h.forget("web");
-    h.tell_everything();
+    h.resync();
     h.run_until_idle();
     assert_eq!(h.running(), 0);
     assert_eq!(h.node_ready(), "True");
 }
 
 #[test]
-fn a_pod_that_went_while_nobody_told_the_agent_stops_when_everything_is_told_again() {
+fn a_pod_deleted_while_the_watch_was_down_stops_after_the_relist() {
     let mut h = Harness::new();
     h.apply(pod("web"));
     h.apply(pod("api"));
@@ -76,14 +76,14 @@ fn a_pod_that_went_while_nobody_told_the_agent_stops_when_everything_is_told_aga
     h.synced();
     h.run_until_idle();
     assert_eq!(h.running(), 2, "nothing was told");
-    h.tell_everything();
+    h.resync();
     h.run_until_idle();
     assert_eq!((h.running(), h.node_ready().as_str()), (1, "True"));
     assert_eq!(h.last_phase("api"), "Running");
 }
 
 #[test]
-fn a_crash_loop_goes_on_where_it_was_after_a_restart() {
+fn a_crash_loop_resumes_after_a_restart() {
     let mut h = Harness::new();
     h.script("img", Script::exits(Duration::ZERO, 1));
     h.apply(pod("web"));
@@ -157,21 +157,21 @@ fn more_pods_than_a_step_takes_all_run() {
 }
 
 #[test]
-fn the_runtimes_own_ids_are_told_and_outlast_the_agent() {
+fn the_runtimes_own_ids_are_reported_and_survive_the_agent() {
     let mut h = Harness::new();
     h.has_own_ids();
     h.script("img", Script::exits(secs(5), 1));
     h.apply(pod("web"));
     h.advance(secs(7));
     let ids = |h: &Harness| {
-        let told = &h.status("web")["containerStatuses"][0];
+        let reported = &h.status("web")["containerStatuses"][0];
         (
-            told["containerID"].clone(),
-            told["lastState"]["terminated"]["containerID"].clone(),
+            reported["containerID"].clone(),
+            reported["lastState"]["terminated"]["containerID"].clone(),
         )
     };
-    let told = (json!("wasmtime://own-1"), json!("wasmtime://own-0"));
-    assert_eq!(ids(&h), told);
+    let reported = (json!("wasmtime://own-1"), json!("wasmtime://own-0"));
+    assert_eq!(ids(&h), reported);
     h.restart();
     h.run_until_idle();
     assert_eq!(
@@ -188,14 +188,14 @@ fn the_runtimes_own_ids_are_told_and_outlast_the_agent() {
 }
 
 #[test]
-fn a_container_that_ends_before_its_pod_is_known_again_is_found_ended() {
+fn a_container_that_exits_before_its_pod_is_adopted_is_found_terminated() {
     let mut h = Harness::new();
     h.script("img", Script::exits(secs(30), 1));
     h.apply(pod("web"));
     h.advance(secs(29));
-    h.restart_agent_untold();
+    h.restart_agent_unsynced();
     h.advance(secs(2));
-    h.tell_everything();
+    h.resync();
     h.advance(secs(2));
     h.check_starts(expect![[r#"
         +0s c/0 starts
@@ -212,7 +212,7 @@ fn job(name: &str) -> serde_json::Value {
 }
 
 #[test]
-fn a_container_that_must_not_restart_runs_at_most_once_whenever_the_power_goes() {
+fn a_container_that_must_not_restart_runs_at_most_once_despite_power_loss() {
     let with_init = json!([{"name": "init", "image": "init"}]);
     for (container, init, reports) in [
         ("c", json!([]), true),
@@ -241,21 +241,21 @@ fn a_container_that_must_not_restart_runs_at_most_once_whenever_the_power_goes()
 }
 
 #[test]
-fn a_start_waits_for_a_disk_that_fails_and_the_pod_says_why() {
+fn a_start_waits_for_a_disk_that_fails_and_the_pod_reports_why() {
     let mut h = Harness::new();
-    h.disk_refusal = Some("no space left on device");
+    h.disk_error = Some("no space left on device");
     for pod in [job("job"), job("deleted"), pod("web")] {
         h.apply(pod);
     }
     h.advance(secs(10));
     assert_eq!((h.running(), h.last_phase("web")), (1, "Running"));
     h.check_state("job", "c", expect![[r#"
-        state={"waiting":{"message":"the node cannot record the container's start on its disk, and tries again: no space left on device","reason":"CreateContainerError"}} lastState={} restarts=0
+        state={"waiting":{"message":"the node cannot checkpoint the container's start, and will retry: no space left on device","reason":"CreateContainerError"}} lastState={} restarts=0
     "#]]);
     h.delete("deleted", 30);
     h.run_until_idle();
     assert!(!h.has("deleted"));
-    h.disk_refusal = None;
+    h.disk_error = None;
     h.advance(secs(1));
     assert_eq!((h.running(), h.last_phase("job")), (2, "Running"));
 }
@@ -278,10 +278,10 @@ fn starts_at_the_same_time_share_a_checkpoint() {
 #[test]
 fn a_container_that_still_waits_for_the_disk_at_an_orderly_stop_runs_afterwards() {
     let mut h = Harness::new();
-    h.disk_refusal = Some("no space left on device");
+    h.disk_error = Some("no space left on device");
     h.apply(job("job"));
     h.advance(secs(10));
-    h.disk_refusal = None;
+    h.disk_error = None;
     h.stop_and_restart();
     h.advance(secs(10));
     assert_eq!((h.starts_of("c"), h.last_phase("job")), (1, "Succeeded"));

@@ -62,7 +62,7 @@ fn an_image_that_may_not_be_pulled_is_named() {
 }
 
 #[test]
-fn a_container_that_cannot_be_created_or_started_says_why() {
+fn a_container_that_cannot_be_created_or_started_reports_why() {
     let mut h = Harness::new();
     h.script(
         "img",
@@ -237,7 +237,7 @@ fn a_volume_that_the_runtime_refuses_is_tried_again() {
     let mut h = Harness::new();
     let mut pod = pod("web");
     pod["spec"]["volumes"] = json!([{"name": "scratch", "emptyDir": {}}]);
-    h.volume_refusal(Some("no space left on device"));
+    h.volume_error(Some("no space left on device"));
     h.apply(pod);
     h.advance(secs(25));
     assert_eq!(h.status("web")["phase"], "Pending");
@@ -249,7 +249,7 @@ fn a_volume_that_the_runtime_refuses_is_tried_again() {
         +20s Warning FailedMount MountVolume.SetUp failed for volume "scratch" : no space left on device
     "#]],
     );
-    h.volume_refusal(None);
+    h.volume_error(None);
     h.advance(secs(10));
     assert_eq!(h.status("web")["phase"], "Running");
 }
@@ -262,7 +262,7 @@ fn an_update_of_a_volume_that_the_runtime_refuses_leaves_the_containers_running(
     h.config_map("settings", json!({"mode": "slow"}));
     h.apply(pod);
     h.run_until_idle();
-    h.volume_refusal(Some("no space left on device"));
+    h.volume_error(Some("no space left on device"));
     h.config_map("settings", json!({"mode": "fast"}));
     h.advance(secs(15));
     h.check_event(
@@ -276,7 +276,7 @@ fn an_update_of_a_volume_that_the_runtime_refuses_leaves_the_containers_running(
 }
 
 #[test]
-fn an_ephemeral_container_runs_once_beside_the_others_and_decides_nothing_of_its_pod() {
+fn an_ephemeral_container_runs_once_beside_the_others_and_does_not_affect_its_pod() {
     let mut h = Harness::new();
     h.script("tool", Script::exits(secs(5), 3));
     let mut web = pod("web");
@@ -336,7 +336,7 @@ fn files_of_the_downward_api_follow_the_pods_labels_and_annotations() {
 }
 
 #[test]
-fn a_sub_path_that_names_what_has_no_value_or_leads_elsewhere_holds_the_container() {
+fn a_sub_path_with_an_unset_variable_or_outside_its_volume_blocks_the_container() {
     let reason = |expression: &str| {
         let mut h = Harness::new();
         let mut pod = pod("web");

@@ -9,7 +9,7 @@ use super::harness::{Harness, pod, secs};
 use crate::fake::FakeRuntime;
 
 #[test]
-fn fake_pods_outlast_their_process_without_a_write_or_an_event_and_end_on_time() {
+fn fake_pods_survive_their_process_without_a_write_or_an_event_and_exit_on_time() {
     let mut h = Harness::new();
     let mut web = pod("web");
     let mut job = pod("job");
@@ -38,7 +38,7 @@ fn fake_pods_outlast_their_process_without_a_write_or_an_event_and_end_on_time()
 }
 
 #[test]
-fn init_containers_end_at_once_and_the_others_stay() {
+fn init_containers_exit_immediately_and_the_others_keep_running() {
     let mut h = Harness::new();
     let mut pod = pod("web");
     pod["spec"]["initContainers"] = json!([
@@ -92,7 +92,7 @@ fn a_pod_that_is_to_complete_does_so_after_a_second_or_as_its_annotations_say() 
     assert_eq!(h.status("loop")["containerStatuses"][0]["restartCount"], 2);
     assert_eq!(
         h.status("typo")["containerStatuses"][0]["state"]["waiting"]["message"],
-        "annotation pod-complete.stage.kwok.x-k8s.io/delay: \"soon\" is no duration"
+        "annotation pod-complete.stage.kwok.x-k8s.io/delay: \"soon\" is not a valid duration"
     );
     h.advance(secs(60));
     assert_eq!(h.status("long")["phase"], "Succeeded");

@@ -16,7 +16,7 @@ use coracle_api::{
 use coracle_base::{Instant, Now, Rng, Timestamp};
 use coracle_runtime::{
     ContainerId, ContainerSpec, Footprint, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind,
-    Sandbox, StorageUse, StoredImage, Usage, VolumeSource,
+    Sandbox, StorageUsage, StoredImage, Usage, VolumeSource,
 };
 use expect_test::Expect;
 use serde_json::{Value, json};
@@ -68,7 +68,7 @@ pub(super) struct Harness {
     /// The checkpoint that is not durable yet.
     unsaved: Option<Checkpoint>,
     pub(super) checkpoints: usize,
-    pub(super) disk_refusal: Option<&'static str>,
+    pub(super) disk_error: Option<&'static str>,
     timeline: Vec<String>,
     events: Vec<String>,
     specs: BTreeMap<String, ContainerSpec>,
@@ -76,8 +76,8 @@ pub(super) struct Harness {
     heartbeats: usize,
     node_writes: usize,
     pod_writes: usize,
-    probe_answer: Option<ProbeResult>,
-    volume_refusal: Option<String>,
+    probe_result: Option<ProbeResult>,
+    volume_error: Option<String>,
     /// The requested sandboxes, in order.
     sandboxes: Vec<Sandbox>,
     sandboxes_wait: bool,
@@ -85,12 +85,12 @@ pub(super) struct Harness {
     has_own_ids: bool,
     connected: bool,
     /// If set, patches of the Node's status get this status code and are not stored.
-    pub(super) node_status_answer: Option<u16>,
+    pub(super) node_status_response: Option<u16>,
     /// The watch events that are held back, or `None` if they are delivered immediately.
     delayed: Option<VecDeque<Input>>,
     /// The number of tokens issued.
     tokens: usize,
-    token_refusal: Option<&'static str>,
+    token_error: Option<&'static str>,
     /// Each pod's usage by name. One number stands for its memory, disk and processes.
     pub(super) used: BTreeMap<&'static str, u64>,
     /// The size of each pod's claims.
@@ -163,7 +163,7 @@ impl Harness {
             checkpoint: None,
             unsaved: None,
             checkpoints: 0,
-            disk_refusal: None,
+            disk_error: None,
             timeline: Vec::new(),
             events: Vec::new(),
             specs: BTreeMap::new(),
@@ -171,16 +171,16 @@ impl Harness {
             heartbeats: 0,
             node_writes: 0,
             pod_writes: 0,
-            probe_answer: None,
-            volume_refusal: None,
+            probe_result: None,
+            volume_error: None,
             sandboxes: Vec::new(),
             sandboxes_wait: false,
             has_own_ids: false,
             connected: true,
-            node_status_answer: None,
+            node_status_response: None,
             delayed: None,
             tokens: 0,
-            token_refusal: None,
+            token_error: None,
             used: BTreeMap::new(),
             claim_bytes: BTreeMap::new(),
             added_bytes: BTreeMap::new(),
@@ -199,14 +199,14 @@ impl Harness {
     /// Sets every pod's usage of this volume.
     pub(super) fn stores(&mut self, volume: &str, bytes: u64) {
         let volumes = BTreeMap::from([(volume.to_owned(), bytes)]);
-        self.runtime.store(StorageUse {
+        self.runtime.store(StorageUsage {
             volumes,
-            ..StorageUse::default()
+            ..StorageUsage::default()
         });
     }
 
     /// The runtime reports a pod's disk usage.
-    pub(super) fn reports_storage(&mut self, pod: &str, used: StorageUse) {
+    pub(super) fn reports_storage(&mut self, pod: &str, used: StorageUsage) {
         self.step(Input::Runtime(RuntimeEvent::StorageMeasured {
             pod: format!("uid-{pod}").as_str().into(),
             used,
@@ -215,22 +215,25 @@ impl Harness {
     }
 
     /// Makes a container report its own readiness.
-    pub(super) fn says_ready(&mut self, pod: &str, instance: u32, ready: bool) {
+    pub(super) fn reports_ready(&mut self, pod: &str, instance: u32, ready: bool) {
         let id = ContainerId {
             pod: format!("uid-{pod}").as_str().into(),
             container: "c".into(),
             instance,
         };
-        self.step(Input::Runtime(RuntimeEvent::ReadinessSaid { id, ready }));
+        self.step(Input::Runtime(RuntimeEvent::ReadinessReported {
+            id,
+            ready,
+        }));
     }
 
-    pub(super) fn probe_answer(&mut self, result: ProbeResult) {
-        self.probe_answer = Some(result);
+    pub(super) fn probe_result(&mut self, result: ProbeResult) {
+        self.probe_result = Some(result);
     }
 
     /// Makes volume writes fail with this reason from now on, or succeed if it is `None`.
-    pub(super) fn volume_refusal(&mut self, why: Option<&str>) {
-        self.volume_refusal = why.map(str::to_owned);
+    pub(super) fn volume_error(&mut self, cause: Option<&str>) {
+        self.volume_error = cause.map(str::to_owned);
     }
 
     /// Makes the runtime leave requests for sandboxes unanswered.
@@ -248,8 +251,8 @@ impl Harness {
         self.sandboxes.last().expect("a sandbox was asked for")
     }
 
-    pub(super) fn token_refusal(&mut self, why: Option<&'static str>) {
-        self.token_refusal = why;
+    pub(super) fn token_error(&mut self, cause: Option<&'static str>) {
+        self.token_error = cause;
     }
 
     pub(super) fn connected(&mut self, connected: bool) {
@@ -261,7 +264,7 @@ impl Harness {
         self.delayed = Some(VecDeque::new());
     }
 
-    pub(super) fn tell_next_event(&mut self) {
+    pub(super) fn deliver_next_event(&mut self) {
         let event = self.delayed.as_mut().and_then(VecDeque::pop_front);
         self.step(event.expect("the watch is behind"));
     }
@@ -300,7 +303,7 @@ impl Harness {
         let claim = json!({"metadata": {"name": name, "namespace": "default", "uid": name}, "spec": {"volumeName": name}});
         let csi = json!({"driver": storage::LOCAL_DRIVER, "volumeAttributes": {"node": "node-1"}});
         let metadata =
-            json!({"name": name, "annotations": {storage::FOLDER: format!("/volumes/{name}")}});
+            json!({"name": name, "annotations": {storage::DIRECTORY: format!("/volumes/{name}")}});
         let volume =
             json!({"metadata": metadata, "spec": {"csi": csi, "claimRef": claim["metadata"]}});
         self.store(
@@ -377,8 +380,8 @@ impl Harness {
     /// Simulates a process restart, with the checkpoint and a different monotonic clock.
     pub(super) fn restart(&mut self) {
         let checkpoint = self.checkpoint.clone();
-        self.begin_anew(checkpoint);
-        self.tell_everything();
+        self.start_new_agent(checkpoint);
+        self.resync();
     }
 
     pub(super) fn stop_and_restart(&mut self) {
@@ -390,8 +393,8 @@ impl Harness {
     }
 
     pub(super) fn restart_without_checkpoint(&mut self) {
-        self.begin_anew(None);
-        self.tell_everything();
+        self.start_new_agent(None);
+        self.resync();
     }
 
     /// Simulates another process taking over the fake node, knowing only the API objects.
@@ -420,11 +423,11 @@ impl Harness {
     pub(super) fn restart_without_api(&mut self) {
         let checkpoint = self.checkpoint.clone();
         self.connected = false;
-        self.begin_anew(checkpoint);
+        self.start_new_agent(checkpoint);
     }
 
     /// Restarts the agent before it has saved or reported anything. Its containers keep running.
-    pub(super) fn restart_agent_that_kept_nothing(&mut self) {
+    pub(super) fn restart_agent_without_state(&mut self) {
         for (_, pod) in self
             .objects
             .iter_mut()
@@ -446,17 +449,17 @@ impl Harness {
     }
 
     fn restart_agent_with(&mut self, checkpoint: Option<Checkpoint>) {
-        self.begin_agent(checkpoint);
-        self.tell_everything();
+        self.start_agent(checkpoint);
+        self.resync();
     }
 
     /// Restarts the agent from its checkpoint without sending it a listing.
-    pub(super) fn restart_agent_untold(&mut self) {
+    pub(super) fn restart_agent_unsynced(&mut self) {
         let checkpoint = self.checkpoint.clone();
-        self.begin_agent(checkpoint);
+        self.start_agent(checkpoint);
     }
 
-    fn begin_agent(&mut self, checkpoint: Option<Checkpoint>) {
+    fn start_agent(&mut self, checkpoint: Option<Checkpoint>) {
         self.agent = NodeAgent::new(self.config.clone(), checkpoint, Rng::seeded(self.sequence));
         self.requests.clear();
         self.unsaved = None;
@@ -464,7 +467,7 @@ impl Harness {
         self.step(Input::Tick);
     }
 
-    fn begin_anew(&mut self, checkpoint: Option<Checkpoint>) {
+    fn start_new_agent(&mut self, checkpoint: Option<Checkpoint>) {
         // A checkpoint must survive serialization.
         let checkpoint = checkpoint.map(|checkpoint| {
             serde_json::from_slice(&serde_json::to_vec(&checkpoint).unwrap()).unwrap()
@@ -480,7 +483,7 @@ impl Harness {
         self.step(Input::Tick);
     }
 
-    pub(super) fn tell_everything(&mut self) {
+    pub(super) fn resync(&mut self) {
         self.connected = true;
         self.step(Input::Listing);
         for (key, value) in self.objects.clone() {
@@ -507,7 +510,7 @@ impl Harness {
     pub(super) fn turn(&mut self) -> bool {
         if let Some((id, request)) = self.requests.pop_front() {
             let response = self.serve(&request);
-            self.step(Input::Answer(id, response));
+            self.step(Input::Response(id, response));
         } else if let Some(event) = self.due_event() {
             if self.runtime.is_current(&event) {
                 if let RuntimeEvent::ContainerExited { id, exit } = &event {
@@ -519,7 +522,9 @@ impl Harness {
                 self.step(Input::Runtime(event));
             }
         } else if let Some(checkpoint) = self.unsaved.take() {
-            let result = self.disk_refusal.map_or(Ok(()), |why| Err(why.to_owned()));
+            let result = self
+                .disk_error
+                .map_or(Ok(()), |cause| Err(crate::CheckpointError::new(cause)));
             if result.is_ok() {
                 self.checkpoint = Some(checkpoint);
             }
@@ -637,7 +642,7 @@ impl Harness {
         }
         for (delay, mut event) in self.runtime.command(command, self.now) {
             if let (RuntimeEvent::Probed { result, .. }, Some(answer)) =
-                (&mut event, &self.probe_answer)
+                (&mut event, &self.probe_result)
             {
                 result.clone_from(answer);
             }
@@ -649,10 +654,10 @@ impl Harness {
             {
                 *own = Some(format!("own-{}", id.instance));
             }
-            if let (RuntimeEvent::VolumeWritten { result, .. }, Some(why)) =
-                (&mut event, &self.volume_refusal)
+            if let (RuntimeEvent::VolumeWritten { result, .. }, Some(cause)) =
+                (&mut event, &self.volume_error)
             {
-                *result = Err(why.clone());
+                *result = Err(coracle_runtime::RuntimeError::new(cause));
             }
             self.add_usage(&mut event);
             self.sequence += 1;

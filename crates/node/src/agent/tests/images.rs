@@ -59,7 +59,7 @@ fn a_pod_whose_pull_secrets_have_no_names_runs() {
 }
 
 #[test]
-fn a_secret_for_another_registry_or_of_another_type_opens_nothing() {
+fn a_secret_for_another_registry_or_of_another_type_is_not_used() {
     let mut h = Harness::new();
     h.script("r.example.com/team/web:1", Script::private("me"));
     let (kind, data) = pull_secret("r.example.com/other", "me");

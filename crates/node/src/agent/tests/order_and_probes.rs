@@ -159,7 +159,7 @@ fn a_failing_init_container_fails_a_pod_that_is_not_restarted() {
 }
 
 #[test]
-fn a_sidecar_starts_first_is_restarted_and_ends_last() {
+fn a_sidecar_starts_first_is_restarted_and_stops_last() {
     let mut h = Harness::new();
     h.script("main", Script::exits(secs(30), 0));
     h.script(
@@ -214,7 +214,7 @@ fn readiness_follows_its_probe() {
 }
 
 #[test]
-fn a_container_is_ready_when_its_probe_and_its_program_say_so() {
+fn a_container_is_ready_when_its_probe_and_its_guest_report_it() {
     let mut h = Harness::new();
     h.script("img", Script::ready_after(secs(12)));
     let mut pod = pod("web");
@@ -222,29 +222,29 @@ fn a_container_is_ready_when_its_probe_and_its_program_say_so() {
         json!({"tcpSocket": {"port": 80}, "periodSeconds": 5});
     h.apply(pod);
     h.advance(secs(1));
-    h.says_ready("web", 0, false);
+    h.reports_ready("web", 0, false);
     h.advance(secs(20));
     assert_eq!(
         h.condition("web", "Ready"),
         "False",
         "the probe alone is not enough"
     );
-    h.says_ready("web", 0, true);
+    h.reports_ready("web", 0, true);
     h.advance(secs(1));
     assert_eq!(h.condition("web", "Ready"), "True");
     assert_eq!(h.status("web")["containerStatuses"][0]["ready"], true);
-    h.says_ready("web", 0, false);
+    h.reports_ready("web", 0, false);
     h.advance(secs(1));
     assert_eq!(h.condition("web", "Ready"), "False");
 }
 
 #[test]
-fn a_container_that_starts_anew_has_said_nothing_and_what_an_older_one_said_is_forgotten() {
+fn a_container_forgets_its_reported_readiness_when_it_restarts() {
     let mut h = Harness::new();
     h.script("img", Script::exits(secs(5), 0));
     h.apply(pod("web"));
     h.advance(secs(1));
-    h.says_ready("web", 0, false);
+    h.reports_ready("web", 0, false);
     h.advance(secs(1));
     assert_eq!(h.condition("web", "Ready"), "False");
     h.advance(secs(4));
@@ -252,7 +252,7 @@ fn a_container_that_starts_anew_has_said_nothing_and_what_an_older_one_said_is_f
         (h.starts(), h.condition("web", "Ready").as_str()),
         (2, "True")
     );
-    h.says_ready("web", 0, false);
+    h.reports_ready("web", 0, false);
     h.advance(secs(1));
     assert_eq!(h.condition("web", "Ready"), "True");
 }
@@ -296,9 +296,9 @@ fn a_failing_startup_probe_restarts_the_container() {
 }
 
 #[test]
-fn a_failing_post_start_hook_ends_the_container() {
+fn a_failing_post_start_hook_stops_the_container() {
     let mut h = Harness::new();
-    h.probe_answer(ProbeResult::Failure(
+    h.probe_result(ProbeResult::Failure(
         "HTTP probe failed with statuscode: 500".into(),
     ));
     let mut pod = pod("web");

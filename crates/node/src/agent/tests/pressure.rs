@@ -5,7 +5,7 @@ use coracle_runtime::StoredImage;
 use serde_json::{Value, json};
 
 use super::harness::{Harness, pod, secs};
-use crate::{Input, NodeConfig, Signal, Supply};
+use crate::{Availability, Input, NodeConfig, Signal};
 
 const MIB: u64 = 1 << 20;
 
@@ -16,7 +16,7 @@ fn measure(h: &mut Harness, signal: Signal, available: u64, seconds: u64) {
         h.step(Input::Measured(
             [(
                 signal,
-                Supply {
+                Availability {
                     capacity: 1_000 * MIB,
                     available,
                 },
@@ -85,7 +85,7 @@ fn each_signal_sets_its_condition_until_five_minutes_after_the_shortage() {
 }
 
 #[test]
-fn a_shortage_of_a_moment_changes_nothing() {
+fn a_brief_shortage_changes_nothing() {
     let mut h = Harness::new();
     run(&mut h, "web", 500, None, json!({}));
     for available in [0, 100 * MIB, 0, 100 * MIB] {
@@ -95,7 +95,8 @@ fn a_shortage_of_a_moment_changes_nothing() {
 }
 
 #[test]
-fn pods_above_their_request_go_first_by_priority_and_then_by_excess_and_critical_ones_never() {
+fn pods_above_their_request_are_evicted_first_by_priority_and_then_by_excess_and_critical_ones_never()
+ {
     let mut h = Harness::new();
     run(&mut h, "a-within", 400, Some("500Mi"), json!({}));
     run(&mut h, "b-important", 300, None, json!({"priority": 10}));
@@ -115,7 +116,7 @@ fn pods_above_their_request_go_first_by_priority_and_then_by_excess_and_critical
 }
 
 #[test]
-fn an_eviction_that_ends_the_shortage_is_the_only_one_and_its_pod_says_why() {
+fn an_eviction_that_ends_the_shortage_is_the_only_one_and_its_pod_reports_why() {
     let mut h = Harness::new();
     run(&mut h, "hog", 600, Some("64Mi"), json!({}));
     run(&mut h, "web", 30, None, json!({}));
@@ -161,7 +162,7 @@ fn a_long_grace_period_does_not_shield_a_deleted_pod() {
 }
 
 #[test]
-fn a_short_disk_loses_its_unused_images_before_any_pod() {
+fn a_full_disk_loses_its_unused_images_before_any_pod() {
     let mut h = Harness::new();
     run(&mut h, "web", 30, None, json!({}));
     let in_use = h.status("web")["containerStatuses"][0]["imageID"]
@@ -187,7 +188,7 @@ fn a_short_disk_loses_its_unused_images_before_any_pod() {
 }
 
 #[test]
-fn a_node_that_starts_on_a_short_disk_keeps_its_images_until_it_knows_its_pods() {
+fn a_node_that_starts_on_a_full_disk_keeps_its_images_until_it_knows_its_pods() {
     let mut h = Harness::unsynced();
     h.images = vec![StoredImage {
         id: "needed".into(),
@@ -198,7 +199,7 @@ fn a_node_that_starts_on_a_short_disk_keeps_its_images_until_it_knows_its_pods()
 }
 
 #[test]
-fn a_short_disk_spares_a_pod_without_files_but_not_one_that_may_fill_a_host_path() {
+fn a_full_disk_spares_a_pod_without_files_but_not_one_that_may_fill_a_host_path() {
     let mut h = Harness::new();
     run(
         &mut h,
@@ -217,7 +218,7 @@ fn a_short_disk_spares_a_pod_without_files_but_not_one_that_may_fill_a_host_path
 }
 
 #[test]
-fn a_short_disk_evicts_the_pod_whose_claim_grows_and_spares_its_readers_and_a_larger_claim() {
+fn a_full_disk_evicts_the_pod_whose_claim_grows_and_spares_its_readers_and_a_larger_claim() {
     let mut h = Harness::new();
     for (name, claim, size) in [
         ("database", "database", 600),

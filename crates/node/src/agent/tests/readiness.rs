@@ -57,7 +57,7 @@ fn a_readiness_probe_runs_as_soon_as_the_container_listens_but_keeps_its_initial
 }
 
 #[test]
-fn a_container_that_crashes_at_once_is_never_ready() {
+fn a_container_that_crashes_immediately_is_never_ready() {
     let mut h = Harness::new();
     h.script("img", Script::exits(Duration::from_millis(900), 1));
     h.apply(pod("web"));
@@ -67,7 +67,7 @@ fn a_container_that_crashes_at_once_is_never_ready() {
 }
 
 #[test]
-fn a_pod_is_ready_since_its_last_start_even_if_nobody_heard_of_the_moment_without_it() {
+fn a_pod_is_ready_since_its_last_start_even_if_its_unreadiness_was_never_reported() {
     let mut h = Harness::new();
     h.script(
         "img",
@@ -116,7 +116,7 @@ fn a_hook_and_a_startup_probe_count_as_running() {
 }
 
 #[test]
-fn an_agent_that_starts_again_takes_no_pod_from_its_services() {
+fn an_agent_that_restarts_takes_no_pod_from_its_services() {
     let mut h = Harness::new();
     h.script("img", blind());
     h.apply(pod("plain"));

@@ -46,7 +46,7 @@ fn a_container_restarts_only_for_the_resource_that_its_policy_names() {
 }
 
 #[test]
-fn a_resize_waits_for_room_and_outlasts_the_agent() {
+fn a_resize_waits_for_room_and_survives_an_agent_restart() {
     let mut node = Harness::new();
     run(&mut node, sized("other", 1, "600m", "8Mi"));
     run(&mut node, sized("p", 1, "100m", "8Mi"));

@@ -25,7 +25,7 @@ fn watched(exit_code: i32) -> Harness {
 }
 
 #[test]
-fn the_pod_begins_again_at_its_address_and_backs_off_the_second_time() {
+fn the_pod_restarts_at_its_address_and_backs_off_the_second_time() {
     let mut node = watched(88);
     node.advance(secs(6));
     let address = node.status("p")["podIP"].clone();

@@ -9,7 +9,7 @@ use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
 
 #[test]
-fn a_pod_that_says_nothing_waits_for_its_image_to_say_what_runs_it() {
+fn a_pod_without_a_runtime_class_waits_for_its_image_to_select_the_runtime() {
     let mut h = Harness::with_containers();
     h.script("example.com/web:1", Script::pull_error("no such host"));
     let mut web = pod("web");
@@ -47,9 +47,9 @@ fn pod_of(name: &str, images: &[&str]) -> Value {
 }
 
 #[test]
-fn webassembly_beside_a_container_of_processes_is_a_guest_in_its_sandbox() {
+fn webassembly_beside_a_linux_container_is_a_guest_in_its_sandbox() {
     let mut h = Harness::with_containers();
-    h.script("proxy", Script::of_processes());
+    h.script("proxy", Script::is_linux_image());
     h.apply(pod_of("web", &["app", "proxy", "late"]));
     h.run_until_idle();
     assert_eq!(
@@ -84,7 +84,7 @@ fn webassembly_beside_a_container_of_processes_is_a_guest_in_its_sandbox() {
 }
 
 #[test]
-fn a_pod_is_webassembly_alone_once_all_of_its_images_say_so() {
+fn a_pod_is_webassembly_alone_once_all_of_its_images_are() {
     let mut h = Harness::with_containers();
     h.script("late", Script::pull_error("no such host"));
     h.apply(pod_of("web", &["app", "late"]));
@@ -102,9 +102,9 @@ fn a_pod_is_webassembly_alone_once_all_of_its_images_say_so() {
 }
 
 #[test]
-fn nobody_waits_for_the_images_behind_a_container_of_processes() {
+fn nobody_waits_for_the_images_behind_a_linux_container() {
     let mut h = Harness::with_containers();
-    h.script("proxy", Script::of_processes());
+    h.script("proxy", Script::is_linux_image());
     h.script("late", Script::pull_error("no such host"));
     h.apply(pod_of("web", &["proxy", "late"]));
     h.advance(secs(2));
@@ -115,7 +115,7 @@ fn nobody_waits_for_the_images_behind_a_container_of_processes() {
 }
 
 #[test]
-fn a_runtime_class_says_what_runs_a_pod_and_which_half_of_the_range_it_is_in() {
+fn a_runtime_class_selects_a_pods_runtime_and_which_half_of_the_range_it_is_in() {
     let mut h = Harness::with_containers();
     h.cluster_object(RUNTIME_CLASSES, "containers", json!({"handler": "runc"}));
     let mut web = pod("web");
@@ -158,7 +158,7 @@ fn a_pod_on_the_hosts_network_has_its_address_and_takes_none() {
 /// Regression test: a probe that was due but could not run kept the agent busy forever, which
 /// starved all other inputs.
 #[test]
-fn a_container_that_was_taken_over_is_not_probed_before_its_sandbox_is_there() {
+fn a_container_that_was_adopted_is_not_probed_before_its_sandbox_is_there() {
     let mut h = Harness::new();
     let mut web = pod("web");
     web["spec"]["containers"][0]["livenessProbe"] =
@@ -166,15 +166,15 @@ fn a_container_that_was_taken_over_is_not_probed_before_its_sandbox_is_there() {
     h.apply(web);
     h.advance(secs(10));
     h.sandboxes_wait();
-    h.restart_agent_that_kept_nothing();
+    h.restart_agent_without_state();
     h.advance(secs(10));
     assert_eq!(h.running(), 1);
 }
 
 #[test]
-fn a_container_of_processes_is_refused_in_a_pod_that_restricts_its_hosts() {
+fn a_linux_container_is_rejected_in_a_pod_that_restricts_its_hosts() {
     let mut h = Harness::with_containers();
-    h.script("proxy", Script::of_processes());
+    h.script("proxy", Script::is_linux_image());
     let mut web = pod_of("web", &["app", "proxy"]);
     web["metadata"]["annotations"] = json!({"coracle.dev/allowed-hosts": "example.com"});
     h.apply(web);

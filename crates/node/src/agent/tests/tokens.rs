@@ -14,7 +14,7 @@ fn pod_with_token(seconds: i64) -> Value {
 }
 
 #[test]
-fn a_token_is_there_before_the_container_and_is_renewed_in_good_time() {
+fn a_token_is_there_before_the_container_and_is_renewed_before_it_expires() {
     let mut h = Harness::with_tokens();
     h.apply(pod_with_token(1000));
     h.run_until_idle();
@@ -28,9 +28,9 @@ fn a_token_is_there_before_the_container_and_is_renewed_in_good_time() {
 }
 
 #[test]
-fn a_pod_whose_token_is_refused_waits_and_says_why() {
+fn a_pod_whose_token_is_rejected_waits_and_reports_why() {
     let mut h = Harness::with_tokens();
-    h.token_refusal(Some("no such account"));
+    h.token_error(Some("no such account"));
     h.apply(pod_with_token(1000));
     h.advance(secs(15));
     assert_eq!(h.running(), 0);
@@ -40,7 +40,7 @@ fn a_pod_whose_token_is_refused_waits_and_says_why() {
         +0s Warning FailedMount MountVolume.SetUp failed for volume "access" : failed to fetch token: no such account
     "#]],
     );
-    h.token_refusal(None);
+    h.token_error(None);
     h.advance(secs(10));
     assert_eq!(h.running(), 1);
 }
@@ -50,16 +50,16 @@ fn a_token_that_cannot_be_renewed_is_kept() {
     let mut h = Harness::with_tokens();
     h.apply(pod_with_token(1000));
     h.run_until_idle();
-    h.token_refusal(Some("not now"));
+    h.token_error(Some("not now"));
     h.advance(secs(805));
     assert_eq!(h.volume("access"), ["token=token 1 of web for 1000 s"]);
-    h.token_refusal(None);
+    h.token_error(None);
     h.advance(secs(10));
     assert_eq!(h.volume("access"), ["token=token 2 of web for 1000 s"]);
 }
 
 #[test]
-fn an_agent_that_starts_again_has_the_tokens_that_it_kept() {
+fn an_agent_that_restarts_has_the_tokens_that_it_kept() {
     let mut h = Harness::with_tokens();
     h.apply(pod_with_token(1000));
     h.advance(secs(10));
@@ -70,7 +70,7 @@ fn an_agent_that_starts_again_has_the_tokens_that_it_kept() {
 }
 
 #[test]
-fn tokens_and_volumes_are_there_before_a_sandbox_that_takes_its_time() {
+fn tokens_and_volumes_are_there_before_a_slow_sandbox() {
     let mut h = Harness::with_tokens();
     h.sandboxes_wait();
     h.apply(pod_with_token(1000));

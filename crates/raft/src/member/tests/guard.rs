@@ -43,16 +43,16 @@ fn always_wrong(term: u64, last: u64) -> Vec<Forged> {
             MessageType::MsgRequestPreVote,
             |m| m.term = 0,
         ),
-        forged("stands in no term", MessageType::MsgRequestVote, |m| {
+        forged("campaigns in no term", MessageType::MsgRequestVote, |m| {
             m.term = 0;
         }),
         forged(
-            "stands behind all terms",
+            "campaigns beyond all terms",
             MessageType::MsgRequestVote,
             |m| m.term = u64::MAX,
         ),
         forged(
-            "stands with another right",
+            "campaigns with another priority",
             MessageType::MsgRequestPreVote,
             |m| (m.term, m.priority) = (term, -1),
         ),
@@ -148,7 +148,7 @@ fn always_wrong(term: u64, last: u64) -> Vec<Forged> {
             },
         ),
         forged(
-            "hands the lead over from outside",
+            "transfers leadership from outside",
             MessageType::MsgTransferLeader,
             |m| m.term = term,
         ),
@@ -157,7 +157,7 @@ fn always_wrong(term: u64, last: u64) -> Vec<Forged> {
 }
 
 #[test]
-fn what_no_member_would_say_changes_nothing() {
+fn invalid_messages_change_nothing() {
     let mut group = Group::new(3);
     group.run_until(|group| group.leader().is_some());
     group.propose(1, "a");
@@ -181,18 +181,18 @@ fn what_no_member_would_say_changes_nothing() {
                 .step(group.now, Input::Message(from, Message(message)));
             assert!(
                 outputs.is_empty(),
-                "member {to:?} was told what {what}, and answers {outputs:?}"
+                "member {to:?} received a message that {what}, and responded with {outputs:?}"
             );
         }
     }
     assert_eq!(group.leader(), Some(leader));
     group.propose(2, "b");
     group.run_until(|group| (1..=3).all(|id| group.applied(MemberId(id)) == ["a", "b"]));
-    assert_eq!(group.members[&leader].term(), term, "nobody stood");
+    assert_eq!(group.members[&leader].term(), term, "nobody campaigned");
 }
 
 #[test]
-fn what_another_says_in_a_members_name_is_ignored() {
+fn a_message_with_a_forged_sender_is_ignored() {
     let mut group = Group::new(3);
     group.run_until(|group| group.leader().is_some());
     let leader = group.leader().unwrap();
@@ -206,15 +206,54 @@ fn what_another_says_in_a_members_name_is_ignored() {
     };
     let term = group.members[&leader].term();
     for (from, to) in [(leader, one), (two, leader)] {
-        let said = forged("stands", MessageType::MsgRequestVote, |m| {
+        let campaign = forged("campaigns", MessageType::MsgRequestVote, |m| {
             (m.term, m.from, m.to) = (term + 1, from.0, to.0);
         });
         let outputs = group
             .members
             .get_mut(&one)
             .unwrap()
-            .step(group.now, Input::Message(two, Message(said.message)));
+            .step(group.now, Input::Message(two, Message(campaign.message)));
         assert!(outputs.is_empty(), "{outputs:?}");
     }
     assert_eq!(group.members[&one].term(), term);
+}
+
+#[test]
+fn messages_that_no_member_would_send_are_ignored() {
+    let mut group = Group::new(3);
+    group.run_until(|group| group.leader().is_some());
+    let leader = group.leader().unwrap();
+    let other = (1..=3).map(MemberId).find(|id| *id != leader).unwrap();
+    let term = group.members[&leader].term();
+    let forge = |kind, from: MemberId, to: MemberId| {
+        let mut message = eraftpb::Message::default();
+        message.set_msg_type(kind);
+        message.from = from.0;
+        message.to = to.0;
+        message.term = term;
+        message
+    };
+    let mut read = forge(MessageType::MsgReadIndex, other, leader);
+    read.term = 0;
+    let mut ahead = forge(MessageType::MsgAppendResponse, other, leader);
+    ahead.index = 1_000;
+    let mut committed = forge(MessageType::MsgHeartbeat, leader, other);
+    committed.commit = 1_000;
+    let mut gap = forge(MessageType::MsgAppend, leader, other);
+    gap.set_entries(
+        vec![Entry {
+            index: 9,
+            term,
+            ..Entry::default()
+        }]
+        .into(),
+    );
+    for message in [read, ahead, committed, gap] {
+        let from = MemberId(message.from);
+        let to = MemberId(message.to);
+        group.step(to, Input::Message(from, Message(message)));
+    }
+    group.propose(1, "a");
+    group.run_until(|group| (1..=3).all(|id| group.applied(MemberId(id)) == ["a"]));
 }

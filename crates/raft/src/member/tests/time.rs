@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_leader_that_is_gone_is_followed_within_a_few_heartbeats() {
+fn a_leader_that_is_gone_is_replaced_within_a_few_heartbeats() {
     let mut group = Group::new(3);
     group.run_until(|group| group.leader().is_some());
     let old = group.leader().unwrap();
@@ -19,7 +19,7 @@ fn a_leader_that_is_gone_is_followed_within_a_few_heartbeats() {
 }
 
 #[test]
-fn a_wrong_word_that_the_leader_is_gone_leaves_it_the_lead() {
+fn a_false_report_that_the_leader_is_gone_does_not_depose_it() {
     let mut group = Group::new(3);
     group.run_until(|group| group.leader().is_some());
     let leader = group.leader().unwrap();
@@ -67,7 +67,7 @@ fn members_wake_for_what_is_due_and_for_nothing_else() {
 }
 
 #[test]
-fn a_follower_whose_process_stood_still_hears_the_leader_before_it_doubts_it() {
+fn a_paused_follower_waits_for_the_leader_before_it_campaigns() {
     let mut group = Group::new(3);
     group.run_until(|group| group.leader().is_some());
     group.pass(10);
@@ -122,8 +122,8 @@ fn a_leader_whose_disk_hangs_is_replaced_and_catches_up_when_it_answers_again() 
         "nothing that is not durable here"
     );
     group.stuck = None;
-    let owed = group.owed.take().unwrap();
-    group.step(old, Input::Persisted(owed));
+    let unconfirmed = group.unconfirmed.take().unwrap();
+    group.step(old, Input::Persisted(unconfirmed));
     group.run_until(|group| group.applied(old) == ["a", "b"]);
 }
 
@@ -194,7 +194,7 @@ fn a_leader_does_not_count_its_own_pause_as_silence_of_the_others() {
 }
 
 #[test]
-fn a_follower_may_learn_of_the_end_of_its_leader_just_before_the_longest_timeout() {
+fn a_follower_may_learn_of_its_leaders_exit_just_before_the_longest_timeout() {
     let (mut group, leader, follower) = pair();
     group.down.push(leader);
     let member = group.members.get_mut(&follower).unwrap();

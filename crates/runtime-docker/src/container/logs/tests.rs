@@ -26,13 +26,13 @@ const ENDED: &[u8] = br#"{"Id":"docker-id","State":{"Running":false}}"#;
 /// Returns the host's log of an exited container, once the runtime reports that it has read
 /// everything.
 async fn read(engine: &FakeEngine, tty: bool) -> [String; 2] {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let host = Arc::new(FakeHost::default());
     let mut options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
     options.socket.clone_from(&engine.socket);
     let shared = Arc::new(Shared::new(
         options,
-        folder.path().into(),
+        directory.path().into(),
         Arc::clone(&host) as _,
     ));
     shared.engine.connect().await.unwrap();
@@ -55,17 +55,17 @@ async fn read(engine: &FakeEngine, tty: bool) -> [String; 2] {
 }
 
 #[tokio::test]
-async fn what_an_engine_did_not_tell_its_follower_before_the_container_ended_is_read_after_it() {
+async fn lines_missed_while_following_are_read_after_the_container_exits() {
     // A stderr line appears in the log before a stdout line that was written a moment earlier.
-    let told = [
+    let delivered = [
         frame(1, 5_000, "first\n"),
         frame(2, 5_002, "oops\n"),
         frame(1, 5_001, "second\n"),
     ]
     .concat();
-    let whole = [&told[..], &frame(1, 5_003, "last")].concat();
+    let whole = [&delivered[..], &frame(1, 5_003, "last")].concat();
     let engine = FakeEngine::new(move |request| match request {
-        request if request.starts_with(FOLLOWING) => (200, told.clone()),
+        request if request.starts_with(FOLLOWING) => (200, delivered.clone()),
         request if request.starts_with("GET /containers/docker-id/logs") => (200, whole.clone()),
         "GET /containers/docker-id/json" => (200, ENDED.to_vec()),
         _ => (404, Vec::new()),
@@ -77,8 +77,7 @@ async fn what_an_engine_did_not_tell_its_follower_before_the_container_ended_is_
 }
 
 #[tokio::test]
-async fn a_log_that_breaks_off_is_asked_for_again_and_the_engines_own_words_are_not_the_containers()
-{
+async fn an_interrupted_log_is_requested_again_and_engine_errors_stay_out_of_it() {
     let first = frame(1, 5_000, "first\n");
     let last = frame(1, 6_000, "last");
     let words = b"Error grabbing logs: log reader evicted due to errors\n";
@@ -98,9 +97,9 @@ async fn a_log_that_breaks_off_is_asked_for_again_and_the_engines_own_words_are_
 }
 
 #[tokio::test]
-async fn a_long_line_of_a_terminal_has_no_times_in_it() {
+async fn a_long_terminal_line_contains_no_timestamps() {
     let stamp = stamp(5_000);
-    let long = "x".repeat(terminal::PIECE_BYTES);
+    let long = "x".repeat(terminal::CHUNK_BYTES);
     let whole = format!("{stamp} {long}{stamp} {long}{stamp} end\r\n{stamp} last").into_bytes();
     let engine = FakeEngine::new(move |request| match request {
         request if request.starts_with("GET /containers/docker-id/logs") => (200, whole.clone()),
@@ -114,7 +113,7 @@ async fn a_long_line_of_a_terminal_has_no_times_in_it() {
 }
 
 #[test]
-fn a_piece_is_told_from_its_time() {
+fn a_chunk_is_split_from_its_timestamp() {
     let (time, text) = stamped(b"2026-01-02T03:04:05.000000006Z two words\n");
     assert_eq!(
         (time.unwrap().rfc3339_nano().as_str(), text),
@@ -124,32 +123,31 @@ fn a_piece_is_told_from_its_time() {
 }
 
 #[test]
-fn after_a_break_only_what_is_newer_is_read_and_as_much_of_the_last_moment_as_was_not() {
-    let mut heard = Heard {
+fn after_a_reconnect_only_unread_chunks_are_delivered() {
+    let mut cursors = Cursor {
         until: Some(at(5)),
         at_until: Some(2),
         in_line: false,
     };
-    let told: Vec<bool> = [4, 5, 5, 5, 6]
-        .map(|second| !heard.skips(at(second)))
+    let delivered: Vec<bool> = [4, 5, 5, 5, 6]
+        .map(|second| !cursors.skips(at(second)))
         .into();
-    assert_eq!(told, [false, false, false, true, true]);
-    let mut all = Heard {
+    assert_eq!(delivered, [false, false, false, true, true]);
+    let mut all = Cursor {
         until: Some(at(5)),
-        ..Heard::default()
+        ..Cursor::default()
     };
     assert!(all.skips(at(5)) && all.skips(at(5)) && !all.skips(at(6)));
-    assert!(!Heard::default().skips(at(1)));
+    assert!(!Cursor::default().skips(at(1)));
 }
 
 #[test]
-fn docker_is_asked_from_a_little_before_the_last_piece_on_and_from_the_beginning_of_a_line_that_goes_on()
- {
+fn reading_resumes_shortly_before_the_last_chunk_or_at_an_unfinished_line() {
     let mut reader = Reader::new([None; 2], false);
     assert_eq!(reader.since(), 0);
-    reader.heard[0].hear(at(50), b"the beginning");
-    reader.heard[1].hear(at(100), b"whole\n");
+    reader.cursors[0].advance(at(50), b"the beginning");
+    reader.cursors[1].advance(at(100), b"whole\n");
     assert_eq!(reader.since(), 50);
-    reader.heard[0].hear(at(50), b" and the end\n");
+    reader.cursors[0].advance(at(50), b" and the end\n");
     assert_eq!(reader.since(), 98);
 }

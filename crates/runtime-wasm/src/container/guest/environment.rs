@@ -19,7 +19,7 @@ use crate::memory::limiter::Limiter;
 use crate::network::flow::{GuestIn, GuestOut};
 use crate::open_files::OpenFiles;
 use crate::shared::Shared;
-use crate::wasi::environment::Surroundings;
+use crate::wasi::environment::WasiEnvironment;
 use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
 use crate::wasi::sockets::GuestNetwork;
 use crate::wasi::sockets::wasi1::Descriptors;
@@ -33,7 +33,7 @@ const HANDLES_MAX: usize = 4_096;
 #[derive(Clone, Debug)]
 pub(crate) struct Environment {
     pub(crate) id: ContainerId,
-    pub(crate) surroundings: Arc<Surroundings>,
+    pub(crate) wasi_env: Arc<WasiEnvironment>,
     pub(crate) stdio: Stdio,
     /// The outputs to attached clients.
     pub(crate) outputs: Arc<Outputs>,
@@ -103,10 +103,10 @@ impl Environment {
             .allow_udp(false)
             .allow_ip_name_lookup(false);
         if let Some(inline) = &shared.inline {
-            inline.furnish(&mut builder);
+            inline.configure(&mut builder);
         }
         let (mut wasi, module_files) = if code.is_module() {
-            self.surroundings.furnish(builder, files)?
+            self.wasi_env.configure(builder, files)?
         } else {
             (builder.build_p1(), ModuleFiles::default())
         };
@@ -140,13 +140,13 @@ impl Environment {
         let states = self.states.as_ref().map(|states| {
             states
                 .upgrade()
-                .ok_or_else(|| wasmtime::Error::msg("the container has ended"))
+                .ok_or_else(|| wasmtime::Error::msg("the container has exited"))
         });
         let guest = PodGuest {
             states: states.transpose()?,
             wasi,
             http: WasiHttpCtx::new(),
-            surroundings: Arc::clone(&self.surroundings),
+            wasi_env: Arc::clone(&self.wasi_env),
             network,
             descriptors: Descriptors::default(),
             module_files,
@@ -170,7 +170,7 @@ impl Environment {
                     .min(usize::try_from(limit).unwrap_or(usize::MAX)),
             );
         }
-        if account.has_tank() {
+        if account.consumes_fuel() {
             store.fuel_async_yield_interval(Some(account.fuel_interval))?;
         }
         refuel(&mut store, None)?;

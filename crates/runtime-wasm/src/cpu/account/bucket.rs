@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn idle_time_gathers_no_more_than_one_period() {
+    fn idle_time_accumulates_at_most_one_period() {
         let now = Instant::now();
         let mut bucket = Bucket::new(1_000_000_000, 20 * MS, now);
         let later = now + 10_000 * MS;

@@ -1,11 +1,13 @@
 //! A CPU limit that can be added, changed or removed while guests run.
 
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Instant;
 
+use parking_lot::Mutex;
+
 use super::bucket::Bucket;
-use super::{NANOS_A_MILLI, PERIOD};
+use super::{NANOS_PER_MILLI, PERIOD};
 
 /// The CPU limit of a container or a pod. The default is no limit, which takes no lock to check.
 #[derive(Debug, Default)]
@@ -17,14 +19,11 @@ pub(super) struct Quota {
 impl Quota {
     /// Sets the limit in millicores.
     pub(super) fn set(&self, millis: Option<u64>, now: Instant) {
-        if let Some(rate) = millis.map(|millis| millis.max(1).saturating_mul(NANOS_A_MILLI)) {
+        if let Some(rate) = millis.map(|millis| millis.max(1).saturating_mul(NANOS_PER_MILLI)) {
             let bucket = self
                 .bucket
                 .get_or_init(|| Mutex::new(Bucket::new(rate, PERIOD, now)));
-            bucket
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .set_rate(rate, PERIOD);
+            bucket.lock().set_rate(rate, PERIOD);
         }
         self.applies.store(millis.is_some(), Ordering::Relaxed);
     }

@@ -4,7 +4,7 @@
 use std::error::Error as _;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -23,13 +23,14 @@ use hyper::rt::{Executor, Read, ReadBufCursor, Write};
 use hyper_util::client::legacy::connect::{Connected, Connection, capture_connection};
 use hyper_util::client::legacy::{self, Client};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody};
 
 use crate::cpu::placement::Spawner;
-use crate::network::pipe::Inside;
+use crate::network::pipe::TokioStream;
 use crate::open_files::{OpenFiles, Permit};
 
 /// The timeout for each phase of a request if the guest sets none. This is wasmtime's default.
@@ -43,7 +44,7 @@ const PING_AFTER: Duration = Duration::from_secs(30);
 const PING_WAIT: Duration = Duration::from_secs(15);
 /// The maximum number of pooled connections per container. hyper has only a per-host limit, and the
 /// guest chooses the hosts.
-const KEPT_MAX: usize = 128;
+const CACHED_MAX: usize = 128;
 /// The maximum number of response bytes that the host reads ahead of the guest.
 const READ_AHEAD_BYTES: u32 = 256 << 10;
 /// The window of an HTTP/2 connection. It covers all of a pod's requests, so an unread response
@@ -157,7 +158,7 @@ impl HttpClient {
                 // Drop the pool, because its idle connections may hold the descriptors that this
                 // request needed.
                 if matches!(failure.error, Error::ConnectionLimitReached) {
-                    self.pool().take();
+                    self.pool.lock().take();
                 }
             })?;
         let gap_max = options.between_bytes_timeout.unwrap_or(TIMEOUT);
@@ -172,16 +173,12 @@ impl HttpClient {
         }))
     }
 
-    fn pool(&self) -> MutexGuard<'_, Option<Pool>> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn request(&self, request: Request<WasiBody>) -> legacy::ResponseFuture {
         let is_grpc = has_grpc_content_type(request.headers());
-        let mut pool = self.pool();
+        let mut pool = self.pool.lock();
         // Start over with a new pool if this one is too large. A dropped pool closes its idle
         // connections at once, and the others after their responses.
-        pool.take_if(|pool| Arc::strong_count(&pool.connections) > KEPT_MAX);
+        pool.take_if(|pool| Arc::strong_count(&pool.connections) > CACHED_MAX);
         let pool = pool.get_or_insert_with(|| {
             let connections = Arc::new(());
             Pool {
@@ -219,15 +216,19 @@ impl HttpClient {
 
 fn failure(error: &legacy::Error) -> Failure {
     let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-    let explained = |error, why: &String| Failure {
+    let explained = |error, reason: &String| Failure {
         error,
-        explanation: Some(why.clone()),
+        explanation: Some(reason.clone()),
     };
     match causes.clone().find_map(|cause| cause.downcast_ref()) {
         Some(HttpConnectError::Open(error)) => open_error(error).into(),
-        Some(HttpConnectError::Configuration(why)) => explained(Error::ConfigurationError, why),
-        Some(HttpConnectError::Certificate(why)) => explained(Error::TlsCertificateError, why),
-        Some(HttpConnectError::Handshake(why)) => explained(Error::TlsProtocolError, why),
+        Some(HttpConnectError::Configuration(reason)) => {
+            explained(Error::ConfigurationError, reason)
+        }
+        Some(HttpConnectError::Certificate(reason)) => {
+            explained(Error::TlsCertificateError, reason)
+        }
+        Some(HttpConnectError::Handshake(reason)) => explained(Error::TlsProtocolError, reason),
         None => match causes.find_map(|cause| cause.downcast_ref()) {
             // The guest's own body failed.
             Some(Error::HttpRequestBodySize(size)) => Error::HttpRequestBodySize(*size).into(),
@@ -303,11 +304,11 @@ impl tower::Service<Uri> for Dialer {
                 is_http2,
                 is_reusable,
             } = connected?;
-            let kept = connections.upgrade().filter(|_| is_reusable);
+            let pool_slot = connections.upgrade().filter(|_| is_reusable);
             Ok(Stream {
-                io: TokioIo::new(Inside(stream)),
+                io: TokioIo::new(TokioStream(stream)),
                 is_http2,
-                kept,
+                pool_slot,
                 _descriptor: descriptor,
             })
         })
@@ -316,10 +317,10 @@ impl tower::Service<Uri> for Dialer {
 
 /// A connection of the pool.
 struct Stream {
-    io: TokioIo<Inside>,
+    io: TokioIo<TokioStream>,
     is_http2: bool,
     /// `None` if the connection must not be reused.
-    kept: Option<Arc<()>>,
+    pool_slot: Option<Arc<()>>,
     _descriptor: Permit,
 }
 
@@ -331,7 +332,7 @@ impl Connection for Stream {
             Connected::new()
         };
         // Poisoning keeps hyper from returning the connection to its pool.
-        if self.kept.is_none() {
+        if self.pool_slot.is_none() {
             connected.poison();
         }
         connected

@@ -3,17 +3,18 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 
 use futures_util::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
+use parking_lot::Mutex;
 use wasmtime_wasi_http::WasiBody;
 
 use super::{Service, plain};
-use crate::container::{Assembly, Container};
+use crate::container::{ApplicationParts, Container};
 use crate::http::application::Route;
-use crate::http::exchange::{Asked, Exchanges, Source};
+use crate::http::exchange::{Exchanges, RequestBody, Source};
 use crate::http::membership::Components;
 use crate::http::reuse::Pool;
 
@@ -57,12 +58,12 @@ impl Service {
     /// Routes and handles a client's request.
     pub(super) async fn respond_by_route(
         &self,
-        application: &Assembly,
-        request: Request<Asked>,
+        application: &ApplicationParts,
+        request: Request<RequestBody>,
         from: Option<SocketAddr>,
     ) -> Response<WasiBody> {
         let Some(pod) = self.shared.network.pod(&self.container.id().pod) else {
-            return plain(StatusCode::SERVICE_UNAVAILABLE, "the pod has ended\n");
+            return plain(StatusCode::SERVICE_UNAVAILABLE, "the pod has terminated\n");
         };
         let (mut head, body) = request.into_parts();
         let route = application
@@ -78,13 +79,13 @@ impl Service {
     async fn follow(
         &self,
         route: Route,
-        request: Request<Asked>,
+        request: Request<RequestBody>,
         may_wait: bool,
     ) -> Response<WasiBody> {
         let component = match route {
             Route::Component(index) => self.components.get(index),
-            Route::Answer(answer) => {
-                return answer.map(|body| {
+            Route::Respond(direct_response) => {
+                return direct_response.map(|body| {
                     Full::new(body)
                         .map_err(|never| match never {})
                         .boxed_unsync()
@@ -97,14 +98,14 @@ impl Service {
                 "the router chose no component\n",
             ),
             Some(component) if component.reuses_instances() => {
-                component.respond_among_others(request).await
+                component.respond_pooled(request).await
             }
             Some(component) => match self.instances.try_acquire() {
                 None if !may_wait => plain(
                     StatusCode::SERVICE_UNAVAILABLE,
-                    "the application runs as many instances as it may\n",
+                    "the application has reached its instance limit\n",
                 ),
-                permit => component.respond_alone(request, permit).await,
+                permit => component.respond_unpooled(request, permit).await,
             },
         }
     }

@@ -37,19 +37,19 @@ impl Outcome {
         }
     }
 
-    /// Builds the client's response. `answer` is `None` if the handler exited without responding.
-    pub(super) fn answer(
+    /// Builds the client's response. `result` is `None` if the handler exited without responding.
+    pub(super) fn respond(
         mut self,
-        answer: Option<Result<Response<WasiBody>, impl fmt::Display>>,
+        result: Option<Result<Response<WasiBody>, impl fmt::Display>>,
     ) -> Response<WasiBody> {
-        match answer {
+        match result {
             Some(Ok(response)) => {
                 let length = response.headers().get(http::header::CONTENT_LENGTH);
                 let missing = length
                     .and_then(|length| length.to_str().ok()?.parse().ok())
                     .unwrap_or(0);
                 response.map(|body| {
-                    Watched {
+                    LoggedBody {
                         body,
                         missing,
                         outcome: self,
@@ -58,27 +58,27 @@ impl Outcome {
                 })
             }
             Some(Err(code)) => {
-                self.fail(&format!("the guest answered with an error: {code}"));
+                self.fail(&format!("the guest responded with an error: {code}"));
                 plain(
                     StatusCode::INTERNAL_SERVER_ERROR,
-                    "the guest answered with an error\n",
+                    "the guest responded with an error\n",
                 )
             }
             None => {
-                self.fail("the guest ended without an answer");
+                self.fail("the guest exited without a response");
                 plain(
                     StatusCode::INTERNAL_SERVER_ERROR,
-                    "the guest ended without an answer\n",
+                    "the guest exited without a response\n",
                 )
             }
         }
     }
 
     /// Logs the failure, once. The query string is omitted because it may contain secrets.
-    fn fail(&mut self, why: &str) {
+    fn fail(&mut self, reason: &str) {
         if !std::mem::replace(&mut self.is_accounted_for, true) {
             let line = format!(
-                "{:.PATH_MAX$} {:.PATH_MAX$}: {why}",
+                "{:.PATH_MAX$} {:.PATH_MAX$}: {reason}",
                 self.method.as_str(),
                 self.uri.path()
             );
@@ -93,20 +93,20 @@ impl Outcome {
 impl Drop for Outcome {
     fn drop(&mut self) {
         if !self.is_accounted_for && self.service.fatal.borrow().is_some() {
-            self.fail("the answer broke off: the container exceeded a limit");
+            self.fail("the response was truncated: the container exceeded a limit");
         }
     }
 }
 
 /// A response body that logs if it is cut short.
-struct Watched {
+struct LoggedBody {
     body: WasiBody,
     /// The bytes of `content-length` that have not arrived yet.
     missing: usize,
     outcome: Outcome,
 }
 
-impl Body for Watched {
+impl Body for LoggedBody {
     type Data = Bytes;
     type Error = <WasiBody as Body>::Error;
 
@@ -124,7 +124,7 @@ impl Body for Watched {
             None if self.missing == 0 => self.outcome.is_accounted_for = true,
             Some(Err(_)) | None => self
                 .outcome
-                .fail("the answer broke off: the guest did not finish the body"),
+                .fail("the response was truncated: the guest did not finish the body"),
         }
         Poll::Ready(frame)
     }

@@ -1,7 +1,7 @@
 //! `wasi:keyvalue`. Calls are forwarded to the host, and a bucket handle is just a name.
 
 use bytes::Bytes;
-use coracle_runtime::{KeyValueAnswer, KeyValueCall, KeyValueError};
+use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use wasmtime::StoreContextMut;
 use wasmtime::component::{
     ComponentNamedList, ComponentType, Lift, Linker, LinkerInstance, Lower, Resource, ResourceType,
@@ -51,7 +51,7 @@ impl From<KeyValueError> for Error {
         match error {
             KeyValueError::NoSuchStore => Self::NoSuchStore,
             KeyValueError::AccessDenied => Self::AccessDenied,
-            KeyValueError::Other(why) => Self::Other(why),
+            KeyValueError::Other(reason) => Self::Other(reason),
         }
     }
 }
@@ -67,23 +67,24 @@ pub(super) fn interface() -> Interface {
 
 /// Links a function that makes a single key-value call.
 fn link_call<P, R, F>(
-    (instance, caller): (&mut LinkerInstance<'_, Guest>, Getter<KeyValue>),
+    instance: &mut LinkerInstance<'_, Guest>,
+    caller: Getter<KeyValue>,
     name: &str,
     prepare: fn(P) -> Prepared<F>,
 ) -> wasmtime::Result<()>
 where
     P: ComponentNamedList + Lift + Send + 'static,
     R: Lower + 'static,
-    F: FnOnce(KeyValueAnswer) -> Result<R, KeyValueError> + Send + 'static,
+    F: FnOnce(KeyValueResponse) -> Result<R, KeyValueError> + Send + 'static,
 {
     instance.func_wrap_async(name, move |mut guest: Context<'_>, parameters: P| {
         Box::new(async move {
             let caller = caller(guest.data_mut());
             let (bucket, call, convert) = prepare(parameters);
             let name = &caller.table.get(&bucket)?.name;
-            let answering = call.map(|call| caller.container.key_value(name, call));
-            let answer = async { answering?.await }.await;
-            Ok((answer.and_then(convert).map_err(Error::from),))
+            let pending = call.map(|call| caller.container.key_value(name, call));
+            let response = async { pending?.await }.await;
+            Ok((response.and_then(convert).map_err(Error::from),))
         })
     })
 }
@@ -109,56 +110,56 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<KeyValue>) -> wasmtime::Resul
             Ok((Ok(caller.table.push(Bucket { name })?),))
         })
     })?;
+    link_call(&mut store, caller, "[method]bucket.get", |(bucket, key)| {
+        (
+            bucket,
+            Ok(KeyValueCall::Get(vec![key])),
+            |response: KeyValueResponse| Ok(response.value()?.map(Vec::from)),
+        )
+    })?;
     link_call(
-        (&mut store, caller),
-        "[method]bucket.get",
-        |(bucket, key)| {
-            (
-                bucket,
-                Ok(KeyValueCall::Get(vec![key])),
-                |answer: KeyValueAnswer| Ok(answer.value()?.map(Vec::from)),
-            )
-        },
-    )?;
-    link_call(
-        (&mut store, caller),
+        &mut store,
+        caller,
         "[method]bucket.set",
         |(bucket, key, value): (_, _, Vec<u8>)| {
             (
                 bucket,
                 Ok(KeyValueCall::Set(vec![(key, value.into())])),
-                KeyValueAnswer::done,
+                KeyValueResponse::done,
             )
         },
     )?;
     link_call(
-        (&mut store, caller),
+        &mut store,
+        caller,
         "[method]bucket.delete",
         |(bucket, key)| {
             (
                 bucket,
                 Ok(KeyValueCall::Delete(vec![key])),
-                KeyValueAnswer::done,
+                KeyValueResponse::done,
             )
         },
     )?;
     link_call(
-        (&mut store, caller),
+        &mut store,
+        caller,
         "[method]bucket.exists",
         |(bucket, key)| {
             (
                 bucket,
                 Ok(KeyValueCall::Get(vec![key])),
-                |answer: KeyValueAnswer| Ok(answer.value()?.is_some()),
+                |response: KeyValueResponse| Ok(response.value()?.is_some()),
             )
         },
     )?;
     link_call(
-        (&mut store, caller),
+        &mut store,
+        caller,
         "[method]bucket.list-keys",
         |(bucket, after)| {
-            let convert = |answer: KeyValueAnswer| {
-                answer
+            let convert = |response: KeyValueResponse| {
+                response
                     .page()
                     .map(|(keys, cursor)| KeyResponse { keys, cursor })
             };
@@ -167,7 +168,8 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<KeyValue>) -> wasmtime::Resul
     )?;
 
     link_call(
-        (&mut linker.instance(ATOMICS)?, caller),
+        &mut linker.instance(ATOMICS)?,
+        caller,
         "increment",
         |(bucket, key, delta): (_, _, u64)| {
             // The store's counters are signed, but this interface's are unsigned.
@@ -176,8 +178,8 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<KeyValue>) -> wasmtime::Resul
             (
                 bucket,
                 delta.map(|delta| KeyValueCall::Increment { key, delta }),
-                |answer: KeyValueAnswer| {
-                    let sum = answer.number()?;
+                |response: KeyValueResponse| {
+                    let sum = response.number()?;
                     let negative = |_| {
                         KeyValueError::Other(format!(
                             "the value is now {sum}, and {ATOMICS} has no negative numbers"
@@ -191,19 +193,20 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<KeyValue>) -> wasmtime::Resul
 
     let mut batch = linker.instance(BATCH)?;
     link_call(
-        (&mut batch, caller),
+        &mut batch,
+        caller,
         "get-many",
         |(bucket, keys): (_, Vec<String>)| {
             (
                 bucket,
                 Ok(KeyValueCall::Get(keys.clone())),
-                |answer: KeyValueAnswer| {
+                |response: KeyValueResponse| {
                     let pair = |(key, value): (String, Option<Bytes>)| {
                         value.map(|value| (key, Vec::from(value)))
                     };
                     Ok(keys
                         .into_iter()
-                        .zip(answer.values()?)
+                        .zip(response.values()?)
                         .map(pair)
                         .collect::<Vec<_>>())
                 },
@@ -211,17 +214,22 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<KeyValue>) -> wasmtime::Resul
         },
     )?;
     link_call(
-        (&mut batch, caller),
+        &mut batch,
+        caller,
         "set-many",
         |(bucket, pairs): (_, Vec<(String, Vec<u8>)>)| {
             let pairs = pairs
                 .into_iter()
                 .map(|(key, value)| (key, Bytes::from(value)))
                 .collect();
-            (bucket, Ok(KeyValueCall::Set(pairs)), KeyValueAnswer::done)
+            (bucket, Ok(KeyValueCall::Set(pairs)), KeyValueResponse::done)
         },
     )?;
-    link_call((&mut batch, caller), "delete-many", |(bucket, keys)| {
-        (bucket, Ok(KeyValueCall::Delete(keys)), KeyValueAnswer::done)
+    link_call(&mut batch, caller, "delete-many", |(bucket, keys)| {
+        (
+            bucket,
+            Ok(KeyValueCall::Delete(keys)),
+            KeyValueResponse::done,
+        )
     })
 }

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_one_line_of_bounded_length() {
+    fn a_message_is_one_line_of_limited_length() {
         assert_eq!(
             line(Level::Info, "a\nb", "one\r\ntwo\u{1b}[0m"),
             "INFO a\\nb: one\\r\\ntwo\\u{1b}[0m"

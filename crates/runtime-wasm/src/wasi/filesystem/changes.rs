@@ -155,7 +155,7 @@ pub(super) enum NameChange {
 }
 
 impl NameChange {
-    pub(super) fn carry_out(&self, mounts: &Mounts) -> io::Result<()> {
+    pub(super) fn execute(&self, mounts: &Mounts) -> io::Result<()> {
         let new = |path: &GuestPath| path.locate(mounts, Access::NoFollow);
         let moved = |path: &GuestPath| path.locate(mounts, Access::Move);
         match self {

@@ -102,7 +102,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
     macro_rules! by_path {
         ($call:ident; $($name:ident($($argument:ident: $type:ty),*) { $($resolve:tt)* })*) => {$(
             link!($name($($argument: $type),*), |guest, memory| {
-                if guest.surroundings.mounts.is_plain() {
+                if guest.wasi_env.mounts.is_plain() {
                     return abi::$name(&mut guest.wasi, memory, $($argument),*).await;
                 }
                 let mut $call = Call::new(guest, memory);
@@ -119,10 +119,10 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
     }
     by_path! {
         call;
-        path_readlink(fd: i32, path: i32, len: i32, target: i32, room: i32, out: i32) {
+        path_readlink(fd: i32, path: i32, len: i32, target: i32, capacity: i32, out: i32) {
             let (fd, path, len) = call.resolve(fd, path, len, Access::NoFollow).await?;
-            let room = (room as u32).min(PATH_MAX as u32) as i32;
-            let target = call.buffer(target, room as u32)?;
+            let capacity = (capacity as u32).min(PATH_MAX as u32) as i32;
+            let target = call.buffer(target, capacity as u32)?;
             let out = call.buffer(out, u32::guest_size())?;
         }
         path_filestat_get(fd: i32, flags: i32, path: i32, len: i32, out: i32) {
@@ -157,8 +157,8 @@ async fn change_names(
     change: Result<NameChange, Error>,
 ) -> Result<(), Error> {
     let change = change?;
-    let mounts = Arc::clone(&guest.surroundings.mounts);
-    spawn_blocking(move || change.carry_out(&mounts))
+    let mounts = Arc::clone(&guest.wasi_env.mounts);
+    spawn_blocking(move || change.execute(&mounts))
         .await
         .map_err(|error| error_of(guest, &error))
 }
@@ -251,7 +251,7 @@ async fn create_and_open(
         ..arguments
     };
     for _ in 0..OPEN_ATTEMPTS_MAX {
-        let mounts = Arc::clone(&guest.surroundings.mounts);
+        let mounts = Arc::clone(&guest.wasi_env.mounts);
         let own = path.clone();
         let created = spawn_blocking(move || request.open(&own, &mounts).map(drop)).await;
         created.map_err(|error| error_of(guest, &error))?;
@@ -280,7 +280,7 @@ async fn open_existing(
         inherited,
         mode,
     } = arguments;
-    if guest.surroundings.mounts.is_plain() {
+    if guest.wasi_env.mounts.is_plain() {
         let opened = guest
             .wasi
             .path_open(memory, fd.into(), flags, name, how, rights, inherited, mode)
@@ -324,7 +324,7 @@ struct Call<'a, 'memory> {
     meter: Option<Meter>,
     own: OwnMemory,
     /// The temporary descriptors. The weak reference keeps [`just_opened`] from finding one again.
-    folders: Vec<(Fd, Weak<std::fs::File>)>,
+    directories: Vec<(Fd, Weak<std::fs::File>)>,
     /// The guest's buffers, and the addresses of their copies.
     buffers: Vec<(GuestPtr<[u8]>, u32)>,
 }
@@ -363,7 +363,7 @@ impl<'a, 'memory> Call<'a, 'memory> {
             memory,
             meter: None,
             own,
-            folders: Vec::new(),
+            directories: Vec::new(),
             buffers: Vec::new(),
         }
     }
@@ -388,7 +388,7 @@ impl<'a, 'memory> Call<'a, 'memory> {
         path: GuestPath,
         access: Access,
     ) -> Result<(i32, i32, i32), Error> {
-        let mounts = Arc::clone(&self.guest.surroundings.mounts);
+        let mounts = Arc::clone(&self.guest.wasi_env.mounts);
         let found =
             spawn_blocking(move || for_wasmtime(path.locate(&mounts, access)?, false)).await;
         let found = found.map_err(|error| error_of(self.guest, &error))?;
@@ -413,7 +413,7 @@ impl<'a, 'memory> Call<'a, 'memory> {
             .await?;
         let entry = just_opened(wasi.ctx().table).ok_or(Errno::Badf)?;
         *entry = found.dir;
-        self.folders.push((fd, Arc::downgrade(file_of(entry))));
+        self.directories.push((fd, Arc::downgrade(file_of(entry))));
         Ok((
             fd.into(),
             self.own.put(found.name.as_bytes())? as i32,
@@ -433,7 +433,7 @@ impl<'a, 'memory> Call<'a, 'memory> {
     /// Closes the temporary descriptors, and copies the buffers back. An error is a trap.
     async fn finish(mut self) -> wasmtime::Result<()> {
         let mut own = self.own.memory();
-        for (fd, _) in self.folders {
+        for (fd, _) in self.directories {
             errno(self.guest.wasi.fd_close(&mut own, fd).await)?;
         }
         for (buffer, copy) in self.buffers {

@@ -13,9 +13,9 @@ fn lacks(text: &str) -> Vec<String> {
 }
 
 #[track_caller]
-fn why(interface: &str) -> String {
+fn reason(interface: &str) -> String {
     assert_eq!(lacks(&importing(interface)), [interface]);
-    why_not(interface, &offered())
+    unavailable_reason(interface, &offered())
 }
 
 /// A component that imports a function of this interface.
@@ -24,14 +24,14 @@ fn importing(interface: &str) -> String {
 }
 
 #[test]
-fn every_interface_on_offer_may_be_imported() {
+fn every_offered_interface_can_be_imported() {
     for name in core() {
         assert!(lacks(&importing(&name)).is_empty(), "{name}");
     }
 }
 
 #[test]
-fn compatible_versions_are_one_and_prereleases_are_themselves() {
+fn compatible_versions_match_and_prereleases_match_only_themselves() {
     for (wanted, offered, matches_it) in [
         ("0.2.0", "0.2.12", true),
         ("0.2.99", "0.2.12", true),
@@ -52,36 +52,36 @@ fn compatible_versions_are_one_and_prereleases_are_themselves() {
 }
 
 #[test]
-fn the_nearest_version_on_offer_is_named() {
+fn the_nearest_offered_version_is_named() {
     assert_eq!(
-        why("wasi:http/types@0.2.0-rc-2023-11-10"),
+        reason("wasi:http/types@0.2.0-rc-2023-11-10"),
         "this node offers wasi:http/types@0.2.12"
     );
     assert_eq!(
-        why("wasi:keyvalue/store@0.2.0-draft2"),
+        reason("wasi:keyvalue/store@0.2.0-draft2"),
         "this node offers wasi:keyvalue/store@0.2.0-draft"
     );
     assert_eq!(
-        why("wasi:clocks/timezone@0.2.0"),
+        reason("wasi:clocks/timezone@0.2.0"),
         "this node offers wasi:clocks@0.2.12 without an interface \"timezone\""
     );
     assert_eq!(
-        why("wasi:nn/tensor@0.2.0-rc-2024-10-28"),
+        reason("wasi:nn/tensor@0.2.0-rc-2024-10-28"),
         "this node offers nothing of wasi:nn"
     );
 }
 
 #[test]
-fn what_belongs_to_another_platform_is_told_so() {
-    assert!(why("fermyon:spin/sqlite@2.0.0").starts_with("it is an interface of Spin"));
-    assert!(why("wasmcloud:messaging/consumer@0.2.0").contains("need a wasmCloud host"));
+fn an_import_of_another_platform_is_explained() {
+    assert!(reason("fermyon:spin/sqlite@2.0.0").starts_with("it is an interface of Spin"));
+    assert!(reason("wasmcloud:messaging/consumer@0.2.0").contains("need a wasmCloud host"));
     let wat = r#"(module (import "env" "teleport" (func)) (import "wasi_snapshot_preview1" "proc_exit" (func (param i32))))"#;
     assert_eq!(lacks(wat), ["env::teleport"]);
-    assert!(why_not_module("env").starts_with("module \"env\" is "));
+    assert!(unavailable_module_reason("env").starts_with("module \"env\" is "));
 }
 
 #[test]
-fn interfaces_of_types_alone_and_what_is_inside_need_nobody() {
+fn type_only_interfaces_and_nested_imports_need_no_implementation() {
     for text in [
         r#"(component (import "my:own/types@1.0.0" (instance (type (record (field "a" u8))) (export "r" (type (eq 0))))))"#,
         r#"(component (core module (import "env" "f" (func))))"#,
@@ -98,7 +98,7 @@ fn interfaces_of_types_alone_and_what_is_inside_need_nobody() {
 }
 
 #[test]
-fn only_what_is_asynchronous_is_at_several_calls_at_once() {
+fn only_async_components_handle_concurrent_calls() {
     let asked = |text: &str| calls(&wat::parse_str(text).unwrap());
     assert_eq!(asked("(module)"), Calls::Single);
     assert_eq!(asked(&importing("wasi:cli/stdin@0.2.12")), Calls::Single);

@@ -11,7 +11,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf, ReadHalf, WriteHalf};
 use tokio::task::JoinHandle;
 
-use super::{BUFFER, Fault};
+use super::{BUFFER, SocketFailure};
 use crate::cpu::placement::Spawner;
 use crate::memory::Held;
 
@@ -83,14 +83,14 @@ impl Reader {
         let Some(half) = &mut self.half else {
             return Poll::Ready(());
         };
-        let mut room = BytesMut::zeroed(BUFFER);
-        let mut buffer = ReadBuf::new(&mut room);
+        let mut chunk = BytesMut::zeroed(BUFFER);
+        let mut buffer = ReadBuf::new(&mut chunk);
         let read = ready!(Pin::new(half).poll_read(cx, &mut buffer));
         let count = buffer.filled().len();
         match read {
             Ok(()) if count > 0 => {
-                room.truncate(count);
-                self.ahead = room.freeze();
+                chunk.truncate(count);
+                self.ahead = chunk.freeze();
             }
             Ok(()) => self.half = None,
             Err(_) => {
@@ -106,10 +106,10 @@ impl Reader {
         &mut self,
         cx: &mut Context<'_>,
         max: usize,
-    ) -> Poll<Result<Bytes, Fault>> {
+    ) -> Poll<Result<Bytes, SocketFailure>> {
         ready!(self.poll_fill(cx));
         if self.ahead.is_empty() && self.broken {
-            return Poll::Ready(Err(Fault::Broken));
+            return Poll::Ready(Err(SocketFailure::Broken));
         }
         Poll::Ready(Ok(self.ahead.split_to(max.min(self.ahead.len()))))
     }
@@ -124,7 +124,7 @@ impl Reader {
 
 impl Writer {
     /// Ready when a write is possible, or will never be again.
-    pub(crate) fn poll_idle(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Fault>> {
+    pub(crate) fn poll_idle(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), SocketFailure>> {
         if let Writing::Busy(task) = &mut self.state {
             self.state = match ready!(Pin::new(task).poll(cx)) {
                 Ok(Ok(half)) => Writing::Idle(half),
@@ -133,14 +133,14 @@ impl Writer {
         }
         Poll::Ready(match self.state {
             Writing::Idle(_) => Ok(()),
-            Writing::Closed => Err(Fault::InvalidState),
-            Writing::Busy(_) | Writing::Broken => Err(Fault::BrokenPipe),
+            Writing::Closed => Err(SocketFailure::InvalidState),
+            Writing::Busy(_) | Writing::Broken => Err(SocketFailure::BrokenPipe),
         })
     }
 
     /// Returns how many bytes may be written now. 0 means that the previous write is still in
     /// progress.
-    pub(crate) fn room(&mut self) -> Result<usize, Fault> {
+    pub(crate) fn write_capacity(&mut self) -> Result<usize, SocketFailure> {
         match self.poll_idle(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Pending => Ok(0),
             Poll::Ready(Ok(())) => Ok(BUFFER),
@@ -149,14 +149,14 @@ impl Writer {
     }
 
     /// Writes all bytes: as many as possible now, and the rest in a task.
-    pub(crate) fn write(&mut self, mut bytes: Bytes) -> Result<(), Fault> {
+    pub(crate) fn write(&mut self, mut bytes: Bytes) -> Result<(), SocketFailure> {
         let mut half = match std::mem::replace(&mut self.state, Writing::Closed) {
             Writing::Idle(half) => half,
             other => {
                 let fault = if matches!(other, Writing::Broken) {
-                    Fault::BrokenPipe
+                    SocketFailure::BrokenPipe
                 } else {
-                    Fault::InvalidState
+                    SocketFailure::InvalidState
                 };
                 self.state = other;
                 return Err(fault);
@@ -169,7 +169,7 @@ impl Writer {
                 Poll::Ready(Err(error)) if is_first_loss(&mut self.has_lost_bytes, &error) => break,
                 Poll::Ready(_) => {
                     self.state = Writing::Broken;
-                    return Err(Fault::BrokenPipe);
+                    return Err(SocketFailure::BrokenPipe);
                 }
                 Poll::Pending => {
                     let held = Arc::clone(&self.held);
@@ -193,10 +193,10 @@ impl Writer {
         &mut self,
         cx: &mut Context<'_>,
         bytes: &[u8],
-    ) -> Poll<Result<usize, Fault>> {
+    ) -> Poll<Result<usize, SocketFailure>> {
         ready!(self.poll_idle(cx))?;
         let Writing::Idle(half) = &mut self.state else {
-            return Poll::Ready(Err(Fault::BrokenPipe));
+            return Poll::Ready(Err(SocketFailure::BrokenPipe));
         };
         match ready!(Pin::new(&mut *half).poll_write(cx, bytes)) {
             Ok(count) if count > 0 => {
@@ -208,7 +208,7 @@ impl Writer {
             }
             _ => {
                 self.state = Writing::Broken;
-                Poll::Ready(Err(Fault::BrokenPipe))
+                Poll::Ready(Err(SocketFailure::BrokenPipe))
             }
         }
     }

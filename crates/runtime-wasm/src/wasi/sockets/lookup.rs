@@ -15,7 +15,7 @@ const NAME_MAX: usize = 253;
 
 /// Why a lookup failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LookupFault {
+pub(crate) enum LookupFailure {
     InvalidName,
     /// The pod has reached its limit of sockets or file descriptors.
     TooMany,
@@ -34,37 +34,41 @@ pub(crate) struct Lookup {
 
 #[derive(Debug)]
 enum State {
-    Asking(JoinHandle<Result<Vec<IpAddr>, LookupFault>>),
-    Found(Result<std::vec::IntoIter<IpAddr>, LookupFault>),
+    Asking(JoinHandle<Result<Vec<IpAddr>, LookupFailure>>),
+    Found(Result<std::vec::IntoIter<IpAddr>, LookupFailure>),
 }
 
 impl Lookup {
     /// Starts looking up a name. An IP address resolves to itself.
-    pub(crate) fn new(net: &GuestNetwork, name: &str) -> Result<Self, LookupFault> {
+    pub(crate) fn new(net: &GuestNetwork, name: &str) -> Result<Self, LookupFailure> {
         let name = name.trim();
         if name.is_empty()
             || name.trim_end_matches('.').len() > NAME_MAX
             || name.contains(['/', '\0', ' '])
         {
-            return Err(LookupFault::InvalidName);
+            return Err(LookupFailure::InvalidName);
         }
-        let permit = net.pod.socket().ok_or(LookupFault::TooMany)?;
+        let permit = net.pod.socket().ok_or(LookupFailure::TooMany)?;
         let state = if let Ok(address) = name.trim_matches(['[', ']']).parse::<IpAddr>() {
             State::Found(Ok(vec![address.to_canonical()].into_iter()))
         } else if !net.platform.hosts.allows_lookup(name) {
-            return Err(LookupFault::Denied);
+            return Err(LookupFailure::Denied);
         } else {
             // Reserve a descriptor, because the node may query its resolver over a socket.
-            let descriptor = net.pod.files.acquire().map_err(|_| LookupFault::TooMany)?;
+            let descriptor = net
+                .pod
+                .files
+                .acquire()
+                .map_err(|_| LookupFailure::TooMany)?;
             let resolving = net.host.resolve(&net.uid, name);
             let platform = Arc::clone(&net.platform);
             let name = name.to_owned();
             State::Asking(net.io.spawn(async move {
                 let _descriptor = descriptor;
-                let addresses = resolving.await.map_err(|_| LookupFault::Unresolvable)?;
+                let addresses = resolving.await.map_err(|_| LookupFailure::Unresolvable)?;
                 // Record the result, so that the filter later allows sockets to these addresses by
                 // name.
-                platform.hosts.note_lookup(&name, &addresses);
+                platform.hosts.record_lookup(&name, &addresses);
                 Ok(addresses)
             }))
         };
@@ -77,9 +81,9 @@ impl Lookup {
     /// Ready when the lookup has finished.
     pub(crate) fn poll_found(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let State::Asking(task) = &mut self.state {
-            let answered =
-                ready!(Pin::new(task).poll(cx)).unwrap_or(Err(LookupFault::Unresolvable));
-            self.state = State::Found(answered.map(Vec::into_iter));
+            let resolved =
+                ready!(Pin::new(task).poll(cx)).unwrap_or(Err(LookupFailure::Unresolvable));
+            self.state = State::Found(resolved.map(Vec::into_iter));
         }
         Poll::Ready(())
     }
@@ -88,7 +92,7 @@ impl Lookup {
     pub(crate) fn poll_next(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<Option<IpAddr>, LookupFault>> {
+    ) -> Poll<Result<Option<IpAddr>, LookupFailure>> {
         ready!(self.poll_found(cx));
         Poll::Ready(match &mut self.state {
             State::Found(Ok(addresses)) => Ok(addresses.next()),

@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use coracle_runtime::{ByteStream, Destination, OpenError};
+use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
@@ -15,10 +16,12 @@ use tokio::time::timeout;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
 use super::connection::{Reader, Stream, Writer, split};
-use super::{ACCEPTED_BYTES, BUFFER, CONNECTION_BYTES, Family, Fault, GuestNetwork, is_remote};
+use super::{
+    ACCEPTED_BYTES, BUFFER, CONNECTION_BYTES, Family, GuestNetwork, SocketFailure, is_remote,
+};
 use crate::http::application::SocketUse;
 use crate::memory::{Held, MemoryAccount};
-use crate::network::pipe::Inside;
+use crate::network::pipe::TokioStream;
 use crate::network::{Claim, Holder, Side, sides};
 
 /// The maximum number of connections waiting to be accepted. It is also the default backlog, and
@@ -26,30 +29,30 @@ use crate::network::{Claim, Holder, Side, sides};
 const BACKLOG_MAX: usize = 128;
 /// How long a connection waits for room in the backlog. A guest that is merely slow makes room
 /// sooner than this. If the guest hangs, the refused client tries the next endpoint.
-const PLACE_WAIT: Duration = Duration::from_secs(1);
+const BACKLOG_WAIT: Duration = Duration::from_secs(1);
 
 /// The entry point for connections to a bound socket.
 #[derive(Debug)]
-pub(crate) struct Arrivals {
+pub(crate) struct AcceptQueue {
     /// Set while the socket accepts connections.
-    queue: Mutex<Option<mpsc::Sender<Arrived>>>,
+    queue: Mutex<Option<mpsc::Sender<PendingConnection>>>,
     memory: Arc<MemoryAccount>,
 }
 
 /// A connection that is waiting to be accepted.
 #[derive(Debug)]
-struct Arrived {
+struct PendingConnection {
     stream: DuplexStream,
     at: SocketAddr,
     from: SocketAddr,
     held: Held,
 }
 
-impl Arrivals {
+impl AcceptQueue {
     /// Starts queuing connections.
     fn open(&self, backlog: usize) -> Backlog {
         let (sender, queue) = mpsc::channel(backlog);
-        *self.queue.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        *self.queue.lock() = Some(sender);
         Arc::new(Mutex::new(queue))
     }
 
@@ -60,16 +63,12 @@ impl Arrivals {
         at: SocketAddr,
         from: SocketAddr,
     ) -> impl Future<Output = Option<ByteStream>> + Send + use<> {
-        let queue = self
-            .queue
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let queue = self.queue.lock().clone();
         let memory = Arc::clone(&self.memory);
         async move {
             let place = match queue?.try_reserve_owned() {
                 Ok(place) => place,
-                Err(TrySendError::Full(queue)) => timeout(PLACE_WAIT, queue.reserve_owned())
+                Err(TrySendError::Full(queue)) => timeout(BACKLOG_WAIT, queue.reserve_owned())
                     .await
                     .ok()?
                     .ok()?,
@@ -79,7 +78,7 @@ impl Arrivals {
             // nothing.
             let held = memory.hold(ACCEPTED_BYTES).ok()?;
             let (theirs, stream) = tokio::io::duplex(BUFFER);
-            place.send(Arrived {
+            place.send(PendingConnection {
                 stream,
                 at,
                 from,
@@ -91,7 +90,7 @@ impl Arrivals {
 }
 
 /// The connections that are waiting to be accepted.
-type Backlog = Arc<Mutex<mpsc::Receiver<Arrived>>>;
+type Backlog = Arc<Mutex<mpsc::Receiver<PendingConnection>>>;
 
 /// The accept queue of a listening socket.
 #[derive(Debug)]
@@ -100,18 +99,14 @@ pub(crate) struct Accepting {
     family: Family,
     queue: Backlog,
     /// The connection that a readiness check has taken from the queue.
-    ahead: Option<Arrived>,
+    ahead: Option<PendingConnection>,
 }
 
 impl Accepting {
     /// Ready when there is a connection to accept.
     pub(crate) fn poll_arrived(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.ahead.is_none() {
-            let next = self
-                .queue
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .poll_recv(cx);
+            let next = self.queue.lock().poll_recv(cx);
             match ready!(next) {
                 Some(arrived) => self.ahead = Some(arrived),
                 // The socket is gone, so no caller will poll again.
@@ -122,12 +117,15 @@ impl Accepting {
     }
 
     /// Accepts the next connection. If the pod is at its socket limit, the connection stays queued.
-    pub(crate) fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<Result<TcpSocket, Fault>> {
+    pub(crate) fn poll_accept(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<TcpSocket, SocketFailure>> {
         ready!(self.poll_arrived(cx));
         let Some(permit) = self.net.pod.socket() else {
-            return Poll::Ready(Err(Fault::TooMany));
+            return Poll::Ready(Err(SocketFailure::TooMany));
         };
-        let Some(Arrived {
+        let Some(PendingConnection {
             stream,
             at,
             from,
@@ -215,12 +213,12 @@ enum State {
     Connecting(Connecting),
     Connected(Connected),
     /// The connection attempt failed.
-    Failed(Fault),
+    Failed(SocketFailure),
 }
 
 struct Bound {
     at: SocketAddr,
-    arrivals: Arc<Arrivals>,
+    accept_queue: Arc<AcceptQueue>,
     /// Connections that arrived before `listen`. In a shared sandbox, the kernel starts accepting
     /// clients at `bind`.
     early: Option<Backlog>,
@@ -251,8 +249,8 @@ struct Connected {
 }
 
 impl TcpSocket {
-    pub(crate) fn new(net: &GuestNetwork, family: Family) -> Result<Self, Fault> {
-        let permit = net.pod.socket().ok_or(Fault::TooMany)?;
+    pub(crate) fn new(net: &GuestNetwork, family: Family) -> Result<Self, SocketFailure> {
+        let permit = net.pod.socket().ok_or(SocketFailure::TooMany)?;
         Ok(Self::with(net.clone(), family, permit, State::New))
     }
 
@@ -268,29 +266,33 @@ impl TcpSocket {
     }
 
     /// Binds to a port; 0 picks a free one.
-    pub(crate) fn bind(&mut self, at: SocketAddr) -> Result<(), Fault> {
+    pub(crate) fn bind(&mut self, at: SocketAddr) -> Result<(), SocketFailure> {
         if !matches!(self.state, State::New) {
-            return Err(Fault::InvalidState);
+            return Err(SocketFailure::InvalidState);
         }
         if !self.family.admits(at.ip()) {
-            return Err(Fault::InvalidArgument);
+            return Err(SocketFailure::InvalidArgument);
         }
-        let sides = sides(&self.net.pod, at.ip()).ok_or(Fault::NotBindable)?;
-        let arrivals = Arc::new(Arrivals {
+        let sides = sides(&self.net.pod, at.ip()).ok_or(SocketFailure::NotBindable)?;
+        let accept_queue = Arc::new(AcceptQueue {
             queue: Mutex::default(),
             memory: Arc::clone(&self.net.memory),
         });
-        let early = self.net.pod.is_shared.then(|| arrivals.open(self.backlog));
-        let holder = Holder::Stream(Arc::clone(&arrivals));
+        let early = self
+            .net
+            .pod
+            .is_shared
+            .then(|| accept_queue.open(self.backlog));
+        let holder = Holder::Stream(Arc::clone(&accept_queue));
         let claim = self
             .net
             .network
             .claim(&*self.net.host, &self.net.uid, at.port(), sides, &holder)
-            .ok_or(Fault::InUse)?;
+            .ok_or(SocketFailure::InUse)?;
         let at = SocketAddr::new(at.ip(), claim.port);
         self.state = State::Bound(Bound {
             at,
-            arrivals,
+            accept_queue,
             early,
             claim,
         });
@@ -298,7 +300,7 @@ impl TcpSocket {
     }
 
     /// Binds to a free port, for a socket that listens without having been bound.
-    pub(crate) fn bind_anywhere(&mut self) -> Result<(), Fault> {
+    pub(crate) fn bind_ephemeral(&mut self) -> Result<(), SocketFailure> {
         let any: std::net::IpAddr = match self.family {
             Family::V4 => std::net::Ipv4Addr::UNSPECIFIED.into(),
             Family::V6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
@@ -315,31 +317,31 @@ impl TcpSocket {
     }
 
     /// Sets how many connections may wait. As on any system, this is only a hint.
-    pub(crate) fn set_backlog(&mut self, wanted: u64) -> Result<(), Fault> {
-        if wanted == 0 {
-            return Err(Fault::InvalidArgument);
+    pub(crate) fn set_backlog(&mut self, requested: u64) -> Result<(), SocketFailure> {
+        if requested == 0 {
+            return Err(SocketFailure::InvalidArgument);
         }
         match self.state {
             State::New | State::Bound(_) => {
-                self.backlog = usize::try_from(wanted)
+                self.backlog = usize::try_from(requested)
                     .unwrap_or(BACKLOG_MAX)
                     .min(BACKLOG_MAX);
                 Ok(())
             }
             // A listening socket keeps its backlog.
             State::Listening { .. } => Ok(()),
-            _ => Err(Fault::InvalidState),
+            _ => Err(SocketFailure::InvalidState),
         }
     }
 
     /// Starts accepting connections.
-    pub(crate) fn listen(&mut self) -> Result<Accepting, Fault> {
+    pub(crate) fn listen(&mut self) -> Result<Accepting, SocketFailure> {
         match std::mem::replace(&mut self.state, State::New) {
             State::Bound(mut bound) => {
                 let queue = bound
                     .early
                     .take()
-                    .unwrap_or_else(|| bound.arrivals.open(self.backlog));
+                    .unwrap_or_else(|| bound.accept_queue.open(self.backlog));
                 // A listener on loopback is unreachable for clients, so it does not make the
                 // container ready.
                 if !bound.at.ip().is_loopback() {
@@ -358,18 +360,18 @@ impl TcpSocket {
             }
             other => {
                 self.state = other;
-                Err(Fault::InvalidState)
+                Err(SocketFailure::InvalidState)
             }
         }
     }
 
     /// Starts connecting.
-    pub(crate) fn start_connect(&mut self, to: SocketAddr) -> Result<(), Fault> {
+    pub(crate) fn start_connect(&mut self, to: SocketAddr) -> Result<(), SocketFailure> {
         if !matches!(self.state, State::New | State::Bound(_)) {
-            return Err(Fault::InvalidState);
+            return Err(SocketFailure::InvalidState);
         }
         if !is_remote(to) || !self.family.admits(to.ip()) {
-            return Err(Fault::InvalidArgument);
+            return Err(SocketFailure::InvalidArgument);
         }
         let hosts = &self.net.platform.hosts;
         // The router is always consulted, but the pod's allowed hosts apply only to addresses
@@ -377,7 +379,7 @@ impl TcpSocket {
         if !hosts.router_allows(to, |host, port| SocketUse::Tcp(host, port))
             || (self.net.pod.side(to.ip()).is_none() && !hosts.allows_socket(to))
         {
-            return Err(Fault::Denied);
+            return Err(SocketFailure::Denied);
         }
         // Charge the buffers before opening anything. Exceeding the memory limit here terminates
         // the guest.
@@ -432,12 +434,15 @@ impl TcpSocket {
     }
 
     /// Ready once the connection attempt has succeeded or failed.
-    pub(crate) fn poll_connected(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Fault>> {
+    pub(crate) fn poll_connected(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), SocketFailure>> {
         let connecting = match &mut self.state {
             State::Connecting(connecting) => connecting,
             State::Connected(_) => return Poll::Ready(Ok(())),
             State::Failed(fault) => return Poll::Ready(Err(*fault)),
-            _ => return Poll::Ready(Err(Fault::InvalidState)),
+            _ => return Poll::Ready(Err(SocketFailure::InvalidState)),
         };
         let dialed = ready!(Pin::new(&mut connecting.dialing).poll(cx));
         let at = connecting.at;
@@ -446,7 +451,7 @@ impl TcpSocket {
         let held = connecting.held.take();
         let (state, result) = match (dialed, held) {
             (Ok(Ok(stream)), Some(held)) => {
-                let stream: Box<dyn Stream> = Box::new(Inside(stream));
+                let stream: Box<dyn Stream> = Box::new(TokioStream(stream));
                 let (reader, writer) = split(stream, held, &self.net.io);
                 let reader = Some(reader);
                 let writer = Some(writer);
@@ -462,46 +467,53 @@ impl TcpSocket {
                 )
             }
             (Ok(Err(error)), _) => {
-                let fault = Fault::from(&error);
+                let fault = SocketFailure::from(&error);
                 tracing::debug!(pod = %self.net.uid, %peer, %error, "a guest's connection failed");
                 (State::Failed(fault), Err(fault))
             }
-            _ => (State::Failed(Fault::Broken), Err(Fault::Broken)),
+            _ => (
+                State::Failed(SocketFailure::Broken),
+                Err(SocketFailure::Broken),
+            ),
         };
         self.state = state;
         Poll::Ready(result)
     }
 
     /// Takes the read half. This succeeds only once.
-    pub(crate) fn take_reader(&mut self) -> Result<Reader, Fault> {
+    pub(crate) fn take_reader(&mut self) -> Result<Reader, SocketFailure> {
         match &mut self.state {
-            State::Connected(connected) => connected.reader.take().ok_or(Fault::InvalidState),
-            _ => Err(Fault::InvalidState),
+            State::Connected(connected) => {
+                connected.reader.take().ok_or(SocketFailure::InvalidState)
+            }
+            _ => Err(SocketFailure::InvalidState),
         }
     }
 
     /// Takes the write half. This succeeds only once.
-    pub(crate) fn take_writer(&mut self) -> Result<Writer, Fault> {
+    pub(crate) fn take_writer(&mut self) -> Result<Writer, SocketFailure> {
         match &mut self.state {
-            State::Connected(connected) => connected.writer.take().ok_or(Fault::InvalidState),
-            _ => Err(Fault::InvalidState),
+            State::Connected(connected) => {
+                connected.writer.take().ok_or(SocketFailure::InvalidState)
+            }
+            _ => Err(SocketFailure::InvalidState),
         }
     }
 
-    pub(crate) fn local_address(&self) -> Result<SocketAddr, Fault> {
+    pub(crate) fn local_address(&self) -> Result<SocketAddr, SocketFailure> {
         let at = match &self.state {
             State::Bound(bound) | State::Listening { bound, .. } => bound.at,
             State::Connecting(connecting) => connecting.at,
             State::Connected(connected) => connected.at,
-            State::New | State::Failed(_) => return Err(Fault::InvalidState),
+            State::New | State::Failed(_) => return Err(SocketFailure::InvalidState),
         };
         Ok(self.family.show(at))
     }
 
-    pub(crate) fn remote_address(&self) -> Result<SocketAddr, Fault> {
+    pub(crate) fn remote_address(&self) -> Result<SocketAddr, SocketFailure> {
         match &self.state {
             State::Connected(connected) => Ok(self.family.show(connected.peer)),
-            _ => Err(Fault::InvalidState),
+            _ => Err(SocketFailure::InvalidState),
         }
     }
 }
@@ -514,18 +526,18 @@ mod tests {
     use crate::memory::NodeMemory;
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_waits_a_while_for_a_place_where_as_many_wait_as_may() {
+    async fn a_connection_waits_briefly_if_the_backlog_is_full() {
         let memory = Arc::new(MemoryAccount::new(
             None,
             Arc::new(NodeMemory::new(u64::MAX)),
         ));
         let (sender, mut queue) = mpsc::channel(1);
-        let arrivals = Arrivals {
+        let accept_queue = AcceptQueue {
             queue: Mutex::new(Some(sender)),
             memory,
         };
         let here = SocketAddr::from(([127, 0, 0, 1], 1));
-        let connect = || Box::pin(arrivals.connect(here, here));
+        let connect = || Box::pin(accept_queue.connect(here, here));
         assert!(connect().await.is_some());
         let mut second = connect();
         assert!((&mut second).now_or_never().is_none());

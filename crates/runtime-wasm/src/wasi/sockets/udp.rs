@@ -3,17 +3,18 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_runtime::ByteStream;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio_util::compat::{FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
 
-use super::{Family, Fault, GuestNetwork, is_remote};
+use super::{Family, GuestNetwork, SocketFailure, is_remote};
 use crate::http::application::SocketUse;
 use crate::memory::Held;
 use crate::network::{Claim, Holder, Side, sides};
@@ -66,10 +67,6 @@ impl Mailbox {
         (Arc::new_cyclic(new), waiting)
     }
 
-    fn flows(&self) -> MutexGuard<'_, Flows> {
-        self.flows.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn datagram(&self, bytes: Bytes, peer: SocketAddr) -> Option<Datagram> {
         let held = self
             .net
@@ -97,7 +94,7 @@ impl Mailbox {
         let (number, outgoing) = self.begin(from)?;
         let mailbox = self.itself.upgrade()?;
         self.net.io.spawn(async move {
-            mailbox.carry(from, ours, outgoing).await;
+            mailbox.relay(from, ours, outgoing).await;
             mailbox.end(from, number);
             drop(held);
         });
@@ -105,7 +102,7 @@ impl Mailbox {
     }
 
     fn begin(&self, peer: SocketAddr) -> Option<(u64, mpsc::Receiver<Datagram>)> {
-        let mut flows = self.flows();
+        let mut flows = self.flows.lock();
         if flows.closed || (flows.by_peer.len() >= FLOWS_MAX && !flows.by_peer.contains_key(&peer))
         {
             return None;
@@ -118,7 +115,7 @@ impl Mailbox {
     }
 
     fn end(&self, peer: SocketAddr, number: u64) {
-        let mut flows = self.flows();
+        let mut flows = self.flows.lock();
         // A newer flow to the same peer may have replaced this one, and must not be removed.
         if flows
             .by_peer
@@ -135,7 +132,8 @@ impl Mailbox {
             return;
         };
         let flow = self
-            .flows()
+            .flows
+            .lock()
             .by_peer
             .get(&to)
             .map(|(_, sender)| sender.clone());
@@ -161,7 +159,7 @@ impl Mailbox {
             return;
         };
         // Queue the datagram now, so that it is sent once the dial completes.
-        if let Some((_, sender)) = self.flows().by_peer.get(&to) {
+        if let Some((_, sender)) = self.flows.lock().by_peer.get(&to) {
             let _ = sender.try_send(datagram);
         }
         let dialing = self
@@ -171,8 +169,8 @@ impl Mailbox {
             .dial(|| self.net.host.datagrams(&self.net.uid, port, to));
         self.net.io.spawn(async move {
             match dialing.await {
-                Ok(stream) => mailbox.carry(to, stream.compat(), outgoing).await,
-                Err(error) => tracing::debug!(pod = %mailbox.net.uid, %to, %error, "a guest's datagrams are lost"),
+                Ok(stream) => mailbox.relay(to, stream.compat(), outgoing).await,
+                Err(error) => tracing::debug!(pod = %mailbox.net.uid, %to, %error, "dropping a guest's datagrams"),
             }
             mailbox.end(to, number);
             drop(held);
@@ -180,7 +178,7 @@ impl Mailbox {
     }
 
     /// Relays datagrams in both directions, until either end closes or the flow is idle.
-    async fn carry(
+    async fn relay(
         &self,
         peer: SocketAddr,
         stream: impl AsyncRead + AsyncWrite,
@@ -217,7 +215,7 @@ impl Mailbox {
 
     /// Closes all flows, because the socket is gone.
     fn close(&self) {
-        let mut flows = self.flows();
+        let mut flows = self.flows.lock();
         flows.closed = true;
         flows.by_peer.clear();
     }
@@ -316,7 +314,7 @@ impl Drop for Claimed {
 
 impl Port {
     /// Sends a datagram without any guarantee of delivery.
-    pub(crate) fn send(&self, bytes: Bytes, to: SocketAddr) -> Result<(), Fault> {
+    pub(crate) fn send(&self, bytes: Bytes, to: SocketAddr) -> Result<(), SocketFailure> {
         let Claimed {
             claim,
             mailbox,
@@ -325,10 +323,10 @@ impl Port {
         // Mapped addresses are allowed here: a socket bound to `[::]` sees its IPv4 clients that
         // way, and must be able to reply to them.
         if !is_remote(to) || !family.has(to.ip()) {
-            return Err(Fault::InvalidArgument);
+            return Err(SocketFailure::InvalidArgument);
         }
         if bytes.len() > DATAGRAM_MAX {
-            return Err(Fault::TooLarge);
+            return Err(SocketFailure::TooLarge);
         }
         let to = SocketAddr::new(to.ip().to_canonical(), to.port());
         let net = &mailbox.net;
@@ -337,7 +335,7 @@ impl Port {
             .hosts
             .router_allows(to, |host, port| SocketUse::Udp(host, port))
         {
-            return Err(Fault::Denied);
+            return Err(SocketFailure::Denied);
         }
         let side = net.pod.side(to.ip());
         let other =
@@ -358,8 +356,8 @@ impl Port {
 }
 
 impl UdpSocket {
-    pub(crate) fn new(net: &GuestNetwork, family: Family) -> Result<Self, Fault> {
-        let permit = net.pod.socket().ok_or(Fault::TooMany)?;
+    pub(crate) fn new(net: &GuestNetwork, family: Family) -> Result<Self, SocketFailure> {
+        let permit = net.pod.socket().ok_or(SocketFailure::TooMany)?;
         let buffer = (WAITING_MAX * 1_024) as u64;
         Ok(Self {
             net: net.clone(),
@@ -374,21 +372,21 @@ impl UdpSocket {
     }
 
     /// Binds to a port; 0 picks a free one.
-    pub(crate) fn bind(&mut self, at: SocketAddr) -> Result<(), Fault> {
+    pub(crate) fn bind(&mut self, at: SocketAddr) -> Result<(), SocketFailure> {
         if self.bound.is_some() {
-            return Err(Fault::InvalidState);
+            return Err(SocketFailure::InvalidState);
         }
         if !self.family.admits(at.ip()) {
-            return Err(Fault::InvalidArgument);
+            return Err(SocketFailure::InvalidArgument);
         }
-        let sides = sides(&self.net.pod, at.ip()).ok_or(Fault::NotBindable)?;
+        let sides = sides(&self.net.pod, at.ip()).ok_or(SocketFailure::NotBindable)?;
         let (mailbox, waiting) = Mailbox::new(self.net.clone());
         let holder = Holder::Datagrams(Arc::clone(&mailbox));
         let claim = self
             .net
             .network
             .claim(&*self.net.host, &self.net.uid, at.port(), sides, &holder)
-            .ok_or(Fault::InUse)?;
+            .ok_or(SocketFailure::InUse)?;
         let at = SocketAddr::new(at.ip(), claim.port);
         let port = Port(Arc::new(Claimed {
             claim,
@@ -407,7 +405,7 @@ impl UdpSocket {
     }
 
     /// Binds to a free port, unless the socket is already bound.
-    pub(crate) fn bind_anywhere(&mut self) -> Result<(), Fault> {
+    pub(crate) fn bind_ephemeral(&mut self) -> Result<(), SocketFailure> {
         if self.bound.is_some() {
             return Ok(());
         }
@@ -419,33 +417,33 @@ impl UdpSocket {
     }
 
     /// Restricts the socket to one peer, or lifts the restriction if `remote` is `None`.
-    pub(crate) fn connect(&mut self, remote: Option<SocketAddr>) -> Result<(), Fault> {
+    pub(crate) fn connect(&mut self, remote: Option<SocketAddr>) -> Result<(), SocketFailure> {
         if let Some(remote) = remote
             && (!is_remote(remote) || !self.family.admits(remote.ip()))
         {
-            return Err(Fault::InvalidArgument);
+            return Err(SocketFailure::InvalidArgument);
         }
         self.remote = remote;
         Ok(())
     }
 
-    pub(crate) fn port(&self) -> Result<Port, Fault> {
+    pub(crate) fn port(&self) -> Result<Port, SocketFailure> {
         self.bound
             .as_ref()
             .map(|bound| bound.port.clone())
-            .ok_or(Fault::InvalidState)
+            .ok_or(SocketFailure::InvalidState)
     }
 
     /// The socket's queue of received datagrams.
-    pub(crate) fn inbox(&self) -> Result<Arc<Mutex<Inbox>>, Fault> {
+    pub(crate) fn inbox(&self) -> Result<Arc<Mutex<Inbox>>, SocketFailure> {
         self.bound
             .as_ref()
             .map(|bound| Arc::clone(&bound.inbox))
-            .ok_or(Fault::InvalidState)
+            .ok_or(SocketFailure::InvalidState)
     }
 
-    pub(crate) fn local_address(&self) -> Result<SocketAddr, Fault> {
-        let bound = self.bound.as_ref().ok_or(Fault::InvalidState)?;
+    pub(crate) fn local_address(&self) -> Result<SocketAddr, SocketFailure> {
+        let bound = self.bound.as_ref().ok_or(SocketFailure::InvalidState)?;
         // A connected socket reports the address that its peer sees.
         let ip = match self.remote.map(|remote| remote.ip()) {
             Some(remote) if bound.at.ip().is_unspecified() => {

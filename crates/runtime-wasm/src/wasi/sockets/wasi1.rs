@@ -65,15 +65,15 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
     linker.func_wrap_async(
         MODULE,
         "poll_oneoff",
-        |mut caller, (wanted, events, count, out): (i32, i32, i32, i32)| {
+        |mut caller, (requested, events, count, out): (i32, i32, i32, i32)| {
             Box::new(async move {
                 let export = caller.get_export("memory");
                 let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
-                let Some(read) = with_sockets(&memory, pointer(wanted), count as u32) else {
+                let Some(read) = with_sockets(&memory, pointer(requested), count as u32) else {
                     return abi::poll_oneoff(
                         &mut guest.wasi,
                         &mut memory,
-                        wanted,
+                        requested,
                         events,
                         count,
                         out,
@@ -139,7 +139,7 @@ fn with_sockets(
     if count > SUBSCRIPTIONS_MAX
         || (0..count)
             .map_while(read)
-            .all(|wanted| socket_of(&wanted).is_none())
+            .all(|requested| socket_of(&requested).is_none())
     {
         return None;
     }
@@ -150,7 +150,7 @@ fn with_sockets(
 async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec<Event>, Error> {
     let others = subscriptions
         .iter()
-        .filter(|wanted| socket_of(wanted).is_none())
+        .filter(|requested| socket_of(requested).is_none())
         .cloned()
         .collect();
     let guest = &mut **guest;
@@ -160,8 +160,8 @@ async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec
             Poll::Ready(events) => (events, true),
             Poll::Pending => (Vec::new(), false),
         };
-        for wanted in &subscriptions {
-            if let Some((fd, type_)) = socket_of(wanted)
+        for requested in &subscriptions {
+            if let Some((fd, type_)) = socket_of(requested)
                 && let Poll::Ready(error) =
                     guest.descriptors.poll_ready(&guest.network, fd, type_, cx)
             {
@@ -170,7 +170,7 @@ async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec
                     flags: Eventrwflags::empty(),
                 };
                 events.push(Event {
-                    userdata: wanted.userdata,
+                    userdata: requested.userdata,
                     error,
                     type_,
                     fd_readwrite,
@@ -190,12 +190,12 @@ async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec
 /// they are copied into a small scratch memory.
 async fn wait_in_wasmtime(
     wasi: &mut wasmtime_wasi::p1::WasiP1Ctx,
-    wanted: Vec<Subscription>,
+    requested: Vec<Subscription>,
 ) -> Result<Vec<Event>, Error> {
-    if wanted.is_empty() {
+    if requested.is_empty() {
         return std::future::pending().await;
     }
-    let count = wanted.len() as u32;
+    let count = requested.len() as u32;
     let align = Subscription::guest_align();
     let mut bytes =
         vec![0_u8; (count * (Subscription::guest_size() + Event::guest_size())) as usize + align];
@@ -203,7 +203,7 @@ async fn wait_in_wasmtime(
     let mut memory = GuestMemory::Unshared(&mut bytes[start..]);
     let first = GuestPtr::<Subscription>::new(0);
     let events = first.add(count)?.cast::<Event>();
-    for (index, subscription) in (0..).zip(wanted) {
+    for (index, subscription) in (0..).zip(requested) {
         memory.write(first.add(index)?, subscription)?;
     }
     let happened = wasi.poll_oneoff(&mut memory, first, events, count).await?;

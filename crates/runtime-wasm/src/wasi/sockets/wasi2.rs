@@ -19,7 +19,7 @@ use wasmtime_wasi::p2::bindings::sockets::{
 };
 use wasmtime_wasi::p2::{DynPollable, Network, Pollable, SocketError, SocketResult, subscribe};
 
-use super::{Family, Fault, HasSockets, Lookup, LookupFault, Sockets, own};
+use super::{Family, HasSockets, Lookup, LookupFailure, SocketFailure, Sockets, own};
 use crate::container::guest::Guest;
 
 /// Links the sockets of the pod's network.
@@ -36,7 +36,7 @@ impl network::Host for Sockets<'_> {
         error.downcast()
     }
 
-    /// A socket stream's error has a code only if it is a [`Fault`].
+    /// A socket stream's error has a code only if it is a [`SocketFailure`].
     fn network_error_code(
         &mut self,
         error: Resource<wasmtime::Error>,
@@ -44,7 +44,7 @@ impl network::Host for Sockets<'_> {
         Ok(self
             .table
             .get(&error)?
-            .downcast_ref::<Fault>()
+            .downcast_ref::<SocketFailure>()
             .map(|fault| code(*fault)))
     }
 }
@@ -56,27 +56,27 @@ impl network::HostNetwork for Sockets<'_> {
     }
 }
 
-fn code(fault: Fault) -> ErrorCode {
+fn code(fault: SocketFailure) -> ErrorCode {
     match fault {
-        Fault::InvalidArgument => ErrorCode::InvalidArgument,
-        Fault::InvalidState => ErrorCode::InvalidState,
-        Fault::TooMany => ErrorCode::NewSocketLimit,
-        Fault::NotBindable => ErrorCode::AddressNotBindable,
-        Fault::InUse => ErrorCode::AddressInUse,
-        Fault::Unreachable => ErrorCode::RemoteUnreachable,
-        Fault::Denied => ErrorCode::AccessDenied,
-        Fault::Refused => ErrorCode::ConnectionRefused,
-        Fault::Broken | Fault::BrokenPipe => ErrorCode::ConnectionReset,
-        Fault::Timeout => ErrorCode::Timeout,
-        Fault::TooLarge => ErrorCode::DatagramTooLarge,
-        Fault::Exceeded(_) => ErrorCode::OutOfMemory,
+        SocketFailure::InvalidArgument => ErrorCode::InvalidArgument,
+        SocketFailure::InvalidState => ErrorCode::InvalidState,
+        SocketFailure::TooMany => ErrorCode::NewSocketLimit,
+        SocketFailure::NotBindable => ErrorCode::AddressNotBindable,
+        SocketFailure::InUse => ErrorCode::AddressInUse,
+        SocketFailure::Unreachable => ErrorCode::RemoteUnreachable,
+        SocketFailure::Denied => ErrorCode::AccessDenied,
+        SocketFailure::Refused => ErrorCode::ConnectionRefused,
+        SocketFailure::Broken | SocketFailure::BrokenPipe => ErrorCode::ConnectionReset,
+        SocketFailure::Timeout => ErrorCode::Timeout,
+        SocketFailure::TooLarge => ErrorCode::DatagramTooLarge,
+        SocketFailure::Exceeded(_) => ErrorCode::OutOfMemory,
     }
 }
 
-impl From<Fault> for SocketError {
-    fn from(fault: Fault) -> Self {
+impl From<SocketFailure> for SocketError {
+    fn from(fault: SocketFailure) -> Self {
         match fault {
-            Fault::Exceeded(exceeded) => Self::trap(wasmtime::Error::new(exceeded)),
+            SocketFailure::Exceeded(exceeded) => Self::trap(wasmtime::Error::new(exceeded)),
             fault => code(fault).into(),
         }
     }
@@ -157,12 +157,12 @@ impl ip_name_lookup::HostResolveAddressStream for Sockets<'_> {
     }
 }
 
-fn lookup_code(fault: LookupFault) -> ErrorCode {
+fn lookup_code(fault: LookupFailure) -> ErrorCode {
     match fault {
-        LookupFault::InvalidName => ErrorCode::InvalidArgument,
-        LookupFault::TooMany => ErrorCode::NewSocketLimit,
-        LookupFault::Denied => ErrorCode::AccessDenied,
-        LookupFault::Unresolvable => ErrorCode::NameUnresolvable,
+        LookupFailure::InvalidName => ErrorCode::InvalidArgument,
+        LookupFailure::TooMany => ErrorCode::NewSocketLimit,
+        LookupFailure::Denied => ErrorCode::AccessDenied,
+        LookupFailure::Unresolvable => ErrorCode::NameUnresolvable,
     }
 }
 
@@ -179,6 +179,6 @@ impl Pollable for Lookup {
     }
 }
 
-fn told(address: Result<SocketAddr, Fault>) -> SocketResult<IpSocketAddress> {
+fn to_wasi_address(address: Result<SocketAddr, SocketFailure>) -> SocketResult<IpSocketAddress> {
     Ok(address?.into())
 }

@@ -11,7 +11,7 @@ use wasmtime_wasi::p3::bindings::sockets::ip_name_lookup::{self, ErrorCode as Lo
 use wasmtime_wasi::p3::bindings::sockets::types::{self, ErrorCode, IpAddress, IpAddressFamily};
 use wasmtime_wasi::p3::sockets::SocketError;
 
-use super::{Family, Fault, HasSockets, Lookup, LookupFault, Sockets, own};
+use super::{Family, HasSockets, Lookup, LookupFailure, SocketFailure, Sockets, own};
 use crate::container::guest::Guest;
 
 /// Links the sockets of the pod's network.
@@ -26,28 +26,28 @@ impl types::Host for Sockets<'_> {
     }
 }
 
-fn code(fault: Fault) -> ErrorCode {
+fn code(fault: SocketFailure) -> ErrorCode {
     match fault {
-        Fault::InvalidArgument => ErrorCode::InvalidArgument,
-        Fault::InvalidState => ErrorCode::InvalidState,
+        SocketFailure::InvalidArgument => ErrorCode::InvalidArgument,
+        SocketFailure::InvalidState => ErrorCode::InvalidState,
         // WASI 0.3 has no error code for this.
-        Fault::TooMany => ErrorCode::Other(Some(fault.to_string())),
-        Fault::NotBindable => ErrorCode::AddressNotBindable,
-        Fault::InUse => ErrorCode::AddressInUse,
-        Fault::Unreachable => ErrorCode::RemoteUnreachable,
-        Fault::Denied => ErrorCode::AccessDenied,
-        Fault::Refused => ErrorCode::ConnectionRefused,
-        Fault::Broken | Fault::BrokenPipe => ErrorCode::ConnectionBroken,
-        Fault::Timeout => ErrorCode::Timeout,
-        Fault::TooLarge => ErrorCode::DatagramTooLarge,
-        Fault::Exceeded(_) => ErrorCode::OutOfMemory,
+        SocketFailure::TooMany => ErrorCode::Other(Some(fault.to_string())),
+        SocketFailure::NotBindable => ErrorCode::AddressNotBindable,
+        SocketFailure::InUse => ErrorCode::AddressInUse,
+        SocketFailure::Unreachable => ErrorCode::RemoteUnreachable,
+        SocketFailure::Denied => ErrorCode::AccessDenied,
+        SocketFailure::Refused => ErrorCode::ConnectionRefused,
+        SocketFailure::Broken | SocketFailure::BrokenPipe => ErrorCode::ConnectionBroken,
+        SocketFailure::Timeout => ErrorCode::Timeout,
+        SocketFailure::TooLarge => ErrorCode::DatagramTooLarge,
+        SocketFailure::Exceeded(_) => ErrorCode::OutOfMemory,
     }
 }
 
-impl From<Fault> for SocketError {
-    fn from(fault: Fault) -> Self {
+impl From<SocketFailure> for SocketError {
+    fn from(fault: SocketFailure) -> Self {
         match fault {
-            Fault::Exceeded(exceeded) => Self::trap(wasmtime::Error::new(exceeded)),
+            SocketFailure::Exceeded(exceeded) => Self::trap(wasmtime::Error::new(exceeded)),
             fault => code(fault).into(),
         }
     }
@@ -94,17 +94,17 @@ impl<T: Send> ip_name_lookup::HostWithStore<T> for HasSockets {
     }
 }
 
-fn lookup_code(fault: LookupFault) -> LookupCode {
+fn lookup_code(fault: LookupFailure) -> LookupCode {
     match fault {
-        LookupFault::InvalidName => LookupCode::InvalidArgument,
-        LookupFault::TooMany => LookupCode::TemporaryResolverFailure,
-        LookupFault::Denied => LookupCode::AccessDenied,
-        LookupFault::Unresolvable => LookupCode::NameUnresolvable,
+        LookupFailure::InvalidName => LookupCode::InvalidArgument,
+        LookupFailure::TooMany => LookupCode::TemporaryResolverFailure,
+        LookupFailure::Denied => LookupCode::AccessDenied,
+        LookupFailure::Unresolvable => LookupCode::NameUnresolvable,
     }
 }
 
 /// Casts an owned handle between the bindings' resource type and this crate's.
-fn whole<From, To>(handle: &Resource<From>) -> Resource<To>
+fn cast_owned<From, To>(handle: &Resource<From>) -> Resource<To>
 where
     From: 'static,
     To: 'static,

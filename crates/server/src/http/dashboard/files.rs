@@ -7,7 +7,7 @@ use http::header::{ACCEPT, AUTHORIZATION};
 use http::request::Parts;
 use http::{Method, Response};
 
-use crate::http::{Certified, body};
+use crate::http::{CertificateUser, body};
 
 /// The path of the page.
 pub(super) const ROOT: &str = "/dashboard/";
@@ -60,7 +60,7 @@ const HEADERS: [(&str, &str); 5] = [
 /// Serves a dashboard file, or a redirect to the dashboard. Returns `None` for an API request.
 pub(in crate::http) fn respond(parts: &Parts) -> Option<Result<Response<Body>, Status>> {
     let path = parts.uri.path();
-    if path == ROOT.trim_end_matches('/') || (path == "/" && is_visitor(parts)) {
+    if path == ROOT.trim_end_matches('/') || (path == "/" && is_anonymous_browser(parts)) {
         let mut response = coracle_api::Response::text(302, String::new());
         response.headers.push(("location", ROOT.into()));
         return Some(Ok(body::plain(response)));
@@ -74,13 +74,13 @@ pub(in crate::http) fn respond(parts: &Parts) -> Option<Result<Response<Body>, S
 }
 
 /// Whether the client is a browser without credentials.
-fn is_visitor(parts: &Parts) -> bool {
+fn is_anonymous_browser(parts: &Parts) -> bool {
     parts
         .headers
         .get(ACCEPT)
         .is_some_and(|accept| accept.as_bytes().starts_with(b"text/html"))
         && !parts.headers.contains_key(AUTHORIZATION)
-        && parts.extensions.get::<Certified>().is_none()
+        && parts.extensions.get::<CertificateUser>().is_none()
 }
 
 fn file(method: &Method, name: &str) -> Result<Response<Body>, Status> {

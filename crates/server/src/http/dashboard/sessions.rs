@@ -3,13 +3,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use coracle_api::{Reason, Status, UserInfo};
 use coracle_base::Timestamp;
 use coracle_credentials::keyring::Credential;
 use coracle_credentials::tls::{fingerprint, random_token};
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 /// Distinguishes a session token from other bearer tokens.
@@ -154,10 +154,7 @@ impl Sessions {
     }
 
     fn valid(&self, now: Timestamp) -> MutexGuard<'_, BTreeMap<Secret, (Timestamp, Session)>> {
-        let mut all = self
-            .0
-            .lock()
-            .expect("nothing panics while it holds the lock");
+        let mut all = self.0.lock();
         all.retain(|_, (until, session)| {
             // Cancel explicitly, because the timers of open streams do not advance while the
             // machine sleeps.
@@ -170,6 +167,6 @@ impl Sessions {
     }
 }
 
-fn unauthorized(why: &str) -> Status {
-    Status::failure(401, Some(Reason::Unauthorized), why)
+fn unauthorized(message: &str) -> Status {
+    Status::failure(401, Some(Reason::Unauthorized), message)
 }

@@ -2,8 +2,8 @@ use super::*;
 
 #[test]
 fn all_files_of_the_page_are_served_and_stay_under_300_kb() {
-    let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard")).unwrap();
-    assert_eq!(folder.count(), files::FILES.len());
+    let directory = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/dashboard")).unwrap();
+    assert_eq!(directory.count(), files::FILES.len());
     assert!(
         files::FILES
             .iter()

@@ -21,7 +21,7 @@ pub(crate) fn check(member: MemberId, view: &View) -> Checked {
     }
     Err(Broken {
         property: "no new keys for a removed member",
-        why: format!(
+        violation: format!(
             "member {} was removed at revision {}, and has the keys of revision {}",
             member.0,
             record.revision(),

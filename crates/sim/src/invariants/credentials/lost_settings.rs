@@ -25,6 +25,6 @@ pub(super) fn changed(change: &Change) -> Checked {
     }
     Err(Broken {
         property: "no change of a setting is lost",
-        why: format!("revision {} turns {old} into {new}", change.revision),
+        violation: format!("revision {} turns {old} into {new}", change.revision),
     })
 }

@@ -49,7 +49,7 @@ pub(super) fn changed(ledger: &Ledger, view: &View, change: &Change) -> Checked 
     }
     Err(Broken {
         property: "no write after a revocation",
-        why: format!(
+        violation: format!(
             "revision {} was written through member {via} with the revoked {credential:?}",
             change.revision
         ),

@@ -41,7 +41,7 @@ fn check(ledger: &Ledger, view: &View, token: usize) -> Checked {
     } else if key_generation(view) > issued.generation {
         "the replacement of the keys"
     } else if is_removed(view, issued.maker) {
-        "the removal of its maker"
+        "the removal of its creator"
     } else if users.iter().any(|user| user.wants == Wants::Removed) {
         "the removal of a member that used it"
     } else {
@@ -50,9 +50,9 @@ fn check(ledger: &Ledger, view: &View, token: usize) -> Checked {
     broken(format!("{issued:?} admits a machine after {revocation}"))
 }
 
-fn broken(why: String) -> Checked {
+fn broken(violation: String) -> Checked {
     Err(Broken {
         property: "no join after a revocation",
-        why,
+        violation,
     })
 }

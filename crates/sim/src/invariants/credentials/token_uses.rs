@@ -13,6 +13,6 @@ pub(super) fn check(ledger: &Ledger, view: &View, token: usize) -> Checked {
     }
     Err(Broken {
         property: "a token keeps its number of uses",
-        why: format!("{token:?} has admitted {admitted:?}"),
+        violation: format!("{token:?} has admitted {admitted:?}"),
     })
 }

@@ -38,7 +38,7 @@ pub(super) fn changed(view: &View, changes: &[Change]) -> Checked {
     }
     if !replacements.is_empty() || !writes_of("cluster", changes).is_empty() {
         let published = ClusterRecord::of(view).public_keys;
-        let published = published.map(|keys| keys.authority);
+        let published = published.map(|keys| keys.ca);
         let keys = stored(view, KEYS);
         if published.as_deref() != keys["ca"].as_str() {
             return broken(format!("the cluster publishes {published:?} for {keys}"));
@@ -68,9 +68,9 @@ fn writes_of(name: &str, changes: &[Change]) -> Vec<Written> {
     changes.iter().filter(concerns_it).map(written).collect()
 }
 
-fn broken(why: String) -> Checked {
+fn broken(violation: String) -> Checked {
     Err(Broken {
         property: "revocations last",
-        why,
+        violation,
     })
 }

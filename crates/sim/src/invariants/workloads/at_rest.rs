@@ -10,7 +10,7 @@ use coracle_store::View;
 use serde_json::Value;
 
 use super::{budgets, condition, is_finished, is_terminating, number};
-use crate::invariants::replica_bounds::is_active;
+use crate::invariants::replica_limits::is_active;
 use crate::node_config::MEMBER_NODE;
 
 /// The object being checked.
@@ -89,16 +89,16 @@ impl Subject<'_> {
 
     /// Whether a set has this many pods, all ready and matching its template, and the given status
     /// field agrees.
-    fn has_pods(&self, wanted: usize, field: &str) -> bool {
+    fn has_pods(&self, desired: usize, field: &str) -> bool {
         let image = |pod: &Value| pod["spec"]["containers"][0]["image"].clone();
         let is_good = |pod: &Value| {
             condition(pod, "Ready").is_some()
                 && image(pod) == image(&self.value["spec"]["template"])
         };
         let pods = self.owned(&PODS);
-        pods.len() == wanted
+        pods.len() == desired
             && pods.iter().all(is_good)
-            && number(&self.value["status"][field]) == wanted
+            && number(&self.value["status"][field]) == desired
     }
 }
 

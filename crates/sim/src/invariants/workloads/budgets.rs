@@ -69,7 +69,7 @@ pub(super) fn evicted(change: &Change) -> Option<&Arc<Object>> {
     let (old, new) = change.old.as_ref().zip(change.new.as_ref())?;
     let is_evicted = |pod: Value| {
         condition(&pod, "DisruptionTarget")
-            .is_some_and(|why| why["reason"] == "EvictionByEvictionAPI")
+            .is_some_and(|violation| violation["reason"] == "EvictionByEvictionAPI")
     };
     (!is_terminating(old) && is_terminating(new) && is_evicted(new.value(None))).then_some(old)
 }

@@ -9,9 +9,9 @@ use coracle_store::{Change, View};
 use serde_json::Value;
 
 use super::{Checked, condition, controller_kind, is_finished, is_terminating, number, require};
-use crate::invariants::replica_bounds::is_active;
+use crate::invariants::replica_limits::is_active;
 
-const JOB_BOUNDS: &str = "no Job runs beyond its spec";
+const JOB_LIMITS: &str = "no Job runs beyond its spec";
 
 /// History that the store loses when objects are deleted.
 #[derive(Debug, Default)]
@@ -111,7 +111,7 @@ impl Creations {
             ("end", is_decided),
         ];
         bounds.into_iter().try_for_each(|(bound, is_exceeded)| {
-            require(!is_exceeded, JOB_BOUNDS, || {
+            require(!is_exceeded, JOB_LIMITS, || {
                 format!("{} is beyond its Job's {bound}: {active:?} are active, {succeeded:?} succeeded", pod.key())
             })
         })
@@ -125,14 +125,14 @@ impl Creations {
         siblings: impl Objects<'a>,
     ) -> Checked {
         let is_first = self.runs.insert((uid.clone(), job.key().name.to_string()));
-        require(is_first, JOB_BOUNDS, || {
+        require(is_first, JOB_LIMITS, || {
             format!("the run {} started twice", job.key())
         })?;
         let running = siblings
             .filter(|job| !is_terminating(job) && !is_finished(&job.value(None)))
             .count();
         let policy = &cron_job["spec"]["concurrencyPolicy"];
-        require(running == 0 || policy == "Allow", JOB_BOUNDS, || {
+        require(running == 0 || policy == "Allow", JOB_LIMITS, || {
             format!("{} is concurrent under {policy}", job.key())
         })
     }

@@ -80,7 +80,7 @@ fn remove(c: &mut TestCluster, key: ObjectKey) {
         ..Transaction::default()
     };
     c.world
-        .tell_member(0, Input::Submit(ProposalId(u64::MAX), transaction));
+        .send_input(0, Input::Submit(ProposalId(u64::MAX), transaction));
     c.advance(Duration::from_secs(1));
 }
 

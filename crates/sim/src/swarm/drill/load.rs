@@ -65,21 +65,21 @@ impl Run<'_> {
     }
 
     /// Lets clients and users work for a while, at least a quarter of `most`, while faults strike.
-    pub(super) fn endure_faults(&mut self, most: Duration) {
+    pub(super) fn run_under_faults(&mut self, most: Duration) {
         let until = self.c.elapsed() + self.up_to(most).max(most / 4);
-        self.c.weather(self.plan.weather);
+        self.c.set_network(self.plan.network_conditions);
         while self.c.elapsed() < until {
             match self.rng.below(12) {
-                0 | 1 => self.strike(),
+                0 | 1 => self.inject(),
                 2 => self.change_drill_workload(),
-                3 => self.trouble_a_worker(),
+                3 => self.disrupt_a_worker(),
                 _ => self.operate(),
             }
             self.run_up_to(Duration::from_millis(500));
         }
     }
 
-    fn trouble_a_worker(&mut self) {
+    fn disrupt_a_worker(&mut self) {
         let workers = self.c.worker_ids();
         if workers.is_empty() {
             return;

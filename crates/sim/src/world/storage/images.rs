@@ -7,8 +7,8 @@ use std::time::Duration;
 use coracle_api::Status;
 use coracle_api::cluster::images::ClusterImage;
 use coracle_engine::member_controller::{
-    ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, Input, LocalImage, NodeImage,
-    Occasion, ReconcileImage, RemoveImage, Resume, StoreAnswer, StoreCall,
+    DriverError, ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, Input, LocalImage,
+    NodeImage, ReconcileImage, RemoveImage, Resume, StoreCall, StoreResult, Trigger,
 };
 
 use super::IoError;
@@ -47,14 +47,19 @@ struct Driver {
 }
 
 impl Simulated for ImageCopies {
-    fn call(world: &mut World, process: Process, call: ImageCall, reply: Callback<Self::Answer>) {
+    fn call(
+        world: &mut World,
+        process: Process,
+        call: ImageCall,
+        reply: Callback<Self::CallResult>,
+    ) {
         let name = call.name.clone();
         world.lock_image(process, name, move |world, image| {
             let name = image.name.clone();
             let task = image.maintain(&call);
             world.run_image_task(process, name.clone(), task, move |world, result| {
                 world.unlock_image(process, name);
-                reply.run(world, result.map_err(|error| error.to_string()));
+                reply.run(world, result.map_err(DriverError::new));
             });
         });
     }
@@ -84,7 +89,7 @@ impl World {
 
     fn list_import(&mut self, process: Process, image: NodeImage) {
         let name = image.name.clone();
-        let update = ReconcileImage::new(&name, &image.node, Occasion::Import);
+        let update = ReconcileImage::new(&name, &image.node, Trigger::Import);
         self.reconcile_image(process, name.clone(), update, move |world, listed| {
             world.totals.add(Class::Imports, u64::from(listed.is_ok()));
             let key = ClusterImage::key(&name);
@@ -189,16 +194,16 @@ impl World {
             let label = format!("does {call:?} for {name}");
             let name = name.clone();
             let operation = move |world: &mut Self| match call {
-                StoreCall::Find => Ok(StoreAnswer::Found(world.find_image(m, &name))),
+                StoreCall::Find => Ok(StoreResult::Found(world.find_image(m, &name))),
                 StoreCall::Remove(_) => {
                     world.directory_of(m).images.remove(&name);
                     world.check_storage();
-                    Ok(StoreAnswer::Removed)
+                    Ok(StoreResult::Removed)
                 }
                 StoreCall::Report(_) => panic!("only full members have image stores here"),
             };
-            world.disk_io(process, label, operation, |world, answer| {
-                reply.run(world, answer.map_err(Status::internal));
+            world.disk_io(process, label, operation, |world, result| {
+                reply.run(world, result.map_err(Status::internal));
             });
         };
         self.update_with_io(process, update, io, then);
@@ -214,7 +219,7 @@ impl World {
 
     fn store_image(&mut self, m: usize, name: &str, contents: Vec<u64>) {
         let image = StoredImage {
-            is_synced: !self.is_wrong(Mutation::ImageNotSynced),
+            is_synced: !self.has_mutation(Mutation::ImageNotSynced),
             ..StoredImage::new(name, contents, self.time_of(m).wall)
         };
         let node = self.members[m].name();
@@ -256,7 +261,11 @@ impl Driver {
             }
             ImageTask::Reconcile(update, resume) => {
                 world.reconcile_image(process, self.name.clone(), *update, |world, local| {
-                    self.resume(world, resume, local.map_err(|status| status.message));
+                    self.resume(
+                        world,
+                        resume,
+                        local.map_err(|status| DriverError::new(status.message)),
+                    );
                 });
             }
             ImageTask::BeginFetch(version, resume) => {
@@ -268,7 +277,7 @@ impl Driver {
             ImageTask::Receive(ImageSource::Node(node), resume) => {
                 self.receive(world, &node, resume);
             }
-            ImageTask::Install(resume) if world.is_wrong(Mutation::FetchedImageDropped) => {
+            ImageTask::Install(resume) if world.has_mutation(Mutation::FetchedImageDropped) => {
                 self.resume(world, resume, Ok(()));
             }
             ImageTask::Install(resume) => {
@@ -284,15 +293,15 @@ impl Driver {
 
     fn receive(mut self, world: &mut World, node: &str, resume: Resume<()>) {
         let name = self.name.clone();
-        let wanted = self.checksum.clone();
-        let serve = move |world: &mut World, upload| world.serve_image(upload, &name, &wanted);
+        let expected = self.checksum.clone();
+        let serve = move |world: &mut World, upload| world.serve_image(upload, &name, &expected);
         world.download(self.process, node, serve, |world, download| {
             let is_valid = checksum(&download.records) == self.checksum;
             let verified = download
                 .result
                 .and(is_valid.then_some(()).ok_or(IoError::Digest));
             self.received = download.records;
-            self.resume(world, resume, verified.map_err(|error| error.to_string()));
+            self.resume(world, resume, verified.map_err(DriverError::new));
         });
     }
 
@@ -306,14 +315,14 @@ impl Driver {
         let name = self.name.clone();
         let label = format!("{verb} {name}");
         let operation = move |world: &mut World| operation(world, &name);
-        world.disk_io(self.process, label, operation, |world, answer| {
-            self.resume(world, resume, answer.map_err(|error| error.to_string()));
+        world.disk_io(self.process, label, operation, |world, result| {
+            self.resume(world, resume, result.map_err(DriverError::new));
         });
     }
 
-    fn resume<A>(self, world: &mut World, resume: Resume<A>, answer: Result<A, String>) {
+    fn resume<A>(self, world: &mut World, resume: Resume<A>, result: Result<A, DriverError>) {
         let view = world.members[self.process.member].serving_view();
-        let task = resume.with(view.expect("the member has caught up"), answer);
+        let task = resume.with(view.expect("the member has caught up"), result);
         self.run(world, task);
     }
 }

@@ -102,7 +102,7 @@ impl World {
             let Some(receiver) = world.storage.transfers.get(&upload.id).map(|t| t.receiver) else {
                 return;
             };
-            let is_reset = world.storage.rng.below(1000) < world.network.weather.loss;
+            let is_reset = world.storage.rng.below(1000) < world.network.conditions.loss;
             if is_reset || !world.can_send(upload.sender, receiver) {
                 world.totals.add(Class::BrokenTransfers, 1);
                 return world.end_upload(upload, Err(IoError::Connection));

@@ -1,10 +1,12 @@
-//! The IO of [`VolumeFolders`] and [`VolumeMoves`].
+//! The IO of [`VolumeDirectories`] and [`VolumeMoves`].
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use coracle_api::storage::{MOVE, MOVE_FAILED, attribute};
-use coracle_engine::member_controller::{FolderCall, Found, MoveCall, VolumeFolders, VolumeMoves};
+use coracle_engine::member_controller::{
+    DirectoryCall, DriverError, Found, MoveCall, VolumeDirectories, VolumeMoves,
+};
 use coracle_store::Change;
 
 use super::IoError;
@@ -15,28 +17,41 @@ use crate::world::controller::Simulated;
 use crate::world::task::{Callback, Process};
 use crate::{Class, Mutation};
 
-impl Simulated for VolumeFolders {
-    fn call(world: &mut World, process: Process, call: FolderCall, reply: Callback<Self::Answer>) {
-        world.folder_io(process, call, |world, found| {
-            reply.run(world, found.map_err(|error| error.to_string()));
+impl Simulated for VolumeDirectories {
+    fn call(
+        world: &mut World,
+        process: Process,
+        call: DirectoryCall,
+        reply: Callback<Self::CallResult>,
+    ) {
+        world.directory_io(process, call, |world, found| {
+            reply.run(world, found.map_err(DriverError::new));
         });
     }
 }
 
 impl Simulated for VolumeMoves {
-    fn call(world: &mut World, process: Process, call: Self::Call, reply: Callback<Self::Answer>) {
+    fn call(
+        world: &mut World,
+        process: Process,
+        call: Self::Call,
+        reply: Callback<Self::CallResult>,
+    ) {
         let (volume, call) = call;
         let m = process.member;
         let path = DataDirectory::volume_path(&world.members[m].name(), &volume);
-        let answer = path.display().to_string();
+        let location = path.display().to_string();
         let done = move |world: &mut World, result: Result<(), IoError>| {
-            let result = result.map(|()| answer);
-            reply.run(world, result.map_err(|error| error.to_string()));
+            let result = result.map(|()| location);
+            reply.run(world, result.map_err(DriverError::new));
         };
         let label = format!("does {call:?} for {volume}");
         match call {
             MoveCall::CatchUp => world.catch_up(process, |world, passed| {
-                done(world, passed.map_err(|why| IoError::NotCurrent(why.into())));
+                done(
+                    world,
+                    passed.map_err(|cause| IoError::NotCurrent(cause.into())),
+                );
             }),
             MoveCall::Copy(from) => world.copy_volume(process, &from, volume, done),
             // No simulated client uploads an archive.
@@ -45,7 +60,7 @@ impl Simulated for VolumeMoves {
                 let install = move |world: &mut World| world.install_volume(m, &volume, path);
                 world.disk_io(process, label, install, done);
             }
-            MoveCall::Tidy(_) => {
+            MoveCall::CleanUp(_) => {
                 let tidy = move |world: &mut World| {
                     world.directory_of(m).staging.remove(&volume);
                     Ok(())
@@ -53,7 +68,7 @@ impl Simulated for VolumeMoves {
                 world.disk_io(process, label, tidy, done);
             }
             MoveCall::Remove => {
-                world.folder_io(process, FolderCall::Remove(path), |world, removed| {
+                world.directory_io(process, DirectoryCall::Remove(path), |world, removed| {
                     done(world, removed.map(drop));
                 });
             }
@@ -63,47 +78,50 @@ impl Simulated for VolumeMoves {
 
 impl World {
     pub(super) fn start_volume_controllers(&mut self, process: Process) {
-        let folders = self.volume_folders(process.member);
-        let moves = VolumeMoves::new(folders.node.clone(), BTreeSet::new());
-        self.start_controller(process, folders);
+        let directories = self.volume_directories(process.member);
+        let moves = VolumeMoves::new(directories.node.clone(), BTreeSet::new());
+        self.start_controller(process, directories);
         self.start_controller(process, moves);
     }
 
-    fn volume_folders(&self, m: usize) -> VolumeFolders {
-        VolumeFolders {
+    fn volume_directories(&self, m: usize) -> VolumeDirectories {
+        VolumeDirectories {
             node: self.members[m].name(),
             parent: VOLUMES,
         }
     }
 
-    fn folder_io(
+    fn directory_io(
         &mut self,
         process: Process,
-        call: FolderCall,
+        call: DirectoryCall,
         then: impl FnOnce(&mut Self, Result<Found, IoError>) + Send + 'static,
     ) {
         let label = format!("does {call:?}");
-        let operation = move |world: &mut Self| Ok(world.apply_folder_call(process.member, call));
+        let operation =
+            move |world: &mut Self| Ok(world.apply_directory_call(process.member, call));
         self.disk_io(process, label, operation, then);
     }
 
-    fn apply_folder_call(&mut self, m: usize, call: FolderCall) -> Found {
+    fn apply_directory_call(&mut self, m: usize, call: DirectoryCall) -> Found {
         match call {
-            FolderCall::Find { tail, recorded } => {
+            DirectoryCall::Find { tail, recorded } => {
                 let own = DataDirectory::root(&self.members[m].name()).join(tail);
                 let volumes = &self.directory_of(m).volumes;
                 let mut candidates = [own.clone()].into_iter().chain(recorded);
                 let existing = candidates.find(|path| volumes.contains_key(path));
                 return Found { own, existing };
             }
-            FolderCall::Keep { folder, make, .. } => {
-                if make && !self.directory_of(m).volumes.contains_key(&folder) {
+            DirectoryCall::Provision {
+                directory, create, ..
+            } => {
+                if create && !self.directory_of(m).volumes.contains_key(&directory) {
                     self.totals.add(Class::VolumesCreated, 1);
                     let empty = self.new_directory(Vec::new());
-                    self.directory_of(m).volumes.insert(folder, empty);
+                    self.directory_of(m).volumes.insert(directory, empty);
                 }
             }
-            FolderCall::Remove(path) => self.remove_directory(m, &path),
+            DirectoryCall::Remove(path) => self.remove_directory(m, &path),
         }
         Found::default()
     }
@@ -131,11 +149,11 @@ impl World {
         volume: String,
         then: impl FnOnce(&mut Self, Result<(), IoError>) + Send + 'static,
     ) {
-        let asked = volume.clone();
-        let serve = |world: &mut Self, upload| world.serve_volume(upload, asked);
+        let requested = volume.clone();
+        let serve = |world: &mut Self, upload| world.serve_volume(upload, requested);
         self.download(process, from, serve, move |world, download| {
             let Download { records, result } = download;
-            if result.is_err() && !world.is_wrong(Mutation::PartialCopyAccepted) {
+            if result.is_err() && !world.has_mutation(Mutation::PartialCopyAccepted) {
                 world.directory_of(process.member).staging.remove(&volume);
                 return then(world, result);
             }
@@ -152,15 +170,15 @@ impl World {
     fn serve_volume(&mut self, upload: Upload, volume: String) {
         let m = upload.sender.member;
         self.catch_up(upload.sender, move |world, passed| {
-            if let Err(why) = passed {
-                return world.end_upload(upload, Err(IoError::NotCurrent(why.into())));
+            if let Err(cause) = passed {
+                return world.end_upload(upload, Err(IoError::NotCurrent(cause.into())));
             }
             let view = world.members[m].serving_view();
-            let Some(find) = view.and_then(|view| world.volume_folders(m).find(view, &volume))
+            let Some(find) = view.and_then(|view| world.volume_directories(m).find(view, &volume))
             else {
                 return world.end_upload(upload, Err(IoError::NotFound));
             };
-            world.folder_io(upload.sender, find, move |world, found| {
+            world.directory_io(upload.sender, find, move |world, found| {
                 match found.and_then(|found| found.existing.ok_or(IoError::NotFound)) {
                     Ok(path) => world.send_directory(upload, path),
                     Err(error) => world.end_upload(upload, Err(error)),
@@ -178,7 +196,7 @@ impl World {
         self.send_records(upload, before.records.clone(), move |world| {
             let after = world.directory_of(m).volumes.get(&path);
             let is_same = after.is_some_and(|after| after.records == before.records);
-            if world.is_wrong(Mutation::SourceRemovedEarly) {
+            if world.has_mutation(Mutation::SourceRemovedEarly) {
                 world.remove_directory(m, &path);
             }
             world.end_upload(upload, is_same.then_some(()).ok_or(IoError::Changed));
@@ -189,7 +207,7 @@ impl World {
     fn install_volume(&mut self, m: usize, volume: &str, path: PathBuf) -> Result<(), IoError> {
         let staged = self.directory_of(m).staging.remove(volume);
         let mut directory = self.new_directory(staged.ok_or(IoError::NotFound)?);
-        if self.is_wrong(Mutation::MovedVolumeNotSynced) {
+        if self.has_mutation(Mutation::MovedVolumeNotSynced) {
             directory.synced = 0;
         }
         let aside = path.with_added_extension(format!("replaced-{}", directory.inode));

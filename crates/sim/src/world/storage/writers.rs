@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_api::Uid;
-use coracle_runtime::{ContainerId, RuntimeCommand, RuntimeEvent, VolumeSource};
+use coracle_runtime::{ContainerId, RuntimeCommand, RuntimeError, RuntimeEvent, VolumeSource};
 
 use super::{IoError, enforce};
 use crate::invariants::volume_writers;
@@ -64,7 +64,7 @@ impl World {
         Some(RuntimeEvent::VolumeWritten {
             pod: pod.clone(),
             volume: volume.clone(),
-            result: Err(IoError::NotFound.to_string()),
+            result: Err(RuntimeError::new(IoError::NotFound)),
         })
     }
 
@@ -75,7 +75,7 @@ impl World {
         };
         match event {
             RuntimeEvent::ContainerStarted { id, result: Ok(()) } => self.start_writer(m, id),
-            _ if self.is_wrong(Mutation::ExitReportedEarly) => {}
+            _ if self.has_mutation(Mutation::ExitReportedEarly) => {}
             RuntimeEvent::ContainerExited { id, .. } => {
                 self.storage.writers.running.remove(id);
             }

@@ -41,7 +41,7 @@ enum State {
     Sent(Process),
     /// The response is held until the mirror reaches this revision, so that it shows the call's
     /// effect.
-    Answered(Revision, Response),
+    Responded(Revision, Response),
 }
 
 /// A call as the member gets it.
@@ -97,7 +97,7 @@ impl World {
             call.state = self.advance_call(run, number, call.state);
             let reached = self.running(run).reached;
             let response = match call.state {
-                State::Answered(revision, response) if revision <= reached => response,
+                State::Responded(revision, response) if revision <= reached => response,
                 _ if self.now.mono >= call.deadline => unknown_outcome(),
                 _ => {
                     self.running(run).calls.insert(number, call);
@@ -105,13 +105,13 @@ impl World {
                 }
             };
             if let Some(to) = call.requester {
-                self.schedule(Duration::ZERO, Event::Answer { to, response });
+                self.schedule(Duration::ZERO, Event::Response { to, response });
             }
         }
     }
 
     fn advance_call(&mut self, run: &WorkerRun, number: u64, state: State) -> State {
-        let failed = |response| State::Answered(Revision(0), response);
+        let failed = |response| State::Responded(Revision(0), response);
         let process = self.running(run);
         let upstream = process.upstream();
         let quorum_loss = process.quorum_loss.clone();
@@ -154,7 +154,7 @@ impl World {
             };
             match message {
                 Message::Heartbeat => {
-                    world.tell_member(reply.member.member, Input::Heartbeat(record.name));
+                    world.send_input(reply.member.member, Input::Heartbeat(record.name));
                     world.reply(reply, Response::json(200, "{}"));
                 }
                 Message::Write(request, intent) => world.write_for_worker(reply, *request, intent),
@@ -166,7 +166,7 @@ impl World {
         let view = self.served_view(reply.member);
         let node = reply.worker.node.clone();
         let summary = format!("{:?} {}", request.method, request.path);
-        let permitted = if self.is_wrong(Mutation::WorkerUnrestricted) {
+        let permitted = if self.has_mutation(Mutation::WorkerUnrestricted) {
             let user = UserInfo::admin(&node);
             Ok(Request { user, ..request })
         } else {
@@ -205,7 +205,7 @@ impl World {
         let delay = self.travel_of_worker();
         self.on_worker(worker, delay, "is answered", move |world, run| {
             if let Some(call) = world.running(&run).calls.get_mut(&number) {
-                call.state = State::Answered(revision, response);
+                call.state = State::Responded(revision, response);
                 world.advance_calls(&run);
             }
         });

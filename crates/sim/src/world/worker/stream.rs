@@ -10,7 +10,7 @@ use coracle_engine::worker::{self, CONFIRM_EVERY, Feed, Item, Links, Position};
 use coracle_store::View;
 
 use super::{SAVE_EVERY, WorkerRun};
-use crate::disk::latency;
+use crate::disk::Latency;
 use crate::invariants::worker_access;
 use crate::world::World;
 use crate::world::node::Host;
@@ -19,7 +19,10 @@ use crate::{Class, Mutation};
 
 /// The minimum and maximum pause between two batches. It exceeds the network latency, so batches
 /// arrive in order.
-const REST: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(300));
+const BATCH_PAUSE: Latency = Latency {
+    min: Duration::from_millis(5),
+    max: Duration::from_millis(300),
+};
 
 /// The worker's end of a stream.
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +30,7 @@ pub(super) struct Stream {
     number: u64,
     pub(super) sender: Process,
     /// When the stream was opened, or delivered its last batch.
-    pub(super) heard: Instant,
+    pub(super) last_contact: Instant,
     pub(super) has_delivered: bool,
 }
 
@@ -61,14 +64,14 @@ impl World {
             });
         }
         if self.served_view(sender.process).revision() == sender.sent {
-            self.rest_stream(sender);
+            self.pause_stream(sender);
         } else {
             self.send_batch(sender);
         }
     }
 
-    fn rest_stream(&mut self, sender: Sender) {
-        let due = self.now.mono + latency(REST, &mut self.machines.rng);
+    fn pause_stream(&mut self, sender: Sender) {
+        let due = self.now.mono + BATCH_PAUSE.sample(&mut self.machines.rng);
         self.sleep_until(sender.process, due, "feeds a worker", |world| {
             world.continue_stream(sender);
         });
@@ -103,7 +106,7 @@ impl World {
                 world.receive_batch(&run, items, &view);
             }
         });
-        self.rest_stream(sender);
+        self.pause_stream(sender);
     }
 
     fn close_stream(&mut self, sender: Sender) {
@@ -140,7 +143,7 @@ impl World {
         process.stream = Some(Stream {
             number,
             sender: member,
-            heard: now,
+            last_contact: now,
             has_delivered: false,
         });
         let sender = Sender {
@@ -181,7 +184,7 @@ impl World {
             .expect("the last item ends the batch");
         let view = process.mirror.view();
         let stream = process.stream.as_mut().expect("the stream is open");
-        stream.heard = now.mono;
+        stream.last_contact = now.mono;
         stream.has_delivered = true;
         let sender = stream.sender;
         process.reached = batch.position.revision;
@@ -191,8 +194,8 @@ impl World {
             process.save_at.get_or_insert(now.mono + SAVE_EVERY);
         }
         if batch.changes_members {
-            process.roster.follow_mirror(&view);
-            let list = process.roster.records().cloned().collect();
+            process.peer_table.follow_mirror(&view);
+            let list = process.peer_table.records().cloned().collect();
             self.worker(&run.node).disk.list = list;
         }
         self.confirm_majority(run);
@@ -223,10 +226,10 @@ impl World {
     }
 
     fn confirm_majority(&mut self, run: &WorkerRun) {
-        let forgets = self.is_wrong(Mutation::WorkerForgetsRecovery);
+        let forgets = self.has_mutation(Mutation::WorkerForgetsRecovery);
         let process = self.running(run);
         let links = Links {
-            roster: &process.roster,
+            peer_table: &process.peer_table,
             connected: &process.connected,
         };
         let recovered = process.mirror.confirm_majority(links);

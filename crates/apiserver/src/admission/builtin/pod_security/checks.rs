@@ -719,7 +719,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_asks_for_nothing_holds_to_no_level_but_the_lower_ones() {
+    fn a_pod_without_security_settings_meets_only_the_lower_levels() {
         let bare = json!({"metadata": {}, "spec": {"containers": [{"name": "c"}]}});
         check(Level::Baseline, Version::Latest, &bare, &[]);
         check(Level::Restricted, Version::Latest, &pod(&[]), &[]);

@@ -73,7 +73,7 @@ impl Policy {
             let text = label(&name)?;
             let level = text
                 .parse::<Level>()
-                .inspect_err(|why| causes.invalid(&labels.key(&name), text, why));
+                .inspect_err(|error| causes.invalid(&labels.key(&name), text, error));
             Some((level.unwrap_or(fallback), level.is_ok()))
         };
         let enforce = level("enforce", Level::Restricted).or(Some((default, true)));
@@ -117,9 +117,11 @@ impl Policy {
     }
 
     /// Whether the policy places no requirements on a pod or, if `is_pod` is false, on a template.
-    pub(super) fn asks_nothing(&self, is_pod: bool) -> bool {
-        let asks = |standard: LevelVersion| standard.level != Level::Privileged;
-        !(asks(self.audit) || asks(self.warn) || (is_pod && asks(self.enforce)))
+    pub(super) fn is_unrestricted(&self, is_pod: bool) -> bool {
+        let is_restrictive = |standard: LevelVersion| standard.level != Level::Privileged;
+        !(is_restrictive(self.audit)
+            || is_restrictive(self.warn)
+            || (is_pod && is_restrictive(self.enforce)))
     }
 }
 
@@ -184,7 +186,7 @@ mod tests {
 
     #[test]
     fn labels_that_cannot_be_read_enforce_the_most_and_warn_of_nothing() {
-        let (policy, wrong) = read(&[
+        let (policy, errors) = read(&[
             ("enforce", "none"),
             ("enforce-version", "1.20"),
             ("warn", "x"),
@@ -196,7 +198,7 @@ mod tests {
         );
         let at = "metadata.labels[pod-security.kubernetes.io/";
         assert_eq!(
-            wrong,
+            errors,
             [
                 format!(
                     "{at}enforce]: Invalid value: \"none\": must be one of privileged, baseline, restricted"

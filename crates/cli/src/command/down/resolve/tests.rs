@@ -38,10 +38,10 @@ use Cluster::{
     WithoutContext,
 };
 
-fn entry(host: &str, authority: &str) -> Entry {
+fn entry(host: &str, ca: &str) -> Entry {
     Entry {
         server: format!("https://{host}"),
-        ca_certificate: authority.into(),
+        ca_certificate: ca.into(),
         token: "t".into(),
         servers: Vec::new(),
     }
@@ -129,8 +129,8 @@ fn outcome(home: &Path, line: &str) -> String {
     text.replace(home_text, "~")
 }
 
-const ELSEWHERE: &str = "error: the context \"coracle\" leads to https://";
-const TWO: &str = "error: 2 clusters run on this machine, so nothing was done; run ";
+const ELSEWHERE: &str = "error: the context \"coracle\" points to https://";
+const TWO: &str = "error: 2 clusters are running on this machine, so nothing was done; run ";
 const FILE: &str = "--kubeconfig ~/config";
 
 /// The clusters, the arguments and the expected outcome. Errors are matched by prefix.
@@ -242,10 +242,10 @@ const CASES: &[(&[Cluster], &str, &str)] = &[
 ];
 
 #[test]
-fn down_takes_the_cluster_that_its_arguments_mean_or_none() {
+fn down_selects_the_intended_cluster_or_fails() {
     for (clusters, line, expected) in CASES {
-        let folder = tempfile::tempdir().unwrap();
-        let home = folder.path().canonicalize().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let home = directory.path().canonicalize().unwrap();
         let _locks: Vec<_> = clusters
             .iter()
             .map(|cluster| make(&home, *cluster))
@@ -261,9 +261,9 @@ fn down_takes_the_cluster_that_its_arguments_mean_or_none() {
 }
 
 #[test]
-fn the_commands_that_a_refusal_offers_stop_one_cluster_each() {
-    let folder = tempfile::tempdir().unwrap();
-    let home = folder.path().canonicalize().unwrap();
+fn each_suggested_command_stops_one_cluster() {
+    let directory = tempfile::tempdir().unwrap();
+    let home = directory.path().canonicalize().unwrap();
     let _locks = [Running("main"), Memory, Running("lab")].map(|cluster| make(&home, cluster));
     let refusal = outcome(&home, "");
     let offered = refusal

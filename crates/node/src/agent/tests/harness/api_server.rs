@@ -13,13 +13,13 @@ impl Harness {
         self.revision += 1;
         value["metadata"]["resourceVersion"] = json!(self.revision.to_string());
         self.objects.insert(key.clone(), value.clone());
-        self.tell(
+        self.notify(
             key.resource.clone(),
             WatchEvent::Modified(object(&key, value)),
         );
     }
 
-    fn tell(&mut self, resource: GroupResource, event: WatchEvent) {
+    fn notify(&mut self, resource: GroupResource, event: WatchEvent) {
         let input = Input::Watch { resource, event };
         match &mut self.delayed {
             Some(delayed) => delayed.push_back(input),
@@ -34,7 +34,7 @@ impl Harness {
         self.revision += 1;
         let mut value = value;
         value["metadata"]["resourceVersion"] = json!(self.revision.to_string());
-        self.tell(
+        self.notify(
             key.resource.clone(),
             WatchEvent::Deleted(object(key, value)),
         );
@@ -48,7 +48,7 @@ impl Harness {
             panic!("{request:?} has no body")
         };
         if request.path.ends_with("/token") {
-            return self.give_token(&request.path, body);
+            return self.issue_token(&request.path, body);
         }
         let parts: Vec<&str> = request.path.split('/').collect();
         let key = match parts.as_slice() {
@@ -65,7 +65,7 @@ impl Harness {
         }
         let known = self.objects.get(&key).cloned();
         let is_node_status = key.resource == NODES && request.path.ends_with("/status");
-        if let Some(code) = self.node_status_answer.filter(|_| is_node_status) {
+        if let Some(code) = self.node_status_response.filter(|_| is_node_status) {
             return Response::json(code, serde_json::to_vec(&known).unwrap());
         }
         match (request.method, known) {
@@ -103,13 +103,13 @@ impl Harness {
         Response::json(200, serde_json::to_vec(&self.objects[&key]).unwrap())
     }
 
-    fn give_token(&mut self, path: &str, body: &Value) -> Response {
+    fn issue_token(&mut self, path: &str, body: &Value) -> Response {
         assert_eq!(
             path,
             "/api/v1/namespaces/default/serviceaccounts/default/token"
         );
-        if let Some(why) = self.token_refusal {
-            return coracle_api::Status::bad_request(why).into();
+        if let Some(cause) = self.token_error {
+            return coracle_api::Status::bad_request(cause).into();
         }
         self.tokens += 1;
         let pod = &body["spec"]["boundObjectRef"]["name"];

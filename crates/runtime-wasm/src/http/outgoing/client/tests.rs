@@ -177,22 +177,22 @@ async fn a_connection_that_is_not_reusable_closes_after_its_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_to_many_hosts_leave_a_bounded_number_of_connections() {
+async fn requests_to_many_hosts_leave_a_limited_number_of_connections() {
     let servers = Arc::default();
     let client = client(&servers);
-    for number in 0..3 * KEPT_MAX {
+    for number in 0..3 * CACHED_MAX {
         let scheme = if number % 2 == 0 { "http" } else { "https" };
         assert!(
             get(&client, &format!("{scheme}://host-{number}/"))
                 .await
                 .ends_with('.')
         );
-        assert!(Arc::strong_count(&servers.open) - 1 <= KEPT_MAX);
+        assert!(Arc::strong_count(&servers.open) - 1 <= CACHED_MAX);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_timeout_bounds_its_own_part_of_a_request() {
+async fn each_timeout_limits_its_own_part_of_a_request() {
     let client = client(&Arc::default());
     let connect = RequestOptions {
         connect_timeout: Some(SECOND),

@@ -12,7 +12,7 @@ use wasmtime_wasi::p1::types::{
 use wiggle::{GuestMemory, GuestPtr};
 
 use crate::wasi::sockets::connection::{Reader, Writer};
-use crate::wasi::sockets::{Accepting, BUFFER, Family, Fault, GuestNetwork, TcpSocket};
+use crate::wasi::sockets::{Accepting, BUFFER, Family, GuestNetwork, SocketFailure, TcpSocket};
 
 /// A listener's descriptor is this number plus its port. The limit on an instance's handles keeps
 /// file descriptors far below it.
@@ -46,17 +46,17 @@ enum Role {
     Connection(Reader, Writer),
 }
 
-fn errno_of(fault: Fault) -> Errno {
+fn errno_of(fault: SocketFailure) -> Errno {
     match fault {
-        Fault::InUse => Errno::Addrinuse,
-        Fault::TooMany => Errno::Mfile,
-        Fault::InvalidState | Fault::BrokenPipe => Errno::Pipe,
-        Fault::Broken => Errno::Connreset,
+        SocketFailure::InUse => Errno::Addrinuse,
+        SocketFailure::TooMany => Errno::Mfile,
+        SocketFailure::InvalidState | SocketFailure::BrokenPipe => Errno::Pipe,
+        SocketFailure::Broken => Errno::Connreset,
         _ => Errno::Io,
     }
 }
 
-fn listen(net: &GuestNetwork, port: u16) -> Result<Socket, Fault> {
+fn listen(net: &GuestNetwork, port: u16) -> Result<Socket, SocketFailure> {
     let mut tcp = TcpSocket::new(net, Family::V4)?;
     tcp.bind((Ipv4Addr::UNSPECIFIED, port).into())?;
     Ok(Socket {
@@ -69,7 +69,7 @@ fn listen(net: &GuestNetwork, port: u16) -> Result<Socket, Fault> {
 /// Waits for an operation, or fails with `EAGAIN` if the socket is non-blocking.
 async fn attempt<T>(
     flags: Fdflags,
-    mut poll: impl FnMut(&mut Context<'_>) -> Poll<Result<T, Fault>>,
+    mut poll: impl FnMut(&mut Context<'_>) -> Poll<Result<T, SocketFailure>>,
 ) -> Result<T, Errno> {
     poll_fn(|cx| match poll(cx) {
         Poll::Pending if flags.contains(Fdflags::NONBLOCK) => Poll::Ready(Err(Errno::Again)),

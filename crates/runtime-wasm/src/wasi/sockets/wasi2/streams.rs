@@ -1,13 +1,14 @@
 //! The halves of a connection as `wasi:io` streams.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use wasmtime_wasi::p2::{InputStream, OutputStream, Pollable, StreamError, StreamResult};
 
 use super::{Waiting, now};
-use crate::wasi::sockets::Fault;
+use crate::wasi::sockets::SocketFailure;
 use crate::wasi::sockets::connection::{Reader, Writer};
 
 /// A connection's read half. It is shared with the socket, which can shut it down.
@@ -23,12 +24,8 @@ impl In {
         Self(Arc::new(Mutex::new(reader)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Reader> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn shut(&self) {
-        self.lock().shut();
+        self.0.lock().shut();
     }
 }
 
@@ -37,18 +34,14 @@ impl Out {
         Self(Arc::new(Mutex::new(writer)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Writer> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn shut(&self) {
-        self.lock().shut();
+        self.0.lock().shut();
     }
 }
 
-fn failed(fault: Fault) -> StreamError {
+fn failed(fault: SocketFailure) -> StreamError {
     match fault {
-        Fault::InvalidState | Fault::BrokenPipe => StreamError::Closed,
+        SocketFailure::InvalidState | SocketFailure::BrokenPipe => StreamError::Closed,
         fault => StreamError::LastOperationFailed(wasmtime::Error::new(fault)),
     }
 }
@@ -59,7 +52,7 @@ impl InputStream for In {
         if size == 0 {
             return Ok(Bytes::new());
         }
-        match now(|cx| self.lock().poll_take(cx, size)) {
+        match now(|cx| self.0.lock().poll_take(cx, size)) {
             Poll::Pending => Ok(Bytes::new()),
             Poll::Ready(Ok(bytes)) if bytes.is_empty() => Err(StreamError::Closed),
             Poll::Ready(Ok(bytes)) => Ok(bytes),
@@ -74,16 +67,16 @@ impl Pollable for In {
         'life: 'future,
         Self: 'future,
     {
-        Box::pin(std::future::poll_fn(|cx| self.lock().poll_fill(cx)))
+        Box::pin(std::future::poll_fn(|cx| self.0.lock().poll_fill(cx)))
     }
 }
 
 impl OutputStream for Out {
     fn write(&mut self, bytes: Bytes) -> StreamResult<()> {
-        let mut writer = self.lock();
-        if bytes.len() > writer.room().map_err(failed)? {
+        let mut writer = self.0.lock();
+        if bytes.len() > writer.write_capacity().map_err(failed)? {
             return Err(StreamError::Trap(wasmtime::Error::msg(
-                "the guest writes more than it may at once",
+                "the guest wrote more than `check-write` permitted",
             )));
         }
         writer.write(bytes).map_err(failed)
@@ -91,11 +84,11 @@ impl OutputStream for Out {
 
     /// Written bytes drain by themselves, so this only reports errors.
     fn flush(&mut self) -> StreamResult<()> {
-        self.lock().room().map(drop).map_err(failed)
+        self.0.lock().write_capacity().map(drop).map_err(failed)
     }
 
     fn check_write(&mut self) -> StreamResult<usize> {
-        self.lock().room().map_err(failed)
+        self.0.lock().write_capacity().map_err(failed)
     }
 }
 
@@ -106,7 +99,7 @@ impl Pollable for Out {
         Self: 'future,
     {
         Box::pin(std::future::poll_fn(|cx| {
-            self.lock().poll_idle(cx).map(drop)
+            self.0.lock().poll_idle(cx).map(drop)
         }))
     }
 }

@@ -11,19 +11,19 @@ use wasmtime_wasi::p2::{
 };
 
 use super::streams::{In, Out};
-use super::{Waiting, family, family_of, handle, now, own, taken, told};
-use crate::wasi::sockets::{Accepting, Fault, Sockets, TcpSocket};
+use super::{Waiting, family, family_of, handle, now, own, taken, to_wasi_address};
+use crate::wasi::sockets::{Accepting, SocketFailure, Sockets, TcpSocket};
 
 /// A WASI 0.2 socket, where each slow operation is split into a start call and a finish call.
 struct Socket {
     tcp: TcpSocket,
-    underway: Option<Underway>,
+    pending_operation: Option<PendingOperation>,
     accepting: Option<Accepting>,
-    ways: Option<(In, Out)>,
+    streams: Option<(In, Out)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Underway {
+enum PendingOperation {
     Bind,
     Connect,
     Listen,
@@ -33,37 +33,37 @@ impl Socket {
     fn new(socket: TcpSocket) -> Self {
         Self {
             tcp: socket,
-            underway: None,
+            pending_operation: None,
             accepting: None,
-            ways: None,
+            streams: None,
         }
     }
 
-    fn begin(&mut self, operation: Underway) -> SocketResult<()> {
-        if self.underway.is_some() {
+    fn begin(&mut self, operation: PendingOperation) -> SocketResult<()> {
+        if self.pending_operation.is_some() {
             return Err(ErrorCode::ConcurrencyConflict.into());
         }
         match operation {
             // WASI 0.2 requires a socket to be bound before it listens.
-            Underway::Listen if !self.tcp.is_bound() => Err(ErrorCode::InvalidState.into()),
+            PendingOperation::Listen if !self.tcp.is_bound() => Err(ErrorCode::InvalidState.into()),
             _ => Ok(()),
         }
     }
 
-    fn finish(&mut self, operation: Underway) -> SocketResult<()> {
-        if self.underway != Some(operation) {
+    fn finish(&mut self, operation: PendingOperation) -> SocketResult<()> {
+        if self.pending_operation != Some(operation) {
             return Err(ErrorCode::NotInProgress.into());
         }
-        self.underway = None;
+        self.pending_operation = None;
         Ok(())
     }
 
-    fn ways(&mut self) -> SocketResult<(DynInputStream, DynOutputStream)> {
+    fn streams(&mut self) -> SocketResult<(DynInputStream, DynOutputStream)> {
         let reader = self.tcp.take_reader()?;
         let writer = self.tcp.take_writer()?;
         let from = In::new(reader);
         let to = Out::new(writer);
-        self.ways = Some((from.clone(), to.clone()));
+        self.streams = Some((from.clone(), to.clone()));
         Ok((Box::new(from), Box::new(to)))
     }
 }
@@ -75,8 +75,8 @@ impl Pollable for Socket {
         Self: 'future,
     {
         Box::pin(std::future::poll_fn(|cx| {
-            match (self.underway, &mut self.accepting) {
-                (Some(Underway::Connect), _) => self.tcp.poll_connected(cx).map(drop),
+            match (self.pending_operation, &mut self.accepting) {
+                (Some(PendingOperation::Connect), _) => self.tcp.poll_connected(cx).map(drop),
                 (None, Some(accepting)) => accepting.poll_arrived(cx),
                 _ => Poll::Ready(()),
             }
@@ -117,14 +117,14 @@ impl tcp::HostTcpSocket for Sockets<'_> {
     ) -> SocketResult<()> {
         let _ = self.table.get(&network)?;
         let socket = self.tcp(&this)?;
-        socket.begin(Underway::Bind)?;
+        socket.begin(PendingOperation::Bind)?;
         socket.tcp.bind(local_address.into())?;
-        socket.underway = Some(Underway::Bind);
+        socket.pending_operation = Some(PendingOperation::Bind);
         Ok(())
     }
 
     fn finish_bind(&mut self, this: Resource<Handle>) -> SocketResult<()> {
-        self.tcp(&this)?.finish(Underway::Bind)
+        self.tcp(&this)?.finish(PendingOperation::Bind)
     }
 
     fn start_connect(
@@ -135,9 +135,9 @@ impl tcp::HostTcpSocket for Sockets<'_> {
     ) -> SocketResult<()> {
         let _ = self.table.get(&network)?;
         let socket = self.tcp(&this)?;
-        socket.begin(Underway::Connect)?;
+        socket.begin(PendingOperation::Connect)?;
         socket.tcp.start_connect(remote_address.into())?;
-        socket.underway = Some(Underway::Connect);
+        socket.pending_operation = Some(PendingOperation::Connect);
         Ok(())
     }
 
@@ -146,15 +146,15 @@ impl tcp::HostTcpSocket for Sockets<'_> {
         this: Resource<Handle>,
     ) -> SocketResult<(Resource<DynInputStream>, Resource<DynOutputStream>)> {
         let socket = self.tcp(&this)?;
-        if socket.underway != Some(Underway::Connect) {
+        if socket.pending_operation != Some(PendingOperation::Connect) {
             return Err(ErrorCode::NotInProgress.into());
         }
         let Poll::Ready(connected) = now(|cx| socket.tcp.poll_connected(cx)) else {
             return Err(ErrorCode::WouldBlock.into());
         };
-        socket.underway = None;
+        socket.pending_operation = None;
         connected?;
-        let (from, to) = socket.ways()?;
+        let (from, to) = socket.streams()?;
         let parent = own::<_, Socket>(&this);
         Ok((
             self.table.push_child(from, &parent)?,
@@ -164,14 +164,14 @@ impl tcp::HostTcpSocket for Sockets<'_> {
 
     async fn start_listen(&mut self, this: Resource<Handle>) -> SocketResult<()> {
         let socket = self.tcp(&this)?;
-        socket.begin(Underway::Listen)?;
+        socket.begin(PendingOperation::Listen)?;
         socket.accepting = Some(socket.tcp.listen()?);
-        socket.underway = Some(Underway::Listen);
+        socket.pending_operation = Some(PendingOperation::Listen);
         Ok(())
     }
 
     fn finish_listen(&mut self, this: Resource<Handle>) -> SocketResult<()> {
-        self.tcp(&this)?.finish(Underway::Listen)
+        self.tcp(&this)?.finish(PendingOperation::Listen)
     }
 
     fn accept(
@@ -186,12 +186,12 @@ impl tcp::HostTcpSocket for Sockets<'_> {
             .tcp(&this)?
             .accepting
             .as_mut()
-            .ok_or(Fault::InvalidState)?;
+            .ok_or(SocketFailure::InvalidState)?;
         let Poll::Ready(accepted) = now(|cx| accepting.poll_accept(cx)) else {
             return Err(ErrorCode::WouldBlock.into());
         };
         let mut socket = Socket::new(accepted?);
-        let (from, to) = socket.ways()?;
+        let (from, to) = socket.streams()?;
         let socket = self.table.push(socket)?;
         let from = self.table.push_child(from, &socket)?;
         let to = self.table.push_child(to, &socket)?;
@@ -199,11 +199,11 @@ impl tcp::HostTcpSocket for Sockets<'_> {
     }
 
     fn local_address(&mut self, this: Resource<Handle>) -> SocketResult<IpSocketAddress> {
-        told(self.tcp(&this)?.tcp.local_address())
+        to_wasi_address(self.tcp(&this)?.tcp.local_address())
     }
 
     fn remote_address(&mut self, this: Resource<Handle>) -> SocketResult<IpSocketAddress> {
-        told(self.tcp(&this)?.tcp.remote_address())
+        to_wasi_address(self.tcp(&this)?.tcp.remote_address())
     }
 
     fn is_listening(&mut self, this: Resource<Handle>) -> wasmtime::Result<bool> {
@@ -286,7 +286,11 @@ impl tcp::HostTcpSocket for Sockets<'_> {
     }
 
     fn shutdown(&mut self, this: Resource<Handle>, how: tcp::ShutdownType) -> SocketResult<()> {
-        let (from, to) = self.tcp(&this)?.ways.as_ref().ok_or(Fault::InvalidState)?;
+        let (from, to) = self
+            .tcp(&this)?
+            .streams
+            .as_ref()
+            .ok_or(SocketFailure::InvalidState)?;
         if matches!(how, tcp::ShutdownType::Receive | tcp::ShutdownType::Both) {
             from.shut();
         }

@@ -1,9 +1,10 @@
 //! `wasi:sockets/udp` and `udp-create-socket` 0.2.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::Poll;
 
+use parking_lot::Mutex;
 use wasmtime::component::Resource;
 use wasmtime_wasi::p2::bindings::sockets::network::{ErrorCode, IpAddressFamily, IpSocketAddress};
 use wasmtime_wasi::p2::bindings::sockets::udp::{
@@ -14,8 +15,8 @@ use wasmtime_wasi::p2::{
     DynPollable, Network, Pollable, SocketError, SocketResult, UdpSocket as Handle, subscribe,
 };
 
-use super::{Waiting, family, family_of, handle, now, own, taken, told};
-use crate::wasi::sockets::{Family, Fault, Inbox, Port, Sockets, UdpSocket};
+use super::{Waiting, family, family_of, handle, now, own, taken, to_wasi_address};
+use crate::wasi::sockets::{Family, Inbox, Port, SocketFailure, Sockets, UdpSocket};
 
 /// The maximum number of datagrams that one call sends or receives.
 const AT_ONCE: u64 = 16;
@@ -54,10 +55,7 @@ impl Pollable for In {
         Self: 'future,
     {
         Box::pin(std::future::poll_fn(|cx| {
-            self.inbox
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .poll_arrived(cx, self.only)
+            self.inbox.lock().poll_arrived(cx, self.only)
         }))
     }
 }
@@ -161,11 +159,16 @@ impl udp::HostUdpSocket for Sockets<'_> {
     }
 
     fn local_address(&mut self, this: Resource<Handle>) -> SocketResult<IpSocketAddress> {
-        told(self.udp(&this)?.socket.local_address())
+        to_wasi_address(self.udp(&this)?.socket.local_address())
     }
 
     fn remote_address(&mut self, this: Resource<Handle>) -> SocketResult<IpSocketAddress> {
-        told(self.udp(&this)?.socket.remote().ok_or(Fault::InvalidState))
+        to_wasi_address(
+            self.udp(&this)?
+                .socket
+                .remote()
+                .ok_or(SocketFailure::InvalidState),
+        )
     }
 
     fn address_family(&mut self, this: Resource<Handle>) -> wasmtime::Result<IpAddressFamily> {
@@ -227,7 +230,7 @@ impl udp::HostIncomingDatagramStream for Sockets<'_> {
         max_results: u64,
     ) -> SocketResult<Vec<IncomingDatagram>> {
         let stream: &mut In = self.table.get_mut(&own(&this))?;
-        let mut inbox = stream.inbox.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inbox = stream.inbox.lock();
         let mut received = Vec::new();
         while (received.len() as u64) < max_results.min(AT_ONCE) {
             let Poll::Ready((bytes, from)) = now(|cx| inbox.poll_receive(cx, stream.only)) else {
@@ -270,7 +273,7 @@ impl udp::HostOutgoingDatagramStream for Sockets<'_> {
         // Each `check-send` permits only one `send`, and exceeding its count is a trap.
         if datagrams.len() as u64 > std::mem::take(&mut stream.permitted) && !datagrams.is_empty() {
             return Err(SocketError::trap(wasmtime::Error::msg(
-                "the guest sends more than it may at once",
+                "the guest sent more than `check-send` permitted",
             )));
         }
         let mut sent = 0;
@@ -281,8 +284,8 @@ impl udp::HostOutgoingDatagramStream for Sockets<'_> {
         {
             let named = remote_address.map(SocketAddr::from);
             let to = match (named, stream.to) {
-                (Some(named), Some(to)) if named != to => Err(Fault::InvalidArgument),
-                (named, to) => named.or(to).ok_or(Fault::InvalidArgument),
+                (Some(named), Some(to)) if named != to => Err(SocketFailure::InvalidArgument),
+                (named, to) => named.or(to).ok_or(SocketFailure::InvalidArgument),
             };
             match to.and_then(|to| stream.port.send(data.into(), to)) {
                 Ok(()) => sent += 1,

@@ -17,9 +17,9 @@ use wasmtime_wasi::p3::bindings::sockets::types::{
 };
 use wasmtime_wasi::p3::sockets::SocketResult;
 
-use super::{code, family, family_of, own, trap, whole};
+use super::{cast_owned, code, family, family_of, own, trap};
 use crate::wasi::sockets::connection::{Reader, Writer};
-use crate::wasi::sockets::{Accepting, BUFFER, Fault, HasSockets, Sockets, TcpSocket};
+use crate::wasi::sockets::{Accepting, BUFFER, HasSockets, SocketFailure, Sockets, TcpSocket};
 
 impl Sockets<'_> {
     fn stream(&mut self, socket: &Resource<Handle>) -> SocketResult<&mut TcpSocket> {
@@ -28,13 +28,13 @@ impl Sockets<'_> {
 }
 
 /// The stream of a listening socket's incoming connections.
-struct Arriving<T> {
+struct AcceptStream<T> {
     accepting: Accepting,
     sockets: for<'a> fn(&'a mut T) -> Sockets<'a>,
 }
 
 /// Stays pending unless the guest cancels its call.
-fn unless_taken_back(finish: bool) -> Poll<wasmtime::Result<StreamResult>> {
+fn pending_unless_canceled(finish: bool) -> Poll<wasmtime::Result<StreamResult>> {
     if finish {
         Poll::Ready(Ok(StreamResult::Cancelled))
     } else {
@@ -42,7 +42,7 @@ fn unless_taken_back(finish: bool) -> Poll<wasmtime::Result<StreamResult>> {
     }
 }
 
-impl<T: 'static> StreamProducer<T> for Arriving<T> {
+impl<T: 'static> StreamProducer<T> for AcceptStream<T> {
     type Item = Resource<Handle>;
     type Buffer = Option<Self::Item>;
 
@@ -57,34 +57,34 @@ impl<T: 'static> StreamProducer<T> for Arriving<T> {
             // A zero-length read only asks whether a connection is ready.
             return match self.accepting.poll_arrived(cx) {
                 Poll::Ready(()) => Poll::Ready(Ok(StreamResult::Completed)),
-                Poll::Pending => unless_taken_back(finish),
+                Poll::Pending => pending_unless_canceled(finish),
             };
         }
         loop {
             match self.accepting.poll_accept(cx) {
                 Poll::Ready(Ok(socket)) => {
                     let sockets = (self.sockets)(store.data_mut());
-                    destination.set_buffer(Some(whole(&sockets.table.push(socket)?)));
+                    destination.set_buffer(Some(cast_owned(&sockets.table.push(socket)?)));
                     return Poll::Ready(Ok(StreamResult::Completed));
                 }
                 // A stream of sockets has no way to report that there are too many, so reject the
                 // new client.
                 Poll::Ready(Err(_)) => self.accepting.refuse(),
-                Poll::Pending => return unless_taken_back(finish),
+                Poll::Pending => return pending_unless_canceled(finish),
             }
         }
     }
 }
 
-type Told = oneshot::Sender<Result<(), ErrorCode>>;
+type ResultSender = oneshot::Sender<Result<(), ErrorCode>>;
 
 /// The receiving half of a connection, with the channel for its final result.
-struct Incoming(Option<(Reader, Told)>);
+struct Incoming(Option<(Reader, ResultSender)>);
 
 impl Incoming {
-    fn end(&mut self, how: Result<(), ErrorCode>) -> Poll<wasmtime::Result<StreamResult>> {
-        if let Some((_, told)) = self.0.take() {
-            let _ = told.send(how);
+    fn end(&mut self, outcome: Result<(), ErrorCode>) -> Poll<wasmtime::Result<StreamResult>> {
+        if let Some((_, result_sender)) = self.0.take() {
+            let _ = result_sender.send(outcome);
         }
         Poll::Ready(Ok(StreamResult::Dropped))
     }
@@ -113,32 +113,32 @@ impl<T: 'static> StreamProducer<T> for Incoming {
         if destination.remaining(store.as_context_mut()) == Some(0) {
             return match reader.poll_fill(cx) {
                 Poll::Ready(()) => Poll::Ready(Ok(StreamResult::Completed)),
-                Poll::Pending => unless_taken_back(finish),
+                Poll::Pending => pending_unless_canceled(finish),
             };
         }
         let mut destination = destination.as_direct(store, BUFFER);
-        let room = destination.remaining();
-        match reader.poll_take(cx, room.len()) {
+        let unfilled = destination.remaining();
+        match reader.poll_take(cx, unfilled.len()) {
             Poll::Ready(Ok(bytes)) if bytes.is_empty() => self.end(Ok(())),
             Poll::Ready(Ok(bytes)) => {
-                room[..bytes.len()].copy_from_slice(&bytes);
+                unfilled[..bytes.len()].copy_from_slice(&bytes);
                 destination.mark_written(bytes.len());
                 Poll::Ready(Ok(StreamResult::Completed))
             }
             Poll::Ready(Err(fault)) => self.end(Err(code(fault))),
-            Poll::Pending => unless_taken_back(finish),
+            Poll::Pending => pending_unless_canceled(finish),
         }
     }
 }
 
 /// The sending half of a connection. Closing the stream shuts that half down.
-struct Outgoing(Option<(Writer, Told)>);
+struct Outgoing(Option<(Writer, ResultSender)>);
 
 impl Outgoing {
-    fn end(&mut self, how: Result<(), ErrorCode>) -> Poll<wasmtime::Result<StreamResult>> {
-        if let Some((mut writer, told)) = self.0.take() {
+    fn end(&mut self, outcome: Result<(), ErrorCode>) -> Poll<wasmtime::Result<StreamResult>> {
+        if let Some((mut writer, result_sender)) = self.0.take() {
             writer.shut();
-            let _ = told.send(how);
+            let _ = result_sender.send(outcome);
         }
         Poll::Ready(Ok(StreamResult::Dropped))
     }
@@ -168,7 +168,7 @@ impl<T: 'static> StreamConsumer<T> for Outgoing {
         if bytes.is_empty() {
             return match writer.poll_idle(cx) {
                 Poll::Ready(_) => Poll::Ready(Ok(StreamResult::Completed)),
-                Poll::Pending => unless_taken_back(finish),
+                Poll::Pending => pending_unless_canceled(finish),
             };
         }
         match writer.poll_write(cx, bytes) {
@@ -177,7 +177,7 @@ impl<T: 'static> StreamConsumer<T> for Outgoing {
                 Poll::Ready(Ok(StreamResult::Completed))
             }
             Poll::Ready(Err(fault)) => self.end(Err(code(fault))),
-            Poll::Pending => unless_taken_back(finish),
+            Poll::Pending => pending_unless_canceled(finish),
         }
     }
 }
@@ -213,10 +213,10 @@ impl<T: Send + 'static> HostTcpSocketWithStore<T> for HasSockets {
         let mut here = store.get();
         let socket = here.stream(&socket)?;
         if !socket.is_bound() {
-            socket.bind_anywhere()?;
+            socket.bind_ephemeral()?;
         }
         let accepting = socket.listen()?;
-        StreamReader::new(&mut store, Arriving { accepting, sockets })
+        StreamReader::new(&mut store, AcceptStream { accepting, sockets })
             .map_err(wasmtime_wasi::p3::sockets::SocketError::trap)
     }
 
@@ -232,8 +232,8 @@ impl<T: Send + 'static> HostTcpSocketWithStore<T> for HasSockets {
             .take_writer();
         match writer {
             Ok(writer) => {
-                let (told, result) = oneshot::channel();
-                data.pipe(&mut store, Outgoing(Some((writer, told))))?;
+                let (result_sender, result) = oneshot::channel();
+                data.pipe(&mut store, Outgoing(Some((writer, result_sender))))?;
                 FutureReader::new(&mut store, result)
             }
             Err(fault) => {
@@ -254,8 +254,9 @@ impl<T: Send + 'static> HostTcpSocketWithStore<T> for HasSockets {
             .take_reader();
         match reader {
             Ok(reader) => {
-                let (told, result) = oneshot::channel();
-                let stream = StreamReader::new(&mut store, Incoming(Some((reader, told))))?;
+                let (result_sender, result) = oneshot::channel();
+                let stream =
+                    StreamReader::new(&mut store, Incoming(Some((reader, result_sender))))?;
                 Ok((stream, FutureReader::new(&mut store, result)?))
             }
             Err(fault) => Ok((
@@ -268,7 +269,7 @@ impl<T: Send + 'static> HostTcpSocketWithStore<T> for HasSockets {
 
 fn failed<T: 'static>(
     store: &mut Access<'_, T, HasSockets>,
-    fault: Fault,
+    fault: SocketFailure,
 ) -> wasmtime::Result<FutureReader<Result<(), ErrorCode>>> {
     FutureReader::new(
         store,
@@ -296,7 +297,7 @@ impl HostTcpSocket for Sockets<'_> {
 
     fn create(&mut self, kind: IpAddressFamily) -> SocketResult<Resource<Handle>> {
         let socket = TcpSocket::new(self.net, family(kind))?;
-        Ok(whole(&self.table.push(socket).map_err(trap)?))
+        Ok(cast_owned(&self.table.push(socket).map_err(trap)?))
     }
 
     fn get_local_address(&mut self, socket: Resource<Handle>) -> SocketResult<IpSocketAddress> {
@@ -408,7 +409,7 @@ impl HostTcpSocket for Sockets<'_> {
     }
 
     fn drop(&mut self, socket: Resource<Handle>) -> wasmtime::Result<()> {
-        self.table.delete::<TcpSocket>(whole(&socket))?;
+        self.table.delete::<TcpSocket>(cast_owned(&socket))?;
         Ok(())
     }
 }

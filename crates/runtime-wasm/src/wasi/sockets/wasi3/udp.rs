@@ -2,7 +2,6 @@
 
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::sync::PoisonError;
 
 use wasmtime::component::{Accessor, Resource};
 use wasmtime_wasi::p3::bindings::sockets::types::{
@@ -11,8 +10,8 @@ use wasmtime_wasi::p3::bindings::sockets::types::{
 };
 use wasmtime_wasi::p3::sockets::SocketResult;
 
-use super::{family, family_of, own, trap, whole};
-use crate::wasi::sockets::{Fault, HasSockets, Sockets, UdpSocket};
+use super::{cast_owned, family, family_of, own, trap};
+use crate::wasi::sockets::{HasSockets, SocketFailure, Sockets, UdpSocket};
 
 impl Sockets<'_> {
     fn datagrams(&mut self, socket: &Resource<Handle>) -> SocketResult<&mut UdpSocket> {
@@ -31,10 +30,12 @@ impl<T: Send> HostUdpSocketWithStore<T> for HasSockets {
             let mut here = access.get();
             let socket = here.datagrams(&socket)?;
             // In WASI 0.3, sending on an unbound socket binds it implicitly.
-            socket.bind_anywhere()?;
+            socket.bind_ephemeral()?;
             let to = match (remote_address.map(SocketAddr::from), socket.remote()) {
-                (Some(named), Some(to)) if named != to => return Err(Fault::InvalidArgument.into()),
-                (named, to) => named.or(to).ok_or(Fault::InvalidArgument)?,
+                (Some(named), Some(to)) if named != to => {
+                    return Err(SocketFailure::InvalidArgument.into());
+                }
+                (named, to) => named.or(to).ok_or(SocketFailure::InvalidArgument)?,
             };
             Ok(socket.port()?.send(data.into(), to)?)
         })
@@ -52,13 +53,7 @@ impl<T: Send> HostUdpSocketWithStore<T> for HasSockets {
                 .map(|to| SocketAddr::new(to.ip(), to.port()));
             SocketResult::Ok((socket.inbox()?, only, socket.family))
         })?;
-        let (bytes, from) = poll_fn(|cx| {
-            inbox
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .poll_receive(cx, only)
-        })
-        .await;
+        let (bytes, from) = poll_fn(|cx| inbox.lock().poll_receive(cx, only)).await;
         Ok((bytes.into(), kind.show(from).into()))
     }
 }
@@ -79,17 +74,17 @@ impl HostUdpSocket for Sockets<'_> {
     ) -> SocketResult<()> {
         let socket = self.datagrams(&socket)?;
         socket.connect(Some(remote_address.into()))?;
-        Ok(socket.bind_anywhere()?)
+        Ok(socket.bind_ephemeral()?)
     }
 
     async fn create(&mut self, kind: IpAddressFamily) -> SocketResult<Resource<Handle>> {
         let socket = UdpSocket::new(self.net, family(kind))?;
-        Ok(whole(&self.table.push(socket).map_err(trap)?))
+        Ok(cast_owned(&self.table.push(socket).map_err(trap)?))
     }
 
     fn disconnect(&mut self, socket: Resource<Handle>) -> SocketResult<()> {
         let socket = self.datagrams(&socket)?;
-        socket.remote().ok_or(Fault::InvalidState)?;
+        socket.remote().ok_or(SocketFailure::InvalidState)?;
         Ok(socket.connect(None)?)
     }
 
@@ -101,7 +96,7 @@ impl HostUdpSocket for Sockets<'_> {
         Ok(self
             .datagrams(&socket)?
             .remote()
-            .ok_or(Fault::InvalidState)?
+            .ok_or(SocketFailure::InvalidState)?
             .into())
     }
 
@@ -155,7 +150,7 @@ impl HostUdpSocket for Sockets<'_> {
     }
 
     fn drop(&mut self, socket: Resource<Handle>) -> wasmtime::Result<()> {
-        self.table.delete::<UdpSocket>(whole(&socket))?;
+        self.table.delete::<UdpSocket>(cast_owned(&socket))?;
         Ok(())
     }
 }

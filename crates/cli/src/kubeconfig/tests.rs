@@ -1,0 +1,285 @@
+//! Tests of how clusters share a kubeconfig.
+
+use super::*;
+use crate::server_file::ServerLock;
+
+fn entry() -> Entry {
+    let servers = vec![
+        "https://127.0.0.1:6443".into(),
+        "https://127.0.0.1:7443".into(),
+    ];
+    Entry {
+        server: "https://127.0.0.1:6443".into(),
+        ca_certificate: "CA".into(),
+        token: "t".into(),
+        servers,
+    }
+}
+
+fn current(path: &Path) -> String {
+    text(&read(path).unwrap(), "current-context").to_owned()
+}
+
+/// Creates a cluster with a data directory, either running or stopped.
+fn persistent_cluster(parent: &Path, name: &str, is_running: bool) -> Owner {
+    let directory = parent.join(name);
+    fs::create_dir_all(&directory).unwrap();
+    if is_running {
+        // Leak the lock, so that it stays held like a running member's.
+        std::mem::forget(ServerLock::take(&directory, &["https://127.0.0.1:6443".into()]).unwrap());
+    }
+    Owner::new(Some(&directory))
+}
+
+fn other() -> Entry {
+    Entry {
+        token: "other".into(),
+        ..entry()
+    }
+}
+
+#[test]
+fn a_new_kubeconfig_has_coracle_as_its_current_context() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("sub/config");
+    let written = write(
+        &path,
+        &entry(),
+        &persistent_cluster(directory.path(), "coracle", true),
+    )
+    .unwrap();
+    assert_eq!(
+        written,
+        Written {
+            context: CONTEXT.into(),
+            current: None
+        }
+    );
+    assert_eq!(find(&path).unwrap(), [(CONTEXT.into(), entry())]);
+    let config = read(&path).unwrap();
+    assert_eq!(config["current-context"], CONTEXT);
+    assert_eq!(
+        config["clusters"][0]["cluster"]["disable-compression"],
+        true
+    );
+    #[cfg(unix)]
+    {
+        use std::os::unix::fs::PermissionsExt as _;
+        assert_eq!(
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
+    }
+}
+
+#[cfg(unix)]
+#[test]
+fn files_that_root_writes_in_a_home_belong_to_its_user() {
+    use std::os::unix::fs::{MetadataExt as _, chown};
+
+    if !rustix::process::geteuid().is_root() {
+        return; // only root can give files away
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let home = directory.path().join("home");
+    let own = directory.path().join("own");
+    fs::create_dir(&home).unwrap();
+    chown(&home, Some(4321), Some(4322)).unwrap();
+    let owner = |path: &Path| {
+        fs::metadata(path)
+            .map(|found| (found.uid(), found.gid()))
+            .unwrap()
+    };
+    let path = home.join(".kube/config");
+    for _ in 0..2 {
+        write(
+            &path,
+            &entry(),
+            &persistent_cluster(directory.path(), "coracle", true),
+        )
+        .unwrap();
+        assert_eq!(
+            (owner(&home.join(".kube")), owner(&path)),
+            ((4321, 4322), (4321, 4322))
+        );
+    }
+    write_private(&own, "before").unwrap();
+    assert_eq!(owner(&own), owner(directory.path()));
+    chown(&own, Some(4321), None).unwrap();
+    write_private(&own, "after").unwrap();
+    assert_eq!(owner(&own).0, 4321, "a file keeps its owner wherever it is");
+}
+
+#[test]
+fn a_link_in_the_place_of_an_unfinished_file_is_not_written_to() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("config");
+    let other = directory.path().join("other");
+    fs::write(&other, "of somebody else").unwrap();
+    #[cfg(unix)]
+    std::os::unix::fs::symlink(&other, directory.path().join("config.coracle-unfinished")).unwrap();
+    write_private(&path, "text").unwrap();
+    assert_eq!(fs::read_to_string(&other).unwrap(), "of somebody else");
+    assert_eq!(fs::read_to_string(&path).unwrap(), "text");
+}
+
+#[test]
+fn other_kubeconfig_entries_are_preserved() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("config");
+    let other = "apiVersion: v1\nkind: Config\ncurrent-context: work\nclusters:\n- name: work\n  cluster: {server: https://work}\n\
+        contexts:\n- name: work\n  context: {cluster: work, user: me}\nusers:\n- name: me\n  user: {token: secret}\n";
+    fs::write(&path, other).unwrap();
+    let owner = persistent_cluster(directory.path(), "coracle", true);
+    assert_eq!(
+        write(&path, &entry(), &owner).unwrap().current,
+        Some("work".into())
+    );
+    write(&path, &entry(), &owner).unwrap();
+    let config = read(&path).unwrap();
+    assert_eq!(config["clusters"].as_array().unwrap().len(), 2);
+    remove(&path, CONTEXT).unwrap();
+    let config = read(&path).unwrap();
+    assert_eq!(
+        config["clusters"],
+        json!([{"name": "work", "cluster": {"server": "https://work"}}])
+    );
+    assert_eq!(config["current-context"], "work");
+}
+
+#[test]
+fn a_second_cluster_leaves_the_context_of_a_running_one_alone() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("config");
+    write(
+        &path,
+        &entry(),
+        &persistent_cluster(directory.path(), "coracle", true),
+    )
+    .unwrap();
+    let second = write(&path, &other(), &Owner::new(None)).unwrap();
+    assert_eq!(
+        second,
+        Written {
+            context: "coracle-memory".into(),
+            current: Some(CONTEXT.into())
+        }
+    );
+    assert_eq!(find(&path).unwrap()[0], (CONTEXT.into(), entry()));
+    let third = write(
+        &path,
+        &other(),
+        &persistent_cluster(directory.path(), "lab", true),
+    )
+    .unwrap();
+    assert_eq!(third.context, "coracle-lab");
+    remove(&path, "coracle-memory").unwrap();
+    assert_eq!(
+        (current(&path).as_str(), find(&path).unwrap().len()),
+        (CONTEXT, 2)
+    );
+}
+
+#[test]
+fn a_temporary_cluster_restores_the_previous_current_context() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("config");
+    write(
+        &path,
+        &entry(),
+        &persistent_cluster(directory.path(), "coracle", false),
+    )
+    .unwrap();
+    let temporary = write(&path, &other(), &Owner::new(None)).unwrap();
+    assert_eq!(
+        temporary,
+        Written {
+            context: "coracle-memory".into(),
+            current: None
+        }
+    );
+    update(&path, "coracle-memory", &other()).unwrap();
+    remove(&path, "coracle-memory").unwrap();
+    assert_eq!(current(&path), CONTEXT);
+}
+
+#[test]
+fn concurrent_edits_lose_no_changes() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("config");
+    std::thread::scope(|scope| {
+        for number in 0..8 {
+            let directory = directory.path();
+            let path = &path;
+            scope.spawn(move || {
+                let entry = Entry {
+                    token: number.to_string(),
+                    ..entry()
+                };
+                let written = write(
+                    path,
+                    &entry,
+                    &persistent_cluster(directory, &format!("lab{number}"), true),
+                )
+                .unwrap();
+                if number % 2 == 1 {
+                    remove(path, &written.context).unwrap();
+                }
+            });
+        }
+    });
+    assert_eq!(find(&path).unwrap().len(), 4);
+    assert!(!directory.path().join("config.lock").exists());
+}
+
+#[test]
+fn the_context_of_a_deleted_cluster_is_reused() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("config");
+    let gone = persistent_cluster(directory.path(), "gone", false);
+    write(&path, &entry(), &gone).unwrap();
+    fs::remove_dir_all(directory.path().join("gone")).unwrap();
+    assert_eq!(
+        write(&path, &other(), &Owner::new(None)).unwrap().context,
+        CONTEXT
+    );
+}
+
+#[test]
+fn a_context_that_a_user_copied_from_another_machine_stays() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("config");
+    fs::write(&path, super::text_of(&entry())).unwrap();
+    let own = write(
+        &path,
+        &other(),
+        &persistent_cluster(directory.path(), "coracle", true),
+    )
+    .unwrap();
+    assert_eq!(
+        own,
+        Written {
+            context: "coracle-data".into(),
+            current: Some(CONTEXT.into())
+        }
+    );
+}
+
+#[cfg(unix)]
+#[test]
+fn the_lock_of_a_killed_process_is_taken_over_and_that_of_kubectl_is_not() {
+    let directory = tempfile::tempdir().unwrap();
+    let [path, lock, aside] =
+        ["config", "config.lock", "aside"].map(|name| directory.path().join(name));
+    let held = Lock::take(&path).unwrap();
+    assert!(
+        fs::File::create_new(&lock).is_err(),
+        "kubectl sees the lock"
+    );
+    fs::rename(&lock, &aside).unwrap();
+    drop(held);
+    fs::rename(&aside, &lock).unwrap();
+    write(&path, &entry(), &Owner::new(None)).unwrap();
+    fs::File::create_new(&lock).unwrap();
+    assert!(Lock::make(&lock, true).is_err());
+}

@@ -1,0 +1,182 @@
+//! Internals that only the `coracle` binary needs. This module is not part of the library's API,
+//! and may change without notice.
+
+use axum::body::Body;
+use bytes::Bytes;
+use coracle_api::Registry;
+pub use coracle_apiserver::Components;
+pub use coracle_engine::FEATURE_LEVEL;
+use coracle_member::member_set::Connector;
+use coracle_routes::types::ApplyParameters;
+use serde_json::Value;
+
+use crate::{ApplyOptions, Cluster, ClusterBuilder, Error, ErrorKind, Manifest};
+pub use coracle_credentials::tls::CertificateRequest;
+use coracle_manifest::condition::{self, Progress};
+pub use coracle_manifest::report::Report;
+pub use coracle_manifest::run::Verb;
+#[cfg(feature = "docker")]
+pub use coracle_member::data_plane::help_host_network;
+pub use coracle_member::recovery::Recovery;
+#[cfg(feature = "docker")]
+pub use coracle_member::recovery::delete_container_files;
+pub use coracle_member::stand_in::StandIn;
+pub use coracle_node_driver::backup::claim_in_backup;
+pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
+pub use coracle_node_driver::images::{Image, ImageDirectory};
+#[cfg(feature = "registry")]
+pub use coracle_node_driver::registries::push_image;
+pub use coracle_replica::member_file::{last_address, last_members};
+
+/// Sends requests to a running member of this process without a socket, as the user `admin`.
+#[derive(Debug)]
+pub struct InProcessClient(Connector);
+
+impl InProcessClient {
+    /// Creates a client that keeps working when any one member stops.
+    pub fn new(cluster: &Cluster) -> Self {
+        Self(cluster.members.connector())
+    }
+
+    /// Sends a request. The response is a 503 while no member is running.
+    pub fn send(
+        &self,
+        request: http::Request<Bytes>,
+    ) -> futures_util::future::BoxFuture<'_, http::Response<Body>> {
+        Box::pin(self.0.send(None, "admin", request.map(Body::from)))
+    }
+}
+
+/// Returns whether other machines can join. That requires a data directory, a listener, and a
+/// single member in this process.
+pub fn accepts_joins(cluster: &Cluster) -> bool {
+    cluster.accepts_joins()
+}
+
+/// Whether this process's member is a worker, which serves no API.
+pub fn is_worker(cluster: &Cluster) -> bool {
+    cluster.server().replica.is_worker
+}
+
+/// Waits until [`Cluster::token`] differs from `known`. [`Cluster::ca_certificate`] changes with
+/// it.
+pub async fn until_keys_change(cluster: &Cluster, known: &str) {
+    let mut trust = cluster.server().api.keyring.subscribe();
+    // This cannot fail, because the cluster holds the sender.
+    let _ = trust.wait_for(|trust| trust.identity.token != known).await;
+}
+
+/// Returns one line of advice for the owner of a removed member: how to rejoin, and which claims
+/// that would destroy.
+pub fn advice_for_removed(cluster: &Cluster) -> String {
+    cluster.members.advice_for_removed()
+}
+
+/// Stops and starts members at the request of clients (`coracle members stop`). Never returns.
+/// Without this task, the cluster rejects such requests.
+pub async fn handle_member_commands(cluster: &Cluster) {
+    cluster.handle_member_commands().await;
+}
+
+/// Builder options that only the binary uses.
+pub trait CliOptions {
+    /// Overrides [`FEATURE_LEVEL`] with a level of 1 or more, for upgrade tests. A cluster uses the
+    /// lowest level among its members. A member whose level is below its cluster's stops with an
+    /// error.
+    #[must_use]
+    fn feature_level(self, level: u32) -> Self;
+
+    /// Adds descriptions of types and fields to the OpenAPI documents, and thereby to
+    /// `kubectl explain`. The text is in the format of [`coracle_api::openapi::DescriptionTable`].
+    /// The server calls the function when a client first reads such a document.
+    #[must_use]
+    fn descriptions(self, text: fn() -> String) -> Self;
+
+    /// Lets an in-memory cluster stand in for a test suite's kube-apiserver.
+    #[must_use]
+    fn stand_in(self, settings: StandIn) -> Self;
+
+    /// Lets a helper configure the host network if this process lacks the privilege. Docker Engine
+    /// runs the current binary with these arguments, as root in the host's network namespace. The
+    /// binary must then do nothing but call [`help_host_network`]. The helper exits when this
+    /// process does.
+    #[cfg(feature = "docker")]
+    #[must_use]
+    fn host_network_helper(self, arguments: impl IntoIterator<Item = impl Into<String>>) -> Self;
+}
+
+impl CliOptions for ClusterBuilder {
+    fn feature_level(mut self, level: u32) -> Self {
+        self.config.feature_level = Some(level.max(1));
+        self
+    }
+
+    fn descriptions(mut self, text: fn() -> String) -> Self {
+        self.config.descriptions = Some(text);
+        self
+    }
+
+    fn stand_in(mut self, settings: StandIn) -> Self {
+        self.config.stand_in = Some(settings);
+        self
+    }
+
+    #[cfg(feature = "docker")]
+    fn host_network_helper(
+        mut self,
+        arguments: impl IntoIterator<Item = impl Into<String>>,
+    ) -> Self {
+        self.config.host_network_helper = Some(arguments.into_iter().map(Into::into).collect());
+        self
+    }
+}
+
+/// Rejects kinds that no cluster can serve, so that the caller can fail before it starts a cluster.
+pub fn check_kinds(manifest: &Manifest) -> Result<(), Error> {
+    let registry = Registry::builtin();
+    for entry in &manifest.entries {
+        let version = &entry.version;
+        if !registry.is_valid_crd_group(&version.group)
+            && registry
+                .by_gvk(&version.group, &version.version, &entry.kind)
+                .is_none()
+        {
+            let status = entry.unserved(&registry);
+            return Err(Error::new(ErrorKind::Invalid, &status.message).at(entry.locate(&status)));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the parameters and body of a request that applies or deletes a manifest.
+pub fn request(manifest: &Manifest, options: &ApplyOptions) -> (ApplyParameters, Bytes) {
+    let objects: Vec<&[u8]> = manifest.entries.iter().map(|entry| &*entry.json).collect();
+    (options.to_parameters(), objects.join(&b'\n').into())
+}
+
+/// Adds the source locations and warnings of the manifest's own files to the response to a
+/// [`request`].
+pub fn relocate(report: &mut Report, manifest: &Manifest) {
+    for object in &mut report.objects {
+        if let Some(entry) = manifest.entries.get(object.index) {
+            object.location = object
+                .status
+                .as_ref()
+                .map_or_else(|| entry.start(), |status| entry.locate(status));
+            object.warnings.splice(..0, entry.warnings.iter().cloned());
+        }
+    }
+}
+
+/// Returns whether a waiting apply would consider this object done.
+pub fn is_ready(resource: &coracle_api::GroupResource, object: &Value) -> bool {
+    matches!(
+        condition::of_applied(resource, object),
+        Progress::Met | Progress::AtRest(_)
+    )
+}
+
+/// Returns the members behind a cluster, for the workspace's tests of their internals.
+pub fn member_set(cluster: &Cluster) -> &coracle_member::member_set::MemberSet {
+    &cluster.members
+}

@@ -1,0 +1,151 @@
+//! Round-robin load balancing and session affinity for a Service's endpoints.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use coracle_api::{ObjectKey, Revision};
+use coracle_store::View;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::endpoints::{self, Candidates, Endpoint, Unroutable};
+use super::{Protocol, ServicePort, Via};
+
+/// The maximum number of Services with a round-robin position. Exceeding it resets all positions.
+const TURNS_MAX: usize = 10_000;
+/// The maximum number of session affinity entries. At the limit, expired entries are dropped, or
+/// all of them if none has expired.
+const CLIENTS_MAX: usize = 65_536;
+/// The maximum number of cached endpoints. Exceeding it clears the cache, as does any change in the
+/// cluster.
+const KNOWN_MAX: usize = 16_384;
+
+/// A member's load-balancing state: each Service's next endpoint, and the clients with session
+/// affinity.
+#[derive(Debug, Default)]
+pub struct Balancer {
+    positions: Mutex<BTreeMap<ObjectKey, usize>>,
+    clients: Mutex<BTreeMap<(ObjectKey, String), Affinity>>,
+    known: Mutex<Known>,
+}
+
+/// A cache of candidates for one revision. It pays off because a proxy looks them up for every
+/// request, and a host for every call.
+#[derive(Debug, Default)]
+struct Known {
+    revision: Revision,
+    ports: BTreeMap<(ObjectKey, u16, Protocol), Vec<(Via, Candidates)>>,
+    endpoints: usize,
+}
+
+/// A client's session affinity: its endpoint and the expiry time.
+#[derive(Clone, Copy, Debug)]
+struct Affinity {
+    address: IpAddr,
+    until: Instant,
+}
+
+impl Balancer {
+    /// Returns the endpoints that a connection may try, from the cache if possible.
+    pub(super) fn candidates(
+        &self,
+        view: &View,
+        to: &ServicePort,
+    ) -> Result<Candidates, Unroutable> {
+        let key = (to.service.clone(), to.port, to.protocol);
+        let known = self.known.lock();
+        let ways = known
+            .ports
+            .get(&key)
+            .filter(|_| known.revision == view.revision());
+        if let Some((_, candidates)) = ways.into_iter().flatten().find(|(via, _)| *via == to.via) {
+            return Ok(candidates.clone());
+        }
+        // Release the lock so that other connections need not wait while this one reads the slices.
+        drop(known);
+        let candidates = endpoints::candidates(view, to)?;
+        let mut known = self.known.lock();
+        if known.revision != view.revision() || known.endpoints >= KNOWN_MAX {
+            *known = Known {
+                revision: view.revision(),
+                ..Known::default()
+            };
+        }
+        known.endpoints += candidates.endpoints.len();
+        known
+            .ports
+            .entry(key)
+            .or_default()
+            .push((to.via.clone(), candidates.clone()));
+        Ok(candidates)
+    }
+
+    /// Orders the endpoints for a connection. The client's affinity endpoint comes first, or else
+    /// the next in round-robin order.
+    pub(super) fn order(
+        &self,
+        to: &ServicePort,
+        candidates: Candidates,
+        now: Instant,
+    ) -> Vec<Endpoint> {
+        let Candidates {
+            mut endpoints,
+            affinity,
+        } = candidates;
+        let stay = affinity
+            .and_then(|_| self.stay(to))
+            .filter(|stay| stay.until > now);
+        if let Some(at) = stay.and_then(|stay| {
+            endpoints
+                .iter()
+                .position(|endpoint| endpoint.address == stay.address)
+        }) {
+            endpoints.swap(0, at);
+        } else if let count @ 2.. = endpoints.len() {
+            endpoints.rotate_left(self.next(&to.service) % count);
+        }
+        endpoints
+    }
+
+    /// Records a connection, and renews the client's session affinity if the Service uses it.
+    pub(super) fn connected(
+        &self,
+        to: &ServicePort,
+        endpoint: &Endpoint,
+        affinity: Option<Duration>,
+        now: Instant,
+    ) {
+        let Some(affinity) = affinity else { return };
+        let key = (to.service.clone(), to.peer.clone());
+        let mut clients = self.clients.lock();
+        if clients.len() >= CLIENTS_MAX && !clients.contains_key(&key) {
+            clients.retain(|_, stay| stay.until > now);
+            if clients.len() >= CLIENTS_MAX {
+                clients.clear();
+            }
+        }
+        clients.insert(
+            key,
+            Affinity {
+                address: endpoint.address,
+                until: now + affinity,
+            },
+        );
+    }
+
+    fn stay(&self, to: &ServicePort) -> Option<Affinity> {
+        let clients = self.clients.lock();
+        clients.get(&(to.service.clone(), to.peer.clone())).copied()
+    }
+
+    fn next(&self, service: &ObjectKey) -> usize {
+        let mut balancer = self.positions.lock();
+        if balancer.len() >= TURNS_MAX && !balancer.contains_key(service) {
+            balancer.clear();
+        }
+        let turn = balancer.entry(service.clone()).or_default();
+        *turn = turn.wrapping_add(1);
+        *turn
+    }
+}

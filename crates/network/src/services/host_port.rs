@@ -1,0 +1,78 @@
+//! An open TCP port of a service.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+use super::PortTarget;
+use super::socket::Socket;
+use crate::DataPlane;
+use crate::accept::{self, Connection};
+use crate::dialer::{self, Protocol, ServicePort, Via};
+
+/// The maximum number of concurrent connections per port. Each holds a socket and a buffer for each
+/// direction.
+const CONNECTIONS_MAX: usize = 1024;
+
+/// Returns the Service port that a client of a listener connects to.
+pub(super) fn target(
+    plane: &DataPlane,
+    behind: &PortTarget,
+    protocol: Protocol,
+    client: IpAddr,
+) -> ServicePort {
+    ServicePort {
+        service: behind.service.clone(),
+        port: behind.port,
+        protocol,
+        peer: client.to_string(),
+        via: Via::Outside(plane.node.clone()),
+        from: dialer::end_at(plane, &plane.view(), client),
+    }
+}
+
+/// Whether the Service's source ranges allow a client.
+pub(super) fn admits(behind: &PortTarget, client: IpAddr) -> bool {
+    behind.sources.is_empty()
+        || behind
+            .sources
+            .iter()
+            .any(|range| dialer::is_within(range.trim(), client))
+}
+
+/// Accepts connections until `closed` is canceled.
+pub(super) async fn accept(
+    plane: Arc<DataPlane>,
+    listener: TcpListener,
+    behind: PortTarget,
+    closed: CancellationToken,
+) {
+    let serve = |stream, peer: SocketAddr| {
+        let to =
+            admits(&behind, peer.ip()).then(|| target(&plane, &behind, Protocol::Tcp, peer.ip()));
+        let plane = Arc::clone(&plane);
+        let closed = closed.clone();
+        async move {
+            let Some(to) = to else {
+                return tracing::debug!(%peer, "a client from outside a service's source ranges is refused");
+            };
+            closed.run_until_cancelled(join(&plane, stream, to)).await;
+        }
+    };
+    accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
+}
+
+/// Connects a client to an endpoint until both directions have closed.
+pub(crate) async fn join(plane: &Arc<DataPlane>, client: Connection, to: ServicePort) {
+    let _ = client.socket().set_nodelay(true);
+    let service = to.service.clone();
+    match dialer::join_service(plane, to, Box::pin(Socket::new(client))).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => tracing::debug!(%service, %error, "a connection to a service failed"),
+        Err(error) => {
+            tracing::debug!(%service, %error, "a connection to a service has no endpoint");
+        }
+    }
+}

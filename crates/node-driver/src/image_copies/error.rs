@@ -1,0 +1,55 @@
+//! The errors of image replication.
+
+use coracle_api::Status;
+use coracle_api::phrases::NOT_WEBASSEMBLY;
+use coracle_engine::member_controller::ImageError;
+use coracle_peers::transfer::TransferError;
+use tokio::sync::AcquireError;
+use tokio::task::JoinError;
+
+/// Why an imported image cannot be read, fetched or listed.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplicationError {
+    #[error("it does not run")]
+    NodeNotRunning,
+    #[error("{0}")]
+    InvalidName(coracle_runtime::ImageNameError),
+    #[error("it is a worker, and only full members send container images")]
+    UntrustedSource,
+    #[error("it no longer has the image")]
+    NotOnNode,
+    #[error("it lacks the image")]
+    NotInBackup,
+    #[error("the image was removed")]
+    Removed,
+    #[error("the copy does not have the digest {expected}")]
+    DigestMismatch { expected: String },
+    #[error(
+        "the imported image is a container image, {NOT_WEBASSEMBLY}, and this node has no Docker Engine"
+    )]
+    NoDocker,
+    #[error(transparent)]
+    Api(#[from] Status),
+    #[error(transparent)]
+    Transfer(#[from] TransferError),
+    #[error(transparent)]
+    Task(#[from] ImageError),
+    #[error(transparent)]
+    Join(#[from] JoinError),
+    #[error(transparent)]
+    Permit(#[from] AcquireError),
+    #[cfg(feature = "wasm")]
+    #[error("{}", with_cause(.0))]
+    Store(coracle_images::Error),
+    #[cfg(feature = "docker")]
+    #[error(transparent)]
+    Docker(#[from] coracle_runtime_docker::DockerError),
+}
+
+#[cfg(feature = "wasm")]
+fn with_cause(error: &coracle_images::Error) -> String {
+    match std::error::Error::source(error) {
+        Some(cause) => format!("{error}: {cause}"),
+        None => error.to_string(),
+    }
+}

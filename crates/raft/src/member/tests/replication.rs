@@ -1,0 +1,92 @@
+//! Proposing, committing and applying entries.
+
+use super::*;
+
+#[test]
+fn three_members_agree_and_outlive_their_leader() {
+    let mut group = Group::new(3);
+    group.run_until(|group| group.leader().is_some());
+    let old = group.leader().unwrap();
+    group.step(old, Input::Propose(ProposalId(1), Bytes::from_static(b"a")));
+    group.run_until(|group| (1..=3).all(|id| group.applied(MemberId(id)) == ["a"]));
+    group.down.push(old);
+    group.run_until(|group| group.leader().is_some());
+    let new = group.leader().unwrap();
+    assert_ne!(old, new);
+    group.step(new, Input::Propose(ProposalId(2), Bytes::from_static(b"b")));
+    group.run_until(|group| group.applied(new) == ["a", "b"]);
+    group.down.clear();
+    group.run_until(|group| group.applied(old) == ["a", "b"]);
+    assert_eq!(
+        group.outcomes,
+        [(ProposalId(1), true), (ProposalId(2), true)]
+    );
+}
+
+#[test]
+fn a_non_leader_drops_proposals() {
+    let mut group = Group::new(3);
+    group.step(
+        MemberId(1),
+        Input::Propose(ProposalId(1), Bytes::from_static(b"a")),
+    );
+    assert_eq!(group.outcomes, [(ProposalId(1), false)]);
+}
+
+#[test]
+fn the_same_seeds_give_the_same_run() {
+    let run = || {
+        let mut group = Group::new(3);
+        for round in 0..5 {
+            group.run_until(|group| group.leader().is_some());
+            let leader = group.leader().unwrap();
+            group.step(
+                leader,
+                Input::Propose(ProposalId(round), Bytes::from_static(b"a")),
+            );
+            group.down = vec![leader];
+        }
+        group.trace
+    };
+    let first = run();
+    for _ in 0..5 {
+        assert_eq!(run(), first);
+    }
+}
+
+#[test]
+fn a_minority_cannot_commit_and_what_it_took_is_dropped() {
+    let mut group = Group::new(3);
+    group.run_until(|group| group.leader().is_some());
+    let old = group.leader().unwrap();
+    let others: Vec<MemberId> = (1..=3).map(MemberId).filter(|id| *id != old).collect();
+    group.cut = others.iter().map(|other| (old, *other)).collect();
+    group.step(
+        old,
+        Input::Propose(ProposalId(1), Bytes::from_static(b"lost")),
+    );
+    assert_eq!(group.appended.len(), 1);
+    group.run_until(|group| others.contains(&group.leader().unwrap_or(old)));
+    group.propose(2, "kept");
+    group.run_until(|group| others.iter().all(|id| group.applied(*id) == ["kept"]));
+    assert_eq!(
+        (group.applied(old).len(), group.outcomes.as_slice()),
+        (0, [(ProposalId(2), true)].as_slice())
+    );
+    group.cut.clear();
+    group.run_until(|group| group.applied(old) == ["kept"]);
+    assert_eq!(
+        group.outcomes,
+        [(ProposalId(2), true), (ProposalId(1), false)]
+    );
+}
+
+#[test]
+fn a_proposal_is_applied_at_its_reported_index() {
+    let mut group = Group::new(3);
+    group.run_until(|group| group.leader().is_some());
+    group.propose(1, "a");
+    let (_, term, index) = group.appended[0];
+    group.run_until(|group| group.outcomes == [(ProposalId(1), true)]);
+    assert_eq!(group.agreed[&index], (term, "a".into()));
+}

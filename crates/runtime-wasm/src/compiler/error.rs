@@ -1,0 +1,75 @@
+//! The errors from compiling and linking an image.
+
+use std::sync::Arc;
+
+use rayon_core::ThreadPoolBuildError;
+use tokio::task::JoinError;
+
+use crate::memory::InsufficientMemory;
+
+/// Why an image cannot be turned into a program. In the messages, "it" is the image.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CompileError {
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error(transparent)]
+    InsufficientMemory(#[from] InsufficientMemory),
+    #[error("waiting for memory to compile it: {0}; the node tries again")]
+    MemoryTimeout(MemoryShortage),
+    #[error("{0:#}")]
+    ReadImage(wasmtime::Error),
+    #[error("cannot start the compiler's threads: {0}")]
+    Threads(ThreadPoolBuildError),
+    #[error("compiling failed: {0}")]
+    Task(JoinError),
+    #[error("the image is not valid WebAssembly: {0:#}")]
+    InvalidWasm(wasmtime::Error),
+    #[error("the file is corrupt or from another version")]
+    CorruptCode,
+    #[error("the node cannot load the program: {0:#}")]
+    Load(wasmtime::Error),
+    /// A module imports something other than a function, so no trap can replace it.
+    #[error("{0}")]
+    UnsupportedImport(wasmtime::Error),
+    #[error(
+        "the module exports no function `_start`; only a component can offer functions to call"
+    )]
+    MissingStart,
+    #[error(
+        "the component exports no `wasi:cli/run`, `wasi:http/incoming-handler`, \
+         `wasi:http/handler` or other function"
+    )]
+    NoExports,
+}
+
+/// Why an engine is unavailable. It is cached in place of the engine, so it can be cloned.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(crate) enum EngineError {
+    #[error("wasmtime cannot run on this machine: {0:#}")]
+    Unsupported(Arc<wasmtime::Error>),
+    #[error("only Cranelift counts fuel for a limit")]
+    FuelNeedsCranelift,
+}
+
+/// A program's import doesn't match the node's implementation.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0:#}")]
+pub(crate) struct LinkError(Arc<wasmtime::Error>);
+
+impl LinkError {
+    pub(super) fn new(error: wasmtime::Error) -> Self {
+        Self(Arc::new(error))
+    }
+}
+
+/// A compilation needs more memory than is free. Both amounts are bytes.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "it needs about {} MiB, and the node can spare {} MiB now",
+    .needed.div_ceil(1 << 20),
+    .free >> 20
+)]
+pub(crate) struct MemoryShortage {
+    pub(super) needed: u64,
+    pub(super) free: u64,
+}

@@ -1,0 +1,172 @@
+//! While only rollouts change Deployments, each keeps its `maxSurge` and `maxUnavailable`. That
+//! holds for any behaviour of the new containers, and under any fault.
+//!
+//! The nodes' runtimes decide availability, not the statuses. Failed members change nothing here.
+//! Pods lost with a node are not the rollout's fault. They may be missing until they are replaced,
+//! but not again afterwards.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use coracle_api::resources::{DEPLOYMENTS, PODS, REPLICA_SETS};
+use coracle_api::{Object, Uid};
+use coracle_base::{Now, Timestamp};
+use coracle_store::{Change, View};
+use serde_json::Value;
+
+use super::replica_limits::is_active;
+use super::serving::Serving;
+use super::{Broken, Checked};
+
+/// The minimum time for which a failure excuses missing pods. Decisions from before the failure may
+/// still be in flight.
+const IN_FLIGHT_GRACE: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(crate) struct RolloutLimits {
+    /// Whether the limits currently apply, which requires that no client changes replica counts.
+    pub(crate) hold: bool,
+    /// For each Deployment, the ready pods that were lost with their node and not yet made up for,
+    /// and when.
+    lost: BTreeMap<Uid, BTreeMap<Uid, Timestamp>>,
+}
+
+impl RolloutLimits {
+    /// Checks every Deployment if a pod or one of its owners has changed.
+    pub(super) fn changed(
+        &mut self,
+        now: Now,
+        view: &View,
+        serving: &Serving,
+        changes: &[Change],
+    ) -> Checked {
+        let matters = |change: &Change| {
+            let resource = change.object().map(|object| &object.key().resource);
+            resource.is_some_and(|resource| [PODS, REPLICA_SETS, DEPLOYMENTS].contains(resource))
+        };
+        if changes.iter().any(matters) {
+            self.check(now, view, serving)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks every Deployment.
+    pub(super) fn check(&mut self, now: Now, view: &View, serving: &Serving) -> Checked {
+        if !self.hold {
+            return Ok(());
+        }
+        view.list(&DEPLOYMENTS, None)
+            .try_for_each(|deployment| self.one(now.wall, view, serving, deployment))
+    }
+
+    /// Records the ready pods that are lost with a node.
+    pub(super) fn node_lost(&mut self, now: Now, node: &str, view: &View, serving: &Serving) {
+        let owner = |object: &Object| {
+            object
+                .metadata()
+                .controller()
+                .map(|owner| owner.uid.clone())
+        };
+        for pod in view
+            .list(&PODS, None)
+            .filter(|pod| pod.attribute("spec.nodeName") == node)
+        {
+            let deployment = owner(pod).and_then(|set| owner(view.by_uid(&set)?));
+            let (Some(deployment), Some(uid)) = (deployment, &pod.metadata().uid) else {
+                continue;
+            };
+            if serving.ready_since(now.wall, pod).is_some() {
+                self.lost
+                    .entry(deployment)
+                    .or_default()
+                    .insert(uid.clone(), now.wall);
+            }
+        }
+    }
+
+    fn one(
+        &mut self,
+        now: Timestamp,
+        view: &View,
+        serving: &Serving,
+        deployment: &Object,
+    ) -> Checked {
+        let spec = &deployment.value(None)["spec"];
+        let Some(uid) = &deployment.metadata().uid else {
+            return Ok(());
+        };
+        let rolling = &spec["strategy"]["rollingUpdate"];
+        if rolling.is_null() {
+            return Ok(());
+        }
+        let replicas = spec["replicas"].as_u64().unwrap_or(1);
+        let surge = share(&rolling["maxSurge"], replicas, u64::div_ceil);
+        let unavailable = share(&rolling["maxUnavailable"], replicas, |a, b| a / b);
+        // Both cannot be zero, or the rollout could never make progress.
+        let unavailable = if surge == 0 {
+            unavailable.max(1)
+        } else {
+            unavailable
+        };
+        let min_ready = Duration::from_secs(spec["minReadySeconds"].as_u64().unwrap_or(0));
+        let sets = view
+            .owned_by(uid)
+            .filter_map(|set| set.metadata().uid.as_ref());
+        let pods = sets
+            .flat_map(|set| view.owned_by(set))
+            .filter(|pod| is_active(pod));
+        // Find out which pods are available. The API counts from the start of the second in which a
+        // pod became ready.
+        let pods: BTreeMap<Option<&Uid>, bool> = pods
+            .map(|pod| {
+                let since = serving.ready_since(now, pod);
+                let available =
+                    since.is_some_and(|since| since.truncate_to_secs() + min_ready <= now);
+                (pod.metadata().uid.as_ref(), available)
+            })
+            .collect();
+        let active = pods.len() as u64;
+        let available = pods.values().filter(|available| **available).count() as u64;
+        let missing = replicas.saturating_sub(available + unavailable) as usize;
+        let lost = self.lost.entry(uid.clone()).or_default();
+        if active > replicas + surge || missing > lost.len() {
+            let name = &deployment.key().name;
+            let lost = lost.len();
+            let violation = format!(
+                "Deployment {name} has {active} pods, {available} of them available, and is to have {replicas} + {surge} - {unavailable}; \
+                 nodes took {lost}"
+            );
+            return Err(Broken {
+                property: "rollout limits",
+                violation,
+            });
+        }
+        // A pod with a stale status looks available to controllers until it recovers or is gone.
+        let is_over = |(pod, at): &(&Uid, &Timestamp)| {
+            **at + IN_FLIGHT_GRACE < now && pods.get(&Some(*pod)).is_none_or(|available| *available)
+        };
+        let mut over: Vec<Uid> = lost
+            .iter()
+            .filter(is_over)
+            .map(|(pod, _)| pod.clone())
+            .collect();
+        // Drop recovered pods first. If one stayed in place of a deleted pod, its next loss would
+        // not count.
+        over.sort_by_key(|pod| !pods.contains_key(&Some(pod)));
+        over.truncate(lost.len() - missing);
+        lost.retain(|pod, _| !over.contains(pod));
+        Ok(())
+    }
+}
+
+/// Resolves an absolute number or a percentage of `of`.
+fn share(value: &Value, of: u64, divide: impl Fn(u64, u64) -> u64) -> u64 {
+    let percent = value
+        .as_str()
+        .and_then(|text| text.strip_suffix('%')?.parse::<u64>().ok());
+    percent.map_or_else(
+        || value.as_u64().unwrap_or(0),
+        |percent| divide(percent * of, 100),
+    )
+}

@@ -1,0 +1,67 @@
+//! Pods without a suitable node, and lost members.
+
+use std::time::Duration;
+
+use coracle::why::{Overview, Role, Verdict};
+
+use super::{apply_and_settle, assert_fails, builder, get_json, pod, why, why_pod, with_guests};
+
+#[tokio::test(start_paused = true)]
+async fn no_node_and_no_matching_node_are_distinguished() {
+    let found = why_pod("image: 'idle:1'", "nodeSelector: {disk: ssd}").await;
+    assert_fails(
+        &found,
+        "No available node has the labels that the pod selects (disk=ssd).",
+    );
+    let cluster = builder().start().await.unwrap();
+    apply_and_settle(&cluster, &pod("image: 'idle:1'", "")).await;
+    assert_fails(&why(&cluster, "po").await, "The cluster has no node.");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_member_explains_its_pods_also_without_a_majority() {
+    let cluster = with_guests().members(3).start().await.unwrap();
+    let node = cluster.member_health().items[2].name.clone();
+    let place = format!(
+        "nodeSelector: {{kubernetes.io/hostname: {node}, node-role.kubernetes.io/control-plane: ''}}"
+    );
+    apply_and_settle(&cluster, &pod("image: 'idle:1'", &place)).await;
+    assert_eq!(why(&cluster, "pod").await.verdict, Verdict::Healthy);
+    cluster.member(3).kill();
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    let cause = format!("Node {node} is lost: its member is not responding.");
+    assert_fails(&why(&cluster, "pod").await, &cause);
+    assert_fails(
+        &get_json(&cluster, None, &format!("why?kind=node&name={node}"))
+            .await
+            .unwrap(),
+        &cause,
+    );
+    let status: Overview = get_json(&cluster, None, "status").await.unwrap();
+    let lost = &status.members.unwrap().items[2];
+    assert_eq!(
+        (
+            lost.role,
+            &*coracle::why::relative(lost.unreachable_since.as_ref().unwrap(), &status.now)
+        ),
+        (Role::Unreachable, "10s ago")
+    );
+    assert_eq!(
+        (
+            status.nodes.unwrap().healthy,
+            &status.pods.unwrap().unhealthy[0].cause
+        ),
+        (2, &cause)
+    );
+    cluster.member(2).kill();
+    let status: Overview = get_json(&cluster, None, "status").await.unwrap();
+    assert!(
+        status
+            .members
+            .unwrap()
+            .summary
+            .starts_with("No other member is reachable")
+            && status.unread[0].contains("last known")
+    );
+    assert_fails(&why(&cluster, "pod").await, &cause);
+}
