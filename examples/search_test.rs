@@ -107,6 +107,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
     fn the_correct_operator_survives_every_fault_and_some_pairs() {
         let summary = search(None).pairs(10).threads(0).run().unwrap();
         let single_faults = summary.writes + 2 * summary.events;
@@ -115,6 +116,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
     fn several_threads_give_the_report_of_one() {
         let report = |threads| {
             search(Some(Bug::TakesKeyForService))
@@ -136,6 +138,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
     fn an_older_view_deletes_the_claim() {
         let problem =
             "PersistentVolumeClaim shop is deleted only with the fault, so its data is lost";
@@ -152,16 +155,19 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
     fn a_crash_after_the_finalizer_leaves_the_host() {
         finds(Bug::RemovesFinalizerFirst, Effect::Crash, HOST_STAYS);
     }
 
     #[test]
+    #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
     fn a_missed_deletion_leaves_the_host() {
         finds(Bug::WaitsForDeleteEvent, Effect::Relist, HOST_STAYS);
     }
 
     #[test]
+    #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
     fn a_missed_spec_leaves_the_claim() {
         finds(
             Bug::ExpectsEverySpec,

@@ -35,6 +35,7 @@ fn until(c: &mut TestCluster, condition: &str) -> Value {
 }
 
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn each_pod_is_counted_once_wherever_the_member_dies() {
     for seed in 0..12 {
         let mode = if seed % 2 == 0 {

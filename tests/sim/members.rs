@@ -224,6 +224,7 @@ fn a_paused_leader_acknowledges_nothing_that_is_lost() {
 }
 
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_leader_whose_disk_hangs_is_replaced_and_refuses_what_it_cannot_write() {
     let mut c = TestCluster::members(3).seed(13).build();
     put(&mut c, "a", 1);

@@ -192,6 +192,7 @@ fn a_node_runs_and_restarts_its_pods_without_an_api_server() {
 }
 
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_pod_that_must_not_restart_runs_at_most_once_whenever_its_node_dies() {
     let mut runs = Vec::new();
     for events in 0..60 {

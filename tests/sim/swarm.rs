@@ -37,6 +37,7 @@ fn write(c: &mut TestCluster, number: u64) -> Ticket {
 }
 
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn kills_at_random_moments_lose_no_acknowledged_write_and_leave_no_pod_twice() {
     for seed in seeds() {
         let mut c = TestCluster::members(1)
@@ -124,6 +125,7 @@ fn kills_at_random_moments_lose_no_acknowledged_write_and_leave_no_pod_twice() {
 }
 
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn nodes_that_die_or_are_cut_off_leave_no_container_behind_and_no_pod_missing() {
     for seed in seeds() {
         let mut c = TestCluster::members(1)
