@@ -224,6 +224,32 @@ async fn a_restored_cluster_has_every_object_and_no_client_sees_time_go_back() {
 }
 
 #[tokio::test]
+async fn the_restore_of_a_backup_from_before_a_recovery_does_not_move_the_revision_back() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
+    let file = directory.path().join("a.backup");
+    let cluster = without_nodes().data_dir(&data).start().await.unwrap();
+    cluster.save_backup(&file, None).await.unwrap();
+    cluster.shutdown().await;
+
+    recover(&data, None).unwrap();
+    let cluster = without_nodes().data_dir(&data).start().await.unwrap();
+    // These outnumber the writes of a restore and of the start after it.
+    for number in 0..50 {
+        create(&cluster, &format!("map-{number}")).await;
+    }
+    let (_, seen) = maps(&cluster).await;
+    cluster.shutdown().await;
+
+    let new = directory.path().join("new");
+    restore_backup(&file, &BackupKey::File(data.join("data.key")), &new, None).unwrap();
+    let cluster = without_nodes().data_dir(&new).start().await.unwrap();
+    let (_, now) = maps(&cluster).await;
+    assert!(now > seen, "{now} after {seen}");
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
 async fn a_cluster_in_memory_is_saved_with_a_passphrase() {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("a.backup");

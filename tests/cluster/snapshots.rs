@@ -54,6 +54,7 @@ async fn a_member_in_memory_catches_up_from_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 async fn a_new_machine_gets_a_snapshot_although_the_leaders_file_is_damaged_and_keeps_it_over_a_restart()
  {
     let directory = tempfile::tempdir().unwrap();

@@ -87,7 +87,7 @@ async fn apply_and_settle(cluster: &Cluster, manifest: &str) {
     tokio::time::sleep(Duration::from_secs(20)).await;
 }
 
-async fn get_json<T: DeserializeOwned>(
+async fn fetch_json<T: DeserializeOwned>(
     cluster: &Cluster,
     user: Option<&str>,
     path: &str,
@@ -107,7 +107,7 @@ async fn get_json<T: DeserializeOwned>(
 }
 
 async fn why(cluster: &Cluster, kind: &str) -> Explanation {
-    get_json(cluster, None, &format!("why?kind={kind}&name=web"))
+    fetch_json(cluster, None, &format!("why?kind={kind}&name=web"))
         .await
         .unwrap()
 }

@@ -436,7 +436,7 @@ const PROPOSERS: &[(&str, &str)] = &[
     ),
     ("publish", "writes an admin token without a precondition"),
     (
-        "tell",
+        "publish_addresses",
         "writes a member's addresses, which it checks at intervals anyway",
     ),
 ];

@@ -130,3 +130,48 @@ fn a_restarted_holder_replaces_its_damaged_copy() {
     c.restart(SECOND);
     c.run_until_within(mins(1), |c| c.stored_image(SECOND, "filter").is_some());
 }
+
+/// Imports `filter` on the first member, and crashes the second one when it has stored its copy but
+/// not listed it.
+fn crash_with_an_unlisted_copy(c: &mut TestCluster) {
+    let before = c.stored_image(SECOND, "filter").map(str::to_owned);
+    c.import_image(FIRST, "filter");
+    c.run_until_within(mins(1), |c| {
+        c.stored_image(SECOND, "filter") != before.as_deref()
+    });
+    c.crash(SECOND);
+    c.run_until_images_are_copied();
+}
+
+#[test]
+fn a_copy_that_a_crash_left_unlisted_does_not_undo_a_later_import() {
+    let mut c = cluster_with_an_image();
+    crash_with_an_unlisted_copy(&mut c);
+    c.import_image(FIRST, "filter");
+    c.run_until_within(mins(1), |c| {
+        c.stored_image(FIRST, "filter") != c.stored_image(SECOND, "filter")
+    });
+    c.run_until_images_are_copied();
+    let newest = c.stored_image(FIRST, "filter").map(str::to_owned);
+
+    c.restart(SECOND);
+    c.run_until_within(mins(2), |c| {
+        c.stored_image(SECOND, "filter") == c.stored_image(FIRST, "filter")
+    });
+    assert_eq!(c.stored_image(FIRST, "filter"), newest.as_deref());
+}
+
+#[test]
+fn a_copy_that_a_crash_left_unlisted_does_not_undo_a_later_removal() {
+    let mut c = TestCluster::members(3).member_nodes().build();
+    crash_with_an_unlisted_copy(&mut c);
+    c.remove_image(FIRST, "filter");
+    c.run_until_within(mins(1), |c| c.stored_image(FIRST, "filter").is_none());
+    c.run_until_images_are_copied();
+
+    c.restart(SECOND);
+    c.run_until_within(mins(2), |c| {
+        c.stored_image(SECOND, "filter") == c.stored_image(FIRST, "filter")
+    });
+    assert_eq!(c.stored_image(FIRST, "filter"), None);
+}

@@ -101,7 +101,9 @@ pub(crate) fn not_implemented(what: &str) -> Status {
 pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) -> Status {
     let group_resource = &resource.published();
     match refused {
-        Refused::Exists(_) => Status::already_exists(group_resource, &key.name),
+        Refused::Exists(existing) if existing == *key => {
+            Status::already_exists(group_resource, &key.name)
+        }
         Refused::Gone(gone) => Status::not_found(&gone.resource, &gone.name),
         // An eviction also writes the pod's disruption budget. A conflict there is reported as 429,
         // so that the client retries.
@@ -110,7 +112,8 @@ pub(crate) fn refused(resource: &Resource, key: &ObjectKey, refused: Refused) ->
         {
             budget_busy(&budget.name)
         }
-        Refused::Modified(_) => Status::modified(group_resource, &key.name),
+        // Another object may be the first revocation. Clients often take AlreadyExists for success.
+        Refused::Exists(_) | Refused::Modified(_) => Status::modified(group_resource, &key.name),
         Refused::Terminating(crd) if crd.resource == CUSTOM_RESOURCE_DEFINITIONS => {
             crd_terminating(group_resource, &key.name)
         }

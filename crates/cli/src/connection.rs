@@ -1,6 +1,8 @@
 //! A connection to a running cluster, either in-process or over HTTPS with credentials from the
 //! kubeconfig or the data directory.
 
+#[cfg(test)]
+pub(crate) mod testing;
 mod transport;
 
 use std::path::{Path, PathBuf};
@@ -11,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use coracle::Cluster;
+use coracle::api::LabelSelector;
 use coracle::cli::InProcessClient;
 use coracle_outbound::{Alpn, CaCertificates, TlsClient, Trust};
 use coracle_routes::table::Explain;
@@ -370,6 +373,17 @@ impl Connection {
             .1)
     }
 
+    /// Fetches the list of pods that match the `spec.selector` of a workload or a Service.
+    pub(crate) async fn selected_pods(&self, namespace: &str, selector: &Value) -> Result<Value> {
+        let selector = LabelSelector::of_workload(selector)?.to_string();
+        let path = format!(
+            "/api/v1/namespaces/{}/pods?labelSelector={}",
+            encode(namespace),
+            encode(&selector)
+        );
+        self.get(&path).await
+    }
+
     /// Streams a response body to `take` until it ends or `take` returns `false`.
     pub(crate) async fn stream(
         &self,
@@ -498,7 +512,7 @@ pub(crate) fn parse_json(code: u16, body: &[u8]) -> Result<Value> {
     }
 }
 
-/// Percent-encodes a query value.
+/// Percent-encodes a name in a path, or a query value.
 pub(crate) fn encode(text: &str) -> String {
     coracle::api::codec::percent::encode(text, "-._~/:")
 }

@@ -154,17 +154,8 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
 
 async fn pods_of(connection: &Connection, owner: &Value) -> Result<Vec<Value>> {
     let namespace = owner["metadata"]["namespace"].as_str().unwrap_or("default");
-    let labels = owner["spec"]["selector"]["matchLabels"].as_object();
-    let pairs = labels
-        .into_iter()
-        .flatten()
-        .filter_map(|(key, value)| Some(format!("{key}%3D{}", value.as_str()?)));
-    let selector = pairs.collect::<Vec<_>>().join("%2C");
-    let list = connection
-        .get(&format!(
-            "/api/v1/namespaces/{namespace}/pods?labelSelector={selector}"
-        ))
-        .await?;
+    let selector = &owner["spec"]["selector"];
+    let list = connection.selected_pods(namespace, selector).await?;
     Ok(list["items"].as_array().cloned().unwrap_or_default())
 }
 
@@ -182,4 +173,27 @@ fn waiting(pods: &[Value]) -> String {
         }
     }
     reasons.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::connection::testing::Recorder;
+
+    #[tokio::test]
+    async fn the_pods_of_a_workload_are_selected_by_its_expressions_too() {
+        let server = Recorder::start(json!({"items": []})).await;
+        let selector = json!({
+            "matchLabels": {"app": "web"},
+            "matchExpressions": [{"key": "tier", "operator": "In", "values": ["a", "b"]}],
+        });
+        let owner = json!({"metadata": {"namespace": "shop"}, "spec": {"selector": selector}});
+        pods_of(&server.connection, &owner).await.unwrap();
+        assert_eq!(
+            server.targets(),
+            ["/api/v1/namespaces/shop/pods?labelSelector=app%3Dweb%2Ctier%20in%20%28a%2Cb%29"]
+        );
+    }
 }

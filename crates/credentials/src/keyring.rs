@@ -12,8 +12,9 @@ use coracle_api::Status;
 use coracle_disk::DataDirectory;
 pub use coracle_engine::credentials::{Credential, Holder};
 use coracle_engine::credentials::{Keys as _, revoked};
+use coracle_engine::update::Guard;
 use coracle_replica::Error;
-use coracle_store::View;
+use coracle_store::{Transaction, View};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -22,6 +23,19 @@ use crate::identity::Identity;
 
 /// The keys of this process and the credentials that it accepts, at one revision.
 pub type Trust = coracle_engine::credentials::Trust<Identity>;
+
+/// The client on whose behalf an update runs.
+#[derive(Clone, Debug)]
+pub struct Client {
+    pub keyring: Arc<Keyring>,
+    pub credential: Credential,
+}
+
+impl Guard for Client {
+    fn guard(&self, transaction: &mut Transaction) -> Result<(), Status> {
+        self.keyring.trust().guard(&self.credential, transaction)
+    }
+}
 
 /// Holds the latest [`Trust`] of a process, shared by all of its members.
 #[derive(Debug)]

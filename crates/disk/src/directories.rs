@@ -34,6 +34,23 @@ pub fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     moved
 }
 
+/// Returns whether a file has these contents and, on systems that have modes, the permissions
+/// `mode`.
+pub fn matches(path: &Path, contents: &[u8], mode: u32) -> bool {
+    has_mode(path, mode) && fs::read(path).is_ok_and(|found| found == contents)
+}
+
+#[cfg(unix)]
+fn has_mode(path: &Path, mode: u32) -> bool {
+    use std::os::unix::fs::PermissionsExt;
+    fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o777 == mode & 0o777)
+}
+
+#[cfg(not(unix))]
+fn has_mode(_path: &Path, _mode: u32) -> bool {
+    true
+}
+
 #[cfg(unix)]
 fn set_mode(path: &Path, mode: u32) -> io::Result<()> {
     use std::os::unix::fs::PermissionsExt;

@@ -5,14 +5,15 @@
 
 use coracle_api::resources::NODES;
 use coracle_api::well_known::CONTROL_PLANE_ROLE;
+use coracle_base::Timestamp;
 use coracle_raft::{EntryKind, MemberId, Membership, SnapshotMark, SnapshotPointer};
 use coracle_store::{CodecError, Entry, Store, StoreOptions, Transaction, View};
 
 use crate::membership::removed_node;
 use crate::{ClusterRecord, MemberRecord, Restored, Wants};
 
-/// How far the revision jumps. No cluster writes this much between a backup and its loss, so
-/// clients never see the revision decrease.
+/// How far the revision jumps at least. No cluster writes this much between a backup and its loss,
+/// so clients never see the revision decrease, even if the machine's clock is wrong.
 const REVISION_JUMP: u64 = 1_000_000_000;
 /// The id of a restored cluster's member.
 pub const FIRST_MEMBER: MemberId = MemberId(1);
@@ -82,6 +83,7 @@ pub fn recover(
     data: Restored,
     new_id: SurvivorId,
     incarnation: &str,
+    now: Timestamp,
 ) -> Result<Recovery, UnreadableEntry> {
     let Restored { store, raft: log } = data;
     let mut store = store.unwrap_or_else(|| Store::new(StoreOptions::default()));
@@ -113,7 +115,7 @@ pub fn recover(
         ..known
     });
     Ok(Recovery {
-        cluster: NewCluster::begin(store, mark, &survivor, incarnation),
+        cluster: NewCluster::begin(store, mark, &survivor, incarnation, now),
         before,
         lost,
         workers,
@@ -122,7 +124,12 @@ pub fn recover(
 
 /// Begins a new `incarnation` from the state of a backup, which was taken at `saved_at`. Every
 /// member of the backup is removed, and a new machine becomes [`FIRST_MEMBER`].
-pub fn restore(mut store: Store, saved_at: SnapshotMark, incarnation: &str) -> NewCluster {
+pub fn restore(
+    mut store: Store,
+    saved_at: SnapshotMark,
+    incarnation: &str,
+    now: Timestamp,
+) -> NewCluster {
     let mark = SnapshotMark {
         index: saved_at.index + 1,
         term: saved_at.term + 1,
@@ -133,7 +140,8 @@ pub fn restore(mut store: Store, saved_at: SnapshotMark, incarnation: &str) -> N
         let marks = mark_unlisted_nodes(&store.view());
         apply(&mut store, mark.term, vec![marks]);
     }
-    NewCluster::begin(store, mark, &MemberRecord::voter(FIRST_MEMBER), incarnation)
+    let survivor = MemberRecord::voter(FIRST_MEMBER);
+    NewCluster::begin(store, mark, &survivor, incarnation, now)
 }
 
 impl NewCluster {
@@ -142,8 +150,10 @@ impl NewCluster {
         mark: SnapshotMark,
         survivor: &MemberRecord,
         incarnation: &str,
+        now: Timestamp,
     ) -> Self {
         start_incarnation(&mut store, mark.term, survivor, incarnation);
+        advance_to_clock(&mut store, now);
         let membership = Membership::of_voters(&[survivor.id]);
         Self {
             store,
@@ -209,6 +219,17 @@ fn start_incarnation(store: &mut Store, term: u64, survivor: &MemberRecord, inca
     store.bump(REVISION_JUMP);
 }
 
+/// Raises the revision to the microseconds since 1970.
+///
+/// The state may be older than another restore or recovery, whose jump it knows nothing about. No
+/// cluster writes once per microsecond, so the clock is ahead of that incarnation too. A finer unit
+/// would exceed the integers that a metric's float can hold.
+fn advance_to_clock(store: &mut Store, now: Timestamp) {
+    let micros = u64::try_from(now.as_nanos() / 1000).unwrap_or(0);
+    let missing = micros.saturating_sub(store.view().revision().0);
+    store.bump(missing);
+}
+
 fn apply(store: &mut Store, term: u64, transactions: Vec<Transaction>) {
     let entry = Entry {
         transactions,
@@ -222,7 +243,6 @@ fn apply(store: &mut Store, term: u64, transactions: Vec<Transaction>) {
 #[cfg(test)]
 mod tests {
     use coracle_api::Revision;
-    use coracle_base::Timestamp;
 
     use super::*;
     use crate::MEMBERS;

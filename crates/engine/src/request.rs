@@ -175,11 +175,10 @@ impl RequestHandler {
             _ => return step,
         };
         let trust = member.trust();
-        if let Err(status) = trust.check(credential) {
-            return Step::Done(Reply::Response(status.into()));
-        }
         for transaction in transactions {
-            transaction.preconditions.push(trust.no_newer_revocation());
+            if let Err(status) = trust.guard(credential, transaction) {
+                return Step::Done(Reply::Response(status.into()));
+            }
         }
         step
     }

@@ -9,6 +9,8 @@
 //! The handler retries only what certainly had no effect. A proposal whose outcome is unknown ends
 //! the update with 504.
 
+mod guarded;
+
 use std::fmt;
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -18,6 +20,8 @@ use coracle_base::{Instant, Now};
 use coracle_store::{Applied, Refused, Transaction, View};
 
 use crate::{Proposal, Published, Wait, Waited};
+
+pub use guarded::{Guard, Guarded};
 
 /// How long [`Backoff::UntilNewerView`] waits for the view to change.
 const NEWER_VIEW_WAIT: Duration = Duration::from_secs(1);

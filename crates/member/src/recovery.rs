@@ -15,6 +15,7 @@ use coracle_engine::recovery::{self, NewCluster, SurvivorId, UnreadableEntry};
 use coracle_engine::{MemberRecord, Restored};
 use coracle_node_driver::volumes;
 use coracle_raft::MemberId;
+use coracle_replica::clock::Clock;
 use coracle_replica::{Error, ErrorKind};
 use coracle_store::{StoreOptions, View};
 
@@ -244,12 +245,13 @@ fn plan(
         let message = format!("entry {index} of {path} cannot be applied");
         Error::new(ErrorKind::Corrupt, message).because(Remedy::Replace.after(source))
     };
+    let now = Clock::system().now().wall;
     let recovery::Recovery {
         cluster,
         before,
         lost,
         workers,
-    } = recovery::recover(id, data, new_id, &random_token()?).map_err(corrupt)?;
+    } = recovery::recover(id, data, new_id, &random_token()?, now).map_err(corrupt)?;
     let volumes = MemberRecord::find(&before, id)
         .iter()
         .flat_map(|own| before.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &own.name))

@@ -22,6 +22,7 @@ use coracle_disk::{
 use coracle_engine::ClusterRecord;
 use coracle_engine::recovery::{self, NewCluster};
 use coracle_raft::SnapshotMark;
+use coracle_replica::clock::Clock;
 use coracle_replica::{Error, ErrorKind};
 use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};
 use serde_json::Value;
@@ -334,7 +335,8 @@ fn build(directory: &DataDirectory, contents: &BackupContents, store: Store) -> 
         index: contents.index,
         term: contents.term,
     };
-    let NewCluster { store, pointer } = recovery::restore(store, saved_at, &random_token()?);
+    let now = Clock::system().now().wall;
+    let NewCluster { store, pointer } = recovery::restore(store, saved_at, &random_token()?, now);
     reset_to_snapshot(directory, &mut log, pointer, &store.view().snapshot())?;
     Identity::restore(directory, &contents.identity)
 }

@@ -5,6 +5,7 @@
 //! them and verifies the digest. It replaces a corrupt copy of its own in the same way.
 
 mod error;
+pub(crate) mod notes;
 pub(crate) mod store;
 mod task;
 
@@ -17,10 +18,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api::Status;
 use coracle_api::cluster::images::{ClusterImage, IMAGES, ImageVersion};
+use coracle_credentials::keyring::Client;
 use coracle_engine::member_controller::{
     DriverError, ImageCall, ImageCopies, LocalImage, NodeImage, ReconcileImage, RemoveImage,
     StoreCall, StoreResult, Trigger, listed_image, trusted_nodes, workers,
 };
+use coracle_engine::update::Guarded;
 use coracle_engine::worker::Call;
 use coracle_engine::{Published as _, unavailable};
 use coracle_peers::transfer::{self, Chunks, Link};
@@ -36,6 +39,7 @@ use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 use tokio::time::timeout;
 
 pub use self::error::ReplicationError;
+use self::notes::FetchNotes;
 use self::store::Store;
 
 /// The maximum number of concurrent fetches from other members, per node. A WebAssembly image is
@@ -68,6 +72,7 @@ pub struct ImageNodes {
 struct Node {
     stores: Vec<Arc<dyn Store>>,
     directory: Option<PathBuf>,
+    notes: FetchNotes,
     /// Notifies the node's agent that the image with this canonical name has changed.
     wake: Box<dyn Fn(String) + Send + Sync>,
     /// The canonical names of new imports that may not be listed yet. Only these are compared with
@@ -103,11 +108,13 @@ impl ImageNodes {
         directory: Option<&Path>,
         wake: Box<dyn Fn(String) + Send + Sync>,
     ) {
+        let notes = FetchNotes::new(directory);
         let directory = directory.map(Path::to_owned);
         let fetches = Semaphore::new(FETCHES_MAX);
         let added = Node {
             stores,
             directory,
+            notes,
             wake,
             unlisted: Mutex::default(),
             has_unlisted: Notify::new(),
@@ -361,6 +368,7 @@ impl ImageReplicator {
     /// machine.
     pub async fn import<T, E>(
         &self,
+        client: Option<Client>,
         name: &str,
         import: impl Future<Output = Result<T, E>>,
     ) -> Result<(T, Option<String>), E> {
@@ -372,7 +380,8 @@ impl ImageReplicator {
         let reconciled = if is_virtual {
             Ok(None)
         } else {
-            self.reconcile(&name, Trigger::Import).await
+            let update = ReconcileImage::new(&name, own, Trigger::Import);
+            self.run_reconcile(client, &name, update).await
         };
         drop(lock);
         self.nodes.imported(&name);
@@ -424,12 +433,14 @@ impl ImageReplicator {
     /// another import can start, and is told whether the image was listed.
     pub async fn remove<T>(
         &self,
+        client: Option<Client>,
         name: &str,
         locally: impl FnOnce(bool) -> T,
     ) -> Result<T, ReplicationError> {
         let name = canonical_image_name(name).unwrap_or_default();
         let _lock = self.nodes.lock(&name).await;
-        let removed = self.link.replica.update(RemoveImage { name }).await;
+        let update = RemoveImage { name };
+        let removed = self.link.replica.update(Guarded { client, update }).await;
         removed.map(locally).map_err(ReplicationError::Api)
     }
 
@@ -501,11 +512,12 @@ impl ImageReplicator {
         trigger: Trigger,
     ) -> Result<Option<LocalImage>, ReplicationError> {
         let update = ReconcileImage::new(name, &self.link.node, trigger);
-        self.run_reconcile(name, update).await
+        self.run_reconcile(None, name, update).await
     }
 
     async fn run_reconcile(
         &self,
+        client: Option<Client>,
         name: &str,
         mut update: ReconcileImage,
     ) -> Result<Option<LocalImage>, ReplicationError> {
@@ -514,6 +526,7 @@ impl ImageReplicator {
             update = update.on_worker();
         }
         let call = |call| self.call_store(name, call);
+        let update = Guarded { client, update };
         let reconciled = replica.run_update(replica, update, call).await;
         reconciled.map_err(ReplicationError::Api)
     }
@@ -525,7 +538,15 @@ impl ImageReplicator {
         match call {
             StoreCall::Find => {
                 let found = self.find(own, name).await.map_err(failed)?;
-                Ok(StoreResult::Found(found.map(|(_, local)| local)))
+                let fetched = self.with_notes(name, FetchNotes::read).await;
+                Ok(StoreResult::Found {
+                    local: found.map(|(_, local)| local),
+                    fetched: fetched.map_err(failed)?,
+                })
+            }
+            StoreCall::ForgetFetch => {
+                let forgotten = self.with_notes(name, FetchNotes::forget).await;
+                forgotten.map(|()| StoreResult::Forgotten).map_err(failed)
             }
             StoreCall::Remove(version) => {
                 let node = self.nodes.get(own).map_err(failed)?;
@@ -540,6 +561,18 @@ impl ImageReplicator {
                 Ok(StoreResult::Reported { is_recorded })
             }
         }
+    }
+
+    /// Runs work on this node's note for a name, on a blocking thread.
+    async fn with_notes<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce(&FetchNotes, &str) -> std::io::Result<T> + Send + 'static,
+    ) -> Result<T, ReplicationError> {
+        let node = self.nodes.get(&self.link.node)?;
+        let name = name.to_owned();
+        let done = transfer::blocking(move || work(&node.notes, &name)).await;
+        done.map_err(ReplicationError::FetchNote)
     }
 
     /// Replaces the node's `local` image with the listed one. The caller must hold the name's lock.

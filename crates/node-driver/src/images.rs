@@ -7,6 +7,9 @@ use coracle_api::cluster::images::ClusterImage;
 use coracle_api::{Reason, Status};
 pub use coracle_routes::types::{ImageDetails, ImageRecord};
 
+#[cfg(feature = "wasm")]
+use crate::image_copies::notes::FetchNotes;
+
 /// A WebAssembly image that a cluster's nodes have from the start.
 #[derive(Clone, Debug)]
 pub struct Image {
@@ -266,11 +269,13 @@ mod wasm {
             {
                 return Err(built_in(name));
             }
-            let mut outcome = Err(no_store());
-            for runtime in self.all() {
-                outcome = removed(name, runtime.remove(name));
-            }
-            outcome
+            // Try every node, even after a failure. It is enough that one of them had the image.
+            let outcome = self
+                .all()
+                .into_iter()
+                .map(|runtime| runtime.remove(name))
+                .reduce(|earlier, later| Ok(earlier? | later?));
+            removed(name, outcome.ok_or_else(no_store)?)
         }
     }
 
@@ -526,6 +531,8 @@ pub struct ImageDirectory {
     store: coracle_images::ImageStore,
     #[cfg(feature = "wasm")]
     compiled: std::path::PathBuf,
+    #[cfg(feature = "wasm")]
+    notes: FetchNotes,
 }
 
 impl ImageDirectory {
@@ -548,6 +555,7 @@ impl ImageDirectory {
         Ok(Self {
             store,
             compiled: data_dir.join("wasm").join("compiled"),
+            notes: FetchNotes::new(Some(data_dir)),
         })
     }
 
@@ -572,11 +580,14 @@ impl ImageDirectory {
             return Err(no_docker(name).into());
         }
         #[cfg(feature = "wasm")]
-        return Ok(self
-            .store
-            .import(name, bytes)
-            .map(wasm::record)
-            .map_err(|error| wasm::refused(&error))?);
+        {
+            let imported = self.store.import(name, bytes);
+            let image = imported.map_err(|error| wasm::refused(&error))?;
+            // This is a user's import, even if the node has fetched the same contents before.
+            let canonical = coracle_runtime::canonical_image_name(name).unwrap_or_default();
+            self.notes.forget(&canonical).map_err(Status::internal)?;
+            Ok(wasm::record(image))
+        }
         #[cfg(not(feature = "wasm"))]
         {
             let _ = (name, bytes);
@@ -657,5 +668,72 @@ mod tests {
         tar[257..262].copy_from_slice(b"ustar");
         assert!(is_archive(&tar) && is_archive(&[0x1f, 0x8b, 8, 0]));
         assert!(!is_archive(b"\0asm\x01\0\0\0") && !is_archive(b"(module)") && !is_archive(b""));
+    }
+
+    #[cfg(feature = "wasm")]
+    mod removal {
+        use std::path::Path;
+        use std::sync::Arc;
+
+        use coracle_api::Uid;
+        use coracle_runtime::{
+            Connecting, ContainerId, Destination, LogStream, Resolving, RuntimeEvent, RuntimeHost,
+        };
+        use coracle_runtime_wasm::{WasmOptions, WasmRuntime};
+
+        use super::Images;
+
+        #[derive(Debug)]
+        struct NoPods;
+
+        impl RuntimeHost for NoPods {
+            fn event(&self, _: RuntimeEvent) {}
+
+            fn log(&self, _: &ContainerId, _: LogStream, _: &[u8]) {}
+
+            fn connect(&self, _: &Uid, _: Destination) -> Connecting {
+                unreachable!("no pod runs")
+            }
+
+            fn resolve(&self, _: &Uid, _: &str) -> Resolving {
+                unreachable!("no pod runs")
+            }
+        }
+
+        /// Adds a node whose state is in a subdirectory with its name.
+        fn add_node(images: &Images, directory: &Path, node: &str) {
+            let mut options = WasmOptions::default();
+            options.state_dir = Some(directory.join(node));
+            options.registries = None;
+            options.guest_threads = 1;
+            let runtime = WasmRuntime::new(options, Arc::new(NoPods)).unwrap();
+            images.set(node, runtime, &[]);
+        }
+
+        #[test]
+        fn a_removal_fails_if_any_node_cannot_remove_the_image() {
+            let directory = tempfile::tempdir().unwrap();
+            let images = Images::default();
+            add_node(&images, directory.path(), "a");
+            add_node(&images, directory.path(), "b");
+            images.import("web", b"(module)").unwrap();
+            // A directory in its place keeps the first node from writing its index.
+            let index = directory.path().join("a/images/index.json");
+            std::fs::remove_file(&index).unwrap();
+            std::fs::create_dir(&index).unwrap();
+            let refusal = images.remove("web").unwrap_err();
+            assert!(refusal.message.contains("index.json"), "{refusal:?}");
+        }
+
+        #[test]
+        fn a_removal_succeeds_if_only_some_nodes_have_the_image() {
+            let directory = tempfile::tempdir().unwrap();
+            let images = Images::default();
+            add_node(&images, directory.path(), "a");
+            images.import("web", b"(module)").unwrap();
+            add_node(&images, directory.path(), "b");
+            images.remove("web").unwrap();
+            assert_eq!(images.remove("web").unwrap_err().code, 404);
+        }
     }
 }

@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use coracle_api::Status;
 use coracle_apiserver::ServerOptions;
+use coracle_credentials::keyring::Client;
+use coracle_engine::update::Guarded;
 use coracle_key_value::{Bucket, Prepared, Rows, WriteKeys, Writer};
 use coracle_replica::replica::Replica;
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
@@ -164,9 +166,10 @@ impl Drop for Reserved<'_> {
 /// Finds the bucket of a call in a view, or denies access.
 type Find<'a> = &'a (dyn Fn(&View) -> Result<Bucket, KeyValueError> + Sync);
 
-/// Serves a call from the replicated store.
+/// Serves a call from the replicated store. A guest's call has no `client`.
 async fn answer(
     store: &KeyValues,
+    client: Option<&Client>,
     find: Find<'_>,
     call: &KeyValueCall,
 ) -> Result<KeyValueResponse, KeyValueError> {
@@ -189,7 +192,11 @@ async fn answer(
         call,
         reserved: None,
     };
-    let result = store.replica.update(WriteKeys(writer)).await;
+    let update = Guarded {
+        client: client.cloned(),
+        update: WriteKeys(writer),
+    };
+    let result = store.replica.update(update).await;
     result.map_err(unanswered)?
 }
 

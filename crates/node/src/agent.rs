@@ -264,7 +264,13 @@ impl NodeAgent {
                     node_status::warn(&mut context, reasons::FREE_DISK_SPACE_FAILED, message);
                 }
             }
-            Input::Runtime(RuntimeEvent::ImageRemoved { id, .. }) => self.images.removed(&id),
+            Input::Runtime(RuntimeEvent::ImageRemoved { id, result }) => {
+                self.images.removed(&id);
+                if let Err(error) = result {
+                    let message = format!("Failed to remove image {id:?}: {}", error.message());
+                    node_status::warn(&mut context, reasons::IMAGE_GC_FAILED, message);
+                }
+            }
             Input::Runtime(RuntimeEvent::Health { runtime, result }) => {
                 self.node.runtime_health(runtime, result, &mut context);
             }

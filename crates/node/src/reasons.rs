@@ -36,6 +36,7 @@ pub(crate) const FAILED_NODE_UPDATE: &str = "FailedNodeUpdate";
 pub(crate) const FREE_DISK_SPACE_FAILED: &str = "FreeDiskSpaceFailed";
 /// Specific to Coracle: a guest trapped while handling a request or a call.
 pub(crate) const HANDLER_FAILED: &str = "HandlerFailed";
+pub(crate) const IMAGE_GC_FAILED: &str = "ImageGCFailed";
 pub(crate) const IMAGE_PULL_BACK_OFF: &str = "ImagePullBackOff";
 pub(crate) const INSPECT_FAILED: &str = "InspectFailed";
 pub(crate) const INVALID_IMAGE_NAME: &str = "InvalidImageName";

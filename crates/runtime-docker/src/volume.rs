@@ -450,7 +450,7 @@ fn project_files(
     let current = fs::read_link(directory.join(DATA)).ok();
     if current
         .as_ref()
-        .is_some_and(|current| is_same(&directory.join(current), files))
+        .is_some_and(|current| is_same(&directory.join(current), files, group))
     {
         return Ok(());
     }
@@ -520,12 +520,20 @@ fn write_file(fresh: &Path, file: &VolumeFile, group: Option<u32>) -> Result<(),
     opened
         .write_all(&file.contents)
         .map_err(at("write", &path))?;
-    let owner = file.owner.filter(|_| crate::machine::is_privileged());
-    let mode = if owner.is_some() { 0o600 } else { file.mode };
-    // The pod's group may read the file, regardless of the volume's mode.
-    let mode = if group.is_some() { mode | 0o040 } else { mode };
+    let mode = effective_mode(file, group);
     fs::set_permissions(&path, fs::Permissions::from_mode(mode)).map_err(at("write", &path))?;
+    let owner = effective_owner(file);
     std::os::unix::fs::chown(&path, owner, group).map_err(at("change the owner of", &path))
+}
+
+fn effective_owner(file: &VolumeFile) -> Option<u32> {
+    file.owner.filter(|_| crate::machine::is_privileged())
+}
+
+fn effective_mode(file: &VolumeFile, group: Option<u32>) -> u32 {
+    let mode = effective_owner(file).map_or(file.mode, |_| 0o600);
+    // The pod's group may read the file, regardless of the volume's mode.
+    if group.is_some() { mode | 0o040 } else { mode }
 }
 
 /// Creates a symlink through `..data` for each name, and removes the symlinks of names that are
@@ -552,10 +560,11 @@ fn show(directory: &Path, names: &BTreeSet<&str>) -> Result<(), VolumeError> {
     Ok(())
 }
 
-/// Returns whether a directory contains exactly these files.
-fn is_same(directory: &Path, files: &[VolumeFile]) -> bool {
+/// Returns whether a directory contains exactly these files, with their modes.
+fn is_same(directory: &Path, files: &[VolumeFile], group: Option<u32>) -> bool {
     let same = |file: &VolumeFile| {
-        fs::read(directory.join(&file.path)).is_ok_and(|found| found == file.contents)
+        let path = directory.join(&file.path);
+        coracle_disk::directories::matches(&path, &file.contents, effective_mode(file, group))
     };
     files.iter().all(same) && count(directory) == files.len()
 }

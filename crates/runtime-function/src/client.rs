@@ -87,6 +87,8 @@ impl HttpClient {
     ///
     /// - `InvalidInput` if the URL lacks `http://` or a host.
     /// - `ConnectionRefused` if nothing is listening or no pod is ready.
+    /// - `HostUnreachable` if there is no route to the address or to the pod's node.
+    /// - `TimedOut` if the destination did not accept the connection in time.
     /// - `ConnectionAborted` if the connection broke. The server may have acted on the request.
     pub fn send<B>(&self, request: Request<B>) -> BoxFuture<'static, io::Result<Response<Incoming>>>
     where

@@ -34,7 +34,12 @@ pub fn connection(
         .map_err(|error| {
             let kind = match error.kind {
                 OpenErrorKind::Refused => io::ErrorKind::ConnectionRefused,
-                _ => io::ErrorKind::Other,
+                OpenErrorKind::Unreachable => io::ErrorKind::HostUnreachable,
+                OpenErrorKind::TimedOut => io::ErrorKind::TimedOut,
+                // The standard library has no kinds for the first two.
+                OpenErrorKind::NoSuchHost
+                | OpenErrorKind::TooManyOpenFiles
+                | OpenErrorKind::Other => io::ErrorKind::Other,
             };
             io::Error::new(kind, error.message)
         })
@@ -94,5 +99,24 @@ impl AsyncWrite for Connection {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.live(WRITING, cx)?.poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_dial_keeps_the_kind_of_its_cause() {
+        for kind in [
+            io::ErrorKind::ConnectionRefused,
+            io::ErrorKind::HostUnreachable,
+            io::ErrorKind::TimedOut,
+            io::ErrorKind::Other,
+        ] {
+            let dialed = Err(OpenError::new(kind.into(), "the dial failed"));
+            let error = connection(dialed, &CancellationToken::new()).unwrap_err();
+            assert_eq!(error.kind(), kind);
+        }
     }
 }

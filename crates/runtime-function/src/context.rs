@@ -266,7 +266,8 @@ impl Context {
     /// # Errors
     ///
     /// Fails if the name does not resolve, a policy forbids the connection, or the other end
-    /// refuses it (`ConnectionRefused`).
+    /// refuses it (`ConnectionRefused`), has no route (`HostUnreachable`) or does not respond
+    /// (`TimedOut`).
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<Connection> {
         let Instance {
             environment,

@@ -81,9 +81,11 @@ impl OpenError {
             ("out of open files", OpenErrorKind::TooManyOpenFiles),
             ("connection refused", OpenErrorKind::Refused),
         ];
+        // The operating system's own messages begin with a capital letter.
+        let lowercase = message.to_ascii_lowercase();
         let kind = WORDS
             .into_iter()
-            .find(|(words, _)| message.contains(words))
+            .find(|(words, _)| lowercase.contains(words))
             .map_or(OpenErrorKind::Other, |(_, kind)| kind);
         Self { kind, message }
     }
@@ -114,5 +116,14 @@ mod tests {
         ] {
             assert_eq!(OpenError::from_peer(sent.message.clone()), sent);
         }
+    }
+
+    #[test]
+    fn no_route_to_host_in_the_words_of_a_peers_operating_system_is_unreachable() {
+        let message = "dial tcp 10.42.0.7:80: connect: No route to host (os error 113)";
+        assert_eq!(
+            OpenError::from_peer(message.to_owned()),
+            OpenError::unreachable(message)
+        );
     }
 }

@@ -623,7 +623,7 @@ fn replace_files(dir: &Path, contents: &[VolumeFile]) -> Result<(), VolumeError>
         fs::create_dir_all(parent).map_err(failed(parent))?;
         // The file is not synced: the agent rewrites it after a restart, and syncing would slow
         // down pod startup.
-        if fs::read(&path).ok().as_deref() != Some(&*file.contents) {
+        if !directories::matches(&path, &file.contents, file.mode) {
             directories::replace(&path, &file.contents, file.mode).map_err(failed(&path))?;
         }
         expected.insert(PathBuf::from(&names::folded(path.as_os_str())));

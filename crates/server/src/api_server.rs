@@ -10,9 +10,9 @@ use coracle_apiserver::{Callout, Heartbeats, ServerOptions, TunnelSpec};
 use coracle_base::Rng;
 use coracle_credentials::auth::Authenticator;
 use coracle_credentials::identity::Identity;
-use coracle_credentials::keyring::{Credential, Keyring, TokenPublisher, Trust};
+use coracle_credentials::keyring::{Client, Credential, Keyring, TokenPublisher, Trust};
 use coracle_engine::credentials::KeyHolder;
-use coracle_engine::update::Update;
+use coracle_engine::update::{Guarded, Update};
 use coracle_engine::worker::{Call, is_own_pod};
 use coracle_engine::{
     Published, QuorumLoss, Readiness, Reply, RequestHandler, Requester, Step, Waited,
@@ -122,11 +122,25 @@ impl ApiServer {
         }
     }
 
-    /// Runs an update that needs this member's keys.
-    pub(crate) async fn update<U>(&self, update: U) -> Result<U::Output, Status>
+    /// Returns the guard for the updates of a client with this credential.
+    pub(crate) fn client(&self, credential: Option<&Credential>) -> Option<Client> {
+        credential.map(|credential| Client {
+            keyring: Arc::clone(&self.keyring),
+            credential: credential.clone(),
+        })
+    }
+
+    /// Runs a client's update, which takes effect only while the cluster accepts its credential.
+    pub(crate) async fn update<U>(
+        &self,
+        credential: Option<&Credential>,
+        update: U,
+    ) -> Result<U::Output, Status>
     where
         U: Update<Self, Call = Infallible>,
     {
+        let client = self.client(credential);
+        let update = Guarded { client, update };
         self.replica.run_update(self, update, no_calls).await
     }
 
@@ -217,6 +231,19 @@ impl ApiServer {
             });
         }
         Box::pin(async move { self.answer(request, None).await.into_response() })
+    }
+
+    /// Like [`Self::respond`], but for a client of a full member. See [`Self::answer_client`].
+    pub(crate) fn respond_to_client<'a>(
+        &'a self,
+        credential: Option<&'a Credential>,
+        request: Request,
+    ) -> BoxFuture<'a, Response> {
+        Box::pin(async move {
+            self.answer_client(credential, request, None)
+                .await
+                .into_response()
+        })
     }
 
     /// Like [`Self::respond`], but for a request from the control plane. Its transactions take

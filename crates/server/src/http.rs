@@ -432,12 +432,13 @@ async fn answer(
     let faults = Interception::begin(server, &parts.extensions, &request).await;
     let mut turn = wait_for_turn(flow).await?;
     let head = request.method == Method::Head;
+    let credential = parts.extensions.get::<Credential>();
     let answer = match &faults {
-        Some(faults) => Box::pin(faults.answer(server, request, turn.as_mut())).await,
+        Some(faults) => Box::pin(faults.answer(server, credential, request, turn.as_mut())).await,
         None => Some(
             server
                 .api
-                .answer_client(parts.extensions.get(), request, turn.as_mut())
+                .answer_client(credential, request, turn.as_mut())
                 .await,
         ),
     };

@@ -25,6 +25,8 @@ pub(crate) struct DataDirectory {
     pub(crate) staging: BTreeMap<String, Vec<u64>>,
     /// The images by canonical name.
     pub(crate) images: BTreeMap<String, StoredImage>,
+    /// The checksums of the fetched images that may not be listed yet, by canonical name.
+    pub(crate) fetch_notes: BTreeMap<String, String>,
     /// The disk was destroyed once, so the invariants expect nothing of it.
     pub(crate) is_lost: bool,
 }

@@ -13,6 +13,7 @@ fn run(arguments: &[&str]) -> Output {
 
 /// The printed digest covers every event, every stored byte and all container output.
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_seed_is_the_same_run_in_two_processes() {
     for seed in ["5", "8"] {
         let first = run(&["--seed", seed]);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use coracle::why::{Overview, Role, Verdict};
 
-use super::{apply_and_settle, assert_fails, builder, get_json, pod, why, why_pod, with_guests};
+use super::{apply_and_settle, assert_fails, builder, fetch_json, pod, why, why_pod, with_guests};
 
 #[tokio::test(start_paused = true)]
 async fn no_node_and_no_matching_node_are_distinguished() {
@@ -32,12 +32,12 @@ async fn a_lost_member_explains_its_pods_also_without_a_majority() {
     let cause = format!("Node {node} is lost: its member is not responding.");
     assert_fails(&why(&cluster, "pod").await, &cause);
     assert_fails(
-        &get_json(&cluster, None, &format!("why?kind=node&name={node}"))
+        &fetch_json(&cluster, None, &format!("why?kind=node&name={node}"))
             .await
             .unwrap(),
         &cause,
     );
-    let status: Overview = get_json(&cluster, None, "status").await.unwrap();
+    let status: Overview = fetch_json(&cluster, None, "status").await.unwrap();
     let lost = &status.members.unwrap().items[2];
     assert_eq!(
         (
@@ -54,7 +54,7 @@ async fn a_lost_member_explains_its_pods_also_without_a_majority() {
         (2, &cause)
     );
     cluster.member(2).kill();
-    let status: Overview = get_json(&cluster, None, "status").await.unwrap();
+    let status: Overview = fetch_json(&cluster, None, "status").await.unwrap();
     assert!(
         status
             .members

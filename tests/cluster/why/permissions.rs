@@ -2,13 +2,13 @@
 
 use coracle::why::{Explanation, Overview};
 
-use super::{after_a_wrong_password, get_json, object};
+use super::{after_a_wrong_password, fetch_json, object};
 
 #[tokio::test(start_paused = true)]
 async fn each_fact_needs_the_callers_own_permission() {
     let cluster = after_a_wrong_password().await;
     let why = async |name: &str| {
-        get_json::<Explanation>(
+        fetch_json::<Explanation>(
             &cluster,
             Some("jane"),
             &format!("why?kind=deploy&name={name}"),
@@ -52,7 +52,7 @@ async fn each_fact_needs_the_callers_own_permission() {
         }
         let own = format!(
             "{:?}",
-            get_json::<Overview>(&cluster, Some("jane"), "status?namespace=default")
+            fetch_json::<Overview>(&cluster, Some("jane"), "status?namespace=default")
                 .await
                 .unwrap()
         );
@@ -69,12 +69,12 @@ async fn each_fact_needs_the_callers_own_permission() {
         ),
         (404, 400)
     );
-    let all: Overview = get_json(&cluster, Some("jane"), "status").await.unwrap();
+    let all: Overview = fetch_json(&cluster, Some("jane"), "status").await.unwrap();
     assert!(
         all.members.is_none() && all.machine.is_none() && all.nodes.is_none() && all.pods.is_none(),
         "{all:?}"
     );
-    let own: Overview = get_json(&cluster, Some("jane"), "status?namespace=default")
+    let own: Overview = fetch_json(&cluster, Some("jane"), "status?namespace=default")
         .await
         .unwrap();
     assert!(
@@ -83,7 +83,7 @@ async fn each_fact_needs_the_callers_own_permission() {
             .starts_with("Container c exits with code 1 after it prints")
     );
     assert_eq!(
-        get_json::<Explanation>(&cluster, None, "why?kind=secret&name=web")
+        fetch_json::<Explanation>(&cluster, None, "why?kind=secret&name=web")
             .await
             .unwrap_err(),
         400

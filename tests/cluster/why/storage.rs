@@ -6,7 +6,7 @@ use coracle::why::Verdict;
 use coracle::{ClusterClock, Script};
 
 use super::{
-    CLAIM, apply_and_settle, assert_fails, builder, get_json, object, pod, spec, why, why_pod,
+    CLAIM, apply_and_settle, assert_fails, builder, fetch_json, object, pod, spec, why, why_pod,
     with_guests, workload,
 };
 use crate::support::waiting::eventually;
@@ -36,7 +36,7 @@ async fn a_claim_with_a_missing_class_explains_itself_and_its_stateful_set() {
     .await;
     let cause = "Claim data-web-0 needs the StorageClass fast, which does not exist.";
     assert_fails(
-        &get_json(&cluster, None, "why?kind=pvc&name=data-web-0")
+        &fetch_json(&cluster, None, "why?kind=pvc&name=data-web-0")
             .await
             .unwrap(),
         cause,

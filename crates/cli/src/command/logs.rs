@@ -2,9 +2,9 @@
 //! and the last five that terminated.
 
 use anyhow::{Context as _, Result};
+use coracle::api::Registry;
 use coracle::api::json::items;
 use coracle::api::typed::{ContainerStatus, Pod};
-use coracle::api::{LabelSelector, Registry};
 
 use crate::args::Logs;
 use crate::connection::{self, Connection, encode};
@@ -12,22 +12,28 @@ use crate::terminal::write;
 
 pub(crate) async fn run(logs: Logs) -> Result<()> {
     let connection = connection::connect(&logs.selector).await?;
-    let pod = pod_of(&connection, &logs.namespace, &logs.pod).await?;
+    let path = log_path(&connection, logs).await?;
+    connection.stream(&path, write).await
+}
+
+/// Returns the path and query of the log that the arguments select.
+async fn log_path(connection: &Connection, logs: Logs) -> Result<String> {
+    let pod = pod_of(connection, &logs.namespace, &logs.pod).await?;
     let mut query = Vec::new();
     let mut add = |name: &str, value: Option<String>| {
-        query.extend(value.map(|value| format!("{name}={value}")));
+        query.extend(value.map(|value| format!("{name}={}", encode(&value))));
     };
     add("container", logs.container);
     add("instance", logs.instance);
     add("follow", logs.follow.then(|| "true".into()));
     add("timestamps", logs.timestamps.then(|| "true".into()));
     add("tailLines", logs.tail.map(|tail| tail.to_string()));
-    let path = format!(
-        "/api/v1/namespaces/{}/pods/{pod}/log?{}",
-        logs.namespace,
+    Ok(format!(
+        "/api/v1/namespaces/{}/pods/{}/log?{}",
+        encode(&logs.namespace),
+        encode(&pod),
         query.join("&")
-    );
-    connection.stream(&path, write).await
+    ))
 }
 
 /// Resolves `NAME` or `KIND/NAME` to a pod. Prefers the pod with the most restarts, because people
@@ -48,20 +54,15 @@ async fn pod_of(connection: &Connection, namespace: &str, object: &str) -> Resul
     let root = if version == "v1" { "api" } else { "apis" };
     let found = connection
         .get(&format!(
-            "/{root}/{version}/namespaces/{namespace}/{plural}/{}",
+            "/{root}/{version}/namespaces/{}/{plural}/{}",
+            encode(namespace),
             encode(name)
         ))
         .await?;
     let selector = found["spec"]
         .get("selector")
         .with_context(|| format!("{object} selects no pods"))?;
-    let selector = LabelSelector::of_workload(selector)?.to_string();
-    let pods = connection
-        .get(&format!(
-            "/api/v1/namespaces/{namespace}/pods?labelSelector={}",
-            encode(&selector)
-        ))
-        .await?;
+    let pods = connection.selected_pods(namespace, selector).await?;
     let pod = items(&pods, "items").iter().map(Pod).max_by_key(|pod| {
         let metadata = pod.metadata();
         let status = pod.status();
@@ -81,4 +82,44 @@ async fn pod_of(connection: &Connection, namespace: &str, object: &str) -> Resul
         .metadata()
         .name()
         .to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::args::ClusterSelector;
+    use crate::connection::testing::Recorder;
+
+    #[tokio::test]
+    async fn names_are_percent_encoded_in_every_url() {
+        // The response serves as both the Deployment and the list of its pods.
+        let server = Recorder::start(json!({
+            "spec": {"selector": {"matchLabels": {"app": "web"}}},
+            "items": [{"metadata": {"name": "p#1"}}],
+        }))
+        .await;
+        let logs = Logs {
+            pod: "deployment/d?1".into(),
+            container: Some("c&follow=true".into()),
+            namespace: "n?1".into(),
+            instance: Some("+1".into()),
+            follow: false,
+            timestamps: false,
+            tail: None,
+            selector: ClusterSelector::default(),
+        };
+        assert_eq!(
+            log_path(&server.connection, logs).await.unwrap(),
+            "/api/v1/namespaces/n%3F1/pods/p%231/log?container=c%26follow%3Dtrue&instance=%2B1"
+        );
+        assert_eq!(
+            server.targets(),
+            [
+                "/apis/apps/v1/namespaces/n%3F1/deployments/d%3F1",
+                "/api/v1/namespaces/n%3F1/pods?labelSelector=app%3Dweb",
+            ]
+        );
+    }
 }

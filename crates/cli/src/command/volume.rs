@@ -333,7 +333,7 @@ async fn volume_of(connection: &Connection, claim: &Claim) -> Result<Value> {
         .filter(|name| !name.is_empty());
     let name = name.with_context(|| format!("the claim {} has no volume yet", claim.name))?;
     let volume = connection
-        .get(&format!("/api/v1/persistentvolumes/{name}"))
+        .get(&format!("/api/v1/persistentvolumes/{}", encode(name)))
         .await?;
     ensure!(
         PersistentVolume(&volume).local_node().is_some(),
@@ -346,7 +346,7 @@ async fn volume_of(connection: &Connection, claim: &Claim) -> Result<Value> {
 async fn annotate(connection: &Connection, volume: &Value, annotations: Value) -> Result<()> {
     let path = format!(
         "/api/v1/persistentvolumes/{}",
-        PersistentVolume(volume).metadata().name()
+        encode(PersistentVolume(volume).metadata().name())
     );
     let patch = json!({"metadata": {"resourceVersion": volume["metadata"]["resourceVersion"], "annotations": annotations}});
     connection
@@ -372,4 +372,36 @@ fn new_id() -> String {
             .as_nanos(),
         std::process::id()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::ClusterSelector;
+    use crate::connection::testing::Recorder;
+
+    #[tokio::test]
+    async fn the_name_of_a_claims_volume_is_percent_encoded() {
+        // The response serves as both the claim and its volume.
+        let object = json!({"metadata": {"name": "v?1"}, "spec": {"volumeName": "v?1"}});
+        let server = Recorder::start(object.clone()).await;
+        let claim = Claim {
+            name: "data".into(),
+            namespace: "default".into(),
+            selector: ClusterSelector::default(),
+        };
+        // The volume is not local, which the command only learns from the response.
+        volume_of(&server.connection, &claim).await.unwrap_err();
+        annotate(&server.connection, &object, json!({}))
+            .await
+            .unwrap();
+        assert_eq!(
+            server.targets(),
+            [
+                "/api/v1/namespaces/default/persistentvolumeclaims/data",
+                "/api/v1/persistentvolumes/v%3F1",
+                "/api/v1/persistentvolumes/v%3F1",
+            ]
+        );
+    }
 }

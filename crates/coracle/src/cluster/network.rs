@@ -23,7 +23,9 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if the name does not resolve in the cluster. Returns `ConnectionRefused` if no pod is
-    /// ready, nothing listens on the port, or no member is running.
+    /// ready, nothing listens on the port, or no member is running. Returns `HostUnreachable` if
+    /// there is no route to the address or to the pod's node, and `TimedOut` if it does not
+    /// respond.
     pub async fn connect(&self, host: &str, port: u16) -> io::Result<Connection> {
         self.members.dialer()(Destination {
             host: host.to_owned(),

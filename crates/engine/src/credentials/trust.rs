@@ -151,6 +151,18 @@ impl<K: Keys> Trust<K> {
         }
     }
 
+    /// Checks a client's credential, and makes its transaction fail after any revocation that this
+    /// value lacks.
+    pub fn guard(
+        &self,
+        credential: &Credential,
+        transaction: &mut Transaction,
+    ) -> Result<(), Status> {
+        self.check(credential)?;
+        transaction.preconditions.push(self.no_newer_revocation());
+        Ok(())
+    }
+
     /// Fails with 401 if the keys may have been replaced by ones that this member cannot read.
     pub fn check_keys(&self) -> Result<(), Status> {
         if self.unreadable == Some(Unreadable::Keys) {

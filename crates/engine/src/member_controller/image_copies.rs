@@ -51,7 +51,7 @@ pub enum Trigger {
     Pull,
     /// A user has just imported the image on this node.
     Import,
-    /// The node has just fetched it.
+    /// The node has fetched it, and still has the note of [`ImageTask::NoteFetch`].
     Fetch,
 }
 
@@ -140,7 +140,7 @@ pub(super) fn compare_image(
                 });
             }
             Some(entry) if entry.is_removed => {
-                let is_clusters = is_same && !is_pulled && !is_users;
+                let is_clusters = trigger == Trigger::Fetch || (is_same && !is_pulled && !is_users);
                 if valid_copy.map_or(is_clusters, |copy| !copy.is_users) {
                     return ImageStep::Remove;
                 }
@@ -160,6 +160,8 @@ pub(super) fn compare_image(
             Some(entry) if valid_copy.is_none() && (is_same || trigger == Trigger::Fetch) => {
                 entry.copies.insert(node.to_owned(), copy);
             }
+            // The image was removed before the node could list its copy.
+            None if trigger == Trigger::Fetch && !is_worker => return ImageStep::Remove,
             _ => {}
         }
     }

@@ -55,8 +55,15 @@ pub struct NodeFeed {
 #[derive(Debug, Default)]
 struct Interests {
     counts: BTreeMap<ObjectKey, usize>,
-    by_pod: BTreeMap<ObjectKey, Box<[ObjectKey]>>,
+    by_pod: BTreeMap<ObjectKey, PodReferences>,
     wants_services: bool,
+}
+
+/// The objects that a pod references, as of one generation of its spec.
+#[derive(Debug, Default)]
+struct PodReferences {
+    generation: i64,
+    keys: Box<[ObjectKey]>,
 }
 
 /// Watch events, each with the name of its node.
@@ -268,12 +275,9 @@ impl NodeFeed {
             }
             let last = pod.as_ref().clone().at(change.revision);
             updates.push((before.clone(), WatchEvent::Deleted(Arc::new(last))));
-            // The node gets no more updates for these claims, and a later pod must not mount from a
+            // The node gets no more updates for these objects, and a later pod must not read a
             // stale copy.
-            for key in unused
-                .iter()
-                .filter(|key| key.resource == PERSISTENT_VOLUME_CLAIMS)
-            {
+            for key in &unused {
                 updates.extend(
                     with_volumes(view, key)
                         .map(|object| (before.clone(), WatchEvent::Deleted(Arc::clone(object)))),
@@ -285,12 +289,21 @@ impl NodeFeed {
 
 impl Interests {
     /// Notes a pod's references and returns the references that are new to the node.
+    ///
+    /// A pod gains references with each ephemeral container, and never loses any.
     fn add(&mut self, pod: &Object) -> Vec<ObjectKey> {
-        if self.by_pod.contains_key(pod.key()) {
-            return Vec::new(); // a pod's references cannot change
+        let generation = pod.metadata().generation;
+        // Most changes are to the status, and are not worth parsing the spec again.
+        let known = self.by_pod.get(pod.key());
+        if known.is_some_and(|known| known.generation == generation) {
+            return Vec::new();
         }
+        let counted = self.by_pod.remove(pod.key()).unwrap_or_default().keys;
         let mut named = references(&pod.key().namespace, &pod.fields(NAMES));
         named.extend(storage::claims_of(pod));
+        for key in &counted {
+            named.remove(key);
+        }
         let mut new = Vec::new();
         for key in &named {
             let count = self.counts.entry(key.clone()).or_default();
@@ -299,8 +312,9 @@ impl Interests {
             }
             *count += 1;
         }
+        let keys = named.into_iter().chain(counted).collect();
         self.by_pod
-            .insert(pod.key().clone(), named.into_iter().collect());
+            .insert(pod.key().clone(), PodReferences { generation, keys });
         new
     }
 
@@ -308,7 +322,7 @@ impl Interests {
     /// anymore.
     fn remove(&mut self, pod: &ObjectKey) -> Vec<ObjectKey> {
         let mut unused = Vec::new();
-        for key in self.by_pod.remove(pod).into_iter().flatten() {
+        for key in self.by_pod.remove(pod).unwrap_or_default().keys {
             if let Some(count) = self.counts.get_mut(&key) {
                 *count -= 1;
                 if *count == 0 {

@@ -133,3 +133,22 @@ fn inside(plane: &DataPlane, addresses: &[SocketAddr]) -> Vec<Resolved> {
         .map(resolved)
         .collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn a_host_to_which_the_operating_system_has_no_route_is_unreachable() {
+        let address = SocketAddr::from(([192, 0, 2, 1], 80));
+        for kind in [
+            io::ErrorKind::HostUnreachable,
+            io::ErrorKind::NetworkUnreachable,
+        ] {
+            let error = OutsideError::Connect(ConnectError::Io(address, kind.into()));
+            assert_eq!(OpenError::from(error).kind, OpenErrorKind::Unreachable);
+        }
+    }
+}

@@ -28,6 +28,8 @@ pub enum ReplicationError {
         "the imported image is a container image, {NOT_WEBASSEMBLY}, and this node has no Docker Engine"
     )]
     NoDocker,
+    #[error("cannot access the node's note of a fetched image: {0}")]
+    FetchNote(std::io::Error),
     #[error(transparent)]
     Api(#[from] Status),
     #[error(transparent)]

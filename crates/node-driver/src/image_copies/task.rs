@@ -39,7 +39,7 @@ impl ImageReplicator {
             task = match task {
                 ImageTask::Done(result) => return result.map_err(ReplicationError::Task),
                 ImageTask::Reconcile(update, resume) => {
-                    self.resume(resume, self.run_reconcile(name, *update).await)
+                    self.resume(resume, self.run_reconcile(None, name, *update).await)
                 }
                 ImageTask::Verify(resume) => self.resume(resume, self.verify(name).await),
                 ImageTask::Find(resume) => {
@@ -59,6 +59,13 @@ impl ImageReplicator {
                 ImageTask::Receive(source, resume) => {
                     let received = self.receive(name, begun(), source).await;
                     self.resume(resume, received.map(|work| naming = Some(work)))
+                }
+                ImageTask::NoteFetch(resume) => {
+                    let checksum = begun().version.checksum.clone();
+                    let noted = self
+                        .with_notes(name, move |notes, name| notes.write(name, &checksum))
+                        .await;
+                    self.resume(resume, noted)
                 }
                 ImageTask::Install(resume) => {
                     let naming = naming.take().expect("the task has received the contents");

@@ -100,7 +100,8 @@ impl Pods {
                 .await
                 .map_err(super::unanswered)?;
         }
-        super::answer(&self.store, &|view| self.bucket(view, uid, name), call).await
+        let find = |view: &View| self.bucket(view, uid, name);
+        super::answer(&self.store, None, &find, call).await
     }
 
     /// Serves a pod's call. If the pod's server fails, `warn` is called with a message for an

@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use coracle_api::resources::SERVICE_ACCOUNTS;
 use coracle_api::{ObjectKey, Reason, Response, Status};
+use coracle_credentials::keyring::Client;
 use coracle_key_value::{Bucket, VALUE_BYTES_MAX, buckets, check};
 use coracle_routes::types::{
     BucketList, BucketParameters, BucketUsage, DeletedKeys, KeyList, KeyParameters,
@@ -36,11 +37,15 @@ pub async fn list_keys(store: &KeyValues, named: &BucketParameters) -> Result<Ke
 }
 
 /// Deletes all keys of a bucket, in batches.
-pub async fn clear(store: &KeyValues, named: &BucketParameters) -> Result<DeletedKeys, Status> {
+pub async fn clear(
+    store: &KeyValues,
+    client: Option<&Client>,
+    named: &BucketParameters,
+) -> Result<DeletedKeys, Status> {
     let bucket = bucket(&named.namespace, &named.service_account, &named.bucket)?;
     let keys = keys(store, &bucket).await?;
     for batch in keys.chunks(coracle_key_value::BATCH_KEYS_MAX) {
-        call(store, &bucket, KeyValueCall::Delete(batch.to_vec())).await?;
+        call(store, client, &bucket, KeyValueCall::Delete(batch.to_vec())).await?;
     }
     Ok(DeletedKeys {
         deleted: keys.len(),
@@ -55,7 +60,7 @@ pub async fn get(store: &KeyValues, named: KeyParameters) -> Result<Response, St
         Some(Reason::NotFound),
         format!("the bucket has no key {key:?}"),
     );
-    let value = call(store, &bucket, KeyValueCall::Get(vec![key]))
+    let value = call(store, None, &bucket, KeyValueCall::Get(vec![key]))
         .await?
         .value()
         .map_err(failure)?;
@@ -72,7 +77,12 @@ pub async fn get(store: &KeyValues, named: KeyParameters) -> Result<Response, St
 }
 
 /// Writes the value of a key. The bucket's ServiceAccount must exist.
-pub async fn set(store: &KeyValues, named: KeyParameters, value: Bytes) -> Result<(), Status> {
+pub async fn set(
+    store: &KeyValues,
+    client: Option<&Client>,
+    named: KeyParameters,
+    value: Bytes,
+) -> Result<(), Status> {
     let (bucket, key) = bucket_and_key(named)?;
     let (namespace, account) = bucket.account();
     let owner = ObjectKey::new(SERVICE_ACCOUNTS, namespace, account);
@@ -81,13 +91,17 @@ pub async fn set(store: &KeyValues, named: KeyParameters, value: Bytes) -> Resul
     }
     let set = KeyValueCall::Set(vec![(key, value)]);
     check(&set, VALUE_BYTES_MAX).map_err(|error| Status::bad_request(error.to_string()))?;
-    call(store, &bucket, set).await.map(drop)
+    call(store, client, &bucket, set).await.map(drop)
 }
 
 /// Deletes a key, which need not exist.
-pub async fn delete(store: &KeyValues, named: KeyParameters) -> Result<(), Status> {
+pub async fn delete(
+    store: &KeyValues,
+    client: Option<&Client>,
+    named: KeyParameters,
+) -> Result<(), Status> {
     let (bucket, key) = bucket_and_key(named)?;
-    call(store, &bucket, KeyValueCall::Delete(vec![key]))
+    call(store, client, &bucket, KeyValueCall::Delete(vec![key]))
         .await
         .map(drop)
 }
@@ -108,10 +122,11 @@ fn bucket_and_key(named: KeyParameters) -> Result<(Bucket, String), Status> {
 
 async fn call(
     store: &KeyValues,
+    client: Option<&Client>,
     bucket: &Bucket,
     call: KeyValueCall,
 ) -> Result<KeyValueResponse, Status> {
-    super::answer(store, &|_: &View| Ok(bucket.clone()), &call)
+    super::answer(store, client, &|_: &View| Ok(bucket.clone()), &call)
         .await
         .map_err(failure)
 }
@@ -122,7 +137,7 @@ async fn keys(store: &KeyValues, bucket: &Bucket) -> Result<Vec<String>, Status>
     let mut all = Vec::new();
     let mut after = None;
     loop {
-        let (keys, next) = call(store, bucket, KeyValueCall::Keys { after })
+        let (keys, next) = call(store, None, bucket, KeyValueCall::Keys { after })
             .await?
             .page()
             .map_err(failure)?;

@@ -17,7 +17,7 @@ use coracle_runtime::{
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio_util::compat::{TokioAsyncReadCompatExt as _, TokioAsyncWriteCompatExt as _};
 
 use crate::engine::describe;
@@ -25,8 +25,6 @@ use crate::shared::{Shared, State, Tracked};
 
 /// The size of the output buffer for a client, in bytes.
 const OUTPUT_BYTES: usize = 64 << 10;
-/// The number of terminal resizes that may be queued for Docker. Only the last one matters.
-const SIZES: usize = 8;
 
 type Output = BoxStream<'static, Result<LogOutput, bollard::errors::Error>>;
 type Input = std::pin::Pin<Box<dyn tokio::io::AsyncWrite + Send>>;
@@ -234,10 +232,15 @@ async fn forward(
 }
 
 fn resize(docker: &Docker, terminal: Terminal) -> Resize {
-    let (sender, mut sizes) = mpsc::channel::<TerminalSize>(SIZES);
+    // Only the newest size matters. The initial value counts as seen, so Docker never gets it.
+    let (sender, mut sizes) = watch::channel(TerminalSize {
+        width: 0,
+        height: 0,
+    });
     let docker = docker.clone();
     tokio::spawn(async move {
-        while let Some(size) = sizes.recv().await {
+        while sizes.changed().await.is_ok() {
+            let size = *sizes.borrow_and_update();
             let h = i32::from(size.height);
             let w = i32::from(size.width);
             let resized = match &terminal {
@@ -254,8 +257,7 @@ fn resize(docker: &Docker, terminal: Terminal) -> Resize {
         }
     });
     Box::new(move |size| {
-        // The queue only fills during a burst of resizes, so another size is likely to follow.
-        let _ = sender.try_send(size);
+        sender.send_replace(size);
     })
 }
 
@@ -283,6 +285,32 @@ mod tests {
             tty: false,
         };
         attach(&engine.client().await, &tracked, &spec).await
+    }
+
+    #[tokio::test]
+    async fn the_last_size_of_a_burst_reaches_the_terminal() {
+        let engine = FakeEngine::new(|request| {
+            let status = if request.starts_with("POST /exec/") {
+                200
+            } else {
+                404
+            };
+            (status, Vec::new())
+        });
+        let mut set_size = resize(&engine.client().await, Terminal::Exec("shell".into()));
+        let size = |height| TerminalSize { width: 80, height };
+        for height in 1..=100 {
+            set_size(size(height));
+        }
+        while engine.asked("POST /exec/shell/resize") == 0 {
+            tokio::task::yield_now().await;
+        }
+        // Sizes arrive in order, so this one marks the end of the burst.
+        set_size(size(200));
+        while engine.asked("POST /exec/shell/resize?h=200&") == 0 {
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(engine.asked("POST /exec/shell/resize?h=100&"), 1);
     }
 
     #[tokio::test]

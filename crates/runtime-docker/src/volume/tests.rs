@@ -88,6 +88,18 @@ fn the_files_of_a_volume_change_together() {
 }
 
 #[test]
+fn a_projected_file_gets_a_new_mode_even_if_its_contents_stay() {
+    let (_dir, pod) = pod();
+    write(&pod, vec![file("a", "1")]);
+    let private = VolumeFile {
+        mode: 0o400,
+        ..file("a", "1")
+    };
+    let directory = write(&pod, vec![private]);
+    assert_eq!(mode_of(&directory.join("a")).unwrap() & 0o777, 0o400);
+}
+
+#[test]
 fn projected_files_are_read_only_and_a_sub_path_is_the_file_itself() {
     let (_dir, pod) = pod();
     let directory = write(&pod, vec![file("a", "1")]);

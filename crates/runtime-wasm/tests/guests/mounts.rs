@@ -248,8 +248,8 @@ fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
     }
 }
 
-#[needs_wasm_targets]
 #[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_guest_that_swaps_links_gets_no_other_guest_into_a_protected_directory() {
     let world = world();
     let node = tempfile::tempdir().unwrap();

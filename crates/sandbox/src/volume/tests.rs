@@ -69,6 +69,25 @@ fn rewriting_a_volume_replaces_exactly_its_files() {
     assert_eq!(left, ["a"]);
 }
 
+#[cfg(unix)]
+#[test]
+fn a_projected_file_gets_a_new_mode_even_if_its_contents_stay() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let dir = tempfile::tempdir().unwrap();
+    let pod = PodDir(dir.path().into());
+    for mode in [0o644, 0o400] {
+        let files = vec![VolumeFile {
+            mode,
+            ..file("a", "1")
+        }];
+        pod.write_volume("config", &VolumeSource::Files(files))
+            .unwrap();
+        let found = fs::metadata(dir.path().join("files/config/a")).unwrap();
+        assert_eq!(found.permissions().mode() & 0o777, mode);
+    }
+}
+
 #[test]
 fn paths_that_lead_out_of_a_volume_are_refused() {
     let dir = tempfile::tempdir().unwrap();

@@ -54,7 +54,7 @@ impl Gate {
         let Admitted {
             record,
             keys: identity,
-        } = api.update(admit).await?;
+        } = api.update(None, admit).await?;
         tracing::info!(
             member = record.id.0,
             name = record.name,

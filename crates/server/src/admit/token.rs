@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use coracle_api::{Request, Status};
+use coracle_credentials::keyring::Credential;
 use coracle_credentials::tls::random_token;
 use coracle_engine::membership::join_token::{self, ListedToken, TokenOptions};
 use coracle_raft::MemberId;
@@ -14,6 +15,7 @@ use crate::api_server::ApiServer;
 /// Creates a token on behalf of the member `issuer`.
 pub(crate) async fn create(
     api: &ApiServer,
+    client: Option<&Credential>,
     issuer: MemberId,
     request: &TokenRequest,
 ) -> Result<NewToken, Status> {
@@ -26,11 +28,11 @@ pub(crate) async fn create(
     // An invalid request must not delete another token to make room.
     options.check()?;
     sweep(api).await;
-    make_room(api).await?;
+    make_room(api, client).await?;
     let random = random_token().map_err(Status::internal)?;
     let now = api.replica.now().wall;
     let new = options.issue(issuer, &*api.keyring.identity(), now, &random)?;
-    send(api, new.request).await?;
+    send(api, client, new.request).await?;
     Ok(NewToken {
         id: new.id,
         token: new.token,
@@ -38,11 +40,11 @@ pub(crate) async fn create(
     })
 }
 
-async fn make_room(api: &ApiServer) -> Result<(), Status> {
+async fn make_room(api: &ApiServer, client: Option<&Credential>) -> Result<(), Status> {
     let Some(deletion) = join_token::make_room(&api.replica.view())? else {
         return Ok(());
     };
-    match send(api, deletion).await {
+    match send(api, client, deletion).await {
         // A concurrent request has already deleted the same token.
         Err(status) if status.code == 404 => Ok(()),
         outcome => outcome,
@@ -67,9 +69,13 @@ pub(crate) fn list(api: &ApiServer) -> TokenList {
 }
 
 /// Revokes a token. Members that have already joined with it are not affected.
-pub(crate) async fn revoke(api: &ApiServer, id: &str) -> Result<(), Status> {
+pub(crate) async fn revoke(
+    api: &ApiServer,
+    client: Option<&Credential>,
+    id: &str,
+) -> Result<(), Status> {
     let deletion = join_token::revocation(&api.replica.view(), id)?;
-    send(api, deletion).await
+    send(api, client, deletion).await
 }
 
 /// Deletes expired and revoked tokens. Returns the IDs of those that could otherwise still have
@@ -80,7 +86,7 @@ pub(crate) async fn sweep(api: &ApiServer) -> Vec<String> {
     let mut revoked = Vec::new();
     for token in stale {
         // If the deletion fails, the token is still rejected, and the next sweep tries again.
-        let _ = send(api, token.deletion).await;
+        let _ = send(api, None, token.deletion).await;
         if token.was_usable {
             revoked.push(token.id);
         }
@@ -88,6 +94,11 @@ pub(crate) async fn sweep(api: &ApiServer) -> Vec<String> {
     revoked
 }
 
-async fn send(api: &ApiServer, request: Request) -> Result<(), Status> {
-    api.respond(request).await.failure().map_or(Ok(()), Err)
+async fn send(
+    api: &ApiServer,
+    client: Option<&Credential>,
+    request: Request,
+) -> Result<(), Status> {
+    let response = api.respond_to_client(client, request).await;
+    response.failure().map_or(Ok(()), Err)
 }

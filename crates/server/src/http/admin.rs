@@ -102,14 +102,20 @@ pub(super) async fn import_image(
     server: &Arc<HttpServer>,
     image: NameParameters,
     body: Body,
+    credential: Option<&Credential>,
 ) -> Result<ImportedImage, Status> {
     let name = name(image)?;
     let import = Box::pin(upload::image(server, name.clone(), body));
-    let (record, warning) = Box::pin(server.api.copies().import(&name, import)).await?;
+    let client = server.api.client(credential);
+    let (record, warning) = Box::pin(server.api.copies().import(client, &name, import)).await?;
     Ok(ImportedImage { record, warning })
 }
 
-pub(super) async fn remove_image(server: &HttpServer, image: NameParameters) -> Result<(), Status> {
+pub(super) async fn remove_image(
+    server: &HttpServer,
+    image: NameParameters,
+    credential: Option<&Credential>,
+) -> Result<(), Status> {
     let name = name(image)?;
     // A listed image may exist only on other nodes, and each node removes container images by
     // itself, so a local failure is not an error.
@@ -122,7 +128,7 @@ pub(super) async fn remove_image(server: &HttpServer, image: NameParameters) -> 
     server
         .api
         .copies()
-        .remove(&name, locally)
+        .remove(server.api.client(credential), &name, locally)
         .await
         .map_err(|error| coracle_engine::unavailable(&error.to_string()))?
 }
@@ -197,8 +203,11 @@ pub(super) async fn discover_member(
 pub(super) async fn promote_member(
     server: &HttpServer,
     named: MemberParameters,
+    credential: Option<&Credential>,
 ) -> Result<(), Status> {
-    change_member(server, named, Wants::Voter).await.map(drop)
+    change_member(server, named, Wants::Voter, credential)
+        .await
+        .map(drop)
 }
 
 /// Changes a member's desired role. The leader then changes the Raft group. Returns the earlier
@@ -207,9 +216,11 @@ async fn change_member(
     server: &HttpServer,
     named: MemberParameters,
     wants: Wants,
+    credential: Option<&Credential>,
 ) -> Result<MemberRecord, Status> {
     let member = named_id(named)?;
-    let earlier = server.replica.update(ChangeRole { member, wants }).await?;
+    let change = ChangeRole { member, wants };
+    let earlier = server.api.update(credential, change).await?;
     tracing::info!(member = member.0, ?wants, "a member's role is changed");
     Ok(earlier)
 }
@@ -296,7 +307,7 @@ pub(super) async fn remove_member(
     let own = client.and_then(|credential| server.api.keyring.trust().member_of(credential));
     // Take the view before the removal, while it is certain to still contain the member's pods.
     let before = server.replica.view();
-    let member = change_member(server, named, Wants::Removed).await?;
+    let member = change_member(server, named, Wants::Removed, client).await?;
     let mut secrets = Vec::new();
     if member.wants == Wants::Worker {
         secrets.extend(
@@ -409,10 +420,11 @@ pub(super) async fn revoke_user(
     server: &HttpServer,
     client: &UserInfo,
     user: NameParameters,
+    credential: Option<&Credential>,
 ) -> Result<(), Status> {
     let name = name(user)?;
     let revocation = RevokeUser { user: name.clone() };
-    server.replica.update(revocation).await?;
+    server.api.update(credential, revocation).await?;
     tracing::info!(
         user = name,
         by = client.name,
@@ -426,6 +438,7 @@ pub(super) async fn revoke_user(
 pub(super) async fn replace_keys(
     server: &HttpServer,
     client: &UserInfo,
+    credential: Option<&Credential>,
 ) -> Result<NewCredentials, Status> {
     if server.access.is_envtest {
         return Err(Status::bad_request(
@@ -433,7 +446,8 @@ pub(super) async fn replace_keys(
         ));
     }
     let generate = Identity::next_keys;
-    server.api.update(ReplaceKeys { generate }).await?;
+    let replacement = ReplaceKeys { generate };
+    server.api.update(credential, replacement).await?;
     tracing::warn!(user = client.name, "the cluster's keys are replaced");
     // The keys are already replaced, so ignore a failure here. The member's background task
     // retries.

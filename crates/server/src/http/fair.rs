@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use coracle_api::{Reason, Status, StatusDetails, UserInfo};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -255,6 +255,8 @@ impl FairQueue {
                 client: key,
             }));
         }
+        // The purge below may empty the client's queue, but leaves the client in the rotation.
+        let is_in_rotation = !client.waiting.is_empty();
         if client.waiting.len() >= self.limits.waiting_per_client {
             // Canceled requests stay in the queue, so purge them before rejecting this one.
             client.waiting.retain(|waiting| !waiting.is_closed());
@@ -263,7 +265,7 @@ impl FairQueue {
             return Err(too_many("too many requests of the user wait"));
         }
         let (sender, receiver) = oneshot::channel();
-        if client.waiting.is_empty() {
+        if !is_in_rotation {
             round_robin.push_back(key);
         }
         client.waiting.push_back(sender);
@@ -327,9 +329,8 @@ impl FairQueue {
     }
 
     /// Gives free slots to the waiting clients in turn.
-    fn grant_slots(self: &Arc<Self>) {
+    fn grant_slots(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
         let mut granted = Vec::new();
-        let mut state = self.state.lock();
         let State {
             running,
             clients,
@@ -425,9 +426,8 @@ impl Drop for Turn {
         if let Some(client) = state.clients.get_mut(&self.client) {
             client.running -= 1;
         }
-        // `grant_slots` takes the same lock.
-        drop(state);
-        self.queue.grant_slots();
+        // Keep the lock, or a new request could take the slot ahead of those that wait.
+        self.queue.grant_slots(state);
     }
 }
 
@@ -533,6 +533,45 @@ mod tests {
             turns.try_acquire("a").unwrap(),
             Acquisition::Wait(_)
         ));
+    }
+
+    #[track_caller]
+    fn enqueue(turns: &Arc<FairQueue>, client: &str) -> oneshot::Receiver<Turn> {
+        match turns.try_acquire(client).unwrap() {
+            Acquisition::Wait(waiting) => waiting,
+            Acquisition::Granted(_) => panic!("{client} got a slot without waiting"),
+        }
+    }
+
+    #[test]
+    fn canceling_requests_gives_a_client_no_extra_turn() {
+        let turns = turns(|limits| limits.requests = 1);
+        let held = turns.try_acquire("first").unwrap();
+        drop([enqueue(&turns, "eager"), enqueue(&turns, "eager")]);
+        let mut eager = [enqueue(&turns, "eager"), enqueue(&turns, "eager")];
+        let mut calm = enqueue(&turns, "calm");
+        drop(held);
+        drop(eager[0].try_recv().unwrap());
+        assert!(calm.try_recv().is_ok(), "the eager client went twice");
+    }
+
+    #[test]
+    fn a_new_request_never_takes_a_freed_slot_from_a_waiting_one() {
+        // The test looks for a race between two threads, so it needs many attempts.
+        for _ in 0..1_000 {
+            let turns = turns(|limits| {
+                limits.requests = 1;
+                limits.rate_per_client = u32::MAX;
+            });
+            let held = turns.try_acquire("first").unwrap();
+            let mut calm = enqueue(&turns, "calm");
+            let release = std::thread::spawn(move || drop(held));
+            while !release.is_finished() {
+                drop(enqueue(&turns, "eager"));
+            }
+            release.join().unwrap();
+            assert!(calm.try_recv().is_ok());
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -230,6 +230,8 @@ impl<'a> Incoming<'a> {
         let server = self.server;
         let parts = self.parts;
         let user = &self.request.user;
+        let credential = self.credential();
+        let client = server.api.client(credential);
         let store = &server.api.key_values;
         let injector = || faults::injector(server.faults.as_deref());
         Ok(match route {
@@ -261,7 +263,8 @@ impl<'a> Incoming<'a> {
             RouteId::ClearBucket => {
                 self.refuse_parameters_except("this path", &[])?;
                 let bucket = self.parameters(ClearBucket);
-                reply(ClearBucket, &key_values::clear(store, &bucket).await?)
+                let deleted = key_values::clear(store, client.as_ref(), &bucket).await?;
+                reply(ClearBucket, &deleted)
             }
             RouteId::GetValue => {
                 self.refuse_parameters_except("this path", &["key"])?;
@@ -269,12 +272,12 @@ impl<'a> Incoming<'a> {
             }
             RouteId::SetValue => {
                 self.refuse_parameters_except("this path", &["key"])?;
-                key_values::set(store, self.parameters(SetValue), bytes).await?;
+                key_values::set(store, client.as_ref(), self.parameters(SetValue), bytes).await?;
                 reply(SetValue, &Empty {})
             }
             RouteId::DeleteValue => {
                 self.refuse_parameters_except("this path", &["key"])?;
-                key_values::delete(store, self.parameters(DeleteValue)).await?;
+                key_values::delete(store, client.as_ref(), self.parameters(DeleteValue)).await?;
                 reply(DeleteValue, &Empty {})
             }
             #[cfg(feature = "wasm")]
@@ -295,11 +298,11 @@ impl<'a> Incoming<'a> {
             RouteId::ListImages => reply(ListImages, &admin::list_images(server).await?),
             RouteId::ImportImage => {
                 let image = self.parameters(ImportImage);
-                let imported = admin::import_image(server, image, body.take()).await?;
+                let imported = admin::import_image(server, image, body.take(), credential).await?;
                 reply(ImportImage, &imported)
             }
             RouteId::RemoveImage => {
-                admin::remove_image(server, self.parameters(RemoveImage)).await?;
+                admin::remove_image(server, self.parameters(RemoveImage), credential).await?;
                 reply(RemoveImage, &Empty {})
             }
             RouteId::OfferImage
@@ -317,12 +320,12 @@ impl<'a> Incoming<'a> {
                 reply(TransferLeader, &Empty {})
             }
             RouteId::PromoteMember => {
-                admin::promote_member(server, self.parameters(PromoteMember)).await?;
+                admin::promote_member(server, self.parameters(PromoteMember), credential).await?;
                 reply(PromoteMember, &Empty {})
             }
             RouteId::RemoveMember => {
                 let member = self.parameters(RemoveMember);
-                let removal = admin::remove_member(server, member, self.credential()).await?;
+                let removal = admin::remove_member(server, member, credential).await?;
                 reply(RemoveMember, &removal)
             }
             RouteId::StopMember => {
@@ -346,11 +349,11 @@ impl<'a> Incoming<'a> {
             RouteId::ListTokens => reply(ListTokens, &admit::list(&server.api)),
             RouteId::CreateToken => {
                 let request = decode(CreateToken, bytes)?;
-                let token = server.join_token(self.credential(), &request).await?;
+                let token = server.join_token(credential, &request).await?;
                 reply(CreateToken, &token)
             }
             RouteId::RevokeToken => {
-                admit::revoke(&server.api, &self.parameters(RevokeToken).id).await?;
+                admit::revoke(&server.api, credential, &self.parameters(RevokeToken).id).await?;
                 reply(RevokeToken, &Empty {})
             }
 
@@ -359,16 +362,19 @@ impl<'a> Incoming<'a> {
                 reply(SignUser, &admin::sign_user(server, user, &request)?)
             }
             RouteId::RevokeUser => {
-                admin::revoke_user(server, user, self.parameters(RevokeUser)).await?;
+                admin::revoke_user(server, user, self.parameters(RevokeUser), credential).await?;
                 reply(RevokeUser, &Empty {})
             }
-            RouteId::ReplaceKeys => reply(ReplaceKeys, &admin::replace_keys(server, user).await?),
+            RouteId::ReplaceKeys => {
+                let replaced = admin::replace_keys(server, user, credential).await?;
+                reply(ReplaceKeys, &replaced)
+            }
 
             RouteId::GetSettings => reply(GetSettings, &server.replica.view().settings()),
             RouteId::ChangeSettings => {
                 // The change is merged into the stored settings as JSON.
                 let change = coracle_engine::settings::ChangeSettings::parse(&bytes)?;
-                let settings = server.replica.update(change).await?;
+                let settings = server.api.update(credential, change).await?;
                 reply(ChangeSettings, &settings)
             }
             RouteId::SaveSnapshot => {

@@ -95,7 +95,8 @@ impl HttpServer {
             return Err(Status::bad_request(message));
         }
         let issuer = client.and_then(|client| self.api.keyring.trust().member_of(client));
-        crate::admit::create(&self.api, issuer.unwrap_or(self.origin.id), request).await
+        let issuer = issuer.unwrap_or(self.origin.id);
+        crate::admit::create(&self.api, client, issuer, request).await
     }
 
     /// Streams a backup of every write acknowledged before this call. It is sealed with the data
@@ -199,6 +200,7 @@ impl Interception {
     pub(super) async fn answer(
         &self,
         server: &HttpServer,
+        credential: Option<&Credential>,
         request: Request,
         turn: Option<&mut Turn>,
     ) -> Option<Reply> {
@@ -235,7 +237,7 @@ impl Interception {
                     .answer_from(&behind, request, Requester::Unconditional, turn)
                     .await
             }
-            _ => server.api.answer(request, turn).await,
+            _ => server.api.answer_client(credential, request, turn).await,
         };
         let mut outcome = Outcome {
             code: Some(200),

@@ -1,8 +1,5 @@
-//! Only a user takes an image out of the list: by removing it, or by importing another version. The
-//! outdated copy of a listed holder never replaces a later import.
-//!
-//! A copy that its node fetched but failed to list can replace one. That is a known defect: a store
-//! cannot tell such a copy from an import that a crash interrupted.
+//! Only a user takes an image out of the list: by removing it, or by importing another version. An
+//! outdated copy never replaces a later import, whether or not its node has listed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,9 +15,8 @@ use super::{Broken, Checked};
 pub(crate) struct ImageVersions {
     /// By name: how many removals users have requested that have not taken effect.
     removals: BTreeMap<String, u64>,
-    /// By checksum: the nodes that were listed as holders when the version left the list. No two
-    /// imports have the same checksum.
-    former_holders: BTreeMap<String, BTreeSet<String>>,
+    /// The checksums of the versions that have left the list. No two imports have the same one.
+    retired: BTreeSet<String>,
 }
 
 impl ImageVersions {
@@ -40,9 +36,7 @@ impl ImageVersions {
                 violation,
             })
         };
-        let holders = old.holders().map(str::to_owned).collect();
-        self.former_holders
-            .insert(old.version.checksum.clone(), holders);
+        self.retired.insert(old.version.checksum.clone());
         let Some(new) = listed(change.new.as_ref()) else {
             let removals = self.removals.entry(name.clone()).or_default();
             if *removals == 0 {
@@ -52,12 +46,10 @@ impl ImageVersions {
             return Ok(());
         };
         let checksum = &new.version.checksum;
-        match self.former_holders.get(checksum) {
-            Some(former) if new.holders().all(|node| former.contains(node)) => {
-                broken(format!("{name} went back to {checksum}"))
-            }
-            _ => Ok(()),
+        if self.retired.contains(checksum) {
+            return broken(format!("{name} went back to {checksum}"));
         }
+        Ok(())
     }
 }
 

@@ -46,7 +46,8 @@ impl World {
         let read = || {
             Store::restore(self.settings.store.clone(), &backup.state).expect("a backup is intact")
         };
-        let mut cluster = recovery::restore(read(), backup.mark, &self.machines.rng.uuid());
+        let now = self.now.wall;
+        let mut cluster = recovery::restore(read(), backup.mark, &self.machines.rng.uuid(), now);
         if self.has_mutation(Mutation::RevisionReused) {
             cluster.store = read();
         }
@@ -69,7 +70,8 @@ impl World {
             .expect("the survivor has a log");
         let incarnation = self.machines.rng.uuid();
         let data = Restored { store, raft };
-        let recovery = recovery::recover(member.id, data, SurvivorId::Kept, &incarnation)
+        let now = self.time_of(m).wall;
+        let recovery = recovery::recover(member.id, data, SurvivorId::Kept, &incarnation, now)
             .expect("the disk damages nothing");
         self.begin_incarnation(m, recovery.cluster)
     }

@@ -30,8 +30,10 @@ pub struct ReconcileImage {
 /// The I/O that [`ReconcileImage`] needs for its image.
 #[derive(Debug)]
 pub enum StoreCall {
-    /// Look the image up in the node's store, and return [`StoreResult::Found`].
+    /// Look up the image and the note of its fetch, and return [`StoreResult::Found`].
     Find,
+    /// Remove the note of the fetch, and return [`StoreResult::Forgotten`].
+    ForgetFetch,
     /// Remove the node's copy, which has this version. Return [`StoreResult::Removed`].
     Remove(ImageVersion),
     /// Send [`crate::worker::Call::ImageCopy`] to a full member, because a worker cannot propose.
@@ -42,8 +44,15 @@ pub enum StoreCall {
 /// The result of a [`StoreCall`].
 #[derive(Debug)]
 pub enum StoreResult {
-    /// The node's image, if it has one.
-    Found(Option<LocalImage>),
+    /// What the node has under the name.
+    Found {
+        /// The node's image, if it has one.
+        local: Option<LocalImage>,
+        /// The checksum that [`super::ImageTask::NoteFetch`] has noted, if the note still exists.
+        fetched: Option<String>,
+    },
+    /// The node no longer has the note.
+    Forgotten,
     /// The node no longer has the image.
     Removed,
     /// The full member's answer.
@@ -74,8 +83,8 @@ impl ReconcileImage {
         }
     }
 
-    /// An import or a fetch counts only for the first write. Otherwise every further comparison
-    /// would list the image as new again.
+    /// An import counts only for the first write. Otherwise every further comparison would list the
+    /// image as new again.
     fn recorded(&mut self) {
         self.trigger = Trigger::Watch;
     }
@@ -98,9 +107,9 @@ impl<M> Update<M> for ReconcileImage {
         &mut self,
         attempt: Attempt<'_, M>,
     ) -> Result<Decision<Option<LocalImage>, StoreCall>, Status> {
-        let local = match self.call_result.take() {
-            None => return Ok(Decision::Call(StoreCall::Find)),
-            Some(StoreResult::Found(local)) => local,
+        let (local, fetched) = match self.call_result.take() {
+            None | Some(StoreResult::Forgotten) => return Ok(Decision::Call(StoreCall::Find)),
+            Some(StoreResult::Found { local, fetched }) => (local, fetched),
             // The store or the entry has just changed, so compare again with a current view.
             Some(StoreResult::Removed | StoreResult::Reported { .. }) => {
                 return Ok(Decision::CatchUp);
@@ -111,18 +120,22 @@ impl<M> Update<M> for ReconcileImage {
             now: attempt.now,
             leads: false,
         };
-        let step = compare_image(
-            context,
-            &self.name,
-            &self.node,
-            local.as_ref(),
-            self.trigger,
-        );
+        let is_fetched = local
+            .as_ref()
+            .is_some_and(|local| fetched.as_ref() == Some(&local.version.checksum));
+        let trigger = if is_fetched && self.trigger != Trigger::Import {
+            Trigger::Fetch
+        } else {
+            self.trigger
+        };
+        let step = compare_image(context, &self.name, &self.node, local.as_ref(), trigger);
         Ok(match step {
-            ImageStep::Nothing => Decision::Done(local),
+            ImageStep::Nothing if fetched.is_none() => Decision::Done(local),
             // A member that has just started may see a stale list, so catch up before changing
             // anything.
             _ if !attempt.is_current => Decision::CatchUp,
+            // From now on, the node's record in the list identifies its copy.
+            ImageStep::Nothing => Decision::Call(StoreCall::ForgetFetch),
             ImageStep::Remove => match local {
                 Some(local) => Decision::Call(StoreCall::Remove(local.version)),
                 None => Decision::Done(None),

@@ -77,6 +77,9 @@ pub enum ImageTask {
     BeginFetch(Box<ImageVersion>, Resume<bool>),
     /// Read that version from a source, and verify its checksum. The name does not point at it yet.
     Receive(ImageSource, Resume<()>),
+    /// Note the checksum of that version under the name, durably. Until the copy is listed, only
+    /// this note distinguishes it from a user's import or build.
+    NoteFetch(Resume<()>),
     /// Point the name at the received contents, durably.
     Install(Resume<()>),
 }
@@ -219,7 +222,8 @@ impl Fetch {
             if found != self.local {
                 return ImageTask::Done(Err(ImageError::ChangedLocally));
             }
-            ImageTask::Install(Resume::on_success(|_, ()| self.list_copy()))
+            let installed = Resume::on_success(|_, ()| self.list_copy());
+            ImageTask::NoteFetch(Resume::on_success(|_, ()| ImageTask::Install(installed)))
         }))
     }
 
@@ -232,6 +236,6 @@ impl Fetch {
             }
             ImageTask::Done(Ok(()))
         });
-        self.image.reconcile(Trigger::Fetch, listed)
+        self.image.reconcile(Trigger::Watch, listed)
     }
 }

@@ -71,6 +71,8 @@ pub(super) struct Harness {
     pub(super) disk_error: Option<&'static str>,
     timeline: Vec<String>,
     events: Vec<String>,
+    /// The Events that are not about pods.
+    pub(super) node_events: Vec<String>,
     specs: BTreeMap<String, ContainerSpec>,
     volumes: BTreeMap<String, VolumeSource>,
     heartbeats: usize,
@@ -166,6 +168,7 @@ impl Harness {
             disk_error: None,
             timeline: Vec::new(),
             events: Vec::new(),
+            node_events: Vec::new(),
             specs: BTreeMap::new(),
             volumes: BTreeMap::new(),
             heartbeats: 0,
@@ -602,6 +605,9 @@ impl Harness {
                         let age = self.age();
                         self.events
                             .push(format!("{age} {kind} {} {}", event.reason, event.message));
+                    } else {
+                        self.node_events
+                            .push(format!("{kind} {} {}", event.reason, event.message));
                     }
                 }
                 Output::Heartbeat(_) => self.heartbeats += 1,

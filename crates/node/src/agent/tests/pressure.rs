@@ -1,7 +1,7 @@
 //! Tests for resource pressure: the Node's conditions, admission, and the choice of the pod to
 //! evict.
 
-use coracle_runtime::StoredImage;
+use coracle_runtime::{RuntimeError, RuntimeEvent, StoredImage};
 use serde_json::{Value, json};
 
 use super::harness::{Harness, pod, secs};
@@ -185,6 +185,21 @@ fn a_full_disk_loses_its_unused_images_before_any_pod() {
     );
     measure(&mut h, Signal::NodeDisk, 100 * MIB, 5);
     assert_eq!(h.running(), 1);
+}
+
+#[test]
+fn an_image_that_cannot_be_removed_is_reported_on_the_node() {
+    let mut h = Harness::new();
+    h.run_until_idle();
+    h.node_events.clear();
+    h.step(Input::Runtime(RuntimeEvent::ImageRemoved {
+        id: "unused".into(),
+        result: Err(RuntimeError::new("disk error")),
+    }));
+    assert_eq!(
+        h.node_events,
+        ["Warning ImageGCFailed Failed to remove image \"unused\": disk error"]
+    );
 }
 
 #[test]

@@ -244,7 +244,9 @@ fn open_error(error: &OpenError) -> Error {
             info_code: None,
         },
         OpenErrorKind::TooManyOpenFiles => Error::ConnectionLimitReached,
-        _ => Error::ConnectionRefused,
+        OpenErrorKind::Unreachable => Error::DestinationIpUnroutable,
+        OpenErrorKind::TimedOut => Error::ConnectionTimeout,
+        OpenErrorKind::Refused | OpenErrorKind::Other => Error::ConnectionRefused,
     }
 }
 

@@ -182,3 +182,18 @@ impl Pollable for Lookup {
 fn to_wasi_address(address: Result<SocketAddr, SocketFailure>) -> SocketResult<IpSocketAddress> {
     Ok(address?.into())
 }
+
+#[cfg(test)]
+mod tests {
+    use coracle_runtime::OpenError;
+
+    use super::*;
+
+    #[test]
+    fn a_guest_sees_no_route_to_host_as_unreachable() {
+        let kind = std::io::ErrorKind::HostUnreachable;
+        let error = OpenError::new(kind.into(), "No route to host (os error 113)");
+        let seen = code(SocketFailure::from(&error));
+        assert!(matches!(seen, ErrorCode::RemoteUnreachable), "{seen:?}");
+    }
+}

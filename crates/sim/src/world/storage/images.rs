@@ -194,7 +194,14 @@ impl World {
             let label = format!("does {call:?} for {name}");
             let name = name.clone();
             let operation = move |world: &mut Self| match call {
-                StoreCall::Find => Ok(StoreResult::Found(world.find_image(m, &name))),
+                StoreCall::Find => Ok(StoreResult::Found {
+                    local: world.find_image(m, &name),
+                    fetched: world.directory_of(m).fetch_notes.get(&name).cloned(),
+                }),
+                StoreCall::ForgetFetch => {
+                    world.directory_of(m).fetch_notes.remove(&name);
+                    Ok(StoreResult::Forgotten)
+                }
                 StoreCall::Remove(_) => {
                     world.directory_of(m).images.remove(&name);
                     world.check_storage();
@@ -276,6 +283,14 @@ impl Driver {
             ImageTask::Receive(ImageSource::Backup, _) => panic!("no backup has the image"),
             ImageTask::Receive(ImageSource::Node(node), resume) => {
                 self.receive(world, &node, resume);
+            }
+            ImageTask::NoteFetch(resume) => {
+                let fetched = self.checksum.clone();
+                self.disk_io(world, "notes the fetch of", resume, move |world, name| {
+                    let notes = &mut world.directory_of(m).fetch_notes;
+                    notes.insert(name.to_owned(), fetched);
+                    Ok(())
+                });
             }
             ImageTask::Install(resume) if world.has_mutation(Mutation::FetchedImageDropped) => {
                 self.resume(world, resume, Ok(()));

@@ -67,6 +67,9 @@ impl RuntimeHost for Servers {
         Box::pin(async move {
             match to.host.as_str() {
                 "slow" => sleep(5 * SECOND).await,
+                "unreachable" => return Err(OpenError::unreachable("no route to host").into()),
+                "silent" => return Err(OpenError::timed_out("i/o timeout").into()),
+                "closed" => return Err(OpenError::refused("connection refused").into()),
                 "stranger" => {
                     return Err(HttpConnectError::Certificate("unknown authority".into()));
                 }
@@ -188,6 +191,18 @@ async fn requests_to_many_hosts_leave_a_limited_number_of_connections() {
                 .ends_with('.')
         );
         assert!(Arc::strong_count(&servers.open) - 1 <= CACHED_MAX);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failed_dial_has_the_error_code_of_its_cause() {
+    let client = client(&Arc::default());
+    for (uri, error) in [
+        ("http://closed/", "ConnectionRefused None"),
+        ("http://unreachable/", "DestinationIpUnroutable None"),
+        ("http://silent/", "ConnectionTimeout None"),
+    ] {
+        assert_eq!(get(&client, uri).await, error);
     }
 }
 
