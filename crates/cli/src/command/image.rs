@@ -133,24 +133,31 @@ pub(super) fn read(file: &Path) -> Result<Vec<u8>> {
 /// Connects to the running cluster. Returns `None` if none is running, in which case the caller
 /// uses the data directory directly.
 async fn try_connect(selector: &ClusterSelector) -> Result<Option<Connection>> {
-    let entry = match &selector.data_dir {
-        Some(directory) => connection::entry_of(directory)?,
-        None => match connection::entry(selector).await {
-            Ok(entry) => Some(entry),
-            Err(_) if connection::default_data_dir()?.exists() => None,
-            Err(error) => return Err(error),
-        },
+    // A named kubeconfig may select any cluster, so the default directory cannot stand in for it.
+    if selector.kubeconfig.is_some() && selector.data_dir.is_none() {
+        return connection::connect(selector).await.map(Some);
+    }
+    let entry = match connection::known_entry(selector).await? {
+        Some(entry) => entry,
+        None if selector.data_dir.is_some() || connection::default_data_dir()?.exists() => {
+            return Ok(None);
+        }
+        // Nothing names a cluster, and this error says how to start one.
+        None => connection::entry(selector).await?,
     };
-    let Some(entry) = entry else { return Ok(None) };
     let connection = Connection::to(&entry)?;
     Ok(connection.is_ready().await.then_some(connection))
 }
 
 fn store(selector: &ClusterSelector) -> Result<coracle::cli::ImageDirectory> {
-    let directory = match &selector.data_dir {
-        Some(directory) => directory.clone(),
-        None => connection::default_data_dir()?,
-    };
+    if let Some(directory) = &selector.data_dir {
+        return Ok(coracle::cli::ImageDirectory::open(directory)?);
+    }
+    let directory = connection::default_data_dir()?;
+    note(&format!(
+        "no cluster is responding: using the images in {}",
+        directory.display()
+    ));
     Ok(coracle::cli::ImageDirectory::open(&directory)?)
 }
 
@@ -232,5 +239,31 @@ fn created(image: &ImageRecord) -> &str {
         "built in"
     } else {
         &image.created
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kubeconfig::{self, Entry, Owner};
+
+    #[tokio::test]
+    async fn a_named_kubeconfig_never_falls_back_to_the_default_data_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("config");
+        let selector = ClusterSelector {
+            data_dir: None,
+            kubeconfig: Some(path.clone()),
+        };
+        assert!(try_connect(&selector).await.is_err());
+
+        let unreachable = Entry {
+            server: "https://127.0.0.1:1".into(),
+            ca_certificate: String::new(),
+            token: "token".into(),
+            servers: Vec::new(),
+        };
+        kubeconfig::write(&path, &unreachable, &Owner::new(None)).unwrap();
+        assert!(try_connect(&selector).await.unwrap().is_some());
     }
 }
