@@ -247,11 +247,11 @@ fn concurrent_pods_on_a_new_node_are_each_created_once() {
             is_ready,
         );
     }
-    // An Engine that cannot protect its containers rejects the first two sandboxes. One rejection
-    // could be transient, but after the second the node stops asking for that protection.
+    // An Engine that cannot protect its containers rejects the first sandbox, and the node does not
+    // ask for that protection again.
     let names = made.received();
     assert!(
-        (2 * PODS..=2 * PODS + 2).contains(&names.len()),
+        (2 * PODS..=2 * PODS + 1).contains(&names.len()),
         "{names:?}"
     );
 }

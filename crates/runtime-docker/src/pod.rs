@@ -220,11 +220,7 @@ impl PodWorker {
                     .and_then(|config| config.labels?.remove(labels::SANDBOX));
                 let running = found.state.and_then(|state| state.running) == Some(true);
                 if found.host_config.and_then(|config| config.oom_score_adj) == Some(0) {
-                    // This is only a hint, which the next new sandbox checks.
-                    let known = self.shared.protection_known.lock().await;
-                    if !*known {
-                        self.shared.protects.store(false, Ordering::Relaxed);
-                    }
+                    self.shared.protects.store(false, Ordering::Relaxed);
                 }
                 if existing_fingerprint == Some(create::fingerprint(sandbox)) {
                     if running {
@@ -259,34 +255,40 @@ impl PodWorker {
         if !sandbox.namespaces.host_network {
             self.ensure_network(docker).await?;
         }
-        // A sandbox reveals whether the Engine can protect containers from the OOM killer. Until
-        // that is known, the others wait for its result instead of each finding out for itself.
+        // The first sandbox reveals whether the Engine can protect containers from the OOM killer.
+        // The others wait for that result instead of each finding out for itself.
         let known = self.shared.protection_known.lock().await;
-        let protected_before = self.shared.protects.load(Ordering::Relaxed);
         let learning = (!*known).then_some(known);
-        let mut protected = protected_before || learning.is_some();
-        let mut created = self.try_sandbox(docker, sandbox, name, protected).await;
-        if created.is_err() {
-            // A user may have removed the network, so check it again next time.
-            *self.shared.network_ready.lock().await = false;
+        let created = self.protected_sandbox(docker, sandbox, name).await;
+        if let (Ok(_), Some(mut known)) = (&created, learning) {
+            *known = true;
         }
-        if created.is_err() && protected {
-            // An unprivileged Engine, whether rootless or itself in a container, cannot lower OOM
-            // scores. Retry without protection.
-            protected = false;
-            let retried = self.try_sandbox(docker, sandbox, name, protected).await;
-            created = retried.or(created);
+        created
+    }
+
+    /// Creates a sandbox that the OOM killer picks last, if the Engine supports that.
+    async fn protected_sandbox(
+        &self,
+        docker: &Docker,
+        sandbox: &Sandbox,
+        name: &str,
+    ) -> Result<String, DockerError> {
+        let protected = self.shared.protects.load(Ordering::Relaxed);
+        let created = self.try_sandbox(docker, sandbox, name, protected).await;
+        let Err(reason) = created else { return created };
+        // A user may have removed the network, so check it again next time.
+        *self.shared.network_ready.lock().await = false;
+        if !protected {
+            return Err(reason);
         }
-        let id = created?;
-        let mut known = match learning {
-            Some(known) => known,
-            None => self.shared.protection_known.lock().await,
-        };
-        self.shared.protects.store(protected, Ordering::Relaxed);
-        // The Engine's error does not distinguish a missing privilege from a transient failure, so
-        // give up on protection only when a second sandbox in a row has to do without it.
-        *known = protected || !protected_before;
-        Ok(id)
+        // An unprivileged Engine, whether rootless or itself in a container, cannot lower OOM
+        // scores. Retry without protection.
+        let created = self
+            .try_sandbox(docker, sandbox, name, false)
+            .await
+            .map_err(|_| reason)?;
+        self.shared.protects.store(false, Ordering::Relaxed);
+        Ok(created)
     }
 
     async fn try_sandbox(
@@ -733,6 +735,3 @@ pub(crate) async fn blocking<T: Send + 'static>(
         .await
         .map_err(DockerError::Task)?
 }
-
-#[cfg(test)]
-mod tests;

@@ -105,9 +105,9 @@ pub(crate) struct Shared {
     /// the Engine was available for it.
     pub(crate) reported_existing: AtomicBool,
     pub(crate) saw_existing: AtomicBool,
-    /// Whether the Engine can lower a process's OOM score, judging by the latest sandbox.
+    /// Whether the Engine can lower a process's OOM score.
     pub(crate) protects: AtomicBool,
-    /// Whether `protects` has been confirmed. The task that is finding out holds the lock.
+    /// Whether `protects` has been determined. The task that is finding out holds the lock.
     pub(crate) protection_known: tokio::sync::Mutex<bool>,
     /// Whether the network has been found or created since the Engine was connected.
     pub(crate) network_ready: tokio::sync::Mutex<bool>,
