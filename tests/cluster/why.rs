@@ -177,3 +177,15 @@ fn with_scripts() -> ClusterBuilder {
         .script("runs", Script::runs())
         .script("arm", Script::pull_error("no matching manifest"))
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_claim_is_named() {
+    let found = why_pod(
+        "image: 'idle:1', volumeMounts: [{name: v, mountPath: /v}]",
+        "volumes: [{name: v, persistentVolumeClaim: {claimName: data}}]",
+    );
+    assert_fails(
+        &found.await,
+        "The pod needs the PersistentVolumeClaim data, which does not exist.",
+    );
+}

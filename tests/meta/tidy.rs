@@ -207,15 +207,6 @@ fn only_slow_tests_are_ignored_and_they_name_their_command() {
     }
 }
 
-/// Returns whether a module, or one of its submodules, has tests that run on tokio's paused clock.
-fn uses_virtual_time(module: &str) -> bool {
-    let directory = module.replace(".rs", "/");
-    files("rs")
-        .iter()
-        .filter(|path| *path == module || path.starts_with(&directory))
-        .any(|path| read(path).contains("start_paused = true"))
-}
-
 /// Under virtual time a sleep advances the clock, for guests too. Tests of whole processes must
 /// poll. In-process tests poll only in `support/waiting.rs`.
 #[test]
@@ -227,8 +218,7 @@ fn no_test_sleeps_in_real_time() {
                 && !path.starts_with("tests/e2e/")
                 && !path.contains("/programs/")
                 && !path.ends_with("/support/waiting.rs")
-                && read(path).contains("::sleep(")
-                && !uses_virtual_time(path)
+                && !read(path).contains("start_paused = true")
         })
         .collect();
     check_absent(

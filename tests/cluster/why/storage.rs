@@ -6,22 +6,10 @@ use coracle::why::Verdict;
 use coracle::{ClusterClock, Script};
 
 use super::{
-    CLAIM, apply_and_settle, assert_fails, builder, fetch_json, object, pod, spec, why, why_pod,
+    CLAIM, apply_and_settle, assert_fails, builder, fetch_json, object, pod, spec, why,
     with_guests, workload,
 };
 use crate::support::waiting::eventually;
-
-#[tokio::test(start_paused = true)]
-async fn a_missing_claim_is_named() {
-    let found = why_pod(
-        "image: 'idle:1', volumeMounts: [{name: v, mountPath: /v}]",
-        "volumes: [{name: v, persistentVolumeClaim: {claimName: data}}]",
-    );
-    assert_fails(
-        &found.await,
-        "The pod needs the PersistentVolumeClaim data, which does not exist.",
-    );
-}
 
 #[tokio::test(start_paused = true)]
 async fn a_claim_with_a_missing_class_explains_itself_and_its_stateful_set() {
