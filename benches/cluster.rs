@@ -32,6 +32,7 @@ fn main() -> ExitCode {
         .filter(|argument| argument != "--bench")
         .collect();
     let result = match arguments.first().map(String::as_str) {
+        Some(calls::idle::ARGUMENT) => calls::idle::main(),
         Some(client::ARGUMENT) => client::main(),
         Some(members::ARGUMENT) => members::main(),
         Some(tunnel::SENDER) => tunnel::send(),

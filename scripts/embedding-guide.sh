@@ -25,8 +25,11 @@ blocks() {
 cargo new shop
 cd shop
 blocks toml 1 >Cargo.toml
+blocks rust,ignore 1 >src/main.rs
+cargo run --release | diff <(echo '450 cents') -
+
 blocks wit 1 >shop.wit
-blocks rust,ignore 1 4 >src/main.rs
+blocks rust,ignore 2 5 >src/main.rs
 cargo run --release >../shop.log &
 trap 'kill $!' EXIT
 until grep -qs 'The shop is open' ../shop.log; do
@@ -39,14 +42,14 @@ echo "the shop is open after $SECONDS s"
 unset CARGO_TARGET_DIR
 mkdir rules
 blocks toml 2 >rules/Cargo.toml
-blocks rust,ignore 5 >rules/bulk.rs
-blocks rust,ignore 6 >rules/endless.rs
+blocks rust,ignore 6 >rules/bulk.rs
+blocks rust,ignore 7 >rules/endless.rs
 blocks python 1 >rules/scarce.py
 blocks console 1 99 | while read -r line; do
   echo "$line"
   if [[ $line == '$ '* ]]; then
     eval "${line#'$ '}" </dev/null >"$OUTPUT"
   else
-    sed -E 's/[0-9a-f]{64}/.../' "$OUTPUT" | diff <(echo "$line") -
+    sed -E 's/[0-9a-f]{32}/.../; s/(as a plugin: ).*/\1.../' "$OUTPUT" | diff <(echo "$line") -
   fi
 done

@@ -1,29 +1,30 @@
-//! Calls between a host and its guests, compared with a bare wasmtime host that has the same
-//! bindings, and with HTTP through the API server's proxy.
+//! Calls between a host and its plugins, compared with a bare wasmtime host that has the same
+//! bindings, with Extism, and with HTTP through the API server's proxy.
+//!
+//! The plugins have the default settings, so their fuel, time and memory are counted. The peers
+//! count nothing.
 
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use coracle::component::{Caller, ComponentClient, HasCaller, Interface};
-use coracle::wasmtime::component::{Component, HasSelf, Linker, ResourceTable};
-use coracle::wasmtime::{Config, Engine, Store};
+use coracle::component::{Caller, HasCaller, Interface};
+use coracle::plugin::{Instances, Plugin};
 use coracle::{Cluster, Condition};
-use futures_util::future::try_join_all;
-use serde_json::json;
-use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView};
+use futures_util::future::{BoxFuture, try_join_all};
 
+use self::bare::BareHost;
 use self::bindings::Library;
 use self::bindings::bench::calls::host;
-use crate::report::{CpuTime, Report, Target, median};
+use self::extism::Extism;
+use crate::report::{CpuTime, Report, Target};
+
+mod bare;
+mod extism;
+pub mod idle;
 
 mod bindings {
-    coracle::wasmtime::component::bindgen!({
-        path: "guests/library.wit",
-        imports: { default: async },
-        exports: { default: async },
-        wasmtime_crate: coracle::wasmtime,
-    });
+    coracle::bindgen!(Library in "guests/library.wit");
 }
 
 /// The subjects take turns, and each figure is the median of this many rounds.
@@ -32,271 +33,213 @@ const AT_ONCE: u32 = 32;
 const HOST_CALLS: u32 = 3_000_000;
 const KIBIBYTE: [u8; 1024] = [7; 1024];
 
-/// The data of a bare host's store.
-#[derive(Default)]
-struct Bare(WasiCtx, ResourceTable);
+/// A `wasi:http` service that returns the body of each request.
+const ECHO_SERVICE: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: echo, labels: {app: echo}}
+spec: {containers: [{name: main, image: echo}]}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: echo}
+spec: {selector: {app: echo}, ports: [{port: 8080}]}
+";
 
-impl WasiView for Bare {
-    fn ctx(&mut self) -> WasiCtxView<'_> {
-        WasiCtxView {
-            ctx: &mut self.0,
-            table: &mut self.1,
-        }
-    }
-}
-
-impl host::Host for Bare {
+impl host::Host for Caller<'_, ()> {
     async fn next(&mut self, number: u32) -> u32 {
         number + 1
     }
 }
 
-impl host::Host for Caller<'_, u32> {
-    async fn next(&mut self, number: u32) -> u32 {
-        number + **self.state
+/// Measures calls in both directions, and idle plugins. The guests are built in `scratch`.
+pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
+    let guests = crate::wasm::built(scratch, "benches/guests", "--examples")?.join("examples");
+    let library = std::fs::read(guests.join("library.wasm"))?;
+    let service = std::fs::read(guests.join("echo3.wasm"))?;
+    let bare = BareHost::new(&library)?;
+    let extism = Extism::build(scratch)?;
+
+    let add_to_linker = host::add_to_linker::<_, HasCaller<()>>;
+    let interface = Interface::new(["bench:calls/host@1.0.0"], add_to_linker, |_| ());
+    let builder = Cluster::builder().interface(interface.clone());
+    let cluster = builder.image("echo", service).start().await?;
+    let builder = Cluster::builder().interface(interface.blocking());
+    let blocking_cluster = builder.start().await?;
+
+    let pooled = deploy(&cluster, &library, Instances::Pooled).await?;
+    let per_call = deploy(&cluster, &library, Instances::PerCall).await?;
+    let blocking = deploy(&blocking_cluster, &library, Instances::Pooled).await?;
+    cluster.apply(ECHO_SERVICE).await?;
+    let timeout = Duration::from_mins(2);
+    cluster
+        .wait_for("service/echo", Condition::Ready, timeout)
+        .await?;
+
+    let mut bare_import = Subject::new(1, HOST_CALLS, bare.clone(), BareHost::repeat);
+    let mut import = Subject::new(1, HOST_CALLS, pooled.clone(), repeat);
+    let mut bare_reused = Subject::new(AT_ONCE, 10_000, bare.clone(), BareHost::echo);
+    let mut reused = Subject::new(AT_ONCE, 4_000, pooled.clone(), echo);
+    let mut alone = Subject::new(1, 100_000, pooled, echo);
+    let mut may_block = Subject::new(AT_ONCE, 500, blocking, echo);
+    let mut bare_new = Subject::new(AT_ONCE, 500, bare, BareHost::instantiate_and_echo);
+    let mut new = Subject::new(AT_ONCE, 500, per_call, echo);
+    let mut proxied = Subject::new(AT_ONCE, 200, cluster.client(), |client, calls| async move {
+        for _ in 0..calls {
+            let path = "/api/v1/namespaces/default/services/echo:8080/proxy/";
+            let request = http::Request::post(path).body(KIBIBYTE.to_vec())?;
+            let body = client.request_text(request).await?;
+            ensure!(body.as_bytes() == KIBIBYTE);
+        }
+        anyhow::Ok(())
+    });
+    let mut extism_reused = Rounds::default();
+    let mut extism_new = Rounds::default();
+    for _ in 0..ROUNDS {
+        for subject in [
+            &mut bare_import,
+            &mut import,
+            &mut bare_reused,
+            &mut reused,
+            &mut alone,
+            &mut may_block,
+            &mut bare_new,
+            &mut new,
+            &mut proxied,
+        ] {
+            subject.run_round().await?;
+        }
+        if let Some(extism) = &extism {
+            extism_reused.micros.push(extism.call("reused", 50_000)?);
+            extism_new.micros.push(extism.call("new", 1_000)?);
+        }
     }
+    cluster.shutdown().await;
+    blocking_cluster.shutdown().await;
+
+    // `scripts/bench-ratios.py` finds two of the ratios by their labels.
+    let nanos = bare_import.rounds.median() * 1e3;
+    let what = "a guest calls its host: bare wasmtime";
+    report.figure(what, nanos, "ns", Target::None);
+    let what = "the same in Coracle, beside that";
+    import.compare(report, what, &bare_import.rounds, Target::AtMost(1.3));
+
+    reused.report(report, "a call with 1 KiB, reused instance, 32 at a time");
+    alone.report(report, "  one at a time");
+    may_block.report(report, "  if an imported interface may block");
+    bare_reused.report(report, "  in bare wasmtime");
+    let what = "  Coracle's CPU time beside bare wasmtime";
+    reused.compare(report, what, &bare_reused.rounds, Target::AtMost(2.5));
+
+    new.report(report, "a call with 1 KiB, new instance, 32 at a time");
+    bare_new.report(report, "  in bare wasmtime, with its pooling allocator");
+    let what = "  Coracle beside that";
+    new.compare(report, what, &bare_new.rounds, Target::AtMost(1.5));
+
+    if let Some(extism) = &extism {
+        let version = extism.version()?;
+        for (instance, own, peer) in [
+            ("reused", &reused, &extism_reused),
+            ("new", &new, &extism_new),
+        ] {
+            let what = format!("a call with 1 KiB in Extism {version}, {instance} instance");
+            report.figure(&what, peer.median(), "µs", Target::None);
+            own.compare(report, "  Coracle beside that", peer, Target::AtMost(1.0));
+        }
+    } else {
+        let variable = extism::LIBRARY;
+        crate::scale::progress(&format!("skipping Extism, because {variable} is not set"));
+    }
+
+    proxied.report(report, "HTTP with 1 KiB through the API's proxy");
+    let what = "  beside a call to a reused instance";
+    proxied.compare(report, what, &reused.rounds, Target::AtLeast(10.0));
+
+    idle::measure(report)
 }
 
-fn link_bare(library: &[u8]) -> coracle::wasmtime::Result<bindings::LibraryPre<Bare>> {
-    let engine = Engine::new(
-        Config::new()
-            .wasm_component_model_async(false)
-            .concurrency_support(false),
-    )?;
-    let mut linker = Linker::<Bare>::new(&engine);
-    wasmtime_wasi::p2::add_to_linker_async(&mut linker)?;
-    host::add_to_linker::<_, HasSelf<Bare>>(&mut linker, |bare| bare)?;
-    bindings::LibraryPre::new(linker.instantiate_pre(&Component::new(&engine, library)?)?)
+async fn deploy(
+    cluster: &Cluster,
+    library: &[u8],
+    instances: Instances,
+) -> Result<Plugin<Library>> {
+    let plugin = cluster.plugin(instances.as_str()).wasm(library);
+    let plugin = plugin.grant("bench:calls/host").instances(instances);
+    Ok(plugin.deploy().await?)
 }
 
-fn plain(error: coracle::wasmtime::Error) -> anyhow::Error {
-    anyhow::anyhow!("{error:#}")
-}
-
-/// Returns the CPU time per call while `tasks` tasks each make `calls` calls through `task`.
-async fn each<F>(tasks: u32, calls: u32, mut task: impl FnMut(u32) -> F) -> Result<Duration>
-where
-    F: Future<Output = Result<()>> + Send + 'static,
-{
-    let time = CpuTime::of_all()?;
-    try_join_all((0..tasks).map(|_| tokio::spawn(task(calls))))
-        .await?
-        .into_iter()
-        .collect::<Result<()>>()?;
-    // Scale by 1,000, because a `Duration` cannot hold fractions of a nanosecond.
-    Ok(time.used()? * 1_000 / (tasks * calls))
-}
-
-async fn echo(client: ComponentClient, calls: u32) -> Result<()> {
+/// Calls the plugin with a kibibyte, which it returns.
+async fn echo(plugin: Plugin<Library>, calls: u32) -> Result<()> {
     for _ in 0..calls {
-        let call = client.call(async |mut store, instance| {
-            Library::new(&mut store, &instance)?
-                .call_echo(&mut store, &KIBIBYTE)
-                .await
-        });
+        let call = plugin.call(async |library, store| library.call_echo(store, &KIBIBYTE).await);
         ensure!(call.await? == KIBIBYTE);
     }
     Ok(())
 }
 
-/// Runs a pod with a Service of the same name.
-async fn serve(
-    cluster: &Cluster,
-    name: &str,
-    image: &str,
-    instances: &str,
-) -> Result<ComponentClient> {
-    let metadata = json!({"name": name, "labels": {"app": name}, "annotations": {"coracle.dev/call-instances": instances}});
-    let spec = json!({"containers": [{"name": "main", "image": image}]});
-    cluster
-        .apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}))
-        .await?;
-    let spec = json!({"selector": {"app": name}, "ports": [{"port": 8080}]});
-    cluster.apply(&json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec})).await?;
-    cluster
-        .wait_for(
-            &format!("service/{name}"),
-            Condition::Ready,
-            Duration::from_mins(2),
-        )
-        .await?;
-    Ok(cluster.component(&format!("service/{name}"))?)
+/// Makes the plugin call its host.
+async fn repeat(plugin: Plugin<Library>, calls: u32) -> Result<()> {
+    let call = plugin.call(async move |library, store| library.call_repeat(store, calls).await);
+    ensure!(call.await? == calls);
+    Ok(())
 }
 
-/// Measures calls in both directions. The guests are built in `scratch`.
-pub async fn measure(report: &mut Report, scratch: &Path) -> Result<()> {
-    let guests = crate::wasm::built(scratch, "benches/guests", "--examples")?.join("examples");
-    let library = std::fs::read(guests.join("library.wasm"))?;
-    let interface = Interface::new(
-        ["bench:calls/host@1.0.0"],
-        host::add_to_linker::<_, HasCaller<u32>>,
-        |_| 1,
-    );
-    let builder = |interface: Interface| {
-        Cluster::builder()
-            .interface(interface.unrestricted())
-            .image("library", library.clone())
-    };
-    // The service behind the proxy imports nothing that may block its thread, and neither does this
-    // library.
-    let cluster = builder(interface.clone().non_blocking())
-        .image("echo", std::fs::read(guests.join("echo3.wasm"))?);
-    let cluster = cluster.start().await?;
-    let other = builder(interface).start().await?;
-    let blocking = serve(&other, "pooled", "library", "pooled").await?;
-    let pooled = serve(&cluster, "pooled", "library", "pooled").await?;
-    let per_call = serve(&cluster, "new", "library", "per-call").await?;
-    serve(&cluster, "http", "echo", "pooled").await?;
+/// The CPU time per call in each round.
+#[derive(Default)]
+struct Rounds {
+    micros: Vec<f64>,
+}
 
-    let pre = link_bare(&library).map_err(plain)?;
-    let bare = || {
-        let mut store = Store::new(pre.engine(), Bare::default());
-        let pre = pre.clone();
-        async move {
-            anyhow::Ok((
-                pre.instantiate_async(&mut store).await.map_err(plain)?,
-                store,
-            ))
-        }
-    };
-
-    let mut times = [const { Vec::new() }; 7];
-    for _ in 0..ROUNDS {
-        let bare_host = each(1, HOST_CALLS, |calls| {
-            let bare = bare();
-            async move {
-                let (library, mut store) = bare.await?;
-                ensure!(
-                    library
-                        .call_repeat(&mut store, calls)
-                        .await
-                        .map_err(plain)?
-                        == calls
-                );
-                Ok(())
-            }
-        });
-        let own_host = each(1, HOST_CALLS, |calls| {
-            let client = blocking.clone();
-            async move {
-                let call = client.call(async move |mut store, instance| {
-                    Library::new(&mut store, &instance)?
-                        .call_repeat(&mut store, calls)
-                        .await
-                });
-                ensure!(call.await? == calls);
-                Ok(())
-            }
-        });
-        let bare_export = each(AT_ONCE, 10_000, |calls| {
-            let bare = bare();
-            async move {
-                let (library, mut store) = bare.await?;
-                for _ in 0..calls {
-                    ensure!(
-                        library
-                            .call_echo(&mut store, &KIBIBYTE)
-                            .await
-                            .map_err(plain)?
-                            == KIBIBYTE
-                    );
-                }
-                Ok(())
-            }
-        });
-        let proxied = each(AT_ONCE, 200, |calls| {
-            let client = cluster.client();
-            async move {
-                for _ in 0..calls {
-                    let request =
-                        http::Request::post("/api/v1/namespaces/default/services/http:8080/proxy/");
-                    ensure!(
-                        client
-                            .request_text(request.body(KIBIBYTE.to_vec())?)
-                            .await?
-                            .as_bytes()
-                            == KIBIBYTE
-                    );
-                }
-                Ok(())
-            }
-        });
-        let own = each(AT_ONCE, 2_000, |calls| echo(pooled.clone(), calls));
-        let may_block = each(AT_ONCE, 1_000, |calls| echo(blocking.clone(), calls));
-        let new = each(AT_ONCE, 200, |calls| echo(per_call.clone(), calls));
-        let round = [
-            bare_host.await?,
-            own_host.await?,
-            bare_export.await?,
-            own.await?,
-            may_block.await?,
-            new.await?,
-            proxied.await?,
-        ];
-        times
-            .iter_mut()
-            .zip(round)
-            .for_each(|(times, time)| times.push(time));
+impl Rounds {
+    fn median(&self) -> f64 {
+        let mut micros = self.micros.clone();
+        micros.sort_by(f64::total_cmp);
+        micros[micros.len() / 2]
     }
-    cluster.shutdown().await;
-    other.shutdown().await;
-    let [
-        bare_host,
-        own_host,
-        bare_export,
-        own,
-        may_block,
-        new,
-        proxied,
-    ] = times.map(|times| median(times).as_secs_f64() * 1e3);
-    report.figure(
-        "a guest calls its host: bare wasmtime",
-        bare_host * 1e3,
-        "ns",
-        Target::None,
-    );
-    report.figure(
-        "the same in Coracle, beside that",
-        own_host / bare_host,
-        "times",
-        Target::AtMost(1.3),
-    );
-    report.figure(
-        "the host calls an export with 1 KiB: bare wasmtime",
-        bare_export,
-        "µs",
-        Target::None,
-    );
-    report.figure(
-        "the same through a Service, pooled instances",
-        own,
-        "µs",
-        Target::None,
-    );
-    report.figure(
-        "the same if an imported interface may block",
-        may_block,
-        "µs",
-        Target::None,
-    );
-    report.figure(
-        "the same with a new instance for each call",
-        new,
-        "µs",
-        Target::None,
-    );
-    report.figure("HTTP through the API's proxy", proxied, "µs", Target::None);
-    report.figure(
-        "pooled calls for each CPU second, beside the proxy",
-        proxied / own,
-        "times",
-        Target::AtLeast(10.0),
-    );
-    report.figure(
-        "their CPU time beside bare wasmtime",
-        own / bare_export,
-        "times",
-        Target::AtMost(3.0),
-    );
-    Ok(())
+}
+
+/// One way of making calls, and what it has cost so far.
+struct Subject {
+    tasks: u32,
+    calls_per_task: u32,
+    new_task: Box<dyn Fn() -> BoxFuture<'static, Result<()>>>,
+    rounds: Rounds,
+}
+
+impl Subject {
+    /// In each round, `tasks` tasks run `make_calls(callee, calls_per_task)` at the same time.
+    fn new<C, F>(tasks: u32, calls_per_task: u32, callee: C, make_calls: fn(C, u32) -> F) -> Self
+    where
+        C: Clone + 'static,
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        Self {
+            tasks,
+            calls_per_task,
+            new_task: Box::new(move || Box::pin(make_calls(callee.clone(), calls_per_task))),
+            rounds: Rounds::default(),
+        }
+    }
+
+    async fn run_round(&mut self) -> Result<()> {
+        let time = CpuTime::of_all()?;
+        let tasks = (0..self.tasks).map(|_| tokio::spawn((self.new_task)()));
+        for result in try_join_all(tasks).await? {
+            result?;
+        }
+        let calls = f64::from(self.tasks * self.calls_per_task);
+        let micros = time.used()?.as_secs_f64() * 1e6;
+        self.rounds.micros.push(micros / calls);
+        Ok(())
+    }
+
+    fn report(&self, report: &mut Report, what: &str) {
+        report.figure(what, self.rounds.median(), "µs", Target::None);
+    }
+
+    /// Reports this subject's time as a multiple of another's.
+    fn compare(&self, report: &mut Report, what: &str, other: &Rounds, target: Target) {
+        let ratio = self.rounds.median() / other.median();
+        report.figure(what, ratio, "times", target);
+    }
 }

@@ -1,8 +1,8 @@
 //! A shop whose pricing rules are WebAssembly components. `docs/guides/embedding.md` builds it from
 //! an empty directory.
 //!
-//! `PUT /rules/NAME` installs or updates a rule, and `GET /quote/NAME/SKU/COUNT` asks it for a
-//! price.
+//! `PUT /rules/NAME` installs or updates a rule, `DELETE /rules/NAME` removes it, and
+//! `GET /quote/NAME/SKU/COUNT` asks it for a price.
 
 #![expect(clippy::print_stdout, reason = "an example prints what it does")]
 #![expect(missing_docs, reason = "the bindings are generated")]
@@ -17,20 +17,13 @@ use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::http::StatusCode;
 use axum::routing::{get, put};
-use coracle::component::{CallErrorKind, Caller, HasCaller, Interface};
-use coracle::{Cluster, Condition};
+use coracle::Cluster;
+use coracle::component::{Caller, HasCaller, Interface};
+use coracle::plugin::{Instances, PluginError, PluginErrorKind};
 use serde::Deserialize;
-use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 use tokio::net::TcpListener;
-use tokio::task::block_in_place;
 
-coracle::wasmtime::component::bindgen!({
-    path: "../examples/shop/shop.wit",
-    imports: { default: async },
-    exports: { default: async },
-    wasmtime_crate: coracle::wasmtime,
-});
+coracle::bindgen!(Rule in "../examples/shop/shop.wit");
 
 struct Article {
     count: u32,
@@ -70,36 +63,6 @@ impl acme::shop::stock::Host for Caller<'_, Stock> {
     }
 }
 
-/// Only pods with the ServiceAccount `rule` may read the stock.
-const GRANT: &str = "
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: rule
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: stock
-rules:
-- apiGroups: [coracle.dev]
-  resources: [interfaces]
-  resourceNames: ['acme:shop/stock']
-  verbs: [use]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: stock
-roleRef:
-  apiGroup: rbac.authorization.k8s.io
-  kind: Role
-  name: stock
-subjects:
-- kind: ServiceAccount
-  name: rule
-";
-
 const MAX_UPLOAD_BYTES: usize = 64 * 1024 * 1024;
 
 #[tokio::main]
@@ -115,10 +78,9 @@ async fn main() -> anyhow::Result<()> {
         .interface(interface)
         .start()
         .await?;
-    cluster.apply(GRANT).await?;
 
     let routes = Router::new()
-        .route("/rules/{name}", put(install))
+        .route("/rules/{name}", put(install).delete(remove))
         .route("/quote/{name}/{sku}/{count}", get(quote))
         .layer(DefaultBodyLimit::max(MAX_UPLOAD_BYTES))
         .with_state(Arc::new(cluster));
@@ -138,8 +100,12 @@ fn http_error(status: StatusCode, message: impl Display) -> HttpError {
     (status, format!("{message}\n"))
 }
 
-fn bad_request(error: impl Display) -> HttpError {
-    http_error(StatusCode::BAD_REQUEST, error)
+fn plugin_error(error: PluginError) -> HttpError {
+    match error.kind() {
+        PluginErrorKind::NotFound => http_error(StatusCode::NOT_FOUND, error),
+        PluginErrorKind::Cluster => http_error(StatusCode::SERVICE_UNAVAILABLE, error),
+        _ => http_error(StatusCode::BAD_REQUEST, error),
+    }
 }
 
 /// Installs or updates a rule. The previous version keeps serving until the new one is ready.
@@ -148,70 +114,30 @@ async fn install(
     Path(name): Path<String>,
     component: Bytes,
 ) -> Result<String, HttpError> {
-    // A Deployment rolls out only when its image name changes, so the tag is a hash of the
-    // component. A counter would repeat its names after a restart, or in another process.
-    let image = format!("rules/{name}:{:x}", Sha256::digest(&component));
-    block_in_place(|| cluster.add_image(&image, &component)).map_err(bad_request)?;
-
-    let objects = json!({
-        "apiVersion": "v1",
-        "kind": "List",
-        "items": [deployment(&name, &image), service(&name)],
-    });
-    cluster.apply(&objects).await.map_err(bad_request)?;
-
-    let target = format!("deployment/{name}");
-    cluster
-        .wait_for(&target, Condition::RolledOut, Duration::from_mins(10))
+    let rule = cluster
+        .plugin::<Rule>(&format!("rules/{name}"))
+        .wasm(component)
+        .grant("acme:shop/stock")
+        .memory(128 << 20)
+        .timeout(Duration::from_secs(2))
+        .without_fuel()
+        .instances(Instances::Pooled)
+        .replicas(3)
+        .deploy()
         .await
-        .map_err(bad_request)?;
-    Ok(format!("{image} answers\n"))
+        .map_err(plugin_error)?;
+    let status = rule.status().await.map_err(plugin_error)?;
+    Ok(format!("{} answers\n", status.image))
 }
 
-fn deployment(name: &str, image: &str) -> Value {
-    let container = json!({
-        "name": "rule",
-        "image": image,
-        "resources": {
-            "requests": {"cpu": "10m"},
-            "limits": {"memory": "128Mi"},
-        },
-    });
-    let template = json!({
-        "metadata": {
-            "labels": {"rule": name},
-            "annotations": {
-                "coracle.dev/call-instances": "pooled",
-                "coracle.dev/call-timeout": "2s",
-            },
-        },
-        "spec": {
-            "serviceAccountName": "rule",
-            "containers": [container],
-        },
-    });
-    json!({
-        "apiVersion": "apps/v1",
-        "kind": "Deployment",
-        "metadata": {"name": name},
-        "spec": {
-            "replicas": 3,
-            "selector": {"matchLabels": {"rule": name}},
-            "template": template,
-        },
-    })
-}
-
-fn service(name: &str) -> Value {
-    json!({
-        "apiVersion": "v1",
-        "kind": "Service",
-        "metadata": {"name": name},
-        "spec": {
-            "clusterIP": "None",
-            "selector": {"rule": name},
-        },
-    })
+async fn remove(
+    State(cluster): State<Arc<Cluster>>,
+    Path(name): Path<String>,
+) -> Result<String, HttpError> {
+    let rule = cluster.find_plugin::<Rule>(&format!("rules/{name}")).await;
+    let rule = rule.map_err(plugin_error)?;
+    rule.remove().await.map_err(plugin_error)?;
+    Ok(format!("{name} is removed\n"))
 }
 
 /// The parameters in the path of a request for a quote.
@@ -222,25 +148,20 @@ struct QuoteRequest {
     count: u32,
 }
 
-/// Asks one of a rule's pods for a price.
+/// Asks a rule for a price.
 async fn quote(
     State(cluster): State<Arc<Cluster>>,
     Path(request): Path<QuoteRequest>,
 ) -> Result<String, HttpError> {
     let QuoteRequest { name, sku, count } = request;
-    let target = format!("default/service/{name}");
-    let component = cluster.component(&target).map_err(bad_request)?;
-
-    let call = component.call(async move |mut store, instance| {
-        let rule = Rule::new(&mut store, &instance)?;
-        rule.call_quote(&mut store, &sku, count).await
-    });
+    let rule = cluster.find_plugin::<Rule>(&format!("rules/{name}")).await;
+    let rule = rule.map_err(plugin_error)?;
 
     // The outer result says whether the call worked. The inner one is the rule's own answer.
-    let answer = call.await.map_err(|error| match error.kind() {
-        CallErrorKind::NotFound => http_error(StatusCode::NOT_FOUND, error),
-        _ => http_error(StatusCode::BAD_GATEWAY, error),
-    })?;
+    let answer = rule
+        .call(async move |rule, store| rule.call_quote(store, &sku, count).await)
+        .await
+        .map_err(|error| http_error(StatusCode::BAD_GATEWAY, error))?;
     match answer {
         Ok(offer) => Ok(format!("{} cents: {}\n", offer.cents, offer.reason)),
         Err(refusal) => Err(http_error(StatusCode::CONFLICT, refusal)),

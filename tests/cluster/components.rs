@@ -3,13 +3,16 @@
 mod calls;
 mod interfaces;
 mod members;
+mod options;
 
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use coracle::api::{Method, Request, UserInfo};
-use coracle::component::{CallError, CallErrorKind, Caller, ComponentClient, HasCaller, Interface};
+use coracle::component::{
+    Call, CallError, CallErrorKind, Caller, ComponentClient, HasCaller, Interface,
+};
 use coracle::wasmtime::component::{Resource, Val};
 use coracle::{Cluster, ClusterBuilder, ClusterClock};
 use coracle_test_targets::needs_wasm_targets;
@@ -43,6 +46,37 @@ struct Observed {
     /// The number of blocked host functions, and the signal that releases them.
     blocked: AtomicU32,
     release: OnceLock<()>,
+    /// The number of host functions that are waiting forever.
+    hanging: AtomicU32,
+    /// What the last host function saw that was asked to look around.
+    sight: Mutex<Option<Sight>>,
+}
+
+/// The circumstances in which a host function ran.
+#[derive(Clone, Debug)]
+struct Sight {
+    context: Option<Arc<String>>,
+    local_context: Option<Arc<u32>>,
+    span: tracing::Span,
+    thread: std::thread::Thread,
+    /// The thread's line in `/proc`, which only Linux has.
+    thread_stat: Option<String>,
+}
+
+/// Counts a host function as hanging until it is canceled.
+struct Hanging<'a>(&'a Observed);
+
+impl<'a> Hanging<'a> {
+    fn new(observed: &'a Observed) -> Self {
+        observed.hanging.fetch_add(1, Ordering::SeqCst);
+        Self(observed)
+    }
+}
+
+impl Drop for Hanging<'_> {
+    fn drop(&mut self) {
+        self.0.hanging.fetch_sub(1, Ordering::SeqCst);
+    }
 }
 
 /// The state of one container.
@@ -81,7 +115,20 @@ impl host::Host for Caller<'_, Counter> {
     async fn misbehave(&mut self, how: String) -> Trappable<()> {
         match how.as_str() {
             "panic" => panic!("the host has a defect"),
-            "hang" => std::future::pending().await,
+            "hang" => {
+                let _hanging = Hanging::new(&self.state.1);
+                std::future::pending().await
+            }
+            "look" => {
+                *self.state.1.sight.lock().unwrap() = Some(Sight {
+                    context: self.context(),
+                    local_context: self.local_context(),
+                    span: tracing::Span::current(),
+                    thread: std::thread::current(),
+                    thread_stat: std::fs::read_to_string("/proc/thread-self/stat").ok(),
+                });
+                Ok(())
+            }
             "block" => {
                 self.state.1.blocked.fetch_add(1, Ordering::SeqCst);
                 self.state.1.release.wait();
@@ -106,11 +153,18 @@ impl host::HostTally for Caller<'_, Counter> {
     }
 }
 
+/// The interface that the guest `examples/plugin` imports.
+pub(crate) fn host_interface() -> Interface {
+    interface().0
+}
+
 fn interface() -> (Interface, Arc<Observed>) {
     let seen = Arc::new(Observed {
         alive: 0.into(),
         blocked: 0.into(),
         release: OnceLock::new(),
+        hanging: 0.into(),
+        sight: Mutex::default(),
     });
     let own = Arc::clone(&seen);
     let state = move |container: &coracle::component::ContainerHandle| {
@@ -176,13 +230,15 @@ async fn act(
     what: &'static str,
     amount: u32,
 ) -> Result<String, CallError> {
-    client
-        .call(async move |mut store, instance| {
-            Plugin::new(&mut store, &instance)?
-                .call_act(&mut store, what, amount)
-                .await
-        })
-        .await
+    acting(client, what, amount).await
+}
+
+fn acting<'a>(client: &'a ComponentClient, what: &'static str, amount: u32) -> Call<'a, String> {
+    client.call(async move |mut store, instance| {
+        Plugin::new(&mut store, &instance)?
+            .call_act(&mut store, what, amount)
+            .await
+    })
 }
 
 async fn read(cluster: &Cluster, path: &str) -> Value {

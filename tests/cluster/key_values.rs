@@ -179,7 +179,7 @@ async fn accounts_have_their_own_buckets_which_are_deleted_with_the_namespace() 
         "{too_long}"
     );
     assert!(
-        too_long.contains("a value has at most 65536 bytes, not 65537"),
+        too_long.contains("a value may have at most 65536 bytes, not 65537"),
         "{too_long}"
     );
 

@@ -335,7 +335,7 @@ async fn an_even_number_of_members_is_refused_with_the_reason() {
     let refused = Cluster::builder().members(2).start().await.unwrap_err();
     assert_eq!(
         refused.to_string(),
-        "a cluster has 1, 3, 5 or 7 members: an even number tolerates no more failures than the odd number below it"
+        "a cluster must have 1, 3, 5 or 7 members: an even number tolerates no more failures than the odd number below it"
     );
 }
 

@@ -24,3 +24,12 @@ fn the_readme_has_these_samples_word_for_word() {
     let compiled = files.map(|file| file.split_once("\n\n").unwrap().1);
     assert_eq!(samples, compiled);
 }
+
+#[test]
+fn the_embedding_guide_starts_with_the_same_program_of_under_25_lines() {
+    let guide = include_str!("../../docs/guides/embedding.md");
+    let (_, rest) = guide.split_once("```rust,ignore\n").unwrap();
+    let (first, _) = rest.split_once("```").unwrap();
+    assert!(include_str!("readme/program.rs").contains(first));
+    assert!(first.contains("fn main") && first.lines().count() < 25);
+}

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use coracle::{Cluster, Effect, Search};
 use futures_util::StreamExt as _;
+use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::api::{ApiResource, DynamicObject, ListParams, Patch, PatchParams, PostParams};
 use kube::runtime::controller::{Action, Controller};
 use kube::runtime::watcher::Config;
+use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
 
@@ -395,6 +397,137 @@ fn a_search_that_could_prove_nothing_is_refused() {
             .block_on(async { refusal(search(ownerless_key)) })
             .contains("#[test]")
     );
+}
+
+/// Returns the report of a search for a controller that is not a reconciler.
+fn report_of<F>(controller: impl Fn(Client) -> F + Send + Sync + 'static) -> String
+where
+    F: Future<Output: std::fmt::Debug> + Send + 'static,
+{
+    Search::new(Cluster::builder(), controller)
+        .quiet_period(Duration::from_secs(30))
+        .apply(INPUT)
+        .run()
+        .unwrap_err()
+        .to_string()
+}
+
+async fn invalid_key(client: &Client) -> kube::Result<()> {
+    create(client, json!({"metadata": {"name": "Not_A_Name"}})).await
+}
+
+#[test]
+fn a_search_fails_with_the_first_refusal_if_every_write_is_refused() {
+    let refused = search(async |_, client| invalid_key(&client).await);
+    let report = refused.run().unwrap_err().to_string();
+    let expected = "the server refuses every write of the controller\n\
+        The first refusal is `create secrets Not_A_Name`: 422 Secret \"Not_A_Name\" is invalid";
+    assert!(report.contains(expected), "{report}");
+}
+
+#[test]
+fn a_lease_does_not_hide_that_every_other_write_is_refused() {
+    let leads = search(async |_, client| {
+        let lease = json!({
+            "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": "leader"},
+        });
+        Api::<Lease>::default_namespaced(client.clone())
+            .patch("leader", &PatchParams::apply("test"), &Patch::Apply(lease))
+            .await?;
+        invalid_key(&client).await
+    });
+    let report = leads.run().unwrap_err().to_string();
+    assert!(
+        report.contains("refuses every write of the controller"),
+        "{report}"
+    );
+}
+
+#[test]
+fn a_write_at_startup_does_not_hide_that_every_reconcile_is_refused() {
+    let report = report_of(async |client: Client| {
+        let _ = create(&client, json!({"metadata": {"name": "settings"}})).await;
+        let inputs = Config::default().labels("input");
+        let mut maps = watcher(Api::<ConfigMap>::all(client.clone()), inputs)
+            .applied_objects()
+            .boxed();
+        while maps.next().await.is_some() {
+            let _ = invalid_key(&client).await;
+        }
+    });
+    assert!(
+        report.contains("in response to the steps\nThe first refusal is `create secrets Not_A_"),
+        "{report}"
+    );
+}
+
+#[test]
+fn a_search_fails_with_the_first_refusal_if_every_watch_is_refused() {
+    let report_for = |plural: &'static str, fields: &'static str| {
+        report_of(move |client: Client| async move {
+            let _ = create(&client, json!({"metadata": {"name": "settings"}})).await;
+            let mut resource = ApiResource::erase::<ConfigMap>(&());
+            resource.plural = plural.into();
+            let api = Api::<DynamicObject>::all_with(client, &resource);
+            let mut events = watcher(api, Config::default().fields(fields))
+                .default_backoff()
+                .boxed();
+            while events.next().await.is_some() {}
+        })
+    };
+    let refused = "refuses every watch of the controller\nThe first refusal is";
+    let report = report_for("configmaps", "data.input=yes");
+    assert!(
+        report.contains(&format!("{refused} `list configmaps`: 400")),
+        "{report}"
+    );
+    let report = report_for("widgets", "metadata.name=a");
+    assert!(
+        report.contains(&format!("{refused} `GET /api/v1/widgets`: 404")),
+        "{report}"
+    );
+}
+
+#[test]
+fn a_search_fails_if_no_write_changes_anything() {
+    let repeats = search(async |map, client| {
+        let same = json!({"metadata": {"labels": {"input": "yes"}}});
+        patch(client, &map, same).await
+    });
+    let report = repeats.run().unwrap_err().to_string();
+    assert!(
+        report.contains("no write of the controller changes"),
+        "{report}"
+    );
+}
+
+#[test]
+fn a_search_fails_if_the_controller_never_connects_exits_or_panics() {
+    let report = report_of(|_| std::future::pending::<()>());
+    assert!(report.contains("does it use the given client?"), "{report}");
+    let report = report_of(|_| std::future::ready("no flags"));
+    assert!(
+        report.contains("the controller returns \"no flags\""),
+        "{report}"
+    );
+    let report = report_of(|_| -> std::future::Pending<()> { panic!("no flags") });
+    assert!(
+        report.contains("the controller panics: no flags"),
+        "{report}"
+    );
+}
+
+#[test]
+fn a_search_fails_if_every_run_is_inconclusive() {
+    let reads = search(ownerless_key).step("read the key", async |cluster| {
+        Api::<Secret>::default_namespaced(cluster.client())
+            .get("key")
+            .await?;
+        Ok(())
+    });
+    let into_next_step = reads.filter(|fault| fault.steps == Some(1));
+    let report = into_next_step.run().unwrap_err().to_string();
+    assert!(report.contains("every run is inconclusive"), "{report}");
 }
 
 #[test]

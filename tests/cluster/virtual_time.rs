@@ -356,6 +356,14 @@ async fn options_that_need_real_time_are_rejected() {
             virtual_cluster().listen(([127, 0, 0, 1], 0).into()),
             "a cluster under virtual time cannot listen, because its clients would not share its clock",
         ),
+        (
+            virtual_cluster().ingress_http(([127, 0, 0, 1], 0).into()),
+            "a cluster under virtual time cannot use `ingress_http`, because it opens no sockets",
+        ),
+        (
+            virtual_cluster().dns_upstream(([127, 0, 0, 1], 53).into()),
+            "a cluster under virtual time cannot use `dns_upstream`, because it opens no sockets",
+        ),
     ] {
         let error = builder.start().await.unwrap_err();
         assert_eq!(
@@ -374,6 +382,7 @@ async fn virtual_time_needs_a_runtime_of_one_thread() {
 
 mod autoscalers;
 mod guests;
+mod isolation;
 mod modules;
 mod network;
 mod webhooks;

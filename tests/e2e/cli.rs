@@ -189,7 +189,7 @@ fn a_resource_in_use_gives_a_one_line_error(cluster: &Cluster) {
         ran.stderr.replace(&cluster.address(), "ADDRESS")
     };
     expect![[r"
-        error: cannot listen on ADDRESS: another program listens there; choose another with --listen ADDR:PORT: Address already in use (os error 98)
+        error: cannot listen on ADDRESS: Address already in use (os error 98); another program listens there, so choose another with --listen ADDR:PORT
     "]]
     .assert_eq(&refused(&["up", "--data-dir", "other", "--listen", &cluster.address()]));
     assert!(

@@ -647,6 +647,20 @@ fn teammates(cluster: &User) {
         output.contains("the namespace joes, which enforces the Pod Security level baseline"),
         "{output}"
     );
+    cluster.write(
+        "map.yaml",
+        "{apiVersion: v1, kind: ConfigMap, metadata: {name: own}}",
+    );
+    let apply_as_joe = |namespace| {
+        let file = ["apply", "-f", "map.yaml", "--namespace", namespace];
+        cluster.coracle(&[file.as_slice(), &["--kubeconfig", "joe.kubeconfig"]].concat())
+    };
+    assert!(apply_as_joe("joes").ok().contains("configmap/own created"));
+    let elsewhere = apply_as_joe("default");
+    assert!(
+        format!("{elsewhere:?}").contains("is forbidden"),
+        "{elsewhere:?}"
+    );
     let run = r#"run p --image=i --dry-run=server --overrides={"spec":{"hostPID":true}}"#;
     let refused = cluster.kubectl_fails(&format!("{run} --kubeconfig joe.kubeconfig"));
     assert!(

@@ -22,6 +22,8 @@ tests! {
     a_suite_gets_an_api_server_with_its_certificates_and_no_controllers: [],
     a_suite_installs_a_crd_and_its_own_webhook: [],
     controllers_and_fake_nodes_run_when_the_directory_asks_for_them: [],
+    a_suite_chooses_its_admission_plugins_and_brings_its_own_tokens: [],
+    the_suite_learns_that_its_feature_gates_are_ignored: [],
     an_unknown_flag_stops_the_start_and_the_suite_learns_why: [],
     the_directory_replaces_only_its_own_programs: [],
 }
@@ -377,21 +379,60 @@ fn controllers_and_fake_nodes_run_when_the_directory_asks_for_them() {
     });
 }
 
-fn an_unknown_flag_stops_the_start_and_the_suite_learns_why() {
+fn a_suite_chooses_its_admission_plugins_and_brings_its_own_tokens() {
     let suite = Suite::new(&[]);
-    let reason = "--token-auth-file=tokens.csv is not supported";
+    let tokens = "opaque,reader,1\nmighty,root,2,\"dev,system:masters\"\n";
+    std::fs::write(suite.home.path().join("tokens.csv"), tokens).unwrap();
+    let (_programs, admin) = suite.start(&[
+        "--disable-admission-plugins=NamespaceLifecycle",
+        "--feature-gates=SidecarContainers=true",
+        "--token-auth-file=tokens.csv",
+    ]);
+    let path = "/api/v1/namespaces/absent/configmaps";
+    create(&admin, path, &json!({"metadata": {"name": "a"}}));
+    for (token, code) in [("mighty", 200), ("opaque", 403), ("other", 401)] {
+        let client = suite.client_as(&json!({"token": token}));
+        assert_eq!(client.get(path).code, code, "{token}");
+    }
+    let review = create(
+        &admin,
+        "/apis/authentication.k8s.io/v1/tokenreviews",
+        &json!({"spec": {"token": "opaque"}}),
+    );
+    assert_eq!(
+        review["status"]["user"],
+        json!({"username": "reader", "uid": "1", "groups": ["system:authenticated"]})
+    );
+}
+
+fn the_suite_learns_that_its_feature_gates_are_ignored() {
+    let suite = Suite::new(&[]);
+    let _running = suite.start(&[]);
+    // A second server exits once it has read its flags, so its whole output can be read.
     let mut server = suite.api_server();
-    server.arg("--token-auth-file=tokens.csv");
+    server.arg("--feature-gates=WatchList=true");
     let output = finish(server).fails();
     assert!(
-        output.contains(reason) && output.contains("--ignore-flag token-auth-file"),
+        output.contains("--feature-gates=WatchList=true is ignored"),
+        "{output}"
+    );
+}
+
+fn an_unknown_flag_stops_the_start_and_the_suite_learns_why() {
+    let suite = Suite::new(&[]);
+    let reason = "--oidc-client-id=suite is not supported";
+    let mut server = suite.api_server();
+    server.arg("--oidc-client-id=suite");
+    let output = finish(server).fails();
+    assert!(
+        output.contains(reason) && output.contains("--ignore-flag oidc-client-id"),
         "{output}"
     );
     if cfg!(target_os = "linux") {
         let mut discarding = Command::new("sh");
         discarding.args([
             "-c",
-            r#"("$0" --help && exec "$0" "$1" --token-auth-file=tokens.csv) 2>/dev/null; exit 3"#,
+            r#"("$0" --help && exec "$0" "$1" --oidc-client-id=suite) 2>/dev/null; exit 3"#,
         ]);
         discarding
             .arg(suite.assets.join("kube-apiserver"))

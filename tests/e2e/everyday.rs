@@ -64,6 +64,13 @@ fn a_cluster_in_the_background_serves_a_file_and_explains_a_failure() {
             .fails()
             .contains("service/kubernetes exists")
     );
+    let refusal = coracle("run web.wasm --name lost --namespace absent").fails();
+    assert!(refusal.contains("nothing was changed"), "{refusal}");
+    let images = coracle("image ls").ok();
+    assert!(
+        images.contains("coracle.local/web:") && !images.contains("coracle.local/lost:"),
+        "{images}"
+    );
 
     user.import(
         "broken:1",

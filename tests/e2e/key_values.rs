@@ -76,7 +76,7 @@ fn suite(cluster: &User, annotations: &Value) {
         increment */[ä] 1 Err(Error::Other("the value of \"*/[ä]\" is not a number that can be incremented"))
         increment big 9223372036854775807 Ok(9223372036854775807)
         increment big 1 Err(Error::Other("the value of \"big\" would overflow"))
-        set-many ok=1 =2 Err(Error::Other("a key has 1 to 256 bytes, not 0"))
+        set-many ok=1 =2 Err(Error::Other("a key must have 1 to 256 bytes, not 0"))
         exists ok Ok(false)
     "#]]
     .assert_eq(&call(cluster, annotations, words));

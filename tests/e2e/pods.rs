@@ -539,14 +539,7 @@ fn pods_that_cannot_start_say_why() {
         "test/importing:v1",
         r#"(module (import "js" "memory" (memory 1)) (func (export "_start")))"#,
     );
-    std::fs::write(
-        cluster.directory().join("broken.wasm"),
-        b"\0asm\x01\0\0\0\xff\xff\xff",
-    )
-    .expect("a file is written");
-    cluster
-        .coracle(&["image", "import", "test/broken:v1", "broken.wasm"])
-        .ok();
+    cluster.import("test/broken:v1", "(module)");
     create(
         &cluster,
         &pod("importing", "test/importing:v1", &json!({}), &json!({})),
@@ -605,10 +598,10 @@ fn pods_that_cannot_start_say_why() {
     "#]]
     .assert_eq(&output("importing", "CreateContainerError", "Failed: Error"));
     expect![[r#"
-        CreateContainerError: image "test/broken:v1": the image is not valid WebAssembly: failed to parse WebAssembly module: malformed section id (at offset 0x8)
+        CreateContainerError: image "test/broken:v1": the module exports no function `_start`; only a component can offer functions to call
         Normal Scheduled: Successfully assigned default/broken to coracle
         Normal Pulled: Container image "test/broken:v1" already present on machine
-        Warning Failed: Error: image "test/broken:v1": the image is not valid WebAssembly: failed to parse WebAssembly module: malformed section id (at offset 0x8)
+        Warning Failed: Error: image "test/broken:v1": the module exports no function `_start`; only a component can offer functions to call
     "#]].assert_eq(&output("broken", "CreateContainerError", "Failed: Error"));
     expect![[r#"
         ErrImageNeverPull: Container image "localhost:1/absent:v1" is not present with pull policy of Never

@@ -15,6 +15,7 @@ use crate::tests;
 tests! {
     the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself: [WasmTargets, Python("componentize_py"), Alone],
     a_shop_that_starts_again_repeats_an_image_name_only_for_the_same_rule: [],
+    the_shop_refuses_a_component_of_another_world_and_removes_a_rule: [],
     the_embedding_guide_shows_the_files_of_the_shop: [],
     a_shell_calls_a_function_in_wave: [],
 }
@@ -24,6 +25,29 @@ const MATHS: &str = r#"(component
     (core module $m (func (export "f") (param i32 i32) (result i32) (i32.div_u (local.get 0) (local.get 1))))
     (core instance $i (instantiate $m))
     (func (export "divide") (param "a" u32) (param "b" u32) (result u32) (canon lift (core func $i "f"))))"#;
+
+/// A rule that offers everything for 100 cents.
+const FLAT_RATE: &str = r#"(component
+    (type $record (record (field "cents" u64) (field "reason" string)))
+    (import "offer" (type $offer (eq $record)))
+    (core module $m
+        (memory (export "memory") 1)
+        (func (export "realloc") (param i32 i32 i32 i32) (result i32) (i32.const 1024))
+        (func (export "f") (param i32 i32 i32) (result i32)
+            (i64.store (i32.const 8) (i64.const 100))
+            (i32.const 0)))
+    (core instance $i (instantiate $m))
+    (alias core export $i "memory" (core memory $memory))
+    (alias core export $i "realloc" (core func $realloc))
+    (func (export "quote") (param "sku" string) (param "count" u32)
+        (result (result $offer (error string)))
+        (canon lift (core func $i "f") (memory $memory) (realloc $realloc))))"#;
+
+/// The name of a rule's image.
+fn image(name: &str, rule: &[u8]) -> String {
+    let hash = format!("{:x}", Sha256::digest(rule));
+    format!("plugins.coracle.dev/rules/{name}:{}", &hash[..32])
+}
 
 fn source(name: &str) -> String {
     fs::read_to_string(format!("{SHOP}/{name}")).expect("the example has the file")
@@ -162,14 +186,8 @@ fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
     let endless = rust_rule("endless");
     let scarce = python_rule();
     let shop = Shop::open();
-    assert_eq!(
-        shop.install("price", &bulk),
-        format!("rules/price:{:x}", Sha256::digest(&bulk))
-    );
-    assert_eq!(
-        shop.install("broken", &endless),
-        format!("rules/broken:{:x}", Sha256::digest(&endless))
-    );
+    assert_eq!(shop.install("price", &bulk), image("price", &bulk));
+    assert_eq!(shop.install("broken", &endless), image("broken", &endless));
     assert_eq!(shop.ask("GET /quote/price/B2/4", b""), "409 not in stock");
     let of_rust = "200 5400 cents: bulk discount";
     let of_python = "200 7200 cents: last pieces";
@@ -198,10 +216,7 @@ fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
             loads.map(|load| load.join().expect("the load ends")),
         )
     });
-    assert_eq!(
-        update,
-        format!("200 rules/price:{:x} answers", Sha256::digest(&scarce))
-    );
+    assert_eq!(update, format!("200 {} answers", image("price", &scarce)));
     let [one, other, broken] = loads;
     assert!(
         one.iter()
@@ -220,13 +235,28 @@ fn the_shop_updates_a_rule_under_load_and_an_endless_rule_hurts_only_itself() {
 }
 
 fn a_shop_that_starts_again_repeats_an_image_name_only_for_the_same_rule() {
-    let before = Shop::open().install("price", MATHS.as_bytes());
+    let before = Shop::open().install("price", FLAT_RATE.as_bytes());
     let shop = Shop::open();
     assert_ne!(
-        shop.install("price", MATHS.replace("div_u", "rem_u").as_bytes()),
+        shop.install("price", FLAT_RATE.replace("100", "200").as_bytes()),
         before
     );
-    assert_eq!(shop.install("price", MATHS.as_bytes()), before);
+    assert_eq!(shop.install("price", FLAT_RATE.as_bytes()), before);
+}
+
+fn the_shop_refuses_a_component_of_another_world_and_removes_a_rule() {
+    let shop = Shop::open();
+    shop.install("price", FLAT_RATE.as_bytes());
+    assert_eq!(
+        shop.ask("PUT /rules/price", MATHS.as_bytes()),
+        "400 the component does not export the function quote"
+    );
+    assert_eq!(shop.ask("GET /quote/price/A7/1", b""), "200 100 cents:");
+    assert_eq!(shop.ask("DELETE /rules/price", b""), "200 price is removed");
+    assert_eq!(
+        shop.ask("GET /quote/price/A7/1", b""),
+        "404 the plugin rules/price does not exist"
+    );
 }
 
 fn the_embedding_guide_shows_the_files_of_the_shop() {

@@ -59,3 +59,58 @@ fn every_requirement_names_a_version() {
         }
     }
 }
+
+/// Cargo allows only one compatible release of a crate in a build. An upper bound within that range
+/// would therefore conflict with any dependency of an embedder that needs a newer release.
+#[test]
+fn no_requirement_pins_a_version() {
+    for package in Metadata::read().members() {
+        let external = package
+            .normal_dependencies()
+            .filter(|dependency| dependency.source.is_some());
+        for dependency in external {
+            let name = &dependency.name;
+            let requirement = &dependency.requirement;
+            let what = format!("{} requires {name} {requirement}", package.name);
+            assert!(
+                requirement.starts_with('^') && !requirement.contains(','),
+                "{what}: hold a version back in Cargo.lock instead"
+            );
+            // The patch releases of wasmtime harden the sandbox.
+            let is_sandbox = name.starts_with("wasmtime") || name == "wiggle";
+            assert!(
+                is_sandbox || requirement.split('.').count() < 3,
+                "{what}: leave out the patch release"
+            );
+        }
+    }
+}
+
+/// The default provider belongs to the embedder. If a build enables two providers and none is
+/// installed, rustls panics when it needs the default.
+#[test]
+fn no_crate_uses_or_installs_the_default_provider_of_rustls() {
+    const CALLS: &[&str] = &[
+        "ClientConfig::builder(",
+        "ServerConfig::builder(",
+        "Verifier::builder(",
+        "builder_with_protocol_versions(",
+        "CryptoProvider::get_default(",
+        ".install_default(",
+        // These build a TLS client inside kube and bollard.
+        "Client::try_default(",
+        "Client::try_from(",
+        "connect_with_ssl",
+    ];
+    let paths = crate::tidy::files("rs");
+    for path in paths.iter().filter(|path| path.starts_with("crates/")) {
+        let text = crate::tidy::read(path);
+        let code = text
+            .lines()
+            .filter(|line| !line.trim_start().starts_with("//"));
+        for line in code {
+            let call = CALLS.iter().find(|call| line.contains(**call));
+            assert_eq!(call, None, "{path}: pass `coracle_outbound::provider()`");
+        }
+    }
+}

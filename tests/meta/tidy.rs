@@ -236,6 +236,7 @@ const OWN_WRITES: &[(&str, &str)] = &[
         "crates/images/src/registry/layer.rs",
         "learns of a full disk before it reads a download",
     ),
+    ("crates/images/src/store/index.rs", "appends to a journal"),
     (
         "crates/os/src/disk.rs",
         "has the system calls of the crate `disk`",

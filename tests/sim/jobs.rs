@@ -199,3 +199,21 @@ fn a_clients_condition_stays_and_a_ttl_of_zero_still_shows_the_final_status() {
     assert_eq!(status(&c)["conditions"][0]["type"], "Checked");
     c.run_until_within(secs(1), |c| c.get("job/j").is_none());
 }
+
+#[test]
+fn a_pod_that_is_lost_with_its_node_counts_as_failed_but_is_replaced_at_once() {
+    let per_index = json!({
+        "completionMode": "Indexed", "completions": 1, "backoffLimitPerIndex": 1,
+    });
+    for spec in [json!({}), per_index] {
+        let mut c = job(1, 0, spec);
+        c.advance(secs(5));
+        let pod = c.list("pods").remove(0);
+        let node = pod["spec"]["nodeName"].as_str().unwrap();
+        c.kill_node(node);
+        c.restart_node(node);
+        c.advance(secs(3));
+        assert_eq!(c.list("pods").len(), 2);
+        assert_eq!(until(&mut c, "Complete"), json!([1, 1]));
+    }
+}

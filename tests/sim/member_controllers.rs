@@ -131,6 +131,31 @@ fn a_restarted_holder_replaces_its_damaged_copy() {
     c.run_until_within(mins(1), |c| c.stored_image(SECOND, "filter").is_some());
 }
 
+#[test]
+fn an_unused_plugin_image_is_removed_after_its_grace_period_whatever_the_wall_clock_says() {
+    let unused = "plugins.coracle.dev/default/pricing:0a";
+    let in_use = "plugins.coracle.dev/default/stock:0b";
+    let mut c = cluster_with_an_image();
+    c.import_image(FIRST, unused);
+    c.import_image(FIRST, in_use);
+    c.apply(&format!("deployment/stock replicas=0 image={in_use}"));
+    c.run_until_images_are_copied();
+    // The host that imported the plugins is gone for good.
+    c.crash(FIRST);
+
+    c.advance(mins(6));
+    c.set_wall_clock(mins(120));
+    c.advance(mins(3));
+    assert!(c.stored_image(SECOND, unused).is_some());
+
+    c.set_wall_clock(secs(0));
+    c.run_until_within(mins(12), |c| {
+        c.stored_image(SECOND, unused).is_none() && c.stored_image(THIRD, unused).is_none()
+    });
+    assert!(c.stored_image(SECOND, in_use).is_some());
+    assert!(c.stored_image(SECOND, "filter").is_some());
+}
+
 /// Imports `filter` on the first member, and crashes the second one when it has stored its copy but
 /// not listed it.
 fn crash_with_an_unlisted_copy(c: &mut TestCluster) {

@@ -29,6 +29,8 @@ pub const CONTROL_PLANE_ROLE: &str = "node-role.kubernetes.io/control-plane";
 
 /// The label that tells the pods of a Deployment's ReplicaSets apart.
 pub const POD_TEMPLATE_HASH_LABEL: &str = "pod-template-hash";
+/// The label of a plugin's objects. Its value is the plugin's name.
+pub const PLUGIN_LABEL: &str = "coracle.dev/plugin";
 /// The label with the revision of a StatefulSet's or a DaemonSet's pod.
 pub const CONTROLLER_REVISION_LABEL: &str = "controller-revision-hash";
 /// The annotation with the number of a rollout, on a Deployment and its ReplicaSets.
@@ -37,6 +39,12 @@ pub const DEPLOYMENT_REVISION_ANNOTATION: &str = "deployment.kubernetes.io/revis
 pub const LAST_APPLIED_ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// The deprecated annotation with a pod's seccomp profile.
 pub const SECCOMP_POD_ANNOTATION: &str = "seccomp.security.alpha.kubernetes.io/pod";
+
+// Images.
+
+/// The host in the names of plugins' images. No registry serves them, and the cluster removes them
+/// once they are unused.
+pub const PLUGIN_IMAGE_HOST: &str = "plugins.coracle.dev";
 
 // Services and Ingresses.
 

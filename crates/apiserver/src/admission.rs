@@ -16,6 +16,7 @@ pub(crate) mod webhooks;
 
 use coracle_api::manifest::Stage;
 use coracle_api::{GroupResource, Status, resources};
+use coracle_kinds::plugins::Plugin;
 use coracle_store::Derived;
 use serde_json::Value;
 
@@ -61,10 +62,34 @@ const VALIDATORS: &[(GroupResource, Validator)] = &[
     ),
 ];
 
+/// The admission plugin that runs each step of the chains.
+const PLUGINS: &[(GroupResource, Plugin)] = &[
+    (
+        resources::MUTATING_ADMISSION_POLICY_BINDINGS,
+        Plugin::MutatingAdmissionPolicy,
+    ),
+    (
+        resources::MUTATING_WEBHOOK_CONFIGURATIONS,
+        Plugin::MutatingAdmissionWebhook,
+    ),
+    (
+        resources::VALIDATING_ADMISSION_POLICY_BINDINGS,
+        Plugin::ValidatingAdmissionPolicy,
+    ),
+    (
+        resources::VALIDATING_WEBHOOK_CONFIGURATIONS,
+        Plugin::ValidatingAdmissionWebhook,
+    ),
+];
+
 /// Whether a step is configured and may see the request. Policies apply to webhook configurations,
 /// but webhooks do not.
 fn is_configured(context: &Context<'_>, resource: &GroupResource) -> bool {
+    let components = context.options.components;
     context.view.count(resource, None) > 0
+        && PLUGINS
+            .iter()
+            .any(|(step, plugin)| step == resource && components.runs(*plugin))
         && !(context.path.group == GROUP && is_webhook_configuration(&resource.resource))
 }
 

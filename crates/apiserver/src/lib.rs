@@ -47,6 +47,7 @@ pub mod rbac {
 pub use admission::index::AdmissionIndex;
 pub use coracle_kinds::builtin::request_der;
 pub use coracle_kinds::client_config::ClientConfig;
+pub use coracle_kinds::plugins::{Plugin, Plugins};
 pub use coracle_kinds::strategy::{Components, Ranges, X509Error, X509Parser};
 pub use derived::metrics::{ContainerRates, NodeUsage, Rates};
 pub use derived::node_lease::Heartbeats;

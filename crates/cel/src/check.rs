@@ -3,7 +3,7 @@
 
 use crate::error::{ISSUES_MAX, Issue};
 use crate::node::{Access, Literal, Node, Select};
-use crate::parse::{Expr, Form, parse};
+use crate::parse::{Expr, Form, is_reserved, parse};
 use crate::types::{self, Kind, unescape};
 use crate::value::Val;
 use crate::{CompileError, Env, Program, Type};
@@ -70,12 +70,33 @@ fn nodes(operands: Vec<Checked<'_>>) -> Box<[Node]> {
     operands.into_iter().map(|operand| operand.node).collect()
 }
 
+/// A macro's variable.
+struct Local<'e> {
+    /// Empty for a variable that no expression may use.
+    name: &'e str,
+    of: Type,
+    origin: Origin<'e>,
+    /// The origin of the field that was last selected from the variable.
+    last_field: Origin<'e>,
+}
+
+impl<'e> Local<'e> {
+    fn new(name: &'e str, of: Type, origin: Origin<'e>) -> Self {
+        Self {
+            name,
+            of,
+            origin,
+            last_field: Origin::Lost,
+        }
+    }
+}
+
 struct Checker<'e> {
     env: &'e Env,
     /// The type of the first variable, which is `self` in a CRD's rule.
     root: &'e Type,
     inference: Inference,
-    locals: Vec<(&'e str, Type, Origin<'e>)>,
+    locals: Vec<Local<'e>>,
     used: Vec<bool>,
     issues: Vec<Issue>,
     /// Elements of literals whose types must match after inference, as position, expected type and
@@ -210,27 +231,27 @@ impl<'e> Checker<'e> {
         let first = name.split('.').next()?;
         self.locals
             .iter()
-            .all(|(local, ..)| *local != first)
+            .all(|local| local.name != first)
             .then_some(name)
     }
 
     fn name(&mut self, name: &str) -> Option<Checked<'e>> {
         // Search from the innermost local, so that it shadows outer ones. The index also counts
         // from there.
-        if let Some((index, (_, of, origin))) = self
+        if let Some((index, local)) = self
             .locals
             .iter()
             .rev()
             .enumerate()
-            .find(|(_, local)| local.0 == name)
+            .find(|(_, local)| local.name == name)
         {
             return Some(Checked {
                 node: Node::Local(index),
-                of: of.clone(),
-                estimate: Estimate::at(1, *origin),
+                of: local.of.clone(),
+                estimate: Estimate::at(1, local.origin),
             });
         }
-        let estimate = Estimate::at(1, Origin::At(self.root));
+        let estimate = Estimate::at(1, Origin::root(self.root));
         if let Some(index) = self.env.inputs.iter().position(|input| input.name == name) {
             self.used[index] = true;
             return Some(Checked {
@@ -296,6 +317,8 @@ impl<'e> Checker<'e> {
             Kind::Optional(inner) => (&**inner, true),
             _ => (&operand.of, access == Access::Optional),
         };
+        // Kubernetes finds the size of `self.__namespace__`, but not that of `self.namespace`.
+        let has_size = !is_reserved(field);
         let (field, hint, of) = match &target.kind {
             Kind::Object(object) if !object.is_open => match object.position(&unescape(field)) {
                 Some(position) => (
@@ -329,9 +352,13 @@ impl<'e> Checker<'e> {
                 operand
                     .estimate
                     .origin
-                    .step(self.root, |of| of.property(field).or(of.element())),
+                    .step(self.root, |of| of.property(field).filter(|_| has_size)),
             ),
         };
+        if let (Node::Local(index), Access::Value) = (&operand.node, access) {
+            let position = self.locals.len() - 1 - index;
+            self.locals[position].last_field = origin;
+        }
         let of = match access {
             Access::Presence => Type::BOOL,
             _ if is_optional => of.optional(),

@@ -49,6 +49,7 @@ pub(crate) struct Function {
     /// method. `A` and `B` are type parameters. `T: int uint: ..` repeats an overload with each of
     /// these types as `T`, and `ordered` stands for all orderable types.
     signatures: &'static str,
+    /// [`Cost::of_overload`] adapts this to each overload.
     pub(crate) cost: Cost,
     pub(crate) run: for<'a> fn(&Meter<'a>, &[Val<'a>]) -> Outcome<'a>,
 }

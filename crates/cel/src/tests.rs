@@ -173,6 +173,119 @@ fn the_estimate_uses_size_limits_and_the_budget_is_charged_the_actual_cost() {
     );
 }
 
+/// Checks one estimate per line: a cost, or `unbounded`, followed by an expression. The costs are
+/// those that kube-apiserver 1.34 reports.
+#[track_caller]
+fn check_estimates(lines: &str) {
+    let text = |length: u64| json!({"type": "string", "maxLength": length});
+    let list = |item: Value, most: u64| json!({"type": "array", "items": item, "maxItems": most});
+    let int = json!({"type": "integer"});
+    let row = json!({"type": "object", "properties": {"port": int, "hosts": list(text(10), 50)}});
+    let env = env(&json!({"type": "object", "properties": {
+        "s": text(100), "t": text(10), "namespace": text(10), "n": int,
+        "l": list(text(10), 20), "rows": list(row, 10),
+        "m": {"type": "object", "maxProperties": 5, "additionalProperties": text(50)},
+    }}));
+    let mut wrong = Vec::new();
+    for line in lines.trim().lines().map(str::trim) {
+        let (expected, source) = line.split_once(' ').unwrap();
+        let found = match env.compile(source).unwrap().cost_max() {
+            cost if cost > 100 * BUDGET => "unbounded".to_owned(),
+            cost => cost.to_string(),
+        };
+        if found != expected {
+            wrong.push(format!("{line} gave {found}"));
+        }
+    }
+    assert!(wrong.is_empty(), "{wrong:#?}");
+}
+
+#[test]
+fn each_overload_has_its_own_estimate() {
+    check_estimates(
+        "
+        3 matches(self.s, '^/v1$')
+        84 self.s.matches('^/v1$')
+        44 matches(url(self.s).getEscapedPath(), '^/v1$')
+        unbounded url(self.s).getEscapedPath().matches('^/v1$')
+        87 self.s.matches('a') == self.s.matches('b')
+        85 self.s.find('a') == self.s
+        49 quantity(self.s) == quantity(self.t)
+        unbounded quantity(self.s) != quantity(self.t)
+        88 url(self.t) == url(self.s)
+        9 format.uuid() == format.uri()
+        82 ip.isCanonical(self.s)
+        52 cidr(self.t).containsIP(self.s)
+        52 cidr(self.t).containsIP(ip(self.s))
+        55 cidr(self.t).containsCIDR(self.s)
+        55 cidr(self.t).containsCIDR(cidr(self.s))
+        405 sets.contains(self.l, self.l)
+        805 sets.equivalent(self.l, self.l)
+        22 self.?s.optMap(x, size(x)) == self.?n
+        21 self.?s.optFlatMap(x, self.?n) == self.?n
+        ",
+    );
+}
+
+#[test]
+fn an_estimate_loses_track_of_a_size_where_kubernetes_does() {
+    check_estimates(
+        "
+        126 self.l.join('-') == self.s
+        unbounded [self.s, self.t].join('-') == self.s
+        23 self.m['a'].contains('a')
+        unbounded self.m.a.contains('a')
+        6 self.__namespace__.contains('a')
+        unbounded self.namespace.contains('a')
+        92 self.s.split(',', 3).all(x, true)
+        unbounded self.s.split(',', -1).all(x, true)
+        4063 self.rows.all(r, r.hosts.all(h, h.contains('a')))
+        63 self.rows.all(r, r.hosts.all(h, h.contains('a') && r.port > 0))
+        ",
+    );
+}
+
+#[test]
+fn a_name_keeps_its_size_limit_only_if_the_schema_declares_all_implicit_fields() {
+    let cost = |metadata: Value| {
+        let schema = json!({"type": "object", "x-kubernetes-embedded-resource": true, "properties": {
+            "apiVersion": {"type": "string"}, "kind": {"type": "string"},
+            "metadata": {"type": "object", "properties": metadata},
+        }});
+        let program = env(&schema).compile("self.metadata.name.contains('a')");
+        program.unwrap().cost_max()
+    };
+    let short = json!({"type": "string", "maxLength": 10});
+    assert_eq!(cost(json!({"name": short, "generateName": short})), 7);
+    assert_eq!(cost(json!({"name": short})), 314_576);
+}
+
+#[test]
+fn each_overload_has_its_own_cost_at_run_time() {
+    let env = env(&json!({"type": "string"}));
+    let value = json!("2001:0db8:0000:0000:0000:0000:0000:0001");
+    for (source, cost) in [
+        ("matches(self, '^/v1$')", 2),
+        ("self.matches('^/v1$')", 9),
+        ("self.startsWith('2')", 5),
+        ("ip.isCanonical(self)", 9),
+        ("cidr('2001::/16').containsIP(self)", 7),
+        ("sets.equivalent([self], [self])", 25),
+    ] {
+        let mut budget = BUDGET;
+        let program = env.compile(source).unwrap();
+        program.eval(&[Input::Json(&value)], &mut budget).unwrap();
+        assert_eq!(BUDGET - budget, cost, "{source}");
+    }
+    // Sorting has a price only if the checker knows the type of the items.
+    check(
+        "
+        size(dyn(lists.range(1000)).sort()) == 1000
+        size(lists.range(1000).sort()) == 1000 ~> cost limit exceeded
+        ",
+    );
+}
+
 #[test]
 fn patterns_have_go_semantics() {
     for (pattern, matching, other) in [

@@ -643,6 +643,11 @@ pub(crate) enum ImageCommand {
         #[command(flatten)]
         selector: ClusterSelector,
     },
+    /// Remove the imported images that no pod or workload refers to. Needs a running cluster
+    Prune {
+        #[command(flatten)]
+        selector: ClusterSelector,
+    },
 }
 
 #[derive(Debug, ClapArgs)]

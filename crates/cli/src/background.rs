@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use coracle_os::{private, process};
 
+use crate::failure::INDENT;
 use crate::manifest::fingerprint;
 use crate::terminal::{interrupted, print_line};
 use crate::{connection, full_disk, server_file};
@@ -49,7 +50,7 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
     let mut child =
         process::spawn_detached(&mut command).context("cannot start the background process")?;
     let mut line = String::new();
-    let mut failure = None;
+    let mut failure: Option<String> = None;
     let mut stop = std::pin::pin!(interrupted());
     loop {
         // Check for exit before reading, so that the child's last lines are not missed.
@@ -60,9 +61,15 @@ pub(crate) async fn start(arguments: Vec<OsString>, owner: &Path, input: Stdio) 
             && line.ends_with('\n')
         {
             let text = line.trim_end();
-            match text.strip_prefix("error: ") {
-                Some(error) => failure = Some(error.to_owned()),
-                None => print_line(text),
+            if let Some(error) = text.strip_prefix("error: ") {
+                failure = Some(error.to_owned());
+            } else if let Some(error) = &mut failure
+                && let Some(continuation) = line.strip_prefix(INDENT)
+            {
+                error.push('\n');
+                error.push_str(continuation.trim_end());
+            } else {
+                print_line(text);
             }
             if text.starts_with(DETACHED) {
                 print_line(&format!("Its output goes to {}.", path.display()));

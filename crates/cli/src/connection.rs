@@ -25,7 +25,7 @@ use http_body_util::BodyExt as _;
 use serde_json::Value;
 
 use crate::args::ClusterSelector;
-use crate::kubeconfig::{self, Entry};
+use crate::kubeconfig::{self, Entry, UserContext};
 use crate::terminal::note;
 use crate::{caller, server_file};
 use transport::{Body, HttpClient, SendError, Transport};
@@ -119,18 +119,79 @@ pub(crate) fn entry_of(data_dir: &Path) -> Result<Option<Entry>> {
     }))
 }
 
-/// Connects to the cluster that a command's options select.
-pub(crate) async fn connect(selector: &ClusterSelector) -> Result<Connection> {
-    Connection::to(&entry(selector).await?)
+/// The cluster that a command's options select.
+pub(crate) struct Selected {
+    /// The cluster's servers and CA. Only the administrator's entry has a token.
+    pub(crate) entry: Entry,
+    pub(crate) connection: Connection,
 }
 
-/// Returns the connection details of a command's cluster. An explicit data directory or kubeconfig
-/// takes precedence, followed by the default kubeconfig's context. If that cluster does not
-/// respond, falls back to the default data directory.
-pub(crate) async fn entry(selector: &ClusterSelector) -> Result<Entry> {
-    if let Some(entry) = known_entry(selector).await? {
-        return Ok(entry);
+/// Connects to the cluster that a command's options select.
+pub(crate) async fn connect(selector: &ClusterSelector) -> Result<Connection> {
+    Ok(select(selector).await?.connection)
+}
+
+/// Like [`connect`], but also returns the cluster's servers and CA.
+pub(crate) async fn select(selector: &ClusterSelector) -> Result<Selected> {
+    match select_known(selector).await? {
+        Some(selected) => Ok(selected),
+        None => no_cluster(selector),
     }
+}
+
+/// Like [`select`], but returns `None` if the files name no cluster.
+pub(crate) async fn select_known(selector: &ClusterSelector) -> Result<Option<Selected>> {
+    // A user's kubeconfig never falls back to the data directory, which has the administrator's
+    // token.
+    if let Some(user) = user_context(selector)? {
+        let at = |server: &String| Endpoint {
+            url: server.clone(),
+            ..user.endpoint.clone()
+        };
+        let connection = Connection::to_endpoints(servers_in_order(&user.entry).map(at).collect())?;
+        let entry = user.entry;
+        return Ok(Some(Selected { entry, connection }));
+    }
+    let Some(entry) = known_entry(selector).await? else {
+        return Ok(None);
+    };
+    let connection = Connection::to(&entry)?;
+    Ok(Some(Selected { entry, connection }))
+}
+
+fn user_context(selector: &ClusterSelector) -> Result<Option<UserContext>> {
+    if selector.data_dir.is_some() {
+        return Ok(None);
+    }
+    kubeconfig::user_context(&kubeconfig::path(selector.kubeconfig.as_deref())?)
+}
+
+/// Returns the entry's own server, followed by the other members.
+fn servers_in_order(entry: &Entry) -> impl Iterator<Item = &String> {
+    let others = entry
+        .servers
+        .iter()
+        .filter(|server| **server != entry.server);
+    std::iter::once(&entry.server).chain(others)
+}
+
+/// Returns the administrator's connection details for a command's cluster. An explicit data
+/// directory or kubeconfig takes precedence, followed by the default kubeconfig's context. If that
+/// cluster does not respond, falls back to the default data directory.
+pub(crate) async fn entry(selector: &ClusterSelector) -> Result<Entry> {
+    if user_context(selector)?.is_some() {
+        bail!(
+            "this command needs the administrator's token, which the kubeconfig does not have; run it on a member with --data-dir"
+        );
+    }
+    match known_entry(selector).await? {
+        Some(entry) => Ok(entry),
+        None => no_cluster(selector),
+    }
+}
+
+/// Fails with the error for options and files that name no cluster.
+fn no_cluster<T>(selector: &ClusterSelector) -> Result<T> {
     if let Some(data_dir) = &selector.data_dir {
         bail!(
             "no cluster is running in {}; start it with `coracle up --data-dir`",
@@ -145,8 +206,8 @@ pub(crate) async fn entry(selector: &ClusterSelector) -> Result<Entry> {
     )
 }
 
-/// Like [`entry`], but returns `None` if the files name no cluster. A corrupt file is still an
-/// error.
+/// Like [`entry`], but returns `None` if the files have no administrator's token for any cluster. A
+/// corrupt file is still an error.
 pub(crate) async fn known_entry(selector: &ClusterSelector) -> Result<Option<Entry>> {
     if let Some(data_dir) = &selector.data_dir {
         return entry_of(data_dir);
@@ -193,13 +254,7 @@ impl Connection {
 
     /// Creates an HTTPS client that uses whichever member responds. It does not connect yet.
     pub(crate) fn to(entry: &Entry) -> Result<Self> {
-        let others = entry
-            .servers
-            .iter()
-            .filter(|server| **server != entry.server);
-        let endpoints = std::iter::once(&entry.server)
-            .chain(others)
-            .map(|server| endpoint(server, entry));
+        let endpoints = servers_in_order(entry).map(|server| endpoint(server, entry));
         Self::to_endpoints(endpoints.collect::<Result<_>>()?)
     }
 

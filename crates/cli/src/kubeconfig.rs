@@ -11,7 +11,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle::api::codec::yaml;
@@ -22,7 +22,7 @@ use serde_json::{Map, Value, json};
 
 use crate::{caller, server_file};
 
-pub(crate) use user::current_endpoint;
+pub(crate) use user::{UserContext, user_context};
 
 /// The default name of the cluster, user and context, unless another cluster already uses it.
 pub(crate) const CONTEXT: &str = "coracle";
@@ -182,7 +182,7 @@ pub(crate) struct Entry {
     pub(crate) server: String,
     /// The CA certificate, in PEM format.
     pub(crate) ca_certificate: String,
-    /// The administrator token of one member.
+    /// The administrator token of one member. It is empty in the entry of a [`UserContext`].
     pub(crate) token: String,
     /// All servers of a multi-member cluster. The same credentials work for each.
     pub(crate) servers: Vec<String>,
@@ -602,24 +602,28 @@ pub(crate) fn context_of(path: &Path, entry: &Entry) -> Result<String> {
     Ok(CONTEXT.into())
 }
 
+/// Returns the entry of a context as `coracle up` writes it, with a token and a user of its name.
 fn entry_in(config: &Map<String, Value>, context: &str) -> Option<Entry> {
     let cluster = named(config, "clusters", "cluster", context)?;
     let user = named(config, "users", "user", context)?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let ca = from_base64(&text(&cluster["certificate-authority-data"])).unwrap_or_default();
-    let extensions = cluster["extensions"].as_array().into_iter().flatten();
-    let servers = extensions.filter(|extension| extension["name"] == SERVERS);
-    let servers =
-        servers.flat_map(|extension| extension["extension"].as_array().into_iter().flatten());
-    let servers = servers
-        .filter_map(|server| server.as_str().map(str::to_owned))
-        .collect();
     Some(Entry {
         server: text(&cluster["server"]),
         ca_certificate: ca,
-        token: text(&user["token"]),
-        servers,
+        token: user["token"].as_str()?.to_owned(),
+        servers: servers_of(cluster),
     })
+}
+
+/// Returns the servers that the extension of a `cluster` section lists.
+fn servers_of(cluster: &Value) -> Vec<String> {
+    let extensions = cluster["extensions"].as_array().into_iter().flatten();
+    extensions
+        .filter(|extension| extension["name"] == SERVERS)
+        .flat_map(|extension| extension["extension"].as_array().into_iter().flatten())
+        .filter_map(|server| server.as_str().map(str::to_owned))
+        .collect()
 }
 
 fn read(path: &Path) -> Result<Map<String, Value>> {
@@ -628,12 +632,14 @@ fn read(path: &Path) -> Result<Map<String, Value>> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
         Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
     };
-    let mut documents = yaml::parse_documents(&bytes).with_context(|| {
-        format!(
-            "repair the file, or choose another with --kubeconfig: {} is not a kubeconfig",
+    let malformed = |cause: &str| {
+        anyhow!(
+            "{} is not a kubeconfig: {cause}; repair the file, or choose another with --kubeconfig",
             path.display()
         )
-    })?;
+    };
+    let mut documents =
+        yaml::parse_documents(&bytes).map_err(|error| malformed(&error.to_string()))?;
     match if documents.is_empty() {
         Value::Null
     } else {
@@ -644,10 +650,7 @@ fn read(path: &Path) -> Result<Map<String, Value>> {
             Ok(empty.as_object().cloned().unwrap_or_default())
         }
         Value::Object(config) => Ok(config),
-        _ => bail!(
-            "repair the file, or choose another with --kubeconfig: {} is not a kubeconfig",
-            path.display()
-        ),
+        _ => Err(malformed("it is not a YAML mapping")),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The command line: `args.rs` lists the commands, and `command/` has a module for each.
 //!
 //! The CLI is a thin layer over the library, and only acts on a cluster through the API. Every
-//! error is printed as one readable line, never as a panic or a debug dump.
+//! error is printed as readable text, never as a panic or a debug dump.
 
 use std::process::ExitCode;
 
@@ -13,6 +13,7 @@ mod caller;
 mod command;
 mod connection;
 mod descriptions;
+mod failure;
 mod full_disk;
 mod help;
 mod kubeconfig;
@@ -97,19 +98,8 @@ fn raise_open_file_limit() {
 #[cfg(not(unix))]
 fn raise_open_file_limit() {}
 
-/// Prints the failure and its cause on one line.
+/// Prints the failure and its causes.
 fn fail(error: &anyhow::Error) -> ExitCode {
-    let mut line = String::new();
-    for cause in error.chain() {
-        let text = cause.to_string();
-        if line.contains(&text) {
-            continue; // some libraries repeat their cause in their own text
-        }
-        if !line.is_empty() {
-            line.push_str(": ");
-        }
-        line.push_str(&text);
-    }
-    terminal::error(&line.replace('\n', " "));
+    terminal::error(&failure::indented(error));
     ExitCode::FAILURE
 }

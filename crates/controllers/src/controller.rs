@@ -8,7 +8,7 @@ use coracle_api::events::{EventRecord, EventWrite};
 use coracle_api::resources::EVENTS;
 use coracle_api::{GroupResource, Object, ObjectKey, Response, Revision, Uid};
 use coracle_base::Now;
-use coracle_store::View;
+use coracle_store::{Change, View};
 use serde_json::Value;
 
 use crate::{Failure, PodIndex, Refusals};
@@ -96,7 +96,8 @@ impl Watch {
     }
 
     /// Makes the watch ignore an update unless the old and new states `differ`.
-    pub(crate) fn when(self, differ: fn(&Object, &Object) -> bool) -> Self {
+    #[must_use]
+    pub fn when(self, differ: fn(&Object, &Object) -> bool) -> Self {
         Self {
             on_update: OnUpdate::BothIf(differ),
             ..self
@@ -106,6 +107,13 @@ impl Watch {
     /// A watch of the controller's own kind: it reconciles the changed object's key.
     pub fn own(resource: GroupResource) -> Self {
         Self::of_metadata(resource, |_, object| vec![object.key().clone()])
+    }
+
+    fn ignores(&self, change: &Change) -> bool {
+        match (self.on_update, &change.old, &change.new) {
+            (OnUpdate::BothIf(differ), Some(old), Some(new)) => !differ(old, new),
+            _ => false,
+        }
     }
 
     /// Returns the keys for the changes after `seen`. If `seen` is `None` or older than the watch
@@ -118,6 +126,7 @@ impl Watch {
             match seen.and_then(|seen| view.changes_after(resource, seen).ok()) {
                 Some(changes) => changes
                     .into_iter()
+                    .filter(|change| !self.ignores(change))
                     .flat_map(|change| [change.old, change.new])
                     .flatten()
                     .collect(),

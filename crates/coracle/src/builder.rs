@@ -754,7 +754,8 @@ impl ClusterBuilder {
         self
     }
 
-    /// Starts the cluster and waits until the API server responds.
+    /// Starts the cluster, and waits until the API server responds and the nodes of this process
+    /// accept pods. A node that is not ready within five seconds only causes a warning.
     ///
     /// ```
     /// # #[tokio::main]

@@ -4,7 +4,7 @@
 use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::Registry;
-pub use coracle_apiserver::Components;
+pub use coracle_apiserver::{Components, Plugin, Plugins};
 pub use coracle_engine::FEATURE_LEVEL;
 use coracle_member::member_set::Connector;
 use coracle_routes::types::ApplyParameters;

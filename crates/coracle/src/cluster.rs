@@ -4,8 +4,14 @@
 mod client;
 mod diagnosis;
 mod faults;
+mod images;
+mod logs;
 mod manifests;
+mod metrics;
 mod network;
+#[cfg(feature = "wasm")]
+mod plugins;
+pub(crate) mod target;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -20,6 +26,9 @@ use coracle_raft::MemberId;
 use coracle_replica::supervisor::MemberCommand;
 use coracle_server::http::HttpServer;
 
+pub use self::images::ImageSummary;
+pub use self::logs::{LogLine, LogLines, Logs};
+pub use self::metrics::ContainerMetrics;
 use crate::{ClusterBuilder, ClusterResult, Error, ErrorKind};
 
 /// How long a leadership transfer may take.
@@ -61,6 +70,12 @@ const LEAD_WAIT: Duration = Duration::from_secs(10);
 pub struct Cluster {
     /// Shared only during a fault search, with the `Cluster` that the search lends to each step.
     pub(crate) members: Arc<MemberSet>,
+    #[cfg(feature = "wasm")]
+    pub(crate) plugin_locks: Arc<crate::plugin::locks::Locks>,
+}
+
+fn system_time(time: Timestamp) -> SystemTime {
+    SystemTime::UNIX_EPOCH + time.saturating_since(Timestamp::EPOCH)
 }
 
 impl std::fmt::Debug for Cluster {
@@ -78,7 +93,11 @@ impl Cluster {
     }
 
     pub(crate) fn new(members: Arc<MemberSet>) -> Self {
-        Self { members }
+        Self {
+            members,
+            #[cfg(feature = "wasm")]
+            plugin_locks: Arc::default(),
+        }
     }
 
     pub(crate) fn server(&self) -> Arc<HttpServer> {
@@ -206,14 +225,7 @@ impl Cluster {
     /// # Ok(()) }
     /// ```
     pub fn now(&self) -> SystemTime {
-        let since = self
-            .members
-            .process
-            .clock
-            .now()
-            .wall
-            .saturating_since(Timestamp::EPOCH);
-        SystemTime::UNIX_EPOCH + since
+        system_time(self.members.process.clock.now().wall)
     }
 
     /// Sends a request as the user `admin` and waits for the complete response. For streams such as
@@ -238,6 +250,9 @@ impl Cluster {
 
     /// Imports an image into the cluster's nodes. The bytes are a WebAssembly module or component,
     /// in binary or text format.
+    ///
+    /// This blocks until the nodes of this process have the image. Other machines learn of it a
+    /// moment later; [`Self::import_image`] waits for that.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]

@@ -86,9 +86,10 @@
 //! }
 //! ```
 
-pub use coracle_node_driver::component::ComponentClient;
+pub use coracle_node_driver::component::{Call, ComponentClient};
 pub use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueFuture, KeyValueResponse};
 pub use coracle_runtime_wasm::{
-    Application, ApplicationFormat, ApplicationSource, CallError, CallErrorKind, CallStore, Caller,
-    Component, ContainerHandle, Getter, Guest, HasCaller, Interface, Route, Router, SocketUse,
+    Application, ApplicationFormat, ApplicationSource, CallError, CallErrorKind, CallStore,
+    CallUsage, Caller, Component, ContainerHandle, Getter, Guest, HasCaller, Interface, Metered,
+    Route, Router, SocketUse,
 };

@@ -1,5 +1,8 @@
 //! Kubernetes light enough to embed: a cluster in your program.
 //!
+//! To load WebAssembly plugins and call them, start with the `plugin` module. For any other
+//! workload, apply a manifest:
+//!
 //! ```
 //! # #[cfg(not(feature = "wasm"))]
 //! # fn main() {}
@@ -101,11 +104,15 @@ mod cluster;
 #[cfg(feature = "wasm")]
 pub mod component;
 pub mod function;
+#[cfg(feature = "wasm")]
+pub mod plugin;
 #[cfg(feature = "client")]
 mod search;
 
 pub use builder::ClusterBuilder;
-pub use cluster::{Cluster, ClusterMember, MemberStatus};
+pub use cluster::{
+    Cluster, ClusterMember, ContainerMetrics, ImageSummary, LogLine, LogLines, Logs, MemberStatus,
+};
 pub use coracle_manifest::condition::Condition;
 pub use coracle_manifest::options::ApplyOptions;
 pub use coracle_manifest::report::{Applied, ApplyOutcome};

@@ -10,9 +10,9 @@ use coracle_server::fault::Subject;
 use coracle_testing::client::boxed;
 use coracle_testing::compare::{Comparison, Ignored};
 use coracle_testing::objects::Objects;
-use coracle_testing::plans;
 use coracle_testing::report::{REPLAY, plan_text, report};
 use coracle_testing::run::{Invariant, Run, Scenario, Step, StepResult, Verdict};
+use coracle_testing::{idle, plans};
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 
@@ -360,8 +360,10 @@ impl Search {
     ///
     /// # Errors
     ///
-    /// Returns a report if a bug is found. Also fails if the cluster or a manifest is invalid, the
-    /// controller writes nothing, or a replayed fault never happens.
+    /// Returns a report if a bug is found. Also fails if the cluster or a manifest is invalid, or
+    /// if the search would test nothing: the server refuses all of the controller's watches or
+    /// writes, the controller changes no object besides Events and Leases, every run is
+    /// inconclusive, or a replayed fault never happens.
     pub fn run(mut self) -> Result<SearchSummary, SearchFailure> {
         if let Some(error) = self.invalid.take() {
             return Err(SearchFailure::invalid(error));
@@ -400,6 +402,7 @@ impl Search {
                 unknown.kind
             )));
         }
+        idle::check(&expected.journal).map_err(SearchFailure::invalid)?;
         // A second fault-free run with another seed shows what varies between correct runs.
         let other = self.attempt(seed.wrapping_add(1), &[], None)?;
         self.scenario
@@ -427,11 +430,6 @@ impl Search {
             events: count(Subject::is_event),
             ..SearchSummary::default()
         };
-        if summary.writes == 0 {
-            return Err(SearchFailure::invalid(
-                "the controller writes nothing in this scenario; does it use the given client?",
-            ));
-        }
         if let Some(plan) = replay {
             let plan: Result<Vec<_>, _> = plan
                 .into_iter()
@@ -457,6 +455,12 @@ impl Search {
         let pairs = plans::pairs(&singles, self.pairs, seed);
         let plans = singles.iter().map(|fault| vec![fault.clone()]).chain(pairs);
         let [runs, void] = self.attempt_all(seed, plans, baseline)?;
+        if runs > 0 && void == runs {
+            return Err(SearchFailure::invalid(
+                "every run is inconclusive, because its fault never happens or a step fails while \
+                 a watch is held; does a step depend on the controller's work?",
+            ));
+        }
         Ok(SearchSummary {
             runs,
             void,

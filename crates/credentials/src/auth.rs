@@ -1,12 +1,14 @@
 //! Authentication: maps bearer tokens to users. Each member's admin token is a random string, while
 //! ServiceAccount tokens are signed.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::{Reason, Status, UserInfo};
 use coracle_apiserver::Callout;
 use coracle_apiserver::auth::service_account;
 use coracle_base::Timestamp;
+use coracle_engine::credentials::digest;
 use coracle_store::View;
 use serde_json::{Value, json};
 
@@ -20,11 +22,22 @@ const ADMIN: &str = "admin";
 pub struct Authenticator {
     keyring: Arc<Keyring>,
     issuer: String,
+    /// The users of a test suite's token file, by the digest of their token.
+    static_users: BTreeMap<String, UserInfo>,
 }
 
 impl Authenticator {
     pub fn new(keyring: Arc<Keyring>, issuer: String) -> Self {
-        Self { keyring, issuer }
+        Self {
+            keyring,
+            issuer,
+            static_users: BTreeMap::new(),
+        }
+    }
+
+    /// Accepts a token that never expires and cannot be revoked.
+    pub fn add_static_token(&mut self, token: &str, user: UserInfo) {
+        self.static_users.insert(digest(token), user);
     }
 
     /// Returns the user and credential for an `Authorization` header. A request without a bearer
@@ -44,6 +57,9 @@ impl Authenticator {
         let trust = self.keyring.trust();
         if let Some(credential) = trust.administrator(token) {
             return Ok((UserInfo::admin(ADMIN), Some(credential)));
+        }
+        if let Some(user) = self.static_users.get(&digest(token)) {
+            return Ok((user.clone(), None));
         }
         trust.check_keys()?;
         let reason = match trust.identity.token_key.verify(token) {
@@ -85,6 +101,9 @@ impl Authenticator {
                 )
             }
             Callout::CheckToken { token } => {
+                if let Some(user) = self.static_users.get(&digest(&token)) {
+                    return Ok(json!({ "user": user.to_value() }));
+                }
                 let claims = key.verify(&token).filter(|_| trust.check_keys().is_ok());
                 Ok(claims.map_or(Value::Null, |claims| json!({ "claims": claims })))
             }

@@ -120,7 +120,7 @@ impl BackupSource {
         let (protection, sealer) = match (passphrase, &self.sealer) {
             (Some(passphrase), _) => {
                 if passphrase.len() < PASSPHRASE_MIN {
-                    let message = format!("a passphrase has at least {PASSPHRASE_MIN} bytes");
+                    let message = format!("a passphrase must have at least {PASSPHRASE_MIN} bytes");
                     return Err(Error::new(ErrorKind::Invalid, message));
                 }
                 let mut salt = [0; SALT];
@@ -302,9 +302,7 @@ impl BackupHead {
             (Protection::KeyFile(path), BackupKey::Passphrase(_)) => invalid(format!(
                 "the backup is encrypted with the cluster's keys, not a passphrase: they were in {path}"
             )),
-            (Protection::KeyFile(_), BackupKey::File(file)) => {
-                Sealer::open_file(&Machine, file, false)
-            }
+            (Protection::KeyFile(path), BackupKey::File(file)) => read_key_file(file, path),
             (Protection::KeyFile(path), BackupKey::Found) => {
                 let file = PathBuf::from(path);
                 if !file.exists() {
@@ -312,10 +310,41 @@ impl BackupHead {
                         "the backup is encrypted with the cluster's keys, which were in {path}: name a copy of that file"
                     ));
                 }
-                Sealer::open_file(&Machine, &file, false)
+                read_key_file(&file, path)
             }
         }
     }
+
+    /// The error for a valid key or passphrase that is not the one of the backup in `file`.
+    fn wrong_key(&self, file: &Path, sealer: &Sealer) -> Error {
+        let file = file.display();
+        let message = match &self.protection {
+            Protection::Passphrase(_) => {
+                format!("the passphrase does not decrypt {file}; give the one it was saved with")
+            }
+            Protection::KeyFile(original) => format!(
+                "the key file {} does not decrypt {file}; {}",
+                sealer.path().display(),
+                name_key_file(original)
+            ),
+        };
+        Error::new(ErrorKind::Corrupt, message)
+    }
+}
+
+/// Reads the key file for a backup whose keys were at the path `original`. Unlike a data
+/// directory's key file, the user has chosen it, so the advice is to choose another.
+fn read_key_file(file: &Path, original: &str) -> Result<Sealer, Error> {
+    let bytes = std::fs::read(file).map_err(|source| Error::file("read", file, source))?;
+    Sealer::parse(file, bytes).ok_or_else(|| {
+        let advice = name_key_file(original);
+        let message = format!("{} is not a key file; {advice}", file.display());
+        Error::new(ErrorKind::Corrupt, message)
+    })
+}
+
+fn name_key_file(original: &str) -> String {
+    format!("name a copy of {original} as it was when the backup was saved")
 }
 
 /// Writes a backup durably to a new file. A failed write leaves no partial file behind.
@@ -372,14 +401,24 @@ pub fn read_backup(
             format!("{} cannot be used", file.display()),
         )
     };
-    let (head, head_bytes, rest) = BackupHead::decode(&bytes)
-        .map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
+    let (head, head_bytes, rest) = BackupHead::decode(&bytes).map_err(|source| {
+        let remedy = match bytes.strip_prefix(MAGIC) {
+            None => Remedy::RealBackup,
+            Some([format, ..]) if *format != BackupHead::FORMAT => Remedy::OtherVersion,
+            Some(_) => Remedy::OtherBackup,
+        };
+        unusable().because(remedy.after(source))
+    })?;
     // The first read may have gone past the header, so put those bytes back in front.
     let rest = Box::new(io::Cursor::new(rest.to_vec()).chain(opened));
     let mut sections = BackupSections::new(head_bytes, rest, head.sealer(key)?);
-    let contents = sections
-        .contents()
-        .map_err(|source| unusable().because(Remedy::OtherBackup.after(source)))?;
+    let contents = sections.contents().map_err(|source| match source {
+        Unreadable::Sealed {
+            number: 0,
+            source: OpenError::UnknownKey,
+        } => head.wrong_key(file, &sections.sealer),
+        source => unusable().because(Remedy::OtherBackup.after(source)),
+    })?;
     Ok((head, contents, sections))
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use coracle_raft::MemberId;
 
 use crate::files::{self, Files, create_directories, directory_of, machine};
-use crate::seal::{Sealer, random};
+use crate::seal::{OpenError, Sealer, random};
 use crate::wal::snapshot_file;
 use crate::{Error, ErrorKind, Remedy, durable};
 
@@ -96,6 +96,7 @@ impl DataDirectory {
         };
         // Only a new directory may generate keys. New keys could not decrypt existing data.
         let sealer = Sealer::open_file(&*files, &key_file, is_new)?;
+        check_is_own_key(&*files, path, &sealer)?;
         // A killed process may have left directory entries that are not durable yet. Sync them,
         // because this process's writes depend on them.
         for dir in [path, directory_of(&key_file)] {
@@ -256,6 +257,22 @@ impl DataDirectory {
             .map_err(|source| Error::file("write", &self.path.join(file), source))?;
         Ok(new)
     }
+}
+
+/// Rejects the key file of another directory. Otherwise the first file to be read would be reported
+/// as damaged.
+fn check_is_own_key(files: &dyn Files, directory: &Path, sealer: &Sealer) -> Result<(), Error> {
+    let mark = directory.join(MARK);
+    let found = files::read(files, &mark).map_err(|source| Error::file("read", &mark, source))?;
+    if found.is_some_and(|sealed| sealer.open(MARK, &sealed) == Err(OpenError::UnknownKey)) {
+        let message = format!(
+            "the key file {} does not decrypt {}",
+            sealer.path().display(),
+            mark.display()
+        );
+        return Err(Error::new(ErrorKind::Corrupt, message).advise(Remedy::OwnKeyFile));
+    }
+    Ok(())
 }
 
 /// Returns the path of a data directory's key file, if the directory records one.

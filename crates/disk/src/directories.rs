@@ -17,7 +17,7 @@ const NESTED_BYTES_MAX: usize = 256;
 
 /// Writes a temporary file with the permissions `mode` and renames it to `path`. Nothing is synced,
 /// so a power failure may leave a partial file. Use this only for files that the node rewrites at
-/// startup.
+/// startup, or verifies before it uses them.
 ///
 /// # Errors
 ///

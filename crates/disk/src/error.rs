@@ -122,8 +122,12 @@ pub enum Remedy {
     Recover,
     /// Use the version of Coracle that wrote the file.
     OtherVersion,
-    /// Check the key and the version, or use another backup.
+    /// Use another backup, because this one is damaged.
     OtherBackup,
+    /// Name a backup instead of some other file.
+    RealBackup,
+    /// Restore the key file, which has been replaced by another.
+    OwnKeyFile,
 }
 
 impl Remedy {
@@ -151,7 +155,9 @@ impl fmt::Display for Remedy {
                  the other members and deletes no volume",
             ),
             Self::OtherVersion => f.write_str("use the version of Coracle that wrote it"),
-            Self::OtherBackup => f.write_str("check the key and the version of Coracle, or use another backup"),
+            Self::OtherBackup => f.write_str("use another backup"),
+            Self::RealBackup => f.write_str("name a file that `coracle snapshot save` has written"),
+            Self::OwnKeyFile => f.write_str("put this directory's own key file back from its copy"),
         }
     }
 }

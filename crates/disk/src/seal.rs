@@ -85,23 +85,22 @@ impl Sealer {
             sealer.write(files)?;
             return Ok(sealer);
         };
-        let text = String::from_utf8(bytes).unwrap_or_default();
+        Self::parse(path, bytes).ok_or_else(|| {
+            let message = format!("{} is not a key file", path.display());
+            Error::new(ErrorKind::Corrupt, message).advise(Remedy::PutBack)
+        })
+    }
+
+    /// Parses the contents of the key file at `path`. Returns `None` if it is not a key file.
+    pub(crate) fn parse(path: &Path, bytes: Vec<u8>) -> Option<Self> {
+        let text = String::from_utf8(bytes).ok()?;
         let lines = text
             .lines()
             .map(str::trim)
             .filter(|line| !line.is_empty() && !line.starts_with('#'));
-        let keys: Option<Vec<Key>> = lines.map(Key::parse).collect();
-        match keys {
-            Some(keys) if !keys.is_empty() => Ok(Self {
-                path: path.to_owned(),
-                keys,
-            }),
-            _ => Err(Error::new(
-                ErrorKind::Corrupt,
-                format!("{} is not a key file", path.display()),
-            )
-            .advise(Remedy::PutBack)),
-        }
+        let keys: Vec<Key> = lines.map(Key::parse).collect::<Option<_>>()?;
+        let path = path.to_owned();
+        (!keys.is_empty()).then_some(Self { path, keys })
     }
 
     /// Derives a key from a passphrase. The key is not stored in any file.

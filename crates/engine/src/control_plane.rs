@@ -2,6 +2,7 @@
 //! scheduler.
 
 mod propose;
+mod trim;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use crate::statistics::{Counts, Statistics};
 use crate::{Input, Output, PeerMessage, ProposalOutcome, QuorumLoss, Readiness};
 
 use propose::{Batch, Queue};
+use trim::Trim;
 
 /// The salt that separates the boot number from other draws of the same seed.
 const BOOT: u64 = 0xb007;
@@ -90,6 +92,7 @@ pub struct ControlPlane {
     pub(crate) options: ControlPlaneOptions,
     pub(crate) levels: Levels,
     pub(crate) removal: Removal,
+    trim: Trim,
     raft: raft::Member,
     store: Store,
     view: View,
@@ -198,6 +201,7 @@ impl ControlPlane {
             counts: Counts::default(),
             levels: Levels::default(),
             removal: Removal::default(),
+            trim: Trim::default(),
             options,
         }
     }
@@ -306,6 +310,7 @@ impl ControlPlane {
             leader,
             autopilot,
             self.removal.next_wakeup(),
+            self.trim.due,
             hangs,
             checks,
         ]
@@ -348,6 +353,7 @@ impl ControlPlane {
             self.step_raft(now, raft::Input::ReadIndex(OWN_READ), &mut out);
         }
         self.check_rows(now, &mut out);
+        self.trim_window(now, &mut out);
         self.propose(now, &mut out);
         self.lead(now, is_tick, &mut out);
         self.run_autopilot(now, &mut out);

@@ -126,7 +126,7 @@ pub fn revoked() -> Status {
 
 /// The SHA-256 of a secret, in hexadecimal. The time that it takes to compare two digests reveals
 /// nothing about the secrets.
-pub(crate) fn digest(secret: &str) -> String {
+pub fn digest(secret: &str) -> String {
     hex::encode(Sha256::digest(secret))
 }
 

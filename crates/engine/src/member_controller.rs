@@ -30,8 +30,9 @@ use serde_json::{Value, json};
 pub use self::aggregator::{Availability, SweepCall, Sweeper};
 pub(crate) use self::image_copies::write_image;
 pub use self::image_copies::{
-    ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, LocalImage, NodeImage,
-    ReconcileImage, RemoveImage, Resume, StoreCall, StoreResult, Trigger, listed_image,
+    ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, Import, ImportTimes, Imports,
+    LocalImage, NodeImage, PluginImages, ReconcileImage, RemoveImage, RemoveUnusedImages, Resume,
+    StoreCall, StoreResult, Trigger, listed_image, prunable_imports,
 };
 pub use self::manager::{Input, Job, MemberManager, Output};
 pub use self::misplaced_pods::MisplacedPods;

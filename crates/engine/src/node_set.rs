@@ -85,6 +85,8 @@ pub enum NodeSetOutput {
     PodDeleted(Uid),
     /// A real node has received all its pods.
     Listed,
+    /// The [`Output::Restored`] of a real node.
+    Restored(Vec<ContainerId>),
     /// The node has left the set, so the routes to these pod addresses must be removed.
     Left(BTreeSet<IpAddr>),
 }
@@ -441,6 +443,9 @@ impl NodeSet {
                 }
                 (Output::Runtime(command), None) => NodeSetOutput::Runtime(command),
                 (Output::Checkpoint(checkpoint), _) => NodeSetOutput::Checkpoint(checkpoint),
+                (Output::Restored(outdated), None) => NodeSetOutput::Restored(outdated),
+                // A fake node resumes every container that a status shows as running.
+                (Output::Restored(_), Some(_)) => continue,
                 (Output::Heartbeat(heartbeat), _) => NodeSetOutput::Heartbeat(Some(heartbeat)),
                 (Output::RouteChanged { address, pod }, _) => {
                     if pod.is_some() {

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use coracle_api::cluster::images::REMOVE_IMAGES;
 use coracle_api::phrases::NOT_WEBASSEMBLY;
 
 /// An error from opening the store, or from reading, storing or removing an image.
@@ -51,6 +52,14 @@ pub enum Error {
         /// The detected file type, or the location of a syntax error in the text format.
         reason: WasmError,
     },
+    /// The program uses a WebAssembly proposal that nodes do not support.
+    #[error("image {name:?} cannot run: {reason}")]
+    Unsupported {
+        /// The name as given.
+        name: String,
+        /// The proposal, and where the program first uses it.
+        reason: WasmError,
+    },
     /// The WebAssembly image in an archive cannot be unpacked.
     #[error("cannot import image {name:?}: {reason}")]
     Archive {
@@ -80,7 +89,7 @@ pub enum Error {
         limit: usize,
     },
     /// The store has reached its limit on the number of image names.
-    #[error("the image store holds {limit} images already; remove one first")]
+    #[error("the image store holds {limit} images already; {REMOVE_IMAGES}")]
     Full {
         /// The maximum number of names.
         limit: usize,
@@ -88,6 +97,15 @@ pub enum Error {
 }
 
 impl Error {
+    /// Builds the error for an image whose program is refused.
+    pub(crate) fn of_program(name: &str, reason: WasmError) -> Self {
+        let name = name.to_owned();
+        match reason {
+            WasmError::UnsupportedProposal { .. } => Self::Unsupported { name, reason },
+            _ => Self::NotWasm { name, reason },
+        }
+    }
+
     /// Returns a closure for `map_err` that wraps an I/O error.
     pub(crate) fn io(
         action: &'static str,
@@ -102,7 +120,7 @@ impl Error {
     }
 }
 
-/// Why bytes are not a WebAssembly module or component.
+/// Why bytes are not a WebAssembly module or component that a node can run.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum WasmError {
@@ -116,6 +134,13 @@ pub enum WasmError {
     Text(wat::Error),
     #[error("it is malformed: {0}")]
     Malformed(wasmparser::BinaryReaderError),
+    #[error("it is truncated or invalid: {0}")]
+    Invalid(wasmparser::BinaryReaderError),
+    #[error("it uses the proposal {proposal:?}, which Coracle does not support: {cause}")]
+    UnsupportedProposal {
+        proposal: String,
+        cause: wasmparser::BinaryReaderError,
+    },
 }
 
 /// Why the layers of an image could not be unpacked.

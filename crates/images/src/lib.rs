@@ -25,6 +25,7 @@ mod files;
 mod inspect;
 mod registry;
 mod store;
+mod validate;
 
 pub use error::{Error, ProgramError, UnpackError, WasmError};
 pub use files::{Description, IMAGE_SIZE_MAX, ImageConfig, ImageFiles, Unpacked, content_name};
@@ -35,4 +36,5 @@ pub use registry::{
 };
 #[cfg(feature = "registry")]
 pub use registry::{PushError, push};
-pub use store::{BuiltinImages, Image, ImageStore, check, compiled_size};
+pub use store::{BuiltinImages, Image, ImageStore, check};
+pub use validate::{PROPOSALS, validate};

@@ -1,30 +1,35 @@
 //! A node's image store, on disk or in memory. It maps names to content-addressed blobs.
 
 mod files;
+mod index;
 mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use std::{fmt, fs};
 
 use bytes::Bytes;
+use coracle_api::cluster::images::IMAGES_MAX;
 use coracle_base::Timestamp;
 use coracle_runtime::{canonical_image_name, image_id};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
 
+use self::index::Index;
 use self::verify::read_checked;
 use crate::digest::{digest, digest_of};
 use crate::error::{Error, WasmError};
 use crate::files::{IMAGE_SIZE_MAX, ImageConfig, ImageFiles};
 use crate::inspect::{ImageDetails, inspect};
 use crate::registry::{Archive, Contents, Fetched};
+use crate::validate::validate;
 
-/// The maximum number of names. It is limited because each change rewrites the whole index.
-const IMAGES_MAX: usize = 1_000;
+/// How old a blob without a name must be before [`ImageStore::open`] removes it. A younger one may
+/// belong to an import that another process is about to finish.
+const ORPHAN_AGE_MIN: Duration = Duration::from_hours(1);
 
 /// Looks up an image that is built into the binary by its canonical name, such as
 /// `docker.io/library/web:latest`.
@@ -72,6 +77,10 @@ impl Image {
         self.archive.as_ref().unwrap_or(&self.digest)
     }
 
+    fn import_time(&self) -> Option<Timestamp> {
+        self.manifest.is_none().then_some(self.created)
+    }
+
     /// Returns the `imageID` for a canonical name. It contains the manifest's digest or, without a
     /// manifest, the program's.
     pub fn id(&self, canonical: &str) -> String {
@@ -81,8 +90,7 @@ impl Image {
 
 /// A node's image store. Every method may block on disk I/O.
 pub struct ImageStore {
-    /// The directory that holds `index.json`, `blobs/` and `files/`, or `None` for an in-memory
-    /// store.
+    /// The directory that holds the index, `blobs/` and `files/`, or `None` for an in-memory store.
     dir: Option<PathBuf>,
     builtin: Option<BuiltinImages>,
     inner: Mutex<Inner>,
@@ -95,8 +103,7 @@ pub struct ImageStore {
 
 #[derive(Default)]
 struct Inner {
-    /// The images by canonical name.
-    index: BTreeMap<String, Image>,
+    index: Index,
     /// Contents by digest: all of them in an in-memory store, and otherwise only built-in images.
     blobs: BTreeMap<String, Arc<[u8]>>,
     /// The images' file trees by ID, for an in-memory store.
@@ -106,6 +113,15 @@ struct Inner {
     known_builtin: BTreeMap<String, Image>,
     /// The blob digests and tree IDs that [`ImageStore::verify`] has found intact.
     verified: BTreeSet<String>,
+}
+
+impl Inner {
+    /// Whether this is the digest of a built-in image that has been requested.
+    fn is_builtin(&self, digest: &str) -> bool {
+        self.known_builtin
+            .values()
+            .any(|image| image.digest == digest)
+    }
 }
 
 impl fmt::Debug for ImageStore {
@@ -124,15 +140,8 @@ impl ImageStore {
             let blobs = dir.join("blobs");
             coracle_disk::directories::create_private_dir(&blobs)
                 .map_err(Error::io("create", &blobs))?;
-            let path = dir.join("index.json");
-            match fs::read(&path) {
-                Ok(bytes) => {
-                    inner.index = serde_json::from_slice(&bytes)
-                        .map_err(|source| Error::Index { path, source })?;
-                }
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                Err(error) => return Err(Error::io("read", path)(error)),
-            }
+            inner.index = Index::open(dir)?;
+            remove_orphans(&blobs, &inner.index);
             files::tidy(dir, &inner)?;
         }
         Ok(Self {
@@ -146,6 +155,7 @@ impl ImageStore {
 
     /// Imports a module or component, in binary or text format, or an
     /// [archive](crate::is_wasm_archive). An existing name is updated to point to the new contents.
+    /// The program must pass [`validate`].
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<Image, Error> {
         self.import_with(name, bytes, |_| ())
     }
@@ -159,6 +169,22 @@ impl ImageStore {
         &self,
         name: &str,
         bytes: &[u8],
+        on_readable: impl FnOnce(&Image),
+    ) -> Result<Image, Error> {
+        self.add(name, bytes, validate, on_readable)
+    }
+
+    /// Imports an image from a backup, without validating its program. Earlier versions accepted
+    /// invalid programs, and one of them must not prevent a restore.
+    pub fn restore(&self, name: &str, bytes: &[u8]) -> Result<Image, Error> {
+        self.add(name, bytes, |_| Ok(()), |_| ())
+    }
+
+    fn add(
+        &self,
+        name: &str,
+        bytes: &[u8],
+        check_program: fn(&[u8]) -> Result<(), WasmError>,
         on_readable: impl FnOnce(&Image),
     ) -> Result<Image, Error> {
         let key = canonical_image_name(name).map_err(|reason| Error::InvalidName {
@@ -181,10 +207,7 @@ impl ImageStore {
             reason,
         })?;
         let binary = to_binary(unpacked.as_ref().map_or(bytes, |(program, ..)| program));
-        let binary = binary.map_err(|reason| Error::NotWasm {
-            name: name.to_owned(),
-            reason,
-        })?;
+        let binary = binary.map_err(|reason| Error::of_program(name, reason))?;
         let archive = unpacked.is_some().then(|| digest(bytes));
         let (config, files) = unpacked
             .map(|(_, config, files)| (config, files))
@@ -193,6 +216,7 @@ impl ImageStore {
         if binary.len() > IMAGE_SIZE_MAX {
             return Err(too_large(binary.len()));
         }
+        check_program(&binary).map_err(|reason| Error::of_program(name, reason))?;
         let mut image = Image {
             name: name.to_owned(),
             digest: digest(&binary),
@@ -221,7 +245,7 @@ impl ImageStore {
                     .iter()
                     .try_for_each(|archive| self.put(&mut inner, archive, bytes))
             })
-            .and_then(|()| self.insert_entry(&mut inner, key, image.clone()));
+            .and_then(|()| self.insert_entry(&mut inner, &key, image.clone()));
         *self.arriving.lock() = None;
         if stored.is_err() {
             // No name points to these contents, so nothing else would ever remove them or the code
@@ -299,7 +323,7 @@ impl ImageStore {
             files,
             archive: None,
         };
-        self.insert_entry(&mut inner, canonical.to_owned(), image.clone())
+        self.insert_entry(&mut inner, canonical, image.clone())
             .inspect_err(|_| self.collect(&mut inner, &image))?;
         Ok(image)
     }
@@ -347,14 +371,8 @@ impl ImageStore {
     }
 
     /// Points a name at an image.
-    fn insert_entry(&self, inner: &mut Inner, key: String, image: Image) -> Result<(), Error> {
-        let replaced = inner.index.insert(key.clone(), image);
-        if let Err(error) = self.write_index(&inner.index) {
-            // Roll back, so that the index in memory matches the one on disk.
-            inner.index.remove(&key);
-            inner.index.extend(replaced.map(|replaced| (key, replaced)));
-            return Err(error);
-        }
+    fn insert_entry(&self, inner: &mut Inner, key: &str, image: Image) -> Result<(), Error> {
+        let replaced = inner.index.set(key, Some(image))?;
         if let Some(replaced) = replaced {
             self.collect(inner, &replaced);
         }
@@ -363,16 +381,15 @@ impl ImageStore {
 
     /// Removes a name, along with its contents unless another name refers to them.
     fn remove_entry(&self, inner: &mut Inner, key: &str) -> Result<Option<Image>, Error> {
-        let Some(removed) = inner.index.remove(key) else {
+        if !inner.index.contains_key(key) {
             return Ok(None);
-        };
-        if let Err(error) = self.write_index(&inner.index) {
-            inner.index.insert(key.to_owned(), removed);
-            return Err(error);
         }
+        let removed = inner.index.set(key, None)?;
         // Delete the contents only once the index on disk no longer refers to them.
-        self.collect(inner, &removed);
-        Ok(Some(removed))
+        if let Some(removed) = &removed {
+            self.collect(inner, removed);
+        }
+        Ok(removed)
     }
 
     /// Returns all imported and pulled images, ordered by canonical name.
@@ -400,6 +417,35 @@ impl ImageStore {
             .collect()
     }
 
+    /// Returns when each imported image was stored, by canonical name.
+    pub fn import_times(&self) -> BTreeMap<String, Timestamp> {
+        let inner = self.inner.lock();
+        inner
+            .index
+            .iter()
+            .filter_map(|(name, image)| Some((name.clone(), image.import_time()?)))
+            .collect()
+    }
+
+    /// Returns when the imported image with this canonical name was stored, if there is one.
+    pub fn import_time(&self, canonical: &str) -> Option<Timestamp> {
+        self.inner.lock().index.get(canonical)?.import_time()
+    }
+
+    /// Returns the images with this [ID](Image::id), with their canonical names.
+    pub fn with_id(&self, id: &str) -> Vec<(String, Image)> {
+        // An ID starts with the repository, as do the names.
+        let repository = id.split_once('@').map_or(id, |(repository, _)| repository);
+        let inner = self.inner.lock();
+        inner
+            .index
+            .range(repository.to_owned()..)
+            .take_while(|(name, _)| name.starts_with(repository))
+            .filter(|(name, image)| image.id(name) == id)
+            .map(|(name, image)| (name.clone(), image.clone()))
+            .collect()
+    }
+
     /// Finds an intact image that was pulled with this manifest, under any name.
     pub(crate) fn of_manifest(&self, manifest: &str) -> Option<Image> {
         // The lock must be released before `verify`, which takes it again.
@@ -415,33 +461,21 @@ impl ImageStore {
 
     /// Returns whether the store has the contents with this digest.
     pub fn has(&self, digest: &str) -> bool {
-        self.inner
-            .lock()
-            .index
-            .values()
-            .any(|image| image.holds(digest))
+        let inner = self.inner.lock();
+        inner.index.has_program(digest) || inner.index.has_chosen(digest)
     }
 
     /// Returns whether `digest` is the intact main program of some image, so that other images can
     /// share it.
     pub(crate) fn has_own(&self, digest: &str) -> bool {
-        let is_stored = self
-            .inner
-            .lock()
-            .index
-            .values()
-            .any(|image| image.digest == digest);
+        let is_stored = self.inner.lock().index.has_program(digest);
         is_stored && self.verify_blob(digest).is_ok()
     }
 
     /// Like [`Self::has`], but also considers the built-in images that have been requested.
     pub fn knows(&self, digest: &str) -> bool {
-        let inner = self.inner.lock();
-        inner
-            .index
-            .values()
-            .chain(inner.known_builtin.values())
-            .any(|image| image.holds(digest))
+        let is_builtin = self.inner.lock().is_builtin(digest);
+        is_builtin || self.has(digest)
     }
 
     /// Returns the details of an image, or `None` if the name does not exist. `compiled` is the
@@ -546,21 +580,6 @@ impl ImageStore {
         Some(self.dir.as_ref()?.join("blobs").join(format!("{hex}.wasm")))
     }
 
-    fn write_index(&self, index: &BTreeMap<String, Image>) -> Result<(), Error> {
-        let Some(dir) = &self.dir else { return Ok(()) };
-        let path = dir.join("index.json");
-        // Stream the JSON. A single buffer would be slightly larger with each import, so it would
-        // never fit a freed block and the heap would keep growing.
-        let write = || {
-            let mut file = coracle_disk::NewFile::begin(&path)?;
-            let mut writer = std::io::BufWriter::new(file.file());
-            serde_json::to_writer_pretty(&mut writer, index)?;
-            writer.into_inner()?;
-            file.finish()
-        };
-        write().map_err(Error::io("write", &path))
-    }
-
     /// Removes an image's contents and files if no name points to them. A failed removal only
     /// wastes space.
     fn collect(&self, inner: &mut Inner, image: &Image) {
@@ -573,25 +592,35 @@ impl ImageStore {
     }
 
     fn collect_blob(&self, inner: &mut Inner, digest: &str) {
-        if inner
-            .index
-            .values()
-            .any(|image| image.digest == digest || image.checksum() == digest)
-        {
+        if inner.index.has_blob(digest) {
             return;
         }
         inner.verified.remove(digest);
-        if !inner
-            .known_builtin
-            .values()
-            .any(|image| image.digest == digest)
-        {
+        if !inner.is_builtin(digest) {
             inner.blobs.remove(digest);
         }
         if let Some(path) = self.blob_path(digest)
             && let Err(error) = fs::remove_file(&path)
         {
             tracing::warn!(path = %path.display(), %error, "cannot remove an unused image");
+        }
+    }
+}
+
+/// Removes the blobs that a killed process left without a name. A failure only wastes space.
+fn remove_orphans(blobs: &Path, index: &Index) {
+    for entry in fs::read_dir(blobs).into_iter().flatten().flatten() {
+        let file_name = entry.file_name();
+        let hex = file_name.to_str().and_then(|it| it.strip_suffix(".wasm"));
+        if hex.is_some_and(|hex| index.has_blob(&format!("sha256:{hex}"))) {
+            continue;
+        }
+        let modified = entry.metadata().and_then(|metadata| metadata.modified());
+        let age = modified.ok().and_then(|modified| modified.elapsed().ok());
+        if age.is_some_and(|age| age >= ORPHAN_AGE_MIN)
+            && let Err(error) = fs::remove_file(entry.path())
+        {
+            tracing::warn!(path = %entry.path().display(), %error, "cannot remove an unused image");
         }
     }
 }
@@ -637,7 +666,7 @@ pub(crate) fn to_binary(bytes: &[u8]) -> Result<Vec<u8>, WasmError> {
 
 /// Returns the size in bytes of the compiled code that a runtime caches for an image in `dir`. The
 /// names of those files start with the digest's hex digits.
-pub fn compiled_size(dir: Option<&Path>, digest: &str) -> u64 {
+fn compiled_size(dir: Option<&Path>, digest: &str) -> u64 {
     let (Some(dir), Some(hex)) = (dir, digest.strip_prefix("sha256:")) else {
         return 0;
     };
@@ -737,8 +766,11 @@ mod tests {
     #[test]
     fn the_oldest_pulled_image_is_evicted_but_never_an_imported_one() {
         let store = ImageStore::open(None, None).unwrap();
-        for number in 0..IMAGES_MAX - 1 {
-            store.import(&format!("own:{number}"), MODULE).unwrap();
+        let own = store.import("own:0", MODULE).unwrap();
+        for number in 1..IMAGES_MAX - 1 {
+            let name = format!("own:{number}");
+            let mut inner = store.inner.lock();
+            inner.index.set(&name, Some(own.clone())).unwrap();
         }
         store
             .insert_fetched("a", "r/a:1", fetched("sha256:0a", b"\0asm\x01\0\0\0"))
@@ -756,6 +788,27 @@ mod tests {
             store.import("own:more", MODULE),
             Err(Error::Full { .. })
         ));
+    }
+
+    #[test]
+    fn a_blob_that_a_crash_left_without_a_name_is_removed_once_it_is_old() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || ImageStore::open(Some(dir.path().into()), None).unwrap();
+        let store = open();
+        let image = store.import("web", MODULE).unwrap();
+        let named = store.blob_path(&image.digest).unwrap();
+        let orphan = store.blob_path("sha256:ab").unwrap();
+        fs::write(&orphan, MODULE).unwrap();
+        open();
+        assert!(orphan.exists());
+
+        for path in [&named, &orphan] {
+            let file = fs::File::options().write(true).open(path).unwrap();
+            file.set_modified(SystemTime::now() - 2 * ORPHAN_AGE_MIN)
+                .unwrap();
+        }
+        open();
+        assert!(named.exists() && !orphan.exists());
     }
 
     #[test]

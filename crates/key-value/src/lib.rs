@@ -13,7 +13,7 @@
 mod scope;
 mod write;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -447,6 +447,14 @@ pub fn buckets<'a>(view: &'a View, namespace: &str) -> BTreeMap<(&'a str, &'a st
     all
 }
 
+/// Returns the full names of a ServiceAccount's non-empty buckets.
+pub fn buckets_of(view: &View, namespace: &str, account: &str) -> BTreeSet<String> {
+    below(view, namespace, &format!("{account}/"))
+        .filter_map(|row| row.key().name.split('/').nth(1))
+        .map(str::to_owned)
+        .collect()
+}
+
 /// Checks the limits that apply to a call on every backend. Each backend chooses its own maximum
 /// value length.
 ///
@@ -457,13 +465,13 @@ pub fn check(call: &KeyValueCall, value_bytes_max: usize) -> Result<(), KeyValue
     let check_pair = |key: &str, value: &[u8]| {
         if key.is_empty() || key.len() > KEY_BYTES_MAX {
             return Err(other(format!(
-                "a key has 1 to {KEY_BYTES_MAX} bytes, not {}",
+                "a key must have 1 to {KEY_BYTES_MAX} bytes, not {}",
                 key.len()
             )));
         }
         if value.len() > value_bytes_max {
             return Err(other(format!(
-                "a value has at most {value_bytes_max} bytes, not {}",
+                "a value may have at most {value_bytes_max} bytes, not {}",
                 value.len()
             )));
         }
@@ -524,12 +532,12 @@ fn value_of(row: &Object) -> Result<Bytes, KeyValueError> {
 fn check_batch(keys: usize, bytes: usize) -> Result<(), KeyValueError> {
     if keys > BATCH_KEYS_MAX {
         return Err(other(format!(
-            "a call takes at most {BATCH_KEYS_MAX} keys, not {keys}"
+            "a call may name at most {BATCH_KEYS_MAX} keys, not {keys}"
         )));
     }
     if bytes > BATCH_BYTES_MAX {
         return Err(other(format!(
-            "a call writes at most {BATCH_BYTES_MAX} bytes of values, not {bytes}"
+            "a call may write at most {BATCH_BYTES_MAX} bytes of values, not {bytes}"
         )));
     }
     Ok(())

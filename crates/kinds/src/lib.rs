@@ -15,6 +15,7 @@ pub mod client_config;
 pub mod custom;
 mod descriptions;
 pub mod match_conditions;
+pub mod plugins;
 mod pod_defaults;
 pub mod policy;
 mod qos;

@@ -13,6 +13,7 @@ use coracle_store::{DeferredOp, View};
 use serde_json::Value;
 
 use crate::authorize::Access;
+use crate::plugins::{Plugin, Plugins};
 use crate::rules::Row;
 use crate::validation::field::Causes;
 
@@ -41,21 +42,27 @@ impl Default for Ranges {
     }
 }
 
-/// The components that a test's API server may run without. A real cluster has all of them.
+/// The components that a test's API server may choose. A real cluster has the default ones.
 #[derive(Clone, Copy, Debug)]
 pub struct Components {
     /// The equivalents of kube-controller-manager and kube-scheduler. Without them, the cluster
     /// does only what kube-apiserver does.
     pub controllers: bool,
-    /// The admission plugin `ServiceAccount`, which gives a pod its account and its token.
-    pub service_account_admission: bool,
+    pub plugins: Plugins,
+}
+
+impl Components {
+    /// Whether an admission plugin is on.
+    pub fn runs(self, plugin: Plugin) -> bool {
+        self.plugins.contains(plugin)
+    }
 }
 
 impl Default for Components {
     fn default() -> Self {
         Self {
             controllers: true,
-            service_account_admission: true,
+            plugins: Plugins::default(),
         }
     }
 }

@@ -7,6 +7,7 @@ use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::codec::percent;
 use coracle_api::{ObjectKey, Response, Status};
+use coracle_replica::lost_containers::LostContainers;
 use coracle_routes::Operation as _;
 use coracle_routes::table::Explain;
 use coracle_routes::types::ExplainParameters;
@@ -14,6 +15,8 @@ use coracle_store::View;
 use serde_json::Value;
 use tokio::sync::watch;
 use tower::ServiceExt as _;
+
+use crate::condition::lag;
 
 /// The maximum size of a response, in bytes. An aggregated server could otherwise send any amount.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
@@ -34,6 +37,7 @@ const METADATA_LIST: &str =
 pub struct Caller {
     pub router: axum::Router,
     pub views: watch::Receiver<View>,
+    pub lost: watch::Receiver<LostContainers>,
     /// The extensions that identify the user and mark a client as external to the process.
     pub extensions: http::Extensions,
     /// The impersonation and user agent headers.
@@ -165,6 +169,9 @@ impl Caller {
     /// Returns the cause that `coracle why` would print, or `None` if the kind is unsupported or
     /// the user may not read the object.
     pub async fn why(&self, key: &ObjectKey) -> Option<String> {
+        if let Some(cause) = self.describe_lag(key) {
+            return Some(cause.to_owned());
+        }
         let target = Explain.target(&ExplainParameters {
             kind: key.resource.to_string(),
             namespace: key.namespace.to_string(),
@@ -173,6 +180,25 @@ impl Caller {
         let (path, query) = target.split_once('?')?;
         let explanation = self.get(path, query).await.ok()?;
         explanation["cause"].as_str().map(str::to_owned)
+    }
+
+    /// Explains why a wait does not believe an object's status. `coracle why` would call such an
+    /// object healthy.
+    fn describe_lag(&self, key: &ObjectKey) -> Option<&'static str> {
+        let view = self.view();
+        if self.predates_restart(&view, key) {
+            return Some("The status is from before a node restarted.");
+        }
+        let object = view.object(key)?.value(None);
+        lag::awaits_endpoints(&view, key, &object)
+            .then_some("The pods are ready, but a Service that selects them does not list them.")
+    }
+
+    /// Returns whether the status of a pod, workload or Service still counts a container that was
+    /// lost when a node of this process restarted.
+    pub fn predates_restart(&self, view: &View, key: &ObjectKey) -> bool {
+        view.object(key)
+            .is_some_and(|object| lag::predates_restart(view, &self.lost.borrow(), object))
     }
 
     pub fn view(&self) -> View {
@@ -186,6 +212,7 @@ impl Caller {
         mut look: impl FnMut(&View) -> Option<T>,
     ) -> Result<T, Interrupted> {
         let mut views = self.views.clone();
+        let mut lost = self.lost.clone();
         let found = async {
             loop {
                 // Clone the view, because holding the borrow would block the control loop while
@@ -195,7 +222,12 @@ impl Caller {
                     return Ok(found);
                 }
                 drop(view);
-                views.changed().await.map_err(|_| Interrupted::Stopped)?;
+                tokio::select! {
+                    biased;
+                    changed = views.changed() => changed.map_err(|_| Interrupted::Stopped)?,
+                    // A node confirms the status of a pod that survived without writing anything.
+                    Ok(()) = lost.changed() => {}
+                }
             }
         };
         tokio::time::timeout(timeout, found)

@@ -1,14 +1,15 @@
 //! The conditions that a program can wait for, and the readiness of each kind.
 
+pub(crate) mod lag;
+
 use std::fmt;
 use std::sync::Arc;
 
 use coracle_api::json::{self, items, text};
 use coracle_api::resources::{ENDPOINT_SLICES, SERVICES};
 use coracle_api::schema::Shape;
-use coracle_api::typed::SERVICE_NAME_LABEL;
-use coracle_api::typed::{Job, Pod, Workload};
-use coracle_api::{GroupResource, ObjectKey, Registry, Resource};
+use coracle_api::typed::{EndpointSlice, Job, Pod, SERVICE_NAME_LABEL, Workload};
+use coracle_api::{GroupResource, ObjectKey, Registry, Resource, Uid};
 use coracle_store::View;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -91,7 +92,7 @@ pub enum Condition {
     /// APIService is available. A pod, node or custom object has the `Ready` condition.
     Ready,
     /// All pods of a Deployment, StatefulSet, DaemonSet, ReplicaSet or ReplicationController are up
-    /// to date and available.
+    /// to date and available, and every Service that selects them lists them as endpoints.
     RolledOut,
     /// A Job has completed, a pod has succeeded, or a custom object has the `Complete` condition.
     Complete,
@@ -199,6 +200,12 @@ impl Condition {
         }
     }
 
+    /// Returns whether the condition may depend on containers that are running right now.
+    #[doc(hidden)]
+    pub fn depends_on_containers(&self) -> bool {
+        !matches!(self, Self::Exists | Self::Deleted | Self::Complete)
+    }
+
     /// Evaluates the condition for an existing object.
     #[doc(hidden)]
     pub fn progress(&self, view: &View, key: &ObjectKey, object: &Value) -> Progress {
@@ -207,6 +214,9 @@ impl Condition {
             Self::Exists => Progress::Met,
             Self::Deleted => Progress::Pending,
             Self::Ready if key.resource == SERVICES => has_endpoint(view, key, object).into(),
+            Self::Ready | Self::RolledOut if lag::awaits_endpoints(view, key, object) => {
+                Progress::Pending
+            }
             Self::Ready | Self::RolledOut => {
                 readiness(&kind, object).unwrap_or_else(|| has(object, "Ready").into())
             }
@@ -398,21 +408,33 @@ fn end_of_pod(pod: &Value) -> Option<Progress> {
 }
 
 fn has_endpoint(view: &View, key: &ObjectKey, service: &Value) -> bool {
-    let slices = view.list(&ENDPOINT_SLICES, Some(&key.namespace));
-    let mut own = slices.filter(|slice| {
-        slice
-            .metadata()
-            .labels
-            .get(SERVICE_NAME_LABEL)
-            .is_some_and(|name| **name == *key.name)
-    });
-    // In an EndpointSlice, a missing `ready` condition means ready.
-    service["spec"]["type"] == "ExternalName"
-        || own.any(|slice| {
-            items(&slice.value(None), "endpoints")
-                .iter()
-                .any(|one| one["conditions"]["ready"] != false)
-        })
+    service["spec"]["type"] == "ExternalName" || !ready_endpoints(view, key).is_empty()
+}
+
+/// An endpoint that accepts new connections.
+struct ReadyEndpoint {
+    /// The UID of its pod. It is empty if the endpoint is not a pod.
+    pod: Uid,
+    /// Whether its pod was ready. A Service can also publish the pods that are not.
+    is_serving: bool,
+}
+
+fn ready_endpoints(view: &View, service: &ObjectKey) -> Vec<ReadyEndpoint> {
+    let index = format!("metadata.labels.{SERVICE_NAME_LABEL}");
+    let slices = view
+        .indexed(&ENDPOINT_SLICES, &index, &service.name)
+        .filter(|slice| slice.key().namespace == service.namespace);
+    let mut found = Vec::new();
+    for slice in slices {
+        let slice = slice.value(None);
+        let endpoints = EndpointSlice(&slice).endpoints();
+        let ready = endpoints.filter(|endpoint| endpoint.is_ready());
+        found.extend(ready.map(|endpoint| ReadyEndpoint {
+            pod: endpoint.target_ref().uid().into(),
+            is_serving: endpoint.conditions().serving() != Some(false),
+        }));
+    }
+    found
 }
 
 fn is_current(object: &Value) -> bool {

@@ -49,9 +49,9 @@ pub enum OptionsError {
     PruneWithDelete,
     #[error("prune=true and applySet=NAME need each other")]
     IncompletePrune,
-    #[error("{name} is true or false, not {value:?}")]
+    #[error("{name} must be true or false, not {value:?}")]
     NotABoolean { name: String, value: String },
-    #[error("wait is a time of at most an hour, such as 90s or 5m")]
+    #[error("wait must be a time of at most an hour, such as 90s or 5m")]
     InvalidWait,
     #[error(
         "{0:?} is not an option; the options are: namespace, dryRun, fieldManager, force, prune, applySet, wait"

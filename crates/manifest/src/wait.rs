@@ -16,7 +16,7 @@ use coracle_store::View;
 use super::caller::{Caller, Interrupted};
 use super::item::{Action, Item};
 use super::report::{FAILURES_MAX, Report, one_line};
-use crate::condition::{self, Progress};
+use crate::condition::{self, Progress, lag};
 
 /// An object that is not ready or gone yet.
 struct PendingObject {
@@ -44,9 +44,8 @@ pub(super) async fn until_settled(
         .enumerate()
         .filter_map(|(at, item)| PendingObject::new(at, item))
         .collect();
-    let outcome = caller
-        .until(timeout, |view| has_ended(view, &mut open).then_some(()))
-        .await;
+    let look = |view: &View| has_ended(caller, view, &mut open).then_some(());
+    let outcome = caller.until(timeout, look).await;
     let view = caller.view();
     let mut claims = Claims::default();
     let mut unready = 0;
@@ -99,9 +98,9 @@ pub(super) async fn until_settled(
 }
 
 /// Drops the objects that are done from `open`, and returns whether the wait is over.
-fn has_ended(view: &View, open: &mut Vec<PendingObject>) -> bool {
+fn has_ended(caller: &Caller, view: &View, open: &mut Vec<PendingObject>) -> bool {
     open.retain_mut(|awaited| {
-        awaited.evaluate(view);
+        awaited.evaluate(caller, view);
         awaited.progress != Progress::Met
     });
     if open
@@ -136,7 +135,7 @@ impl PendingObject {
         })
     }
 
-    fn evaluate(&mut self, view: &View) {
+    fn evaluate(&mut self, caller: &Caller, view: &View) {
         let object = view.object(&self.key);
         if let Some(deleted) = &self.deleted {
             let uid = object.and_then(|object| object.metadata().uid.as_ref());
@@ -152,8 +151,14 @@ impl PendingObject {
         match object {
             Some(object) if self.evaluated == Some(object.revision()) => {}
             Some(object) => {
-                self.evaluated = Some(object.revision());
-                self.progress = condition::of_applied(&self.key.resource, &object.value(None));
+                let value = object.value(None);
+                let progress = condition::of_applied(&self.key.resource, &value);
+                let lags = progress == Progress::Met
+                    && (caller.predates_restart(view, &self.key)
+                        || lag::awaits_endpoints(view, &self.key, &value));
+                // A lag depends on other objects, so it can end while this one stays the same.
+                self.evaluated = (!lags).then_some(object.revision());
+                self.progress = if lags { Progress::Pending } else { progress };
             }
             None => {
                 let deleted = || Progress::Failed("The object was deleted during the wait.".into());

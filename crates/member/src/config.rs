@@ -48,7 +48,9 @@ pub enum ClusterClock {
     /// clock (`#[tokio::test(start_paused = true)]`), time advances as soon as every task waits.
     ///
     /// Such a cluster lives in memory and opens no sockets, because disks and networks do not
-    /// follow virtual time. Its wall clock starts at 2026-01-01T00:00:00Z.
+    /// follow virtual time. Names outside the cluster do not resolve, outside addresses are
+    /// unreachable, and options that need a socket are rejected. Its wall clock starts at
+    /// 2026-01-01T00:00:00Z.
     ///
     /// With an image or `nodes(1)`, the cluster also runs WebAssembly pods. Guests share the
     /// caller's runtime, sleep on its clock, and get random numbers from the seed. They run ten
@@ -154,7 +156,7 @@ pub(crate) enum ConfigError {
     AmbiguousImage(String),
     #[error("the function {0:?} needs a real node: leave out `nodes(0)`")]
     FunctionWithoutNode(String),
-    #[error("a host has at most {FUNCTIONS_MAX} functions and services")]
+    #[error("a host may have at most {FUNCTIONS_MAX} functions and services")]
     TooManyFunctions,
     #[error(
         "{requested} fake nodes do not fit: the addresses of their pods suffice for {limit} nodes"
@@ -187,6 +189,14 @@ impl ClusterConfig {
         if cfg!(feature = "daemon") {
             return Ok(());
         }
+        match self.socket_option() {
+            Some(method) => Err(needs_daemon(method)),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the builder's method for an option that is set and needs a socket.
+    pub(crate) fn socket_option(&self) -> Option<&'static str> {
         let options = [
             ("join", self.join.is_some()),
             ("listen", self.listen.is_some()),
@@ -197,10 +207,9 @@ impl ClusterConfig {
             ("dns_upstream", !self.dns_upstreams.is_empty()),
             ("host_network", self.host_network),
         ];
-        match options.into_iter().find(|(_, is_set)| *is_set) {
-            Some((method, _)) => Err(needs_daemon(method)),
-            None => Ok(()),
-        }
+        options
+            .into_iter()
+            .find_map(|(method, is_set)| is_set.then_some(method))
     }
 
     /// The feature level that the members advertise.

@@ -210,6 +210,12 @@ impl Process {
         )
     }
 
+    /// Returns the name of a member's real node, if it has one.
+    pub(crate) fn node_of(&self, id: MemberId) -> Option<String> {
+        let has_node = self.settings.has_controllers() && self.settings.has_node();
+        has_node.then(|| self.name_of(id))
+    }
+
     /// Returns whether this process runs a single member. Other members may still run on other
     /// machines.
     pub(crate) fn is_single(&self) -> bool {
@@ -286,7 +292,12 @@ impl Process {
             peers,
             ..
         } = self;
-        let authenticator = Authenticator::new(Arc::clone(keyring), options.issuer.clone());
+        let mut authenticator = Authenticator::new(Arc::clone(keyring), options.issuer.clone());
+        if let Some(stand_in) = &settings.stand_in {
+            for (token, user) in &stand_in.static_tokens {
+                authenticator.add_static_token(token, user.clone());
+            }
+        }
         let rng = Arc::new(Mutex::new(rng));
         let (pod_range, service_range) = data_plane::ranges(&options);
         // The data plane needs a reference back to the API server that owns it.
@@ -298,6 +309,7 @@ impl Process {
                 pod_range,
                 service_range,
                 api_address: options.advertise.parse().ok(),
+                is_isolated: self.clock.is_virtual(),
                 pods: Arc::new(PodRoutes {
                     nodes: Arc::clone(&self.nodes),
                     peers: Arc::clone(&self.peers),

@@ -367,7 +367,7 @@ impl MemberSet {
         let _ = self.end(id).await;
     }
 
-    /// Restarts a stopped member, and waits until it has caught up.
+    /// Restarts a stopped member, and waits until it has caught up and its node is ready.
     pub async fn restart(&self, id: MemberId) -> ClusterResult<()> {
         if self.server_of(id).is_ok() {
             return Err(Error::new(
@@ -385,7 +385,8 @@ impl MemberSet {
             None => None,
         };
         let member = Member::begin(&self.process, id, self.address_of(id))?;
-        let mut views = member.server.replica.views.clone();
+        let replica = Arc::clone(&member.server.replica);
+        let mut views = replica.views.clone();
         self.servers.set(id, &member.server);
         self.running.write().insert(id, member);
         // Drop the view right away. It holds a lock that would block the control loop for the rest
@@ -409,6 +410,8 @@ impl MemberSet {
         if started.is_err() {
             // A half-started member would block the next attempt.
             self.stop(id).await;
+        } else if let Some(node) = self.process.node_of(id) {
+            start::node::until_ready(&replica, vec![node]).await;
         }
         started
     }

@@ -1,9 +1,11 @@
 //! Settings for a cluster that stands in for kube-apiserver in a test suite. `coracle envtest`
 //! reads them from kube-apiserver's flags.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use coracle_api::UserInfo;
 use coracle_apiserver::{Components, ServerOptions};
 use coracle_credentials::tls::{self, CertificateAuthority};
 use coracle_replica::{Error, ErrorKind};
@@ -21,6 +23,8 @@ pub struct StandIn {
     pub key: String,
     /// CAs to trust for client certificates in addition to the cluster's own, in PEM format.
     pub client_cas: Option<String>,
+    /// Bearer tokens to accept in addition to the cluster's own, each with its user.
+    pub static_tokens: BTreeMap<String, UserInfo>,
     /// The issuer of ServiceAccount tokens.
     pub issuer: Option<String>,
     /// The P-256 key that signs ServiceAccount tokens, in PEM format (PKCS #8).

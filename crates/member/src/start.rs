@@ -39,6 +39,7 @@ mod docker;
 mod fake_nodes;
 mod machine;
 pub mod node;
+mod pod_limit;
 #[cfg(feature = "docker")]
 mod range;
 mod real_node;
@@ -246,6 +247,12 @@ async fn complete(
         cluster.complete(id, listeners.remove(&id)).await?;
     }
     fake_nodes::create(&process.settings, &cluster.server().api).await?;
+    if process.settings.has_controllers() {
+        let real = process.members().filter_map(|id| process.node_of(id));
+        let fake = (0..process.settings.fake_nodes).map(fake_nodes::name);
+        let nodes = real.chain(fake).collect();
+        node::until_ready(&cluster.server().replica, nodes).await;
+    }
     if is_worker {
         // A full member's host applies the Services, and their DaemonSets find this node by its
         // labels.
@@ -331,7 +338,7 @@ fn check(options: &ClusterConfig) -> Result<(), Error> {
         return invalid("a cluster must start inside a tokio runtime");
     };
     if options.nodes.is_some_and(|nodes| nodes > 1) {
-        return invalid("a member has at most one real node; use fake nodes for more");
+        return invalid("a member may have at most one real node; use fake nodes for more");
     }
     options.checked_functions()?;
     #[cfg(feature = "wasm")]
@@ -373,7 +380,7 @@ fn check(options: &ClusterConfig) -> Result<(), Error> {
     }
     if !(1..=MEMBERS_MAX).contains(&members) || members.is_multiple_of(2) {
         return invalid(
-            "a cluster has 1, 3, 5 or 7 members: an even number tolerates no more failures than the odd number below it",
+            "a cluster must have 1, 3, 5 or 7 members: an even number tolerates no more failures than the odd number below it",
         );
     }
     if let Some(directory) = &options.data_dir {
@@ -410,6 +417,11 @@ fn check(options: &ClusterConfig) -> Result<(), Error> {
         return invalid(
             "a cluster under virtual time cannot listen, because its clients would not share its clock",
         );
+    }
+    if let Some(method) = options.socket_option() {
+        return invalid(&format!(
+            "a cluster under virtual time cannot use `{method}`, because it opens no sockets"
+        ));
     }
     Ok(())
 }

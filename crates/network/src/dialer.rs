@@ -44,7 +44,7 @@ mod requests;
 
 pub use addresses::Addresses;
 pub use balancer::Balancer;
-pub use callee::{Callee, CalleePod, Callees};
+pub use callee::{CallRoute, Callee, CalleePod, OpenCall, Outlook};
 pub(crate) use datagrams::{
     DATAGRAM_MAX, dial_datagrams, read_datagram, still_accepts, write_datagram,
 };
@@ -664,7 +664,7 @@ pub(crate) fn end_at(plane: &DataPlane, view: &View, address: IpAddr) -> End {
     if let Some((_, pod)) = plane
         .pods
         .pod_at(address)
-        .or_else(|| pod_with(view, address))
+        .or_else(|| pod_with(plane, view, address))
     {
         return End::Pod(pod);
     }
@@ -735,7 +735,7 @@ async fn dial_address(
         permit(plane, from, &End::Pod(pod.clone()), port, protocol)?;
         return dial_pod(plane, &PodPort::of(node, pod, port, protocol).from(source)).await;
     }
-    if let Some((node, pod)) = pod_with(&plane.view(), address)
+    if let Some((node, pod)) = pod_with(plane, &plane.view(), address)
         && plane.pods.is_remote(&node)
     {
         permit(plane, from, &End::Pod(pod.clone()), port, protocol)?;
@@ -761,6 +761,9 @@ async fn dial_address(
             "dial {network} {address}: connect: no route to host: {RESTRICTED}"
         )));
     }
+    if plane.is_isolated {
+        return Err(outside::isolated_address(network, address));
+    }
     match protocol {
         Protocol::Tcp => tcp(address).await,
         Protocol::Udp => {
@@ -784,9 +787,6 @@ async fn tcp(address: SocketAddr) -> Result<ByteStream, OpenError> {
 
 /// Builds the error for a Service without endpoints: connection refused, as with kube-proxy.
 fn refused(view: &View, to: &ServicePort, reason: &Unroutable) -> OpenError {
-    if to.port == endpoints::ANY_PORT {
-        return OpenError::other(reason.to_string());
-    }
     let host = endpoints::cluster_ip(view, &to.service).map_or_else(
         || to.service.name.to_string(),
         |address| address.to_string(),
@@ -829,6 +829,21 @@ struct RangeOfNode {
     spec: RangeSpec,
 }
 
+impl RangeOfNode {
+    /// Reads the Node that a pod is bound to.
+    fn of(view: &View, pod: &Object) -> Option<Arc<Self>> {
+        view.typed(&ObjectKey::new(NODES, "", pod.attribute("spec.nodeName")))
+    }
+
+    /// The last address of the pod CIDR, which no pod has.
+    fn last_address(&self) -> Option<IpAddr> {
+        let (network, prefix) = self.spec.pod_cidr.split_once('/')?;
+        let network: Ipv4Addr = network.parse().ok()?;
+        let host_bits = u32::MAX.checked_shr(prefix.parse().ok()?)?;
+        Some(Ipv4Addr::from_bits(network.to_bits() | host_bits).into())
+    }
+}
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct RangeSpec {
@@ -837,15 +852,14 @@ struct RangeSpec {
 }
 
 /// Returns the node and UID of the pod with this address. The address must be in the node's pod
-/// CIDR, because a host-network pod has no address of its own.
-fn pod_with(view: &View, address: IpAddr) -> Option<(String, Uid)> {
+/// CIDR or among its overflow addresses, because a host-network pod has no address of its own.
+fn pod_with(plane: &DataPlane, view: &View, address: IpAddr) -> Option<(String, Uid)> {
+    let in_pod_range = plane.overflow().to_pod_range(address);
     let is_own = |pod: &&Arc<Object>| {
-        let node = ObjectKey::new(NODES, "", pod.attribute("spec.nodeName"));
         let has_terminated = coracle_api::workload::pod::is_terminal(pod.attribute("status.phase"));
         !has_terminated
-            && view
-                .typed::<RangeOfNode>(&node)
-                .is_some_and(|node| is_within(&node.spec.pod_cidr, address))
+            && RangeOfNode::of(view, pod)
+                .is_some_and(|node| is_within(&node.spec.pod_cidr, in_pod_range))
     };
     let pod = view
         .by_attribute(&PODS, "status.podIP", &address.to_string())?

@@ -18,6 +18,7 @@ use std::os::unix::net::{SocketAddr as UnixAddress, UnixListener};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::cluster::overflow;
 use coracle_api::resources::{NODES, SERVICES};
 use coracle_api::{Fields, Method, ObjectKey, Request, Revision, UserInfo};
 use coracle_store::View;
@@ -402,7 +403,11 @@ fn acquire() -> Result<UnixListener, Refusal> {
 
 /// The ranges of pods and services.
 fn ranges(plane: &DataPlane) -> Vec<Range> {
-    vec![plane.pod_range, plane.service_range]
+    let overflow = Range {
+        network: overflow::NETWORK,
+        prefix: overflow::PREFIX,
+    };
+    vec![plane.pod_range, plane.service_range, overflow]
 }
 
 /// The revisions that the rules depend on.

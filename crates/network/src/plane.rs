@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_api::cluster::overflow::{self, Overflow};
 use coracle_api::{Request, Response, Uid};
 use coracle_base::{Now, Rng};
 use coracle_runtime::{Connecting, Runtime};
@@ -35,6 +36,9 @@ pub struct DataPlane {
     /// The API server's address, for clients of the `default/kubernetes` Service. `None` if it has
     /// no listener.
     pub api_address: Option<SocketAddr>,
+    /// Whether nothing exists outside the cluster, so that no socket or resolver of the machine is
+    /// used. This holds under virtual time, which a real network does not follow.
+    pub is_isolated: bool,
     /// Access to local and remote pods.
     pub pods: Arc<dyn Pods>,
     /// The API server of the member.
@@ -60,9 +64,19 @@ impl DataPlane {
         self.views.borrow().clone()
     }
 
-    /// Whether an address is in the pod or Service CIDR, and so must never be dialed externally.
+    /// Whether an address is reserved for pods or Services, and so must never be dialed externally.
     pub(crate) fn is_in_cluster(&self, address: IpAddr) -> bool {
-        self.pod_range.contains(address) || self.service_range.contains(address)
+        self.pod_range.contains(address)
+            || self.service_range.contains(address)
+            || overflow::contains(address)
+    }
+
+    /// The mapping between the pod CIDR and the overflow range.
+    pub(crate) fn overflow(&self) -> Overflow {
+        Overflow {
+            pod_network: self.pod_range.network,
+            pod_prefix: self.pod_range.prefix,
+        }
     }
 }
 

@@ -115,6 +115,7 @@ pub(crate) fn plane(
         pod_range: range(42),
         service_range: range(43),
         api_address,
+        is_isolated: false,
         pods: Arc::new(pods),
         api: Arc::new(Refusing),
         balancer: crate::dialer::Balancer::default(),

@@ -235,8 +235,9 @@ pub fn restore_backup(
     let place =
         std::path::absolute(directory).map_err(|source| Error::file("find", directory, source))?;
     create_atomically(directory, key_directory, |new| {
+        let mut images = None;
         let taken = read_parts(file, &mut sections, &mut summary, |part, bytes| {
-            restore_part(new.path(), part, bytes)
+            restore_part(new.path(), &mut images, part, bytes)
         })?;
         point_volumes(&mut store, contents.term, &taken, &place);
         build(new, &contents, store)
@@ -245,8 +246,14 @@ pub fn restore_backup(
 }
 
 /// Writes an image or a volume into a data directory. Returns whether the volume's files had
-/// changed.
-fn restore_part(root: &Path, part: &Part, bytes: &mut BackupSections) -> io::Result<bool> {
+/// changed. `images` keeps the directory's store open from the first image on, because opening it
+/// reads the whole index.
+fn restore_part(
+    root: &Path,
+    images: &mut Option<ImageDirectory>,
+    part: &Part,
+    bytes: &mut BackupSections,
+) -> io::Result<bool> {
     match part {
         Part::Image {
             name,
@@ -265,9 +272,11 @@ fn restore_part(root: &Path, part: &Part, bytes: &mut BackupSections) -> io::Res
                     "it does not have the digest {checksum}"
                 )));
             }
-            ImageDirectory::open(root)
-                .and_then(|store| store.import(name, &file))
-                .map_err(io::Error::other)?;
+            let store = match images {
+                Some(store) => store,
+                None => images.insert(ImageDirectory::open(root).map_err(io::Error::other)?),
+            };
+            store.restore(name, &file).map_err(io::Error::other)?;
         }
         Part::Image { checksum, .. } => {
             let path = crate::image_copies::restored_file(root, checksum);
@@ -347,8 +356,12 @@ fn read(
     key: &BackupKey,
 ) -> Result<(BackupSummary, BackupContents, Store, BackupSections), Error> {
     let (head, contents, sections) = read_backup(file, key)?;
-    let store = Store::restore(StoreOptions::default(), &contents.state)
-        .map_err(|source| unusable(file, source))?;
+    let store = Store::restore(StoreOptions::default(), &contents.state).map_err(|source| {
+        // The state is authenticated, so it is not damaged.
+        let message = format!("{} cannot be used", file.display());
+        let remedy = coracle_disk::Remedy::OtherVersion;
+        Error::new(ErrorKind::Corrupt, message).because(remedy.after(source))
+    })?;
     let view = store.view();
     let objects = view
         .resources()

@@ -6,6 +6,7 @@
 
 mod error;
 pub(crate) mod notes;
+mod removal;
 pub(crate) mod store;
 mod task;
 
@@ -20,8 +21,8 @@ use coracle_api::Status;
 use coracle_api::cluster::images::{ClusterImage, IMAGES, ImageVersion};
 use coracle_credentials::keyring::Client;
 use coracle_engine::member_controller::{
-    DriverError, ImageCall, ImageCopies, LocalImage, NodeImage, ReconcileImage, RemoveImage,
-    StoreCall, StoreResult, Trigger, listed_image, trusted_nodes, workers,
+    DriverError, ImageCall, ImageCopies, LocalImage, NodeImage, ReconcileImage, StoreCall,
+    StoreResult, Trigger, listed_image, trusted_nodes, workers,
 };
 use coracle_engine::update::Guarded;
 use coracle_engine::worker::Call;
@@ -38,8 +39,9 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
 use tokio::time::timeout;
 
-pub use self::error::ReplicationError;
+pub use self::error::{ImportWarning, ReplicationError};
 use self::notes::FetchNotes;
+pub use self::removal::ImageRemover;
 use self::store::Store;
 
 /// The maximum number of concurrent fetches from other members, per node. A WebAssembly image is
@@ -140,6 +142,13 @@ impl ImageNodes {
         }
     }
 
+    /// Forgets the import of a canonical name. Under virtual time, no controller takes it.
+    fn removed(&self, name: &str) {
+        for node in self.nodes.read().values() {
+            node.unlisted.lock().remove(name);
+        }
+    }
+
     fn get(&self, node: &str) -> Result<Arc<Node>, ReplicationError> {
         let found = self.nodes.read().get(node).cloned();
         found.ok_or(ReplicationError::NodeNotRunning)
@@ -196,6 +205,19 @@ impl ImageReplicator {
         let _lock = self.nodes.lock(&call.name).await;
         let task = self.own_image(&call.name).maintain(&call);
         self.run_task(&call.name, task).await
+    }
+
+    /// Runs work that may block on a store. Under virtual time it runs on the caller's thread,
+    /// because another thread would make the order of events differ from run to run.
+    pub async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        if self.link.replica.clock.is_virtual() {
+            return Ok(work());
+        }
+        let done = tokio::task::spawn_blocking(work).await;
+        done.map_err(Status::internal)
     }
 
     fn own_image(&self, name: &str) -> NodeImage {
@@ -371,7 +393,7 @@ impl ImageReplicator {
         client: Option<Client>,
         name: &str,
         import: impl Future<Output = Result<T, E>>,
-    ) -> Result<(T, Option<String>), E> {
+    ) -> Result<(T, Option<ImportWarning>), E> {
         let own = &self.link.node;
         let name = canonical_image_name(name).unwrap_or_default();
         let lock = self.nodes.lock(&name).await;
@@ -385,13 +407,9 @@ impl ImageReplicator {
         };
         drop(lock);
         self.nodes.imported(&name);
+        let node = own.clone();
         if let Err(error) = reconciled {
-            return Ok((
-                imported,
-                Some(format!(
-                    "only node {own} has the image, and the others do not know it yet: {error}"
-                )),
-            ));
+            return Ok((imported, Some(ImportWarning::Unlisted { node, error })));
         }
         // Copies on workers do not count toward redundancy.
         let lacks_copy = |view: &View| {
@@ -403,9 +421,9 @@ impl ImageReplicator {
         let can_copy = |view: &View, image: &ClusterImage| {
             let mut others = trusted_nodes(view, own)
                 .into_iter()
-                .filter(|(node, _)| node != own);
-            others.any(|(node, runtimes)| {
-                runtimes.runs(&image.version) && !self.link.remote.is_unresponsive(&node)
+                .filter(|(other, _)| other != own);
+            others.any(|(other, runtimes)| {
+                runtimes.runs(&image.version) && !self.link.remote.is_unresponsive(&other)
             })
         };
         let mut views = self.link.replica.views.clone();
@@ -419,29 +437,13 @@ impl ImageReplicator {
         let warning = lacks_copy(&view)
             .filter(|_| trusted_nodes(&view, own).len() > 1)
             .map(|_| {
-                let error = if is_late {
-                    "`coracle image ls` shows when another has a copy"
+                if is_late {
+                    ImportWarning::CopyIsLate { node }
                 } else {
-                    "no other node that answers can run it"
-                };
-                format!("only node {own} has the image so far: {error}")
+                    ImportWarning::NoOtherNode { node }
+                }
             });
         Ok((imported, warning))
-    }
-
-    /// Marks an image as removed, so that every node deletes its copy. `locally` runs before
-    /// another import can start, and is told whether the image was listed.
-    pub async fn remove<T>(
-        &self,
-        client: Option<Client>,
-        name: &str,
-        locally: impl FnOnce(bool) -> T,
-    ) -> Result<T, ReplicationError> {
-        let name = canonical_image_name(name).unwrap_or_default();
-        let _lock = self.nodes.lock(&name).await;
-        let update = RemoveImage { name };
-        let removed = self.link.replica.update(Guarded { client, update }).await;
-        removed.map(locally).map_err(ReplicationError::Api)
     }
 
     /// Streams the contents of an image from a node, provided that they have this checksum.

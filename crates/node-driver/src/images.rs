@@ -3,8 +3,12 @@
 #[cfg(feature = "wasm")]
 mod stores;
 
+use std::collections::BTreeSet;
+
 use coracle_api::cluster::images::ClusterImage;
 use coracle_api::{Reason, Status};
+use coracle_base::Timestamp;
+use coracle_engine::member_controller::ImportTimes;
 pub use coracle_routes::types::{ImageDetails, ImageRecord};
 
 #[cfg(feature = "wasm")]
@@ -40,6 +44,15 @@ pub fn is_archive(head: &[u8]) -> bool {
         || COMPRESSED.iter().any(|magic| head.starts_with(magic))
 }
 
+/// The cause in the status of an import whose bytes are unusable.
+const INVALID_PROGRAM: &str = "InvalidProgram";
+
+/// Returns whether an import failed because of its bytes, and not because of the node or the name.
+pub fn is_invalid_program(status: &Status) -> bool {
+    let mut causes = status.details.iter().flat_map(|details| &details.causes);
+    causes.any(|cause| cause.reason == INVALID_PROGRAM)
+}
+
 /// Returns whether a file is an archive without a WebAssembly image, which only Docker can load.
 pub fn is_for_docker(file: &[u8]) -> bool {
     #[cfg(feature = "wasm")]
@@ -54,9 +67,10 @@ pub fn with_imported(
     mut local: Vec<ImageRecord>,
     imported: Vec<(String, ClusterImage)>,
 ) -> Vec<ImageRecord> {
+    let names: BTreeSet<&str> = imported.iter().map(|(name, _)| name.as_str()).collect();
     local.retain(|record| {
         let name = coracle_runtime::canonical_image_name(&record.name).unwrap_or_default();
-        imported.iter().all(|(other, _)| *other != name)
+        !names.contains(name.as_str())
     });
     local.extend(imported.into_iter().map(|(_, image)| {
         ImageRecord {
@@ -79,7 +93,7 @@ pub fn with_imported(
 
 #[cfg(feature = "wasm")]
 mod wasm {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
     use std::io;
     use std::path::{Path, PathBuf};
     use std::sync::{Arc, OnceLock};
@@ -93,7 +107,10 @@ mod wasm {
     use parking_lot::RwLock;
     use ring::digest::{SHA256, digest};
 
-    use super::{Image, ImageDetails, ImageRecord, Reason, Status, no_docker, no_store};
+    use super::{
+        Image, ImageDetails, ImageRecord, ImportTimes, Reason, Status, Timestamp, no_docker,
+        no_store,
+    };
     use crate::image_copies::store::Store;
 
     /// The `runtime` value in the records of WebAssembly images.
@@ -214,7 +231,8 @@ mod wasm {
             self.runtimes.read().values().cloned().collect()
         }
 
-        fn runtime(&self) -> Result<Arc<WasmRuntime>, Status> {
+        /// Returns the runtime of the first node. Fails if no node runs WebAssembly.
+        pub fn runtime(&self) -> Result<Arc<WasmRuntime>, Status> {
             self.all().into_iter().next().ok_or_else(no_store)
         }
 
@@ -232,19 +250,37 @@ mod wasm {
         pub fn list(&self) -> Result<Vec<ImageRecord>, Status> {
             let mut images: Vec<ImageRecord> =
                 self.runtime()?.list().into_iter().map(record).collect();
+            let canonical = |image: &ImageRecord| canonical_image_name(&image.name).ok();
+            let stored: BTreeSet<String> = images.iter().filter_map(canonical).collect();
             let builtin = self.builtin.get().into_iter().flatten();
             // An imported image shadows a built-in image of the same name.
             let shown: Vec<ImageRecord> = builtin
-                .filter(|image| {
-                    images
-                        .iter()
-                        .all(|other| !is_same(&other.name, &image.name))
-                })
+                .filter(|image| canonical(image).is_none_or(|name| !stored.contains(&name)))
                 .cloned()
                 .collect();
             images.extend(shown);
             images.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(images)
+        }
+
+        /// Returns when each imported image was last stored on a node.
+        pub fn import_times(&self) -> ImportTimes {
+            let mut times = ImportTimes::new();
+            for runtime in self.all() {
+                for (name, time) in runtime.images().import_times() {
+                    let latest = times.entry(name).or_insert(time);
+                    *latest = time.max(*latest);
+                }
+            }
+            times
+        }
+
+        /// Like [`Self::import_times`], for one canonical name.
+        pub fn import_time(&self, name: &str) -> Option<Timestamp> {
+            self.all()
+                .into_iter()
+                .filter_map(|runtime| runtime.images().import_time(name))
+                .max()
         }
 
         pub fn inspect(&self, name: &str) -> Result<ImageDetails, Status> {
@@ -260,22 +296,29 @@ mod wasm {
         }
 
         pub fn remove(&self, name: &str) -> Result<(), Status> {
-            if self.is_built_in(name)
-                && self
-                    .runtime()?
-                    .list()
-                    .iter()
-                    .all(|image| !is_same(&image.name, name))
-            {
-                return Err(built_in(name));
+            if self.all().is_empty() {
+                return Err(no_store());
             }
-            // Try every node, even after a failure. It is enough that one of them had the image.
+            if self.remove_copies(name)? {
+                Ok(())
+            } else if self.is_built_in(name) {
+                Err(built_in(name))
+            } else {
+                Err(not_found(name))
+            }
+        }
+
+        /// Removes an imported or pulled image from every node, and returns whether any had it.
+        pub fn remove_copies(&self, name: &str) -> Result<bool, Status> {
+            // Try every node, even after a failure.
             let outcome = self
                 .all()
                 .into_iter()
                 .map(|runtime| runtime.remove(name))
                 .reduce(|earlier, later| Ok(earlier? | later?));
-            removed(name, outcome.ok_or_else(no_store)?)
+            outcome
+                .unwrap_or(Ok(false))
+                .map_err(|error| refused(&error))
         }
     }
 
@@ -320,7 +363,20 @@ mod wasm {
     }
 
     pub(super) fn refused(error: &coracle_images::Error) -> Status {
-        Status::bad_request(describe(error))
+        use coracle_images::Error::{NotWasm, TooLarge, Unsupported};
+
+        let status = Status::bad_request(describe(error));
+        if !matches!(error, NotWasm { .. } | TooLarge { .. } | Unsupported { .. }) {
+            return status;
+        }
+        let cause = coracle_api::Cause {
+            reason: super::INVALID_PROGRAM.to_owned(),
+            ..Default::default()
+        };
+        status.with_details(coracle_api::StatusDetails {
+            causes: vec![cause],
+            ..Default::default()
+        })
     }
 
     #[cfg(feature = "docker")]
@@ -333,8 +389,7 @@ mod wasm {
             ..
         } = image;
         // The image's author controls this date, so it must not be able to overflow.
-        let created =
-            coracle_base::Timestamp::from_nanos(created.saturating_mul(1_000_000_000)).rfc3339();
+        let created = Timestamp::from_nanos(created.saturating_mul(1_000_000_000)).rfc3339();
         ImageRecord {
             name,
             digest: id,
@@ -371,7 +426,7 @@ mod wasm {
             created,
             ..
         } = image;
-        let builtin = created == coracle_base::Timestamp::EPOCH;
+        let builtin = created == Timestamp::EPOCH;
         let created = if builtin {
             String::new()
         } else {
@@ -522,6 +577,18 @@ impl Images {
     pub fn remove(&self, _name: &str) -> Result<(), Status> {
         Err(no_store())
     }
+
+    pub fn remove_copies(&self, _name: &str) -> Result<bool, Status> {
+        Ok(false)
+    }
+
+    pub fn import_times(&self) -> ImportTimes {
+        ImportTimes::new()
+    }
+
+    pub fn import_time(&self, _name: &str) -> Option<Timestamp> {
+        None
+    }
 }
 
 /// The image store of a data directory that no process is using.
@@ -593,6 +660,22 @@ impl ImageDirectory {
             let _ = (name, bytes);
             Err(no_store().into())
         }
+    }
+
+    /// Imports an image from a backup, even if its program is invalid.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the name is invalid, the bytes are not WebAssembly, or a disk error occurs.
+    pub fn restore(&self, name: &str, bytes: &[u8]) -> Result<ImageRecord, coracle_replica::Error> {
+        #[cfg(feature = "wasm")]
+        {
+            let restored = self.store.restore(name, bytes);
+            let image = restored.map_err(|error| wasm::refused(&error))?;
+            Ok(wasm::record(image))
+        }
+        #[cfg(not(feature = "wasm"))]
+        self.import(name, bytes)
     }
 
     /// Returns the details of an image.

@@ -294,7 +294,17 @@ impl LogStore {
     /// for this call, so a background task deletes them in order. The next process removes any
     /// leftovers in `synced`.
     fn remove(&self, pod: &Uid) {
-        self.containers.lock().retain(|(uid, _), _| uid != pod);
+        let mut containers = self.containers.lock();
+        let own: Vec<(Uid, String)> = containers
+            .range((pod.clone(), String::new())..)
+            .map(|(key, _)| key)
+            .take_while(|(uid, _)| uid == pod)
+            .cloned()
+            .collect();
+        for key in &own {
+            containers.remove(key);
+        }
+        drop(containers);
         self.open.lock().retain(|(id, _)| id.pod != *pod);
         let Some(directory) = self.directory.get() else {
             return;

@@ -14,9 +14,10 @@ use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput, has_state};
 use coracle_node::fake::Script;
 use coracle_node::{Input, NodeAgent};
 use coracle_raft::MemberId;
+use coracle_replica::lost_containers::{LostContainer, LostContainers};
 use coracle_replica::metrics::Metrics;
 use coracle_replica::replica::Replica;
-use coracle_runtime::{ImageError, Runtime, RuntimeCommand, RuntimeEvent};
+use coracle_runtime::{ContainerId, ImageError, Runtime, RuntimeCommand, RuntimeEvent};
 use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
 use tokio::sync::{mpsc, watch};
@@ -49,6 +50,8 @@ pub use runtimes::SharedState;
 pub struct Nodes {
     runtimes: RwLock<BTreeMap<String, Arc<dyn Runtime>>>,
     routes: RwLock<BTreeMap<std::net::IpAddr, (String, Uid)>>,
+    /// The containers that the nodes found missing when they started.
+    pub lost: watch::Sender<LostContainers>,
     /// The resource usage of the nodes.
     pub usage: UsageStore,
     pub images: Arc<ImageNodes>,
@@ -81,6 +84,7 @@ impl Nodes {
     /// Removes a node and its routes.
     fn forget(&self, node: &str, addresses: &BTreeSet<IpAddr>) {
         self.runtimes.write().remove(node);
+        self.lost.send_if_modified(|lost| lost.forget_node(node));
         self.usage.forget(node);
         self.images.forget(node);
         #[cfg(feature = "wasm")]
@@ -91,6 +95,19 @@ impl Nodes {
                 routes.remove(address);
             }
         }
+    }
+
+    /// Records the instances that a node's pods show as running, although they have terminated.
+    fn restored(&self, node: &str, outdated: Vec<ContainerId>) {
+        let by_pod = outdated.into_iter().map(|id| {
+            let container = LostContainer {
+                name: id.container,
+                instance: id.instance,
+            };
+            (id.pod, container)
+        });
+        self.lost
+            .send_modify(|lost| lost.finish_restore(node, by_pod.collect()));
     }
 
     fn add(&self, node: &str, runtime: Arc<dyn Runtime>) {
@@ -450,7 +467,12 @@ impl Effects {
             }
             NodeSetOutput::Route(address, pod) => api.nodes().route(&node, address, pod),
             NodeSetOutput::PodExists(pod) => self.logs.pod_exists(&pod),
-            NodeSetOutput::PodDeleted(pod) => self.logs.pod_deleted(&pod),
+            NodeSetOutput::PodDeleted(pod) => {
+                self.logs.pod_deleted(&pod);
+                let lost = &api.nodes().lost;
+                lost.send_if_modified(|lost| lost.forget_pod(&node, &pod));
+            }
+            NodeSetOutput::Restored(outdated) => api.nodes().restored(&node, outdated),
             NodeSetOutput::Listed => self.logs.synced(),
             NodeSetOutput::Left(addresses) => api.nodes().forget(&node, &addresses),
         }

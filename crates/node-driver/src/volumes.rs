@@ -48,7 +48,7 @@ pub enum VolumeError {
     DirectoryMissing,
     #[error("the data directory's path is not UTF-8")]
     PathNotUtf8,
-    #[error("an upload's id has 1 to 64 letters and digits")]
+    #[error("an upload's id must have 1 to 64 letters and digits")]
     InvalidUploadId,
     #[error("node {node:?} sends no files: {cause}")]
     Fetch { node: String, cause: Box<Self> },

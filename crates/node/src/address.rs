@@ -1,11 +1,11 @@
-//! Allocates pod IP addresses from the node's range.
+//! Allocates pod IP addresses from the node's range and from its overflow range.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
 use coracle_runtime::RuntimeKind;
 
-/// Allocates from one half of a range: the upper half for Wasm pods, the lower for containers.
+/// Allocates from a range or half of one: the upper half for Wasm pods, the lower for containers.
 /// Addresses are handed out round-robin, so a released address is not immediately reused for
 /// another pod.
 #[derive(Clone, Debug)]
@@ -29,10 +29,20 @@ impl AddressPool {
     pub(crate) fn lower(network: Ipv4Addr, prefix: u8) -> Self {
         let (base, size) = base_and_size(network, prefix);
         if size < 16 {
-            Self::between(1, 0)
+            Self::empty()
         } else {
             Self::between(base + 2, base + size / 2 - 2)
         }
+    }
+
+    /// Creates the pool for a whole range, excluding its network and broadcast addresses.
+    fn whole(network: Ipv4Addr, prefix: u8) -> Self {
+        let (base, size) = base_and_size(network, prefix);
+        Self::between(base + 1, base + size - 2)
+    }
+
+    fn empty() -> Self {
+        Self::between(1, 0)
     }
 
     fn between(first: u32, last: u32) -> Self {
@@ -44,9 +54,18 @@ impl AddressPool {
         }
     }
 
+    /// The number of addresses, whether they are free or not.
+    fn size(&self) -> u32 {
+        (self.last + 1).saturating_sub(self.first)
+    }
+
     /// Allocates a free address, or returns `None` if the pool is exhausted.
     pub(crate) fn take(&mut self) -> Option<IpAddr> {
-        let span = (self.last + 1).saturating_sub(self.first);
+        let span = self.size();
+        // A full pool is asked again for every pod that gets an overflow address.
+        if self.taken.len() >= span as usize {
+            return None;
+        }
         let free = (0..span)
             .map(|step| self.first + (self.cursor - self.first + step) % span)
             .find(|address| !self.taken.contains(address))?;
@@ -79,7 +98,7 @@ impl AddressPool {
 fn base_and_size(network: Ipv4Addr, prefix: u8) -> (u32, u32) {
     assert!(
         (8..=30).contains(&prefix),
-        "a pod range has a prefix of 8 to 30 bits, not {prefix}"
+        "a pod range must have a prefix of 8 to 30 bits, not {prefix}"
     );
     let size = 1_u32 << (32 - u32::from(prefix));
     (u32::from(network) & !(size - 1), size)
@@ -90,6 +109,8 @@ fn base_and_size(network: Ipv4Addr, prefix: u8) -> (u32, u32) {
 pub(crate) struct Addresses {
     wasm: AddressPool,
     containers: AddressPool,
+    /// The addresses for pods that find `wasm` exhausted.
+    overflow: AddressPool,
 }
 
 impl Addresses {
@@ -97,25 +118,38 @@ impl Addresses {
         Self {
             wasm: AddressPool::upper(network, prefix),
             containers: AddressPool::lower(network, prefix),
+            overflow: AddressPool::empty(),
         }
+    }
+
+    pub(crate) fn set_overflow(&mut self, network: Ipv4Addr, prefix: u8) {
+        self.overflow = AddressPool::whole(network, prefix);
+    }
+
+    /// The number of addresses for pods inside the process.
+    pub(crate) fn in_process(&self) -> u32 {
+        self.wasm.size() + self.overflow.size()
     }
 
     /// Allocates a free address from the pool for `runtime`.
     pub(crate) fn take(&mut self, runtime: RuntimeKind) -> Option<IpAddr> {
         match runtime {
-            RuntimeKind::Wasm | RuntimeKind::Function => self.wasm.take(),
+            RuntimeKind::Wasm | RuntimeKind::Function => {
+                self.wasm.take().or_else(|| self.overflow.take())
+            }
             RuntimeKind::Container => self.containers.take(),
         }
     }
 
-    /// Claims a specific address. Returns whether it was in the node's range and free.
+    /// Claims a specific address. Returns whether it was in the node's ranges and free.
     pub(crate) fn claim(&mut self, address: IpAddr) -> bool {
-        self.wasm.claim(address) || self.containers.claim(address)
+        self.wasm.claim(address) || self.containers.claim(address) || self.overflow.claim(address)
     }
 
     pub(crate) fn free(&mut self, address: IpAddr) {
         self.wasm.free(address);
         self.containers.free(address);
+        self.overflow.free(address);
     }
 }
 

@@ -14,7 +14,6 @@ use coracle_api::{GroupResource, Response, WatchEvent};
 use coracle_base::{Instant, Now, Rng};
 use coracle_runtime::{ContainerId, RuntimeCommand, RuntimeEvent, Usage};
 
-use crate::address::Addresses;
 use crate::context::{Context, Purpose, Shared};
 use crate::eviction::image_gc::{ImageCollector, Listing};
 use crate::node_status::{self, NodeReport};
@@ -70,7 +69,7 @@ impl NodeAgent {
         // Leave half of the range above the first ID, so that the counters cannot overflow.
         let first_id = rng.below(u64::MAX / 2);
         let shared = Shared {
-            addresses: Addresses::new(config.pod_range.0, config.pod_range.1),
+            addresses: config.addresses(),
             node_labels: node_status::labels(&config),
             config,
             pressure: BTreeSet::new(),
@@ -125,8 +124,11 @@ impl NodeAgent {
             out: &mut out,
         };
         self.pods.advance(&mut context);
+        // A restarted node stays Ready during its first moments. Otherwise it would be tainted, and
+        // the pods that survived would lose their endpoints.
+        let stays_ready = self.pods.is_starting() && self.node.is_ready();
         self.node.advance(
-            self.pods.is_clean(),
+            self.pods.is_clean() || stays_ready,
             || self.pods.delay_return(),
             &mut context,
         );

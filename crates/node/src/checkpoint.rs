@@ -44,6 +44,10 @@ pub struct ContainerCheckpoint {
     pub image_id: String,
     /// The current crash loop backoff in milliseconds, and when it was last updated.
     pub backoff: Option<(u64, Timestamp)>,
+    /// Whether the container was already starting again after `terminated`, so that no backoff is
+    /// left to wait for.
+    #[serde(default)]
+    pub restarting: bool,
     /// Whether the latest instance had completed its `postStart` hook and its startup probe.
     #[serde(default)]
     pub started: bool,
@@ -66,6 +70,7 @@ impl ContainerCheckpoint {
             last_termination: None,
             image_id: String::new(),
             backoff: None,
+            restarting: false,
             started: false,
             ready: false,
         }
@@ -75,7 +80,11 @@ impl ContainerCheckpoint {
     /// instance, so the one that has progressed further wins.
     pub(crate) fn newer(self, other: Self) -> Self {
         match self.instance.cmp(&other.instance) {
-            Ordering::Less => other,
+            // A status does not record the backoff.
+            Ordering::Less => Self {
+                backoff: other.backoff.or(self.backoff),
+                ..other
+            },
             Ordering::Equal if self.terminated.is_none() && other.terminated.is_some() => Self {
                 running_since: None,
                 terminated: other.terminated,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use coracle_runtime::{Resolver, RuntimeKind};
 use serde_json::Value;
 
+use crate::address::Addresses;
 use crate::{EvictionThresholds, RuntimeFeature};
 
 /// A node's `status.capacity`.
@@ -109,6 +110,9 @@ pub struct NodeConfig {
     /// The pod CIDR, as a network and a prefix length from 8 to 30. Wasm pods use the upper half,
     /// and containers the lower half.
     pub pod_range: (Ipv4Addr, u8),
+    /// The range for pods inside the process once the upper half of `pod_range` is used up, in the
+    /// same form.
+    pub overflow_range: Option<(Ipv4Addr, u8)>,
     /// The node's `InternalIP`, which is also the `hostIP` of its pods.
     pub address: IpAddr,
     /// The port that serves the node's metrics, or 0 if they are only reachable through the API
@@ -176,6 +180,7 @@ impl NodeConfig {
             eviction: EvictionThresholds::default(),
             extended: BTreeMap::new(),
             pod_range: (Ipv4Addr::new(10, 42, 0, 0), 24),
+            overflow_range: None,
             address: IpAddr::V4(Ipv4Addr::LOCALHOST),
             port: 0,
             architecture: "amd64".into(),
@@ -219,6 +224,20 @@ impl NodeConfig {
             other => self.extended.get(other).copied().unwrap_or_default(),
         };
         capacity.saturating_sub(self.reserved.get(resource).copied().unwrap_or_default())
+    }
+
+    /// Returns how many pods inside the process can have an address at the same time.
+    pub fn in_process_addresses(&self) -> u32 {
+        self.addresses().in_process()
+    }
+
+    /// Returns the node's pools of pod addresses, with every address free.
+    pub(crate) fn addresses(&self) -> Addresses {
+        let mut addresses = Addresses::new(self.pod_range.0, self.pod_range.1);
+        if let Some((network, prefix)) = self.overflow_range {
+            addresses.set_overflow(network, prefix);
+        }
+        addresses
     }
 
     /// Returns the scheme of a runtime's container IDs. An unknown runtime falls back to the first

@@ -16,6 +16,7 @@ pub(crate) use spec::Spec;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use coracle_api::annotations::capabilities::DENIED_CAPABILITIES;
 use coracle_api::annotations::outgoing::ALLOWED_HOSTS;
 use coracle_api::events::EventType;
 use coracle_api::typed::{self, List, VolumeMount};
@@ -467,6 +468,11 @@ impl Container {
                 if pod.annotations().get(ALLOWED_HOSTS).is_some() =>
             {
                 return Err(ConfigError::AllowedHostsNeedWasm);
+            }
+            Some(RuntimeKind::Container | RuntimeKind::Function)
+                if pod.annotations().get(DENIED_CAPABILITIES).is_some() =>
+            {
+                return Err(ConfigError::DeniedCapabilitiesNeedWasm);
             }
             Some(RuntimeKind::Container) => security::of(pod, own, &self.image_user)?,
             _ => {

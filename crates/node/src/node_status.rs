@@ -199,6 +199,11 @@ impl NodeReport {
         self.returning.is_some()
     }
 
+    /// Returns whether the API server shows the Node as Ready.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.is_observed(READY, "True")
+    }
+
     /// Returns whether the API server shows the Node as not Ready. The node lifecycle controller
     /// then marks each ready pod as unready.
     pub(crate) fn is_unready(&self) -> bool {

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use coracle_api::events::EventRecord;
 use coracle_api::{Request, Uid};
-use coracle_runtime::{RuntimeCommand, Usage};
+use coracle_runtime::{ContainerId, RuntimeCommand, Usage};
 
 use crate::{Checkpoint, RequestId};
 
@@ -34,6 +34,10 @@ pub enum Output {
     Event(EventRecord),
     /// The node is alive.
     Heartbeat(Heartbeat),
+    /// The agent has compared its first listing with the runtime's containers. For each pod whose
+    /// status is outdated, this names one instance that the status shows as running although it has
+    /// terminated. No status that this agent writes shows that instance as running.
+    Restored(Vec<ContainerId>),
     /// An IP address was assigned to a pod or released.
     RouteChanged {
         address: IpAddr,

@@ -92,8 +92,9 @@ pub(crate) struct PodWorker {
     volumes: BTreeMap<String, Box<VolumeState>>,
     tokens: Tokens,
     containers: Vec<Container>,
-    /// The objects that the pod reads, sorted.
+    /// The objects that the pod reads.
     references: Box<[ObjectKey]>,
+    /// Whether the pod has disk limits that its runtime is not known to enforce.
     has_storage_limits: bool,
     /// Whether an Event has reported that some of the pod's files cannot be measured.
     has_unmeasured_files: bool,
@@ -290,13 +291,21 @@ impl PodWorker {
         }
     }
 
+    /// Returns an instance that the pod's status shows as running although it has terminated.
+    pub(crate) fn outdated_instance(&self) -> Option<ContainerId> {
+        self.containers
+            .iter()
+            .filter(|container| container.role != Role::Ephemeral)
+            .find_map(|container| container.outdated_instance(&self.pod))
+    }
+
     pub(crate) fn pod(&self) -> &PodView {
         &self.pod
     }
 
-    /// Returns whether the pod reads this object.
-    pub(crate) fn reads(&self, key: &ObjectKey) -> bool {
-        self.references.binary_search(key).is_ok()
+    /// Returns the objects that the pod reads. They stay the same for as long as the worker lives.
+    pub(crate) fn references(&self) -> &[ObjectKey] {
+        &self.references
     }
 
     /// Returns whether the worker has finished and can be dropped.
@@ -638,6 +647,8 @@ impl PodWorker {
     /// Handles the pod's disk usage, and evicts the pod if it exceeds a limit.
     pub(crate) fn storage_measured(&mut self, used: &StorageUsage, context: &mut Context<'_>) {
         self.note_measurement(used.error.as_deref(), context);
+        // The runtime fails the pod's writes, so regular measurements would be of no use.
+        self.has_storage_limits &= !used.is_enforced;
         if !used.is_enforced
             && matches!(self.step, Step::Preparing | Step::Running)
             && let Some(message) = storage::excess(&self.pod, used)

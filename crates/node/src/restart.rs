@@ -11,6 +11,8 @@ use coracle_base::{Instant, Timestamp};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use crate::reasons;
+
 /// The initial crash loop backoff. The very first restart happens without any delay.
 const CRASH_LOOP_INITIAL: Duration = Duration::from_secs(10);
 
@@ -33,6 +35,13 @@ pub struct Termination {
     pub finished_at: Timestamp,
 }
 
+impl Termination {
+    /// Returns whether the container disappeared without an exit, as it does with its node.
+    pub(crate) fn is_loss(&self) -> bool {
+        self.reason == reasons::CONTAINER_STATUS_UNKNOWN
+    }
+}
+
 /// The crash loop backoff of one container.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CrashLoop {
@@ -43,7 +52,8 @@ pub(crate) struct CrashLoop {
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     wait: Duration,
-    charged: Instant,
+    /// A container that exits after this time restarts immediately.
+    expires: Instant,
 }
 
 impl CrashLoop {
@@ -52,21 +62,18 @@ impl CrashLoop {
         Self { max, entry: None }
     }
 
-    /// Restores a backoff of `wait` that was last updated at `charged`.
-    pub(crate) fn resumed(max: Duration, wait: Duration, charged: Instant) -> Self {
-        Self {
-            max,
-            entry: Some(Entry {
-                wait: wait.min(max),
-                charged,
-            }),
-        }
+    /// Restores a backoff of `wait` that lasts until `expires`.
+    pub(crate) fn resume(&mut self, wait: Duration, expires: Instant) {
+        self.entry = Some(Entry {
+            wait: wait.min(self.max),
+            expires,
+        });
     }
 
     /// Returns the end and the length of the backoff for a container that exited at `finished`, or
     /// `None` if it restarts immediately.
     pub(crate) fn wait(&self, finished: Instant) -> Option<(Instant, Duration)> {
-        let entry = self.entry.filter(|entry| !self.expired(entry, finished))?;
+        let entry = self.entry.filter(|entry| finished <= entry.expires)?;
         Some((finished + entry.wait, entry.wait))
     }
 
@@ -74,18 +81,18 @@ impl CrashLoop {
     /// backoff.
     pub(crate) fn charge(&mut self, now: Instant, finished: Instant) {
         let wait = match self.entry {
-            Some(entry) if !self.expired(&entry, finished) => entry.wait.saturating_mul(2),
+            Some(entry) if finished <= entry.expires => entry.wait.saturating_mul(2),
             _ => CRASH_LOOP_INITIAL,
         };
         self.entry = Some(Entry {
             wait: wait.min(self.max),
-            charged: now,
+            expires: now + self.reset_after(),
         });
     }
 
-    /// Returns the current backoff and when it was last updated.
+    /// Returns the current backoff and when it expires.
     pub(crate) fn entry(&self) -> Option<(Duration, Instant)> {
-        self.entry.map(|entry| (entry.wait, entry.charged))
+        self.entry.map(|entry| (entry.wait, entry.expires))
     }
 
     /// Forgets earlier failures, for example because the image has changed.
@@ -93,10 +100,9 @@ impl CrashLoop {
         self.entry = None;
     }
 
-    /// Returns whether the container ran for more than twice the maximum backoff, which resets the
-    /// backoff.
-    fn expired(&self, entry: &Entry, finished: Instant) -> bool {
-        finished.saturating_since(entry.charged) > self.max * 2
+    /// Returns how long a container must run to reset its backoff.
+    pub(crate) fn reset_after(&self) -> Duration {
+        self.max * 2
     }
 }
 

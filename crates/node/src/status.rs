@@ -4,6 +4,7 @@
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/>.
 
 use coracle_api::typed::{PodStatus, READY, VolumeMount};
+use coracle_api::workload::pod::{DISRUPTION_TARGET, LOST_BY_NODE};
 use coracle_base::Timestamp;
 use coracle_runtime::RuntimeKind;
 use serde_json::{Map, Value, json};
@@ -280,10 +281,13 @@ impl StatusParts<'_> {
         }
         if let Some(verdict) = self.verdict.filter(|verdict| verdict.disrupted) {
             set(
-                "DisruptionTarget",
+                DISRUPTION_TARGET,
                 (reasons::TERMINATION_BY_KUBELET, verdict.message.clone()),
                 true,
             );
+        } else if self.is_lost() {
+            let message = "The node lost the pod's containers before they exited";
+            set(DISRUPTION_TARGET, (LOST_BY_NODE, message.into()), true);
         }
         if restarted {
             let restarts = self.restarting == Some(true) && !self.is_terminated;
@@ -294,6 +298,22 @@ impl StatusParts<'_> {
             };
             set(ALL_RESTARTING, (reason, String::new()), restarts);
         }
+    }
+
+    /// Returns whether the pod has failed only because the node lost its containers.
+    fn is_lost(&self) -> bool {
+        // When a pod is deleted or evicted, its containers that never started count as lost too.
+        if !self.is_terminated || self.verdict.is_some() || self.pod.object.is_terminating() {
+            return false;
+        }
+        let mut failures = self
+            .containers
+            .iter()
+            .filter(|container| matches!(container.role, Role::Main | Role::Init))
+            .filter_map(|container| container.terminated.as_ref())
+            .filter(|end| end.exit_code != 0)
+            .peekable();
+        failures.peek().is_some() && failures.all(Termination::is_loss)
     }
 
     /// Returns whether a container has started since the pod became ready. If so, the pod was

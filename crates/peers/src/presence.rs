@@ -20,7 +20,7 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), Status> {
     };
     if addresses.len() > ADDRESSES_MAX || !addresses.iter().all(is_plain) {
         return Err(Status::bad_request(format!(
-            "a member has at most {ADDRESSES_MAX} addresses, each as ADDRESS:PORT"
+            "a member may have at most {ADDRESSES_MAX} addresses, each as ADDRESS:PORT"
         )));
     }
     Ok(())

@@ -226,7 +226,7 @@ impl Worker {
         let bytes = Bytes::from(wire::encode(&(VERSION, call)));
         if bytes.len() > CALL_BYTES_MAX {
             return Err(Status::bad_request(format!(
-                "a worker's call has at most {CALL_BYTES_MAX} bytes"
+                "a worker's call may have at most {CALL_BYTES_MAX} bytes"
             )));
         }
         // Retry only calls that were never sent. A lost call may already have taken effect.

@@ -119,6 +119,8 @@ pub enum ErrorKind {
     Failed,
     /// The cluster has been stopped.
     Stopped,
+    /// The cluster has nothing of the given name, such as an image to remove.
+    NotFound,
 }
 
 impl Error {

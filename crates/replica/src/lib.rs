@@ -9,12 +9,14 @@
 //! | `clock` | the system's clock, or a virtual one |
 //! | `supervisor` | how a member stops after a fault or its removal |
 //! | `reconciler` | the loop that runs a controller which needs IO |
+//! | `lost_containers` | the pod statuses that predate a restart of their node |
 //! | `member_file` | the member's identity on disk |
 //! | `metrics`, `error` | the Prometheus metrics, and the library's error type |
 
 pub mod clock;
 mod error;
 pub mod inbox;
+pub mod lost_containers;
 pub mod member_file;
 pub mod metrics;
 pub mod reconciler;

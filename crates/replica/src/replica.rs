@@ -134,10 +134,11 @@ impl Publisher {
     }
 }
 
-/// Replaces `current` if its revision differs, and returns whether it did.
+/// Brings `current` up to date, and returns whether its revision has changed.
 fn follow(current: &mut View, newest: &View) -> bool {
     let changed = current.revision() != newest.revision();
-    if changed {
+    // An entry may only trim the watch window, whose memory the older view would keep alive.
+    if changed || current.window_bytes() > newest.window_bytes() {
         *current = newest.clone();
     }
     changed

@@ -170,6 +170,10 @@ routes! {
     ImportImage: PUT "/images" (NameParameters, Binary) -> Json<ImportedImage> {}
     /// Removes an image and its compiled code from all nodes.
     RemoveImage: DELETE "/images" (NameParameters, NoBody) -> Json<Empty> {}
+    /// Removes the imported images that no pod and no pod template refers to.
+    PruneImages: DELETE "/images/unused" ((), NoBody) -> Json<PrunedImages> {
+        slot: Slot::Stream,
+    }
     /// Asks this member to keep a copy of an imported image. Members send this to each other.
     OfferImage: POST "/images/offer" (TransferParameters, NoBody) -> NoBody {
         permission: TRANSFERS,

@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 
 use bollard::Docker;
 use bollard::models::VolumeCreateRequest;
@@ -196,7 +195,7 @@ async fn ensure_keeper(
         Err(error) if is_missing(&error) => {}
         Err(error) => return Err(error.into()),
     }
-    let protected = shared.protects.load(Ordering::Relaxed);
+    let protected = shared.protects();
     let body = create::keeper(&shared.options, sandbox, volumes, protected);
     let id = pod::create_from_sandbox_image(docker, &name, body).await?;
     docker

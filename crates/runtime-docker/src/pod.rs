@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bollard::Docker;
 use bollard::errors::Error;
@@ -18,6 +18,7 @@ use coracle_runtime::{
 };
 use futures_util::future::join_all;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::container::{create, logs, resize};
 use crate::engine::{describe, is_conflict, is_missing, pause};
@@ -31,6 +32,9 @@ use crate::{cgroup, images, labels, machine, memory, network, watch};
 const UNKNOWN: &str = "the container is not there";
 /// The stop signal for a container whose image does not specify one.
 const SIGTERM: &str = "SIGTERM";
+/// How long a node does without OOM protection before it asks the Engine again. The Engine's error
+/// does not distinguish a missing privilege from a transient failure.
+const PROTECTION_RETRY: Duration = Duration::from_mins(5);
 
 #[derive(Debug)]
 pub(crate) struct PodWorker {
@@ -220,7 +224,11 @@ impl PodWorker {
                     .and_then(|config| config.labels?.remove(labels::SANDBOX));
                 let running = found.state.and_then(|state| state.running) == Some(true);
                 if found.host_config.and_then(|config| config.oom_score_adj) == Some(0) {
-                    self.shared.protects.store(false, Ordering::Relaxed);
+                    // An existing sandbox is only a hint until a new one has asked the Engine.
+                    let known = self.shared.protection_known.lock().await;
+                    if !*known {
+                        *self.shared.protection_refused.lock() = Some(Instant::now());
+                    }
                 }
                 if existing_fingerprint == Some(create::fingerprint(sandbox)) {
                     if running {
@@ -255,11 +263,17 @@ impl PodWorker {
         if !sandbox.namespaces.host_network {
             self.ensure_network(docker).await?;
         }
-        // The first sandbox reveals whether the Engine can protect containers from the OOM killer.
-        // The others wait for that result instead of each finding out for itself.
+        // One sandbox reveals whether the Engine can protect containers from the OOM killer. The
+        // others wait for that result instead of each finding out for itself.
         let known = self.shared.protection_known.lock().await;
-        let learning = (!*known).then_some(known);
-        let created = self.protected_sandbox(docker, sandbox, name).await;
+        let refused = *self.shared.protection_refused.lock();
+        let is_retry_due = refused.is_some_and(|at| at.elapsed() >= PROTECTION_RETRY);
+        let learning = (!*known || is_retry_due).then_some(known);
+        let created = if learning.is_some() || refused.is_none() {
+            self.protected_sandbox(docker, sandbox, name).await
+        } else {
+            self.try_sandbox(docker, sandbox, name, false).await
+        };
         if let (Ok(_), Some(mut known)) = (&created, learning) {
             *known = true;
         }
@@ -273,22 +287,19 @@ impl PodWorker {
         sandbox: &Sandbox,
         name: &str,
     ) -> Result<String, DockerError> {
-        let protected = self.shared.protects.load(Ordering::Relaxed);
-        let created = self.try_sandbox(docker, sandbox, name, protected).await;
-        let Err(reason) = created else { return created };
-        // A user may have removed the network, so check it again next time.
-        *self.shared.network_ready.lock().await = false;
-        if !protected {
-            return Err(reason);
-        }
+        let created = self.try_sandbox(docker, sandbox, name, true).await;
+        let Err(reason) = created else {
+            *self.shared.protection_refused.lock() = None;
+            return created;
+        };
         // An unprivileged Engine, whether rootless or itself in a container, cannot lower OOM
         // scores. Retry without protection.
-        let created = self
-            .try_sandbox(docker, sandbox, name, false)
-            .await
-            .map_err(|_| reason)?;
-        self.shared.protects.store(false, Ordering::Relaxed);
-        Ok(created)
+        let Ok(id) = self.try_sandbox(docker, sandbox, name, false).await else {
+            return Err(reason);
+        };
+        tracing::debug!(%reason, "the Engine does not protect containers from the OOM killer");
+        *self.shared.protection_refused.lock() = Some(Instant::now());
+        Ok(id)
     }
 
     async fn try_sandbox(
@@ -299,15 +310,12 @@ impl PodWorker {
         protected: bool,
     ) -> Result<String, DockerError> {
         let body = create::sandbox(&self.shared.options, sandbox, protected);
-        let id = Box::pin(create_from_sandbox_image(docker, name, body)).await?;
-        if let Err(error) = docker
-            .start_container(&id, None::<StartContainerOptions>)
-            .await
-        {
-            watch::remove(docker, &id).await;
-            return Err(error.into());
+        let started = Box::pin(start_sandbox(docker, name, body)).await;
+        if started.is_err() {
+            // A user may have removed the network, so check it again next time.
+            *self.shared.network_ready.lock().await = false;
         }
-        Ok(id)
+        started
     }
 
     async fn ensure_network(&self, docker: &Docker) -> Result<(), DockerError> {
@@ -547,7 +555,7 @@ impl PodWorker {
             None => String::new(),
         };
         let options = &self.shared.options;
-        let protected = self.shared.protects.load(Ordering::Relaxed);
+        let protected = self.shared.protects();
         let body = create::container(
             options,
             &sandbox,
@@ -735,3 +743,23 @@ pub(crate) async fn blocking<T: Send + 'static>(
         .await
         .map_err(DockerError::Task)?
 }
+
+/// Creates and starts a sandbox, and removes it again if it does not start.
+async fn start_sandbox(
+    docker: &Docker,
+    name: &str,
+    body: ContainerCreateBody,
+) -> Result<String, DockerError> {
+    let id = create_from_sandbox_image(docker, name, body).await?;
+    if let Err(error) = docker
+        .start_container(&id, None::<StartContainerOptions>)
+        .await
+    {
+        watch::remove(docker, &id).await;
+        return Err(error.into());
+    }
+    Ok(id)
+}
+
+#[cfg(test)]
+mod tests;

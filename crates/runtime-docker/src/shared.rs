@@ -12,6 +12,7 @@ use coracle_runtime::{ContainerError, ContainerId, Exit, RuntimeEvent, RuntimeHo
 use coracle_sandbox::pod_files::{PathError, one_component};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::engine::Engine;
 use crate::error::DockerError;
@@ -105,9 +106,11 @@ pub(crate) struct Shared {
     /// the Engine was available for it.
     pub(crate) reported_existing: AtomicBool,
     pub(crate) saw_existing: AtomicBool,
-    /// Whether the Engine can lower a process's OOM score.
-    pub(crate) protects: AtomicBool,
-    /// Whether `protects` has been determined. The task that is finding out holds the lock.
+    /// When the Engine last failed to lower a sandbox's OOM score. `None` if it has succeeded
+    /// since, or has never failed.
+    pub(crate) protection_refused: Mutex<Option<Instant>>,
+    /// Whether a new sandbox has asked for a lower OOM score yet. The task that is finding out
+    /// whether the Engine grants it holds the lock.
     pub(crate) protection_known: tokio::sync::Mutex<bool>,
     /// Whether the network has been found or created since the Engine was connected.
     pub(crate) network_ready: tokio::sync::Mutex<bool>,
@@ -138,7 +141,7 @@ impl Shared {
             lingering: Mutex::default(),
             reported_existing: AtomicBool::new(false),
             saw_existing: AtomicBool::new(false),
-            protects: AtomicBool::new(true),
+            protection_refused: Mutex::default(),
             protection_known: tokio::sync::Mutex::default(),
             network_ready: tokio::sync::Mutex::new(false),
             changes: tokio::sync::Semaphore::new(CHANGE_PERMITS as usize),
@@ -159,6 +162,11 @@ impl Shared {
             permit = self.starts.acquire() => permit.map_err(|_| DockerError::Stopping),
             _ = removed.wait_for(|pods| pods.contains(pod)) => Err(DockerError::PodDeleted),
         }
+    }
+
+    /// Returns whether the Engine can lower a process's OOM score, as far as the node knows.
+    pub(crate) fn protects(&self) -> bool {
+        self.protection_refused.lock().is_none()
     }
 
     pub(crate) fn emit(&self, event: RuntimeEvent) {

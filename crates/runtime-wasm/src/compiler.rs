@@ -12,18 +12,24 @@
 //!
 //! A step starts only when the machine has the memory that it is estimated to need. If there is
 //! only enough for Winch, the quick code stays in use.
+//!
+//! The code of an idle library is unloaded, and its next call loads it again (`unload.rs`).
 
 pub(crate) mod binary;
 mod cache;
 pub(crate) mod engine;
 pub(crate) mod error;
 mod footprint;
+mod job;
 mod machine_code;
 pub(crate) mod program;
+mod program_cache;
+pub(crate) mod proposals;
 mod queue;
+mod saved;
 mod store;
+mod unload;
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
@@ -31,15 +37,18 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coracle_images::{Image, ImageDetails, ImageStore, compiled_size};
+use coracle_images::{Image, ImageDetails, ImageStore};
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, watch};
+use tokio::sync::watch;
 
 use self::error::{CompileError, EngineError, MemoryShortage};
 use self::footprint::Footprint;
+use self::job::Job;
 use self::machine_code::MachineCode;
+use self::program_cache::{Delay, Entry, ProgramCache};
 use self::queue::{Permit, Queue};
-use self::store::CodeStore;
+use self::store::{CodeDirectory, CodeStore};
+use self::unload::Unloader;
 use crate::compiler::binary::code_size;
 use crate::compiler::engine::{Engines, Flavor};
 use crate::compiler::program::{Code, Compiled, Program};
@@ -51,9 +60,6 @@ use crate::wasi::interface::Interfaces;
 use crate::wasi::offers;
 use crate::wasi::offers::Calls;
 
-/// The maximum number of programs cached in memory, in addition to the running ones. Each takes
-/// about the size of its code.
-const CACHED_MAX: usize = 64;
 /// The code size, in bytes, at which an image counts as large. Cranelift needs about a second of
 /// CPU time for this much.
 pub(crate) const LARGE: u64 = 512 << 10;
@@ -81,7 +87,8 @@ const UNUSED_CHECK: Duration = Duration::from_mins(10);
 /// Compiles images and caches the resulting programs.
 #[derive(Debug)]
 pub(crate) struct Compiler {
-    store: CodeStore,
+    store: Arc<CodeStore>,
+    unloader: Arc<Unloader>,
     images: Arc<ImageStore>,
     engines: Arc<Engines>,
     memory: Arc<NodeMemory>,
@@ -94,31 +101,8 @@ pub(crate) struct Compiler {
     large: Queue,
     background: Queue,
     program_cache: Mutex<ProgramCache>,
-}
-
-#[derive(Default, Debug)]
-struct ProgramCache {
-    /// Each entry with the value of `clock` at its last use.
-    programs: BTreeMap<(String, Metering), (Arc<Entry>, u64)>,
-    clock: u64,
     /// The size in bytes of the last large image, and how long it took to become runnable.
-    last_large: Option<(u64, Duration)>,
-}
-
-#[derive(Debug, Default)]
-struct Entry {
-    program: OnceCell<Arc<Program>>,
-    /// Why the image's containers have to wait, if that may take long.
-    delay: watch::Sender<Option<Delay>>,
-}
-
-/// Why a container waits for its program.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Delay {
-    /// The image is large, and is queued or being compiled.
-    Compiling,
-    /// The machine lacks the memory for the next step. Both amounts are bytes.
-    Memory { needed: u64, free: u64 },
+    last_large: Mutex<Option<(u64, Duration)>>,
 }
 
 /// One step in building a program.
@@ -142,30 +126,21 @@ struct Admission {
 /// Chooses the engine of an image's final code.
 type Choice = fn(&Engines, Metering, Calls) -> Result<Arc<Flavor>, EngineError>;
 
-/// An image to compile.
-#[derive(Clone)]
-struct Job {
-    digest: String,
-    /// The key of the stored code: the digest, plus a suffix if a format converted the program.
-    key: String,
-    /// The engine for the final code.
-    flavor: Arc<Flavor>,
-    calls: Calls,
-    cost: u64,
-    footprint: Footprint,
-    imports: Vec<String>,
-}
-
 impl Compiler {
+    /// Creates a compiler that stores code in `dir`, and saves the code of idle libraries in
+    /// `unloaded_dir`.
     pub(crate) fn new(
         dir: Option<PathBuf>,
+        unloaded_dir: PathBuf,
         images: Arc<ImageStore>,
         engines: Arc<Engines>,
         options: &WasmOptions,
     ) -> Self {
         let queue = || Queue::new(options.compile_concurrency);
+        let store = Arc::new(CodeStore::new(dir, options.code_cache.as_deref()));
         Self {
-            store: CodeStore::new(dir, options.code_cache.as_deref()),
+            unloader: Arc::new(Unloader::new(unloaded_dir, Arc::clone(&store), options)),
+            store,
             images,
             engines,
             memory: Arc::clone(&options.memory),
@@ -177,6 +152,7 @@ impl Compiler {
             large: queue(),
             background: Queue::new(1),
             program_cache: Mutex::default(),
+            last_large: Mutex::default(),
         }
     }
 
@@ -190,16 +166,112 @@ impl Compiler {
         metering: Metering,
         on_delay: impl Fn(Delay),
     ) -> Result<Arc<Program>, CompileError> {
-        let entry = self.entry(&image.digest, metering);
+        let entry = self.program_cache.lock().entry(&image.digest, metering);
         // Boxed, because otherwise every pod's task would reserve space for these futures.
-        let program = entry
-            .program
-            .get_or_try_init(|| Box::pin(self.build(image, metering, &entry)));
-        tokio::select! {
+        let program = Box::pin(self.find_or_build(image, metering, &entry));
+        let shortage = Box::pin(follow_delays(&entry, on_delay));
+        let program = tokio::select! {
             biased;
-            program = program => program.cloned(),
-            shortage = Box::pin(follow_delays(&entry, on_delay)) => Err(CompileError::MemoryTimeout(shortage)),
+            program = program => program?,
+            shortage = shortage => return Err(CompileError::MemoryTimeout(shortage)),
+        };
+        self.program_cache.lock().hold(&entry, &program);
+        Ok(program)
+    }
+
+    async fn find_or_build(
+        self: &Arc<Self>,
+        image: &Image,
+        metering: Metering,
+        entry: &Entry,
+    ) -> Result<Arc<Program>, CompileError> {
+        let mut known = entry.program.lock().await;
+        if let Some(program) = known.upgrade() {
+            return Ok(program);
         }
+        let program = self.build(image, metering, entry).await?;
+        *known = Arc::downgrade(&program);
+        if program.is_library() {
+            self.unloader.track(&program);
+        }
+        Ok(program)
+    }
+
+    /// Compiles an image before a container needs it. This skips libraries, because only their pod
+    /// says whether they count fuel, and they often do.
+    pub(crate) async fn compile_ahead(self: &Arc<Self>, image: &Image, metering: Metering) {
+        if self.program_cache.lock().has(&image.digest) {
+            return;
+        }
+        let is_library = tokio::time::timeout(MEMORY_WAIT, self.is_library(image)).await;
+        // Any error is reported later, when a container is created from the image.
+        if matches!(is_library, Ok(Ok(false))) {
+            let _ = self.program(image, metering, |_| ()).await;
+        }
+    }
+
+    async fn is_library(self: &Arc<Self>, image: &Image) -> Result<bool, CompileError> {
+        let admission = self.admit_unobserved(self.reading_step(image)).await?;
+        let digest = image.digest.clone();
+        let inspect = move |this: &Self| {
+            let inspection = coracle_images::inspect(&this.contents(&digest)?.0);
+            Ok(inspection.is_ok_and(|inspection| binary::is_library(&inspection)))
+        };
+        self.run(admission, inspect).await
+    }
+
+    /// Returns a program's code, after loading it if it is an unloaded library. This compiles the
+    /// image only if the saved code has been lost.
+    pub(crate) async fn load(
+        self: &Arc<Self>,
+        program: &Arc<Program>,
+    ) -> Result<Arc<Code>, CompileError> {
+        match program.loaded_code() {
+            Some(code) => Ok(code),
+            // Boxed, so that a call to a loaded library does not reserve space for this future.
+            None => Box::pin(self.reload(program)).await,
+        }
+    }
+
+    async fn reload(self: &Arc<Self>, program: &Arc<Program>) -> Result<Arc<Code>, CompileError> {
+        let _loading = program.loading.lock().await;
+        if let Some(code) = program.loaded_code() {
+            return Ok(code);
+        }
+        let error = match self.unloader.reload(program).await {
+            Ok(code) => return Ok(code),
+            Err(error) => error,
+        };
+        tracing::warn!(
+            digest = program.job.digest,
+            %error,
+            "cannot load the saved code of a library; compiling it again"
+        );
+        let compiled = self.compile_again(Arc::clone(program)).await;
+        compiled.map_err(|compiling| CompileError::Reload {
+            saved: Box::new(error),
+            compiling: Box::new(compiling),
+        })
+    }
+
+    async fn compile_again(
+        self: &Arc<Self>,
+        program: Arc<Program>,
+    ) -> Result<Arc<Code>, CompileError> {
+        let step = Step {
+            queue: self.queue_for(&program.job),
+            cost: program.job.cost,
+            memory: program.job.footprint.optimized,
+            delay: None,
+        };
+        let admission = self.admit_unobserved(step).await?;
+        let compile = move |this: &Self| this.switch_to_optimized(&program, 0);
+        self.run(admission, compile).await
+    }
+
+    /// Returns the task that unloads idle libraries. It runs until it is dropped.
+    pub(crate) fn unload_idle(&self) -> impl Future<Output = ()> + Send + use<> {
+        Arc::clone(&self.unloader).run()
     }
 
     /// Builds the status message for a container that is waiting for an image of `size` bytes.
@@ -215,7 +287,7 @@ impl Compiler {
             "Compiling image {name:?} ({}) to machine code",
             megabytes(size)
         );
-        if let Some((size, took)) = self.program_cache.lock().last_large {
+        if let Some((size, took)) = *self.last_large.lock() {
             let _ = write!(
                 message,
                 "; an image of {} took {:.1} s on this node",
@@ -231,24 +303,13 @@ impl Compiler {
         &self.engines.interfaces
     }
 
-    fn entry(&self, digest: &str, metering: Metering) -> Arc<Entry> {
-        let mut program_cache = self.program_cache.lock();
-        program_cache.clock += 1;
-        let now = program_cache.clock;
-        let key = (digest.to_owned(), metering);
-        if program_cache.programs.len() >= CACHED_MAX && !program_cache.programs.contains_key(&key)
-        {
-            // Evict the least recently used program. Running containers hold their own reference.
-            let oldest = program_cache
-                .programs
-                .iter()
-                .min_by_key(|(_, (_, used))| *used)
-                .map(|(key, _)| key.clone());
-            oldest.and_then(|oldest| program_cache.programs.remove(&oldest));
-        }
-        let (entry, used) = program_cache.programs.entry(key).or_default();
-        *used = now;
-        Arc::clone(entry)
+    /// Returns the imports of a program that its pod needs a grant for.
+    pub(crate) fn restricted_imports(&self, program: &Program) -> Vec<String> {
+        let imports = program.imports().iter();
+        imports
+            .filter(|name| self.interfaces().is_restricted(name))
+            .cloned()
+            .collect()
     }
 
     /// Waits until a step has both its memory and a queue permit. It never holds one while waiting
@@ -279,6 +340,29 @@ impl Compiler {
                     memory: reservation,
                 });
             }
+        }
+    }
+
+    /// Admits a step whose delays no container reports.
+    async fn admit_unobserved(&self, step: Step<'_>) -> Result<Admission, InsufficientMemory> {
+        let unobserved = watch::Sender::new(None);
+        self.admit(step, &unobserved).await
+    }
+
+    fn reading_step(&self, image: &Image) -> Step<'_> {
+        Step {
+            queue: &self.reading,
+            cost: image.size,
+            memory: image.size,
+            delay: None,
+        }
+    }
+
+    fn queue_for(&self, job: &Job) -> &Queue {
+        if job.cost >= LARGE {
+            &self.large
+        } else {
+            &self.small
         }
     }
 
@@ -330,18 +414,12 @@ impl Compiler {
         entry: &Entry,
     ) -> Result<Arc<Program>, CompileError> {
         let digest = image.digest.clone();
-        let reading = Step {
-            queue: &self.reading,
-            cost: image.size,
-            memory: image.size,
-            delay: None,
-        };
-        let admission = self.admit(reading, &entry.delay).await?;
+        let admission = self.admit(self.reading_step(image), &entry.delay).await?;
         let (job, stored_code) = self
             .run(admission, move |this| this.read(engine, digest, metering))
             .await?;
         if let Some(compiled) = stored_code {
-            return Program::new(job.flavor, &compiled, job.imports);
+            return Program::new(&job, &job.flavor, &compiled);
         }
         let program = self.compile(job, image.size, metering, entry).await;
         entry.delay.send_replace(None);
@@ -356,7 +434,7 @@ impl Compiler {
         entry: &Entry,
     ) -> Result<Arc<Program>, CompileError> {
         let is_large = job.cost >= LARGE;
-        let queue = if is_large { &self.large } else { &self.small };
+        let queue = self.queue_for(&job);
         let step = |memory| Step {
             queue,
             cost: job.cost,
@@ -369,7 +447,7 @@ impl Compiler {
                 let started = Instant::now();
                 let program = compile(this, &job)?;
                 if is_large {
-                    this.program_cache.lock().last_large = Some((size, started.elapsed()));
+                    *this.last_large.lock() = Some((size, started.elapsed()));
                 }
                 Ok(program)
             }
@@ -421,14 +499,12 @@ impl Compiler {
             memory: job.footprint.optimized,
             delay: None,
         };
-        // No container waits for this step.
-        let unobserved = watch::Sender::new(None);
         let admission = loop {
             if program.strong_count() == 0 {
                 return Ok(());
             }
             if let Ok(admitted) =
-                tokio::time::timeout(UNUSED_CHECK, self.admit(step, &unobserved)).await
+                tokio::time::timeout(UNUSED_CHECK, self.admit_unobserved(step)).await
             {
                 break admitted?;
             }
@@ -437,11 +513,20 @@ impl Compiler {
             let Some(program) = program.upgrade() else {
                 return Ok(());
             };
-            let compiled = this.optimize(&job, BACKGROUND)?;
-            program.replace(Code::link(job.flavor, &compiled)?);
-            Ok(())
+            this.switch_to_optimized(&program, BACKGROUND).map(drop)
         };
         self.run(admission, replace).await
+    }
+
+    /// Compiles a program's final code, and gives it to the program's future instances.
+    fn switch_to_optimized(
+        &self,
+        program: &Arc<Program>,
+        niceness: i32,
+    ) -> Result<Arc<Code>, CompileError> {
+        let compiled = self.optimize(&program.job, niceness)?;
+        let code = Code::link(Arc::clone(&program.job.flavor), &compiled)?;
+        Ok(self.unloader.replace(program, code))
     }
 
     /// Reads an image and looks for its stored code. To save memory, a queued job does not hold the
@@ -500,19 +585,15 @@ impl Compiler {
         let flavor = self.engines.quick(Metering::Off, job.calls)?;
         let compile = || MachineCode::compile(&flavor, &self.contents(&job.digest)?.0, 0);
         // A state directory stores only optimized code.
-        let compiled = match self.store {
+        let compiled = match *self.store {
             CodeStore::Cache(_) => self.store.compile(&flavor, &job.key, compile)?,
             CodeStore::Directory(_) | CodeStore::None => compile()?.load(&flavor.engine)?,
         };
-        Program::new(flavor, &compiled, job.imports.clone())
+        Program::new(job, &flavor, &compiled)
     }
 
     fn optimized_program(&self, job: &Job) -> Result<Arc<Program>, CompileError> {
-        Program::new(
-            Arc::clone(&job.flavor),
-            &self.optimize(job, 0)?,
-            job.imports.clone(),
-        )
+        Program::new(job, &job.flavor, &self.optimize(job, 0)?)
     }
 
     fn optimize(&self, job: &Job, niceness: i32) -> Result<Compiled, CompileError> {
@@ -529,7 +610,8 @@ impl Compiler {
 
     /// Returns the size of an image's stored code, in bytes.
     pub(crate) fn size(&self, digest: &str) -> u64 {
-        compiled_size(self.store.dir(), digest)
+        let directory = self.store.directory();
+        directory.map_or(0, |directory| directory.size(digest))
     }
 
     /// Returns an image's details, or `None` if there is no image with this name.
@@ -538,7 +620,8 @@ impl Compiler {
         name: &str,
     ) -> Result<Option<ImageDetails>, coracle_images::Error> {
         let offered = self.interfaces().offered();
-        self.images.inspect(name, self.store.dir(), |binary| {
+        let compiled = self.store.directory().map(|it| it.path.as_path());
+        self.images.inspect(name, compiled, |binary| {
             offers::missing(
                 adapted(&self.formats, binary).as_deref().unwrap_or(binary),
                 &offered,
@@ -549,12 +632,16 @@ impl Compiler {
     /// Removes the code of images that left the store without notice, because a newer pull replaced
     /// them or the node was down.
     pub(crate) fn forget_orphans(&self) {
-        for digest in self
-            .store
-            .digests()
-            .iter()
-            .filter(|digest| !self.images.knows(digest))
-        {
+        let stored = self.store.directory().map(CodeDirectory::scan);
+        let cached = self.program_cache.lock().digests();
+        for digest in stored.iter().flatten().chain(&cached) {
+            self.forget_if_orphan(digest);
+        }
+    }
+
+    /// Removes the code for a digest, unless an image still has it.
+    pub(crate) fn forget_if_orphan(&self, digest: &str) {
+        if !self.images.knows(digest) {
             self.forget(digest);
         }
     }
@@ -562,10 +649,7 @@ impl Compiler {
     /// Removes an image's compiled code. Running guests keep theirs, and the next container
     /// compiles the image again.
     pub(crate) fn forget(&self, digest: &str) {
-        self.program_cache
-            .lock()
-            .programs
-            .retain(|(cached, _), _| cached != digest);
+        self.program_cache.lock().forget(digest);
         self.store.remove(digest);
     }
 }

@@ -299,33 +299,22 @@ pub(crate) async fn termination_requested(
 }
 
 /// Runs a container until it exits. The permit is for a command's only instance, or for a service's
-/// startup code.
+/// startup code. A library has none.
 pub(crate) async fn run(
     shared: &Arc<Shared>,
     container: &Arc<Container>,
-    permit: OwnedSemaphorePermit,
+    permit: Option<OwnedSemaphorePermit>,
 ) -> Exit {
     let termination = container.environment.platform.termination.clone();
     container
         .account
         .memory
         .on_kill(move || TerminationRequest::Kill.escalate(&termination));
-    let mut exit = command(shared, container, permit).await;
-    if container.program.code().handler().is_some() {
-        // A service's startup code only succeeds or fails by design, so no exit status was lost.
-        exit.message
-            .take_if(|message| message == EXIT_STATUS_UNKNOWN);
-        if exit.code == 0 {
-            // Boxed, so that a command's task does not reserve space for a service's future.
-            exit = Box::pin(service::serve(shared, container)).await;
-        } else if exit.code == exit::TRAPPED {
-            let advice = "coracle: a service runs its `main` once before it serves; leave a placeholder `main` empty";
-            container.stderr(shared).line(advice);
-        }
-    }
-    if let Some(library) = &container.library {
-        exit = Box::pin(library::serve(shared, container, library)).await;
-    }
+    // Boxed, so that a task does not reserve space for the future of another kind of program.
+    let mut exit = match &container.library {
+        Some(library) => Box::pin(library::serve(shared, container, library)).await,
+        None => Box::pin(command_or_service(shared, container, permit)).await,
+    };
     // A guest that was killed for its memory use is reported as out of memory, however it failed.
     if let Some(cause) = container.account.memory.killed().filter(|_| exit.code != 0) {
         exit = exit::out_of_memory(cause);
@@ -341,11 +330,33 @@ pub(crate) async fn run(
     }
 }
 
+/// Runs a command, or a service after its startup code.
+async fn command_or_service(
+    shared: &Arc<Shared>,
+    container: &Arc<Container>,
+    permit: Option<OwnedSemaphorePermit>,
+) -> Exit {
+    let mut exit = command(shared, container, permit).await;
+    if container.program.code().handler().is_some() {
+        // A service's startup code only succeeds or fails by design, so no exit status was lost.
+        exit.message
+            .take_if(|message| message == EXIT_STATUS_UNKNOWN);
+        if exit.code == 0 {
+            // Boxed, so that a command's task does not reserve space for a service's future.
+            exit = Box::pin(service::serve(shared, container)).await;
+        } else if exit.code == exit::TRAPPED {
+            let advice = "coracle: a service runs its `main` once before it serves; leave a placeholder `main` empty";
+            container.stderr(shared).line(advice);
+        }
+    }
+    exit
+}
+
 /// Runs a command, or a service's startup code if it has any.
 async fn command(
     shared: &Arc<Shared>,
     container: &Arc<Container>,
-    permit: OwnedSemaphorePermit,
+    permit: Option<OwnedSemaphorePermit>,
 ) -> Exit {
     let code = container.program.code();
     let entry = match code.entry() {

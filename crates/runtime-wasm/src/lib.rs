@@ -21,9 +21,10 @@
 //! - Limits: a guest that exceeds its memory limit is `OOMKilled`. CPU time is sliced and subject
 //!   to a quota. Fuel uses a second engine that counts instructions: exceeding a total terminates
 //!   the guest (`FuelExhausted`), and exceeding a rate pauses it.
-//! - Files in the state directory: `images/` (the `coracle-images` store), `pods/` (volumes) and
-//!   `compiled/` (machine code, by digest and engine). Only this crate may write to `compiled/`,
-//!   because it runs that code without validating it.
+//! - Files in the state directory: `images/` (the `coracle-images` store), `pods/` (volumes),
+//!   `compiled/` (machine code, by digest and engine) and `unloaded/` (the machine code of idle
+//!   libraries). Only this crate may write to the last two, because it runs that code without
+//!   validating it.
 
 mod error;
 mod options;
@@ -50,8 +51,10 @@ pub use calls::callee::LibraryContainer;
 pub use calls::error::{CallError, CallErrorKind};
 pub use calls::exports::Signature;
 pub use calls::job::{CallStore, Job, Output};
-pub use calls::library::Attempt;
+pub use calls::options::{CallOptions, ContextValue};
+pub use calls::run::{Attempt, Refusal};
 pub use calls::stub::{Stub, StubKey, Stubs};
+pub use calls::usage::{CallUsage, Metered};
 pub use calls::value::{Invocation, Value};
 pub use container::guest::Guest;
 pub use container::platform::ContainerHandle;
@@ -62,6 +65,7 @@ pub use http::application::{
 pub use memory::NodeMemory;
 pub use options::{Placement, WasmOptions};
 pub use runtime::WasmRuntime;
+pub use runtime::check::{CheckedLibrary, FuelCounting, LibraryError};
 pub use wasi::builtin::key_value::Error as WasiKeyValueError;
 pub use wasi::interface::{Caller, Getter, HasCaller, Interface, InterfaceError};
 pub use wasmtime;

@@ -15,6 +15,7 @@ use wasmtime::{GcHeapOutOfMemory, ResourceLimiter};
 
 pub(crate) use self::compilations::{InsufficientMemory, Reservation};
 pub use self::node::NodeMemory;
+use crate::cpu::meter::Meter;
 
 /// The maximum number of linear memories per instance. Each reserves 4 GiB of address space,
 /// however small it is.
@@ -288,6 +289,8 @@ pub(crate) struct InstanceMemory {
     last: u64,
     /// The limit of this instance alone, in bytes.
     limit: u64,
+    /// The meter of the call that the instance is handling.
+    meter: Option<Arc<Meter>>,
 }
 
 impl InstanceMemory {
@@ -297,6 +300,19 @@ impl InstanceMemory {
             held: 0,
             last: 0,
             limit: UNLIMITED,
+            meter: None,
+        }
+    }
+
+    /// Reports the instance's size to `meter`, now and whenever it grows.
+    pub(crate) fn report_to(&mut self, meter: Option<Arc<Meter>>) {
+        self.meter = meter;
+        self.report();
+    }
+
+    fn report(&self) {
+        if let Some(meter) = &self.meter {
+            meter.record_memory(self.held);
         }
     }
 
@@ -325,6 +341,7 @@ impl InstanceMemory {
             .map_err(wasmtime::Error::new)?;
         self.held += bytes;
         self.last = bytes;
+        self.report();
         Ok(true)
     }
 

@@ -23,8 +23,8 @@ pub enum Placement {
     ///
     /// Guests run in turns of 100,000 instructions, each of which takes ten milliseconds on that
     /// clock. A spinning guest therefore takes time like any other, and a paused clock advances
-    /// only when every guest is waiting. Random numbers come from the seed, and repeat once an
-    /// instance has drawn 64 KiB.
+    /// only when every guest is waiting. Random numbers come from the seed, so they are not
+    /// secret.
     Inline {
         /// The wall-clock time at which the runtime is created.
         wall: Timestamp,

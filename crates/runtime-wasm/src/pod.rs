@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_api::annotations::calls::CallSettings;
+use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_images::Image;
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeError,
@@ -259,7 +260,7 @@ impl PodWorker {
         let working_dir = spec.working_dir.clone().unwrap_or_else(|| "/".to_owned());
         let image = resolve_program(shared, image, &args[0], &working_dir, &env).await?;
         let program = self.program(&spec, &image, metering, &mut account).await?;
-        self.report_missing(&spec, &program.code().missing);
+        self.report_missing(&spec, &program.missing);
         let prepared = self.prepare(&spec, Some(image)).await?;
         let outputs = Arc::new(Outputs::new(spec.terminal.tty));
         let platform = Arc::new(
@@ -273,10 +274,7 @@ impl PodWorker {
         };
         let handle = ContainerHandle::new(&platform, sandbox, &spec, &wasi_env.env);
         let states = self.states(&program, handle).await?;
-        let library = program
-            .exports
-            .clone()
-            .map(|exports| Library::new(calls, exports, shared));
+        let library = program.is_library().then(|| Library::new(calls, shared));
         let environment = Environment {
             states: states.as_ref().map(Arc::downgrade),
             id: spec.id.clone(),
@@ -306,6 +304,15 @@ impl PodWorker {
         spec: &ContainerSpec,
         image: Option<Image>,
     ) -> Result<Prepared, ContainerError> {
+        if are_files_denied(spec) {
+            return match spec.mounts.first() {
+                Some(mount) => Err(ContainerError::Create(format!(
+                    "the annotation {DENIED_CAPABILITIES} denies files, so it cannot mount {}",
+                    mount.path
+                ))),
+                None => Ok(Prepared::empty()),
+            };
+        }
         let dir = self.dir()?;
         let spec = spec.clone();
         let node_files = self.node_files.clone();
@@ -351,12 +358,7 @@ impl PodWorker {
             image: spec.image.clone(),
             cause,
         })?;
-        let restricted: Vec<String> = program
-            .imports
-            .iter()
-            .filter(|name| interfaces.is_restricted(name))
-            .cloned()
-            .collect();
+        let restricted = compiler.restricted_imports(&program);
         if !restricted.is_empty() {
             self.shared
                 .host
@@ -364,7 +366,7 @@ impl PodWorker {
                 .map_err(PodError::ImportDenied)?;
         }
         account.may_block |= program
-            .imports
+            .imports()
             .iter()
             .any(|name| interfaces.may_block(name));
         Ok(program)
@@ -390,12 +392,12 @@ impl PodWorker {
             .shared
             .compiler
             .interfaces()
-            .are_imported(&program.imports)
+            .are_imported(program.imports())
         {
             return Ok(None);
         }
         let shared = Arc::clone(&self.shared);
-        let imports = program.imports.clone();
+        let imports = program.imports().to_vec();
         // The host's function may block.
         blocking(move || Ok(shared.compiler.interfaces().states(&imports, handle)?))
             .await
@@ -416,10 +418,15 @@ impl PodWorker {
         if container.state() != State::Created {
             return failed(format!("container {id} was already started"));
         }
-        if let Err(missing) = &container.program.code().linked {
-            return failed(missing.to_string());
+        if let Some(mismatch) = &container.program.link_error {
+            return failed(mismatch.to_string());
         }
-        let Some(permit) = self.shared.instances.try_acquire() else {
+        // A library has no main instance, and waits for the permits of its other instances.
+        let permit = if container.library.is_some() {
+            None
+        } else if let Some(permit) = self.shared.instances.try_acquire() {
+            Some(permit)
+        } else {
             return failed("the node has reached its limit of Wasm instances".to_owned());
         };
         container.set_state(State::Running);
@@ -461,6 +468,10 @@ impl PodWorker {
         }
         self.emit(RuntimeEvent::ContainerRemoved { id });
     }
+}
+
+fn are_files_denied(spec: &ContainerSpec) -> bool {
+    Capability::Files.is_denied_by(spec.pod.annotations.get(DENIED_CAPABILITIES))
 }
 
 /// Returns the arguments for a container's program. If the image has files, the first argument

@@ -1,5 +1,7 @@
 //! The runtime itself: its threads, its dispatcher, and the image API.
 
+pub(crate) mod check;
+
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt;
@@ -23,7 +25,7 @@ use tokio::sync::mpsc;
 
 use crate::absent::absent;
 use crate::calls::callee::LibraryContainer;
-use crate::calls::library::Attempt;
+use crate::calls::run::Attempt;
 use crate::compiler::binary::code_size;
 use crate::compiler::engine::Engines;
 use crate::compiler::{Compiler, LARGE};
@@ -36,7 +38,7 @@ use crate::network::Side;
 use crate::network::probe::{self, Target};
 use crate::options::{Placement, WasmOptions};
 use crate::pod::PodWorker;
-use crate::shared::{PullRequest, Shared};
+use crate::shared::{Imports, PullRequest, Shared};
 use crate::wasi::builtin;
 use crate::wasi::interface::Interfaces;
 use crate::wasi::offers::Calls;
@@ -100,9 +102,12 @@ impl WasmRuntime {
         }
         let pods_dir = state.join("pods");
         directories::create_private_dir(&pods_dir).map_err(Error::io("create", &pods_dir))?;
+        let unloaded_dir = empty_dir(state.join("unloaded"))?;
         let fetcher = match (options.registries.clone(), &options.placement) {
             (Some(registries), Placement::Threads) => {
-                Some(Fetcher::new(registries, fetch_dir(&state)?))
+                // Downloads in progress must be on the same file system as the images.
+                let downloads = empty_dir(state.join("fetching"))?;
+                Some(Fetcher::new(registries, downloads))
             }
             _ => None,
         };
@@ -140,6 +145,7 @@ impl WasmRuntime {
             fetcher,
             compiler: Arc::new(Compiler::new(
                 compiled,
+                unloaded_dir,
                 images,
                 Arc::clone(&engines),
                 &options,
@@ -156,8 +162,9 @@ impl WasmRuntime {
             disk_usage: Mutex::default(),
             running: Mutex::default(),
             builtin_names: options.builtin_names,
-            imports: Mutex::default(),
+            imports: Imports::default(),
         });
+        io.spawn(shared.compiler.unload_idle());
         // Create the engine now, so that the first container finds it ready. A failure can be
         // ignored here, because every container will report it.
         io.spawn_blocking(move || drop(engines.flavor(slicing.metering(), Calls::Single)));
@@ -180,27 +187,37 @@ impl WasmRuntime {
 
     /// Imports an image into the store. `bytes` may be a module or component in binary or text
     /// format, or an archive of a WebAssembly image. The image can be used immediately, and a large
-    /// one starts compiling right away.
+    /// command or service starts compiling right away.
     ///
-    /// This blocks on disk I/O. It fails if the name is invalid, the bytes are not WebAssembly, or
-    /// they exceed [`IMAGE_SIZE_MAX`](coracle_images::IMAGE_SIZE_MAX).
+    /// This blocks on disk I/O. It fails if the name is invalid, the bytes are not valid
+    /// WebAssembly, they use a proposal that is not among the
+    /// [`PROPOSALS`](coracle_images::PROPOSALS), or they exceed
+    /// [`IMAGE_SIZE_MAX`](coracle_images::IMAGE_SIZE_MAX).
     pub fn import(&self, name: &str, bytes: &[u8]) -> Result<Image, coracle_images::Error> {
-        let replaced = canonical_image_name(name)
-            .ok()
-            .and_then(|name| self.shared.images.find(&name));
-        let imported = self.shared.images.import_with(name, bytes, |image| {
-            if self.threads.is_some() && code_size(bytes) >= LARGE {
-                self.shared.compile_ahead(image.clone());
-            }
-        });
-        // Delete the code of the replaced image, unless the store still has its digest.
-        if let Some(replaced) =
-            replaced.filter(|replaced| !self.shared.images.knows(&replaced.digest))
-        {
-            self.shared.compiler.forget(&replaced.digest);
+        self.change_image(name, |images| {
+            images.import_with(name, bytes, |image| {
+                if self.threads.is_some() && code_size(bytes) >= LARGE {
+                    self.shared.compile_ahead(image.clone());
+                }
+            })
+        })
+    }
+
+    /// Runs a change to the image with this name. It then deletes the previous image's code, unless
+    /// the store still has its digest, and reports any change in the imports.
+    fn change_image<T>(&self, name: &str, change: impl FnOnce(&ImageStore) -> T) -> T {
+        let images = self.images();
+        let Ok(canonical) = canonical_image_name(name) else {
+            // The store explains what is wrong with the name.
+            return change(images);
+        };
+        let previous = images.find(&canonical);
+        let outcome = change(images);
+        if let Some(previous) = previous {
+            self.shared.compiler.forget_if_orphan(&previous.digest);
         }
-        self.shared.report_imports();
-        imported
+        self.shared.report_imports_of(canonical);
+        outcome
     }
 
     /// Returns the host interfaces that the images import, or `None` if finding out needs disk I/O.
@@ -210,7 +227,7 @@ impl WasmRuntime {
             .images
             .named()
             .is_empty()
-            .then(|| self.shared.image_imports(|all| all))
+            .then(|| self.shared.image_imports())
     }
 
     /// Finds a running library container in a pod: the one with this name or, without a name, the
@@ -252,17 +269,7 @@ impl WasmRuntime {
     /// Removes an image from the store, and returns whether it was there. Running containers are
     /// not affected.
     pub fn remove(&self, name: &str) -> Result<bool, coracle_images::Error> {
-        let before = self.list();
-        let removed = self.shared.images.remove(name)?;
-        let after = self.list();
-        for image in before
-            .iter()
-            .filter(|image| after.iter().all(|left| left.digest != image.digest))
-        {
-            self.shared.compiler.forget(&image.digest);
-        }
-        self.shared.report_imports();
-        Ok(removed)
+        self.change_image(name, |images| images.remove(name))
     }
 
     fn emit(&self, event: RuntimeEvent) {
@@ -327,17 +334,19 @@ fn current_runtime() -> Result<Handle, Error> {
         .ok_or(Error::NotInline)
 }
 
-/// Prepares the directory for downloads in progress, on the same file system as the images.
-/// Anything that a previous process left there is deleted.
-fn fetch_dir(state: &Path) -> Result<PathBuf, Error> {
-    let dir = state.join("fetching");
+/// Prepares a directory for files that last only as long as the runtime. Anything that a previous
+/// process left there is deleted.
+fn empty_dir(dir: PathBuf) -> Result<PathBuf, Error> {
     // Empty the directory rather than recreate it, which could fail on a full disk.
     directories::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
     let remove = |entry: std::fs::DirEntry| {
         if entry.file_type()?.is_dir() {
-            directories::remove_dir(&entry.path())
-        } else {
-            std::fs::remove_file(entry.path())
+            return directories::remove_dir(&entry.path());
+        }
+        match std::fs::remove_file(entry.path()) {
+            // An earlier runtime of this process may still be deleting its files.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
         }
     };
     let emptied = std::fs::read_dir(&dir)

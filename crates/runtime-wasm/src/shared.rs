@@ -1,12 +1,12 @@
 //! The state that all pods of a runtime share.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+mod imports;
+
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coracle_api::Uid;
-use coracle_api::annotations::interfaces::{ImageImports, label};
 use coracle_api::phrases::IMPORT_AGAIN;
 use coracle_images::{Fetcher, Image, ImageStore};
 use coracle_runtime::{
@@ -16,6 +16,7 @@ use coracle_runtime::{
 use coracle_sandbox::usage::PodUsage;
 use parking_lot::Mutex;
 
+pub(crate) use self::imports::Imports;
 use crate::compiler::Compiler;
 use crate::container::Container;
 use crate::cpu::placement::{Inline, Spawner};
@@ -23,7 +24,6 @@ use crate::cpu::slices::Slicing;
 use crate::memory::NodeMemory;
 use crate::memory::permits::Permits;
 use crate::network::Network;
-use crate::wasi::offers;
 
 /// The parts that outlive any one pod.
 #[derive(Debug)]
@@ -55,9 +55,8 @@ pub(crate) struct Shared {
     pub(crate) running: Mutex<BTreeMap<ContainerId, Arc<Container>>>,
     /// The canonical names of the built-in images.
     pub(crate) builtin_names: Vec<String>,
-    /// The host interfaces that each stored image imports, by digest. The lock also keeps the
-    /// reports in order.
-    pub(crate) imports: Mutex<BTreeMap<String, Vec<String>>>,
+    /// The host interfaces that the stored images import.
+    pub(crate) imports: Imports,
 }
 
 impl Shared {
@@ -117,58 +116,13 @@ impl Shared {
                 let fetched = fetcher
                     .fetch(&self.images, &image, &canonical, &logins)
                     .await?;
-                self.report_imports();
+                self.report_imports_of(canonical);
                 fetched
             }
             (found, _) => found?,
         };
         self.compile_ahead(found);
         Ok(info)
-    }
-
-    /// Calls `then` with the host interfaces that the images import. Each image is read only once.
-    pub(crate) fn image_imports<T>(&self, then: impl FnOnce(ImageImports) -> T) -> T {
-        let mut known = self.imports.lock();
-        let builtin = self
-            .builtin_names
-            .iter()
-            .filter_map(|name| Some((name.clone(), self.images.find(name)?)));
-        let images: Vec<(String, Image)> = builtin.chain(self.images.named()).collect();
-        let digests: BTreeSet<&String> = images.iter().map(|(_, image)| &image.digest).collect();
-        known.retain(|digest, _| digests.contains(digest));
-        let is_host_interface = |name: &String| {
-            label(name).is_some()
-                && (!offers::is_well_known(name) || self.compiler.interfaces().is_from_host(name))
-        };
-        let mut all = ImageImports::new();
-        for (name, image) in images {
-            let imports = match known.entry(image.digest.clone()) {
-                Entry::Occupied(imports) => imports.into_mut(),
-                Entry::Vacant(unknown) => {
-                    // Do not cache anything for a corrupt image, because it may have been replaced
-                    // by the next report.
-                    let Ok(bytes) = self.images.contents(&image.digest) else {
-                        continue;
-                    };
-                    unknown.insert(
-                        offers::imports(&bytes)
-                            .into_iter()
-                            .filter(is_host_interface)
-                            .collect(),
-                    )
-                }
-            };
-            all.extend((!imports.is_empty()).then(|| (name, imports.clone())));
-        }
-        then(all)
-    }
-
-    /// Reports the imports of the images in the background.
-    pub(crate) fn report_imports(self: &Arc<Self>) {
-        let shared = Arc::clone(self);
-        self.io.spawn_blocking(move || {
-            shared.image_imports(|all| shared.host.event(RuntimeEvent::ImageImports(all)));
-        });
     }
 
     /// Returns the disk usage and the images that can be removed. It first deletes the compiled
@@ -196,12 +150,7 @@ impl Shared {
     /// Removes all names of a pulled image, and its compiled code once no name refers to it. For an
     /// imported image, only the code is removed. Returns the bytes freed.
     pub(crate) fn remove_image(&self, id: &str) -> Result<u64, RemoveImageError> {
-        let names: Vec<(String, Image)> = self
-            .images
-            .named()
-            .into_iter()
-            .filter(|(name, image)| image.id(name) == id)
-            .collect();
+        let names = self.images.with_id(id);
         let Some((_, image)) = names.first() else {
             return Err(RemoveImageError::NotFound(id.to_owned()));
         };
@@ -226,11 +175,8 @@ impl Shared {
     pub(crate) fn compile_ahead(self: &Arc<Self>, image: Image) {
         let shared = Arc::clone(self);
         self.io.spawn(async move {
-            // Any error is reported later, when a container is created from the image.
-            let _ = shared
-                .compiler
-                .program(&image, shared.slicing.metering(), |_| ())
-                .await;
+            let metering = shared.slicing.metering();
+            shared.compiler.compile_ahead(&image, metering).await;
         });
     }
 

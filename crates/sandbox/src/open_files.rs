@@ -133,8 +133,9 @@ fn admits(limit: usize, used: usize, own: usize) -> bool {
     }
 }
 
+/// Returns how many descriptors the process may have open.
 #[cfg(unix)]
-fn limit() -> usize {
+pub fn limit() -> usize {
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     limit
         .and_then(|limit| usize::try_from(limit).ok())
@@ -143,7 +144,7 @@ fn limit() -> usize {
 
 /// Other systems have no such limit.
 #[cfg(not(unix))]
-fn limit() -> usize {
+pub fn limit() -> usize {
     usize::MAX
 }
 

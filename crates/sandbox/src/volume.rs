@@ -74,6 +74,20 @@ pub struct Prepared {
     pub termination_message: PlacedFile,
 }
 
+impl Prepared {
+    /// Returns the files of a container without a file system. It leaves no termination message.
+    pub fn empty() -> Self {
+        let mounts = Arc::<Mounts>::default();
+        Self {
+            termination_message: PlacedFile {
+                mounts: Arc::clone(&mounts),
+                path: PathBuf::new(),
+            },
+            mounts,
+        }
+    }
+}
+
 /// A file at a guest's absolute path.
 #[derive(Clone, Debug)]
 pub struct PlacedFile {

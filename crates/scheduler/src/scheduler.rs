@@ -10,7 +10,7 @@ mod search;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coracle_api::cluster::images::IMAGES;
+use coracle_api::cluster::images::{ClusterImage, IMAGES, is_plugin_image};
 use coracle_api::resources::{NAMESPACES, NODES, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES};
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{GroupResource, Object, ObjectKey};
@@ -90,7 +90,12 @@ impl Scheduler {
             resource if *resource == PERSISTENT_VOLUMES => PersistentVolume(&object.value(None))
                 .unavailable_reason()
                 .is_some(),
-            resource => *resource == IMAGES || *resource == RUNTIME_CLASSES,
+            // A plugin's image is WebAssembly, so its entry rules out no node. Thousands may be
+            // imported while as many pods are waiting.
+            resource if *resource == IMAGES => {
+                !is_plugin_image(&ClusterImage::name_in(object.key()))
+            }
+            resource => *resource == RUNTIME_CLASSES,
         };
         if change
             .old

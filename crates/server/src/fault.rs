@@ -37,7 +37,7 @@ pub enum FaultError {
     StringTooLong,
     #[error("nth and times count from 1")]
     ZeroCount,
-    #[error("only the effect \"error\" has a code, which is one of {ERROR_CODES:?}")]
+    #[error("only the effect \"error\" may have a code, which must be one of {ERROR_CODES:?}")]
     InvalidCode,
     #[error("the effect {} needs seconds from 0 to {SECONDS_MAX}", quoted(.0))]
     InvalidSeconds(Effect),

@@ -41,6 +41,7 @@ pub mod dashboard;
 mod explain;
 pub mod fair;
 pub mod faults;
+mod images;
 pub mod listen;
 pub mod request_body;
 mod routes;
@@ -456,6 +457,9 @@ async fn answer(
     match answer {
         Reply::Response(mut response) => {
             audited.answered(&response);
+            if faults.is_none() && response.status == 404 {
+                faults::record_unserved(parts);
+            }
             if head {
                 response.body.clear();
             }
@@ -508,6 +512,7 @@ pub fn caller(server: &Arc<HttpServer>, user: UserInfo) -> Caller {
     Caller {
         router,
         views,
+        lost: server.api.nodes.lost.subscribe(),
         extensions,
         headers: HeaderMap::new(),
     }

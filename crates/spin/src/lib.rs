@@ -49,7 +49,7 @@ pub fn interfaces() -> [Interface; 2] {
             Concurrent::new()
         }),
     ];
-    all.map(|interface| interface.unrestricted().non_blocking())
+    all.map(Interface::unrestricted)
 }
 
 fn link_single(linker: &mut Linker<Guest>, caller: Getter<Single>) -> wasmtime::Result<()> {

@@ -73,7 +73,7 @@ fn variable(environment: &Environment, name: &str) -> Result<String, Error> {
     };
     if !name.starts_with(|c: char| c.is_ascii_lowercase()) || !name.split('_').all(is_word) {
         return Err(Error::InvalidName(
-            "a name has lowercase letters and digits with single underscores between them, and begins with a letter"
+            "a name must have lowercase letters and digits with single underscores between them, and begin with a letter"
                 .into(),
         ));
     }

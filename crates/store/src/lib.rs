@@ -21,7 +21,7 @@ mod window;
 
 pub use deferred_op::{DeferredOp, Pool, Render, Want};
 pub use derived::Derived;
-pub use root::stored_size;
+pub use root::{ORPHANED_IN, stored_size};
 pub use sort_key::{NameKey, SortKey};
 pub use state::{CodecError, Store, StoreOptions};
 pub use sweep::Sweep;

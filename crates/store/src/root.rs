@@ -14,6 +14,8 @@ use crate::{NameKey, SortKey};
 
 /// The name prefix of an index over a label instead of an attribute.
 const LABELS: &str = "metadata.labels.";
+/// The name of an index over the namespaces of the objects that have no controller.
+pub const ORPHANED_IN: &str = "orphanedIn";
 /// The estimated memory of an object apart from its body: its key, parsed metadata, attributes and
 /// index entries.
 const OBJECT_OVERHEAD: usize = 1024;
@@ -439,9 +441,15 @@ impl Table {
     }
 }
 
-/// Returns an object's value in an index. `attribute` names an attribute, or a label as
-/// `metadata.labels.<key>`.
+/// Returns an object's value in an index. `attribute` is [`ORPHANED_IN`], or names an attribute,
+/// or a label as `metadata.labels.<key>`.
 fn value_of<'a>(object: &'a Object, attribute: &str) -> &'a str {
+    if attribute == ORPHANED_IN {
+        return match object.metadata().controller() {
+            Some(_) => "",
+            None => &object.key().namespace,
+        };
+    }
     match attribute.strip_prefix(LABELS) {
         Some(label) => object
             .metadata()

@@ -9,7 +9,7 @@ use coracle_base::Timestamp;
 
 use crate::apply::{Edits, attempt};
 use crate::cache::TypedCache;
-use crate::root::Root;
+use crate::root::{ORPHANED_IN, Root};
 use crate::window::Window;
 use crate::{Applied, Entry, Refused, Transaction, View, codec};
 
@@ -46,6 +46,8 @@ impl Default for StoreOptions {
                     "metadata.labels.kubernetes.io/service-name".into(),
                 ),
                 ("pods".into(), "status.podIP".into()),
+                // Every reconcile of a Deployment looks for ReplicaSets to adopt.
+                ("replicasets.apps".into(), ORPHANED_IN.into()),
                 ("persistentvolumes".into(), attribute::CLAIM.into()),
                 ("persistentvolumes".into(), attribute::NODE.into()),
                 ("persistentvolumeclaims".into(), attribute::VOLUME.into()),

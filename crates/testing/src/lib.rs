@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `client`, `quiet` | the client, the restarts of its controller, and the wait for quiet |
 //! | `run`, `objects` | one run of a scenario, and its checks |
+//! | `idle` | the check that a run without faults has exercised the controller |
 //! | `plans` | the faults that a run without faults suggests |
 //! | `compare`, `fields` | the differences of two states |
 //! | `report` | the text of a failure |
@@ -14,6 +15,7 @@
 pub mod client;
 pub mod compare;
 mod fields;
+pub mod idle;
 pub mod objects;
 pub mod plans;
 mod quiet;

@@ -201,6 +201,7 @@ fn timeline(steps: &[Step], run: &Run) -> String {
                 step_line = lines.len();
                 (describe_step(steps, *step), true)
             }
+            Recorded::Unserved { method, path } => (format!("  {method} {path}: 404"), false),
             Recorded::Note(note) => (format!("  {note}"), false),
             Recorded::Exchange(exchange) => match line(exchange) {
                 Some(line) => (format!("  {line}"), is_fault),

@@ -16,7 +16,10 @@ mod notebook {
 }
 
 /// A pod on the caller's own member, and one on another.
-async fn local_and_remote(cluster: &Cluster, settings: &[(&str, &str)]) -> [ComponentClient; 2] {
+pub(super) async fn local_and_remote(
+    cluster: &Cluster,
+    settings: &[(&str, &str)],
+) -> [ComponentClient; 2] {
     let on = |node: &str| {
         let mut pod = pod(node, settings);
         pod["spec"]["nodeName"] = json!(node);
@@ -157,7 +160,7 @@ async fn a_wrong_call_gets_a_clear_error_and_leaves_a_shared_instance_alone() {
     let client = ready(&cluster, pod("web", &[("instances", "shared")])).await;
     assert_eq!(act(&client, "calls", 0).await.unwrap(), "1");
     for (call, words) in [
-        ("act", "a call has the form FUNCTION(ARGUMENTS)"),
+        ("act", "a call must have the form FUNCTION(ARGUMENTS)"),
         ("akt()", "the component exports no function akt; it has "),
         (
             "act(1, 2)",
@@ -286,60 +289,65 @@ async fn a_call_beyond_its_time_fuel_or_memory_fails_alone_on_any_member() {
 
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
-async fn five_traps_in_a_row_terminate_the_container_and_are_logged() {
+async fn traps_are_logged_and_fail_only_their_own_calls() {
     let cluster = virtual_cluster(1).await;
-    let mut web = pod("web", &[]);
-    web["spec"]["containers"][0]["terminationMessagePolicy"] = json!("FallbackToLogsOnError");
-    let client = ready(&cluster, web).await;
-    for restarts in 0..2 {
-        status_when(&cluster, "web", |status| {
-            status["ready"] == true && status["restartCount"] == restarts
-        })
-        .await;
-        for traps in [4, 5] {
-            act(&client, "calls", 0).await.unwrap();
-            for _ in 0..traps {
-                assert_fails(
-                    act(&client, "trap", 0).await,
-                    CallErrorKind::Trap,
-                    "unreachable",
-                );
-            }
+    for instances in ["per-call", "pooled", "shared"] {
+        let client = ready(&cluster, pod(instances, &[("instances", instances)])).await;
+        for _ in 0..9 {
+            assert_fails(
+                act(&client, "trap", 0).await,
+                CallErrorKind::Trap,
+                "unreachable",
+            );
         }
+
+        assert_eq!(act(&client, "calls", 0).await.unwrap(), "1");
+        let status = status_when(&cluster, instances, |_| true).await;
+        assert_eq!(status["restartCount"], 0);
+        let log = http::Request::get(format!("/api/v1/namespaces/default/pods/{instances}/log"));
+        let log = log.body(Vec::new()).unwrap();
+        let log = cluster.client().request_text(log).await.unwrap();
+        assert_eq!(log.matches("a call failed: ").count(), 9);
     }
-    let status = status_when(&cluster, "web", |status| {
-        status["state"]["waiting"]["reason"] == "CrashLoopBackOff"
-    })
-    .await;
-    let ended = &status["lastState"]["terminated"];
-    assert!(
-        ended["exitCode"] == 134
-            && ended["message"]
-                .as_str()
-                .unwrap()
-                .starts_with("5 calls in a row failed"),
-        "{ended}"
-    );
+    cluster.shutdown().await;
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn a_call_waits_for_a_pod_that_is_on_its_way_but_not_for_one_that_fails() {
+    let cluster = virtual_cluster(3).await;
+    for node in ["coracle-1", "coracle-2"] {
+        let mut pod = pod(node, &[]);
+        pod["spec"]["nodeName"] = json!(node);
+        cluster.apply(&pod).await.unwrap();
+        let client = cluster.component(&format!("pod/{node}")).unwrap();
+        assert_eq!(act(&client, "calls", 0).await.unwrap(), "1");
+    }
+
+    let mut broken = pod("broken", &[]);
+    broken["spec"]["containers"][0]["image"] = json!("absent");
+    cluster.apply(&broken).await.unwrap();
+    let began = Instant::now();
     assert_fails(
-        act(&client, "calls", 0).await,
+        act(&cluster.component("pod/broken").unwrap(), "calls", 0).await,
         CallErrorKind::Unavailable,
         "no pod took the call",
     );
-    {
-        let request = http::Request::get("/api/v1/namespaces/default/pods/web/log")
-            .body(Vec::new())
-            .unwrap();
-        assert_eq!(
-            cluster
-                .client()
-                .request_text(request)
-                .await
-                .unwrap()
-                .matches("a call failed: ")
-                .count(),
-            9
-        );
-    }
+    assert!(began.elapsed() < Duration::from_secs(5));
+    cluster.shutdown().await;
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn an_idle_pool_drops_all_its_instances() {
+    let cluster = virtual_cluster(1).await;
+    let client = ready(&cluster, pod("web", &[("instances", "pooled")])).await;
+    assert_eq!(act(&client, "calls", 0).await.unwrap(), "1");
+    assert_eq!(act(&client, "calls", 0).await.unwrap(), "2");
+
+    tokio::time::sleep(Duration::from_secs(21)).await;
+
+    assert_eq!(act(&client, "calls", 0).await.unwrap(), "1");
     cluster.shutdown().await;
 }
 

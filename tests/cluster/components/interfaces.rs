@@ -172,7 +172,7 @@ async fn an_interface_may_have_streams_and_asynchronous_functions_on_any_member(
 async fn a_host_function_that_panics_fails_hangs_or_blocks_affects_only_its_guest() {
     let (interface, seen) = interface();
     let cluster = with_image()
-        .interface(interface.unrestricted())
+        .interface(interface.unrestricted().blocking())
         .start()
         .await
         .unwrap();
@@ -230,7 +230,7 @@ async fn a_later_call_of_an_instance_that_blocks_on_a_file_still_times_out() {
             .success()
     );
     let cluster = with_image()
-        .interface(interface().0.unrestricted().non_blocking())
+        .interface(interface().0.unrestricted())
         .start()
         .await
         .unwrap();

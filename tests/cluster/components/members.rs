@@ -41,17 +41,41 @@ async fn deploy(cluster: &Cluster, replicas: u32, annotations: Value) -> Compone
         .await
         .unwrap();
     let client = cluster.component("service/web").unwrap();
-    let pods = async || {
-        join_all((0..replicas).map(|_| act(&client, "whoami", 0)))
-            .await
-            .into_iter()
-            .flatten()
-    };
-    eventually("each pod answers", TIMEOUT, async || {
-        (pods().await.collect::<BTreeSet<_>>().len() == replicas as usize).then_some(())
+    // The calls take turns among the pods of the caller's node or, if it has none, among all.
+    let local = pods_on(cluster, "coracle-1").await.len();
+    let expected = if local > 0 { local } else { replicas as usize };
+    eventually("each of those pods answers", TIMEOUT, async || {
+        let answers = join_all((0..replicas).map(|_| act(&client, "whoami", 0))).await;
+        let pods: BTreeSet<_> = answers.into_iter().flatten().collect();
+        (pods.len() == expected).then_some(())
     })
     .await;
     client
+}
+
+/// Returns the names of the pods on a node.
+async fn pods_on(cluster: &Cluster, node: &str) -> Vec<String> {
+    let pods = read(cluster, "namespaces/default/pods").await;
+    let pods = pods["items"].as_array().unwrap().iter();
+    pods.filter(|pod| pod["spec"]["nodeName"] == node)
+        .map(|pod| pod["metadata"]["name"].as_str().unwrap().to_owned())
+        .collect()
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn calls_take_turns_among_the_pods_of_the_callers_member() {
+    let cluster = virtual_cluster(3).await;
+    let service = deploy(&cluster, 6, json!({})).await;
+    for client in [service, cluster.component("deployment/web").unwrap()] {
+        let mut answers = BTreeSet::new();
+        for _ in 0..12 {
+            answers.insert(act(&client, "whoami", 0).await.unwrap());
+        }
+        assert_eq!(answers.len(), 2, "{answers:?}");
+        assert!(answers.iter().all(|pod| pod.ends_with(" on coracle-1")));
+    }
+    cluster.shutdown().await;
 }
 
 /// Rolls `web` to another version while eight callers call it. Every call must succeed.
@@ -125,12 +149,17 @@ async fn calls_keep_a_deployment_awake_and_start_it_after_it_has_scaled_to_zero(
 async fn a_call_whose_member_dies_has_an_unknown_outcome_and_later_calls_avoid_that_member() {
     let cluster = virtual_cluster(3).await;
     let client = deploy(&cluster, 3, json!({})).await;
+    let mut pods = Vec::new();
+    for node in ["coracle-1", "coracle-2", "coracle-3"] {
+        let name = &pods_on(&cluster, node).await[0];
+        pods.push(cluster.component(&format!("pod/{name}")).unwrap());
+    }
     let kill = async {
         tokio::time::sleep(Duration::from_secs(1)).await;
         cluster.member(1).kill();
     };
     let (ended, ()) = tokio::join!(
-        join_all([(); 3].map(|()| act(&client, "sleep", 5_000))),
+        join_all(pods.iter().map(|pod| act(pod, "sleep", 5_000))),
         kill
     );
     let failed: Vec<CallErrorKind> = ended
@@ -185,7 +214,9 @@ async fn two_host_programs_form_one_cluster_and_pods_run_where_their_interface_i
 
     let address = plain.address().unwrap().to_string();
     let token = plain.join_token(TIMEOUT).await.unwrap();
-    let offering = machine(trusting(), 1, "offering")
+    let (interface, seen) = interface();
+    let offering = with_image().interface(interface.unrestricted());
+    let offering = machine(offering, 1, "offering")
         .join(&address, token)
         .start()
         .await
@@ -207,6 +238,8 @@ async fn two_host_programs_form_one_cluster_and_pods_run_where_their_interface_i
         CallErrorKind::Trap,
         "wasm backtrace",
     );
+    super::options::check_options(&client, &seen).await;
+    super::options::check_cancellation(&client, &seen).await;
     roll_under_load(&plain, &client, 2, "2").await;
 
     offering.shutdown().await;

@@ -1,39 +1,24 @@
 //! The README's program.
 
-use std::time::Duration;
+coracle::bindgen!(Pricing {
+    inline: "package acme:shop; world pricing { export quote: func(count: u32) -> u32; }",
+});
 
-use coracle::{Cluster, Condition};
-use k8s_openapi::api::core::v1::Pod;
-
-// The smallest WebAssembly program. For your own, use `include_bytes!("hello.wasm")`.
-const HELLO: &[u8] = br#"(module (func (export "_start")))"#;
-
-const POD: &str = "
-apiVersion: v1
-kind: Pod
-metadata:
-  name: hello
-spec:
-  restartPolicy: Never
-  containers:
-  - name: hello
-    image: hello
-";
+// A component in any language works. This one charges 150 cents a piece.
+const PRICING: &str = r#"(component
+    (core module $m
+        (func (export "f") (param i32) (result i32) (i32.mul (local.get 0) (i32.const 150))))
+    (core instance $i (instantiate $m))
+    (func (export "quote") (param "count" u32) (result u32) (canon lift (core func $i "f"))))"#;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // By default, the cluster has one node, lives in memory and opens no socket.
-    let cluster = Cluster::builder().image("hello", HELLO).start().await?;
+    let cluster = coracle::Cluster::builder().start().await?;
+    let plugin = cluster.plugin::<Pricing>("acme/pricing").wasm(PRICING);
+    let pricing = plugin.deploy().await?;
 
-    cluster.apply(POD).await?;
-    cluster
-        .wait_for("pod/hello", Condition::Complete, Duration::from_mins(1))
-        .await?;
-
-    // This is an ordinary `kube::Client`, and its requests never leave the process.
-    let pods = kube::Api::<Pod>::default_namespaced(cluster.client());
-    let pod = pods.get("hello").await?;
-    println!("{:?}", pod.status.and_then(|status| status.phase));
+    let quote = pricing.call(async |p, store| p.call_quote(store, 3).await);
+    println!("{} cents", quote.await?);
 
     cluster.shutdown().await;
     Ok(())

@@ -154,7 +154,7 @@ async fn a_guest_is_terminated_when_its_fuel_runs_out() {
         &cluster,
         "spin",
         "Never",
-        json!({"resources": {"limits": {"coracle.dev/fuel": "30M"}}}),
+        json!({"resources": {"limits": {"coracle.dev/fuel": "31M"}}}),
     )
     .await;
     cluster
@@ -162,7 +162,7 @@ async fn a_guest_is_terminated_when_its_fuel_runs_out() {
         .await
         .unwrap();
     let passed = cluster.now().duration_since(started).unwrap();
-    assert!((3..5).contains(&passed.as_secs()), "{passed:?}");
+    assert!((3..4).contains(&passed.as_secs()), "{passed:?}");
     assert_eq!(
         status(&cluster, "spin").await["state"]["terminated"]["reason"],
         "FuelExhausted"

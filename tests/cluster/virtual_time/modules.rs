@@ -302,3 +302,24 @@ async fn an_hour_of_sleep_passes_on_both_clocks_and_the_seed_decides_the_random_
         "{first:?} {other:?}"
     );
 }
+
+/// Draws 128 KiB of random bytes, and traps if the first eight occur again.
+const DRAWS: &str = r#"(module
+    (import "wasi_snapshot_preview1" "random_get" (func $random (param i32 i32) (result i32)))
+    (memory (export "memory") 2)
+    (func (export "_start") (local $at i32)
+        (if (call $random (i32.const 0) (i32.const 131072)) (then unreachable))
+        (loop $next
+            (local.set $at (i32.add (local.get $at) (i32.const 8)))
+            (if (i64.eq (i64.load (local.get $at)) (i64.load (i32.const 0))) (then unreachable))
+            (br_if $next (i32.lt_u (local.get $at) (i32.const 131064))))))"#;
+
+#[tokio::test(start_paused = true)]
+async fn the_random_bytes_of_a_guest_do_not_repeat() {
+    let cluster = start(&[("draws", DRAWS)]).await;
+    run(&cluster, "draws", "containers: [{name: c, image: draws}]").await;
+    cluster
+        .wait_for("pod/draws", "phase=Succeeded", Duration::from_mins(1))
+        .await
+        .unwrap();
+}

@@ -28,6 +28,17 @@ pub enum InstanceReuse {
     Shared,
 }
 
+impl InstanceReuse {
+    /// Returns the value of the annotation `coracle.dev/call-instances`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::PerCall => "per-call",
+            Self::Pooled => "pooled",
+            Self::Shared => "shared",
+        }
+    }
+}
+
 /// The value of a call annotation is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallSettingError {
@@ -84,12 +95,13 @@ impl CallSettings {
         };
         match annotation {
             INSTANCES => {
-                self.reuse = match value {
-                    "per-call" => InstanceReuse::PerCall,
-                    "pooled" => InstanceReuse::Pooled,
-                    "shared" => InstanceReuse::Shared,
-                    _ => return Err(CallSettingError::InstanceReuse),
-                };
+                let all = [
+                    InstanceReuse::PerCall,
+                    InstanceReuse::Pooled,
+                    InstanceReuse::Shared,
+                ];
+                let named = all.into_iter().find(|reuse| reuse.as_str() == value);
+                self.reuse = named.ok_or(CallSettingError::InstanceReuse)?;
             }
             TIMEOUT => {
                 let time = value

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use crate::cluster::images::is_plugin_image;
 use crate::name;
 
 /// The prefix of the labels that [`label`] returns. Each label has the value `true`.
@@ -60,6 +61,8 @@ pub fn compatible_part(version: &str) -> Option<&str> {
 
 /// Returns the value of [`IMAGE_IMPORTS`], omitting images that would exceed its size limit.
 /// Returns `None` if no image remains.
+///
+/// Plugins' images are left out. A node may have thousands, and their pods select nodes by label.
 pub fn annotation(imports: &ImageImports) -> Option<String> {
     let mut remaining = IMAGE_IMPORTS_BYTES_MAX;
     let fits = |entry: &(&String, &Vec<String>)| {
@@ -69,7 +72,11 @@ pub fn annotation(imports: &ImageImports) -> Option<String> {
             .inspect(|left| remaining = *left)
             .is_some()
     };
-    let retained: BTreeMap<_, _> = imports.iter().filter(fits).collect();
+    let retained: BTreeMap<_, _> = imports
+        .iter()
+        .filter(|(image, _)| !is_plugin_image(image))
+        .filter(fits)
+        .collect();
     (!retained.is_empty()).then(|| serde_json::json!(retained).to_string())
 }
 
@@ -103,6 +110,13 @@ mod tests {
         ] {
             assert_eq!(suffix(name), None, "{name}");
         }
+    }
+
+    #[test]
+    fn the_annotation_omits_the_images_of_plugins() {
+        let of = |image: &str| annotation(&[(image.to_owned(), vec!["a:b/c".to_owned()])].into());
+        assert_eq!(of("plugins.coracle.dev/shop/pricing:0a"), None);
+        assert!(of("plugins.coracle.dev.example.com/pricing:0a").is_some());
     }
 
     #[test]

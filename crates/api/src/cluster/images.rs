@@ -10,14 +10,28 @@ use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::codec::percent;
+use crate::well_known::PLUGIN_IMAGE_HOST;
 use crate::{GroupResource, Object, ObjectKey};
 
 /// The resource that stores the image list. Each object has a [`ClusterImage`] as its `spec`.
 pub const IMAGES: GroupResource = GroupResource::builtin("coracle.dev", "images");
+/// The most entries in the image list, and the most names in a node's store. It leaves room for
+/// several versions each of 5,000 plugins.
+pub const IMAGES_MAX: usize = 20_000;
+/// The advice in the errors for [`IMAGES_MAX`].
+pub const REMOVE_IMAGES: &str = "remove the unused ones with `coracle image prune` or \
+    `Cluster::prune_images`, or any one with `coracle image rm` or `Cluster::remove_image`";
 /// The Node annotation that holds [`ContainerImages`] as JSON.
 pub const CONTAINER_IMAGES: &str = "coracle.dev/container-images";
 /// The entry in a Node's `status.runtimeHandlers` that indicates support for containers.
 pub const CONTAINER_HANDLER: &str = "docker";
+
+/// Whether a canonical name is that of a plugin's image.
+pub fn is_plugin_image(canonical: &str) -> bool {
+    canonical
+        .strip_prefix(PLUGIN_IMAGE_HOST)
+        .is_some_and(|path| path.starts_with('/'))
+}
 
 /// The images that turned out to be container images when a node pulled them, by canonical name.
 pub type ContainerImages = BTreeMap<String, PullOutcome>;

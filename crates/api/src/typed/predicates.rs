@@ -8,6 +8,7 @@ use super::{
     Condition, Container, ContainerPort, ContainerStatus, Endpoint, FromJson, Job, List, Node,
     ObjectMeta, Pod, PodSpec, PodStatus, Service, ServicePort,
 };
+use crate::LabelSelector;
 use crate::workload::pod;
 
 /// The type of the condition that says whether a pod or a node can serve.
@@ -233,6 +234,14 @@ impl Service<'_> {
     /// Whether the Service has no cluster IP.
     pub fn is_headless(self) -> bool {
         self.spec().cluster_ip() == "None"
+    }
+
+    /// The selector for the Service's pods, or `None` if its endpoints are user-managed or it has
+    /// none.
+    pub fn pod_selector(self) -> Option<LabelSelector> {
+        let selector = self.spec().selector();
+        let selects = !selector.is_empty() && self.spec().r#type() != "ExternalName";
+        selects.then(|| LabelSelector::from_map(selector.json()))
     }
 }
 

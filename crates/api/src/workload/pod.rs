@@ -15,6 +15,12 @@ pub const FEATURE_RESIZE_POD: &str = "InPlacePodLevelResourcesVerticalScaling";
 /// The declared feature for resizing an init container that is not a sidecar.
 pub const FEATURE_RESIZE_INIT: &str = "InPlacePodVerticalScalingInitContainers";
 
+/// The condition of a pod that terminates through no fault of its own.
+pub const DISRUPTION_TARGET: &str = "DisruptionTarget";
+/// The reason of that condition if the pod failed because its node lost its containers, for example
+/// in a restart. It is specific to Coracle.
+pub const LOST_BY_NODE: &str = "LostByNode";
+
 /// The spec fields that list containers with resources, each paired with the matching status field.
 pub const CONTAINER_LISTS: [(&str, &str); 2] = [
     ("initContainers", "initContainerStatuses"),
@@ -62,6 +68,18 @@ pub fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
     PodSpec(spec)
         .init_and_main_containers()
         .map(Container::json)
+}
+
+/// The images of a spec's containers and image volumes, as the user wrote them.
+pub fn images(spec: &Value) -> impl Iterator<Item = &str> {
+    let mounted = items(spec, "volumes")
+        .iter()
+        .map(|volume| &volume["image"]["reference"]);
+    containers(spec)
+        .chain(items(spec, "ephemeralContainers"))
+        .map(|container| &container["image"])
+        .chain(mounted)
+        .filter_map(Value::as_str)
 }
 
 /// Parses a JSON string or number as a quantity. Returns `None` for any other value.

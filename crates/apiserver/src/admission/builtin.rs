@@ -4,11 +4,13 @@
 
 mod external_ips;
 mod limit_ranger;
+mod owner_references;
 mod pod_security;
 mod quota;
 mod resize;
 
 use coracle_api::Status;
+use coracle_kinds::plugins::Plugin;
 use coracle_store::DeferredOp;
 use serde_json::Value;
 
@@ -16,25 +18,32 @@ use crate::context::Context;
 
 /// A plugin receives the new object and, for an update, the old one. Each plugin decides which
 /// resources it applies to.
-type Plugin = fn(&mut Context<'_>, &Value, Option<&Value>) -> Result<(), Status>;
+type Admit = fn(&mut Context<'_>, &Value, Option<&Value>) -> Result<(), Status>;
 
 /// The plugins in Kubernetes' order. The client receives the first rejection.
-const PLUGINS: &[Plugin] = &[
-    limit_ranger::admit,
-    resize::admit,
-    pod_security::admit,
-    external_ips::admit,
+const PLUGINS: &[(Plugin, Admit)] = &[
+    (Plugin::LimitRanger, limit_ranger::admit),
+    (Plugin::PodResizeValidator, resize::admit),
+    (Plugin::PodSecurity, pod_security::admit),
+    (
+        Plugin::OwnerReferencesPermissionEnforcement,
+        owner_references::admit,
+    ),
 ];
 
-/// Runs every plugin over a new object, or over the update of `old`.
+/// Runs every plugin that is on over a new object, or over the update of `old`.
 pub(crate) fn validate(
     context: &mut Context<'_>,
     object: &Value,
     old: Option<&Value>,
 ) -> Result<(), Status> {
-    PLUGINS
-        .iter()
-        .try_for_each(|admit| admit(context, object, old))
+    for (plugin, admit) in PLUGINS {
+        if context.options.components.runs(*plugin) {
+            admit(context, object, old)?;
+        }
+    }
+    // This permission is Coracle's own, so no set of plugins turns it off.
+    external_ips::admit(context, object, old)
 }
 
 /// Returns the operations that a write defers to the store: its kind's allocations and its
@@ -49,6 +58,8 @@ pub(crate) fn deferred_ops(
 ) -> Result<Vec<DeferredOp>, Status> {
     let strategy = context.strategy;
     let mut deferred_ops = strategy.deferred_ops(&mut context.for_strategy(), object, old);
-    deferred_ops.extend(quota::charges(context, object, old)?);
+    if context.options.components.runs(Plugin::ResourceQuota) {
+        deferred_ops.extend(quota::charges(context, object, old)?);
+    }
     Ok(deferred_ops)
 }

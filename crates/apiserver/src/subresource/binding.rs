@@ -5,6 +5,7 @@ use std::sync::Arc;
 use coracle_api::resources::PODS;
 use coracle_api::{Cause, GroupResource, Object, ObjectKey, Outline, Response, Status, storage};
 use coracle_kinds::builtin::{add_topology, rules_of};
+use coracle_kinds::plugins::Plugin;
 use coracle_store::{Precondition, View};
 use serde_json::{Value, json};
 
@@ -42,7 +43,9 @@ pub(crate) fn bind(context: &mut Context<'_>) -> Result<Step, Status> {
         .as_str()
         .unwrap_or_default()
         .to_owned();
-    add_topology(context.view, &node, &mut binding);
+    if context.options.components.runs(Plugin::PodTopologyLabels) {
+        add_topology(context.view, &node, &mut binding);
+    }
     let response = Response::from(Status::success(201));
     if options.dry_run {
         return Ok(Step::Respond(response));

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coracle_api::{Object, ObjectKey, Revision, Status};
+use coracle_kinds::plugins::Plugin;
 use coracle_kinds::validation::meta;
 use coracle_store::{DeferredOp, Precondition, Transaction};
 use serde_json::{Map, Value};
@@ -186,7 +187,7 @@ pub(crate) fn propose(
 /// one that creates the account.
 fn waits_for_account(context: &Context<'_>, value: &Value) -> bool {
     context.resource.group_resource == coracle_api::resources::PODS
-        && context.options.components.service_account_admission
+        && context.options.components.runs(Plugin::ServiceAccount)
         && !context.waited
         && !context.request.user.name.starts_with("system:controller:")
         && coracle_kinds::builtin::lacks_default_account(context.view, value)
@@ -252,7 +253,8 @@ fn check_namespace_exists(
     context: &Context<'_>,
     value: &Value,
 ) -> Result<Option<ObjectKey>, Status> {
-    if !context.resource.namespaced {
+    if !context.resource.namespaced || !context.options.components.runs(Plugin::NamespaceLifecycle)
+    {
         return Ok(None);
     }
     let namespace = &context.path.namespace;

@@ -387,6 +387,15 @@ fn a_crd_that_cannot_be_served_is_refused() {
             "default: Invalid value: 1: failed rule: self > 1",
         ),
         (
+            "type: integer, default: 1, x-kubernetes-validations: [{rule: self > oldSelf}]",
+            "default: Invalid value: 1: failed rule: self > oldSelf",
+        ),
+        (
+            "type: object, additionalProperties: true, properties: {a: {type: string, maxLength: 1000, \
+             x-kubernetes-validations: [{rule: \"self.contains('a')\"}]}}",
+            "estimated rule cost exceeds budget by factor of 42.0x",
+        ),
+        (
             "type: object, default: {a: 1}",
             "must not have unknown fields",
         ),
@@ -419,6 +428,21 @@ fn a_crd_that_cannot_be_served_is_refused() {
         causes(server.send(Method::Post, CRDS, own))[0]
             .ends_with("is a group of the server itself")
     );
+}
+
+#[test]
+fn an_unusual_schema_that_kubernetes_accepts_is_accepted() {
+    let mut server = Server::new();
+    for schema in [
+        r#"type: string, maxLength: 300, x-kubernetes-validations: [{rule: "matches(url(self).getEscapedPath(), '^/v1$')"}]"#,
+        "type: array, items: {type: string}, x-kubernetes-list-type: set, default: [a, a]",
+        "x-kubernetes-int-or-string: true, default: 0.5",
+        "type: object, anyOf: [{additionalProperties: false}]",
+    ] {
+        let crd = definition(&[version(&format!("properties: {{x: {{{schema}}}}}"))]);
+        let response = server.send(Method::Post, &format!("{CRDS}?dryRun=All"), crd);
+        assert_eq!(causes(response), ACCEPTED, "{schema}");
+    }
 }
 
 #[test]

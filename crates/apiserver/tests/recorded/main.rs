@@ -20,6 +20,7 @@ mod kinds;
 mod limits;
 mod masking;
 mod metrics;
+mod plugins;
 mod pod_security;
 mod pods;
 mod policies;

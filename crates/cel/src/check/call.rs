@@ -219,7 +219,7 @@ impl<'e> Checker<'e> {
                 } else {
                     Type::DYN
                 });
-                classes.push(function.cost.of_overload(&overload.parameters));
+                classes.push(function.cost.of_overload(overload));
             }
         }
         let Some(of) = result else {

@@ -2,34 +2,51 @@
 //!
 //! Published CRDs only fit Kubernetes' budget under Kubernetes' own estimate, so this module keeps
 //! its blind spots. A map key has size 0, and a part of a computed value has the size of `self`.
-//! The runtime limits cover both cases.
+//! The runtime limits cover both cases. It also loses track of a size wherever Kubernetes does, so
+//! that a CRD that works here is not rejected there.
 
-use super::Checked;
+use super::{Checked, Local};
 use crate::Type;
 use crate::cost::{Cost, LIST_COST, MAP_COST, pass};
 use crate::node::{Literal, Macro, Node};
-use crate::types::Kind;
+use crate::types::{FORMAT, Kind, URL};
 use crate::value::Val;
+
+/// The size that Kubernetes assumes for a CIDR range, which is that of an IPv6 address.
+const CIDR_SIZE: u64 = 16;
+/// The size that Kubernetes assumes for a named format.
+const FORMAT_SIZE: u64 = 64;
 
 /// The schema node that an expression refers to.
 #[derive(Clone, Copy, Default)]
 pub(super) enum Origin<'e> {
     #[default]
     Computed,
-    At(&'e Type),
+    At {
+        of: &'e Type,
+        /// The number of steps in the path, counting `self` as the first.
+        depth: usize,
+    },
     /// The path has left the schema.
     Lost,
 }
 
 impl<'e> Origin<'e> {
+    pub(super) fn root(of: &'e Type) -> Self {
+        Self::At { of, depth: 1 }
+    }
+
     pub(super) fn step(
         self,
         root: &'e Type,
         down: impl FnOnce(&'e Type) -> Option<&'e Type>,
     ) -> Self {
         match self {
-            Self::Computed => Self::At(root),
-            Self::At(of) => down(of).map_or(Self::Lost, Self::At),
+            Self::Computed => Self::root(root),
+            Self::At { of, depth } => down(of).map_or(Self::Lost, |of| Self::At {
+                of,
+                depth: depth + 1,
+            }),
             Self::Lost => Self::Lost,
         }
     }
@@ -80,22 +97,23 @@ impl Checked<'_> {
         self.estimate
             .size
             .unwrap_or_else(|| match self.estimate.origin {
-                Origin::At(of) => of.size_max,
+                Origin::At { of, .. } => of.size_max,
                 _ if is_scalar(&self.of) => 1,
                 _ => u64::MAX,
             })
     }
 
+    /// The size of a list's items for Kubernetes' own functions, which only consult the schema.
     fn element_size_max(&self) -> u64 {
         match self.estimate.origin {
-            Origin::At(of) => of.element().map_or(u64::MAX, |element| element.size_max),
-            _ => self.estimate.element_size.unwrap_or(u64::MAX),
+            Origin::At { of, .. } => of.element().map_or(u64::MAX, |element| element.size_max),
+            _ => u64::MAX,
         }
     }
 
-    fn constant(&self) -> Option<u64> {
+    fn constant(&self) -> Option<i64> {
         match self.node {
-            Node::Literal(Literal::Scalar(Val::Int(value))) => Some(value.max(0) as u64),
+            Node::Literal(Literal::Scalar(Val::Int(value))) => Some(value),
             _ => None,
         }
     }
@@ -132,27 +150,27 @@ fn price_and_size(class: Cost, operands: &[Checked<'_>]) -> (u64, Option<u64>) {
     };
     let size = |index: usize| operands.get(index).map_or(0, Checked::size_max);
     let constant = |index: usize| operands.get(index).and_then(Checked::constant);
+    let count = |index: usize| constant(index).map(|value| value.max(0) as u64);
     let a = size(0);
     let b = size(1);
     let result = match class {
         Cost::Identity
         | Cost::ToString
         | Cost::Copy
-        | Cost::Match
-        | Cost::Square
-        | Cost::Rebuild => Some(a),
+        | Cost::Find
+        | Cost::Rebuild
+        | Cost::Flatten => Some(a),
+        // cel-go takes the number of comparisons for the size of the result.
+        Cost::Square | Cost::Sort => Some(a.saturating_mul(a)),
         Cost::Index => first.estimate.element_size,
         Cost::Concatenate | Cost::Append => Some(a.saturating_add(b)),
         // A character takes up to four bytes in UTF-8.
         Cost::ToBytes => Some(a.saturating_mul(4)),
         Cost::Quote => Some(a.saturating_add(1).saturating_mul(2)),
-        Cost::Split => Some(constant(2).unwrap_or(a)),
-        Cost::Range => Some(constant(0).unwrap_or(u64::MAX)),
-        Cost::Slice => Some(
-            constant(2)
-                .unwrap_or(a)
-                .saturating_sub(constant(1).unwrap_or(0)),
-        ),
+        // Kubernetes reads the limit as unsigned, so a negative one is huge.
+        Cost::Split => Some(constant(2).map_or(a, i64::cast_unsigned)),
+        Cost::Range => Some(count(0).unwrap_or(u64::MAX)),
+        Cost::Slice => Some(count(2).unwrap_or(a).saturating_sub(count(1).unwrap_or(0))),
         Cost::Join => {
             let item = first.of.element().map_or(0, |_| first.element_size_max());
             Some(
@@ -172,7 +190,15 @@ fn price_and_size(class: Cost, operands: &[Checked<'_>]) -> (u64, Option<u64>) {
         _ => None,
     };
     let price = match (class, first.of.element()) {
-        (Cost::Equal, _) if matches!(first.of.kind, Kind::Opaque(_)) => class.price(a, b).min(1),
+        (Cost::Equal, _) => price_of_equality(first, &operands[1]),
+        (
+            Cost::ContainsIp
+            | Cost::ContainsIpString
+            | Cost::ContainsCidr
+            | Cost::ContainsCidrString,
+            _,
+        ) => class.price(CIDR_SIZE, b),
+        (Cost::Flatten, _) => class.price(a, count(1).unwrap_or(u64::MAX)),
         (Cost::Range | Cost::Slice | Cost::Join, _) => class.price(result.unwrap_or(a), 0),
         (Cost::Traverse, Some(item)) if item.is_text() => {
             a.saturating_mul(1 + pass(first.element_size_max()))
@@ -181,6 +207,16 @@ fn price_and_size(class: Cost, operands: &[Checked<'_>]) -> (u64, Option<u64>) {
         _ => class.price(a, b),
     };
     (price, result)
+}
+
+fn price_of_equality(left: &Checked<'_>, right: &Checked<'_>) -> u64 {
+    let is_same_type = left.of == right.of;
+    match left.of.kind {
+        Kind::Opaque(FORMAT) if is_same_type => pass(FORMAT_SIZE),
+        Kind::Opaque(URL) if is_same_type => pass(right.estimate.size.unwrap_or(1)),
+        Kind::Opaque(_) if is_same_type => 1,
+        _ => Cost::Equal.price(left.size_max(), right.size_max()),
+    }
 }
 
 pub(super) fn conditional<'e>(
@@ -199,20 +235,60 @@ pub(super) fn conditional<'e>(
     }
 }
 
-/// Estimates a comprehension. `parts` holds the filter, if any, followed by the body.
+/// Returns how many items cel-go assumes for the range of a loop whose body has been checked.
+///
+/// cel-go keeps paths in Go slices, and all fields of a loop variable share one slot unless the
+/// variable's slice is full. So after the body of `row.hosts.all(host, row.port > 0)`, it reads the
+/// size of `row.port` instead of `row.hosts`. A rule that Kubernetes accepts for that reason has to
+/// work here too, but the mistake never raises an estimate.
+fn iterations(range: &Checked<'_>, locals: &[Local<'_>]) -> u64 {
+    let count = range.size_max();
+    let Node::Select(select) = &range.node else {
+        return count;
+    };
+    let Node::Local(index) = select.operand else {
+        return count;
+    };
+    let local = &locals[locals.len() - 1 - index];
+    match (local.origin, local.last_field) {
+        // The capacity of a slice doubles whenever it grows.
+        (Origin::At { depth, .. }, Origin::At { of, .. }) if !depth.is_power_of_two() => {
+            count.min(of.size_max)
+        }
+        _ => count,
+    }
+}
+
+/// Estimates a comprehension. `parts` holds the filter, if any, followed by the body. `locals` are
+/// the variables of the enclosing macros.
 pub(super) fn comprehension<'e>(
     kind: Macro,
     range: &Checked<'e>,
     parts: &[Checked<'e>],
+    locals: &[Local<'e>],
 ) -> Estimate<'e> {
-    let count = range.size_max();
-    let (turns, once, size) = match kind {
-        Macro::All | Macro::Exists => (count, 1, 1),
-        Macro::ExistsOne => (count, 2, 1),
-        Macro::List => (count, LIST_COST + 1, count),
-        Macro::SortBy => (count, Cost::Square.price(count, 0), count),
-        Macro::TransformMap | Macro::TransformMapEntry => (count, MAP_COST + 1, count),
-        Macro::OptMap | Macro::OptFlatMap => (1, LIST_COST, parts[0].size_max()),
+    let turns = match kind {
+        Macro::OptMap | Macro::OptFlatMap => 1,
+        _ => iterations(range, locals),
+    };
+    let once = match kind {
+        Macro::All | Macro::Exists => 1,
+        Macro::ExistsOne => 2,
+        Macro::List => LIST_COST + 1,
+        // The expansion binds the list to a variable, reads that twice, and builds a list of keys.
+        Macro::SortBy => {
+            let is_text = parts[0].of.is_text() || parts[0].of == Type::DYN;
+            let sort = if is_text { Cost::Sort } else { Cost::Square };
+            sort.price(turns, 0).saturating_add(2 * LIST_COST + 3)
+        }
+        Macro::TransformMap | Macro::TransformMapEntry => MAP_COST + 1,
+        // The expansion evaluates the optional a second time, to bind its value.
+        Macro::OptMap | Macro::OptFlatMap => range.estimate.cost.saturating_add(LIST_COST),
+    };
+    let size = match kind {
+        Macro::List | Macro::TransformMap | Macro::TransformMapEntry => Some(turns),
+        Macro::SortBy => Some(turns.saturating_mul(turns)),
+        _ => None,
     };
     let cost = Estimate::sum(kind.cost_of_step(), parts)
         .cost
@@ -222,7 +298,7 @@ pub(super) fn comprehension<'e>(
             .saturating_add(once)
             .saturating_add(range.estimate.cost),
         origin: Origin::Computed,
-        size: Some(size),
+        size,
         element_size: parts
             .last()
             .filter(|_| kind == Macro::List)

@@ -2,7 +2,7 @@
 //! `optMap` and `optFlatMap`.
 
 use super::estimate::{self, Origin};
-use super::{Checked, Checker};
+use super::{Checked, Checker, Local};
 use crate::Type;
 use crate::node::{Comprehension, Literal, Macro, Node};
 use crate::parse::{Expr, Form};
@@ -46,7 +46,7 @@ impl<'e> Checker<'e> {
         }
         self.locals.truncate(self.locals.len() - 2);
         let of = self.result_of(kind, &range.of, key, &parts, exprs);
-        let estimate = estimate::comprehension(kind, &range, &parts);
+        let estimate = estimate::comprehension(kind, &range, &parts, &self.locals);
         let body = parts.swap_remove(parts.len() - 1).node;
         let filter = parts.pop().map(|filter| filter.node);
         let comprehension = Comprehension {
@@ -71,7 +71,8 @@ impl<'e> Checker<'e> {
         body: &'e Expr<'e>,
     ) -> Checked<'e> {
         let value = self.check(value);
-        self.locals.push((name, value.of, value.estimate.origin));
+        self.locals
+            .push(Local::new(name, value.of, value.estimate.origin));
         let mut body = self.check(body);
         self.locals.pop();
         body.estimate.cost = body.estimate.cost.saturating_add(value.estimate.cost);
@@ -126,13 +127,14 @@ impl<'e> Checker<'e> {
         } else {
             origin.step(self.root, Type::element)
         };
-        let first = (names[0], key.clone(), key_origin);
-        let second = (names[exprs.len() - 1], value, value_origin);
+        let first = Local::new(names[0], key.clone(), key_origin);
+        let second = Local::new(names[exprs.len() - 1], value, value_origin);
+        let unnamed = Local::new("", Type::DYN, Origin::Lost);
         // A single variable ranges over the keys of a map, but over the items of a list.
         self.locals.extend(match range.of.kind {
             _ if exprs.len() == 2 => [first, second],
-            Kind::Map(_) => [("", Type::DYN, Origin::Lost), first],
-            _ => [("", Type::DYN, Origin::Lost), second],
+            Kind::Map(_) => [unnamed, first],
+            _ => [unnamed, second],
         });
         key
     }

@@ -37,12 +37,12 @@ functions! { m;
     "reverse", "list(A).() list(A)", Rebuild { [List(list)] => m.list(&m.gather(&mut list.iter(m).rev())?)? }
     "lists.range", "(int) list(int)", Range { [Int(end)] => m.list(&m.gather(&mut (0..end).map(|index| Ok(Int(index))))?)? }
     "slice", "list(A).(int, int) list(A)", Slice { [List(list), Int(start), Int(end)] => slice(m, list, start, end)? }
-    "flatten", "list(list(A)).() list(A); list(dyn).(int) list(dyn)", Rebuild {
+    "flatten", "list(list(A)).() list(A); list(dyn).(int) list(dyn)", Flatten {
         [List(_), Int(..0)] => Err(Fault::Failed("level must be non-negative"))?,
         [List(list), Int(levels)] => m.list(&flatten(m, list, levels, 0, Vec::new())?)?,
         [List(list)] => m.list(&flatten(m, list, 1, 0, Vec::new())?)?,
     }
-    "sort", "T: ordered: list(T).() list(T)", Square {
+    "sort", "T: ordered: list(T).() list(T)", Sort {
         [List(list)] => sort(m, m.gather(&mut list.iter(m))?.into_iter().map(|item| (item, item)).collect())?,
     }
     "distinct", "list(A).() list(A)", Square {
@@ -57,7 +57,7 @@ functions! { m;
         },
     }
     "sets.contains", OF_SETS, Pairs { [List(a), List(b)] => Bool(!any(m, b, a, false)?) }
-    "sets.equivalent", OF_SETS, Pairs { [List(a), List(b)] => Bool(!any(m, b, a, false)? && !any(m, a, b, false)?) }
+    "sets.equivalent", OF_SETS, PairsTwice { [List(a), List(b)] => Bool(!any(m, b, a, false)? && !any(m, a, b, false)?) }
     "sets.intersects", OF_SETS, Pairs { [List(a), List(b)] => Bool(any(m, a, b, true)?) }
 }
 

@@ -8,7 +8,7 @@ use crate::value::Val::{self, Bool, Cidr, Int, Ip, Str};
 functions! { m;
     "ip", "(string) IP; CIDR.() IP", Parse { [Cidr(address, _)] => Ip(address), [text @ Str(_)] => Ip(to_address(m, text)?) }
     "isIP", "(string) bool", Parse { [Str(text)] => Bool(address(text).is_some()) }
-    "ip.isCanonical", "(string) bool", Parse { [Str(text)] => Bool(to_address(m, Str(text))?.to_string() == text) }
+    "ip.isCanonical", "(string) bool", ParseTwice { [Str(text)] => Bool(to_address(m, Str(text))?.to_string() == text) }
     "family", "IP.() int", Unit { [Ip(address)] => Int(if address.is_ipv4() { 4 } else { 6 }) }
     "isUnspecified", "IP.() bool", Unit { [Ip(address)] => Bool(address.is_unspecified()) }
     "isLoopback", "IP.() bool", Unit { [Ip(address)] => Bool(address.is_loopback()) }
@@ -25,10 +25,10 @@ functions! { m;
     "isCIDR", "(string) bool", Parse { [Str(text)] => Bool(range(text).is_some()) }
     "prefixLength", "CIDR.() int", Unit { [Cidr(_, prefix)] => Int(prefix.into()) }
     "masked", "CIDR.() CIDR", Unit { [Cidr(address, prefix)] => Cidr(mask(address, prefix), prefix) }
-    "containsIP", "T: IP string: CIDR.(T) bool", Affix {
+    "containsIP", "T: IP string: CIDR.(T) bool", ContainsIp {
         [Cidr(address, prefix), other] => Bool(mask(to_address(m, other)?, prefix) == mask(address, prefix)),
     }
-    "containsCIDR", "T: CIDR string: CIDR.(T) bool", Affix {
+    "containsCIDR", "T: CIDR string: CIDR.(T) bool", ContainsCidr {
         [Cidr(address, prefix), other] => {
             let (other, other_prefix) = to_range(m, other)?;
             Bool(prefix <= other_prefix && mask(other, prefix) == mask(address, prefix))

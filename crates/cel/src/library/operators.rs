@@ -20,7 +20,7 @@ functions! { m;
 
     "!_", "(bool) bool", Unit { [Bool(a)] => Bool(!a) }
     "_==_", "(A, A) bool", Equal { [a, b] => Bool(equal(m, a, b)?) }
-    "_!=_", "(A, A) bool", Equal { [a, b] => Bool(!equal(m, a, b)?) }
+    "_!=_", "(A, A) bool", Unequal { [a, b] => Bool(!equal(m, a, b)?) }
     "_<_", ORDER, Order { [a, b] => Bool(order(a, b)?.is_lt()) }
     "_<=_", ORDER, Order { [a, b] => Bool(order(a, b)?.is_le()) }
     "_>_", ORDER, Order { [a, b] => Bool(order(a, b)?.is_gt()) }

@@ -75,10 +75,10 @@ functions! { m;
     "matches", "string.(string) bool; (string, string) bool", Match {
         [Str(text), pattern] => search(m, text, pattern, &|regex| Ok(Bool(regex.is_match(text))))?,
     }
-    "find", "string.(string) string", Match {
+    "find", "string.(string) string", Find {
         [Str(text), pattern] => search(m, text, pattern, &|regex| Ok(Str(regex.find(text).map_or("", |found| found.as_str()))))?,
     }
-    "findAll", "string.(string) list(string); string.(string, int) list(string)", Match {
+    "findAll", "string.(string) list(string); string.(string, int) list(string)", Find {
         [Str(text), pattern, ref count @ ..] => search(m, text, pattern, &|regex| {
             // Each search may read to the end of the string.
             let all = regex.find_iter(text).take(limit(count)?);

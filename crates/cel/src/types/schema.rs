@@ -22,6 +22,9 @@ const UNBOUNDED_STRING: Type = Type {
     size_max: CONTENT_MAX,
     json_min: 2,
 };
+/// The strings that a rule can read in every resource, and in its `metadata`.
+const TYPE_FIELDS: [&str; 2] = ["apiVersion", "kind"];
+const NAME_FIELDS: [&str; 2] = ["name", "generateName"];
 
 impl Type {
     /// The type of a structural OpenAPI v3 schema, or `None` if the schema gives CEL no type.
@@ -105,12 +108,12 @@ fn object(schema: &Value, is_resource: bool) -> Type {
     let fields = properties
         .filter_map(|(name, property)| Some((name.as_str(), Type::of_schema(property, false)?)));
     let mut object = Type::object("", fields.collect());
-    if is_resource {
-        let metadata = with_strings(
-            object.property("metadata").unwrap_or(Type::UNTYPED),
-            ["name", "generateName"],
-        );
-        object = with_strings(&object, ["apiVersion", "kind"]).with_property("metadata", metadata);
+    let metadata = object.property("metadata").unwrap_or(Type::UNTYPED);
+    let declares_all = declares(&object, TYPE_FIELDS) && declares(metadata, NAME_FIELDS);
+    // Kubernetes replaces all four fields if one is missing, which drops their size limits.
+    if is_resource && !declares_all {
+        let metadata = with_strings(metadata, NAME_FIELDS);
+        object = with_strings(&object, TYPE_FIELDS).with_property("metadata", metadata);
     }
     let mut required: Vec<&str> = texts(schema, "required").collect();
     required.sort_unstable();
@@ -128,11 +131,14 @@ fn object(schema: &Value, is_resource: bool) -> Type {
     object
 }
 
-fn with_strings(object: &Type, names: [&str; 2]) -> Type {
-    let missing = names
+fn declares(object: &Type, names: [&str; 2]) -> bool {
+    names
         .into_iter()
-        .filter(|name| object.property(name).is_none());
-    missing.fold(object.clone(), |object, name| {
+        .all(|name| object.property(name).is_some())
+}
+
+fn with_strings(object: &Type, names: [&str; 2]) -> Type {
+    names.into_iter().fold(object.clone(), |object, name| {
         object.with_property(name, UNBOUNDED_STRING)
     })
 }

@@ -8,7 +8,7 @@ use http::Method;
 use serde_json::json;
 
 use crate::args::Credentials;
-use crate::connection::{self, Connection, encode};
+use crate::connection::{self, Selected, encode};
 use crate::kubeconfig;
 use crate::manifest::fingerprint;
 use crate::terminal::{note, print_line};
@@ -35,8 +35,7 @@ pub(crate) async fn run(args: Credentials) -> Result<()> {
     let (namespace, name) = account
         .split_once('/')
         .context("expected the ServiceAccount as NAMESPACE/NAME")?;
-    let entry = connection::entry(&args.selector).await?;
-    let connection = Connection::to(&entry)?;
+    let Selected { entry, connection } = connection::select(&args.selector).await?;
     if args.service_account.is_none() {
         let manifest = Manifest::parse(ADMIN_MANIFEST)?;
         let (parameters, body) = cli::request(&manifest, &ApplyOptions::new());

@@ -8,8 +8,7 @@ use coracle_routes::table::CreateLink;
 use coracle_routes::types::{LinkRequest, Links};
 
 use crate::args::ClusterSelector;
-use crate::connection::{self, Connection};
-use crate::kubeconfig;
+use crate::connection;
 use crate::terminal::{note, print_line};
 
 #[derive(Debug, clap::Args)]
@@ -37,7 +36,7 @@ pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
         dashboard.namespace.as_deref().is_none_or(is_name),
         "a namespace name may only contain letters, digits and '-'"
     );
-    let connection = connect(&dashboard.selector).await?;
+    let connection = connection::connect(&dashboard.selector).await?;
     let request = LinkRequest {
         seconds: Some(dashboard.hours * 3600),
     };
@@ -69,19 +68,6 @@ pub(crate) async fn run(dashboard: Dashboard) -> Result<()> {
         note("Coracle cannot start a browser here. Open the link yourself.");
     }
     Ok(())
-}
-
-/// Connects as the kubeconfig's user, who may have a certificate from `coracle user add` instead of
-/// a token.
-async fn connect(selector: &ClusterSelector) -> Result<Connection> {
-    if selector.data_dir.is_none()
-        && let path = kubeconfig::path(selector.kubeconfig.as_deref())?
-        && kubeconfig::find(&path)?.is_empty()
-        && let Some(endpoint) = kubeconfig::current_endpoint(&path)?
-    {
-        return Connection::to_endpoints(vec![endpoint]);
-    }
-    connection::connect(selector).await
 }
 
 /// Opens the link in the desktop's browser. Returns `false` if that is not possible.

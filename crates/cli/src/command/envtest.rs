@@ -4,9 +4,11 @@
 //! Each stand-in is a shell script that runs the hidden `stand-in` command, so the directory only
 //! works on Unix.
 
+mod admission;
 mod api_server;
 mod etcd;
 mod flags;
+mod tokens;
 
 use std::io::{Read as _, Write as _};
 use std::path::Path;
@@ -14,7 +16,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail};
 
 use crate::args::envtest::{Envtest, Options, Program, StandIn};
-use crate::terminal::print_line;
+use crate::terminal::{note, print_line};
 
 /// The first lines of each script. They distinguish a script from an earlier run from a real
 /// binary.
@@ -136,20 +138,27 @@ pub(crate) async fn stand_in(
     let result = result.await;
     #[cfg(target_os = "linux")]
     if let Err(error) = &result {
-        report_to_suite(error);
+        report_to_suite(&format!("{error:#}"));
     }
     result
 }
 
-/// Writes an error to the test suite's own stderr. envtest discards this process's output and would
-/// only report a timeout.
+/// Tells the user about something that does not prevent the start.
+fn warn(message: &str) {
+    note(&format!("coracle envtest: {message}"));
+    #[cfg(target_os = "linux")]
+    report_to_suite(message);
+}
+
+/// Writes a message to the test suite's own stderr. envtest discards this process's output, and
+/// reports a failure only as a timeout.
 #[cfg(target_os = "linux")]
-fn report_to_suite(error: &anyhow::Error) {
+fn report_to_suite(message: &str) {
     if std::fs::read_link("/proc/self/fd/2").is_ok_and(|output| output == Path::new("/dev/null")) {
         let output = format!("/proc/{}/fd/2", std::os::unix::process::parent_id());
         let opened = std::fs::OpenOptions::new().append(true).open(output);
         let _ = opened.and_then(|mut output| {
-            output.write_all(format!("coracle envtest: {error:#}\n").as_bytes())
+            output.write_all(format!("coracle envtest: {message}\n").as_bytes())
         });
     }
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
-use coracle_routes::table::{ImportImage, InspectImage, ListImages, RemoveImage};
+use coracle_routes::table::{ImportImage, InspectImage, ListImages, PruneImages, RemoveImage};
 use coracle_routes::types::{ImageDetails, ImageRecord, NameParameters};
 
 use crate::args::{ClusterSelector, ImageCommand};
@@ -64,6 +64,18 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
                 None => store(&selector)?.remove(&name)?,
             }
             print_line(&format!("image {name} removed"));
+            Ok(())
+        }
+        ImageCommand::Prune { selector } => {
+            // Only a running cluster knows which images are in use.
+            let connection = connection::connect(&selector).await?;
+            let pruned = connection.call(PruneImages, &(), &()).await?;
+            if pruned.removed.is_empty() {
+                print_line("no image to remove");
+            }
+            for image in pruned.removed {
+                print_line(&format!("image {} removed", image.name));
+            }
             Ok(())
         }
     }
@@ -137,15 +149,14 @@ async fn try_connect(selector: &ClusterSelector) -> Result<Option<Connection>> {
     if selector.kubeconfig.is_some() && selector.data_dir.is_none() {
         return connection::connect(selector).await.map(Some);
     }
-    let entry = match connection::known_entry(selector).await? {
-        Some(entry) => entry,
+    let connection = match connection::select_known(selector).await? {
+        Some(selected) => selected.connection,
         None if selector.data_dir.is_some() || connection::default_data_dir()?.exists() => {
             return Ok(None);
         }
         // Nothing names a cluster, and this error says how to start one.
-        None => connection::entry(selector).await?,
+        None => connection::connect(selector).await?,
     };
-    let connection = Connection::to(&entry)?;
     Ok(connection.is_ready().await.then_some(connection))
 }
 

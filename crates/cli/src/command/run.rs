@@ -15,8 +15,7 @@ use tokio::time::Instant;
 use super::{image, status, up, why};
 use crate::args::{ClusterSelector, Run};
 use crate::background;
-use crate::connection::{self, Connection};
-use crate::kubeconfig::Entry;
+use crate::connection::{self, Connection, Selected};
 use crate::manifest::fingerprint;
 use crate::terminal::{note, print_documents, print_line};
 
@@ -84,15 +83,21 @@ pub(crate) async fn run(run: Run) -> Result<()> {
         }
         return Ok(());
     }
-    let entry = running_cluster(&run.selector).await?;
-    let connection = Connection::to(&entry)?;
+    let connection = running_cluster(&run.selector).await?;
     for object in &objects {
         check_is_ours(&connection, object, &run.namespace, &name).await?;
     }
+    let manifest = coracle::Manifest::from_objects(objects)?;
+    let is_new_image = file.is_some() && !is_stored(&connection, &image).await;
     if let Some(file) = file {
         image::import(&connection, &image, file).await?;
     }
-    up::apply(&connection, &coracle::Manifest::from_objects(objects)?).await?;
+    if let Err(error) = up::apply(&connection, &manifest).await {
+        if is_new_image {
+            undo_import(&connection, &image).await;
+        }
+        return Err(error);
+    }
     let kinds = if run.no_service {
         "deployment"
     } else {
@@ -186,15 +191,15 @@ fn objects(run: &Run, name: &str, image: &str, is_imported: bool) -> Vec<Value> 
 
 /// Returns the running cluster, and starts one only if none is known. A known cluster that does not
 /// respond is an error, not a reason to start a second one.
-async fn running_cluster(selector: &ClusterSelector) -> Result<Entry> {
-    if let Some(entry) = connection::known_entry(selector).await? {
-        if !Connection::to(&entry)?.is_alive().await {
+async fn running_cluster(selector: &ClusterSelector) -> Result<Connection> {
+    if let Some(Selected { entry, connection }) = connection::select_known(selector).await? {
+        if !connection.is_alive().await {
             bail!(
                 "the cluster at {} is not responding; start it with `coracle up -d`",
                 entry.server
             );
         }
-        return Ok(entry);
+        return Ok(connection);
     }
     print_line("No cluster is running; starting one.");
     let data_dir = selector
@@ -211,7 +216,7 @@ async fn running_cluster(selector: &ClusterSelector) -> Result<Entry> {
         arguments.extend(["--kubeconfig".into(), file.into()]);
     }
     background::start(arguments, &data_dir, Stdio::null()).await?;
-    connection::entry(selector).await
+    connection::connect(selector).await
 }
 
 async fn check_is_ours(
@@ -240,6 +245,22 @@ async fn check_is_ours(
     Ok(())
 }
 
+async fn is_stored(connection: &Connection, name: &str) -> bool {
+    let images = image::stored(connection).await;
+    images.is_ok_and(|images| images.iter().any(|image| image.name == name))
+}
+
+/// Removes the image of a rejected program. It stays if the server has accepted the Deployment.
+async fn undo_import(connection: &Connection, name: &str) {
+    match remove_if_unused(connection, vec![name.to_owned()]).await {
+        Ok(removed) if removed.is_empty() => {}
+        Ok(_) => print_line(&format!("image {name} removed")),
+        Err(error) => note(&format!(
+            "The image stays ({error}); remove it with: coracle image rm {name}"
+        )),
+    }
+}
+
 /// Removes the program's earlier images that no workload refers to. Nodes never garbage-collect
 /// imported images.
 async fn remove_unused_images(connection: &Connection, name: &str) -> Result<()> {
@@ -247,9 +268,13 @@ async fn remove_unused_images(connection: &Connection, name: &str) -> Result<()>
         .await?
         .into_iter()
         .map(|image| image.name);
-    let mut unused: Vec<String> = images
-        .filter(|image| image.starts_with(&before_tag(name)))
-        .collect();
+    let own = images.filter(|image| image.starts_with(&before_tag(name)));
+    remove_if_unused(connection, own.collect()).await.map(drop)
+}
+
+/// Removes those of the images that no workload refers to, and returns their names.
+async fn remove_if_unused(connection: &Connection, images: Vec<String>) -> Result<Vec<String>> {
+    let mut unused = images;
     for path in WORKLOADS {
         if unused.is_empty() {
             break;
@@ -259,10 +284,10 @@ async fn remove_unused_images(connection: &Connection, name: &str) -> Result<()>
         let objects = connection.get(path).await?.to_string();
         unused.retain(|image| !objects.contains(image));
     }
-    for image in unused {
-        image::remove(connection, &image).await?;
+    for image in &unused {
+        image::remove(connection, image).await?;
     }
-    Ok(())
+    Ok(unused)
 }
 
 /// Waits for the Deployment to become ready, and prints an explanation if it does not.
@@ -320,7 +345,9 @@ mod tests {
         };
         assert_eq!(connection::known_entry(&selector).await.unwrap(), None);
         std::fs::write(path, "- a list").unwrap();
-        let error = running_cluster(&selector).await.unwrap_err().to_string();
-        assert!(error.ends_with("is not a kubeconfig"), "{error}");
+        let error = running_cluster(&selector).await.err().unwrap().to_string();
+        let expected = "config is not a kubeconfig: it is not a YAML mapping; \
+            repair the file, or choose another with --kubeconfig";
+        assert!(error.ends_with(expected), "{error}");
     }
 }

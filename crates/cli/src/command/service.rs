@@ -45,8 +45,10 @@ pub(crate) async fn run(service: Service) -> Result<()> {
             if error.kind() != std::io::ErrorKind::NotFound
                 && matches!(service, Service::Install { .. }) =>
         {
-            return Err(error)
-                .with_context(|| format!("cannot read {}; repair or delete it", path.display()));
+            bail!(
+                "cannot read {}: {error}; repair or delete it",
+                path.display()
+            );
         }
         read => read.unwrap_or_default(),
     };

@@ -12,6 +12,7 @@ use indicatif::HumanBytes;
 
 use crate::args::{ClusterSelector, Status};
 use crate::connection;
+use crate::failure::advised;
 use crate::terminal::{Tone, columns, paint, print_documents, print_line};
 
 /// The maximum number of node ports shown.
@@ -27,13 +28,11 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         namespace: status.namespace.unwrap_or_default(),
     };
     let response = connection.call_unchecked(GetStatus, &parameters, &()).await;
-    let response = response.and_then(|response| connection::check(&response).map(|()| response));
-    let response = response.with_context(|| {
-        format!(
-            "no status from {} (`coracle up` starts a member)",
-            connection.server()
-        )
-    })?;
+    let what = || format!("no status from {}", connection.server());
+    let response = response
+        .with_context(what)
+        .map_err(|error| advised(error, "`coracle up` starts a member"))?;
+    connection::check(&response).with_context(what)?;
     if let Some(output) = status.output {
         // Print the raw JSON, because a newer member may report fields that this binary does not
         // know.

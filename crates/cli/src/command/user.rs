@@ -11,7 +11,7 @@ use http::Method;
 use serde_json::{Value, json};
 
 use crate::args::{UserAdd, UserCommand};
-use crate::connection::{self, Connection, encode};
+use crate::connection::{self, Connection, Selected, encode};
 use crate::kubeconfig;
 use crate::terminal::{note, print_line};
 
@@ -52,8 +52,7 @@ async fn add(add: UserAdd) -> Result<()> {
             "the name of a namespace's admin is part of a RoleBinding's name, and may not contain '/' or '%'"
         );
     }
-    let entry = connection::entry(&add.selector).await?;
-    let connection = Connection::to(&entry)?;
+    let Selected { entry, connection } = connection::select(&add.selector).await?;
     // The private key is generated here and never sent to the server.
     let request = coracle::cli::CertificateRequest::generate()?;
     let body = UserRequest {

@@ -70,7 +70,7 @@ impl Transport {
 }
 
 /// A server's URL, and how a client authenticates it and itself.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     /// An `https://` URL, or an `http://` one such as that of `kubectl proxy`.
     pub(crate) url: String,

@@ -283,3 +283,27 @@ fn the_lock_of_a_killed_process_is_taken_over_and_that_of_kubectl_is_not() {
     fs::File::create_new(&lock).unwrap();
     assert!(Lock::make(&lock, true).is_err());
 }
+
+#[tokio::test]
+async fn commands_connect_with_the_kubeconfig_of_a_user_of_any_name() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("token"), "secret").unwrap();
+    let cluster = entry();
+    for name in ["jane", CONTEXT] {
+        let path = directory.path().join(name);
+        let mut config = standalone_config(&cluster, name, &json!({"tokenFile": "token"}));
+        let section = config["clusters"][0]["cluster"].as_object_mut().unwrap();
+        section.insert("insecure-skip-tls-verify".into(), true.into());
+        fs::write(&path, config.to_string()).unwrap();
+        let selector = crate::args::ClusterSelector {
+            data_dir: None,
+            kubeconfig: Some(path),
+        };
+
+        let selected = crate::connection::select(&selector).await.unwrap();
+        assert_eq!(selected.connection.server(), cluster.server);
+        assert_eq!(selected.entry.servers, cluster.servers);
+        let refusal = crate::connection::entry(&selector).await.unwrap_err();
+        assert!(refusal.to_string().contains("the administrator's token"));
+    }
+}

@@ -19,7 +19,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::{CONTEXT, named, read, text};
+use super::{CONTEXT, Entry, entry_in, named, owner_of, read, servers_of, text};
 use crate::connection::{Endpoint, bearer};
 
 #[derive(Default, Deserialize)]
@@ -88,20 +88,34 @@ struct Credentials {
     client_key_data: Option<String>,
 }
 
-/// The server and the credentials of the current context, or `None` if that is not Coracle's.
-pub(crate) fn current_endpoint(path: &Path) -> Result<Option<Endpoint>> {
+/// The context `coracle` of a user other than the administrator.
+#[derive(Debug)]
+pub(crate) struct UserContext {
+    /// The cluster's servers and CA, without credentials.
+    pub(crate) entry: Entry,
+    /// The context's server, with the user's credentials.
+    pub(crate) endpoint: Endpoint,
+}
+
+/// Returns the context `coracle`, unless it is missing or the administrator's, or the current
+/// context is that of another Coracle cluster.
+pub(crate) fn user_context(path: &Path) -> Result<Option<UserContext>> {
     let config = read(path)?;
-    if text(&config, "current-context") != CONTEXT {
+    let current = text(&config, "current-context");
+    let is_missing = named(&config, "contexts", "context", CONTEXT).is_none();
+    let is_administrator = entry_in(&config, CONTEXT).is_some();
+    let is_other_current = current != CONTEXT && owner_of(&config, current).is_some();
+    if is_missing || is_administrator || is_other_current {
         return Ok(None);
     }
     // Relative paths in a kubeconfig are resolved against its directory.
     let directory = path.parent().unwrap_or(Path::new(""));
-    endpoint(&config, directory)
+    load(&config, directory)
         .map(Some)
         .with_context(|| format!("cannot use {}", path.display()))
 }
 
-fn endpoint(config: &Map<String, Value>, directory: &Path) -> Result<Endpoint> {
+fn load(config: &Map<String, Value>, directory: &Path) -> Result<UserContext> {
     let context: Context = section(config, "context", CONTEXT)?;
     let cluster: Cluster = section(config, "cluster", &context.cluster)?;
     let user: User = section(config, "user", &context.user)?;
@@ -144,7 +158,15 @@ fn endpoint(config: &Map<String, Value>, directory: &Path) -> Result<Endpoint> {
     if let Some(name) = &user.impersonate {
         headers.insert("impersonate-user", name.parse()?);
     }
-    Ok(Endpoint {
+    let entry = Entry {
+        server: cluster.server.clone(),
+        ca_certificate: ca.unwrap_or_default(),
+        token: String::new(),
+        servers: named(config, "clusters", "cluster", &context.cluster)
+            .map(servers_of)
+            .unwrap_or_default(),
+    };
+    let endpoint = Endpoint {
         url: cluster.server,
         tls: TlsClient {
             trust,
@@ -153,7 +175,8 @@ fn endpoint(config: &Map<String, Value>, directory: &Path) -> Result<Endpoint> {
         },
         tls_server_name: cluster.tls_server_name,
         headers,
-    })
+    };
+    Ok(UserContext { entry, endpoint })
 }
 
 /// The named item of the list `contexts`, `clusters` or `users`.
@@ -277,7 +300,7 @@ mod tests {
         });
         let path = directory.path().join("config");
         fs::write(&path, config.to_string()).unwrap();
-        current_endpoint(&path)
+        Ok(user_context(&path)?.map(|context| context.endpoint))
     }
 
     #[test]

@@ -4,18 +4,19 @@
 //! steps, because the next one depends on the result of this one. The rules follow
 //! <https://kubernetes.io/docs/concepts/workloads/controllers/deployment/>.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coracle_api::resources::{DEPLOYMENT, DEPLOYMENTS, PODS, REPLICA_SETS};
 use coracle_api::typed::{Workload, WorkloadSpec, WorkloadStatus};
 use coracle_api::workload::pod::is_terminal;
-use coracle_api::{Object, ObjectKey};
-use coracle_store::View;
+use coracle_api::{Fields, Object, ObjectKey};
+use coracle_store::{ORPHANED_IN, View};
 use serde_json::{Value, json};
 
 use crate::object::{
-    conditions_of, controller_key, controller_reference, notice, owner_references, patch, read,
-    selector_of, value_of, warning,
+    conditions_of, controller_key, controller_reference, notice, owner_references, patch,
+    selector_of, uncached_value_of, warning,
 };
 use crate::workload::owners_of;
 use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
@@ -46,18 +47,19 @@ impl Controller for DeploymentController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some((object, value)) = read(context.view, key) else {
+        let Some(object) = context.view.object(key) else {
             return Outcome::default();
         };
+        let value = uncached_value_of(object);
         if selector_of(&value).is_everything() {
-            return reject_empty_selector(&object, &value);
+            return reject_empty_selector(object, &value);
         }
-        let (sets, claims) = claim(context.view, &object, &value);
+        let (sets, claims) = claim(context.view, object, &value);
         // Settle ownership first. The rollout continues once the view includes these patches.
         if !claims.is_empty() {
             return claims.into();
         }
-        let mut rollout = Rollout::new(context, &object, &value, sets);
+        let mut rollout = Rollout::new(context, object, &value, sets);
         rollout.step();
         rollout.outcome()
     }
@@ -77,10 +79,11 @@ impl Controller for DeploymentController {
 /// Maps a pod to its Deployment if that uses `Recreate`. Only this strategy waits for pods; the
 /// others rely on the ReplicaSets' status.
 fn recreating_deployment_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
+    const STRATEGY: Fields = Fields::Only(&[("spec", Fields::Only(&[("strategy", Fields::All)]))]);
     let recreating = || {
         let set = view.by_uid(&pod.metadata().controller()?.uid)?;
         let key = controller_key(set, &DEPLOYMENTS, "Deployment")?;
-        let deployment = value_of(view, view.object(&key)?)?;
+        let deployment = view.object(&key)?.fields(STRATEGY);
         (recreates(&deployment)).then_some(key)
     };
     recreating().into_iter().collect()
@@ -111,14 +114,14 @@ fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<A
     let is_terminating = object.is_terminating();
     let mut sets = Vec::new();
     let mut claims = Vec::new();
-    for set in view.list(&REPLICA_SETS, Some(&object.key().namespace)) {
+    for set in claimable(view, object) {
         let metadata = set.metadata();
         let matches = || selector.matches(&metadata.labels);
         let without_own =
             || owner_references(set, |reference| Some(&reference.uid) != own.as_ref(), None);
         match metadata.controller() {
             Some(reference) if Some(&reference.uid) != own.as_ref() => {}
-            Some(_) if matches() => sets.extend(ReplicaSet::of(view, set)),
+            Some(_) if matches() => sets.push(ReplicaSet::of(set)),
             Some(_) => claims.push(patch(
                 set,
                 None,
@@ -145,6 +148,21 @@ fn claim(view: &View, object: &Object, value: &Value) -> (Vec<ReplicaSet>, Vec<A
     (sets, claims)
 }
 
+/// Returns the ReplicaSets that a Deployment owns and the orphans of its namespace, in name order.
+/// The namespace may have thousands of other sets.
+fn claimable<'a>(view: &'a View, object: &Object) -> Vec<&'a Arc<Object>> {
+    let namespace = &object.key().namespace;
+    let uid = object.metadata().uid.as_ref();
+    let owned = uid
+        .into_iter()
+        .flat_map(|uid| view.owned_by(uid))
+        .filter(|set| set.key().resource == REPLICA_SETS && set.key().namespace == *namespace);
+    let orphans = view.indexed(&REPLICA_SETS, ORPHANED_IN, namespace);
+    // A set with an owner that is not its controller is in both lists.
+    let by_key: BTreeMap<_, _> = owned.chain(orphans).map(|set| (set.key(), set)).collect();
+    by_key.into_values().collect()
+}
+
 /// A ReplicaSet of the Deployment.
 #[derive(Clone, Debug)]
 struct ReplicaSet {
@@ -157,15 +175,15 @@ struct ReplicaSet {
 }
 
 impl ReplicaSet {
-    fn of(view: &View, object: &Arc<Object>) -> Option<Self> {
-        let value = value_of(view, object)?;
+    fn of(object: &Arc<Object>) -> Self {
+        let value = Arc::new(uncached_value_of(object));
         let replicas = Workload(&value).spec().replicas().unwrap_or(1);
-        Some(Self {
+        Self {
             object: Arc::clone(object),
             value,
             replicas,
             target: replicas,
-        })
+        }
     }
 
     fn annotation(&self, name: &str) -> Option<&str> {

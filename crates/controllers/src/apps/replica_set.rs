@@ -13,7 +13,7 @@ use coracle_base::{Instant, Rng};
 use self::status::Counts;
 use self::surplus::Ranking;
 use crate::manager::ACTIONS_MAX;
-use crate::object::{read, warning};
+use crate::object::{uncached_value_of, warning};
 use crate::pod::PodEntry;
 use crate::workload::{Batches, Hold, Owner, REST_PER_POD, owners_of};
 use crate::{Action, Context, Controller, Outcome, Watch};
@@ -90,13 +90,14 @@ impl Controller for ReplicaSetController {
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Outcome {
-        let Some((object, value)) = read(context.view, key) else {
+        let Some(object) = context.view.object(key) else {
             self.progress.remove(key);
             return Outcome::default();
         };
+        let value = uncached_value_of(object);
         let progress = self.progress.entry(key.clone()).or_default();
         let set = Owner {
-            object: &object,
+            object,
             value: &value,
             gvk: self.gvk.clone(),
             finalizer: None,
@@ -108,13 +109,13 @@ impl Controller for ReplicaSetController {
             return actions.into();
         }
         progress.batches.report(context, &set, &mut actions);
-        let cohorts = context.pods.controlled_by(&object);
+        let cohorts = context.pods.controlled_by(object);
         let failed: Vec<PodEntry> = cohorts
             .into_iter()
             .flat_map(|(_, cohort)| cohort.failed())
             .cloned()
             .collect();
-        let held = progress.hold.note(context.now, &object, &failed);
+        let held = progress.hold.note(context.now, object, &failed);
         if let Some((wait, Some(pod))) = &held {
             let message = format!(
                 "Back-off {}s creating pods: pod {pod} failed as soon as it was created",
@@ -124,7 +125,7 @@ impl Controller for ReplicaSetController {
             progress.batches.reset();
         }
         let held = held.map(|(wait, _)| wait);
-        let counts = Counts::of(context, &object, &value);
+        let counts = Counts::of(context, object, &value);
         let before_scaling = actions.len();
         let scaled = !object.is_terminating()
             && scale(
@@ -136,7 +137,7 @@ impl Controller for ReplicaSetController {
                 &mut self.rng,
                 &mut actions,
             );
-        let status = status::of(context, &object, &value, &counts);
+        let status = status::of(context, object, &value, &counts);
         let requeue_after = [counts.next, held].into_iter().flatten().min();
         // A full batch and its Events leave no room for the status, so an overdue status goes
         // first.

@@ -68,7 +68,7 @@ impl Controller for EndpointSliceController {
         if object.is_terminating() {
             return Outcome::default();
         }
-        let Some(selector) = service::selector(Service(&value)) else {
+        let Some(selector) = Service(&value).pod_selector() else {
             return Outcome::default();
         };
         let mut pods = service::pods(context.pods, &key.namespace, &selector);

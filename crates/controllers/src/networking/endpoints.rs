@@ -57,7 +57,7 @@ impl Controller for EndpointsController {
                 .collect::<Vec<_>>()
                 .into();
         };
-        let Some(selector) = service::selector(Service(&value)) else {
+        let Some(selector) = Service(&value).pod_selector() else {
             return Outcome::default();
         };
         let pods = service::pods(context.pods, &key.namespace, &selector);

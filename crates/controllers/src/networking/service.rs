@@ -23,7 +23,8 @@ struct ServiceSelector(LabelSelector);
 
 impl From<Value> for ServiceSelector {
     fn from(service: Value) -> Self {
-        Self(selector(Service(&service)).unwrap_or_else(LabelSelector::nothing))
+        let selector = Service(&service).pod_selector();
+        Self(selector.unwrap_or_else(LabelSelector::nothing))
     }
 }
 
@@ -40,14 +41,6 @@ pub(crate) fn services_of_pod(view: &View, pod: &Object) -> Vec<ObjectKey> {
         })
         .map(|service| service.key().clone())
         .collect()
-}
-
-/// Returns a Service's selector, or `None` if its endpoints are user-managed or it has none.
-pub(crate) fn selector(service: Service<'_>) -> Option<LabelSelector> {
-    let selector = service.spec().selector();
-    let selects = !selector.is_empty();
-    (selects && service.spec().r#type() != "ExternalName")
-        .then(|| LabelSelector::from_map(selector.json()))
 }
 
 /// Returns the selected pods that have an address and have not terminated, in name order.

@@ -8,8 +8,8 @@ use crate::ClusterBuilder;
 
 impl ClusterBuilder {
     /// Sets a node's capacity in millicores, bytes of memory and pods. The default is the size of
-    /// the machine or cgroup, and 110 pods. An explicit capacity is fully allocatable, unless you
-    /// also set reserved memory.
+    /// the machine or cgroup, and as many pods as [`Self::max_pods`] describes. An explicit
+    /// capacity is fully allocatable, unless you also set reserved memory.
     ///
     /// A new node with room for more than 127 pods gets a larger address range, if the cluster's
     /// range has space for it. The maximum is 10,000 pods.
@@ -56,7 +56,12 @@ impl ClusterBuilder {
     /// Sets the maximum number of pods per node, like the kubelet's `maxPods`. Fake nodes ignore
     /// it.
     ///
-    /// An existing node keeps its address range. A pod waits if that range has no free address.
+    /// The default is 10,000 pods, or 110 on a node with Docker. By default, 1,000 WebAssembly
+    /// instances can exist at a time, which is enough because an idle library has none. A limit of
+    /// more than 500 pods raises that to two for each pod, up to 10,000.
+    ///
+    /// An existing node keeps its address range. Once that is used up, WebAssembly and function
+    /// pods get addresses from 250.0.0.0/7, and containers wait.
     #[must_use]
     pub fn max_pods(mut self, pods: u32) -> Self {
         self.config.max_pods = Some(pods);
@@ -95,7 +100,8 @@ impl ClusterBuilder {
     }
 
     /// Sets the pod address range, from which each node gets a /24. The default is 10.42.0.0/16.
-    /// Fake nodes take up no space in it.
+    /// Fake nodes take up no space in it. In a range larger than /13, a node has
+    /// [addresses](Self::max_pods) for fewer than 10,000 pods by default.
     ///
     /// The range is fixed when the cluster first starts. Later starts, joining members and restored
     /// backups keep it, and reject a different one.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle_api::{ObjectKey, UserInfo};
+use coracle_api::UserInfo;
 use coracle_manifest::caller::{Caller, Interrupted};
 use coracle_manifest::condition::{Condition, Progress};
 use coracle_manifest::options::ApplyOptions;
@@ -11,6 +11,7 @@ use coracle_manifest::run::{Run, Verb};
 use coracle_manifest::{IntoManifest, Manifest};
 use coracle_store::View;
 
+use super::target::Target;
 use super::{Cluster, ClusterResult, diagnosis};
 use crate::{Error, ErrorKind};
 
@@ -178,6 +179,9 @@ impl Cluster {
     /// Waits until an object meets a [`Condition`]. Write the object as `deployment/web`, or with a
     /// namespace as `shop/deployment/web`. It need not exist yet.
     ///
+    /// After a restart, a status that still counts a container which this process has lost meets no
+    /// condition. The wait continues until the node and the controllers have replaced that status.
+    ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
     /// # async fn main() -> coracle::ClusterResult<()> {
@@ -237,21 +241,9 @@ impl Cluster {
         timeout: Duration,
     ) -> ClusterResult<()> {
         let invalid = |message| Error::new(ErrorKind::Invalid, message);
-        let (namespace, kind, name) = match object.split('/').collect::<Vec<_>>()[..] {
-            [kind, name] => ("default", kind, name),
-            [namespace, kind, name] => (namespace, kind, name),
-            _ => return Err(invalid(format!("{object:?} is not KIND/NAME"))),
-        };
         let mut caller = self.caller();
         let registry = caller.view().registry();
-        let resource = registry.by_name(kind);
-        let resource = resource
-            .ok_or_else(|| invalid(format!("the server doesn't have a resource type {kind:?}")))?;
-        let key = ObjectKey::new(
-            resource.group_resource.clone(),
-            if resource.namespaced { namespace } else { "" },
-            name,
-        );
+        let Target { resource, key } = Target::parse(&registry, object)?;
         let first = caller.view().object(&key).cloned();
         condition
             .check(
@@ -260,7 +252,7 @@ impl Cluster {
                 &first.as_ref().map(|it| it.value(None)).unwrap_or_default(),
             )
             .map_err(|error| invalid(error.to_string()))?;
-        let check = |view: &View| {
+        let check = |caller: &Caller, view: &View| {
             let found = view.object(&key);
             if matches!(condition, Condition::Deleted) {
                 // Compare UIDs, because the object may already have been recreated under the same
@@ -271,7 +263,10 @@ impl Cluster {
                 return (!is_same).then_some(Progress::Met);
             }
             let progress = condition.progress(view, &key, &found?.value(Some(&resource.gvk)));
-            (progress != Progress::Pending).then_some(progress)
+            let is_outdated = progress == Progress::Met
+                && condition.depends_on_containers()
+                && caller.predates_restart(view, &key);
+            (progress != Progress::Pending && !is_outdated).then_some(progress)
         };
         let goal = if matches!(condition, Condition::Exists) {
             "there".into()
@@ -279,15 +274,14 @@ impl Cluster {
             condition.to_string()
         };
         let start = tokio::time::Instant::now();
-        let mut waited = caller.until(timeout, check).await;
+        let mut waited = caller.until(timeout, |view| check(&caller, view)).await;
         // If the member stops, continue on another member of this process.
         while matches!(waited, Err(Interrupted::Stopped))
             && self.server().replica.views.has_changed().is_ok()
         {
             caller = self.caller();
-            waited = caller
-                .until(timeout.saturating_sub(start.elapsed()), check)
-                .await;
+            let left = timeout.saturating_sub(start.elapsed());
+            waited = caller.until(left, |view| check(&caller, view)).await;
         }
         let (kind, mut message) = match waited {
             Ok(Progress::Failed(reason)) => (

@@ -99,7 +99,10 @@ fn a_passphrase_opens_what_it_sealed() {
         sealer: None,
         ..source
     };
-    for (passphrase, why) in [(None, "has no key"), (Some("short"), "at least 8 bytes")] {
+    for (passphrase, why) in [
+        (None, "has no key"),
+        (Some("short"), "must have at least 8 bytes"),
+    ] {
         let error = in_memory
             .save(STATE, 1, 1, "uid".into(), Timestamp::EPOCH, passphrase)
             .unwrap_err();
@@ -212,5 +215,68 @@ fn a_foreign_or_newer_file_is_reported_as_such() {
     assert_eq!(
         opened(b"", &BackupKey::Found).unwrap_err(),
         "it is not a backup of a cluster"
+    );
+}
+
+#[test]
+fn the_advice_fits_the_file_that_is_wrong() {
+    let (directory, source) = source();
+    let path = |name: &str| directory.path().join(name);
+    let backup = saved(&source, None);
+    std::fs::write(path("backup"), &backup).unwrap();
+    std::fs::write(path("cut"), &backup[..backup.len() / 2]).unwrap();
+    std::fs::write(path("notes"), "milk").unwrap();
+    Sealer::open_file(&Machine, &path("other.key"), true).unwrap();
+    let prefix = format!(
+        "{}{}",
+        directory.path().display(),
+        std::path::MAIN_SEPARATOR
+    );
+    let refusal = |file: &str, key: &str| {
+        let error = read_backup(&path(file), &BackupKey::File(path(key))).unwrap_err();
+        let text = match std::error::Error::source(&error) {
+            Some(cause) => format!("{error}: {cause}"),
+            None => error.to_string(),
+        };
+        text.replace(&prefix, "")
+    };
+
+    let copy = "name a copy of data.key as it was when the backup was saved";
+    assert_eq!(
+        refusal("backup", "notes"),
+        format!("notes is not a key file; {copy}")
+    );
+    assert_eq!(
+        refusal("backup", "other.key"),
+        format!("the key file other.key does not decrypt backup; {copy}")
+    );
+    assert!(refusal("backup", "absent").starts_with("cannot read absent: "));
+    assert_eq!(
+        refusal("notes", "data.key"),
+        "notes cannot be used: it is not a backup of a cluster; \
+         name a file that `coracle snapshot save` has written"
+    );
+    assert!(refusal("cut", "data.key").ends_with("; use another backup"));
+}
+
+#[test]
+fn a_data_directory_rejects_the_key_file_of_another() {
+    let parent = tempfile::tempdir().unwrap();
+    let path = |name: &str| parent.path().join(name);
+    for name in ["own", "other"] {
+        let directory = crate::DataDirectory::open(&path(name), None).unwrap();
+        directory.write("ca.key", b"hush").unwrap();
+    }
+    std::fs::copy(path("other/data.key"), path("own/data.key")).unwrap();
+
+    let error = crate::DataDirectory::open(&path("own"), None).unwrap_err();
+    assert!(
+        error.to_string().contains("data.key does not decrypt"),
+        "{error}"
+    );
+    let advice = std::error::Error::source(&error).unwrap().to_string();
+    assert_eq!(
+        advice,
+        "put this directory's own key file back from its copy"
     );
 }

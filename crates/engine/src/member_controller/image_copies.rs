@@ -6,32 +6,42 @@
 
 mod entry;
 mod task;
+mod unused;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coracle_api::cluster::images::{ClusterImage, IMAGES, ImageCopy, ImageVersion};
+use coracle_api::cluster::images::{
+    ClusterImage, IMAGES, IMAGES_MAX, ImageCopy, ImageVersion, REMOVE_IMAGES,
+};
 use coracle_api::resources::NODES;
-use coracle_api::{Attributes, ObjectKey, Revision, canonical_json};
+use coracle_api::typed::Node;
+use coracle_api::{Attributes, Object, ObjectKey, Revision, canonical_json};
 use coracle_base::Instant;
 use coracle_controllers::Watch;
+use coracle_scheduler::NodeRuntimes;
 use coracle_store::{Precondition, Transaction, View, Write};
 use serde_json::json;
 
 use super::{
     Context, DriverError, MemberController, Requeue, Step, member_names, trusted_nodes, workers,
 };
+use crate::MEMBERS;
 
 pub use self::entry::{ReconcileImage, RemoveImage, StoreCall, StoreResult};
 pub use self::task::{ImageError, ImageSource, ImageTask, NodeImage, Resume};
+pub use self::unused::{
+    Import, ImportTimes, Imports, PluginImages, RemoveUnusedImages, prunable_imports,
+};
 
-/// The most images in the list, removed ones among them.
-const IMAGES_MAX: usize = 4_096;
 /// How long each further node waits before it makes a missing copy, in case the nodes before it
 /// fail.
 const STAGGER: Duration = Duration::from_secs(30);
 /// The wait after a failure. A transfer may be large, so it is longer than the queue's back-off.
 const RETRY: Duration = Duration::from_secs(10);
+/// How often a node compares a container image with the list. Docker Engine does not tell the node
+/// when a user removes or rebuilds one.
+const CONTAINER_INTERVAL: Duration = Duration::from_mins(5);
 
 /// The image that a node has under a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -180,10 +190,7 @@ pub(super) fn compare_image(
 
 /// The cluster's list of images has no room for another entry.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "the cluster has {} imported images already; remove one first",
-    IMAGES_MAX
-)]
+#[error("the cluster has {IMAGES_MAX} imported images already; {REMOVE_IMAGES}")]
 pub(crate) struct TooManyImages;
 
 /// The transaction that writes or deletes the entry of a canonical name, unless it has changed
@@ -280,22 +287,39 @@ impl ImageCopies {
     }
 }
 
+fn all_images(view: &View) -> Vec<ObjectKey> {
+    view.list(&IMAGES, None)
+        .map(|image| image.key().clone())
+        .collect()
+}
+
+/// Whether an update of a Node may change which nodes should keep an image. Most do not, and the
+/// list may have thousands of images.
+fn affects_copies(old: &Object, new: &Object) -> bool {
+    let is_ready = |node: &Object| Node(&node.value(None)).is_ready();
+    let runtimes = NodeRuntimes::of(new);
+    NodeRuntimes::of(old) != runtimes || (runtimes.is_some() && is_ready(old) != is_ready(new))
+}
+
 impl MemberController for ImageCopies {
     const NAME: &'static str = "image-copies";
     type Call = ImageCall;
     type CallResult = Result<(), DriverError>;
 
     fn watches() -> Vec<Watch> {
-        let all = Watch::of(NODES, |view, node| {
+        let nodes = Watch::of(NODES, |view, node| {
             // Thousands of fake nodes may change at once, and they keep no images.
-            let is_real = view.count(&IMAGES, None) > 0
-                && coracle_scheduler::NodeRuntimes::of(node).is_some();
-            view.list(&IMAGES, None)
-                .take_while(|_| is_real)
-                .map(|image| image.key().clone())
-                .collect()
+            if view.count(&IMAGES, None) > 0 && NodeRuntimes::of(node).is_some() {
+                all_images(view)
+            } else {
+                Vec::new()
+            }
         });
-        vec![Watch::own(IMAGES), all]
+        vec![
+            Watch::own(IMAGES),
+            Watch::of(MEMBERS, |view, _| all_images(view)),
+            nodes.when(affects_copies),
+        ]
     }
 
     fn reconcile(&mut self, context: Context<'_>, key: &ObjectKey) -> Step<Self> {
@@ -303,16 +327,32 @@ impl MemberController for ImageCopies {
         let now = context.now.mono;
         let mut wait = None;
         let mut wake = false;
+        let mut is_container = false;
         if let Some(object) = context.view.object(key) {
-            let fetch_delay =
-                ClusterImage::of(object).and_then(|entry| self.fetch_delay(context.view, &entry));
+            let entry = ClusterImage::of(object);
+            let entry = entry.as_ref();
+            let fetch_delay = entry.and_then(|entry| self.fetch_delay(context.view, entry));
             let since = fetch_delay.map(|_| before.and_then(|(_, since)| since).unwrap_or(now));
             wait = fetch_delay
                 .zip(since)
                 .map(|(fetch_delay, since)| (since + fetch_delay).saturating_since(now));
-            wake = before.is_none_or(|(revision, _)| revision != object.revision());
+            is_container = entry.is_some_and(|entry| entry.version.architecture.is_some());
+            let is_held = entry.is_some_and(|entry| entry.holders().any(|it| it == self.node));
+            wake = match before {
+                Some((revision, _)) => revision != object.revision(),
+                // The node had this image at its start, or the import has woken its containers.
+                // Waking looks at all pods, so a start must not do it for every image.
+                None => is_container || !is_held,
+            };
             self.seen.insert(key.clone(), (object.revision(), since));
         }
+        let requeue = match wait {
+            // A fetch succeeds even if the node cannot list its copy, so look again.
+            Some(wait) if wait.is_zero() => Requeue::After(STAGGER),
+            Some(wait) => Requeue::After(wait),
+            None if is_container => Requeue::After(CONTAINER_INTERVAL),
+            None => Requeue::OnChange,
+        };
         let name = ClusterImage::name_in(key);
         let call = ImageCall {
             name: name.clone(),
@@ -320,10 +360,7 @@ impl MemberController for ImageCopies {
             wake,
         };
         Step::<Self>::call(call, move |_, _, result| match result {
-            Ok(()) => Step::end(
-                wait.filter(|wait| !wait.is_zero())
-                    .map_or(Requeue::OnChange, Requeue::After),
-            ),
+            Ok(()) => Step::end(requeue),
             Err(error) => {
                 tracing::info!(
                     image = name,

@@ -1,3 +1,5 @@
+mod images;
+
 use std::collections::BTreeMap;
 
 use coracle_api::annotations::scale_to_zero::ANNOTATION;

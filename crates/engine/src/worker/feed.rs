@@ -13,7 +13,6 @@ use coracle_api::annotations::outgoing::{
 use coracle_api::annotations::scale_to_zero::{self, Scaled};
 use coracle_api::cluster::images::{ClusterImage, IMAGES};
 use coracle_api::cluster::settings::SETTINGS;
-use coracle_api::json::items;
 use coracle_api::resources::{
     CONFIG_MAPS, DEPLOYMENTS, ENDPOINT_SLICES, EVENTS, KEY_VALUES, LEASES, NAMESPACES,
     NETWORK_POLICIES, NODES, PERSISTENT_VOLUMES, PODS, RUNTIME_CLASSES, SECRETS, SERVICE_ACCOUNTS,
@@ -312,21 +311,9 @@ pub(super) fn needs_of(pod: &Object) -> BTreeSet<ObjectKey> {
         .into_iter()
         .filter_map(annotation);
     needs.extend(secrets.map(|name| ObjectKey::new(SECRETS, namespace, name)));
-    let containers = ["initContainers", "containers", "ephemeralContainers"]
-        .map(|list| items(&value["spec"], list));
-    let mounted = items(&value["spec"], "volumes")
-        .iter()
-        .map(|volume| &volume["image"]["reference"]);
-    let images = containers
-        .into_iter()
-        .flatten()
-        .map(|container| &container["image"])
-        .chain(mounted);
-    needs.extend(images.filter_map(|image| {
-        Some(ClusterImage::key(
-            &canonical_image_name(image.as_str()?).ok()?,
-        ))
-    }));
+    let images = coracle_api::workload::pod::images(&value["spec"])
+        .filter_map(|image| canonical_image_name(image).ok());
+    needs.extend(images.map(|image| ClusterImage::key(&image)));
     needs
 }
 

@@ -418,8 +418,10 @@ pub fn is_own_pod(view: &View, node: &str, pod: &Uid) -> bool {
 /// Whether a pod of the node names the image of a canonical name.
 pub fn needs_image(view: &View, node: &str, name: &str) -> bool {
     let key = ClusterImage::key(name);
-    view.indexed(&PODS, NODE_NAME, node)
-        .any(|pod| needs_of(pod).contains(&key))
+    // Decoding is what takes the time, and the pod that needs the image is usually still pending.
+    let mut pods: Vec<_> = view.indexed(&PODS, NODE_NAME, node).collect();
+    pods.sort_by_key(|pod| pod.attribute("status.phase") != "Pending");
+    pods.into_iter().any(|pod| needs_of(pod).contains(&key))
 }
 
 /// Whether an administrator has ordered the move of a volume's files to the node.

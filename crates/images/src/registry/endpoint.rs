@@ -26,7 +26,7 @@ pub struct Endpoint {
 
 /// An endpoint is malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("an endpoint has the form [http:// or https://]HOST[:PORT][/PATH]")]
+#[error("an endpoint must have the form [http:// or https://]HOST[:PORT][/PATH]")]
 pub struct EndpointError;
 
 impl Endpoint {

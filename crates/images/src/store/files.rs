@@ -13,17 +13,6 @@ use crate::files::{ImageFiles, Unpacked, find, open_program};
 /// their compiled code.
 const CHOSEN_MAX: usize = 64;
 
-impl Image {
-    /// Returns whether the image has a program with this digest.
-    pub(super) fn holds(&self, digest: &str) -> bool {
-        self.digest == digest
-            || self
-                .files
-                .iter()
-                .any(|files| files.chosen.values().any(|chosen| chosen == digest))
-    }
-}
-
 impl ImageStore {
     /// Returns the directory with an image's files, which must not be modified. Returns `None` if
     /// the image has no files or has been removed.
@@ -82,20 +71,21 @@ impl ImageStore {
         }
         let digest = digest_of(&mut file).map_err(Error::io("read", &full_path))?;
         let mut inner = self.inner.lock();
-        // Update a copy, so that a failed write leaves the index in memory unchanged.
-        let mut index = inner.index.clone();
-        for same in index
-            .values_mut()
-            .filter_map(|image| image.files.as_mut())
-            .filter(|same| same.id == files.id)
-        {
-            if same.chosen.len() >= CHOSEN_MAX {
-                same.chosen.pop_first();
+        let sharing: Vec<(String, Image)> = inner
+            .index
+            .iter()
+            .filter(|(_, other)| other.files.as_ref().is_some_and(|it| it.id == files.id))
+            .map(|(name, other)| (name.clone(), other.clone()))
+            .collect();
+        for (name, mut other) in sharing {
+            if let Some(same) = &mut other.files {
+                if same.chosen.len() >= CHOSEN_MAX {
+                    same.chosen.pop_first();
+                }
+                same.chosen.insert(path.clone(), digest.clone());
             }
-            same.chosen.insert(path.clone(), digest.clone());
+            inner.index.set(&name, Some(other))?;
         }
-        self.write_index(&index)?;
-        inner.index = index;
         Ok(Image {
             digest,
             size,
@@ -106,6 +96,9 @@ impl ImageStore {
     /// Returns the paths of a selected program in all images that contain it.
     pub(super) fn chosen_paths(&self, digest: &str) -> Vec<PathBuf> {
         let inner = self.inner.lock();
+        if !inner.index.has_chosen(digest) {
+            return Vec::new();
+        }
         let path_in = |files: &ImageFiles| {
             let (path, _) = files.chosen.iter().find(|(_, chosen)| *chosen == digest)?;
             Some(self.tree(&inner, &files.id)?.join(path))
@@ -120,7 +113,7 @@ impl ImageStore {
 
     fn tree(&self, inner: &Inner, id: &str) -> Option<PathBuf> {
         match &self.dir {
-            Some(dir) => Some(dir.join(DIRECTORY).join(id)).filter(|_| is_used(inner, id)),
+            Some(dir) => Some(dir.join(DIRECTORY).join(id)).filter(|_| inner.index.has_tree(id)),
             None => inner.trees.get(id).map(|tree| tree.path().to_owned()),
         }
     }
@@ -142,7 +135,7 @@ impl ImageStore {
         let path = self.unpacking().join(&files.id);
         let stored = self
             .tree(inner, &files.id)
-            .filter(|_| is_used(inner, &files.id));
+            .filter(|_| inner.index.has_tree(&files.id));
         match tree {
             None if stored.is_some() => {}
             Some(_)
@@ -162,7 +155,7 @@ impl ImageStore {
 
     /// Removes a file tree if no name points to it.
     pub(super) fn collect_files(&self, inner: &mut Inner, id: &str) {
-        if !is_used(inner, id) {
+        if !inner.index.has_tree(id) {
             inner.trees.remove(id);
             inner.verified.remove(id);
             self.dir
@@ -175,13 +168,6 @@ impl ImageStore {
 /// The directory that contains the images' file trees.
 const DIRECTORY: &str = "files";
 
-fn is_used(inner: &Inner, id: &str) -> bool {
-    inner
-        .index
-        .values()
-        .any(|image| image.files.as_ref().is_some_and(|files| files.id == id))
-}
-
 /// Creates the directory for file trees, and removes anything that a killed process left in it.
 pub(super) fn tidy(dir: &Path, inner: &Inner) -> Result<(), Error> {
     let dir = dir.join(DIRECTORY);
@@ -190,7 +176,7 @@ pub(super) fn tidy(dir: &Path, inner: &Inner) -> Result<(), Error> {
         .map_err(Error::io("read", &dir))?
         .flatten();
     entries
-        .filter(|entry| !is_used(inner, &entry.file_name().to_string_lossy()))
+        .filter(|entry| !inner.index.has_tree(&entry.file_name().to_string_lossy()))
         .for_each(|entry| remove(&entry.path()));
     Ok(())
 }

@@ -14,6 +14,7 @@ use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::ingress_class::check_reference;
+use crate::plugins::Plugin;
 use crate::rules::{Column, Generation, Row, Rules};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::table;
@@ -61,7 +62,8 @@ impl Strategy for IngressStrategy {
         let Some(spec) = object_mut(object, "spec") else {
             return Ok(());
         };
-        if spec["ingressClassName"].is_null() && !annotated {
+        let has_class = annotated || !spec["ingressClassName"].is_null();
+        if !has_class && context.components.runs(Plugin::DefaultIngressClass) {
             set(spec, "ingressClassName", default_class(context));
         }
         Ok(())

@@ -4,6 +4,7 @@ use coracle_api::json::{default, include, items, object_mut, restore, set, text}
 use coracle_api::{Status, resources};
 use serde_json::{Value, json};
 
+use crate::plugins::Plugin;
 use crate::rules::{Cell, Column, Rules, Selectable, selectable};
 use crate::strategy::{Strategy, StrategyContext};
 use crate::table;
@@ -115,11 +116,11 @@ impl Strategy for NamespaceStrategy {
 
     fn validate_delete(
         &self,
-        _context: &mut StrategyContext<'_>,
+        context: &mut StrategyContext<'_>,
         object: &Value,
     ) -> Result<(), Status> {
         let name = text(&object["metadata"], "name");
-        if PROTECTED.contains(&name) {
+        if PROTECTED.contains(&name) && context.components.runs(Plugin::NamespaceLifecycle) {
             return Err(Status::forbidden(
                 &resources::NAMESPACES,
                 name,

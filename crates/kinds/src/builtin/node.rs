@@ -12,6 +12,7 @@ use coracle_store::{DeferredOp, Pool, Render, Want};
 use serde_json::{Value, json};
 
 use crate::authorize::node::check_created_node;
+use crate::plugins::Plugin;
 use crate::pod_defaults::round_list;
 use crate::rules::{Column, Row, Rules, Selectable, selectable};
 use crate::strategy::{Ranges, Strategy, StrategyContext};
@@ -105,11 +106,11 @@ impl Strategy for NodeStrategy {
         let Some(spec) = object_mut(object, "spec") else {
             return Ok(());
         };
-        // The taint keeps pods off a new node until it is known to be ready.
-        if !items(spec, "taints")
+        let is_tainted = items(spec, "taints")
             .iter()
-            .any(|taint| text(taint, "key") == NOT_READY && text(taint, "effect") == "NoSchedule")
-        {
+            .any(|taint| text(taint, "key") == NOT_READY && text(taint, "effect") == "NoSchedule");
+        // The taint keeps pods off a new node until it is known to be ready.
+        if !is_tainted && context.components.runs(Plugin::TaintNodesByCondition) {
             push(
                 spec,
                 "taints",

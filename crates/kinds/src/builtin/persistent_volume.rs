@@ -7,6 +7,7 @@ use coracle_api::{Attributes, Quantity, Status, storage};
 use coracle_base::Now;
 use serde_json::{Value, json};
 
+use crate::plugins::Plugin;
 use crate::pod_defaults::round_list;
 use crate::rules::Check::{Change, Code, Fields, Format, OnUpdate, Required, RequiredBecause};
 use crate::rules::{Cell, Column, Rules, default, default_zero, field, one_of};
@@ -153,7 +154,12 @@ impl Strategy for VolumeStrategy {
         context: &mut StrategyContext<'_>,
         object: &mut Value,
     ) -> Result<(), Status> {
-        include(&mut object["metadata"], "finalizers", VOLUME_PROTECTION);
+        if context
+            .components
+            .runs(Plugin::StorageObjectInUseProtection)
+        {
+            include(&mut object["metadata"], "finalizers", VOLUME_PROTECTION);
+        }
         set(
             &mut object["status"],
             "lastPhaseTransitionTime",

@@ -11,6 +11,7 @@ use coracle_base::Now;
 use serde_json::{Value, json};
 
 use super::persistent_volume::{ATTRIBUTES_CLASS, CLASS, MODE, STATUS, short_modes};
+use crate::plugins::Plugin;
 use crate::rules::Check::{Change, Code};
 use crate::rules::{Cell, Rules, default, default_zero, field};
 use crate::strategy::{Strategy, StrategyContext};
@@ -67,8 +68,11 @@ struct ClaimStrategy;
 
 impl Strategy for ClaimStrategy {
     fn admit(&self, context: &mut StrategyContext<'_>, object: &mut Value) -> Result<(), Status> {
-        include(&mut object["metadata"], "finalizers", CLAIM_PROTECTION);
-        if storage::class_name(object).is_none() {
+        let components = context.components;
+        if components.runs(Plugin::StorageObjectInUseProtection) {
+            include(&mut object["metadata"], "finalizers", CLAIM_PROTECTION);
+        }
+        if components.runs(Plugin::DefaultStorageClass) && storage::class_name(object).is_none() {
             set(
                 &mut object["spec"],
                 "storageClassName",
@@ -95,7 +99,8 @@ impl Strategy for ClaimStrategy {
     ) -> Result<(), Status> {
         align_sources(&mut object["spec"]);
         // The rest only applies to expanding a bound claim, which its StorageClass must allow.
-        if old["status"]["phase"] != "Bound"
+        if !context.components.runs(Plugin::PersistentVolumeClaimResize)
+            || old["status"]["phase"] != "Bound"
             || PersistentVolumeClaim(object).requested() <= PersistentVolumeClaim(old).requested()
         {
             return Ok(());

@@ -8,7 +8,6 @@ mod table;
 mod update;
 pub(crate) mod warnings;
 
-use coracle_api::annotations::outgoing;
 use coracle_api::json::{entries, items, object_mut, restore, set, text};
 use coracle_api::typed::Volume;
 use coracle_api::{Attributes, Status, storage};
@@ -147,7 +146,7 @@ impl Strategy for PodStrategy {
         if let Some(old) = old {
             // Permission to label a pod or write its status must not be enough to give it access to
             // a Secret or to more hosts.
-            for name in outgoing::ANNOTATIONS {
+            for name in coracle_api::annotations::immutable() {
                 if annotations[name] != old["metadata"]["annotations"][name] {
                     causes.forbidden(
                         &at().key(name),

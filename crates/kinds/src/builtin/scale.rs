@@ -1,6 +1,6 @@
 //! The bodies of subresources: Scale (`/scale`) and Binding (`/binding`).
 
-use coracle_api::annotations::outgoing;
+use coracle_api::annotations;
 use coracle_api::json::text;
 use serde_json::{Value, json};
 
@@ -65,9 +65,7 @@ impl Strategy for BindingStrategy {
         check_annotations(&metadata["annotations"], &at.child("annotations"), causes);
         // A binding's annotations are copied to the pod, and these ones must not change after the
         // pod is created.
-        for name in outgoing::ANNOTATIONS
-            .into_iter()
-            .filter(|name| !metadata["annotations"][name].is_null())
+        for name in annotations::immutable().filter(|name| !metadata["annotations"][name].is_null())
         {
             causes.forbidden(
                 &at.child("annotations").key(name),

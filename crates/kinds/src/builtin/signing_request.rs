@@ -13,6 +13,7 @@ use coracle_base::{Now, human_duration};
 use serde_json::{Value, json};
 
 use crate::authorize::{Attributes, ResourceAttributes};
+use crate::plugins::Plugin;
 use crate::rules::Check::{
     Change, Code, Fields, Format, MaxBytes, Minimum, Required, Unique, UniqueField,
 };
@@ -155,7 +156,12 @@ impl Strategy for SigningRequestStrategy {
         })?;
         let signer = text(&object["spec"], "signerName");
         // Such a certificate would bypass authorization entirely.
-        if is_master && signer == API_SERVER_CLIENT_SIGNER {
+        if is_master
+            && signer == API_SERVER_CLIENT_SIGNER
+            && context
+                .components
+                .runs(Plugin::CertificateSubjectRestriction)
+        {
             return Err(forbidden(
                 object,
                 &format!("use of {signer} signer with system:masters group is not allowed"),
@@ -200,12 +206,17 @@ impl Strategy for SigningRequestStrategy {
             coracle_api::json::default(one, "lastUpdateTime", now.clone());
         }
         if context.subresource == "approval" {
-            return authorize_signer(context, "approve", old);
+            if context.components.runs(Plugin::CertificateApproval) {
+                authorize_signer(context, "approve", old)?;
+            }
+            return Ok(());
         }
         if status == before {
             return Ok(());
         }
-        authorize_signer(context, "sign", old)?;
+        if context.components.runs(Plugin::CertificateSigning) {
+            authorize_signer(context, "sign", old)?;
+        }
         let Some(x509) = context.x509 else {
             return Ok(());
         };

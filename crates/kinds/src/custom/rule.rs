@@ -90,6 +90,14 @@ struct Scope<'a> {
     uncorrelated: Option<&'a LazyPath<'a>>,
 }
 
+impl Scope<'_> {
+    /// The cardinality of a list's items or a map's values. `most` is the limit on their number.
+    fn cardinality_below(self, most: &Value) -> Option<u64> {
+        let most = most.as_i64()?.max(0) as u64;
+        Some(self.cardinality?.saturating_mul(most))
+    }
+}
+
 impl Compiler {
     /// Compiles the schema of a whole object, including its rules. `path` is the schema's path in
     /// the CRD.
@@ -140,6 +148,12 @@ impl Compiler {
         }
         node.has_rules = !declared.is_empty();
         let properties = LazyPath::Field(scope.at, "properties");
+        // Kubernetes counts the declared fields of an open object like the entries of a map.
+        let cardinality = if schema.get("additionalProperties").is_some() {
+            scope.cardinality_below(&schema["maxProperties"])
+        } else {
+            scope.cardinality
+        };
         for (name, child) in &mut node.properties {
             let of = scope.of.and_then(|of| of.property(name));
             self.walk(
@@ -148,26 +162,23 @@ impl Compiler {
                 Scope {
                     at: &LazyPath::Key(&properties, name),
                     of,
+                    cardinality,
                     ..scope
                 },
             );
             node.has_rules |= child.has_rules;
         }
         if let (Some(child), Some((keyword, element))) = (&mut node.element, element_of(schema)) {
-            let most = schema[if keyword == "items" {
-                "maxItems"
+            let most = if keyword == "items" {
+                &schema["maxItems"]
             } else {
-                "maxProperties"
-            }]
-            .as_u64();
+                &schema["maxProperties"]
+            };
             let correlates = keyword != "items" || matches!(node.list_type, ListType::Map(_));
             let inner = Scope {
                 at: &LazyPath::Field(scope.at, keyword),
                 of: scope.of.and_then(Type::element),
-                cardinality: scope
-                    .cardinality
-                    .zip(most)
-                    .map(|(outer, most)| outer.saturating_mul(most)),
+                cardinality: scope.cardinality_below(most),
                 uncorrelated: scope.uncorrelated.or((!correlates).then_some(scope.at)),
             };
             self.walk(child, element, inner);

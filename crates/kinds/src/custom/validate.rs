@@ -31,25 +31,45 @@ pub(crate) fn value(
     old: Option<&Value>,
     at: &LazyPath<'_>,
 ) -> Vec<Cause> {
-    let mut validator = Validator::default();
-    validator.check(node, value, old, at);
-    if validator.work > WORK_MAX {
-        return vec![field_cause(
-            "FieldValueTooMany",
-            "<nil>",
-            "Too many: the schema needs too many checks for this object".into(),
-        )];
-    }
-    validator.causes
+    Validator::default().run(node, value, old, at)
+}
+
+/// Validates a schema's `default`. Kubernetes checks it with plain OpenAPI, which knows neither
+/// list types nor `x-kubernetes-int-or-string`.
+pub(crate) fn default_value(node: &Node, default: &Value) -> Vec<Cause> {
+    let validator = Validator {
+        is_plain_openapi: true,
+        ..Validator::default()
+    };
+    validator.run(node, default, None, &LazyPath::Root)
 }
 
 #[derive(Default)]
 struct Validator {
     causes: Vec<Cause>,
     work: usize,
+    is_plain_openapi: bool,
 }
 
 impl Validator {
+    fn run(
+        mut self,
+        node: &Node,
+        value: &Value,
+        old: Option<&Value>,
+        at: &LazyPath<'_>,
+    ) -> Vec<Cause> {
+        self.check(node, value, old, at);
+        if self.work > WORK_MAX {
+            return vec![field_cause(
+                "FieldValueTooMany",
+                "<nil>",
+                "Too many: the schema needs too many checks for this object".into(),
+            )];
+        }
+        self.causes
+    }
+
     fn is_done(&self) -> bool {
         self.causes.len() >= CAUSES_MAX || self.work > WORK_MAX
     }
@@ -114,7 +134,9 @@ impl Validator {
             Value::Array(_) => "array",
             Value::Object(_) => "object",
         };
+        let is_untyped = self.is_plain_openapi && node.kind == INT_OR_STRING;
         if node.kind != found
+            && !is_untyped
             && !matches!(
                 (node.kind, found),
                 ("", _) | ("number", "integer") | (INT_OR_STRING, "integer" | "string")
@@ -145,6 +167,9 @@ impl Validator {
                 ));
             }
             self.keyword(keyword, value, at);
+        }
+        if self.is_plain_openapi {
+            return;
         }
         let repeated = duplicates(node, value);
         // A list that had duplicates before its type was declared may keep them.

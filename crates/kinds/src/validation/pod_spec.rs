@@ -42,6 +42,8 @@ pub(crate) fn check_own_annotations(annotations: &Value, path: &FieldPath, cause
         let text = value.as_str().unwrap_or_default();
         if let Err(error) = coracle_api::annotations::outgoing::check(key, text) {
             causes.invalid(&path.key(key), value.clone(), error.to_string());
+        } else if let Err(error) = coracle_api::annotations::capabilities::check(key, text) {
+            causes.invalid(&path.key(key), value.clone(), error.to_string());
         } else if let Err(error) =
             coracle_api::annotations::calls::CallSettings::default().set(key, text)
         {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use coracle_api::UserInfo;
 use coracle_engine::unavailable;
 use coracle_raft::MemberId;
-use coracle_server::http::{Trusted, body, respond};
+use coracle_server::http::{HttpServer, Trusted, body, respond};
 use coracle_store::View;
 
 use super::MemberSet;
@@ -48,6 +48,12 @@ impl Connector {
             Ok(server) => respond(server, request).await,
             Err(refusal) => body::plain(unavailable(&refusal.to_string()).into()),
         }
+    }
+
+    /// Returns the server of the member that currently serves requests. If no member is running,
+    /// this is a stopped one.
+    pub fn server(&self) -> Arc<HttpServer> {
+        self.servers.best()
     }
 
     /// Returns the latest view of the member that currently serves requests.

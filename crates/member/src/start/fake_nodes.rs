@@ -33,6 +33,10 @@ pub(super) fn check(options: &ClusterConfig) -> Result<(), ConfigError> {
     Ok(())
 }
 
+pub(super) fn name(index: usize) -> String {
+    format!("fake-{index}")
+}
+
 /// Creates the fake Nodes that do not exist yet.
 pub(super) async fn create(options: &ClusterConfig, api: &ApiServer) -> Result<(), Error> {
     let mut batch = Vec::new();
@@ -46,7 +50,7 @@ pub(super) async fn create(options: &ClusterConfig, api: &ApiServer) -> Result<(
 }
 
 async fn create_one(options: &ClusterConfig, api: &ApiServer, index: usize) -> Result<(), Error> {
-    let mut config = NodeConfig::new(format!("fake-{index}"));
+    let mut config = NodeConfig::new(name(index));
     config.capacity = options.capacity.unwrap_or(FAKE_CAPACITY);
     config.annotations.insert(
         fake_node::ANNOTATION.into(),

@@ -1,17 +1,28 @@
 //! Starts a member's nodes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use coracle_api::ObjectKey;
+use coracle_api::cluster::fake_node::FakeState;
+use coracle_api::resources::NODES;
+use coracle_api::typed::Node;
+use coracle_api::workload::taint::{NOT_READY, UNREACHABLE};
 use coracle_engine::member_controller::{MisplacedPods, RemovedNodes};
 use coracle_node::Input;
 use coracle_node_driver::node::{NodeLoop, NodeMessage};
 use coracle_replica::Error;
+use coracle_replica::replica::Replica;
+use coracle_store::View;
 use futures_util::stream;
 use tokio::sync::mpsc;
 
 use super::real_node::join;
 use crate::config::ClusterClock;
 use crate::member::{Member, Process};
+
+/// How long a start waits for its nodes to become ready. They usually need a few milliseconds.
+const READY_WAIT: Duration = Duration::from_secs(5);
 
 /// Starts a member's node loop, and its real node if it has one.
 pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<(), Error> {
@@ -30,6 +41,8 @@ pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<(), 
         let wake = move |name| {
             drop(messages.send(NodeMessage::agent(own.as_str(), Input::ImageChanged(name))));
         };
+        let lost = &process.nodes.lost;
+        lost.send_modify(|lost| lost.begin_restore(&node));
         let _ = sender.send(NodeMessage::Join(Box::new(joining)));
         process.nodes.images.add(
             &node,
@@ -39,6 +52,41 @@ pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<(), 
         );
     }
     Ok(())
+}
+
+/// Waits until these nodes are ready and have lost the taint that they registered with. The
+/// scheduler would reject a pod that came earlier, and only retry it a second later.
+///
+/// A node that stays unready does not fail the start, because the user needs a running cluster to
+/// fix the cause.
+pub(crate) async fn until_ready(replica: &Replica, mut nodes: Vec<String>) {
+    let mut views = replica.views.clone();
+    let are_ready = |view: &View| {
+        while nodes.last().is_some_and(|name| !is_starting(view, name)) {
+            nodes.pop();
+        }
+        nodes.is_empty()
+    };
+    let waiting = async { views.wait_for(are_ready).await.map(drop) };
+    if tokio::time::timeout(READY_WAIT, waiting).await.is_err() {
+        let node = nodes.pop();
+        tracing::warn!(node, "a node is not ready yet; `coracle why` explains it");
+    }
+}
+
+/// Returns whether a node has yet to register, report that it is ready, or lose its taint.
+fn is_starting(view: &View, name: &str) -> bool {
+    let Some(object) = view.object(&ObjectKey::new(NODES, "", name)) else {
+        return true;
+    };
+    let value = object.value(None);
+    // A fake node that a test has failed has no agent to wait for.
+    if FakeState::of_json(&value) == Some(FakeState::Failed) {
+        return false;
+    }
+    let node = Node(&value);
+    let mut taints = node.spec().taints();
+    !node.is_ready() || taints.any(|taint| taint.key == NOT_READY || taint.key == UNREACHABLE)
 }
 
 /// Starts the controllers that need this member's key or its node's disk. Call this only after the
@@ -62,6 +110,12 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
             );
             member.spawn("the token Secret controller", filling);
         }
+    }
+    // A worker sees only some of the workloads, so it cannot tell which images are unused.
+    if options.has_node() && !member.api.replica.is_worker {
+        let remover = member.server.image_remover(None);
+        let collection = remover.collect_plugin_images(member.reconciler());
+        member.spawn("the removal of unused plugin images", collection);
     }
     if options.has_node() && options.clock == ClusterClock::System {
         let directory = process

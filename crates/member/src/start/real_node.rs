@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 #[cfg(feature = "wasm")]
 use coracle_api::annotations::interfaces;
+use coracle_api::cluster::overflow::Overflow;
 use coracle_disk::DataDirectory;
 use coracle_node::{Capacity, NodeAgent, NodeConfig, RuntimeFeature, RuntimeInfo};
 #[cfg(feature = "wasm")]
@@ -28,6 +29,7 @@ use coracle_runtime_wasm::WasmRuntime;
 use tokio::sync::mpsc;
 
 use super::machine::{describe_machine, machine_capacity};
+use super::pod_limit;
 use super::registration::register;
 use super::resources::{self, Meter};
 use crate::config::ClusterClock;
@@ -113,6 +115,11 @@ pub(super) async fn join(
     let range = None;
     config.labels.insert(api.node_role().into(), String::new());
     register(api, &mut config, range).await?;
+    let overflow = Overflow {
+        pod_network: api.options.ranges.pod_network,
+        pod_prefix: api.options.ranges.pod_prefix,
+    };
+    config.overflow_range = overflow.of_node(config.pod_range.0, config.pod_range.1);
     if let Some(request) = services::cleanup_request(&api.replica.local_view(), &config) {
         let own = Arc::clone(api);
         let mut views = api.replica.views.clone();
@@ -197,6 +204,9 @@ pub(super) async fn join(
         None => (None, None),
     };
     config.checkpoints = checkpoint_store.is_some();
+    // This comes last, because the pod CIDR and the pool of instances are sized for the limit. The
+    // further pods have overflow addresses, and an idle library needs no instance.
+    pod_limit::raise(options, &mut config);
     let agent = NodeAgent::new(config, checkpoint, api.fork_rng());
     Ok(NewNode {
         agent,
@@ -354,7 +364,8 @@ impl RuntimeBuilder<'_> {
             .interfaces
             .iter()
             .flat_map(Interface::names)
-            .filter_map(|name| interfaces::label(name));
+            .filter_map(|name| interfaces::label(name))
+            .chain([coracle_api::annotations::capabilities::ENFORCEMENT_LABEL.to_owned()]);
         config
             .labels
             .extend(labels.map(|label| (label, "true".to_owned())));

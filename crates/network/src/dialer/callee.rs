@@ -1,14 +1,24 @@
 //! Selects the pods for a call to a component's export. A call is routed like a connection, but
-//! needs no port.
+//! needs no port, and prefers the pods of its own node.
 
-use coracle_api::resources::SERVICES;
-use coracle_api::{ObjectKey, Uid};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::resources::{DEPLOYMENTS, PODS, REPLICA_SETS, SERVICES, STATEFUL_SETS};
+use coracle_api::{Object, ObjectKey, Uid, typed};
 use coracle_runtime::OpenError;
+use coracle_store::View;
+use serde::Deserialize;
+use tokio::time::Instant;
 
-use super::endpoints::{ANY_PORT, Endpoint};
-use super::{Attempts, ServicePort, Via, WhileTerminating, count};
+use super::endpoints::{self, ANY_PORT, Endpoint};
+use super::{ServicePort, Via, WhileTerminating, count};
 use crate::DataPlane;
+use crate::scale_to_zero::Hold;
 use crate::traffic::Open;
+
+/// The reasons for which a container waits during a normal start.
+const STARTING_REASONS: [&str; 2] = ["ContainerCreating", "PodInitializing"];
 
 /// A Service, a pod or a workload that a member calls.
 #[derive(Clone, Debug)]
@@ -24,13 +34,69 @@ pub struct CalleePod {
     pub while_terminating: WhileTerminating,
 }
 
-/// The pods that a call tries, in order. While this exists, the Service counts the call as an open
-/// connection.
+/// The pods that can take a call, in the order in which to try them: those of the caller's node
+/// first, and those of unresponsive members last.
+#[derive(Debug, Default)]
+pub struct CallRoute {
+    pub pods: Vec<CalleePod>,
+    /// How many of the pods run on the caller's node.
+    pub local_count: usize,
+    /// The endpoint of each pod.
+    endpoints: Vec<Endpoint>,
+    affinity: Option<Duration>,
+}
+
+impl CallRoute {
+    /// Returns whether the calls should stay with one pod, instead of taking turns.
+    pub fn has_affinity(&self) -> bool {
+        self.affinity.is_some()
+    }
+}
+
+/// Counts a call as an open connection to its Service, until this is dropped.
 #[derive(Debug)]
-pub struct Callees<'a> {
-    attempts: Attempts<'a>,
-    tried: Option<Endpoint>,
-    _open: Option<Open>,
+pub struct OpenCall {
+    _open: Open,
+}
+
+/// Whether it is worth waiting for a target whose pods have not taken a call. The variants are
+/// ordered by how promising they are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Outlook {
+    /// Every pod fails or is going away, or the target wants no pods.
+    Failing,
+    /// A Service selects no pod, but its workload may just have been created.
+    NoPods,
+    /// A pod's status says that it is ready.
+    Ready,
+    /// A pod is being created or started.
+    Starting,
+    /// A Deployment behind the Service is starting after it had scaled to zero.
+    ScalingUp,
+}
+
+/// The outlook of a single pod. The view caches this for each version of the pod.
+#[derive(Debug, Deserialize)]
+#[serde(from = "serde_json::Value")]
+struct PodOutlook(Outlook);
+
+impl From<serde_json::Value> for PodOutlook {
+    fn from(pod: serde_json::Value) -> Self {
+        let pod = typed::Pod(&pod);
+        let status = pod.status();
+        let is_unschedulable = status.conditions().of_type("PodScheduled").status() == "False";
+        let is_stuck = status.init_and_main_statuses().any(|container| {
+            let reason = container.state().waiting().reason();
+            !reason.is_empty() && !STARTING_REASONS.contains(&reason)
+        });
+        Self(if pod.is_ready() {
+            Outlook::Ready
+        } else if pod.is_terminal() || is_unschedulable || is_stuck {
+            Outlook::Failing
+        } else {
+            Outlook::Starting
+        })
+    }
 }
 
 impl Callee {
@@ -43,52 +109,113 @@ impl Callee {
         })
     }
 
-    /// Begins a call.
-    pub fn pods<'a>(&'a self, plane: &'a DataPlane) -> Callees<'a> {
-        let open = (self.0.service.resource == SERVICES).then(|| count(plane, &self.0));
-        Callees {
-            attempts: Attempts::new(plane, &self.0),
-            tried: None,
-            _open: open,
-        }
-    }
-}
-
-impl Callees<'_> {
-    /// Returns the next pod. If the Deployment has scaled to zero, scales it up and waits for its
-    /// first pod.
+    /// Returns the pods that can take a call now. Each new route starts with another pod.
     ///
     /// # Errors
     ///
-    /// Fails if there is no ready pod. Returns the last rejection if no further pod appears.
-    pub async fn next(&mut self) -> Result<CalleePod, OpenError> {
-        loop {
-            let endpoint = self.tried.insert(self.attempts.next().await?);
-            match endpoint.pod.clone() {
-                Some((node, pod)) => {
-                    return Ok(CalleePod {
-                        node,
-                        pod,
-                        while_terminating: endpoint.while_terminating,
-                    });
-                }
-                None => {
-                    self.attempts.last =
-                        OpenError::other(format!("endpoint {} is not a pod", endpoint.address));
-                }
+    /// Fails if there is no such pod.
+    pub fn route(&self, plane: &DataPlane) -> Result<CallRoute, OpenError> {
+        let candidates = endpoints::candidates(&plane.view(), &self.0);
+        let mut candidates = candidates.map_err(|reason| OpenError::other(reason.to_string()))?;
+        candidates.endpoints.retain(|one| one.pod.is_some());
+        if candidates.endpoints.is_empty() {
+            return Err(OpenError::other("no endpoint is a pod"));
+        }
+        let affinity = candidates.affinity;
+        let mut endpoints = plane.balancer.order(&self.0, candidates, Instant::now());
+        endpoints.sort_by_cached_key(|endpoint| {
+            let (node, _) = endpoint.pod.as_ref()?;
+            Some((*node != plane.node, plane.pods.is_unresponsive(node)))
+        });
+        let pod_of = |endpoint: &Endpoint| {
+            let (node, pod) = endpoint.pod.clone()?;
+            Some(CalleePod {
+                node,
+                pod,
+                while_terminating: endpoint.while_terminating,
+            })
+        };
+        let pods: Vec<CalleePod> = endpoints.iter().filter_map(pod_of).collect();
+        Ok(CallRoute {
+            local_count: pods.iter().filter(|pod| pod.node == plane.node).count(),
+            pods,
+            endpoints,
+            affinity,
+        })
+    }
+
+    /// Counts a call to a Service, which keeps it from scaling to zero.
+    pub fn begin_call(&self, plane: &DataPlane) -> Option<OpenCall> {
+        let is_service = self.0.service.resource == SERVICES;
+        is_service.then(|| OpenCall {
+            _open: count(plane, &self.0),
+        })
+    }
+
+    /// Records that a pod of the route has taken a call, so that session affinity sticks to it.
+    pub fn taken(&self, plane: &DataPlane, route: &CallRoute, index: usize) {
+        if route.has_affinity() {
+            let endpoint = &route.endpoints[index];
+            let balancer = &plane.balancer;
+            balancer.connected(&self.0, endpoint, route.affinity, Instant::now());
+        }
+    }
+
+    /// Starts the target if it has scaled to zero, and returns what a waiting call can expect.
+    pub fn demand(&self, plane: &DataPlane) -> Outlook {
+        let target = &self.0.service;
+        if target.resource != SERVICES {
+            return workload_outlook(&plane.view(), target);
+        }
+        let mut hold = Hold::new(plane, target);
+        let view = hold.demand();
+        if hold.expects_pods {
+            return Outlook::ScalingUp;
+        }
+        service_outlook(&view, target)
+    }
+}
+
+fn service_outlook(view: &View, key: &ObjectKey) -> Outlook {
+    let service = endpoints::service(view, key);
+    let Some(selector) = service.as_ref().and_then(|it| it.spec.selector.as_ref()) else {
+        return Outlook::Failing;
+    };
+    let is_selected = |pod: &&Arc<Object>| {
+        let labels = &pod.metadata().labels;
+        let mut wanted = selector.iter();
+        wanted.all(|(name, value)| labels.get(name) == Some(value))
+    };
+    let pods = view.list(&PODS, Some(&key.namespace)).filter(is_selected);
+    best_outlook(view, pods).unwrap_or(Outlook::NoPods)
+}
+
+fn workload_outlook(view: &View, key: &ObjectKey) -> Outlook {
+    if let Some(outlook) = best_outlook(view, endpoints::pods_of(view, key)) {
+        return outlook;
+    }
+    let workload = view.object(key);
+    let workload = workload.filter(|workload| workload.metadata().deletion_timestamp.is_none());
+    match workload {
+        Some(workload) if [DEPLOYMENTS, REPLICA_SETS, STATEFUL_SETS].contains(&key.resource) => {
+            if workload.value(None)["spec"]["replicas"] == 0 {
+                Outlook::Failing
+            } else {
+                Outlook::Starting
             }
         }
+        Some(_) => Outlook::NoPods,
+        None => Outlook::Failing,
     }
+}
 
-    /// Records why the last pod did not start the call.
-    pub fn refused(&mut self, reason: String) {
-        self.attempts.last = OpenError::other(reason);
-    }
-
-    /// Records that the last pod accepted the call, so that session affinity sticks to that pod.
-    pub fn taken(&self) {
-        if let Some(endpoint) = &self.tried {
-            self.attempts.connected(endpoint);
-        }
-    }
+/// Returns the most promising outlook among the pods that are not being deleted, if there are any.
+fn best_outlook<'a>(
+    view: &View,
+    pods: impl IntoIterator<Item = &'a Arc<Object>>,
+) -> Option<Outlook> {
+    pods.into_iter()
+        .filter(|pod| pod.metadata().deletion_timestamp.is_none())
+        .filter_map(|pod| Some(view.decode::<PodOutlook>(pod)?.0))
+        .max()
 }

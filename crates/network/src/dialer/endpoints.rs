@@ -462,38 +462,37 @@ impl From<serde_json::Value> for IsReady {
     }
 }
 
-/// Returns the endpoints of a call target: a pod in any state, or the ready pods that a workload
-/// owns directly or through ReplicaSets.
-fn of_workload(view: &View, key: &ObjectKey) -> Result<Candidates, Unroutable> {
-    let owned = |owner: &Arc<Object>| -> Vec<&Arc<Object>> {
-        let all = owner
-            .metadata()
-            .uid
-            .iter()
-            .flat_map(|uid| view.owned_by(uid));
+/// Returns the pods that a workload owns directly or through ReplicaSets. A pod stands for itself.
+pub(super) fn pods_of<'a>(view: &'a View, key: &ObjectKey) -> Vec<&'a Arc<Object>> {
+    let owned = |owner: &Arc<Object>| -> Vec<&'a Arc<Object>> {
+        let uid = owner.metadata().uid.iter();
+        let all = uid.flat_map(|uid| view.owned_by(uid));
         all.filter(|object| object.key().namespace == key.namespace)
             .collect()
     };
-    let is_ready = |object: &&Arc<Object>| {
-        object.key().resource == PODS
-            && object.metadata().deletion_timestamp.is_none()
-            && view.decode::<IsReady>(object).is_some_and(|ready| ready.0)
+    let is_pod = |object: &&Arc<Object>| object.key().resource == PODS;
+    let pod_or_owned = |object: &'a Arc<Object>| {
+        if is_pod(&object) {
+            vec![object]
+        } else {
+            owned(object)
+        }
     };
-    let (pods, while_terminating): (Vec<&Arc<Object>>, _) = if key.resource == PODS {
-        (
-            view.object(key).into_iter().collect(),
-            WhileTerminating::Connect,
-        )
+    let children = view.object(key).into_iter().flat_map(pod_or_owned);
+    children.flat_map(pod_or_owned).filter(is_pod).collect()
+}
+
+/// Returns the endpoints of a call target: a pod in any state, or a workload's ready pods.
+fn of_workload(view: &View, key: &ObjectKey) -> Result<Candidates, Unroutable> {
+    let mut pods = pods_of(view, key);
+    let while_terminating = if key.resource == PODS {
+        WhileTerminating::Connect
     } else {
-        let children = view.object(key).map(owned).unwrap_or_default();
-        let below = children.iter().flat_map(|child| {
-            if child.key().resource == PODS {
-                vec![*child]
-            } else {
-                owned(child)
-            }
+        pods.retain(|pod| {
+            pod.metadata().deletion_timestamp.is_none()
+                && view.decode::<IsReady>(pod).is_some_and(|ready| ready.0)
         });
-        (below.filter(is_ready).collect(), WhileTerminating::Refuse)
+        WhileTerminating::Refuse
     };
     let endpoint = |pod: &Arc<Object>| {
         let node = Some(pod.attribute("spec.nodeName")).filter(|node| !node.is_empty())?;

@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 
 use super::datagrams::dial_datagrams;
 use super::names::Name;
+use super::outside::isolated_name;
 use super::{
     End, PodPort, Protocol, Resolved, ServicePort, Via, dial_pod, endpoints, node_of, own_address,
     resolve_name,
@@ -93,6 +94,7 @@ pub async fn resolve(plane: &DataPlane, from: &Uid, name: &str) -> Result<Vec<Ip
             .into_iter()
             .map(|endpoint| endpoint.address)
             .collect(),
+        Name::Outside(_) if plane.is_isolated => return Err(isolated_name(name)),
         Name::Outside(outside) => {
             drop(view);
             let addresses = lookup(&outside, 0)

@@ -16,6 +16,9 @@ use super::{
 };
 use crate::DataPlane;
 
+/// Why an isolated cluster finds no outside name and reaches no outside address.
+const ISOLATED: &str = "a cluster under virtual time has no access to the machine's network";
+
 /// An error from connecting to an external server.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OutsideError {
@@ -24,13 +27,16 @@ pub(crate) enum OutsideError {
     /// A NetworkPolicy forbids it.
     #[error(transparent)]
     Policy(OpenError),
+    /// The cluster is isolated.
+    #[error(transparent)]
+    Isolated(OpenError),
 }
 
 impl From<OutsideError> for OpenError {
     fn from(error: OutsideError) -> Self {
         match error {
             OutsideError::Connect(error) => Self::new(kind_of(&error), error.to_string()),
-            OutsideError::Policy(error) => error,
+            OutsideError::Policy(error) | OutsideError::Isolated(error) => error,
         }
     }
 }
@@ -47,6 +53,25 @@ fn kind_of(error: &ConnectError) -> OpenErrorKind {
         ConnectError::Proxy(ProxyError::Connect(error)) => kind_of(error),
         ConnectError::Proxy(_) => OpenErrorKind::Other,
     }
+}
+
+/// The error for an outside name in an isolated cluster.
+pub(super) fn isolated_name(name: &str) -> OpenError {
+    let message = format!("{}: {ISOLATED}", OpenError::no_such_host(name));
+    OpenError::new(OpenErrorKind::NoSuchHost, message)
+}
+
+/// The error for an outside address in an isolated cluster. `network` is `tcp` or `udp`.
+pub(super) fn isolated_address(network: &str, address: SocketAddr) -> OpenError {
+    OpenError::unreachable(format!(
+        "dial {network} {address}: connect: no route to host: {ISOLATED}"
+    ))
+}
+
+/// Resolves a host in an isolated cluster, which works only if the host is an IP address.
+fn resolve_isolated(host: &str, port: u16) -> Result<SocketAddr, OpenError> {
+    let address = host.parse().map_err(|_| isolated_name(host))?;
+    Ok(SocketAddr::new(address, port))
 }
 
 /// The name or the address of a guest's destination, if that is outside the cluster.
@@ -75,7 +100,7 @@ fn is_cluster_address(plane: &DataPlane, view: &View, address: IpAddr) -> bool {
         || plane
             .pods
             .pod_at(address)
-            .or_else(|| pod_with(view, address))
+            .or_else(|| pod_with(plane, view, address))
             .is_some()
 }
 
@@ -87,10 +112,17 @@ pub(crate) async fn dial_outside(
     port: u16,
     scheme: Scheme,
 ) -> Result<ByteStream, OutsideError> {
+    let check_policies =
+        |address: IpAddr| permit(plane, from, &End::Address(address), port, Protocol::Tcp);
+    if plane.is_isolated {
+        let address = resolve_isolated(host, port).map_err(OutsideError::Isolated)?;
+        // A test of a policy must see the same refusal as a real cluster gives.
+        check_policies(address.ip()).map_err(OutsideError::Policy)?;
+        return Err(OutsideError::Isolated(isolated_address("tcp", address)));
+    }
     let route = Route::resolve(host, port, scheme, AddressScope::Tenant).await?;
     // Network policies match addresses, so they can only be checked after the name is resolved.
-    let route =
-        route.restrict(|address| permit(plane, from, &End::Address(address), port, Protocol::Tcp));
+    let route = route.restrict(check_policies);
     let stream = route.map_err(OutsideError::Policy)?.connect().await?;
     Ok(Box::pin(stream.compat()))
 }
@@ -102,6 +134,12 @@ pub(crate) async fn dial_host(
     host: &str,
     port: u16,
 ) -> Result<ByteStream, OpenError> {
+    if plane.is_isolated {
+        let address = resolve_isolated(host, port)?;
+        let resolved = inside(plane, &[address]).pop();
+        let resolved = resolved.ok_or_else(|| isolated_address("tcp", address))?;
+        return dial_resolved(plane, &resolved).await;
+    }
     let route = Route::resolve(host, port, Scheme::Https, AddressScope::Administrator)
         .await
         .map_err(OutsideError::from)?;

@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use coracle_api::cluster::overflow;
 use coracle_api::resources::{NAMESPACES, NETWORK_POLICIES, PODS};
 use coracle_api::{LabelSelector, Object, ObjectKey, Uid};
 use coracle_store::View;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::Protocol;
+use super::{Protocol, RangeOfNode};
 
 /// One end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -227,6 +228,24 @@ struct Other<'a> {
     address: Option<IpAddr>,
 }
 
+impl Other<'_> {
+    /// Returns the addresses that an `ipBlock` is compared with.
+    ///
+    /// A range that a policy's author wrote for the cluster's pods must also apply to those with an
+    /// overflow address. Such a pod therefore also counts as the last address of its node's pod
+    /// CIDR, and matches nothing if that is unknown.
+    fn addresses(&self, view: &View) -> Vec<IpAddr> {
+        match (self.pod, self.address) {
+            (Some(pod), Some(address)) if overflow::contains(address) => {
+                let node = RangeOfNode::of(view, pod.object);
+                let last = node.and_then(|node| node.last_address());
+                last.map_or_else(Vec::new, |last| vec![address, last])
+            }
+            (_, address) => Vec::from_iter(address),
+        }
+    }
+}
+
 struct PolicyQuery<'a> {
     view: &'a View,
     target: Option<&'a Seen<'a>>,
@@ -314,9 +333,7 @@ impl PolicyQuery<'_> {
             return true;
         };
         peers.iter().any(|peer| match &peer.ip_block {
-            Some(block) => other
-                .address
-                .is_some_and(|address| has_address(block, address)),
+            Some(block) => has_address(block, &other.addresses(self.view)),
             None => other
                 .pod
                 .is_some_and(|pod| self.is_selected(peer, namespace, pod.object)),
@@ -509,13 +526,10 @@ pub(crate) fn about<'a>(
         .flat_map(move |direction| policies(view, pod, direction).map(|(key, _)| key))
 }
 
-fn has_address(block: &Block, address: IpAddr) -> bool {
-    is_within(&block.cidr, address)
-        && !block
-            .except
-            .iter()
-            .flatten()
-            .any(|except| is_within(except, address))
+/// Whether a block's range has one of the addresses, and its exceptions have none.
+fn has_address(block: &Block, addresses: &[IpAddr]) -> bool {
+    let has_any = |range: &String| addresses.iter().any(|address| is_within(range, *address));
+    has_any(&block.cidr) && !block.except.iter().flatten().any(has_any)
 }
 
 /// Whether a CIDR range contains an address.

@@ -304,3 +304,27 @@ async fn an_endpoint_slice_does_not_lead_the_node_to_a_metadata_service() {
         .unwrap();
     assert!(refused.message.contains("no pod may connect"), "{refused}");
 }
+
+#[tokio::test]
+async fn an_isolated_cluster_has_no_outside_for_lookups_datagrams_or_http() {
+    let plane = Arc::new(DataPlane {
+        is_isolated: true,
+        ..Arc::into_inner(plane(view_of(&[]), World::default(), None)).unwrap()
+    });
+    let pod = Uid::from("client");
+    let check = |error: String| assert!(error.contains("under virtual time"), "{error}");
+
+    let lookup = resolve(&plane, &pod, "shop.invalid").await;
+    check(lookup.unwrap_err().message);
+    let outside = SocketAddr::from(([192, 0, 2, 1], 53));
+    let datagrams = datagrams_from_pod(&plane, &pod, 6000, outside).await;
+    check(datagrams.err().unwrap().message);
+    for host in ["shop.invalid", "192.0.2.1"] {
+        let to = Destination {
+            host: host.to_owned(),
+            port: 80,
+        };
+        let connection = crate::guest_http::connect(&plane, &pod, &to, false).await;
+        check(connection.err().unwrap().to_string());
+    }
+}

@@ -37,10 +37,15 @@ impl UpstreamQuery {
             mut reply,
             name,
         } = self;
-        let rest = plane
-            .upstream
-            .lookup(&name, question.query.query_type())
-            .await;
+        let rest = if plane.is_isolated {
+            Reply {
+                code: ResponseCode::NXDomain,
+                ..Reply::default()
+            }
+        } else {
+            let kind = question.query.query_type();
+            plane.upstream.lookup(&name, kind).await
+        };
         reply.answers.extend(rest.answers);
         // If an alias was found, the queried name exists, so only a server failure overrides the
         // code.

@@ -1,5 +1,7 @@
-//! The messages of a dynamic call between two members. Calls to a pod in the caller's own process
-//! use the same encoding and the same limits.
+//! The messages of a dynamic call between two members. A dynamic call to a local pod has the same
+//! size limits, so that moving the pod makes no difference.
+
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::Uid;
@@ -8,14 +10,19 @@ use coracle_network::CallFailure;
 use coracle_network::dialer::{CalleePod, WhileTerminating, is_terminating};
 use coracle_routes::table::CALL_BYTES_MAX;
 use coracle_runtime_wasm::{
-    Attempt, CallError, CallErrorKind, Invocation, LibraryContainer, Signature, Value,
+    Attempt, CallError, CallErrorKind, CallOptions, CallUsage, ContextValue, Invocation,
+    LibraryContainer, Metered, Refusal, Signature, Value,
 };
 use serde::{Deserialize, Serialize};
+use tracing::{Instrument as _, Span};
 
 use super::CallContext;
+use super::attempts::Attempts;
 
 /// The version of the messages.
 const VERSION: u8 = 1;
+/// How long after its timeout a call still waits for the other member's reply, which has the usage.
+const REPLY_GRACE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Request {
@@ -26,29 +33,80 @@ struct Request {
     query: Query,
 }
 
-/// A request to a container.
+/// A request to a container. A member of an earlier version knows only the plain queries, and
+/// answers any other with [`Reply::PlainRefused`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Query {
+enum Query {
+    PlainSignature,
+    PlainCall(Invocation),
     Signature,
-    Call(Invocation),
+    Call(Invocation, SentOptions),
 }
 
-/// The response from the container's member.
+/// The form of [`CallOptions`] between members.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Reply {
-    Signature(Signature),
-    Ended(Result<Option<Value>, CallError>),
-    /// The container did not start the call.
-    Refused(String),
+struct SentOptions {
+    /// Relative, because the members' clocks differ.
+    timeout: Option<Duration>,
+    fuel: Option<u64>,
+    context_json: Option<String>,
+    caller_node: String,
+    /// The name and the ID of the caller's tracing span.
+    span_name: Option<String>,
+    span_id: Option<u64>,
 }
 
-impl From<Attempt<Option<Value>>> for Reply {
-    fn from(attempt: Attempt<Option<Value>>) -> Self {
-        match attempt {
-            Attempt::Ended(result) => Self::Ended(result),
-            Attempt::Refused((), reason) => Self::Refused(reason),
+/// The response from the container's member. A plain query gets a signature or a plain reply.
+#[derive(Debug, Serialize, Deserialize)]
+enum Reply {
+    Signature(Signature),
+    PlainEnded(Result<Option<Value>, CallError>),
+    PlainRefused(String),
+    Ended(Result<Option<Value>, CallError>, CallUsage),
+    Refused(Refusal),
+}
+
+type Outcome = Attempt<Option<Value>>;
+
+impl Reply {
+    fn new(outcome: Outcome) -> Self {
+        match outcome {
+            Attempt::Ended(Ok(result)) => Self::Ended(Ok(result.value), result.usage),
+            Attempt::Ended(Err(error)) => {
+                let usage = error.usage();
+                Self::Ended(Err(error), usage)
+            }
+            Attempt::Refused((), refusal) => Self::Refused(refusal),
         }
     }
+
+    fn plain(outcome: Outcome) -> Self {
+        match outcome {
+            Attempt::Ended(result) => Self::PlainEnded(result.map(|result| result.value)),
+            Attempt::Refused((), refusal) => Self::PlainRefused(refusal.to_string()),
+        }
+    }
+
+    fn into_outcome(self) -> Outcome {
+        match self {
+            Self::Signature(_) => failed(CallError::unknown(
+                "the pod's member sent an unexpected reply",
+            )),
+            Self::PlainEnded(result) => Self::Ended(result, CallUsage::default()).into_outcome(),
+            Self::PlainRefused(reason) => refused(reason),
+            Self::Ended(Ok(value), usage) => Attempt::Ended(Ok(Metered { value, usage })),
+            Self::Ended(Err(error), usage) => failed(error.with_usage(usage)),
+            Self::Refused(refusal) => Attempt::Refused((), refusal),
+        }
+    }
+}
+
+fn failed<T>(error: CallError) -> Attempt<T> {
+    Attempt::Ended(Err(error))
+}
+
+fn refused<T>(reason: String) -> Attempt<T> {
+    Attempt::Refused((), Refusal::Other(reason))
 }
 
 /// Finds the container of a pod in this process.
@@ -57,11 +115,9 @@ pub(super) fn library<T>(
     pod: &CalleePod,
     container: Option<&str>,
 ) -> Result<LibraryContainer, Attempt<T>> {
-    let refused = |reason: String| Attempt::Refused((), reason);
-    let runtime = context
-        .libraries
-        .runtime(&pod.node)
-        .ok_or_else(|| refused(format!("node {:?} runs no containers now", pod.node)))?;
+    let runtime = context.libraries.runtime(&pod.node);
+    let runtime =
+        runtime.ok_or_else(|| refused(format!("node {:?} runs no containers now", pod.node)))?;
     if pod.while_terminating == WhileTerminating::Refuse
         && is_terminating(&context.plane.views.borrow(), &pod.pod)
     {
@@ -70,95 +126,191 @@ pub(super) fn library<T>(
     runtime.library(&pod.pod, container)
 }
 
-/// Sends one request to a container on any member, without retrying.
-pub(super) async fn send_query(
-    context: &CallContext,
-    pod: &CalleePod,
-    container: Option<&str>,
-    query: Query,
-) -> Reply {
-    let CalleePod {
-        node,
-        pod: uid,
-        while_terminating,
-    } = pod.clone();
+/// Fetches the signature of the current pod, which runs on another member.
+pub(super) async fn signature<T>(attempts: &Attempts<'_>) -> Result<Signature, Attempt<T>> {
+    let mut reply = exchange(attempts, Query::Signature).await?;
+    if matches!(reply, Reply::PlainRefused(_)) {
+        reply = exchange(attempts, Query::PlainSignature).await?;
+    }
+    match reply {
+        Reply::Signature(signature) => Ok(signature),
+        Reply::PlainEnded(Err(error)) | Reply::Ended(Err(error), _) => Err(failed(error)),
+        Reply::Refused(refusal) => Err(Attempt::Refused((), refusal)),
+        Reply::PlainRefused(reason) => Err(refused(reason)),
+        Reply::PlainEnded(Ok(_)) | Reply::Ended(Ok(_), _) => Err(refused(
+            "the pod's member sent an unexpected reply".to_owned(),
+        )),
+    }
+}
+
+/// Offers a dynamic call to the current pod, on whichever member it runs.
+pub(super) async fn call(attempts: &Attempts<'_>, invocation: &Invocation) -> Outcome {
+    let outcome = match attempts.local_library() {
+        Some(Ok(library)) => call_local(library, invocation, attempts.options()).await,
+        Some(Err(attempt)) => Err(attempt),
+        None => call_remote(attempts, invocation).await,
+    };
+    outcome.unwrap_or_else(|outcome| outcome)
+}
+
+async fn call_local(
+    library: &LibraryContainer,
+    invocation: &Invocation,
+    options: CallOptions,
+) -> Result<Outcome, Outcome> {
+    let bytes = encode_arguments(invocation)?.len();
+    Ok(invoke(library, invocation.clone(), options, bytes).await)
+}
+
+async fn call_remote(attempts: &Attempts<'_>, invocation: &Invocation) -> Result<Outcome, Outcome> {
+    let options = attempts.options();
+    let context_json = options.context.as_ref().map(ContextValue::to_json);
+    let context_json = context_json.transpose().map_err(|error| {
+        let message = format!("cannot send the call's context to another member: {error}");
+        failed(CallError::new(CallErrorKind::Invalid, message))
+    })?;
+    let span = Span::current();
+    let sent = SentOptions {
+        timeout: options.timeout,
+        fuel: options.fuel,
+        context_json,
+        caller_node: attempts.context().plane.node.clone(),
+        span_name: span.metadata().map(|span| span.name().to_owned()),
+        span_id: span.id().map(|id| id.into_u64()),
+    };
+    let reply = exchange(attempts, Query::Call(invocation.clone(), sent)).await?;
+    if !matches!(reply, Reply::PlainRefused(_)) {
+        return Ok(reply.into_outcome());
+    }
+
+    if options.fuel.is_some() || options.context.is_some() {
+        return Err(refused(format!(
+            "node {:?} runs an earlier version, which takes no fuel budget and no context",
+            attempts.pod().node
+        )));
+    }
+    let reply = exchange(attempts, Query::PlainCall(invocation.clone())).await?;
+    Ok(reply.into_outcome())
+}
+
+fn encode_arguments<T>(message: &impl Serialize) -> Result<Bytes, Attempt<T>> {
+    let encoded = wire::encode(message);
+    if encoded.len() <= CALL_BYTES_MAX {
+        return Ok(encoded.into());
+    }
+    let message = format!(
+        "the arguments have {} bytes, and may have at most 1 MiB",
+        encoded.len()
+    );
+    Err(failed(CallError::new(CallErrorKind::Invalid, message)))
+}
+
+/// Sends one query to the member of the current pod, without retrying. Dropping the future closes
+/// the connection, which cancels the call there.
+async fn exchange<T>(attempts: &Attempts<'_>, query: Query) -> Result<Reply, Attempt<T>> {
+    let context = attempts.context();
+    let pod = attempts.pod();
     let request = Request {
-        node,
-        pod: uid,
-        while_terminating,
-        container: container.map(str::to_owned),
+        node: pod.node.clone(),
+        pod: pod.pod.clone(),
+        while_terminating: pod.while_terminating,
+        container: attempts.target.container.clone(),
         query,
     };
-    let request = Bytes::from(wire::encode(&(VERSION, request)));
-    if request.len() > CALL_BYTES_MAX {
-        let message = format!(
-            "the arguments have {} bytes, and may have at most 1 MiB",
-            request.len()
-        );
-        return Reply::Ended(Err(CallError::new(CallErrorKind::Invalid, message)));
-    }
-    let reply = match context.plane.pods.call(&pod.node, request.clone()) {
-        Some(sent) => sent.await,
-        None => Ok(answer(context, &request).await),
-    };
-    match reply {
-        Ok(reply) => wire::decode(&reply)
-            .unwrap_or_else(|error| Reply::Ended(Err(CallError::unknown(error)))),
-        // Only a request that was never sent may go to another pod. A lost one may have run.
-        Err(CallFailure::NotSent(reason)) => {
-            Reply::Refused(format!("node {:?} is not reachable: {reason}", pod.node))
+    let request = encode_arguments(&(VERSION, request))?;
+    let reply = async {
+        match context.plane.pods.call(&pod.node, request.clone()) {
+            Some(sent) => sent.await,
+            None => Ok(answer(context, &request).await),
         }
-        Err(CallFailure::Lost(reason)) => Reply::Ended(Err(CallError::unknown(format!(
-            "node {:?}: {reason}",
-            pod.node
+    };
+    let patience = attempts.options().timeout.unwrap_or(Duration::MAX);
+    let reply = tokio::time::timeout(patience.saturating_add(REPLY_GRACE), reply).await;
+    let node = &pod.node;
+    match reply {
+        Ok(Ok(reply)) => wire::decode(&reply).map_err(|error| failed(CallError::unknown(error))),
+        // Only a request that was never sent may go to another pod. A lost one may have run.
+        Ok(Err(CallFailure::NotSent(reason))) => {
+            Err(refused(format!("node {node:?} is not reachable: {reason}")))
+        }
+        Ok(Err(CallFailure::Lost(reason))) => Err(failed(CallError::unknown(format!(
+            "node {node:?}: {reason}"
         )))),
+        Err(_) => Err(failed(CallError::new(
+            CallErrorKind::Timeout,
+            format!("node {node:?} did not answer within the call's timeout"),
+        ))),
     }
 }
 
 /// Handles an encoded request for a pod in this process.
 pub async fn answer(context: &CallContext, bytes: &[u8]) -> Bytes {
     let reply = match wire::strip_version(VERSION, bytes).and_then(wire::decode) {
-        Err(cause) => Reply::Refused(format!("the pod's member cannot read the call: {cause}")),
-        Ok(Request {
-            node,
-            pod,
-            while_terminating,
-            container,
-            query,
-        }) => {
-            match (
-                library(
-                    context,
-                    &CalleePod {
-                        node,
-                        pod,
-                        while_terminating,
-                    },
-                    container.as_deref(),
-                ),
-                query,
-            ) {
-                (Err(attempt), _) => attempt.into(),
-                (Ok(library), Query::Signature) => library
-                    .signature()
-                    .map_or_else(|error| Reply::Ended(Err(error)), Reply::Signature),
-                (Ok(library), Query::Call(invocation)) => {
-                    library.invoke(invocation, bytes.len()).await.into()
-                }
-            }
+        Ok(request) => reply_to(context, request, bytes.len()).await,
+        Err(cause) => {
+            Reply::PlainRefused(format!("the pod's member cannot read the call: {cause}"))
         }
     };
-    let encoded = wire::encode(&reply);
-    if encoded.len() <= CALL_BYTES_MAX {
-        return encoded.into();
+    wire::encode(&reply).into()
+}
+
+async fn reply_to(context: &CallContext, request: Request, bytes: usize) -> Reply {
+    let pod = CalleePod {
+        node: request.node,
+        pod: request.pod,
+        while_terminating: request.while_terminating,
+    };
+    let library = library(context, &pod, request.container.as_deref());
+    match (request.query, library) {
+        (Query::Signature | Query::Call(..), Err(outcome)) => Reply::new(outcome),
+        (Query::PlainSignature | Query::PlainCall(_), Err(outcome)) => Reply::plain(outcome),
+        (Query::Signature, Ok(library)) => {
+            let signature = library.signature().await;
+            signature.map_or_else(Reply::new, Reply::Signature)
+        }
+        (Query::PlainSignature, Ok(library)) => {
+            let signature = library.signature().await;
+            signature.map_or_else(Reply::plain, Reply::Signature)
+        }
+        (Query::PlainCall(invocation), Ok(library)) => {
+            Reply::plain(invoke(&library, invocation, CallOptions::default(), bytes).await)
+        }
+        (Query::Call(invocation, sent), Ok(library)) => {
+            // A span cannot leave its process, so this one says which span it continues.
+            let span = tracing::info_span!(
+                "call",
+                caller.node = sent.caller_node,
+                caller.span = sent.span_name,
+                caller.span_id = sent.span_id,
+            );
+            let options = CallOptions {
+                timeout: sent.timeout,
+                fuel: sent.fuel,
+                context: sent.context_json.as_deref().map(ContextValue::from_json),
+            };
+            let call = invoke(&library, invocation, options, bytes);
+            Reply::new(call.instrument(span).await)
+        }
+    }
+}
+
+/// Runs a dynamic call in this process, and limits the size of its result.
+async fn invoke(
+    library: &LibraryContainer,
+    invocation: Invocation,
+    options: CallOptions,
+    bytes: usize,
+) -> Outcome {
+    let outcome = library.invoke(invocation, options, bytes).await;
+    let Attempt::Ended(Ok(result)) = &outcome else {
+        return outcome;
+    };
+    let size = wire::encode(&result.value).len();
+    if size <= CALL_BYTES_MAX {
+        return outcome;
     }
     let message = format!(
-        "the function returned, but its result has {} bytes and may have at most 1 MiB",
-        encoded.len()
+        "the function returned, but its result has {size} bytes and may have at most 1 MiB"
     );
-    wire::encode(&Reply::Ended(Err(CallError::new(
-        CallErrorKind::ResultTooLarge,
-        message,
-    ))))
-    .into()
+    failed(CallError::new(CallErrorKind::ResultTooLarge, message).with_usage(result.usage))
 }

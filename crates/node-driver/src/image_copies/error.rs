@@ -48,6 +48,22 @@ pub enum ReplicationError {
     Docker(#[from] coracle_runtime_docker::DockerError),
 }
 
+/// Why an image that was just imported would not survive the loss of its machine.
+#[derive(Debug, thiserror::Error)]
+pub enum ImportWarning {
+    #[error("only node {node} has the image, and the others do not know it yet: {error}")]
+    Unlisted {
+        node: String,
+        error: ReplicationError,
+    },
+    #[error(
+        "only node {node} has the image so far: `coracle image ls` shows when another has a copy"
+    )]
+    CopyIsLate { node: String },
+    #[error("only node {node} has the image so far: no other node that answers can run it")]
+    NoOtherNode { node: String },
+}
+
 #[cfg(feature = "wasm")]
 fn with_cause(error: &coracle_images::Error) -> String {
     match std::error::Error::source(error) {

@@ -38,13 +38,7 @@ impl Store for Wasm {
     }
 
     fn imported(&self) -> Vec<String> {
-        let imported = self
-            .0
-            .images()
-            .named()
-            .into_iter()
-            .filter(|(_, image)| image.manifest.is_none());
-        imported.map(|(name, _)| name).collect()
+        self.0.images().import_times().into_keys().collect()
     }
 
     fn find<'a>(&'a self, name: &'a str) -> Work<'a, Option<LocalImage>> {

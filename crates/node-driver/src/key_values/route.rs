@@ -5,7 +5,7 @@ use bytes::Bytes;
 use coracle_api::resources::SERVICE_ACCOUNTS;
 use coracle_api::{ObjectKey, Reason, Response, Status};
 use coracle_credentials::keyring::Client;
-use coracle_key_value::{Bucket, VALUE_BYTES_MAX, buckets, check};
+use coracle_key_value::{Bucket, VALUE_BYTES_MAX, buckets, buckets_of, check};
 use coracle_routes::types::{
     BucketList, BucketParameters, BucketUsage, DeletedKeys, KeyList, KeyParameters,
 };
@@ -50,6 +50,24 @@ pub async fn clear(
     Ok(DeletedKeys {
         deleted: keys.len(),
     })
+}
+
+/// Deletes all keys of a ServiceAccount, on behalf of the host program.
+pub async fn clear_account(
+    store: &KeyValues,
+    namespace: &str,
+    account: &str,
+) -> Result<(), Status> {
+    let buckets = buckets_of(&store.replica.view(), namespace, account);
+    for bucket in buckets {
+        let named = BucketParameters {
+            namespace: namespace.to_owned(),
+            service_account: account.to_owned(),
+            bucket,
+        };
+        clear(store, None, &named).await?;
+    }
+    Ok(())
 }
 
 /// Responds with the value of a key.
@@ -107,8 +125,7 @@ pub async fn delete(
 }
 
 fn bucket(namespace: &str, account: &str, name: &str) -> Result<Bucket, Status> {
-    let malformed =
-        "a bucket is NAME or SCOPE:NAME; names have only letters, digits, '-', '_' and '.'";
+    let malformed = "a bucket must be NAME or SCOPE:NAME; names may have only letters, digits, '-', '_' and '.'";
     Bucket::named(namespace, account, name).ok_or_else(|| Status::bad_request(malformed))
 }
 

@@ -178,6 +178,10 @@ impl Eviction {
                 },
             );
         }
+        // A round decodes the pods, and a node under pressure can least afford to keep them so.
+        if !self.reclaims.is_empty() {
+            pods.rest_all();
+        }
         self.last_shortage
             .retain(|_, last| now < *last + TRANSITION_PERIOD);
         context.shared.pressure = self.last_shortage.keys().copied().collect();

@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::objects::Objects;
 use crate::pod_worker::PodWorker;
 use crate::spec::pod_spec::PodView;
-use crate::{Checkpoint, CheckpointError, PodCheckpoint, RequestId, admission, reasons};
+use crate::{Checkpoint, CheckpointError, Output, PodCheckpoint, RequestId, admission, reasons};
 
 /// How long checkpointed pods wait for the API server, whose desired state may have changed. After
 /// that they start without it.
@@ -31,6 +31,7 @@ pub(super) struct Pods {
     timers: DelayQueue<Uid>,
     /// The pods to advance at the end of this step or later ones.
     touched: Touched,
+    readers: Readers,
     /// The pods' total requests.
     ledger: admission::Ledger,
     /// The pods whose resize is waiting for resources, ordered by highest priority and then by
@@ -58,6 +59,31 @@ pub(super) struct Pods {
     seen_objects: BTreeSet<ObjectKey>,
     /// Leftover pods that must be removed before the node becomes Ready.
     leftovers: BTreeSet<Uid>,
+}
+
+/// The pods that read each object, so that a change to one visits no other pod.
+#[derive(Debug, Default)]
+struct Readers(BTreeSet<(ObjectKey, Uid)>);
+
+impl Readers {
+    fn add(&mut self, worker: &PodWorker) {
+        for key in worker.references() {
+            self.0.insert((key.clone(), worker.pod().uid.clone()));
+        }
+    }
+
+    fn remove(&mut self, worker: &PodWorker) {
+        for key in worker.references() {
+            self.0.remove(&(key.clone(), worker.pod().uid.clone()));
+        }
+    }
+
+    fn of<'a>(&'a self, key: &'a ObjectKey) -> impl Iterator<Item = &'a Uid> {
+        self.0
+            .range((key.clone(), Uid::from(""))..)
+            .take_while(move |(read, _)| read == key)
+            .map(|(_, uid)| uid)
+    }
 }
 
 /// The pods whose state may have changed.
@@ -96,6 +122,7 @@ impl Pods {
             workers: BTreeMap::new(),
             timers: DelayQueue::default(),
             touched: Touched::default(),
+            readers: Readers::default(),
             ledger: admission::Ledger::default(),
             deferred: Vec::new(),
             now: Instant::ZERO,
@@ -128,6 +155,12 @@ impl Pods {
         self.compared && self.leftovers.is_empty()
     }
 
+    /// Returns whether the agent has only just started, and is still looking for leftover pods or
+    /// removing them.
+    pub(super) fn is_starting(&self) -> bool {
+        !self.is_clean() && self.now < self.offline_at
+    }
+
     /// Returns whether a node that was unreachable should wait for its deleted pods to stop before
     /// it reports Ready. The taint stays in the meantime, so the node must not wait if that could
     /// evict another pod.
@@ -151,6 +184,13 @@ impl Pods {
     pub(super) fn touch_all(&mut self) {
         for uid in self.workers.keys() {
             self.touched.insert(uid.clone());
+        }
+    }
+
+    /// Drops the decoded forms of all idle pods, after something has read many of them.
+    pub(super) fn rest_all(&mut self) {
+        for worker in self.workers.values_mut() {
+            worker.rest();
         }
     }
 
@@ -197,7 +237,8 @@ impl Pods {
         let backlog = (!self.touched.waiting.is_empty()).then_some(self.now);
         let offline =
             (!self.saved.is_empty() && self.existing.is_some()).then_some(self.offline_at);
-        [self.timers.next(), backlog, offline]
+        let started = self.is_starting().then_some(self.offline_at);
+        [self.timers.next(), backlog, offline, started]
             .into_iter()
             .flatten()
             .min()
@@ -228,11 +269,15 @@ impl Pods {
             self.seen.insert(known.uid.clone());
             return;
         }
-        let Some(pod) = PodView::new(Arc::clone(object)) else {
+        let Some(mut pod) = PodView::new(Arc::clone(object)) else {
             return;
         };
         if pod.spec().node_name() != context.shared.config.name {
             return;
+        }
+        // A listing may bring thousands of pods before any of them is advanced.
+        if self.listing {
+            pod.rest();
         }
         let uid = pod.uid.clone();
         let pod = Arc::new(pod);
@@ -266,13 +311,11 @@ impl Pods {
         }
         let claim = coracle_api::storage::claim_of(object);
         let key = claim.as_ref().unwrap_or(object.key());
-        for (uid, worker) in self
-            .workers
-            .iter_mut()
-            .filter(|(_, worker)| worker.reads(key))
-        {
-            worker.object_changed();
-            self.touched.insert(uid.clone());
+        for uid in self.readers.of(key) {
+            if let Some(worker) = self.workers.get_mut(uid) {
+                worker.object_changed();
+                self.touched.insert(uid.clone());
+            }
         }
     }
 
@@ -359,11 +402,13 @@ impl Pods {
             else {
                 continue;
             };
-            self.touched.insert(pod.uid.clone());
-            self.workers.insert(
-                pod.uid.clone(),
-                Box::new(PodWorker::new(pod, Some(saved), existing, context)),
-            );
+            let uid = pod.uid.clone();
+            let mut worker = PodWorker::new(pod, Some(saved), existing, context);
+            self.readers.add(&worker);
+            // Most of these pods wait many steps for their turn.
+            rest(&mut worker, &mut self.ledger);
+            self.workers.insert(uid.clone(), Box::new(worker));
+            self.touched.insert(uid);
         }
         if !self.synced || (self.compared && self.arrived.is_empty()) {
             return;
@@ -391,12 +436,20 @@ impl Pods {
                     worker.reject(rejection, context);
                 }
             }
+            self.readers.add(&worker);
             self.workers.insert(uid.clone(), Box::new(worker));
             self.touched.insert(uid);
         }
         if !self.listing && !std::mem::replace(&mut self.compared, true) {
+            self.report_restored(context);
             self.find_leftovers(context);
         }
+    }
+
+    fn report_restored(&self, context: &mut Context<'_>) {
+        let listed = self.seen.iter().filter_map(|uid| self.workers.get(uid));
+        let outdated = listed.filter_map(|worker| worker.outdated_instance());
+        context.out.push(Output::Restored(outdated.collect()));
     }
 
     fn find_leftovers(&mut self, context: &mut Context<'_>) {
@@ -606,6 +659,7 @@ impl Pods {
             };
             worker.advance(context);
             if worker.is_over() {
+                self.readers.remove(worker);
                 self.workers.remove(&uid);
                 self.leftovers.remove(&uid);
                 self.timers.remove(&uid);
@@ -615,12 +669,7 @@ impl Pods {
                 Some(instant) => self.timers.set(uid, instant),
                 None => self.timers.remove(&uid),
             }
-            // Update the ledger while the pod is still decoded. After `rest`, it would have to be
-            // decoded again.
-            if worker.counts() {
-                self.ledger.add(worker.pod());
-            }
-            worker.rest();
+            rest(worker, &mut self.ledger);
         }
     }
 
@@ -662,7 +711,7 @@ impl Pods {
     pub(super) fn checkpoint(&self, now: Now, objects: &Objects) -> Checkpoint {
         let is_needed = |key: &ObjectKey| {
             [PERSISTENT_VOLUMES, RUNTIME_CLASSES, SERVICES].contains(&key.resource)
-                || self.workers.values().any(|worker| worker.reads(key))
+                || self.readers.of(key).next().is_some()
         };
         Checkpoint {
             pods: self
@@ -673,4 +722,12 @@ impl Pods {
             objects: objects.checkpoint(is_needed),
         }
     }
+}
+
+/// Drops a pod's decoded forms. The ledger is updated first, or it would decode the pod again.
+fn rest(worker: &mut PodWorker, ledger: &mut admission::Ledger) {
+    if worker.counts() {
+        ledger.add(worker.pod());
+    }
+    worker.rest();
 }

@@ -5,6 +5,7 @@
 )]
 
 mod agent_restart;
+mod capacity;
 mod containers;
 mod fake_annotations;
 mod harness;

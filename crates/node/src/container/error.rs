@@ -1,5 +1,6 @@
 //! The errors that keep a container waiting with `CreateContainerConfigError`.
 
+use coracle_api::annotations::capabilities::DENIED_CAPABILITIES;
 use coracle_api::annotations::outgoing::ALLOWED_HOSTS;
 
 use crate::spec::budget::LimitError;
@@ -16,6 +17,8 @@ pub(super) enum ConfigError {
         "the annotation {ALLOWED_HOSTS} restricts only WebAssembly; use a NetworkPolicy for a pod with containers"
     )]
     AllowedHostsNeedWasm,
+    #[error("the annotation {DENIED_CAPABILITIES} restricts only WebAssembly")]
+    DeniedCapabilitiesNeedWasm,
     #[error("error SubPath `{0}` must not be an absolute path")]
     AbsoluteSubPath(String),
     #[error("unable to provision SubPath `{0}`: must not contain '..'")]

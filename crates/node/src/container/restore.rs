@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use coracle_api::typed::{ContainerState, ContainerStateRunning, ContainerStatus, PodStatus};
 use coracle_base::{Instant, Now, Timestamp};
-use coracle_runtime::{ExistingContainer, RuntimeKind};
+use coracle_runtime::{ContainerId, ExistingContainer, RuntimeKind};
 
 use super::{Container, ContainerCheckpoint, PodView, Step, lost, reasons};
 use crate::context::Context;
-use crate::restart::{CrashLoop, RestartPolicy};
+use crate::restart::RestartPolicy;
 use crate::spec::pod_spec::non_empty;
 use crate::spec::size::Size;
 use crate::{NodeConfig, Termination};
@@ -18,10 +18,10 @@ const NOT_FOUND: &str = "The container could not be located after the node resta
 
 impl Container {
     pub(crate) fn checkpoint(&self, now: Now) -> ContainerCheckpoint {
-        let backoff = self.crash_loop.entry().map(|(wait, charged)| {
+        let backoff = self.crash_loop.entry().map(|(wait, expires)| {
             (
                 u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
-                now.wall - now.mono.saturating_since(charged),
+                wall_of(expires, now) - self.crash_loop.reset_after(),
             )
         });
         ContainerCheckpoint {
@@ -34,6 +34,8 @@ impl Container {
             last_termination: self.last.clone(),
             image_id: self.image_id.clone(),
             backoff,
+            restarting: self.terminated.is_some()
+                && !matches!(self.step, Step::BackOff { .. } | Step::Terminated),
             started: self.started,
             ready: self.ready,
         }
@@ -60,9 +62,13 @@ impl Container {
             return;
         };
         if let Some((millis, charged)) = saved.backoff {
-            let wait = Duration::from_millis(millis);
-            let max = context.shared.config.crash_loop_max;
-            self.crash_loop = CrashLoop::resumed(max, wait, mono_of(charged, now));
+            // Compare wall-clock times, because the monotonic clock may have begun after both.
+            let expires = charged + self.crash_loop.reset_after();
+            let finished_at = saved.terminated.as_ref().map(|end| end.finished_at);
+            if finished_at.unwrap_or(now.wall) <= expires {
+                let wait = Duration::from_millis(millis);
+                self.crash_loop.resume(wait, mono_of(expires, now));
+            }
         }
         match (existing, saved.terminated) {
             (Some(existing), None) if existing.exit.is_none() => {
@@ -102,13 +108,11 @@ impl Container {
                     runtime_id: self.runtime_id.clone(),
                     ..end
                 };
-                self.finished = now.mono;
-                self.step = if self.restart_rules.restarts(end.exit_code, false) {
-                    Step::Idle
-                } else {
-                    Step::Terminated
-                };
-                self.terminated = Some(end);
+                self.restore_without_backoff(end);
+            }
+            // The previous agent stopped before the next instance existed.
+            (_, Some(end)) if saved.restarting || end.is_loss() => {
+                self.restore_without_backoff(end);
             }
             (_, Some(end)) => self.restore_terminated(end, pod, now),
         }
@@ -120,6 +124,15 @@ impl Container {
                 .as_ref()
                 .is_some_and(|end| self.restart_rules.restarts_all(end.exit_code));
         }
+    }
+
+    fn restore_without_backoff(&mut self, end: Termination) {
+        self.step = if self.restart_rules.restarts(end.exit_code, false) {
+            Step::Idle
+        } else {
+            Step::Terminated
+        };
+        self.terminated = Some(end);
     }
 
     fn restore_terminated(&mut self, end: Termination, pod: &PodView, now: Now) {
@@ -146,6 +159,18 @@ impl Container {
                 report_at: None,
             };
         }
+    }
+
+    /// Returns the instance that the pod's status shows as running, if that instance has
+    /// terminated.
+    pub(crate) fn outdated_instance(&self, pod: &PodView) -> Option<ContainerId> {
+        let reported = status_of(pod.status(), self.name())?;
+        let instance = u32::try_from(reported.restart_count()).ok()?;
+        let latest = self.id(pod)?;
+        let has_terminated = instance < latest.instance
+            || (instance == latest.instance && self.terminated.is_some());
+        let is_outdated = has_terminated && reported.state().running().exists();
+        is_outdated.then_some(ContainerId { instance, ..latest })
     }
 
     /// Makes an init container run again, as it must in a new sandbox, unless its policy is
@@ -191,8 +216,10 @@ pub(crate) fn from_status(
     if running.is_none() && state.is_none() && last.is_none() {
         return None;
     }
-    // A container that is waiting to restart reports its latest termination in `lastState`.
-    let (terminated, last_termination) = if running.is_some() || state.is_some() {
+    // A container that is waiting to restart reports its latest termination in `lastState`. Once
+    // the next instance has been created, that termination is its predecessor's.
+    let is_created = status.last_state().terminated().container_id() != status.container_id();
+    let (terminated, last_termination) = if running.is_some() || state.is_some() || is_created {
         (state, last)
     } else {
         (
@@ -213,6 +240,7 @@ pub(crate) fn from_status(
         last_termination,
         image_id: status.image_id().into(),
         backoff: None,
+        restarting: false,
         started: status.started() == Some(true),
         ready: status.ready(),
     })
@@ -247,6 +275,11 @@ pub(crate) fn runtime_of_container(
 fn runtime_id(text: &str) -> Option<String> {
     let (_, id) = text.split_once("://")?;
     (!id.contains('/')).then(|| id.to_owned())
+}
+
+/// Converts a past or future instant to the wall clock.
+fn wall_of(mono: Instant, now: Now) -> Timestamp {
+    now.wall + mono.saturating_since(now.mono) - now.mono.saturating_since(mono)
 }
 
 /// Converts a past or future wall-clock time to the monotonic clock.

@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_api::typed::{Container, EnvVar, Service, ServicePort};
 use serde_json::Value;
 
@@ -63,7 +64,12 @@ impl Environment {
         let namespace = downward.pod.namespace();
         let links = downward.pod.spec().enable_service_links().unwrap_or(true);
         let budget = Budget::of_container(downward.pod.containers().count());
-        let services = service_variables(objects, links.then_some(namespace), &budget)?;
+        let denied = downward.pod.annotations().get(DENIED_CAPABILITIES);
+        let services = if Capability::ServiceVariables.is_denied_by(denied) {
+            BTreeMap::new()
+        } else {
+            service_variables(objects, links.then_some(namespace), &budget)?
+        };
         let mut environment = Self {
             pairs: Vec::new(),
             indexes: BTreeMap::new(),

@@ -63,6 +63,13 @@ pub struct ImportedImage {
     pub warning: Option<String>,
 }
 
+/// The result of a prune.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct PrunedImages {
+    /// The images that were removed.
+    pub removed: Vec<ImageRecord>,
+}
+
 /// Names an image or a volume on a node.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

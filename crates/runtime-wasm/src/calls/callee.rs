@@ -1,14 +1,18 @@
 //! A handle for calling the exports of a container that runs in this process.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use coracle_api::Uid;
+use futures_util::future::BoxFuture;
 use wasmtime::component::{Val, wasm_wave};
 
 use crate::calls::error::{CallError, CallErrorKind};
-use crate::calls::exports::Signature;
+use crate::calls::exports::{Exports, Signature};
 use crate::calls::job::{Job, Output};
-use crate::calls::library::{self, Attempt, InFunction, Library};
+use crate::calls::library::InFunction;
+use crate::calls::options::CallOptions;
+use crate::calls::run::{self, Attempt, Refusal, Request};
+use crate::calls::usage::Metered;
 use crate::calls::value::{Invocation, Value};
 use crate::container::Container;
 use crate::shared::Shared;
@@ -36,11 +40,11 @@ fn to_wave(result: &Val) -> Result<Value, CallError> {
         .map_err(|_| CallError::new(CallErrorKind::ResultTooLarge, message))
 }
 
-/// A running container whose component is a library.
-#[derive(Debug)]
+/// A container whose component is a library. The handle doesn't keep an exited container in memory.
+#[derive(Clone, Debug)]
 pub struct LibraryContainer {
     shared: Arc<Shared>,
-    container: Arc<Container>,
+    container: Weak<Container>,
 }
 
 impl LibraryContainer {
@@ -51,15 +55,19 @@ impl LibraryContainer {
         name: Option<&str>,
     ) -> Result<Self, Attempt<T>> {
         let mut running = shared.running_in(pod);
+        if running.is_empty() {
+            return Err(Attempt::Refused((), Refusal::NotRunning));
+        }
         running.retain(|container| name.is_none_or(|name| container.id().container == name));
         let invalid = |message: &str| Err(Attempt::Ended(Err(CallError::invalid(message))));
+        let refused = |reason: String| Err(Attempt::Refused((), Refusal::Other(reason)));
         let mut libraries = running
             .iter()
             .filter(|container| container.library.is_some());
         match (libraries.next(), libraries.next(), name) {
             (Some(container), None, _) => Ok(Self {
                 shared: Arc::clone(shared),
-                container: Arc::clone(container),
+                container: Arc::downgrade(container),
             }),
             (Some(_), Some(_), _) => {
                 invalid("the pod has several components that export functions; name the container")
@@ -67,36 +75,56 @@ impl LibraryContainer {
             (None, _, Some(_)) if !running.is_empty() => {
                 invalid("the container is a command or an HTTP service, and takes no calls")
             }
-            (None, _, Some(name)) => Err(Attempt::Refused(
-                (),
-                format!("the pod runs no container {name:?}"),
-            )),
-            (None, _, None) => Err(Attempt::Refused(
-                (),
-                "the pod runs no component that only exports functions".into(),
-            )),
+            (None, _, Some(name)) => refused(format!("the pod runs no container {name:?}")),
+            (None, _, None) => {
+                refused("the pod runs no component that only exports functions".into())
+            }
         }
     }
 
-    fn library(&self) -> &Library {
-        self.container
-            .library
-            .as_ref()
-            .expect("`find` has chosen a library")
+    /// Returns the library's functions, which may require loading its code.
+    async fn exports(&self) -> Result<Arc<Exports>, Refusal> {
+        let container = self.container.upgrade().ok_or(Refusal::NotRunning)?;
+        let code = if let Some(code) = container.program.loaded_code() {
+            code
+        } else {
+            let compiler = Arc::clone(&self.shared.compiler);
+            let load = async move { compiler.load(&container.program).await };
+            let loaded = self.shared.services.spawn(load).await;
+            let loaded = loaded.map_err(|_| Refusal::NotRunning)?;
+            loaded.map_err(|error| Refusal::Other(error.to_string()))?
+        };
+        Ok(code.exports.clone().expect("`find` has chosen a library"))
     }
 
     /// Describes the container's exports, so that another member can build a stub.
     ///
     /// # Errors
     ///
-    /// Fails if the types are too large.
-    pub fn signature(&self) -> Result<Signature, CallError> {
-        self.library().signature()
+    /// Fails if the types are too large, or if the container has exited.
+    pub async fn signature<T>(&self) -> Result<Signature, Attempt<T>> {
+        let exports = self.exports().await;
+        let exports = exports.map_err(|refusal| Attempt::Refused((), refusal))?;
+        exports
+            .signature()
+            .map_err(|error| Attempt::Ended(Err(error)))
     }
 
-    /// Runs a typed call.
-    pub fn call(self, job: Job) -> impl Future<Output = Attempt<Output, Job>> {
-        library::call(&self.shared, self.container, job, 0)
+    /// Runs a typed call. Dropping the future cancels it.
+    pub async fn call(&self, job: Job, options: CallOptions) -> Attempt<Output, Job> {
+        let request = Request {
+            job,
+            options,
+            bytes: 0,
+        };
+        self.run(request).await
+    }
+
+    async fn run(&self, request: Request) -> Attempt<Output, Job> {
+        match self.container.upgrade() {
+            Some(container) => run::call(&self.shared, container, request).await,
+            None => Attempt::Refused(request.job, Refusal::NotRunning),
+        }
     }
 
     /// Runs a dynamic call. A wrong name or argument is rejected before the call reaches an
@@ -104,39 +132,71 @@ impl LibraryContainer {
     ///
     /// `bytes` is the size of the encoded call, which counts toward the container's limit on
     /// waiting calls.
-    pub async fn invoke(self, invocation: Invocation, bytes: usize) -> Attempt<Option<Value>> {
-        let is_wave = matches!(invocation, Invocation::Wave(_));
-        let (export, arguments) = match self.library().exports.prepare(invocation) {
-            Ok(prepared) => prepared,
-            Err(error) => return Attempt::Ended(Err(error)),
-        };
-        let interface = export.interface.clone();
-        let name = export.name.clone();
-        // A placeholder, which wasmtime overwrites with the result.
-        let mut results = vec![Val::Bool(false); usize::from(export.has_result())];
-        let job = Job::new(async move |mut store, instance| {
-            let interface =
-                interface.and_then(|name| instance.get_export_index(&mut store, None, &name));
-            let index = instance.get_export_index(&mut store, interface.as_ref(), &name);
-            let function = index.and_then(|index| instance.get_func(&mut store, index));
-            let function = function
-                .ok_or_else(|| wasmtime::format_err!("the instance has no function {name}"))?;
-            let arguments: Vec<Val> = arguments.into_iter().map(Val::from).collect();
-            // The arguments have been type-checked, so any error comes from the guest.
-            let called = function
-                .call_async(&mut store, &arguments, &mut results)
-                .await;
-            called.map_err(|error| error.context(InFunction(name)))?;
-            Ok(match results.pop() {
-                Some(result) if is_wave => to_wave(&result).map(Some),
-                result => result.map(Value::try_from).transpose(),
-            })
-        });
-        match library::call(&self.shared, self.container, job, bytes).await {
-            Attempt::Ended(outcome) => Attempt::Ended(
-                outcome.and_then(|output| *output.downcast().expect("the job returns this type")),
-            ),
-            Attempt::Refused(_, reason) => Attempt::Refused((), reason),
-        }
+    pub fn invoke(
+        &self,
+        invocation: Invocation,
+        options: CallOptions,
+        bytes: usize,
+    ) -> BoxFuture<'_, Attempt<Option<Value>>> {
+        Box::pin(async move {
+            let exports = match self.exports().await {
+                Ok(exports) => exports,
+                Err(refusal) => return Attempt::Refused((), refusal),
+            };
+            let job = match dynamic_job(&exports, invocation) {
+                Ok(job) => job,
+                Err(error) => return Attempt::Ended(Err(error)),
+            };
+            let request = Request {
+                job,
+                options,
+                bytes,
+            };
+            match self.run(request).await {
+                Attempt::Ended(outcome) => Attempt::Ended(outcome.and_then(dynamic_result)),
+                Attempt::Refused(_, refusal) => Attempt::Refused((), refusal),
+            }
+        })
     }
+}
+
+/// The output of a [`dynamic_job`]. It is an error if the function's result cannot be transferred.
+type DynamicOutput = Result<Option<Value>, CallError>;
+
+fn dynamic_result(output: Metered<Output>) -> Result<Metered<Option<Value>>, CallError> {
+    let usage = output.usage;
+    let result = output.value.downcast::<DynamicOutput>();
+    match *result.expect("the job returns this type") {
+        Ok(value) => Ok(Metered { value, usage }),
+        Err(error) => Err(error.with_usage(usage)),
+    }
+}
+
+/// Checks an invocation against a library's functions, and turns it into a job.
+fn dynamic_job(exports: &Exports, invocation: Invocation) -> Result<Job, CallError> {
+    let is_wave = matches!(invocation, Invocation::Wave(_));
+    let (export, arguments) = exports.prepare(invocation)?;
+    let interface = export.interface.clone();
+    let name = export.name.clone();
+    // A placeholder, which wasmtime overwrites with the result.
+    let mut results = vec![Val::Bool(false); usize::from(export.has_result())];
+    Ok(Job::new(async move |mut store, instance| {
+        let interface =
+            interface.and_then(|name| instance.get_export_index(&mut store, None, &name));
+        let index = instance.get_export_index(&mut store, interface.as_ref(), &name);
+        let function = index.and_then(|index| instance.get_func(&mut store, index));
+        let function =
+            function.ok_or_else(|| wasmtime::format_err!("the instance has no function {name}"))?;
+        let arguments: Vec<Val> = arguments.into_iter().map(Val::from).collect();
+        // The arguments have been type-checked, so any error comes from the guest.
+        let called = function
+            .call_async(&mut store, &arguments, &mut results)
+            .await;
+        called.map_err(|error| error.context(InFunction(name)))?;
+        let output: DynamicOutput = match results.pop() {
+            Some(result) if is_wave => to_wave(&result).map(Some),
+            result => result.map(Value::try_from).transpose(),
+        };
+        Ok(output)
+    }))
 }

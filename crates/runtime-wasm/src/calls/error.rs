@@ -4,6 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::calls::usage::CallUsage;
+
 /// The category of a failed call. Coracle never retries a call that has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -18,7 +20,7 @@ pub enum CallErrorKind {
     /// The guest trapped or exited, or a host function failed or panicked. The message includes the
     /// guest's backtrace.
     Trap,
-    /// The call timed out, and the node terminated its instance.
+    /// The call exceeded its pod's time limit or its caller's timeout, and was terminated.
     Timeout,
     /// The call or its container ran out of fuel.
     OutOfFuel,
@@ -36,6 +38,9 @@ pub enum CallErrorKind {
 pub struct CallError {
     kind: CallErrorKind,
     message: String,
+    /// Sent beside the error, because members of earlier versions don't expect it here.
+    #[serde(skip)]
+    usage: CallUsage,
 }
 
 impl CallError {
@@ -44,7 +49,14 @@ impl CallError {
         Self {
             kind,
             message: message.into(),
+            usage: CallUsage::default(),
         }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_usage(self, usage: CallUsage) -> Self {
+        Self { usage, ..self }
     }
 
     /// Creates a [`CallErrorKind::Unknown`] error with the given cause.
@@ -62,6 +74,12 @@ impl CallError {
     /// The error's category.
     pub fn kind(&self) -> CallErrorKind {
         self.kind
+    }
+
+    /// What the call had used when it failed. It is zero if no pod started the call, or if the
+    /// pod's member didn't answer.
+    pub fn usage(&self) -> CallUsage {
+        self.usage
     }
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use wasmtime::component::types::{ComponentFunc, ComponentItem};
 use wasmtime::component::wasm_wave::parser::ParserError;
 use wasmtime::component::wasm_wave::untyped::UntypedFuncCall;
-use wasmtime::component::wasm_wave::wasm::DisplayType;
+use wasmtime::component::wasm_wave::wasm::{DisplayType, WasmTypeKind};
 use wasmtime::component::{Component, Type, Val};
 
 use super::error::{CallError, CallErrorKind};
@@ -88,10 +88,12 @@ impl Export {
             .params()
             .map(|(name, ty)| format!("{name}: {}", DisplayType(&ty)))
             .collect();
+        // Of all plain types, WAVE lacks a name only for maps.
+        let unnamed = WasmTypeKind::Unsupported.to_string();
         CallError::invalid(format!(
             "{reason}; the function is {}({:.1000})",
             self.name,
-            params.join(", ")
+            params.join(", ").replace(&unnamed, "map")
         ))
     }
 }
@@ -125,6 +127,7 @@ fn is_plain(ty: &Type) -> bool {
     let is_short = |name: &str| name.len() <= NAME_BYTES_MAX;
     match ty {
         Type::List(list) => is_plain(&list.ty()),
+        Type::Map(map) => is_plain(&map.key()) && is_plain(&map.value()),
         Type::Record(record) => record
             .fields()
             .all(|field| is_short(field.name) && is_plain(&field.ty)),
@@ -137,6 +140,20 @@ fn is_plain(ty: &Type) -> bool {
         Type::Enum(cases) => cases.names().all(is_short),
         Type::Flags(flags) => flags.names().all(is_short),
         other => primitive(other).is_some(),
+    }
+}
+
+/// Returns whether a plain type is or contains a map.
+fn has_map(ty: &Type) -> bool {
+    match ty {
+        Type::Map(_) => true,
+        Type::List(list) => has_map(&list.ty()),
+        Type::Record(record) => record.fields().any(|field| has_map(&field.ty)),
+        Type::Tuple(tuple) => tuple.types().any(|ty| has_map(&ty)),
+        Type::Variant(variant) => variant.cases().any(|case| case.ty.iter().any(has_map)),
+        Type::Option(option) => has_map(&option.ty()),
+        Type::Result(result) => result.ok().iter().chain(&result.err()).any(has_map),
+        _ => false,
     }
 }
 
@@ -249,11 +266,17 @@ impl Exports {
             Invocation::Wave(text) => {
                 let form = || {
                     CallError::invalid(
-                        "a call has the form FUNCTION(ARGUMENTS), as in quote(\"A7\", 3)",
+                        "a call must have the form FUNCTION(ARGUMENTS), as in quote(\"A7\", 3)",
                     )
                 };
                 let (name, rest) = text.split_once('(').ok_or_else(form)?;
                 let export = self.find(name.trim().trim_start_matches('%'))?;
+                if export.types().any(|ty| has_map(&ty)) {
+                    return Err(CallError::invalid(format!(
+                        "{} takes or returns a map, which WAVE cannot express; call it from Rust",
+                        export.name
+                    )));
+                }
                 let types: Vec<Type> = export.ty.params().map(|(_, ty)| ty).collect();
                 // Replace the name with a simple one of the same length, so that the positions in
                 // parse errors still match the caller's input.
@@ -443,6 +466,10 @@ impl StubText {
         let mut text = String::new();
         match ty {
             Type::List(list) => write!(text, "list {}", self.name(&list.ty())?).ok()?,
+            Type::Map(map) => {
+                let key = self.name(&map.key())?;
+                write!(text, "map {key} {}", self.name(&map.value())?).ok()?;
+            }
             Type::Option(option) => write!(text, "option {}", self.name(&option.ty())?).ok()?,
             Type::Enum(cases) => write!(text, "enum{}", quoted(&mut cases.names())).ok()?,
             Type::Flags(flags) => write!(text, "flags{}", quoted(&mut flags.names())).ok()?,
@@ -509,7 +536,7 @@ fn flat(ty: &Type) -> Vec<&'static str> {
         joined
     };
     match ty {
-        Type::List(_) => vec!["i32"; 2],
+        Type::List(_) | Type::Map(_) => vec!["i32"; 2],
         // A flags type has at most 32 flags.
         Type::Enum(_) | Type::Flags(_) => vec!["i32"],
         Type::Record(record) => record.fields().flat_map(|field| flat(&field.ty)).collect(),

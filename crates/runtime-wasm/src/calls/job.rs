@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::fmt;
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::OwnedMutexGuard;
@@ -19,6 +20,25 @@ use crate::container::guest::Guest;
 pub struct CallStore(pub(crate) OwnedMutexGuard<Store<Guest>>);
 
 impl CallStore {
+    /// Returns the bindings for this instance. Only the first call in an instance runs `new`, which
+    /// looks up and checks every export. Later calls get the same bindings.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error from `new`.
+    pub fn bindings<B: Send + Sync + 'static>(
+        &mut self,
+        new: impl FnOnce(&mut Self) -> wasmtime::Result<B>,
+    ) -> wasmtime::Result<Arc<B>> {
+        let known = self.0.data().bindings.clone();
+        if let Some(bindings) = known.and_then(|known| known.downcast().ok()) {
+            return Ok(bindings);
+        }
+        let bindings = Arc::new(new(self)?);
+        self.0.data_mut().bindings = Some(Arc::<B>::clone(&bindings));
+        Ok(bindings)
+    }
+
     /// Returns the instance's resource table, for passing a host resource to the guest.
     ///
     /// # Errors

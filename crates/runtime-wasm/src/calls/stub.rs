@@ -9,13 +9,16 @@ use coracle_api::Uid;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use wasmtime::component::{Component, InstancePre, Linker};
-use wasmtime::{Config, Engine, OptLevel, Store};
+use wasmtime::{Engine, OptLevel, Store};
 
 use super::error::CallError;
 use super::exports::Signature;
 use super::job::{CallStore, Job, Output};
+use super::usage::{CallUsage, Metered};
 use super::value::{Invocation, Value};
+use crate::compiler::proposals;
 use crate::container::guest::Guest;
+use crate::wasi::offers::Calls;
 use crate::wasi::panics;
 
 /// The maximum number of containers whose stubs are cached. The cache is cleared when it is full.
@@ -87,7 +90,7 @@ impl Stubs {
 
 impl Stub {
     fn compile(signature: Signature) -> wasmtime::Result<Self> {
-        let mut config = Config::new();
+        let mut config = proposals::config(Calls::Concurrent);
         config
             .cranelift_opt_level(OptLevel::None)
             .parallel_compilation(false);
@@ -98,11 +101,7 @@ impl Stub {
             .memory_reservation_for_growth(1 << 20)
             .memory_guard_size(0)
             .memory_init_cow(false);
-        let engine = Engine::new(
-            config
-                .wasm_component_model_async(true)
-                .concurrency_support(true),
-        )?;
+        let engine = Engine::new(&config)?;
         let mut linker = Linker::<Guest>::new(&engine);
         for (at, function) in signature.functions.iter().cloned().enumerate() {
             linker.root().func_new_async(&format!("f{at}"), move |mut store, _, arguments, results| {
@@ -138,9 +137,9 @@ impl Stub {
         &self,
         job: Job,
         send: impl FnOnce(Invocation) -> F,
-    ) -> Result<Output, CallError>
+    ) -> Result<Metered<Output>, CallError>
     where
-        F: Future<Output = Result<Option<Value>, CallError>>,
+        F: Future<Output = Result<Metered<Option<Value>>, CallError>>,
     {
         let (forward, forwarded) = oneshot::channel();
         let mut closure = std::pin::pin!(panics::caught(async {
@@ -152,26 +151,35 @@ impl Stub {
             )
             .await
         }));
+        let mut usage = CallUsage::default();
         let carried = async {
             let Ok((invocation, reply)) = forwarded.await else {
                 // The closure dropped its store without calling a function.
                 return Ok(());
             };
-            send(invocation)
-                .await
-                .map(|result| drop(reply.send(result)))
+            let result = send(invocation).await?;
+            usage = result.usage;
+            let _ = reply.send(result.value);
+            Ok::<(), CallError>(())
         };
         let outcome = tokio::select! {
             biased;
             outcome = &mut closure => outcome,
             Err(error) = carried => return Err(error),
         };
-        outcome.map_err(|error| match &self.signature.omitted[..] {
+        let value = outcome.map_err(|error| self.explain(&error).with_usage(usage))?;
+        Ok(Metered { value, usage })
+    }
+
+    /// Converts a closure's error, and names the functions that the stub lacks.
+    fn explain(&self, error: &wasmtime::Error) -> CallError {
+        match &self.signature.omitted[..] {
             [] => CallError::invalid(format!("{error:#}")),
             omitted => CallError::invalid(format!(
-                "{error:#}; the pod runs on another member, and resources, streams and futures do not cross members: {}",
+                "{error:#}; the pod runs on another member, and resources, streams and futures do \
+                 not cross members: {}",
                 omitted.join(", ")
             )),
-        })
+        }
     }
 }

@@ -50,6 +50,7 @@ pub enum Value {
     Option(Option<Box<Self>>),
     Result(Result<Option<Box<Self>>, Option<Box<Self>>>),
     Flags(Vec<String>),
+    Map(Vec<(Self, Self)>),
 }
 
 /// Converts the variants that are identical in both enums. The caller supplies match arms for the
@@ -104,6 +105,10 @@ impl Value {
                 let fields = fields.into_iter().map(|(name, val)| Ok((name, Self::of(val, levels)?)));
                 Self::Record(fields.collect::<Result<_, CallError>>()?)
             }
+            Val::Map(entries) => {
+                let entry = |(key, val)| Ok((Self::of(key, levels)?, Self::of(val, levels)?));
+                Self::Map(entries.into_iter().map(entry).collect::<Result<_, CallError>>()?)
+            }
             Val::Tuple(vals) => Self::Tuple(all(vals)?),
             Val::Variant(case, val) => Self::Variant(case, payload(val)?),
             Val::Option(val) => Self::Option(payload(val)?),
@@ -122,6 +127,7 @@ impl From<Value> for Val {
             Value::Bytes(bytes) => Self::List(bytes.iter().copied().map(Self::U8).collect()),
             Value::List(values) => Self::List(all(values)),
             Value::Record(fields) => Self::Record(fields.into_iter().map(|(name, value)| (name, value.into())).collect()),
+            Value::Map(entries) => Self::Map(entries.into_iter().map(|(key, value)| (key.into(), value.into())).collect()),
             Value::Tuple(values) => Self::Tuple(all(values)),
             Value::Variant(case, value) => Self::Variant(case, payload(value)),
             Value::Option(value) => Self::Option(payload(value)),
@@ -156,6 +162,13 @@ pub(crate) fn fits(val: &Value, ty: &Type) -> bool {
         (Value::List(vals), Type::List(list)) => {
             let ty = list.ty();
             vals.iter().all(|val| fits(val, &ty))
+        }
+        (Value::Map(entries), Type::Map(map)) => {
+            let key_type = map.key();
+            let value_type = map.value();
+            entries
+                .iter()
+                .all(|(key, val)| fits(key, &key_type) && fits(val, &value_type))
         }
         (Value::Record(vals), Type::Record(record)) => {
             vals.len() == record.fields().len()

@@ -1,6 +1,24 @@
 //! Inspects a Wasm binary before it is compiled.
 
+use coracle_images::Inspection;
 use wasmparser::{Parser, Payload};
+
+/// How the export of a command begins in WASI 0.2 and 0.3.
+pub(super) const RUN_2: &str = "wasi:cli/run@0.2.";
+pub(super) const RUN_3: &str = "wasi:cli/run@0.3.";
+/// How the export of an HTTP service begins in WASI 0.2 and 0.3.
+pub(super) const HANDLER_2: &str = "wasi:http/incoming-handler@0.2.";
+pub(super) const HANDLER_3: &str = "wasi:http/handler@0.3.";
+
+/// Returns whether a binary is a component that is neither a command nor a service.
+pub(crate) fn is_library(binary: &Inspection) -> bool {
+    let is_entry_point = |export: &String| {
+        [RUN_2, RUN_3, HANDLER_2, HANDLER_3]
+            .iter()
+            .any(|start| export.starts_with(*start))
+    };
+    binary.component && !binary.exports.iter().any(is_entry_point)
+}
 
 /// Returns whether a binary is a component. The header's layer field is 1 for a component and 0 for
 /// a core module.

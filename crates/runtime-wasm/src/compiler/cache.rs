@@ -3,7 +3,8 @@
 //!
 //! The runtime executes these files without validating them, so the directory must be private to
 //! this user. Every access goes through the handle that was checked, so another user cannot swap
-//! the directory. A file gets its final name only once it is complete and synced.
+//! the directory. A file gets its final name only once it is complete. It is not synced, because
+//! readers verify its checksum.
 
 use std::io::{self, Read as _, Write as _};
 use std::path::Path;
@@ -88,8 +89,7 @@ impl CodeCache {
         let mut file = self
             .dir
             .open_with(&unfinished, OpenOptions::new().create_new(true).write(true))?;
-        let written = file.write_all(code).and_then(|()| file.sync_data());
-        written
+        file.write_all(code)
             .and_then(|()| {
                 self.dir
                     .rename(&unfinished, &self.dir, format!("{key}{SUFFIX}"))

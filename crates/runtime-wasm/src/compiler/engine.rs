@@ -1,8 +1,9 @@
-//! wasmtime's engines: plain, with concurrent calls, and with instruction counting.
+//! wasmtime's engines, with and without concurrent calls and instruction counting.
 
 use std::collections::hash_map::DefaultHasher;
 use std::fmt;
 use std::hash::{Hash, Hasher};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use wasmtime::{
@@ -11,6 +12,7 @@ use wasmtime::{
 };
 
 use crate::compiler::error::EngineError;
+use crate::compiler::proposals;
 use crate::container::guest::Guest;
 use crate::cpu::slices::{Metering, Slicing};
 use crate::memory::MEMORIES_MAX;
@@ -32,14 +34,26 @@ const INSTANCE_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of heaps for garbage-collected guests. Each reserves address space whether or
 /// not it is used.
 const GC_HEAPS_MAX: u32 = 64;
-/// How much of a pooled slot's memory is cleared by writing zeros rather than returned to the
-/// operating system.
-const KEEP_RESIDENT_BYTES: usize = 64 << 10;
+/// How many of the bytes that a guest has written to a pooled memory or table are reset in place.
+/// The rest is returned to the operating system, and costs the next guest a fault for each page.
+/// This is enough for the stack, the data and the first 64 KiB of heap of a Rust program.
+const KEEP_WRITTEN_BYTES: usize = 128 << 10;
+/// The same if the kernel cannot tell which pages were written. wasmtime then resets the first
+/// bytes, whether or not the guest has used them.
+const KEEP_FIRST_BYTES: usize = 64 << 10;
+/// How much of a pooled stack is zeroed in place. Every instance pays for all of it.
+const KEEP_STACK_BYTES: usize = 32 << 10;
 /// The stack space for host functions beyond a guest's deepest call. This matches wasmtime's
 /// defaults.
 const HOST_STACK_BYTES: usize = 1_536 << 10;
-/// The number of freed slots that keep their pages.
-const WARM_SLOTS: u32 = 32;
+/// The number of freed slots, in each shard of a pool, that stay prepared for the program that last
+/// used them. Any other program has to map its data first.
+const WARM_SLOTS_PER_SHARD: u32 = 32;
+/// wasmtime gives a pool one shard for each CPU, up to this many.
+const SHARDS_MAX: usize = 16;
+/// The maximum number of instances in all pools of a node together. Even unused, each takes 4 GiB
+/// of address space and two of the 65,530 memory mappings that Linux allows by default.
+const POOLED_INSTANCES_MAX: u32 = 20_000;
 /// The maximum number of instances if the pool's address space cannot be reserved.
 const UNPOOLED_INSTANCES_MAX: u32 = 200;
 
@@ -64,20 +78,40 @@ impl fmt::Debug for Flavor {
     }
 }
 
+/// An engine that is created on first use, or the reason why it cannot be.
+type LazyFlavor = OnceLock<Result<Arc<Flavor>, EngineError>>;
+
+/// Two engines that differ only in their support for concurrent calls.
+#[derive(Debug, Default)]
+struct ByCalls {
+    single: LazyFlavor,
+    concurrent: LazyFlavor,
+}
+
+impl ByCalls {
+    fn of(&self, calls: Calls) -> &LazyFlavor {
+        match calls {
+            Calls::Single => &self.single,
+            Calls::Concurrent => &self.concurrent,
+        }
+    }
+}
+
 /// The node's engines. Each is created on first use, because reserving a pool takes milliseconds
 /// that would delay startup.
 #[derive(Debug)]
 pub(crate) struct Engines {
-    plain: OnceLock<Result<Arc<Flavor>, EngineError>>,
-    /// For components that handle several calls at once.
-    concurrent: OnceLock<Result<Arc<Flavor>, EngineError>>,
+    plain: ByCalls,
     /// For containers that ask for fuel.
-    metered: OnceLock<Result<Arc<Flavor>, EngineError>>,
+    metered: ByCalls,
     /// For the other containers under virtual time.
-    timed: OnceLock<Result<Arc<Flavor>, EngineError>>,
-    /// For quick code: the counterparts of `plain`, `concurrent` and `timed`.
-    quick: [OnceLock<Result<Arc<Flavor>, EngineError>>; 3],
+    timed: LazyFlavor,
+    /// The counterparts of `plain` and `timed` for quick code.
+    quick_plain: ByCalls,
+    quick_timed: LazyFlavor,
     max_instances: u32,
+    /// The number of instances that the pools so far have room for.
+    pooled_instances: AtomicU32,
     stack_bytes: usize,
     instances: Arc<Permits>,
     slicing: Slicing,
@@ -91,17 +125,16 @@ impl Engines {
         slicing: Slicing,
         interfaces: Interfaces,
     ) -> Self {
-        let instances = Arc::new(Permits::new(max_instances as usize));
-        let [plain, concurrent, metered, timed] = [const { OnceLock::new() }; 4];
         Self {
-            plain,
-            concurrent,
-            metered,
-            timed,
-            quick: [const { OnceLock::new() }; 3],
+            plain: ByCalls::default(),
+            metered: ByCalls::default(),
+            timed: OnceLock::new(),
+            quick_plain: ByCalls::default(),
+            quick_timed: OnceLock::new(),
             max_instances,
+            pooled_instances: AtomicU32::new(0),
             stack_bytes,
-            instances,
+            instances: Arc::new(Permits::new(max_instances as usize)),
             slicing,
             interfaces,
         }
@@ -118,20 +151,18 @@ impl Engines {
         metering: Metering,
         calls: Calls,
     ) -> Result<Arc<Flavor>, EngineError> {
-        let flavor = match (metering, calls) {
-            (Metering::Off, Calls::Single) => &self.plain,
-            (Metering::Off, Calls::Concurrent) => &self.concurrent,
-            (Metering::On, _) => &self.metered,
-            (Metering::Virtual, _) => &self.timed,
-        };
-        self.once(flavor, || match metering {
-            Metering::Off => self.start_pooled(calls),
-            // These engines have no pool: few guests ask for fuel, clusters under virtual time are
-            // small, and another pool would reserve just as much address space again.
-            Metering::On | Metering::Virtual => {
-                Flavor::new(None, metering, Calls::Concurrent, Strategy::Cranelift, self)
+        let unpooled = |calls| Flavor::new(None, metering, calls, Strategy::Cranelift, self);
+        let pooled = || self.start_pooled(metering, calls);
+        match metering {
+            Metering::Off => self.once(self.plain.of(calls), pooled),
+            // Under virtual time, a process starts many small clusters. A pool for each would take
+            // longer than their guests.
+            Metering::On if self.slicing.is_by_fuel() => {
+                self.once(self.metered.of(calls), || unpooled(calls))
             }
-        })
+            Metering::On => self.once(self.metered.of(calls), pooled),
+            Metering::Virtual => self.once(&self.timed, || unpooled(Calls::Concurrent)),
+        }
     }
 
     /// Returns the engine that compiles with Winch. It has no pool, because it creates instances
@@ -141,19 +172,17 @@ impl Engines {
         metering: Metering,
         calls: Calls,
     ) -> Result<Arc<Flavor>, EngineError> {
-        let (index, calls) = match metering {
-            Metering::Off => (usize::from(calls == Calls::Concurrent), calls),
-            Metering::Virtual => (2, Calls::Concurrent),
-            Metering::On => return Err(EngineError::FuelNeedsCranelift),
-        };
-        self.once(&self.quick[index], || {
-            Flavor::new(None, metering, calls, Strategy::Winch, self)
-        })
+        let start = |calls| Flavor::new(None, metering, calls, Strategy::Winch, self);
+        match metering {
+            Metering::Off => self.once(self.quick_plain.of(calls), || start(calls)),
+            Metering::Virtual => self.once(&self.quick_timed, || start(Calls::Concurrent)),
+            Metering::On => Err(EngineError::FuelNeedsCranelift),
+        }
     }
 
     fn once(
         &self,
-        flavor: &OnceLock<Result<Arc<Flavor>, EngineError>>,
+        flavor: &LazyFlavor,
         start: impl FnOnce() -> wasmtime::Result<Flavor>,
     ) -> Result<Arc<Flavor>, EngineError> {
         let started = flavor.get_or_init(|| {
@@ -164,15 +193,29 @@ impl Engines {
         started.clone()
     }
 
-    fn start_pooled(&self, calls: Calls) -> wasmtime::Result<Flavor> {
-        // wasmtime commits all tables of a pool at once. Windows does not overcommit, so an idle
-        // pool would take gigabytes.
-        let pool = (!cfg!(windows)).then_some(self.max_instances);
-        Flavor::new(pool, Metering::Off, calls, Strategy::Cranelift, self).or_else(|error| {
+    fn start_pooled(&self, metering: Metering, calls: Calls) -> wasmtime::Result<Flavor> {
+        let start = |pool| Flavor::new(pool, metering, calls, Strategy::Cranelift, self);
+        start(self.next_pool()).or_else(|error| {
             tracing::warn!(%error, "no pool of Wasm instances: fewer can run, and they start slower");
             self.instances.lower_to(UNPOOLED_INSTANCES_MAX as usize);
-            Flavor::new(None, Metering::Off, calls, Strategy::Cranelift, self)
+            start(None)
         })
+    }
+
+    /// Returns the size of another pool, or `None` if the engine has to do without one.
+    fn next_pool(&self) -> Option<u32> {
+        // wasmtime commits all tables of a pool at once. Windows does not overcommit, so an idle
+        // pool would take gigabytes.
+        if cfg!(windows) {
+            return None;
+        }
+        let size = self.max_instances;
+        let total = self.pooled_instances.fetch_add(size, Ordering::Relaxed) + size;
+        if total > POOLED_INSTANCES_MAX {
+            tracing::info!("no room for another pool of Wasm instances: some guests start slower");
+            return None;
+        }
+        Some(size)
     }
 }
 
@@ -189,28 +232,26 @@ impl Flavor {
             stack_bytes,
             ..
         } = engines;
-        let mut config = Config::new();
+        let mut config = proposals::config(calls);
         config.strategy(compiler);
         let is_virtual = engines.slicing.is_by_fuel();
         if is_virtual || compiler == Strategy::Winch {
             // Favor compile time: tests wait for the compiler, but seldom for their guests. The
             // optimization level matters with Winch too, because Cranelift still compiles the
-            // trampolines. Only a native debugger reads unwind tables and symbols.
+            // trampolines. Only a native debugger or profiler reads symbols.
             config
                 .cranelift_opt_level(wasmtime::OptLevel::None)
-                .native_unwind_info(cfg!(windows))
                 .debug_symbols(false);
         }
+        // Only Windows and native debuggers need unwind tables. Registering them with the process
+        // gets slower with every program that is loaded.
+        config.native_unwind_info(cfg!(windows));
         // The address map is written by a single thread while the pod waits for quick code. Without
         // it, a trap still names its functions but has no offsets.
         config.generate_address_map(is_virtual || compiler != Strategy::Winch);
         if metering == Metering::Virtual {
             config.operator_cost(flat_costs());
         }
-        let is_concurrent = calls == Calls::Concurrent;
-        config
-            .wasm_component_model_async(is_concurrent)
-            .concurrency_support(is_concurrent);
         // Under virtual time fuel ends each slice, and no thread advances the epoch.
         config
             .epoch_interruption(!is_virtual)
@@ -262,7 +303,20 @@ fn flat_costs() -> OperatorCost {
     }
 }
 
+/// Configures a pool. Freeing an instance takes two system calls: one finds the pages that it has
+/// written, and one releases the deep part of its stack.
+///
+/// wasmtime could batch such releases, but then the memory of a guest that has exited would stay in
+/// use until enough others have followed.
 fn pooling(instances: u32) -> PoolingAllocationConfig {
+    // Linux 6.7 and later report which pages a guest wrote, so only those need clearing.
+    let keep_resident = if PoolingAllocationConfig::is_pagemap_scan_available() {
+        KEEP_WRITTEN_BYTES
+    } else {
+        KEEP_FIRST_BYTES
+    };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    let shards = cores.min(SHARDS_MAX) as u32;
     let mut pool = PoolingAllocationConfig::new();
     pool.total_core_instances(instances.saturating_mul(CORE_INSTANCES_PER_GUEST))
         .total_component_instances(instances)
@@ -275,11 +329,10 @@ fn pooling(instances: u32) -> PoolingAllocationConfig {
         .table_elements(TABLE_ELEMENTS_MAX)
         .max_core_instance_size(INSTANCE_BYTES_MAX)
         .max_component_instance_size(INSTANCE_BYTES_MAX)
-        .max_unused_warm_slots(WARM_SLOTS)
-        .linear_memory_keep_resident(KEEP_RESIDENT_BYTES)
-        .async_stack_keep_resident(KEEP_RESIDENT_BYTES)
-        .table_keep_resident(KEEP_RESIDENT_BYTES)
-        // Linux 6.7 and later report which pages a guest wrote, so only those need clearing.
+        .max_unused_warm_slots(WARM_SLOTS_PER_SHARD * shards)
+        .linear_memory_keep_resident(keep_resident)
+        .table_keep_resident(keep_resident)
+        .async_stack_keep_resident(KEEP_STACK_BYTES)
         .pagemap_scan(Enabled::Auto);
     pool
 }
@@ -294,8 +347,39 @@ fn compatibility(engine: &Engine) -> String {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
+
+    fn engines(max_instances: u32, slicing: Slicing) -> Engines {
+        Engines::new(max_instances, 1 << 20, slicing, Interfaces::default())
+    }
+
+    #[test]
+    fn cranelift_accepts_exactly_the_proposals_that_an_import_does() {
+        let flavor = engines(1, Slicing::Fuel)
+            .flavor(Metering::On, Calls::Concurrent)
+            .unwrap();
+        assert_eq!(flavor.engine.get_wasm_features(), coracle_images::PROPOSALS);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_guest_that_counts_fuel_gets_a_pool_and_no_concurrency_that_it_does_not_need() {
+        let slicing = Slicing::Ticks(crate::cpu::slices::Ticker::start(1).unwrap());
+        let flavor = engines(1, slicing.clone())
+            .flavor(Metering::On, Calls::Single)
+            .unwrap();
+        slicing.close();
+        assert!(flavor.engine.pooling_allocator_metrics().is_some());
+        assert!(!flavor.engine.get_wasm_features().cm_async());
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn the_largest_node_has_two_pools() {
+        let engines = engines(10_000, Slicing::Fuel);
+        let pools = [(); 3].map(|()| engines.next_pool());
+        assert_eq!(pools, [Some(10_000), Some(10_000), None]);
+    }
 
     #[test]
     fn every_offered_interface_is_linked() {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use coracle_images::WasmError;
 use rayon_core::ThreadPoolBuildError;
 use tokio::task::JoinError;
 
@@ -24,8 +25,17 @@ pub(crate) enum CompileError {
     Task(JoinError),
     #[error("the image is not valid WebAssembly: {0:#}")]
     InvalidWasm(wasmtime::Error),
+    #[error(transparent)]
+    UnsupportedProposal(WasmError),
+    #[error("cannot read the file: {0}")]
+    ReadCode(std::io::Error),
     #[error("the file is corrupt or from another version")]
     CorruptCode,
+    #[error("its saved code is unusable ({saved}), and compiling it again failed: {compiling}")]
+    Reload {
+        saved: Box<CompileError>,
+        compiling: Box<CompileError>,
+    },
     #[error("the node cannot load the program: {0:#}")]
     Load(wasmtime::Error),
     /// A module imports something other than a function, so no trap can replace it.

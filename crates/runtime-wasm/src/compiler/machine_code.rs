@@ -2,9 +2,10 @@
 //! unchecked, so all of it passes through this module.
 
 use std::fs;
-use std::io::{self, BufRead as _, BufReader, Read};
+use std::io::{self, BufRead, BufReader};
 use std::path::Path;
 
+use coracle_images::WasmError;
 use rayon_core::{ThreadBuilder, ThreadPoolBuilder};
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
 use wasmtime::component::Component;
@@ -16,10 +17,12 @@ use crate::compiler::error::CompileError;
 use crate::compiler::program::Compiled;
 use crate::cpu::priority;
 
+/// The suffix of the runtime's own files of machine code.
+pub(super) const SUFFIX: &str = ".cwasm";
 /// A compilation gets one more thread for every this many bytes of image.
 const BYTES_PER_THREAD: usize = 32 << 10;
 /// The buffer size for computing the digest of stored code.
-const BUFFER_BYTES: usize = 256 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// The output of one compilation by this user, followed by its SHA-256 digest. wasmtime ignores
 /// bytes after the end of its code.
@@ -42,12 +45,26 @@ impl MachineCode {
                 engine.precompile_module(image)
             }
         };
-        let mut code = on_own_threads(threads_for(image), niceness, compile)?
-            .map_err(CompileError::InvalidWasm)?;
+        let compiled = on_own_threads(threads_for(image), niceness, compile)?;
+        compiled
+            .map(Self::with_checksum)
+            .map_err(|error| refusal(image, error))
+    }
+
+    /// Copies the code of a loaded component.
+    pub(super) fn of(component: &Component) -> wasmtime::Result<Self> {
+        component.serialize().map(Self::with_checksum)
+    }
+
+    fn with_checksum(mut code: Vec<u8>) -> Self {
         let checksum = digest(&SHA256, &code);
         code.reserve_exact(SHA256_OUTPUT_LEN);
         code.extend_from_slice(checksum.as_ref());
-        Ok(Self(code))
+        Self(code)
+    }
+
+    pub(super) fn checksum(&self) -> &[u8] {
+        &self.0[self.0.len() - SHA256_OUTPUT_LEN..]
     }
 
     /// Verifies code that was read from a directory that only this user can write. Returns `None`
@@ -69,17 +86,30 @@ impl MachineCode {
     }
 }
 
+/// Explains why an image does not compile. Pulled and built-in images have not been validated
+/// before, and wasmtime would call an unsupported proposal invalid.
+fn refusal(image: &[u8], error: wasmtime::Error) -> CompileError {
+    match coracle_images::validate(image) {
+        Err(proposal @ WasmError::UnsupportedProposal { .. }) => {
+            CompileError::UnsupportedProposal(proposal)
+        }
+        _ => CompileError::InvalidWasm(error),
+    }
+}
+
 /// Loads a file of [`MachineCode`] from a directory that only this user can write. The file is
 /// mapped, so only the pages in use take memory.
 pub(super) fn load_file(engine: &Engine, path: &Path) -> Result<Compiled, CompileError> {
     // Windows cannot replace or remove a mapped file, so copy the code instead.
     if cfg!(windows) {
-        let code = fs::read(path).ok().and_then(MachineCode::verified);
+        let code = MachineCode::verified(fs::read(path).map_err(CompileError::ReadCode)?);
         return code.ok_or(CompileError::CorruptCode)?.load(engine);
     }
-    let checked =
-        fs::File::open(path).and_then(|file| has_valid_checksum(&file, file.metadata()?.len()));
-    if !matches!(checked, Ok(true)) {
+    let checked = fs::File::open(path).and_then(|file| {
+        let length = file.metadata()?.len();
+        has_valid_checksum(BufReader::with_capacity(BUFFER_BYTES, file), length)
+    });
+    if !checked.map_err(CompileError::ReadCode)? {
         return Err(CompileError::CorruptCode);
     }
     deserialize(engine, Source::File(path))
@@ -99,7 +129,7 @@ fn deserialize(engine: &Engine, source: Source<'_>) -> Result<Compiled, CompileE
     };
     let is_component = matches!(kind, Some(Precompiled::Component));
     #[expect(unsafe_code, reason = "wasmtime cannot check machine code")]
-    // SAFETY: the code is wasmtime's own output. It either comes from `MachineCode::compile`, or
+    // SAFETY: the code is wasmtime's own output. It either comes from this process's compiler, or
     // was read from a directory that only this user can write and has passed its checksum. Files
     // there are replaced whole and never changed in place. wasmtime checks its own version and
     // settings.
@@ -120,9 +150,8 @@ fn deserialize(engine: &Engine, source: Source<'_>) -> Result<Compiled, CompileE
 
 /// Returns whether `length` bytes of stored code end with their own digest. Corrupt machine code
 /// could do anything in the node's process.
-fn has_valid_checksum(code: impl Read, length: u64) -> io::Result<bool> {
-    let mut code = BufReader::with_capacity(BUFFER_BYTES, code)
-        .take(length.saturating_sub(SHA256_OUTPUT_LEN as u64));
+fn has_valid_checksum(code: impl BufRead, length: u64) -> io::Result<bool> {
+    let mut code = code.take(length.saturating_sub(SHA256_OUTPUT_LEN as u64));
     let mut found = Context::new(&SHA256);
     while let bytes @ [_, ..] = code.fill_buf()? {
         found.update(bytes);

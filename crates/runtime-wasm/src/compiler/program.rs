@@ -2,15 +2,19 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use wasmtime::component::Component;
 use wasmtime::component::types::ComponentItem;
 use wasmtime::{Engine, ExternType, Module};
 
 use crate::calls::exports::Exports;
+use crate::compiler::binary::{HANDLER_2, HANDLER_3, RUN_2, RUN_3};
 use crate::compiler::engine::Flavor;
 use crate::compiler::error::{CompileError, LinkError};
+use crate::compiler::job::Job;
+use crate::compiler::saved::SavedCode;
 use crate::container::guest::Guest;
 use crate::wasi::missing;
 
@@ -20,53 +24,136 @@ pub(crate) enum Compiled {
     Component(Component),
 }
 
+impl Compiled {
+    /// The size of the machine code and its data, in bytes.
+    fn size(&self) -> usize {
+        let image = match self {
+            Self::Module(module) => module.image_range(),
+            Self::Component(component) => component.image_range(),
+        };
+        image.end.addr() - image.start.addr()
+    }
+}
+
 /// A compiled image. All its containers share it.
 #[derive(Debug)]
 pub(crate) struct Program {
-    code: RwLock<Arc<Code>>,
+    /// `None` while a library is unloaded.
+    code: RwLock<Option<Arc<Code>>>,
+    /// The address of that code, or 0, so that a call can compare it without the lock.
+    code_address: AtomicUsize,
+    is_library: bool,
+    /// Whether a library's code was requested since the last sweep for idle libraries.
+    is_used: AtomicBool,
+    /// A library's code on disk, once it has been unloaded.
+    pub(super) saved: Mutex<Option<SavedCode>>,
+    /// Held while a call loads the code, so that other calls wait instead of loading it too.
+    pub(super) loading: tokio::sync::Mutex<()>,
+    pub(super) job: Job,
     /// Whether the program asks for the termination signal, and is therefore expected to exit by
     /// itself.
     pub(crate) handles_termination: bool,
-    /// The interfaces that the program imports.
-    pub(crate) imports: Vec<String>,
-    /// The functions of a library.
-    pub(crate) exports: Option<Arc<Exports>>,
+    /// The imports that have no implementation, and trap when called.
+    pub(crate) missing: Vec<String>,
+    /// The import that does not match the node's implementation. Such a program cannot start.
+    pub(crate) link_error: Option<LinkError>,
 }
 
 impl Program {
-    /// Fails if the image exports nothing to run.
-    pub(crate) fn new(
-        flavor: Arc<Flavor>,
+    /// Links the code that `flavor` has compiled. Fails if the image exports nothing to run.
+    pub(super) fn new(
+        job: &Job,
+        flavor: &Arc<Flavor>,
         compiled: &Compiled,
-        imports: Vec<String>,
     ) -> Result<Arc<Self>, CompileError> {
         let handles_termination = matches!(compiled, Compiled::Component(component)
             if imports_function(&flavor.engine, component, "coracle:pod/lifecycle@", "termination"));
-        let code = Code::link(flavor, compiled)?;
-        let exports = match &code.linked {
-            Ok(Linked::Library(pre)) => Some(Arc::new(Exports::of(pre.component()))),
-            _ => None,
-        };
+        let code = Arc::new(Code::link(Arc::clone(flavor), compiled)?);
         Ok(Arc::new(Self {
-            code: RwLock::new(Arc::new(code)),
+            code: RwLock::new(Some(Arc::clone(&code))),
+            code_address: AtomicUsize::new(Arc::as_ptr(&code).addr()),
+            is_library: matches!(code.linked, Ok(Linked::Library(_))),
+            is_used: AtomicBool::new(false),
+            saved: Mutex::default(),
+            loading: tokio::sync::Mutex::default(),
+            job: job.clone(),
             handles_termination,
-            imports,
-            exports,
+            missing: code.missing.clone(),
+            link_error: code.linked.as_ref().err().cloned(),
         }))
     }
 
-    /// Returns the code for a new instance. Take the instance's store and entry point from the same
-    /// returned value, because both must belong to one engine.
-    pub(crate) fn code(&self) -> Arc<Code> {
-        Arc::clone(&self.code.read())
+    /// The interfaces that the program imports.
+    pub(crate) fn imports(&self) -> &[String] {
+        &self.job.imports
     }
 
-    /// Switches future instances to other code for the same image. The old code is freed with its
-    /// last instance.
-    pub(crate) fn replace(&self, code: Code) {
-        // Binding the old code drops it after the lock has been released.
-        let _old = std::mem::replace(&mut *self.code.write(), Arc::new(code));
+    pub(crate) fn is_library(&self) -> bool {
+        self.is_library
     }
+
+    /// Returns the code for a new instance of a command or a service. Take the instance's store and
+    /// entry point from the same returned value, because both must belong to one engine.
+    pub(crate) fn code(&self) -> Arc<Code> {
+        assert!(!self.is_library, "a library's code may be unloaded");
+        self.current_code().expect("only libraries are unloaded")
+    }
+
+    /// Returns the code for a new instance, or `None` if a library's code is unloaded. This counts
+    /// as a use, and the code stays loaded for as long as the caller holds it.
+    pub(crate) fn loaded_code(&self) -> Option<Arc<Code>> {
+        self.is_used.store(true, Ordering::Relaxed);
+        self.current_code()
+    }
+
+    /// Returns whether new instances would get this code. That ends when optimized code replaces
+    /// quick code.
+    pub(crate) fn is_current(&self, code: &Arc<Code>) -> bool {
+        self.code_address.load(Ordering::Relaxed) == Arc::as_ptr(code).addr()
+    }
+
+    /// Like [`Self::loaded_code`], but this does not count as a use.
+    pub(super) fn current_code(&self) -> Option<Arc<Code>> {
+        self.code.read().clone()
+    }
+
+    /// Returns whether the code was requested since the last time that this was called.
+    pub(super) fn take_use(&self) -> bool {
+        self.is_used.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns whether any instance has the current code, or is about to be created from it.
+    pub(super) fn has_instances(&self) -> bool {
+        self.code.read().as_ref().is_some_and(is_shared)
+    }
+
+    /// Switches future instances to other code for the same image, and returns the previous code.
+    /// That is freed with its last instance.
+    pub(super) fn set_code(&self, code: Arc<Code>) -> Option<Arc<Code>> {
+        let mut current = self.code.write();
+        self.code_address
+            .store(Arc::as_ptr(&code).addr(), Ordering::Relaxed);
+        current.replace(code)
+    }
+
+    /// Frees the code, unless it has instances. Returns whether the program is now unloaded.
+    pub(super) fn unload_if_idle(&self) -> bool {
+        let mut current = self.code.write();
+        if current.as_ref().is_some_and(is_shared) {
+            return false;
+        }
+        self.code_address.store(0, Ordering::Relaxed);
+        let code = current.take();
+        // Freeing the code takes system calls, which no call should wait for.
+        drop(current);
+        drop(code);
+        true
+    }
+}
+
+/// Returns whether anything besides its program holds the code.
+fn is_shared(code: &Arc<Code>) -> bool {
+    Arc::strong_count(code) > 1
 }
 
 /// An image's code for one engine.
@@ -74,8 +161,11 @@ pub(crate) struct Code {
     pub(crate) flavor: Arc<Flavor>,
     /// The program linked with its imports, or an error that names the mismatched import.
     pub(crate) linked: Result<Linked, LinkError>,
-    /// The imports that have no implementation, and trap when called.
-    pub(crate) missing: Vec<String>,
+    /// The functions of a library.
+    pub(crate) exports: Option<Arc<Exports>>,
+    /// The size of the machine code and its data, in bytes.
+    pub(super) size: usize,
+    missing: Vec<String>,
 }
 
 impl fmt::Debug for Code {
@@ -94,9 +184,15 @@ impl Code {
             Compiled::Module(module) => link_module(&flavor, module, &mut missing)?,
             Compiled::Component(component) => link_component(&flavor, component, &mut missing)?,
         };
+        let exports = match &linked {
+            Ok(Linked::Library(pre)) => Some(Arc::new(Exports::of(pre.component()))),
+            _ => None,
+        };
         Ok(Self {
             flavor,
             linked,
+            exports,
+            size: compiled.size(),
             missing,
         })
     }
@@ -203,11 +299,8 @@ fn link_component(
         ty.exports(&flavor.engine)
             .any(|(name, _)| name.starts_with(interface))
     };
-    let command = version(exports("wasi:cli/run@0.2."), exports("wasi:cli/run@0.3."));
-    let handler = version(
-        exports("wasi:http/incoming-handler@0.2."),
-        exports("wasi:http/handler@0.3."),
-    );
+    let command = version(exports(RUN_2), exports(RUN_3));
+    let handler = version(exports(HANDLER_2), exports(HANDLER_3));
     if command.is_none() && handler.is_none() && Exports::of(component).is_empty() {
         return Err(CompileError::NoExports);
     }

@@ -1,18 +1,21 @@
 //! Stores machine code between runs, so that an image is compiled only once.
+//!
+//! Nothing is synced. A file that a power failure has damaged fails its checksum, and the image is
+//! then compiled again.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use coracle_disk::directories;
 use parking_lot::Mutex;
 
 use super::cache::CodeCache;
 use super::engine::Flavor;
 use super::error::CompileError;
-use super::machine_code::{self, MachineCode};
+use super::machine_code::{self, MachineCode, SUFFIX};
 use super::program::Compiled;
-
-/// The suffix of code files in the state directory.
-const SUFFIX: &str = ".cwasm";
 
 /// Where a runtime keeps machine code.
 ///
@@ -21,7 +24,7 @@ const SUFFIX: &str = ".cwasm";
 #[derive(Debug)]
 pub(super) enum CodeStore {
     /// In the runtime's own state directory. The code is deleted along with its image.
-    Directory(PathBuf),
+    Directory(CodeDirectory),
     /// In a cache that runtimes without a state directory share.
     Cache(CodeCache),
     /// Only in memory.
@@ -33,7 +36,7 @@ impl CodeStore {
     /// stores nothing.
     pub(super) fn new(dir: Option<PathBuf>, cache: Option<&Path>) -> Self {
         match (dir, cache) {
-            (Some(dir), _) => Self::Directory(dir),
+            (Some(dir), _) => Self::Directory(CodeDirectory::open(dir)),
             (None, Some(path)) => match CodeCache::open(path) {
                 Ok(cache) => Self::Cache(cache),
                 Err(error) => {
@@ -46,19 +49,24 @@ impl CodeStore {
     }
 
     /// The state directory, if the code is kept there.
-    pub(super) fn dir(&self) -> Option<&Path> {
+    pub(super) fn directory(&self) -> Option<&CodeDirectory> {
         match self {
-            Self::Directory(dir) => Some(dir),
+            Self::Directory(directory) => Some(directory),
             Self::Cache(_) | Self::None => None,
         }
+    }
+
+    /// Returns where the state directory has a program's code, if it has any.
+    pub(super) fn path(&self, flavor: &Flavor, program: &str) -> Option<PathBuf> {
+        Some(self.directory()?.file(&key(flavor, program)))
     }
 
     /// Loads a program's code for an engine. Returns `None` if it has to be compiled.
     pub(super) fn load(&self, flavor: &Flavor, program: &str) -> Option<Compiled> {
         let key = key(flavor, program);
         match self {
-            Self::Directory(dir) => {
-                let path = dir.join(format!("{key}{SUFFIX}"));
+            Self::Directory(directory) => {
+                let path = directory.file(&key);
                 if !path.exists() {
                     return None;
                 }
@@ -86,9 +94,9 @@ impl CodeStore {
     ) -> Result<Compiled, CompileError> {
         let key = key(flavor, program);
         match self {
-            Self::Directory(dir) => {
+            Self::Directory(directory) => {
                 let code = compile()?;
-                write_file(&dir.join(format!("{key}{SUFFIX}")), &code);
+                directory.write(key, &code);
                 // The mapped file takes less memory than a copy of the code.
                 self.load(flavor, program)
                     .map_or_else(|| code.load(&flavor.engine), Ok)
@@ -109,31 +117,85 @@ impl CodeStore {
         }
     }
 
-    /// The digests of the images that have code in the state directory.
-    pub(super) fn digests(&self) -> Vec<String> {
-        let digest = |file: fs::DirEntry| {
-            let name = file.file_name();
-            let (hex, _) = name.to_str()?.strip_suffix(SUFFIX)?.split_once('-')?;
-            Some(format!("sha256:{hex}"))
-        };
-        self.files().filter_map(digest).collect()
-    }
-
     /// Removes an image's code from the state directory. A cache keeps it for other runtimes.
     pub(super) fn remove(&self, digest: &str) {
-        let Some(hex) = digest.strip_prefix("sha256:") else {
-            return;
+        if let Some(directory) = self.directory() {
+            directory.remove(digest);
+        }
+    }
+}
+
+/// The machine code in the state directory.
+#[derive(Debug)]
+pub(super) struct CodeDirectory {
+    pub(super) path: PathBuf,
+    /// The size of each file by its key, so that finding an image's files needs no listing.
+    sizes: Mutex<BTreeMap<String, u64>>,
+}
+
+impl CodeDirectory {
+    fn open(path: PathBuf) -> Self {
+        let directory = Self {
+            path,
+            sizes: Mutex::default(),
         };
-        for file in self.files() {
-            if file.file_name().to_string_lossy().starts_with(hex) {
-                let _ = fs::remove_file(file.path());
+        for entry in directory.entries() {
+            // A killed process may have left an unfinished file.
+            if !entry.file_name().to_string_lossy().ends_with(SUFFIX) {
+                let _ = fs::remove_file(entry.path());
             }
+        }
+        directory.scan();
+        directory
+    }
+
+    /// Lists the directory again, and returns the digests of the images that have code there.
+    pub(super) fn scan(&self) -> Vec<String> {
+        let key_and_size = |entry: fs::DirEntry| {
+            let name = entry.file_name();
+            let key = name.to_str()?.strip_suffix(SUFFIX)?;
+            Some((key.to_owned(), entry.metadata().ok()?.len()))
+        };
+        let mut sizes = self.sizes.lock();
+        *sizes = self.entries().filter_map(key_and_size).collect();
+        let digest = |key: &String| Some(format!("sha256:{}", key.split_once('-')?.0));
+        sizes.keys().filter_map(digest).collect()
+    }
+
+    /// Returns the size of an image's code for all engines, in bytes.
+    pub(super) fn size(&self, digest: &str) -> u64 {
+        self.sizes
+            .lock()
+            .range(keys_of(digest))
+            .map(|(_, size)| size)
+            .sum()
+    }
+
+    fn remove(&self, digest: &str) {
+        let mut sizes = self.sizes.lock();
+        for (key, _) in sizes.extract_if(keys_of(digest), |_, _| true) {
+            let _ = fs::remove_file(self.file(&key));
         }
     }
 
-    fn files(&self) -> impl Iterator<Item = fs::DirEntry> {
-        let entries = self.dir().and_then(|dir| fs::read_dir(dir).ok());
-        entries.into_iter().flatten().flatten()
+    fn write(&self, key: String, code: &MachineCode) {
+        let path = self.file(&key);
+        // Someone may have deleted the directory to free disk space.
+        let written = directories::create_private_dir(&self.path)
+            .and_then(|()| directories::replace(&path, code.as_bytes(), 0o600));
+        if let Err(error) = written {
+            tracing::warn!(path = %path.display(), %error, "cannot store compiled code");
+            return;
+        }
+        self.sizes.lock().insert(key, code.as_bytes().len() as u64);
+    }
+
+    fn file(&self, key: &str) -> PathBuf {
+        self.path.join(format!("{key}{SUFFIX}"))
+    }
+
+    fn entries(&self) -> impl Iterator<Item = fs::DirEntry> {
+        fs::read_dir(&self.path).into_iter().flatten().flatten()
     }
 }
 
@@ -149,11 +211,8 @@ fn key(flavor: &Flavor, program: &str) -> String {
     )
 }
 
-fn write_file(path: &Path, code: &MachineCode) {
-    // Serialize writes, because two compilations of one image would use the same temporary file.
-    static WRITING: Mutex<()> = Mutex::new(());
-    let _writing = WRITING.lock();
-    if let Err(error) = coracle_disk::write_file(path, code.as_bytes()) {
-        tracing::warn!(path = %path.display(), %error, "cannot store compiled code");
-    }
+/// Returns the range of all keys of an image. In ASCII, the dot follows the hyphen.
+fn keys_of(digest: &str) -> Range<String> {
+    let hex = digest.trim_start_matches("sha256:");
+    format!("{hex}-")..format!("{hex}.")
 }

@@ -15,9 +15,11 @@ use wasmtime_wasi::{WasiCtxView, WasiView};
 use wasmtime_wasi_http::p2::body::{HostOutgoingBody, StreamContext};
 use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
 
+use crate::calls::options::ContextValue;
 use crate::calls::value::Forwarded;
 use crate::container::platform::ContainerHandle;
 use crate::cpu::account::Account;
+use crate::cpu::meter::Meter;
 use crate::memory::limiter::Limiter;
 use crate::wasi::environment::WasiEnvironment;
 use crate::wasi::filesystem::changes::Metered;
@@ -27,7 +29,11 @@ use crate::wasi::sockets::{GuestNetwork, Sockets};
 
 /// The data of each store: the `T` of wasmtime's `Store<T>` and `Linker<T>`. Host functions reach
 /// their state through a getter.
-pub struct Guest(Kind);
+pub struct Guest {
+    kind: Kind,
+    /// The bindings that a caller has created for this instance.
+    pub(crate) bindings: Option<Arc<dyn Any + Send + Sync>>,
+}
 
 #[expect(
     clippy::large_enum_variant,
@@ -47,7 +53,7 @@ impl Deref for Guest {
     type Target = PodGuest;
 
     fn deref(&self) -> &PodGuest {
-        let Kind::Pod(guest) = &self.0 else {
+        let Kind::Pod(guest) = &self.kind else {
             unreachable!("{ONLY_PODS}")
         };
         guest
@@ -57,7 +63,7 @@ impl Deref for Guest {
 #[doc(hidden)]
 impl DerefMut for Guest {
     fn deref_mut(&mut self) -> &mut PodGuest {
-        let Kind::Pod(guest) = &mut self.0 else {
+        let Kind::Pod(guest) = &mut self.kind else {
             unreachable!("{ONLY_PODS}")
         };
         guest
@@ -97,6 +103,13 @@ impl fmt::Debug for States {
     }
 }
 
+/// What an instance knows about the call that it handles.
+#[derive(Clone, Debug)]
+pub(crate) struct CallScope {
+    pub(crate) meter: Arc<Meter>,
+    pub(crate) context: Option<ContextValue>,
+}
+
 /// The state of an instance in a pod.
 #[expect(missing_debug_implementations, reason = "other crates cannot name it")]
 pub struct PodGuest {
@@ -115,6 +128,7 @@ pub struct PodGuest {
     pub(crate) memory: Limiter,
     /// `None` if the program imports only core WASI.
     pub(crate) states: Option<Arc<States>>,
+    pub(crate) call: Option<CallScope>,
     account: Arc<Account>,
     /// The remaining fuel at the last check.
     fuel: u64,
@@ -151,17 +165,31 @@ impl WasiHttpView for Guest {
 }
 
 impl Guest {
+    fn new(kind: Kind) -> Self {
+        Self {
+            kind,
+            bindings: None,
+        }
+    }
+
     pub(crate) fn stub(forward: oneshot::Sender<Forwarded>) -> Self {
-        Self(Kind::Stub(Some(forward)))
+        Self::new(Kind::Stub(Some(forward)))
+    }
+
+    /// Sets the call that a pod's instance handles from now on.
+    pub(crate) fn set_call(&mut self, call: Option<CallScope>) {
+        let meter = call.as_ref().map(|call| Arc::clone(&call.meter));
+        self.memory.0.report_to(meter);
+        self.call = call;
     }
 
     pub(crate) fn is_stub(&self) -> bool {
-        matches!(self.0, Kind::Stub(_))
+        matches!(self.kind, Kind::Stub(_))
     }
 
     /// Takes a stub's channel. Only the first call gets it.
     pub(crate) fn take_forward(&mut self) -> Option<oneshot::Sender<Forwarded>> {
-        if let Kind::Stub(forward) = &mut self.0 {
+        if let Kind::Stub(forward) = &mut self.kind {
             forward.take()
         } else {
             None
@@ -204,6 +232,9 @@ pub(crate) fn charge_fuel(mut context: StoreContextMut<'_, Guest>) -> wasmtime::
     let guest = context.data_mut();
     let used = guest.fuel.saturating_sub(left);
     guest.fuel = left;
+    if let Some(call) = &guest.call {
+        call.meter.add_fuel(used);
+    }
     guest
         .account
         .charge_fuel(used)

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{fmt, io};
 
+use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_runtime::{
     ContainerId, ContainerSpec, KeyValueCall, KeyValueError, KeyValueFuture, LogStream,
     RuntimeEvent, RuntimeHost, Sandbox,
@@ -251,13 +252,9 @@ impl ContainerHandle {
     /// A [component](Self::component) can access only the buckets that its application grants it.
     pub fn key_value(&self, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
         let name = if bucket.is_empty() { "default" } else { bucket };
-        if self
-            .0
-            .platform
-            .hosts
-            .component
-            .as_ref()
-            .is_some_and(|component| !component.buckets.contains(name))
+        let component = self.0.platform.hosts.component.as_ref();
+        if Capability::KeyValue.is_denied_by(self.annotations().get(DENIED_CAPABILITIES))
+            || component.is_some_and(|component| !component.buckets.contains(name))
         {
             return Box::pin(std::future::ready(Err(KeyValueError::AccessDenied)));
         }

@@ -51,10 +51,10 @@ pub(crate) struct Account {
     pub(crate) memory: Arc<MemoryAccount>,
     /// Whether the container asks for instructions to be counted.
     pub(crate) metered: bool,
-    /// Whether its guests call functions of the host program, which may block their thread.
+    /// Whether its guests call functions of the host program that may block their thread.
     pub(crate) may_block: bool,
     /// Whether time slices are measured in instructions.
-    by_fuel: bool,
+    pub(crate) by_fuel: bool,
     /// The number of instructions between updates of an instance's fuel count. With a fuel rate,
     /// this is a fraction of one period's allowance.
     pub(crate) fuel_interval: u64,
@@ -65,7 +65,7 @@ pub(crate) struct Account {
     pub(crate) niceness: AtomicI32,
     /// The container's CPU request, in millicores.
     pub(crate) weight: AtomicU64,
-    pub(crate) requests: AtomicU64,
+    requests: AtomicU64,
     traps: AtomicU64,
     /// When the node was last told of a trap.
     trap_reported_at: Mutex<Option<Instant>>,
@@ -110,6 +110,10 @@ impl Account {
         };
         account.set_cpu(limits, now);
         account
+    }
+
+    pub(crate) fn count_request(&self) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts an instance that failed in a request or a call. Returns whether the node should be

@@ -7,15 +7,15 @@ use std::time::Duration;
 use coracle_base::{Rng, Timestamp};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use rand::SeedableRng as _;
+use rand::rngs::Xoshiro256PlusPlus;
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
-use wasmtime_wasi::{Deterministic, HostMonotonicClock, HostWallClock, WasiCtxBuilder};
+use wasmtime_wasi::{HostMonotonicClock, HostWallClock, WasiCtxBuilder};
 
 /// The number of tasks at which the spawner first drops finished ones.
 const PRUNE_THRESHOLD_MIN: usize = 256;
-/// The number of random bytes that an instance can draw before the sequence repeats.
-const DRAWN_BYTES: usize = 64 << 10;
 
 /// Spawns tasks on a tokio runtime. Tasks on the caller's runtime are tracked, because they must be
 /// aborted while that runtime keeps running.
@@ -73,6 +73,12 @@ impl Spawner {
         task
     }
 
+    /// Runs `work` on this thread, but with this spawner's timers, sockets and tasks.
+    pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _entered = self.handle.enter();
+        work()
+    }
+
     pub(crate) fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
         let work: Box<dyn FnOnce() + Send> = Box::new(work);
         self.handle.spawn_blocking(work);
@@ -107,13 +113,9 @@ impl Inline {
     /// Configures an instance with virtual clocks and seeded randomness.
     pub(crate) fn configure(&self, builder: &mut WasiCtxBuilder) {
         let mut rng = self.rng.lock().fork();
-        let mut drawn = || {
-            Deterministic::new(
-                (0..DRAWN_BYTES / 8)
-                    .flat_map(|_| rng.next_u64().to_le_bytes())
-                    .collect(),
-            )
-        };
+        // Unlike `StdRng` and `SmallRng`, this generator gives the same numbers on every platform
+        // and in every release of rand.
+        let mut generator = || Xoshiro256PlusPlus::seed_from_u64(rng.next_u64());
         let clock = VirtualClock {
             origin: self.origin,
             wall: self.wall,
@@ -121,8 +123,8 @@ impl Inline {
         builder
             .wall_clock(clock)
             .monotonic_clock(clock)
-            .secure_random(drawn())
-            .insecure_random(drawn());
+            .secure_random(generator())
+            .insecure_random(generator());
         builder.insecure_random_seed(u128::from(rng.next_u64()));
     }
 }
@@ -152,5 +154,55 @@ impl HostMonotonicClock for VirtualClock {
 
     fn now(&self) -> u64 {
         u64::try_from(self.origin.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use wasmtime_wasi::random::WasiRandomCtx;
+    use wasmtime_wasi::{p2, p3};
+
+    use super::*;
+
+    type Draw = fn(&mut WasiRandomCtx, u64) -> wasmtime::Result<Vec<u8>>;
+
+    /// The secure and the insecure bytes of WASI 0.2 and 0.3. WASI 0.1 uses the first of them.
+    const SOURCES: [Draw; 4] = [
+        p2::bindings::random::random::Host::get_random_bytes,
+        p2::bindings::random::insecure::Host::get_insecure_random_bytes,
+        p3::bindings::random::random::Host::get_random_bytes,
+        p3::bindings::random::insecure::Host::get_insecure_random_bytes,
+    ];
+    const UUID_BYTES: usize = 16;
+
+    /// Returns the first bytes that a new instance draws.
+    fn draw(inline: &Inline, source: Draw, count: usize) -> Vec<u8> {
+        let mut builder = WasiCtxBuilder::new();
+        inline.configure(&mut builder);
+        source(builder.build().random(), count as u64).unwrap()
+    }
+
+    #[test]
+    fn ten_thousand_uuids_of_an_instance_are_distinct() {
+        let inline = Inline::new(Timestamp::EPOCH, 1);
+        for source in SOURCES {
+            let bytes = draw(&inline, source, 10_000 * UUID_BYTES);
+            let uuids: BTreeSet<&[u8]> = bytes.chunks(UUID_BYTES).collect();
+            assert_eq!(uuids.len(), 10_000);
+        }
+    }
+
+    #[test]
+    fn the_random_bytes_depend_on_the_seed_and_differ_between_instances() {
+        for source in SOURCES {
+            let seeded = |seed| Inline::new(Timestamp::EPOCH, seed);
+            let inline = seeded(1);
+            let first = draw(&inline, source, UUID_BYTES);
+            assert_eq!(first, draw(&seeded(1), source, UUID_BYTES));
+            assert_ne!(first, draw(&seeded(2), source, UUID_BYTES));
+            assert_ne!(first, draw(&inline, source, UUID_BYTES));
+        }
     }
 }

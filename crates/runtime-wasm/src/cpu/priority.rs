@@ -5,6 +5,7 @@
 //! require privileges.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 pub(crate) use coracle_os::thread::lower_priority as for_spinning;
 
@@ -14,6 +15,22 @@ const SPINNING: RangeInclusive<i32> = 5..=19;
 /// The ratio between the CPU shares of two threads that are one niceness level apart (see the
 /// kernel's sched-nice-design.rst).
 const STEP: f64 = 1.25;
+
+/// The CPU time for which a call keeps the priority of the process.
+const CALL_AT_FULL_PRIORITY: Duration = Duration::from_millis(100);
+
+/// Returns the niceness of a spinning guest that handles a call, and has used `cpu_time` for it.
+///
+/// The host is waiting for the result, so other programs on the machine must not take precedence.
+/// A call that takes long may be stuck in a loop, so it gives way to the host and to shorter calls,
+/// but only as far as the most favored spinning guest does.
+pub(crate) fn during_call(cpu_time: Duration) -> i32 {
+    if cpu_time < CALL_AT_FULL_PRIORITY {
+        0
+    } else {
+        *SPINNING.start()
+    }
+}
 
 /// Returns the effective weight of a CPU request, in millicores. A small or absent request gets the
 /// lowest weight that [`SPINNING`] can express.

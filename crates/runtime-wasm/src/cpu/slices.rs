@@ -25,6 +25,7 @@
 //! - A spinning guest over its quota sleeps on its own thread, so the pause wakes no other thread.
 //! - The number of spinning threads is limited. Beyond the limit, guests take turns.
 //! - Services and commands run on separate threads.
+//! - A call runs its first slice on the caller's task, and has a higher priority while it spins.
 //! - A reused instance that wakes itself continues immediately, because tokio would otherwise wake
 //!   another thread (`wakes.rs`, `reuse.rs`).
 //! - A reused instance with several requests lets its connections read more, and then responds to
@@ -32,7 +33,7 @@
 //! - A reused instance counts as spinning only after several consecutive full slices. Its queued
 //!   requests then go to another instance.
 //! - A component with files may block its thread, so tokio first moves its other tasks off that
-//!   thread. The same applies to a component that imports an interface of the host program.
+//!   thread. The same applies to a component that imports a blocking interface of the host.
 //!
 //! Under virtual time there are no threads and no ticker, and a slice is a number of instructions.
 //! `permits.rs` only limits the number of instances.
@@ -57,6 +58,8 @@ use tokio::time::Sleep;
 use wasmtime::{Engine, EngineWeak};
 
 use crate::cpu::account::Account;
+use crate::cpu::meter::Meter;
+use crate::cpu::priority;
 use crate::cpu::shares::{Shares, SpinGuard};
 use crate::cpu::spinning::{Cancellation, ThreadTask, Threads};
 use crate::cpu::thread_time::{ThreadClock, Turn};
@@ -88,6 +91,10 @@ thread_local! {
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
     /// Whether that guest has files.
     static HAS_FILES: Cell<bool> = const { Cell::new(false) };
+    /// The nanoseconds for which calls have borrowed this thread since a caller last yielded.
+    static BORROWED_NANOS: Cell<u64> = const { Cell::new(0) };
+    /// When a call last used up a whole slice on this thread.
+    static OVERRUN_AT: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -175,6 +182,15 @@ pub(crate) async fn has_files() {
         Poll::Pending
     })
     .await;
+}
+
+/// Yields once calls have borrowed this thread for a whole slice. A caller in a loop of short calls
+/// would otherwise never let its runtime's other tasks run.
+pub(crate) async fn yield_after_a_slice() {
+    if Duration::from_nanos(BORROWED_NANOS.get()) >= TICK {
+        BORROWED_NANOS.set(0);
+        tokio::task::yield_now().await;
+    }
 }
 
 /// Advances the epoch while guests run, and sleeps while none does.
@@ -438,9 +454,27 @@ struct Guest<F> {
     /// The guest was busy when its last slice ended.
     spins: bool,
     has_files: bool,
+    /// The meter of the call that the guest handles, if any.
+    call: Option<Arc<Meter>>,
 }
 
 impl<F: Future> Guest<F> {
+    fn charge_cpu(&self, account: &Account, nanos: u64) {
+        account.charge_cpu(nanos);
+        if let Some(meter) = &self.call {
+            meter.add_cpu(nanos);
+        }
+    }
+
+    /// Returns the niceness of the thread on which the guest should spin.
+    fn niceness(&self, ticker: &Ticker, account: &Account) -> i32 {
+        let own = match &self.call {
+            Some(meter) => priority::during_call(meter.cpu_time()),
+            None => account.niceness.load(Ordering::Relaxed),
+        };
+        ticker.shares.niceness(own)
+    }
+
     /// Polls the guest for one timed slice that begins at `now`. Afterwards, `wakes` shows whether
     /// the guest has more work.
     fn run(&mut self, task: &Waker, slice: Slice, now: Instant) -> Poll<F::Output> {
@@ -473,7 +507,7 @@ impl<F: Future> Guest<F> {
         let time = Turn::begin(now);
         let polled = self.run(task, Slice::Begins, now);
         let nanos = time.end(Instant::now());
-        account.charge_cpu(nanos);
+        self.charge_cpu(account, nanos);
         ticker
             .shares
             .record_service(nanos, account.weight.load(Ordering::Relaxed));
@@ -506,7 +540,7 @@ impl<F: Future> Guest<F> {
             let polled = self.run(task, slice, now);
             slice = Slice::Running;
             let nanos = time.lap();
-            account.charge_cpu(nanos);
+            self.charge_cpu(account, nanos);
             ticker
                 .shares
                 .spun(nanos, account.weight.load(Ordering::Relaxed), now.elapsed());
@@ -529,12 +563,7 @@ impl<F: Future> Guest<F> {
                 });
                 // A thread's niceness is fixed, so the guest must move to another thread when its
                 // own changes.
-                if turn.is_none()
-                    || ticker
-                        .shares
-                        .niceness(account.niceness.load(Ordering::Relaxed))
-                        != niceness
-                {
+                if turn.is_none() || self.niceness(ticker, account) != niceness {
                     return polled;
                 }
                 since = Instant::now();
@@ -569,6 +598,7 @@ where
             wakes: WakeTracker::default(),
             spins: false,
             has_files: account.may_block,
+            call: None,
         };
         Self {
             account,
@@ -577,6 +607,41 @@ where
             acquire: None,
             guest: Some(guest),
             thread_task: None,
+        }
+    }
+
+    /// Marks the guest as handling a call, whose CPU time `meter` measures.
+    pub(crate) fn for_call(mut self, meter: Arc<Meter>) -> Self {
+        if let Some(guest) = &mut self.guest {
+            guest.call = Some(meter);
+        }
+        self
+    }
+
+    /// Runs a call's first slice on this thread, which belongs to the caller. Returns the output if
+    /// the guest has finished. Otherwise, this future must be spawned.
+    pub(crate) fn run_on_caller(&mut self) -> Option<F::Output> {
+        let Slicing::Ticks(ticker) = &self.slicing else {
+            return None;
+        };
+        let guest = self.guest.as_mut()?;
+        // A host function that makes a call is already in a slice, and on its guest's small stack.
+        let is_nested = SINCE.get().is_some();
+        let is_throttled = self.account.has_quota() && self.account.pause(Instant::now()).is_some();
+        // One task may start many calls without yielding, and their slices must not add up.
+        let has_just_overrun = OVERRUN_AT.get().is_some_and(|at| at.elapsed() < TICK);
+        if guest.has_files || is_nested || is_throttled || has_just_overrun {
+            return None;
+        }
+
+        // No waker is needed, because the task that takes over polls the guest in any case.
+        let polled = guest.run_on_shared_thread(ticker, &self.account, Waker::noop());
+        OVERRUN_AT.set(guest.spins.then(Instant::now));
+        let used = guest.call.as_ref().map(|meter| meter.cpu_time());
+        BORROWED_NANOS.set(BORROWED_NANOS.get() + used.unwrap_or_default().as_nanos() as u64);
+        match polled {
+            Poll::Ready(output) => Some(output),
+            Poll::Pending => None,
         }
     }
 
@@ -647,9 +712,7 @@ where
             let ticks = Arc::clone(ticker);
             let account = Arc::clone(&self.account);
             let task = cx.waker().clone();
-            let niceness = ticker
-                .shares
-                .niceness(account.niceness.load(Ordering::Relaxed));
+            let niceness = guest.niceness(ticker, &account);
             self.thread_task = Some(ticker.threads.run(niceness, move |cancellation| {
                 let polled = guest.spin(&ticks, &account, &task, niceness, turn, cancellation);
                 (guest, polled)

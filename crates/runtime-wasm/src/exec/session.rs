@@ -144,15 +144,18 @@ fn exec(
     command: &[String],
     spec: &SessionSpec,
 ) -> Result<Session, OpenError> {
+    let no_command = || {
+        let reason = "the container's program only serves HTTP or calls: it exports no wasi:cli/run that a command could be given to";
+        OpenError::other(format!("{reason}. {OFFER}"))
+    };
+    if container.library.is_some() || container.application.is_some() {
+        return Err(no_command());
+    }
     let code = container.program.code();
-    let Some(entry) = code
+    let entry = code
         .entry()
         .map_err(|error| OpenError::other(error.to_string()))?
-        .filter(|_| container.application.is_none())
-    else {
-        let reason = "the container's program only serves HTTP or calls: it exports no wasi:cli/run that a command could be given to";
-        return Err(OpenError::other(format!("{reason}. {OFFER}")));
-    };
+        .ok_or_else(no_command)?;
     let permit = shared.instances.try_acquire();
     let permit = permit
         .ok_or_else(|| OpenError::other("the node has reached its limit of Wasm instances"))?;

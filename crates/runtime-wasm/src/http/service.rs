@@ -389,10 +389,7 @@ impl Service {
         {
             return plain(StatusCode::BAD_REQUEST, "the request names no host\n");
         }
-        self.container
-            .account
-            .requests
-            .fetch_add(1, Ordering::Relaxed);
+        self.container.account.count_request();
         if let Some(application) = &self.container.application {
             // Boxed, so that requests to ordinary services do not reserve space for this future.
             Box::pin(self.respond_by_route(application, request, from)).await

@@ -11,6 +11,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) struct Permits {
     free: Arc<Semaphore>,
     limit: AtomicUsize,
+    /// How many permits are left over from a higher limit. They are retired as they become free.
+    excess: AtomicUsize,
 }
 
 impl Permits {
@@ -18,6 +20,7 @@ impl Permits {
         Self {
             free: Arc::new(Semaphore::new(limit)),
             limit: AtomicUsize::new(limit),
+            excess: AtomicUsize::new(0),
         }
     }
 
@@ -25,16 +28,39 @@ impl Permits {
     pub(crate) fn lower_to(&self, limit: usize) {
         let before = self.limit.fetch_min(limit, Ordering::Relaxed);
         if before > limit {
-            self.free.forget_permits(before - limit);
+            self.excess.fetch_add(before - limit, Ordering::Relaxed);
         }
     }
 
     pub(crate) fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.free).try_acquire_owned().ok()
+        loop {
+            let permit = Arc::clone(&self.free).try_acquire_owned().ok()?;
+            if let Some(permit) = self.unless_excess(permit) {
+                return Some(permit);
+            }
+        }
     }
 
     async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.free).acquire_owned().await.ok()
+        loop {
+            let permit = Arc::clone(&self.free).acquire_owned().await.ok()?;
+            if let Some(permit) = self.unless_excess(permit) {
+                return Some(permit);
+            }
+        }
+    }
+
+    /// Retires a permit if there are more than the limit allows, and otherwise returns it.
+    fn unless_excess(&self, permit: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
+        let one_less = |excess: usize| excess.checked_sub(1);
+        let retired = self
+            .excess
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less);
+        if retired.is_err() {
+            return Some(permit);
+        }
+        permit.forget();
+        None
     }
 
     /// One service's share of the permits.
@@ -85,6 +111,14 @@ impl Instances {
         })
     }
 
+    /// Returns whether at most a quarter of the node's permits is free. Idle instances should then
+    /// make room.
+    pub(crate) fn are_scarce(&self) -> bool {
+        let excess = self.node.excess.load(Ordering::Relaxed);
+        let free = self.node.free.available_permits().saturating_sub(excess);
+        free <= self.node.limit.load(Ordering::Relaxed) / 4
+    }
+
     /// Returns the service's own permits, after capping them at its share of the node's current
     /// total.
     fn own(&self) -> &Permits {
@@ -111,6 +145,16 @@ mod tests {
         assert!(other.acquire().await.is_some());
         drop(taken);
         assert!(greedy.try_acquire().is_some());
+    }
+
+    #[test]
+    fn a_lower_limit_holds_after_the_permits_in_use_come_back() {
+        let node = Permits::new(10);
+        let take_all = || std::iter::from_fn(|| node.try_acquire()).collect::<Vec<_>>();
+        let in_use = take_all();
+        node.lower_to(4);
+        drop(in_use);
+        assert_eq!(take_all().len(), 4);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use coracle_runtime::{ContainerSpec, RuntimeEvent, Sandbox};
 use coracle_sandbox::pod_files::one_component;
 
 use super::error::{ApplicationError, PodError, truncate};
-use super::{PodWorker, blocking, resolve_program};
+use super::{PodWorker, are_files_denied, blocking, resolve_program};
 use crate::compiler::program::Program;
 use crate::container::guest::environment::{Environment, Stdio};
 use crate::container::platform::{ContainerHandle, Platform};
@@ -76,7 +76,7 @@ impl PodWorker {
         }
         let missing: BTreeSet<String> = programs
             .iter()
-            .flat_map(|program| program.code().missing.clone())
+            .flat_map(|program| program.missing.clone())
             .collect();
         self.report_missing(spec, &Vec::from_iter(missing));
 
@@ -157,6 +157,7 @@ impl PodWorker {
                 )
                 .await?;
             let mut mounts = Mounts::default();
+            let root = root.filter(|_| !are_files_denied(spec));
             mounts.preopens.extend(root.map(|root| Preopen {
                 directory: root.into(),
                 guest: "/".into(),
@@ -196,11 +197,12 @@ impl PodWorker {
         let file = content_name(&component.program).ok_or(PodError::InvalidDigest)?;
         let chosen = resolve_program(&self.shared, image.clone(), &file, "/", &[]).await?;
         let program = self.program(spec, &chosen, metering, account).await?;
-        let code = program.code();
-        code.linked
-            .as_ref()
-            .map_err(|error| PodError::Link(error.clone()))?;
-        code.handler().ok_or(PodError::NoHttpHandler)?;
+        if let Some(mismatch) = &program.link_error {
+            return Err(PodError::Link(mismatch.clone()));
+        }
+        if program.is_library() || program.code().handler().is_none() {
+            return Err(PodError::NoHttpHandler);
+        }
         Ok(program)
     }
 }

@@ -6,6 +6,7 @@ use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_api::annotations::outgoing::{ALLOWED_HOSTS, AllowedHosts, AnnotationError, Transport};
 use coracle_runtime::ContainerSpec;
 use parking_lot::Mutex;
@@ -27,6 +28,8 @@ pub(crate) struct InvalidAllowedHosts(AnnotationError);
 pub(crate) struct HostFilter {
     /// `None` allows every host.
     allowed: Option<AllowedHosts>,
+    /// Whether the guest's sockets may accept connections and datagrams from new peers.
+    pub(crate) accepts_peers: bool,
     /// `None` unless this is a component of an application.
     pub(crate) component: Option<Arc<Membership>>,
     /// Recent lookup results. A socket connects to an address, so the filter must know which names
@@ -49,8 +52,10 @@ impl HostFilter {
             .map(|text| AllowedHosts::parse(text))
             .transpose();
         let allowed = allowed.map_err(InvalidAllowedHosts)?;
+        let denied = spec.pod.annotations.get(DENIED_CAPABILITIES);
         Ok(Self {
             allowed,
+            accepts_peers: !Capability::Listening.is_denied_by(denied),
             component,
             resolved: Mutex::default(),
             log,
@@ -111,6 +116,16 @@ impl HostFilter {
             .iter()
             .any(|(found, name)| *found == address && check(name).is_ok());
         is_by_name || self.enforce(check(&address.to_string()))
+    }
+
+    /// Whether a TCP socket may listen.
+    pub(crate) fn allows_listening(&self) -> bool {
+        if !self.accepts_peers {
+            self.log.line(&format!(
+                "coracle: the pod's annotation {DENIED_CAPABILITIES} denies listening"
+            ));
+        }
+        self.accepts_peers
     }
 
     /// Whether the guest may look up a name.

@@ -135,8 +135,12 @@ fn add_to_linker(
     preopens.func_wrap_async("get-directories", |mut guest, (): ()| {
         Box::new(async move {
             // A component needs a directory before it can touch any file, so this is the point
-            // where it moves to a thread that may block.
-            slices::has_files().await;
+            // where it moves to a thread that may block. Some C libraries ask for the directories
+            // at every start, even if there are none.
+            let has_directories = !guest.data().wasi_env.mounts.preopens.is_empty();
+            if has_directories {
+                slices::has_files().await;
+            }
             let guest = &mut **guest.data_mut();
             Ok((guest.wasi_env.open(
                 guest.wasi.ctx().table,

@@ -8,10 +8,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use coracle_api::annotations::interfaces::label;
+use serde::de::DeserializeOwned;
+use wasmtime::Engine;
 use wasmtime::component::{HasData, Linker, ResourceTable};
-use wasmtime::{Config, Engine};
 use wasmtime_wasi::WasiView as _;
 
+use crate::calls::options::ContextValue;
+use crate::compiler::proposals;
 use crate::container::guest::{Guest, State, States};
 use crate::container::platform::ContainerHandle;
 use crate::wasi::offers::{self, Calls};
@@ -66,6 +69,24 @@ pub struct Caller<'a, S> {
     /// The calling instance's resources, which are dropped with the instance. The table holds at
     /// most 4,096 entries, including WASI's.
     pub table: &'a mut ResourceTable,
+    context: Option<&'a ContextValue>,
+}
+
+impl<S> Caller<'_, S> {
+    /// Returns the value that the host attached to the current call with `Call::context`.
+    ///
+    /// Returns `None` if the guest is not handling such a call, or if the value's JSON form cannot
+    /// be read as a `T`.
+    pub fn context<T: DeserializeOwned + Send + Sync + 'static>(&self) -> Option<Arc<T>> {
+        self.context?.as_portable()
+    }
+
+    /// Returns the value that the host attached to the current call with `Call::local_context`.
+    ///
+    /// Returns `None` if the guest is not handling such a call, or if the value is not a `T`.
+    pub fn local_context<T: Send + Sync + 'static>(&self) -> Option<Arc<T>> {
+        self.context?.as_local()
+    }
 }
 
 /// Tells `add_to_linker` that host functions get a [`Caller`]. Implement the `HostWithStore` traits
@@ -92,6 +113,7 @@ fn caller<S: 'static>(guest: &mut Guest) -> Caller<'_, S> {
         state,
         container,
         table: guest.wasi.ctx().table,
+        context: guest.call.as_ref().and_then(|call| call.context.as_ref()),
     }
 }
 
@@ -140,7 +162,7 @@ impl Interface {
             state: Arc::new(move |container| State::new(state(container))),
             state_type: (TypeId::of::<S>(), type_name::<S>()),
             is_restricted: true,
-            may_block: true,
+            may_block: false,
         }
     }
 
@@ -152,11 +174,15 @@ impl Interface {
         self
     }
 
-    /// Promises that none of the functions blocks its thread. Guests that import them can then run
-    /// on the same threads as guests without host interfaces.
+    /// Declares that the functions may block their thread, for example on a synchronous database
+    /// client. Guests that import them then run on threads of their own, which makes a short call
+    /// many times more expensive.
+    ///
+    /// Without this, the functions must behave like any other async code, because they may run on
+    /// the task of whoever called the guest.
     #[must_use]
-    pub fn non_blocking(mut self) -> Self {
-        self.may_block = false;
+    pub fn blocking(mut self) -> Self {
+        self.may_block = true;
         self
     }
 
@@ -168,17 +194,12 @@ impl Interface {
     /// Validates the interfaces by linking them into a scratch linker, and returns the kind of
     /// engine that they need.
     fn check(&self) -> Result<Calls, InterfaceError> {
-        let link = |is_concurrent| {
-            let mut config = Config::new();
-            config
-                .wasm_component_model_async(is_concurrent)
-                .concurrency_support(is_concurrent);
-            let mut linker = Linker::new(&Engine::new(&config)?);
-            (self.link)(&mut linker).map(|()| linker)
+        let link = |calls: Calls| {
+            let mut linker = Linker::new(&Engine::new(&proposals::config(calls))?);
+            (self.link)(&mut linker).map(|()| (linker, calls))
         };
         // Try the cheaper engine first, and use concurrent calls only if linking fails there.
-        let linked = link(false).map(|linker| (linker, Calls::Single));
-        let linked = linked.or_else(|_| link(true).map(|linker| (linker, Calls::Concurrent)));
+        let linked = link(Calls::Single).or_else(|_| link(Calls::Concurrent));
         let (mut linker, calls) = linked.map_err(|cause| InterfaceError::Link {
             names: self.names.clone(),
             cause,

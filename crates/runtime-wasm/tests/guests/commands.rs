@@ -113,9 +113,14 @@ fn a_trap_exits_with_134_and_reports_its_cause() {
 
 #[test]
 fn creating_a_container_from_an_invalid_program_fails() {
-    let world = World::new();
+    // An import refuses these bytes, but a built-in or pulled image may have them.
+    const GARBAGE: &[u8] = b"\0asm\x01\0\0\0garbage";
+    let mut options = WasmOptions::default();
+    options.builtin_images = Some(std::sync::Arc::new(|_: &str| Some(GARBAGE.into())));
+    let world = World::with(options);
     let refusal = |bytes: &[u8], instance| {
-        world.runtime.import("guest", bytes).unwrap();
+        let imported = world.runtime.import("guest", bytes);
+        assert_eq!(imported.is_err(), bytes == GARBAGE);
         let mut spec = spec("guest");
         spec.id.instance = instance;
         let Err(ContainerError::Create(message)) = world.create(spec) else {
@@ -123,7 +128,7 @@ fn creating_a_container_from_an_invalid_program_fails() {
         };
         message
     };
-    assert!(refusal(b"\0asm\x01\0\0\0garbage", 0).contains("not valid WebAssembly"));
+    assert!(refusal(GARBAGE, 0).contains("not valid WebAssembly"));
     assert!(refusal(b"(module)", 1).contains("exports no function `_start`"));
     assert!(refusal(b"(component)", 2).contains("wasi:http/incoming-handler"));
 }

@@ -165,3 +165,35 @@ fn an_interface_that_the_host_links_but_does_not_name_is_out_of_reach() {
         (0, 1)
     );
 }
+
+#[test]
+fn only_an_image_that_changes_the_imports_causes_a_report() {
+    let world = World::new();
+    let import = |name: &str, text: &str| world.runtime.import(name, text.as_bytes()).unwrap();
+    // Waits for a report of this many images, and returns how many reports came before it.
+    let reports_before = |count: usize| {
+        let size = |event: &RuntimeEvent| match event {
+            RuntimeEvent::ImageImports(imports) => Some(imports.len()),
+            _ => None,
+        };
+        let is_awaited = |event: &RuntimeEvent| (size(event) == Some(count)).then_some(());
+        world.host.wait("ImageImports", is_awaited);
+        let mut earlier = 0;
+        world.host.wait("ImageImports", |event| {
+            let found = is_awaited(event).map(|()| earlier);
+            earlier += usize::from(size(event).is_some());
+            found
+        })
+    };
+    let needy = format!("(component {})", importing("acme:shop/stock@1.0.0"));
+    import("first", &needy);
+    assert_eq!(reports_before(1), 0);
+    for number in 0..20 {
+        import(&format!("plain:{number}"), "(module)");
+    }
+    import("second", &needy);
+    assert_eq!(reports_before(2), 1);
+    import("first", "(module)");
+    assert!(world.runtime.remove("second").unwrap());
+    assert!(reports_before(0) <= 3);
+}

@@ -7,6 +7,7 @@ mod http2;
 mod image_files;
 mod images;
 mod imports;
+mod libraries;
 mod limits;
 mod mounts;
 mod platform;

@@ -109,6 +109,11 @@ pub struct Record {
 #[derive(Clone, Debug)]
 pub enum Recorded {
     Exchange(Box<Exchange>),
+    /// A request got a 404, because the server has no such resource or path.
+    Unserved {
+        method: http::Method,
+        path: String,
+    },
     /// A description of something that happened to the client.
     Note(String),
     /// A step of a scenario begins.

@@ -1,4 +1,4 @@
-//! Handlers for the administrative routes: metrics, images, members, credentials and backups.
+//! Handlers for the administrative routes: metrics, members, credentials and backups.
 //! `routes.rs` has already authorized each request.
 
 use std::sync::Arc;
@@ -20,9 +20,8 @@ use coracle_replica::supervisor::MemberCommand;
 use coracle_routes::Operation as _;
 use coracle_routes::table::{Shutdown, StopMember};
 use coracle_routes::types::{
-    Empty, FoundMember, ImageDetails, ImageList, ImportedImage, Member, MemberList,
-    MemberParameters, MemberStatus, NameParameters, NewCredentials, Removal, SnapshotRequest,
-    UserCertificate, UserRequest, WorkerStatus,
+    Empty, FoundMember, Member, MemberList, MemberParameters, MemberStatus, NameParameters,
+    NewCredentials, Removal, SnapshotRequest, UserCertificate, UserRequest, WorkerStatus,
 };
 use coracle_store::View;
 use http::header::CONTENT_TYPE;
@@ -31,7 +30,6 @@ use http::{HeaderValue, Response};
 use serde_json::json;
 
 use super::routes::reply;
-use super::upload;
 use crate::admit;
 use crate::http::HttpServer;
 
@@ -65,72 +63,6 @@ pub(super) async fn metrics(server: &HttpServer, parts: &Parts) -> coracle_api::
         .metrics
         .text(&server.api.options, &server.replica.view(), plane, peers);
     coracle_replica::metrics::negotiate(text, super::accept(&parts.headers).as_deref())
-}
-
-pub(super) async fn inspect_image(
-    server: &Arc<HttpServer>,
-    image: NameParameters,
-) -> Result<ImageDetails, Status> {
-    let name = name(image)?;
-    let server = Arc::clone(server);
-    let copies = server.api.copies();
-    // Only a node that has the WebAssembly binary can describe it, so fetch it first. A container
-    // image has no details.
-    let canonical = coracle_runtime::canonical_image_name(&name).unwrap_or_default();
-    if copies
-        .list()
-        .iter()
-        .any(|(name, image)| *name == canonical && image.version.architecture.is_none())
-    {
-        copies
-            .provide(&name, &|| ())
-            .await
-            .map_err(|error| coracle_engine::unavailable(&error.to_string()))?;
-    }
-    let found = tokio::task::spawn_blocking(move || server.images.inspect(&name)).await;
-    found.map_err(|error| Status::internal(format!("cannot read the image: {error}")))?
-}
-
-pub(super) async fn list_images(server: &HttpServer) -> Result<ImageList, Status> {
-    let mut images = server.images.list()?;
-    images.extend(server.images.list_containers().await);
-    let images = coracle_node_driver::images::with_imported(images, server.api.copies().list());
-    Ok(ImageList { images })
-}
-
-pub(super) async fn import_image(
-    server: &Arc<HttpServer>,
-    image: NameParameters,
-    body: Body,
-    credential: Option<&Credential>,
-) -> Result<ImportedImage, Status> {
-    let name = name(image)?;
-    let import = Box::pin(upload::image(server, name.clone(), body));
-    let client = server.api.client(credential);
-    let (record, warning) = Box::pin(server.api.copies().import(client, &name, import)).await?;
-    Ok(ImportedImage { record, warning })
-}
-
-pub(super) async fn remove_image(
-    server: &HttpServer,
-    image: NameParameters,
-    credential: Option<&Credential>,
-) -> Result<(), Status> {
-    let name = name(image)?;
-    // A listed image may exist only on other nodes, and each node removes container images by
-    // itself, so a local failure is not an error.
-    let locally = |was_listed| {
-        server
-            .images
-            .remove(&name)
-            .or_else(|status| if was_listed { Ok(()) } else { Err(status) })
-    };
-    server
-        .api
-        .copies()
-        .remove(server.api.client(credential), &name, locally)
-        .await
-        .map_err(|error| coracle_engine::unavailable(&error.to_string()))?
 }
 
 /// Admits a joining machine. Returns its `Admission` as JSON.
@@ -383,14 +315,15 @@ pub fn sign_user(
     }
     let user = user_request.user.as_deref().unwrap_or_default();
     if user.is_empty() || user.len() > NAME_MAX || user.starts_with("system:") {
-        let message =
-            format!("a user's name has 1 to {NAME_MAX} bytes and does not begin with \"system:\"");
+        let message = format!(
+            "a user's name must have 1 to {NAME_MAX} bytes and may not begin with \"system:\""
+        );
         return Err(Status::bad_request(message));
     }
     let days = user_request.days.unwrap_or(DAYS_DEFAULT);
     if !(1..=DAYS_MAX).contains(&days) {
         return Err(Status::bad_request(format!(
-            "a certificate is valid for 1 to {DAYS_MAX} days"
+            "a certificate must be valid for 1 to {DAYS_MAX} days"
         )));
     }
     let request = user_request.request.as_deref().unwrap_or_default();
@@ -476,7 +409,7 @@ pub(super) async fn snapshot(
     Ok(response)
 }
 
-fn name(parameters: NameParameters) -> Result<String, Status> {
+pub(super) fn name(parameters: NameParameters) -> Result<String, Status> {
     let name = parameters.name;
     if name.is_empty() || name.len() > NAME_MAX {
         return Err(Status::bad_request(format!(

@@ -216,7 +216,7 @@ pub(super) fn link(
     let seconds = request.seconds.unwrap_or(SECONDS_DEFAULT);
     if !(1..=SECONDS_MAX).contains(&seconds) {
         return Err(Status::bad_request(format!(
-            "a session lasts 1 to {SECONDS_MAX} seconds"
+            "a session must last 1 to {SECONDS_MAX} seconds"
         )));
     }
     let now = server.replica.now().wall;

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::api_server::ApiServer;
-use crate::fault::injector::{Exchange, Hold, Injector, Rule};
+use crate::fault::injector::{Exchange, Hold, Injector, Recorded, Rule};
 use crate::fault::{Effect, Fault, FaultError, Subject, without_group};
 
 /// Marks a request from a test client, which has its own faults.
@@ -65,6 +65,17 @@ impl Interception {
             Some((vec![watch.next().await?], watch))
         })
         .boxed()
+    }
+}
+
+/// Records a test client's request for a resource that does not exist. No fault can select such a
+/// request, but it explains why a controller does nothing.
+pub(super) fn record_unserved(parts: &http::request::Parts) {
+    if let Some(tested) = parts.extensions.get::<TestClientInfo>() {
+        tested.injector.record(Recorded::Unserved {
+            method: parts.method.clone(),
+            path: parts.uri.path().to_owned(),
+        });
     }
 }
 

@@ -48,14 +48,14 @@ pub async fn bind(address: SocketAddr) -> Result<TcpListener, Error> {
     TcpListener::bind(address).await.map_err(|source| {
         let hint = match source.kind() {
             std::io::ErrorKind::AddrInUse => {
-                ": another program listens there; choose another with --listen ADDR:PORT"
+                "; another program listens there, so choose another with --listen ADDR:PORT"
             }
-            std::io::ErrorKind::PermissionDenied => ": this user may not use that port",
+            std::io::ErrorKind::PermissionDenied => "; this user may not use that port",
             _ => "",
         };
         Error::new(
             ErrorKind::Listen,
-            format!("cannot listen on {address}{hint}"),
+            format!("cannot listen on {address}: {source}{hint}"),
         )
         .because(source)
     })

@@ -20,7 +20,7 @@ use coracle_node_driver::component::route as calls;
 use coracle_node_driver::key_values::route as key_values;
 #[allow(clippy::wildcard_imports, reason = "the dispatcher names every row")]
 use coracle_routes::table::*;
-use coracle_routes::types::{Empty, OpenPorts};
+use coracle_routes::types::{Empty, ImageList, OpenPorts, PrunedImages};
 use coracle_routes::{Consistency, Found, Operation, Payload, Permission, Rules, Slot};
 use http::Response;
 use http::request::Parts;
@@ -29,7 +29,7 @@ use super::fair::{Flow, Turn};
 use super::request_body::RequestBody;
 use super::{
     HttpServer, RemoteClient, accept, admin, body, caller, check_head, dashboard, explain, faults,
-    method, passed_headers, query, wait_for_turn,
+    images, method, passed_headers, query, wait_for_turn,
 };
 use crate::admit;
 
@@ -292,18 +292,27 @@ impl<'a> Incoming<'a> {
             RouteId::CallComponent => return Err(Status::unknown_path()),
 
             RouteId::InspectImage => {
-                let image = self.parameters(InspectImage);
-                reply(InspectImage, &admin::inspect_image(server, image).await?)
+                let name = admin::name(self.parameters(InspectImage))?;
+                reply(InspectImage, &images::inspect(server, name).await?)
             }
-            RouteId::ListImages => reply(ListImages, &admin::list_images(server).await?),
+            RouteId::ListImages => {
+                let images = server.list_images().await?;
+                reply(ListImages, &ImageList { images })
+            }
             RouteId::ImportImage => {
-                let image = self.parameters(ImportImage);
-                let imported = admin::import_image(server, image, body.take(), credential).await?;
+                let name = admin::name(self.parameters(ImportImage))?;
+                let imported = images::import(server, &name, body.take(), credential).await?;
                 reply(ImportImage, &imported)
             }
             RouteId::RemoveImage => {
-                admin::remove_image(server, self.parameters(RemoveImage), credential).await?;
+                let name = admin::name(self.parameters(RemoveImage))?;
+                server.remove_image(credential, &name).await?;
                 reply(RemoveImage, &Empty {})
+            }
+            RouteId::PruneImages => {
+                self.refuse_parameters_except("this path", &[])?;
+                let removed = server.prune_images(credential).await?;
+                reply(PruneImages, &PrunedImages { removed })
             }
             RouteId::OfferImage
             | RouteId::ReadImage

@@ -22,11 +22,7 @@ use crate::http::HttpServer;
 pub const IMAGE_UPLOADS_MAX: usize = 2;
 
 /// Imports an uploaded image under `name`.
-pub async fn image(
-    server: &Arc<HttpServer>,
-    name: String,
-    body: Body,
-) -> Result<ImageRecord, Status> {
+pub async fn image(server: &HttpServer, name: &str, body: Body) -> Result<ImageRecord, Status> {
     let stall = server.access.requests.limits().stall;
     // An archive's image type is known only once all of it has been read. An archive that is too
     // large for WebAssembly, or of unknown size, goes to Docker without inspection.
@@ -40,7 +36,7 @@ pub async fn image(
     if passes_through {
         return server
             .images
-            .load(&name, bounded(full_body, stall, ARCHIVE_BYTES_MAX))
+            .load(name, bounded(full_body, stall, ARCHIVE_BYTES_MAX))
             .await;
     }
     let _permit = server
@@ -53,15 +49,27 @@ pub async fn image(
     let bytes = RequestBody::admit(None, Body::from_stream(full_body))?
         .read(server, IMAGE_BYTES_MAX)
         .await?;
+    store(server, name, bytes).await
+}
+
+/// Imports a whole file into the stores of this process.
+pub(super) async fn store(
+    server: &HttpServer,
+    name: &str,
+    bytes: Bytes,
+) -> Result<ImageRecord, Status> {
     if is_for_docker(&bytes) {
         return server
             .images
-            .load(&name, stream::iter([io::Result::Ok(bytes)]))
+            .load(name, stream::iter([io::Result::Ok(bytes)]))
             .await;
     }
-    let server = Arc::clone(server);
-    let imported = tokio::task::spawn_blocking(move || server.images.import(&name, &bytes)).await;
-    imported.map_err(|error| Status::internal(format!("the image was not imported: {error}")))?
+    let copies = server.api.copies();
+    let images = Arc::clone(&server.images);
+    let name = name.to_owned();
+    copies
+        .blocking(move || images.import(&name, &bytes))
+        .await?
 }
 
 /// Splits a body into the first bytes, which identify its format, and the rest.

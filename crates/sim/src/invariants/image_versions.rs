@@ -1,11 +1,13 @@
 //! Only a user takes an image out of the list: by removing it, or by importing another version. An
 //! outdated copy never replaces a later import, whether or not its node has listed it.
+//!
+//! The exception is the image of a plugin, which the cluster removes once it is unused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coracle_api::Object;
-use coracle_api::cluster::images::ClusterImage;
+use coracle_api::cluster::images::{ClusterImage, is_plugin_image};
 use coracle_store::Change;
 
 use super::{Broken, Checked};
@@ -38,6 +40,9 @@ impl ImageVersions {
         };
         self.retired.insert(old.version.checksum.clone());
         let Some(new) = listed(change.new.as_ref()) else {
+            if is_plugin_image(name) {
+                return Ok(());
+            }
             let removals = self.removals.entry(name.clone()).or_default();
             if *removals == 0 {
                 return broken(format!("{name} was removed without a request"));

@@ -4,13 +4,14 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use coracle::api::Registry;
 use coracle::cli::{CliOptions as _, Components, StandIn};
 use coracle::{AuditOptions, Cluster, ClusterBuilder};
 
-use super::flags::{Flags, unsupported};
-use super::{Options, etcd};
+use super::admission::Admission;
+use super::flags::{Flags, ignored, unsupported};
+use super::{Options, etcd, tokens, warn};
 use crate::descriptions;
 use crate::terminal::interrupted;
 
@@ -25,6 +26,7 @@ const IGNORED: &[&str] = &[
     "contention-profiling",
     "default-watch-cache-size",
     "enable-priority-and-fairness",
+    "endpoint-reconciler-type",
     "etcd-",
     "external-hostname",
     "insecure-bind-address",
@@ -44,35 +46,22 @@ const IGNORED: &[&str] = &[
     "watch-cache-sizes",
 ];
 
-/// Kubernetes' default admission plugins, except `ServiceAccount`. Coracle cannot turn them off.
-const PLUGINS: &[&str] = &[
-    "CertificateApproval",
-    "CertificateSigning",
-    "CertificateSubjectRestriction",
-    "DefaultIngressClass",
-    "DefaultStorageClass",
-    "DefaultTolerationSeconds",
-    "LimitRanger",
-    "MutatingAdmissionPolicy",
-    "MutatingAdmissionWebhook",
-    "NamespaceLifecycle",
-    "PersistentVolumeClaimResize",
-    "PodSecurity",
-    "PodTopologyLabels",
-    "Priority",
-    "ResourceQuota",
-    "RuntimeClass",
-    "StorageObjectInUseProtection",
-    "TaintNodesByCondition",
-    "ValidatingAdmissionPolicy",
-    "ValidatingAdmissionWebhook",
-];
+/// The cluster that the flags describe.
+#[derive(Debug)]
+struct Configuration {
+    builder: ClusterBuilder,
+    /// One warning for each setting that has no effect.
+    warnings: Vec<String>,
+}
 
 pub(super) async fn run(mut flags: Flags, options: &Options) -> Result<()> {
     let stores = flags.list("etcd-servers");
-    let builder = configure(flags, options, |path| {
+    let Configuration { builder, warnings } = configure(flags, options, |path| {
         std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
     })?;
+    for warning in &warnings {
+        warn(warning);
+    }
     if let Some(url) = stores.first() {
         etcd::claim(url).await?;
     }
@@ -90,7 +79,7 @@ fn configure(
     mut flags: Flags,
     options: &Options,
     read: impl Fn(&Path) -> Result<String>,
-) -> Result<ClusterBuilder> {
+) -> Result<Configuration> {
     let address: Option<IpAddr> =
         flags.read("bind-address", "an IP address", |text| text.parse().ok())?;
     let port = flags.read("secure-port", "a port above 0", |text| {
@@ -106,30 +95,17 @@ fn configure(
         .listen(listen);
     check_fixed(&mut flags)?;
 
-    let mut components = Components {
-        controllers: options.controllers,
-        service_account_admission: true,
-    };
-    for plugin in flags.list("enable-admission-plugins") {
-        if plugin == "DenyServiceExternalIPs" {
-            builder = builder.deny_service_external_ips(true);
-        } else if plugin != "ServiceAccount" && !PLUGINS.contains(&plugin.as_str()) {
-            return Err(unsupported(
-                "enable-admission-plugins",
-                &plugin,
-                "Coracle lacks this plugin",
-            ));
-        }
+    let mut warnings = check_api_versions(&mut flags)?;
+    // Most suites name a gate that has since become the default, so this is not an error.
+    let gates = flags.list("feature-gates");
+    if !gates.is_empty() {
+        let reason = "Coracle has no feature gates, and always acts as Kubernetes 1.36";
+        warnings.push(ignored("feature-gates", &gates.join(","), reason));
     }
-    for plugin in flags.list("disable-admission-plugins") {
-        components.service_account_admission &= plugin != "ServiceAccount";
-        if PLUGINS.contains(&plugin.as_str()) && !options.ignore_flag.contains(&plugin) {
-            // Ignoring the whole flag would turn `ServiceAccount` on.
-            bail!(
-                "--disable-admission-plugins={plugin} is not supported: Coracle always runs this plugin. \
-                 To run with it, run `coracle envtest` with --ignore-flag {plugin}"
-            );
-        }
+
+    let admission = Admission::read(&mut flags)?;
+    if admission.denies_external_ips {
+        builder = builder.deny_service_external_ips(true);
     }
 
     let policy = flags.one("audit-policy-file");
@@ -156,6 +132,7 @@ fn configure(
         certificate: file("tls-cert-file", Some("apiserver.crt"))?.context(missing)?,
         key: file("tls-private-key-file", Some("apiserver.key"))?.context(missing)?,
         client_cas: file("client-ca-file", None)?,
+        static_tokens: tokens::parse(&file("token-auth-file", None)?.unwrap_or_default())?,
         token_key: file("service-account-signing-key-file", None)?,
         // Only the first issuer signs tokens. The others are just for verification.
         issuer: flags.all("service-account-issuer").into_iter().next(),
@@ -169,10 +146,16 @@ fn configure(
             "a range such as 30000-32767",
             node_ports,
         )?,
-        components,
+        components: Components {
+            controllers: options.controllers,
+            plugins: admission.plugins,
+        },
     };
     flags.finish(IGNORED)?;
-    Ok(builder.stand_in(stand_in))
+    Ok(Configuration {
+        builder: builder.stand_in(stand_in),
+        warnings,
+    })
 }
 
 /// Consumes the flags for which Coracle supports only certain values.
@@ -180,6 +163,7 @@ fn check_fixed(flags: &mut Flags) -> Result<()> {
     for (name, value) in [
         ("allow-privileged", "true"),
         ("anonymous-auth", "true"),
+        ("audit-log-format", "json"),
         ("insecure-port", "0"),
     ] {
         flags.read(name, value, |text| (text == value).then_some(()))?;
@@ -192,7 +176,13 @@ fn check_fixed(flags: &mut Flags) -> Result<()> {
             "Coracle needs RBAC or Node,RBAC",
         ));
     }
-    // The served API versions are fixed, so accept only settings that change nothing.
+    Ok(())
+}
+
+/// Consumes `--runtime-config`, and returns a warning for each setting that asks for more APIs.
+fn check_api_versions(flags: &mut Flags) -> Result<Vec<String>> {
+    let reason = "Coracle serves a fixed set of API versions";
+    let mut warnings = Vec::new();
     for setting in flags.list("runtime-config") {
         let (name, value) = setting.split_once('=').unwrap_or((&setting, "true"));
         let is_served = Registry::builtin()
@@ -205,15 +195,17 @@ fn check_fixed(flags: &mut Flags) -> Result<()> {
             .next()
             .is_some_and(|last| last.starts_with('v'))
             && !name.starts_with("api/");
-        if !is_version || value.parse() != Ok(is_served) {
-            return Err(unsupported(
-                "runtime-config",
-                &setting,
-                "Coracle serves a fixed set of API versions",
-            ));
+        if is_version && value.parse() == Ok(is_served) {
+            continue;
         }
+        // A test that needs a missing API fails visibly. One that needs an API to be absent might
+        // pass without testing anything.
+        if value != "true" {
+            return Err(unsupported("runtime-config", &setting, reason));
+        }
+        warnings.push(ignored("runtime-config", &setting, reason));
     }
-    Ok(())
+    Ok(warnings)
 }
 
 fn service_range(text: &str) -> Option<(Ipv4Addr, u8)> {
@@ -238,7 +230,7 @@ mod tests {
     use super::super::flags::tests::flags;
     use super::*;
 
-    fn configured(line: &str) -> Result<ClusterBuilder> {
+    fn configured(line: &str) -> Result<Configuration> {
         configure(
             flags(&format!("--cert-dir=. {line}")),
             &Options::default(),
@@ -252,22 +244,39 @@ mod tests {
             "--authorization-mode=Node,RBAC --allow-privileged --insecure-port=0 --v=4 --feature-gates=",
             "--enable-admission-plugins=ValidatingAdmissionWebhook --disable-admission-plugins=AlwaysPullImages",
             "--runtime-config=apps/v1=true,batch/v2alpha1=false",
+            "--audit-log-format=json --endpoint-reconciler-type=none",
         ] {
-            configured(line).expect(line);
+            assert!(configured(line).expect(line).warnings.is_empty(), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_feature_gate_or_a_request_for_more_apis_is_ignored_with_a_warning() {
+        for line in [
+            "--feature-gates=SidecarContainers=true,WatchList=true",
+            "--runtime-config=api/all=true",
+            "--runtime-config=batch/v2alpha1",
+        ] {
+            let warnings = configured(line).expect(line).warnings;
+            assert_eq!(warnings.len(), 1, "{warnings:?}");
+            assert!(
+                warnings[0].starts_with(&format!("{line} is ignored")),
+                "{warnings:?}"
+            );
         }
     }
 
     #[test]
     fn a_flag_that_would_change_the_results_is_refused_by_name() {
         for line in [
-            "--feature-gates=Anything=true",
+            "--oidc-client-id=anything",
             "--authorization-mode=AlwaysAllow",
             "--authorization-mode=Node",
             "--allow-privileged=false",
             "--insecure-port=8080",
-            "--enable-admission-plugins=OwnerReferencesPermissionEnforcement",
-            "--disable-admission-plugins=ResourceQuota",
-            "--runtime-config=api/all=true",
+            "--enable-admission-plugins=AlwaysPullImages",
+            "--admission-control=AlwaysDeny",
+            "--audit-log-format=legacy",
             "--runtime-config=api/beta=false",
             "--runtime-config=apps/v1=false",
             "--service-cluster-ip-range=10.0.0.0/24,fd00::/112",

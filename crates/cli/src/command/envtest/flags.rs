@@ -107,6 +107,13 @@ pub(super) fn unsupported(name: &str, value: &str, reason: &str) -> anyhow::Erro
     )
 }
 
+/// Returns the warning for a flag that has no effect although it might change the results.
+pub(super) fn ignored(name: &str, value: &str, reason: &str) -> String {
+    format!(
+        "--{name}={value} is ignored: {reason}. To hide this warning, run `coracle envtest` with --ignore-flag {name}"
+    )
+}
+
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result};
 
 use super::unit::Launch;
 use super::{output, remove_unit};
+use crate::failure::advised;
 use crate::terminal::note;
 
 const NAME: &str = "coracle.service";
@@ -79,7 +80,8 @@ impl Manager {
 
     pub(super) fn process(self) -> Result<String> {
         self.property("MainPID")
-            .context("systemd cannot be used (`coracle up -d` works without it)")
+            .context("systemd cannot be used")
+            .map_err(|error| advised(error, "`coracle up -d` works without it"))
     }
 
     pub(super) fn state(self) -> Result<String> {

@@ -7,6 +7,7 @@ use coracle_api::typed::Workload;
 use coracle_api::well_known::{
     DEPLOYMENT_REVISION_ANNOTATION, LAST_APPLIED_ANNOTATION, POD_TEMPLATE_HASH_LABEL,
 };
+use coracle_api::workload::plain_template;
 use serde_json::{Map, Value, json};
 
 use super::{ReplicaSet, Rollout};
@@ -37,21 +38,6 @@ const HISTORY_DEFAULT: i64 = 10;
 /// Whether a set's template equals the Deployment's, ignoring the hash label.
 pub(super) fn same_template(set: &Value, deployment: &Value) -> bool {
     plain_template(set) == plain_template(deployment)
-}
-
-/// Returns a template for comparison, without the hash label and without empty metadata fields,
-/// which are equivalent to absent ones.
-fn plain_template(workload: &Value) -> Value {
-    let mut template = Workload(workload).spec().template().json().clone();
-    if let Some(labels) = template["metadata"]["labels"].as_object_mut() {
-        labels.remove(POD_TEMPLATE_HASH_LABEL);
-    }
-    if let Some(metadata) = template["metadata"].as_object_mut() {
-        metadata.retain(|_, value| {
-            !value.is_null() && value.as_object().is_none_or(|map| !map.is_empty())
-        });
-    }
-    template
 }
 
 impl ReplicaSet {

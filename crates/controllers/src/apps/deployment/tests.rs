@@ -5,7 +5,7 @@ use coracle_base::Rng;
 
 use super::*;
 use crate::apps::replica_set::ReplicaSetController;
-use crate::testing::Harness;
+use crate::testing::{Harness, key_of};
 
 fn harness(fixture: &str) -> Harness {
     let sets = ReplicaSetController::new(Rng::seeded(1));
@@ -293,4 +293,34 @@ fn a_rollout_continues_from_the_highest_revision() {
     h.apply("deployment/web image=v2");
     run_to_completion(&mut h);
     assert_eq!(sizes(&h).len(), 2);
+}
+
+#[test]
+fn a_deployment_examines_only_its_own_sets_and_orphans() {
+    let h = harness(
+        "
+        deployment/web  replicas=1
+        deployment/api  replicas=1
+        rs/own          replicas=0 owner=deployment/web
+        rs/other        replicas=0 owner=deployment/api
+        rs/stray        replicas=0
+        ",
+    );
+    let view = h.world.view();
+    let web = view.object(&key_of("deployment/web")).unwrap();
+    let names: Vec<&str> = claimable(&view, web)
+        .into_iter()
+        .map(|set| &*set.key().name)
+        .collect();
+    assert_eq!(names, ["own", "stray"]);
+}
+
+#[test]
+fn a_rollout_leaves_nothing_decoded_in_the_cache() {
+    let mut h = harness("deployment/web replicas=1");
+    run_to_completion(&mut h);
+    h.apply("deployment/web image=v2");
+    run_to_completion(&mut h);
+    assert_eq!(sizes(&h), [0, 1]);
+    assert_eq!(h.world.view().cache_bytes(), 0);
 }

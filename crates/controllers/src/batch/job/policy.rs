@@ -4,6 +4,7 @@ use coracle_api::Fields;
 use coracle_api::typed::{
     JobSpec, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule, PodStatus, seconds,
 };
+use coracle_api::workload::pod::{DISRUPTION_TARGET, LOST_BY_NODE};
 use coracle_base::Timestamp;
 use serde_json::Value;
 
@@ -34,6 +35,14 @@ pub(super) fn restarts(entry: &PodEntry) -> i64 {
         .init_and_main_statuses()
         .map(coracle_api::typed::ContainerStatus::restart_count)
         .sum()
+}
+
+/// Returns whether the pod failed only because its node lost its containers. Such a pod is replaced
+/// without a delay.
+pub(super) fn is_lost(entry: &PodEntry) -> bool {
+    let status = status_of(entry);
+    let disruption = PodStatus(&status).conditions().of_type(DISRUPTION_TARGET);
+    disruption.reason() == LOST_BY_NODE
 }
 
 /// Returns when the pod was deleted, or else when its last container exited, or else when it was

@@ -8,7 +8,7 @@ use coracle_api::{ObjectKey, Uid};
 use coracle_base::{Rng, Timestamp};
 use serde_json::{Value, json};
 
-use super::policy::terminated_at;
+use super::policy::{is_lost, terminated_at};
 use super::tally::{Retry, Tally, index_of, is_indexed, waits_for_termination};
 use super::{FAILURES, IGNORED_FAILURES, INDEX, Progress, is_tracked, set_tracked};
 use crate::pod::PodEntry;
@@ -41,7 +41,7 @@ impl Backoff {
             let at = terminated_at(entry).min(now);
             if entry.pod.status.phase == "Succeeded" {
                 self.success = self.success.max(Some(at));
-            } else {
+            } else if !is_lost(entry) {
                 self.failures.entry(entry.uid().cloned()).or_insert(at);
             }
         }
@@ -123,7 +123,7 @@ pub(super) fn scale(
         .take(missing)
         .filter_map(|index| {
             let retry = tally.retries.get(&index);
-            let due = retry.map(|retry| {
+            let due = retry.filter(|retry| !is_lost(retry.pod)).map(|retry| {
                 terminated_at(retry.pod) + delay((retry.failures + retry.ignored) as usize)
             });
             let wait = due.filter(|at| *at > now);

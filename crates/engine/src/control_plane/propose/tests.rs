@@ -197,3 +197,20 @@ fn an_unreadable_last_snapshot_is_saved_again_even_without_a_new_entry() {
     assert!(saves(index));
     assert!(!saves(index), "the new one is on its way");
 }
+
+#[test]
+fn an_idle_leader_frees_a_large_watch_window_once() {
+    let mut alone = Alone::new();
+    (0..5).for_each(|number| alone.write(number));
+    let wait = |alone: &mut Alone, minutes| {
+        alone.now = alone.now.after(Duration::from_mins(minutes));
+        alone.step(Input::Tick);
+    };
+    wait(&mut alone, 4);
+    assert!(alone.plane.view().window_bytes() > 5 << 20);
+    wait(&mut alone, 2);
+    assert_eq!(alone.plane.view().window_bytes(), 0);
+    let applied = alone.plane.applied();
+    wait(&mut alone, 60);
+    assert_eq!(alone.plane.applied(), applied);
+}

@@ -8,6 +8,8 @@ use std::fmt;
 
 use coracle_api::cluster::images::{ClusterImage, ImageCopy, ImageVersion};
 use coracle_api::{Reason, Status};
+use coracle_base::Timestamp;
+use coracle_store::{Transaction, View};
 
 use super::{ImageStep, LocalImage, Trigger, compare_image, listed_image, write_image};
 use crate::member_controller::Context;
@@ -15,6 +17,13 @@ use crate::update::{Attempt, Backoff, Decision, Policy, ReadBarrier, Submission,
 
 /// The maximum number of attempts for one image while other nodes write its entry.
 const ATTEMPTS: u32 = 32;
+/// A removal must know of every import that was acknowledged before it.
+pub(super) const REMOVAL_POLICY: Policy = Policy {
+    attempts: ATTEMPTS,
+    barrier: ReadBarrier::Always,
+    submission: Submission::AcrossLeaders,
+    backoff: Backoff::None,
+};
 
 /// Reconciles the list with a node's store for one image, and returns the node's image.
 #[derive(Debug)]
@@ -179,24 +188,14 @@ impl<M> Update<M> for RemoveImage {
     type Call = Infallible;
     type CallResult = Infallible;
 
-    const POLICY: Policy = Policy {
-        attempts: ATTEMPTS,
-        barrier: ReadBarrier::Always,
-        submission: Submission::AcrossLeaders,
-        backoff: Backoff::None,
-    };
+    const POLICY: Policy = REMOVAL_POLICY;
 
     fn decide(&mut self, attempt: Attempt<'_, M>) -> Result<Decision<bool, Infallible>, Status> {
         let Some(entry) = listed_image(attempt.view, &self.name) else {
             return Ok(Decision::Done(false));
         };
-        let removed = ClusterImage {
-            is_removed: true,
-            since: attempt.now.wall,
-            ..entry
-        };
         Ok(Decision::Commit {
-            transaction: write_image(attempt.view, &self.name, Some(&removed)).map_err(conflict)?,
+            transaction: mark_removed(attempt.view, &self.name, entry, attempt.now.wall)?,
             output: true,
         })
     }
@@ -206,7 +205,23 @@ impl<M> Update<M> for RemoveImage {
     }
 }
 
-fn contended() -> Status {
+/// The transaction that marks the entry of a canonical name as removed, unless it has changed since
+/// the view.
+pub(super) fn mark_removed(
+    view: &View,
+    name: &str,
+    entry: ClusterImage,
+    now: Timestamp,
+) -> Result<Transaction, Status> {
+    let removed = ClusterImage {
+        is_removed: true,
+        since: now,
+        ..entry
+    };
+    write_image(view, name, Some(&removed)).map_err(conflict)
+}
+
+pub(super) fn contended() -> Status {
     conflict("other nodes keep changing the image's entry")
 }
 

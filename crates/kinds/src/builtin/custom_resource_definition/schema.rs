@@ -453,10 +453,13 @@ fn check_defaults(
         if has_unknown_fields(schema, default, false) {
             report.invalid_or_required(schema, at, "default", "must not have unknown fields");
         }
-        let mut errors = validate::value(node, default, None, &LazyPath::Root);
+        let mut errors = validate::default_value(node, default);
         // CEL rules assume that the value has the schema's types, so run them only if it does.
-        if errors.is_empty() {
-            errors = rule::evaluate(node, default, None, budget);
+        // They must allow both an update that keeps the default and a creation.
+        for old in [Some(default), None] {
+            if errors.is_empty() {
+                errors = rule::evaluate(node, default, old, budget);
+            }
         }
         for error in errors {
             report.add(&LazyPath::Field(at, "default"), &|causes, path, _| {

@@ -148,11 +148,12 @@ fn check_restrictions(schema: &Value, at: &LazyPath<'_>, report: &mut Report<'_>
 }
 
 fn check_branch(branch: &Value, at: &LazyPath<'_>, report: &mut Report<'_>) {
-    for (keyword, absent) in NOT_IN_BRANCHES
-        .into_iter()
-        .filter(|(keyword, _)| branch.get(keyword).is_some())
-    {
-        report.forbidden(at, keyword, &format!("must be {absent} to be structural"));
+    for (keyword, absent) in NOT_IN_BRANCHES {
+        // `additionalProperties: false` only restricts the value, so Kubernetes allows it.
+        let is_allowed = keyword == "additionalProperties" && branch[keyword] == false;
+        if branch.get(keyword).is_some() && !is_allowed {
+            report.forbidden(at, keyword, &format!("must be {absent} to be structural"));
+        }
     }
     if branch["properties"].get("metadata").is_some() {
         report.forbidden(

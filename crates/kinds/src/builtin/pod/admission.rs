@@ -15,6 +15,7 @@ use coracle_store::View;
 use serde_json::{Value, json};
 
 use crate::builtin::priority_class;
+use crate::plugins::Plugin;
 use crate::strategy::StrategyContext;
 use crate::validation::field::same;
 
@@ -34,15 +35,28 @@ const TOPOLOGY: [&str; 2] = ["topology.kubernetes.io/region", ZONE_LABEL];
 /// Runs the admission steps for a new pod, modifying it or rejecting it.
 pub(super) fn admit(context: &mut StrategyContext<'_>, pod: &mut Value) -> Result<(), Status> {
     object_mut(pod, "spec");
-    super::limit_ranges::default_pod(context.view, pod).map_err(|error| forbidden(pod, error))?;
-    if context.components.service_account_admission {
+    let components = context.components;
+    if components.runs(Plugin::LimitRanger) {
+        super::limit_ranges::default_pod(context.view, pod)
+            .map_err(|error| forbidden(pod, error))?;
+    }
+    if components.runs(Plugin::ServiceAccount) {
         admit_service_account(context, pod)?;
     }
-    admit_priority(context, pod)?;
-    add_default_tolerations(context, pod);
-    let node = text(&pod["spec"], "nodeName").to_owned();
-    add_topology(context.view, &node, pod);
-    admit_runtime_class(context, pod)
+    if components.runs(Plugin::Priority) {
+        admit_priority(context, pod)?;
+    }
+    if components.runs(Plugin::DefaultTolerationSeconds) {
+        add_default_tolerations(context, pod);
+    }
+    if components.runs(Plugin::PodTopologyLabels) {
+        let node = text(&pod["spec"], "nodeName").to_owned();
+        add_topology(context.view, &node, pod);
+    }
+    if components.runs(Plugin::RuntimeClass) {
+        admit_runtime_class(context, pod)?;
+    }
+    Ok(())
 }
 
 /// Copies a node's region and zone labels to an object, unless the object already has them.

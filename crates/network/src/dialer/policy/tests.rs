@@ -364,3 +364,55 @@ fn an_address_that_a_worker_reports_is_exempt_from_policies_only_on_that_worker(
         [true, true, false]
     );
 }
+
+/// The pod `far` has an overflow address of its node, and `liar` claims one of another node.
+fn overflowing(spec: &Value) -> View {
+    let pod = |name: &str, address: &str| {
+        json!({
+            "kind": "Pod",
+            "metadata": {"name": name, "namespace": "shop", "uid": name, "labels": {"app": name}},
+            "spec": {"nodeName": "there"},
+            "status": {"podIP": address},
+        })
+    };
+    view_of(&[
+        json!({"kind": "Node", "metadata": {"name": "there"}, "spec": {"podCIDR": "10.42.1.0/24"}}),
+        pod("db", "10.42.1.128"),
+        pod("far", "250.2.0.1"),
+        pod("liar", "250.4.0.1"),
+        json!({"kind": "NetworkPolicy", "metadata": {"name": "p", "namespace": "shop"}, "spec": spec}),
+    ])
+}
+
+#[test]
+fn a_range_that_covers_a_pod_cidr_also_covers_the_overflow_addresses_of_its_node() {
+    for (block, is_allowed) in [
+        (json!({"cidr": "10.42.0.0/16"}), true),
+        (json!({"cidr": "10.42.1.0/24"}), true),
+        (json!({"cidr": "250.2.0.1/32"}), true),
+        (json!({"cidr": "10.42.2.0/24"}), false),
+        (json!({"cidr": "10.42.1.128/32"}), false),
+        (
+            json!({"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8"]}),
+            false,
+        ),
+    ] {
+        let view = overflowing(&json!({
+            "podSelector": {"matchLabels": {"app": "db"}},
+            "policyTypes": ["Ingress"],
+            "ingress": [{"from": [{"ipBlock": block}]}],
+        }));
+        let found = check(&view, &end("far"), &end("db"), 80, Protocol::Tcp);
+        assert_eq!(found.is_ok(), is_allowed, "{block}");
+    }
+}
+
+#[test]
+fn an_overflow_address_leads_only_to_a_pod_of_the_node_that_it_belongs_to() {
+    let view = overflowing(&json!({"podSelector": {}}));
+    let plane = crate::testing::plane(view.clone(), crate::dialer::tests::World::default(), None);
+    let end_at = |address: &str| crate::dialer::end_at(&plane, &view, address.parse().unwrap());
+    assert_eq!(end_at("250.2.0.1"), end("far"));
+    assert_ne!(end_at("250.4.0.1"), end("liar"));
+    assert!(plane.is_in_cluster("250.4.0.1".parse().unwrap()));
+}

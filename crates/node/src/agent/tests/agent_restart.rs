@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use coracle_api::typed::PodStatus;
 use expect_test::expect;
 use serde_json::json;
 
 use super::harness::{Harness, pod, secs};
+use crate::container::from_status;
 use crate::fake::Script;
+use crate::{Input, NodeConfig};
 
 #[test]
 fn lost_containers_start_again_after_a_restart_without_a_wait() {
@@ -299,4 +302,154 @@ fn a_checkpoint_follows_an_object_that_only_the_next_start_reads() {
     h.config_map("settings", json!({"COLOUR": "blue"}));
     h.advance(secs(2));
     assert_eq!(h.checkpoints, before + 1);
+}
+
+#[test]
+fn a_node_that_stops_again_at_any_moment_of_its_start_causes_no_backoff() {
+    for stop in [Harness::stop_and_restart, Harness::restart] {
+        for inputs in 0..30 {
+            let mut h = Harness::new();
+            h.script("init", Script::exits(Duration::ZERO, 0));
+            let mut pod = pod("web");
+            pod["spec"]["initContainers"] = json!([
+                {"name": "init", "image": "init"},
+                {"name": "sidecar", "image": "img", "restartPolicy": "Always"},
+            ]);
+            h.apply(pod);
+            h.advance(secs(10));
+            for _ in 0..4 {
+                stop(&mut h);
+                for _ in 0..inputs {
+                    h.turn();
+                }
+            }
+            h.run_until_idle();
+            assert_eq!(h.running(), 2, "it stopped after {inputs} inputs");
+        }
+    }
+}
+
+#[test]
+fn a_backoff_that_had_ended_before_a_restart_is_neither_repeated_nor_doubled() {
+    let mut h = Harness::new();
+    h.script("img", Script::exits(Duration::ZERO, 1));
+    h.apply(pod("web"));
+    h.advance(secs(9));
+    h.pause(secs(1));
+    h.step(Input::Tick);
+    h.stop_and_restart();
+    h.advance(secs(25));
+    h.check_starts(expect![[r#"
+        +0s c/0 starts
+        +0s c/1 starts
+        +10s agent restarts
+        +10s c/2 starts
+        +30s c/3 starts
+    "#]]);
+}
+
+#[test]
+fn a_crash_loop_keeps_its_backoff_if_the_checkpoint_misses_the_last_crash() {
+    let mut h = Harness::new();
+    h.script("img", Script::exits(Duration::ZERO, 1));
+    h.apply(pod("web"));
+    h.advance(secs(20));
+    h.disk_error = Some("no space left on device");
+    h.advance(secs(15));
+    h.disk_error = None;
+    h.restart();
+    h.advance(secs(20));
+    h.check_starts(expect![[r#"
+        +0s c/0 starts
+        +0s c/1 starts
+        +10s c/2 starts
+        +30s c/3 starts
+        +35s agent restarts
+        +50s c/4 starts
+    "#]]);
+}
+
+#[test]
+fn a_restart_does_not_revive_the_backoff_of_a_crash_long_ago() {
+    let mut h = Harness::new();
+    h.script("img", Script::exits(secs(5), 1));
+    h.apply(pod("web"));
+    h.advance(secs(3));
+    h.script("img", Script::runs());
+    h.advance(secs(3597));
+    h.script("img", Script::exits(secs(5), 1));
+    h.restart();
+    h.advance(secs(6));
+    h.check_starts(expect![[r#"
+        +0s c/0 starts
+        +5s c/1 starts
+        +3600s agent restarts
+        +3600s c/2 starts
+        +3605s c/3 starts
+    "#]]);
+}
+
+#[test]
+fn a_status_between_two_instances_does_not_count_the_last_crash_twice() {
+    let crash = json!({
+        "containerID": "wasmtime://uid-web/c/0", "exitCode": 1, "reason": "Error",
+        "finishedAt": "2026-11-22T10:00:00Z",
+    });
+    let status = json!({"containerStatuses": [{
+        "name": "c", "containerID": "wasmtime://uid-web/c/1", "restartCount": 1,
+        "state": {"waiting": {"reason": "ContainerCreating"}}, "lastState": {"terminated": crash},
+    }]});
+    let known = from_status(PodStatus(&status), "c", &NodeConfig::new("node-1")).unwrap();
+    assert_eq!(known.terminated, None);
+    assert_eq!(known.last_termination.map(|end| end.instance), Some(0));
+}
+
+#[test]
+fn the_agent_names_the_containers_that_a_status_wrongly_shows_as_running() {
+    let mut h = Harness::new();
+    h.apply(pod("web"));
+    h.advance(secs(10));
+    h.restart_agent();
+    h.run_until_idle();
+    h.restart();
+    h.advance(secs(10));
+    h.restart_without_api();
+    h.advance(secs(10));
+    h.resync();
+    h.run_until_idle();
+    assert_eq!(h.restored, ["", "", "uid-web/c/0", "uid-web/c/1"]);
+}
+
+#[test]
+fn a_restarted_node_stays_ready_for_the_few_seconds_that_its_start_may_take() {
+    let mut h = Harness::new();
+    h.apply(pod("web"));
+    h.advance(secs(11));
+    h.restart_agent_unsynced();
+    h.advance(secs(4));
+    assert_eq!(h.node_ready(), "True");
+    h.advance(secs(1));
+    assert_eq!(h.node_ready(), "False");
+    h.resync();
+    h.run_until_idle();
+    assert_eq!(h.node_ready(), "True");
+}
+
+#[test]
+fn a_pod_that_fails_only_because_it_was_lost_is_a_disruption_target() {
+    let mut h = Harness::new();
+    h.script("img", Script::runs());
+    h.script("crash", Script::exits(secs(1), 1));
+    h.apply(job("lost"));
+    let mut broken = job("broken");
+    broken["spec"]["containers"] =
+        json!([{"name": "c", "image": "img"}, {"name": "crash", "image": "crash"}]);
+    h.apply(broken);
+    h.advance(secs(10));
+    h.restart();
+    h.run_until_idle();
+    for (name, expected) in [("lost", "True"), ("broken", "absent")] {
+        assert_eq!(h.last_phase(name), "Failed");
+        assert_eq!(h.condition(name, "DisruptionTarget"), expected);
+    }
 }

@@ -73,6 +73,8 @@ pub(super) struct Harness {
     events: Vec<String>,
     /// The Events that are not about pods.
     pub(super) node_events: Vec<String>,
+    /// The instances in each [`Output::Restored`], separated by spaces.
+    pub(super) restored: Vec<String>,
     specs: BTreeMap<String, ContainerSpec>,
     volumes: BTreeMap<String, VolumeSource>,
     heartbeats: usize,
@@ -169,6 +171,7 @@ impl Harness {
             timeline: Vec::new(),
             events: Vec::new(),
             node_events: Vec::new(),
+            restored: Vec::new(),
             specs: BTreeMap::new(),
             volumes: BTreeMap::new(),
             heartbeats: 0,
@@ -611,6 +614,10 @@ impl Harness {
                     }
                 }
                 Output::Heartbeat(_) => self.heartbeats += 1,
+                Output::Restored(outdated) => {
+                    let names: Vec<_> = outdated.iter().map(ToString::to_string).collect();
+                    self.restored.push(names.join(" "));
+                }
                 Output::RouteChanged { .. } => {}
             }
         }

@@ -153,9 +153,10 @@ impl Environment {
             meters: BTreeMap::new(),
             memory: Limiter(InstanceMemory::new(Arc::clone(&account.memory))),
             account: Arc::clone(account),
+            call: None,
             fuel: 0,
         };
-        let mut store = Store::new(&code.flavor.engine, Guest(Kind::Pod(guest)));
+        let mut store = Store::new(&code.flavor.engine, Guest::new(Kind::Pod(guest)));
         store.limiter_async(|guest| &mut guest.memory);
         store.set_max_component_handles(HANDLES_MAX);
         if let Some(tasks) = store.concurrent_resource_table() {

@@ -174,7 +174,7 @@ fn link(linker: &mut Linker<Guest>, caller: Getter<KeyValue>) -> wasmtime::Resul
         |(bucket, key, delta): (_, _, u64)| {
             // The store's counters are signed, but this interface's are unsigned.
             let delta = i64::try_from(delta)
-                .map_err(|_| KeyValueError::Other(format!("a delta is at most {}", i64::MAX)));
+                .map_err(|_| KeyValueError::Other(format!("a delta may be at most {}", i64::MAX)));
             (
                 bucket,
                 delta.map(|delta| KeyValueCall::Increment { key, delta }),

@@ -336,6 +336,9 @@ impl TcpSocket {
 
     /// Starts accepting connections.
     pub(crate) fn listen(&mut self) -> Result<Accepting, SocketFailure> {
+        if !self.net.platform.hosts.allows_listening() {
+            return Err(SocketFailure::Denied);
+        }
         match std::mem::replace(&mut self.state, State::New) {
             State::Bound(mut bound) => {
                 let queue = bound

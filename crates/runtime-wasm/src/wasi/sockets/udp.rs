@@ -87,8 +87,12 @@ impl Mailbox {
         }
     }
 
-    /// Opens a flow for a new incoming peer. Returns `None` if a limit has been reached.
+    /// Opens a flow for a new incoming peer. Returns `None` if a limit has been reached, or if the
+    /// pod may not listen.
     pub(crate) fn attach(&self, from: SocketAddr) -> Option<ByteStream> {
+        if !self.net.platform.hosts.accepts_peers {
+            return None;
+        }
         let (theirs, ours) = tokio::io::duplex(FLOW_BUFFER);
         let held = self.net.memory.hold(2 * FLOW_BUFFER).ok()?;
         let (number, outgoing) = self.begin(from)?;
@@ -340,14 +344,14 @@ impl Port {
         let side = net.pod.side(to.ip());
         let other =
             side.and_then(|side| Some((side, net.network.mailbox(&net.uid, to.port(), side)?)));
-        match other {
+        match other.filter(|_| net.platform.hosts.accepts_peers) {
             Some((side, other)) => {
                 other.put(
                     bytes,
                     SocketAddr::new(net.pod.address_at(side, to.is_ipv6()), claim.port),
                 );
             }
-            // No socket in the pod has that port, so drop the datagram.
+            // No socket in the pod accepts datagrams on that port, so drop this one.
             None if side.is_some() && !net.pod.is_shared => {}
             None => mailbox.send_out(bytes, to, claim.port),
         }

@@ -1,4 +1,5 @@
-//! The IO of [`ImageCopies`] and of each [`ImageTask`], for stores of WebAssembly images.
+//! The IO of [`ImageCopies`], [`PluginImages`] and each [`ImageTask`], for stores of WebAssembly
+//! images.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -7,8 +8,9 @@ use std::time::Duration;
 use coracle_api::Status;
 use coracle_api::cluster::images::ClusterImage;
 use coracle_engine::member_controller::{
-    DriverError, ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, Input, LocalImage,
-    NodeImage, ReconcileImage, RemoveImage, Resume, StoreCall, StoreResult, Trigger,
+    DriverError, ImageCall, ImageCopies, ImageError, ImageSource, ImageTask, ImportTimes, Imports,
+    Input, LocalImage, NodeImage, PluginImages, ReconcileImage, RemoveImage, RemoveUnusedImages,
+    Resume, StoreCall, StoreResult, Trigger,
 };
 
 use super::IoError;
@@ -61,6 +63,26 @@ impl Simulated for ImageCopies {
                 world.unlock_image(process, name);
                 reply.run(world, result.map_err(DriverError::new));
             });
+        });
+    }
+}
+
+impl Simulated for PluginImages {
+    fn call(
+        world: &mut World,
+        process: Process,
+        mut expired: Imports,
+        reply: Callback<ImportTimes>,
+    ) {
+        let stored = world.import_times(process.member);
+        if expired.is_empty() {
+            return reply.run(world, stored);
+        }
+        let removal = RemoveUnusedImages::next_batch(&mut expired, &stored);
+        // Every image gets listed here, so `ImageCopies` removes all copies. The production driver
+        // only removes those of its own process sooner.
+        world.update(process, removal, move |world, _| {
+            Self::call(world, process, expired, reply);
         });
     }
 }
@@ -124,6 +146,8 @@ impl World {
     pub(super) fn start_image_controller(&mut self, process: Process) {
         let node = self.members[process.member].name();
         self.start_controller(process, ImageCopies::new(node));
+        self.start_controller(process, PluginImages::default());
+        self.step_controller::<PluginImages>(process, Input::Wanted(PluginImages::key()));
         // The list may lack an import that a crash interrupted.
         let stored = self.directory_of(process.member).images.keys();
         let keys: Vec<_> = stored.map(|name| ClusterImage::key(name)).collect();
@@ -222,6 +246,13 @@ impl World {
             version: stored.version.clone(),
             is_pulled: false,
         })
+    }
+
+    fn import_times(&mut self, m: usize) -> ImportTimes {
+        let images = self.directory_of(m).images.iter();
+        images
+            .map(|(name, image)| (name.clone(), image.version.created))
+            .collect()
     }
 
     fn store_image(&mut self, m: usize, name: &str, contents: Vec<u64>) {

@@ -1,0 +1,58 @@
+//! The text of a failed command: what failed, its causes, and then any advice.
+
+use anyhow::{Error, anyhow};
+
+/// The prefix of each line of an error after the first.
+pub(crate) const INDENT: &str = "  ";
+
+/// Joins an error and its causes. The text is one line, unless a cause has several.
+fn describe(error: &Error) -> String {
+    let mut text = String::new();
+    for cause in error.chain() {
+        let cause = cause.to_string();
+        let cause = cause.trim_end();
+        // Some libraries repeat their cause in their own text.
+        if text.contains(cause) {
+            continue;
+        }
+        if !text.is_empty() {
+            text.push_str(": ");
+        }
+        text.push_str(cause);
+    }
+    text
+}
+
+/// Returns the text to print. Line breaks are kept, because a parser points at a column of the line
+/// that it quotes.
+pub(crate) fn indented(error: &Error) -> String {
+    describe(error).replace('\n', &format!("\n{INDENT}"))
+}
+
+/// Adds advice after an error's causes. A context would be printed before them.
+pub(crate) fn advised(error: Error, advice: &str) -> Error {
+    anyhow!("{}; {advice}", describe(&error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_marker_of_a_parser_stays_below_its_column() {
+        let error = anyhow!("parse error\n1 | a = [\n  |     ^\n").context("cannot use a.toml");
+        assert_eq!(
+            indented(&error),
+            "cannot use a.toml: parse error\n  1 | a = [\n    |     ^"
+        );
+    }
+
+    #[test]
+    fn advice_follows_the_last_cause() {
+        let error = anyhow!("permission denied").context("cannot read a");
+        assert_eq!(
+            indented(&advised(error, "delete it")),
+            "cannot read a: permission denied; delete it"
+        );
+    }
+}

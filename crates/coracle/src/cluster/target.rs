@@ -1,0 +1,106 @@
+//! Resolves a name such as `shop/deployment/web` to an object, and a workload to its pods.
+
+use std::sync::Arc;
+
+use coracle_api::resources::{
+    CRON_JOBS, DAEMON_SETS, DEPLOYMENTS, JOBS, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
+    STATEFUL_SETS,
+};
+use coracle_api::{GroupResource, Object, ObjectKey, Registry, Resource};
+use coracle_member::member_set::Connector;
+use coracle_replica::{ClusterResult, Error, ErrorKind};
+use coracle_store::View;
+
+/// The resources that own pods, directly or through ReplicaSets or Jobs.
+const WORKLOADS: [GroupResource; 7] = [
+    CRON_JOBS,
+    DAEMON_SETS,
+    DEPLOYMENTS,
+    JOBS,
+    REPLICA_SETS,
+    REPLICATION_CONTROLLERS,
+    STATEFUL_SETS,
+];
+
+/// An object that need not exist.
+pub(super) struct Target<'a> {
+    pub(super) resource: &'a Resource,
+    pub(super) key: ObjectKey,
+}
+
+impl<'a> Target<'a> {
+    /// Parses `KIND/NAME` or `NAMESPACE/KIND/NAME`.
+    pub(super) fn parse(registry: &'a Registry, object: &str) -> ClusterResult<Self> {
+        let invalid = |message| Error::new(ErrorKind::Invalid, message);
+        let (namespace, kind, name) = match object.split('/').collect::<Vec<_>>()[..] {
+            [kind, name] => ("default", kind, name),
+            [namespace, kind, name] => (namespace, kind, name),
+            _ => return Err(invalid(format!("{object:?} is not KIND/NAME"))),
+        };
+        let resource = registry.by_name(kind);
+        let resource = resource
+            .ok_or_else(|| invalid(format!("the server doesn't have a resource type {kind:?}")))?;
+        let key = ObjectKey::new(
+            resource.group_resource.clone(),
+            if resource.namespaced { namespace } else { "" },
+            name,
+        );
+        Ok(Self { resource, key })
+    }
+}
+
+/// Returns a view with every acknowledged write.
+pub(crate) async fn current_view(connector: &Connector) -> ClusterResult<View> {
+    let server = connector.server();
+    if server.replica.shutdown.is_cancelled() {
+        return Err(stopped());
+    }
+    server.replica.check_is_full()?;
+    server.replica.read().await?;
+    Ok(server.replica.view())
+}
+
+pub(crate) fn stopped() -> Error {
+    Error::new(ErrorKind::Stopped, "the cluster has stopped")
+}
+
+/// Returns the objects of one resource that `owner` owns, by name.
+pub(crate) fn dependents(
+    view: &View,
+    owner: &Object,
+    resource: &GroupResource,
+) -> Vec<Arc<Object>> {
+    let Some(uid) = &owner.metadata().uid else {
+        return Vec::new();
+    };
+    // An object in any namespace can name the owner's UID.
+    let mut owned: Vec<Arc<Object>> = view
+        .owned_by(uid)
+        .filter(|object| object.key().resource == *resource)
+        .filter(|object| object.key().namespace == owner.key().namespace)
+        .cloned()
+        .collect();
+    owned.sort_by(|left, right| left.key().cmp(right.key()));
+    owned
+}
+
+/// Returns the pod that `object` names, or all pods of the workload that it names.
+pub(super) fn pods_of(view: &View, object: &str) -> ClusterResult<Vec<Arc<Object>>> {
+    let key = Target::parse(&view.registry(), object)?.key;
+    if key.resource != PODS && !WORKLOADS.contains(&key.resource) {
+        let message = format!("{object:?} is neither a pod nor a workload");
+        return Err(Error::new(ErrorKind::Invalid, message));
+    }
+    let found = view.object(&key);
+    let found = found.ok_or_else(|| Error::new(ErrorKind::NotFound, format!("{key} not found")))?;
+    if key.resource == PODS {
+        return Ok(vec![Arc::clone(found)]);
+    }
+    let mut owners = vec![Arc::clone(found)];
+    owners.extend(dependents(view, found, &REPLICA_SETS));
+    owners.extend(dependents(view, found, &JOBS));
+    let pods = owners
+        .iter()
+        .flat_map(|owner| dependents(view, owner, &PODS));
+    Ok(pods.collect())
+}

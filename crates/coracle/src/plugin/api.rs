@@ -1,0 +1,117 @@
+//! A plugin's access to the cluster. It survives a failover, and does not keep the cluster alive.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::resources::kind_of;
+use coracle_api::{Method, Object, ObjectKey, Request, Status, UserInfo};
+use coracle_manifest::caller::{Caller, Interrupted};
+use coracle_member::member_set::Connector;
+use coracle_replica::ClusterResult;
+use coracle_server::http::HttpServer;
+use coracle_store::View;
+use serde_json::{Value, json};
+use tokio::task::JoinError;
+use tokio::time::Instant;
+
+use crate::cluster::target::{current_view, stopped};
+
+pub(super) struct Api {
+    pub(super) connector: Connector,
+}
+
+impl Api {
+    pub(super) fn new(connector: Connector) -> Self {
+        Self { connector }
+    }
+
+    pub(super) fn server(&self) -> Arc<HttpServer> {
+        self.connector.server()
+    }
+
+    pub(super) fn caller(&self) -> Caller {
+        coracle_server::http::caller(&self.server(), UserInfo::admin("admin"))
+    }
+
+    /// Returns a view with every acknowledged write.
+    pub(super) async fn current_view(&self) -> ClusterResult<View> {
+        current_view(&self.connector).await
+    }
+
+    /// Replaces an object if it has a `resourceVersion`, and creates it otherwise. Returns the
+    /// stored object.
+    pub(super) async fn write(&self, key: &ObjectKey, object: Value) -> Result<Value, Status> {
+        let method = if object["metadata"]["resourceVersion"].is_null() {
+            Method::Post
+        } else {
+            Method::Put
+        };
+        self.send(method, key, object).await
+    }
+
+    /// Deletes an object, but not a successor with the same name. It may already be gone.
+    pub(super) async fn delete(&self, object: &Object) -> Result<(), Status> {
+        let options = json!({
+            "apiVersion": "v1",
+            "kind": "DeleteOptions",
+            "preconditions": {"uid": object.metadata().uid},
+        });
+        match self.send(Method::Delete, object.key(), options).await {
+            Err(status) if status.code != 404 => Err(status),
+            _ => Ok(()),
+        }
+    }
+
+    async fn send(&self, method: Method, key: &ObjectKey, body: Value) -> Result<Value, Status> {
+        let kind = kind_of(&key.resource).ok_or_else(Status::unknown_path)?;
+        let namespace = Some(&*key.namespace).filter(|namespace| !namespace.is_empty());
+        let name = if method == Method::Post {
+            ""
+        } else {
+            &*key.name
+        };
+        let path = kind
+            .group_version
+            .path(&key.resource.resource, namespace, name);
+        let mut request = Request::new(method, path, UserInfo::admin("admin")).json(body);
+        // The user agent becomes the field manager.
+        request.user_agent = Some("coracle".to_owned());
+        let server = self.server();
+        let response = server.api.respond(request).await;
+        match response.failure() {
+            Some(status) => Err(status),
+            None => Ok(response.value()),
+        }
+    }
+
+    /// Waits until `look` finds something in the state. Returns `None` after `timeout`.
+    pub(super) async fn until<T>(
+        &self,
+        timeout: Duration,
+        mut look: impl FnMut(&Caller, &View) -> Option<T>,
+    ) -> ClusterResult<Option<T>> {
+        let start = Instant::now();
+        loop {
+            let caller = self.caller();
+            if caller.views.has_changed().is_err() {
+                return Err(stopped());
+            }
+            let left = timeout.saturating_sub(start.elapsed());
+            match caller.until(left, |view| look(&caller, view)).await {
+                Ok(found) => return Ok(Some(found)),
+                Err(Interrupted::Timeout) => return Ok(None),
+                // Another member of this process may still be running.
+                Err(Interrupted::Stopped) => {}
+            }
+        }
+    }
+}
+
+/// Returns the output of a task. A panic continues in the caller, and a task is canceled only when
+/// its runtime shuts down.
+pub(super) fn joined<T>(output: Result<T, JoinError>) -> ClusterResult<T> {
+    output.map_err(|error| match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(_) => stopped(),
+    })
+}

@@ -1,0 +1,209 @@
+//! The settings of a plugin, as the host writes them.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::bindings::Bindings;
+use super::error::PluginError;
+use super::spec::{Settings, without_version};
+use super::{Instances, Plugin};
+use crate::Cluster;
+
+/// Configures and deploys a plugin. [`Cluster::plugin`] creates it.
+///
+/// | by default, a plugin has | to change that |
+/// | --- | --- |
+/// | 64 MiB of memory for each call | [`memory`](Self::memory) |
+/// | ten seconds for each call | [`timeout`](Self::timeout) |
+/// | counted but unlimited fuel | [`fuel`](Self::fuel), [`without_fuel`](Self::without_fuel) |
+/// | a new instance for each call | [`instances`](Self::instances) |
+/// | one replica, preferably on this member | [`replicas`](Self::replicas) |
+/// | no environment variable but `HOSTNAME` | [`env`](Self::env) |
+/// | none of the host's restricted interfaces | [`grant`](Self::grant) |
+/// | no network | [`allow_host`](Self::allow_host) |
+/// | no files | [`disk`](Self::disk) |
+/// | no key-value store | [`key_value`](Self::key_value) |
+///
+/// A plugin never gets a ServiceAccount token, and can never listen on a socket.
+///
+/// ```
+/// # use std::time::Duration;
+/// # use coracle::plugin::Instances;
+/// # use coracle::{Cluster, ClusterClock};
+/// # coracle::bindgen!(Pricing {
+/// #     inline: "package acme:shop; world pricing { export quote: func() -> u32; }",
+/// # });
+/// # const COMPONENT: &str = r#"(component
+/// #     (core module $m (func (export "f") (result i32) (i32.const 150)))
+/// #     (core instance $i (instantiate $m))
+/// #     (func (export "quote") (result u32) (canon lift (core func $i "f"))))"#;
+/// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let cluster = Cluster::builder().clock(ClusterClock::Virtual).nodes(1).start().await?;
+/// let pricing = cluster
+///     .plugin::<Pricing>("acme/pricing")
+///     .wasm(COMPONENT)
+///     .memory(16 << 20)
+///     .timeout(Duration::from_millis(500))
+///     .instances(Instances::Pooled)
+///     .env("CURRENCY", "EUR")
+///     .allow_host("https://rates.example.com")
+///     .deploy()
+///     .await?;
+/// assert_eq!(pricing.status().await?.ready_replicas, 1);
+/// # Ok(()) }
+/// ```
+#[must_use = "a plugin is deployed only by `deploy`"]
+pub struct PluginBuilder<'a, B> {
+    cluster: &'a Cluster,
+    name: String,
+    component: Option<Bytes>,
+    settings: Settings,
+    bindings: PhantomData<fn() -> B>,
+}
+
+/// Leaves out the settings, because the environment may hold secrets.
+impl<B> fmt::Debug for PluginBuilder<'_, B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PluginBuilder")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<'a, B: Bindings> PluginBuilder<'a, B> {
+    pub(crate) fn new(cluster: &'a Cluster, name: &str) -> Self {
+        Self {
+            cluster,
+            name: name.to_owned(),
+            component: None,
+            settings: Settings::default(),
+            bindings: PhantomData,
+        }
+    }
+
+    /// Sets the plugin's code: a WebAssembly component in binary or text format, of up to 256 MiB.
+    /// This is the only required setting.
+    pub fn wasm(mut self, component: impl AsRef<[u8]>) -> Self {
+        self.component = Some(Bytes::copy_from_slice(component.as_ref()));
+        self
+    }
+
+    /// Limits the memory of one instance, in bytes, from 64 KiB to 64 GiB. A call that needs more
+    /// fails, and the others continue.
+    ///
+    /// A replica runs up to 32 calls at once, each in its own instance. Nothing is reserved in
+    /// advance.
+    pub fn memory(mut self, bytes: u64) -> Self {
+        self.settings.memory = bytes;
+        self
+    }
+
+    /// Limits how long one call may run, from a millisecond to an hour.
+    /// [`Call::timeout`](crate::component::Call::timeout) can lower this for a single call.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.settings.timeout = timeout;
+        self
+    }
+
+    /// Limits the fuel of one call. A unit of fuel is roughly one WebAssembly instruction.
+    /// [`Call::fuel`](crate::component::Call::fuel) can lower this for a single call.
+    pub fn fuel(mut self, fuel: u64) -> Self {
+        self.settings.fuel = Some(fuel);
+        self
+    }
+
+    /// Turns off the counting of fuel, which makes the plugin's code faster. Calls then report no
+    /// fuel and cannot have a fuel budget, but the timeout still stops them.
+    pub fn without_fuel(mut self) -> Self {
+        self.settings.fuel = None;
+        self
+    }
+
+    /// Selects whether calls reuse instances. Reuse makes calls much cheaper, but a call can then
+    /// see what earlier calls have left in memory. A failed call discards its instance.
+    pub fn instances(mut self, instances: Instances) -> Self {
+        self.settings.instances = instances;
+        self
+    }
+
+    /// Sets the number of replicas, which is at least 1. Several replicas spread over the nodes.
+    ///
+    /// One replica already runs calls in parallel. More of them keep the plugin available when a
+    /// member fails, and let other members make their calls locally.
+    pub fn replicas(mut self, replicas: u32) -> Self {
+        self.settings.replicas = replicas;
+        self
+    }
+
+    /// Sets an environment variable, which the plugin can also read through `wasi:config`. Anyone
+    /// who may read the plugin's Deployment or pods can see the value.
+    pub fn env(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.settings.env.insert(name.into(), value.into());
+        self
+    }
+
+    /// Lets the plugin import one of the host's [interfaces](crate::ClusterBuilder::interface),
+    /// such as `acme:shop/stock`. The grant covers all versions, even if the name has one.
+    /// [Unrestricted](crate::component::Interface::unrestricted) interfaces need no grant.
+    pub fn grant(mut self, interface: &str) -> Self {
+        let interface = without_version(interface).to_owned();
+        self.settings.grants.insert(interface);
+        self
+    }
+
+    /// Lets the plugin reach a host, written as `[http://|https://]HOST[:PORT]`. `HOST` is a name,
+    /// `*.DOMAIN`, an address, or `*` for all hosts. A plugin may have up to 256 entries.
+    ///
+    /// An entry with a scheme allows only `wasi:http` requests. One without also allows lookups and
+    /// sockets. The machine's loopback address is never reachable, but `*` does include its LAN and
+    /// the cluster's Services.
+    pub fn allow_host(mut self, host: impl Into<String>) -> Self {
+        self.settings.hosts.insert(host.into());
+        self
+    }
+
+    /// Gives each replica a private, writable `/` that holds up to this many bytes. All calls in
+    /// the replica share it, and it is emptied whenever the replica restarts or is updated.
+    pub fn disk(mut self, bytes: u64) -> Self {
+        self.settings.disk = Some(bytes);
+        self
+    }
+
+    /// Lets the plugin use `wasi:keyvalue`, with buckets that no other plugin can reach. The keys
+    /// are replicated and survive updates. [`Plugin::remove`] deletes them.
+    pub fn key_value(mut self) -> Self {
+        self.settings.has_key_value = true;
+        self
+    }
+
+    /// Creates the plugin, or replaces the component and all settings of an existing one, and waits
+    /// until it is ready. The namespace is created if needed.
+    ///
+    /// Deploying the same component with the same settings again changes nothing, so each host can
+    /// call this whenever it starts. An existing version serves until the new one is ready.
+    ///
+    /// Changes to one plugin take turns. Dropping the future does not stop a change that has begun:
+    /// it finishes or rolls back in the background.
+    ///
+    /// # Errors
+    ///
+    /// The component is checked before anything changes. If it passes but then fails to start, the
+    /// previous version is restored, or a new plugin is removed again.
+    /// [`PluginErrorKind`](super::PluginErrorKind) lists the causes.
+    pub async fn deploy(self) -> Result<Plugin<B>, PluginError> {
+        let plugin = Plugin::new(self.cluster, &self.name)?;
+        let component = self.component.ok_or_else(|| {
+            PluginError::invalid(
+                "the plugin has no component; call `wasm`, or `find_plugin` for an existing one",
+            )
+        })?;
+        self.settings.check()?;
+        let settings = Some(self.settings);
+        plugin.lifecycle.install(component, settings).await?;
+        Ok(plugin)
+    }
+}

@@ -1,0 +1,321 @@
+//! Deploying, updating and removing a plugin.
+//!
+//! Each change runs in its own task, so that it also finishes if the caller drops its future. The
+//! changes of one process take turns. Between processes, each write is conditional on the object
+//! that it was derived from, and the cleanup looks only at the current state.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_api::ObjectKey;
+use coracle_api::resources::{NAMESPACES, SERVICE_ACCOUNTS};
+use coracle_api::well_known::PLUGIN_LABEL;
+use coracle_api::workload::plain_template;
+use coracle_member::member_set::Connector;
+use coracle_node_driver::key_values::route::clear_account;
+use coracle_replica::{ClusterResult, Error, ErrorKind};
+use coracle_store::View;
+use futures_util::future::BoxFuture;
+use serde_json::{Value, json};
+
+use super::access::Access;
+use super::api::{Api, joined};
+use super::check;
+use super::error::{PluginError, PluginErrorKind};
+use super::locks::Locks;
+use super::name::PluginName;
+use super::objects::{Objects, Obsolete};
+use super::rollout::{Outcome, Rollout};
+use super::spec::{Settings, Version, image_of};
+use super::status::PluginStatus;
+use crate::Cluster;
+
+/// How often a write is tried while others come first. Most conflicts are with the status that the
+/// controller writes during another host's rollout.
+const ATTEMPTS_MAX: usize = 20;
+/// How long to wait for obsolete pods beyond their grace period. Those on a lost node stay longer.
+const DRAIN_SLACK: Duration = Duration::from_secs(10);
+
+type Pending<'a, T> = BoxFuture<'a, Result<T, PluginError>>;
+
+/// Everything about a plugin's handle that does not depend on the type of its bindings.
+pub(super) struct Lifecycle {
+    pub(super) name: PluginName,
+    api: Api,
+    locks: Arc<Locks>,
+    /// The encoded world that each component must implement.
+    world: &'static [u8],
+}
+
+impl Lifecycle {
+    pub(super) fn new(cluster: &Cluster, name: PluginName, world: &'static [u8]) -> Self {
+        Self {
+            name,
+            api: Api::new(cluster.members.connector()),
+            locks: Arc::clone(&cluster.plugin_locks),
+            world,
+        }
+    }
+
+    pub(super) fn connector(&self) -> Connector {
+        self.api.connector.clone()
+    }
+
+    pub(super) fn check_exists(&self) -> Pending<'_, ()> {
+        Box::pin(async move {
+            let view = self.api.current_view().await?;
+            self.objects(&view).map(drop)
+        })
+    }
+
+    pub(super) fn status(&self) -> Pending<'_, PluginStatus> {
+        Box::pin(async move {
+            let view = self.api.current_view().await?;
+            let objects = self.objects(&view)?;
+            Ok(PluginStatus::of(&self.api.caller(), &view, &objects))
+        })
+    }
+
+    /// Rolls out a component. Without `settings`, the plugin must exist and keeps its own.
+    pub(super) fn install(
+        self: &Arc<Self>,
+        component: Bytes,
+        settings: Option<Settings>,
+    ) -> Pending<'_, ()> {
+        let own = Arc::clone(self);
+        self.in_turn(Box::pin(async move {
+            own.run_install(component, settings.as_ref()).await
+        }))
+    }
+
+    pub(super) fn remove(self: &Arc<Self>) -> Pending<'_, ()> {
+        let own = Arc::clone(self);
+        self.in_turn(Box::pin(async move { own.run_removal().await }))
+    }
+
+    /// Waits for the earlier changes, and then runs this one to its end.
+    fn in_turn(&self, change: Pending<'static, ()>) -> Pending<'_, ()> {
+        Box::pin(async move {
+            let turn = self.locks.lock(self.name.deployment()).await;
+            let task = tokio::spawn(async move {
+                let _turn = turn;
+                change.await
+            });
+            joined(task.await)?
+        })
+    }
+
+    fn objects(&self, view: &View) -> Result<Objects, PluginError> {
+        Objects::find(view, &self.name)?.ok_or_else(|| self.name.not_found())
+    }
+
+    async fn run_install(
+        &self,
+        component: Bytes,
+        settings: Option<&Settings>,
+    ) -> Result<(), PluginError> {
+        let image = check::import(&self.api, &self.name, component).await?;
+        let mut images = BTreeSet::from([image.clone()]);
+        let result = match retrying(|| Box::pin(self.write(&image, settings))).await {
+            Ok(rollout) => {
+                if let Some(before) = &rollout.before {
+                    images.append(&mut before.images());
+                }
+                self.follow(&rollout).await
+            }
+            Err(error) => Err(error),
+        };
+        // The plugin works regardless, and the cluster collects unused images by itself.
+        if let Err(error) = self.clean_up(&images).await {
+            tracing::warn!(plugin = %self.name, %error, "cannot clean up after a plugin's rollout");
+        }
+        result
+    }
+
+    /// Checks an image, and makes the Deployment run it.
+    async fn write(
+        &self,
+        image: &str,
+        settings: Option<&Settings>,
+    ) -> Result<Rollout, PluginError> {
+        let view = self.api.current_view().await?;
+        let before = Objects::find(&view, &self.name)?;
+        let mut deployment = match (&before, settings) {
+            (Some(before), _) => before.deployment.value(None),
+            (None, Some(_)) => {
+                let name = &self.name.name;
+                json!({"metadata": {"name": name, "labels": {PLUGIN_LABEL: name}}})
+            }
+            (None, None) => return Err(self.name.not_found()),
+        };
+        if let Some(settings) = settings {
+            deployment["spec"] = settings.spec(&self.name);
+        }
+
+        let template = plain_template(&deployment);
+        let imports = check::verify(&self.api, image, self.world, &template).await?;
+        let node = self.api.server().api.data_plane.node.clone();
+        let version = Version {
+            image,
+            imports: &imports,
+            node: &node,
+        };
+        let previous = before.as_ref().map_or(Value::Null, Objects::template);
+        version.apply_to(&mut deployment, &previous);
+
+        self.create_namespace(&view).await?;
+        // The old version keeps its access until the new one has replaced it.
+        let mut access = self.access(before.as_ref());
+        access.templates.push(template);
+        access.reconcile(&self.api, &view).await?;
+        let written = self.api.write(&self.name.deployment(), deployment).await?;
+        Ok(Rollout { before, written })
+    }
+
+    async fn create_namespace(&self, view: &View) -> Result<(), PluginError> {
+        let key = ObjectKey::new(NAMESPACES, "", &self.name.namespace);
+        if view.object(&key).is_none() {
+            let namespace = json!({"metadata": {"name": self.name.namespace}});
+            self.api.write(&key, namespace).await?;
+        }
+        Ok(())
+    }
+
+    fn access(&self, objects: Option<&Objects>) -> Access<'_> {
+        Access {
+            name: &self.name,
+            templates: objects.map(Objects::active_templates).unwrap_or_default(),
+            owner: objects.and_then(|objects| objects.deployment.metadata().uid.clone()),
+        }
+    }
+
+    /// Waits for a rollout, and undoes it if it fails.
+    async fn follow(&self, rollout: &Rollout) -> Result<(), PluginError> {
+        let name = &self.name;
+        match rollout.outcome(&self.api, name).await? {
+            Outcome::Complete => {
+                if let Some(before) = &rollout.before {
+                    let obsolete = before.obsoleted_by(Some(&rollout.written));
+                    self.drain(&obsolete).await?;
+                }
+                Ok(())
+            }
+            Outcome::Superseded => Err(PluginError::new(
+                PluginErrorKind::Superseded,
+                format!("the plugin {name} was changed or removed during the rollout"),
+            )),
+            Outcome::Failed(reason) => {
+                let failure = format!("the plugin {name} does not start: {reason}");
+                let obsolete = retrying(|| Box::pin(self.roll_back(rollout))).await;
+                let obsolete = obsolete.map_err(|error| {
+                    let message = format!("{failure}; the rollback failed too");
+                    Error::new(ErrorKind::Failed, message).because(error)
+                })?;
+                self.drain(&obsolete).await?;
+                Err(PluginError::new(PluginErrorKind::StartFailed, failure))
+            }
+        }
+    }
+
+    /// Undoes a failed rollout, unless another one has replaced it.
+    async fn roll_back(&self, rollout: &Rollout) -> Result<Obsolete, PluginError> {
+        let view = self.api.current_view().await?;
+        let objects = Objects::find(&view, &self.name)?;
+        let Some(objects) = objects.filter(|objects| rollout.is_latest(objects)) else {
+            return Ok(Obsolete::default());
+        };
+        let Some(before) = &rollout.before else {
+            self.api.delete(&objects.deployment).await?;
+            return Ok(objects.obsoleted_by(None));
+        };
+        let mut deployment = objects.deployment.value(None);
+        deployment["spec"] = before.deployment.value(None)["spec"].take();
+        // The previous template may never have run, if it came from a host that crashed during its
+        // rollout or was overtaken by this one.
+        if let Some(template) = objects.serving_template() {
+            deployment["spec"]["template"] = template;
+        }
+        let restored = self.api.write(objects.deployment.key(), deployment).await?;
+        Ok(objects.obsoleted_by(Some(&restored)))
+    }
+
+    /// Waits for obsolete objects to disappear, but not indefinitely.
+    async fn drain(&self, obsolete: &Obsolete) -> ClusterResult<()> {
+        let timeout = obsolete.grace.saturating_add(DRAIN_SLACK);
+        let gone = self.api.until(timeout, |_, view| {
+            let mut uids = obsolete.uids.iter();
+            uids.all(|uid| view.by_uid(uid).is_none()).then_some(())
+        });
+        gone.await.map(drop)
+    }
+
+    /// Removes those of `images` that no version needs any more, and any access that none needs.
+    async fn clean_up(&self, images: &BTreeSet<String>) -> Result<(), PluginError> {
+        let templates = retrying(|| Box::pin(self.trim_access())).await?;
+        for image in images {
+            let is_used = templates.iter().any(|template| image_of(template) == image);
+            if is_used || !self.name.owns_image(image) {
+                continue;
+            }
+            let removal = self.api.server().remove_image(None, image);
+            match removal.await {
+                Err(status) if status.code != 404 => return Err(status.into()),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Reduces the plugin's access to what its active templates need, and returns those.
+    async fn trim_access(&self) -> Result<Vec<Value>, PluginError> {
+        let view = self.api.current_view().await?;
+        // A foreign Deployment with this name needs nothing of the plugin.
+        let objects = Objects::find(&view, &self.name).ok().flatten();
+        let access = self.access(objects.as_ref());
+        access.reconcile(&self.api, &view).await?;
+        Ok(access.templates)
+    }
+
+    async fn run_removal(&self) -> Result<(), PluginError> {
+        let objects = retrying(|| Box::pin(self.delete_deployment())).await?;
+        self.drain(&objects.obsoleted_by(None)).await?;
+        self.clean_up(&objects.images()).await?;
+
+        let view = self.api.current_view().await?;
+        let uid = objects.deployment.metadata().uid.as_ref();
+        if uid.is_some_and(|uid| view.by_uid(uid).is_some()) {
+            let message = format!("finalizers keep the Deployment of the plugin {}", self.name);
+            return Err(Error::new(ErrorKind::Timeout, message).into());
+        }
+        // If the account still exists, it belongs to someone else, or to a new plugin of this name.
+        let namespace = &self.name.namespace;
+        let account = self.name.account();
+        let key = ObjectKey::new(SERVICE_ACCOUNTS, namespace, &account);
+        if view.object(&key).is_none() {
+            let server = self.api.server();
+            Box::pin(clear_account(&server.api.key_values, namespace, &account)).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the Deployment, and returns the objects as they were.
+    async fn delete_deployment(&self) -> Result<Objects, PluginError> {
+        let view = self.api.current_view().await?;
+        let objects = self.objects(&view)?;
+        self.api.delete(&objects.deployment).await?;
+        Ok(objects)
+    }
+}
+
+/// Repeats an attempt for as long as another write gets in its way.
+async fn retrying<'a, T>(mut attempt: impl FnMut() -> Pending<'a, T>) -> Result<T, PluginError> {
+    for _ in 1..ATTEMPTS_MAX {
+        match attempt().await {
+            Err(error) if error.is_conflict() => {}
+            result => return result,
+        }
+    }
+    attempt().await
+}

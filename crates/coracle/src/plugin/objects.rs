@@ -1,0 +1,225 @@
+//! A plugin's Deployment, ReplicaSets and pods in one view.
+//!
+//! They are found through the index of owners, so the cost does not depend on the other plugins.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::resources::{PODS, REPLICA_SETS};
+use coracle_api::typed::{Pod, Workload, seconds};
+use coracle_api::well_known::PLUGIN_LABEL;
+use coracle_api::workload::plain_template;
+use coracle_api::{Object, Revision, Uid};
+use coracle_store::View;
+use serde_json::Value;
+
+use super::error::{PluginError, PluginErrorKind};
+use super::name::PluginName;
+use super::spec::image_of;
+use crate::cluster::target::dependents;
+
+/// The reasons of a waiting container that cannot be created or started.
+const START_ERRORS: [&str; 6] = [
+    "CreateContainerConfigError",
+    "CreateContainerError",
+    "ErrImagePull",
+    "ImagePullBackOff",
+    "InvalidImageName",
+    "RunContainerError",
+];
+
+pub(super) struct Objects {
+    pub(super) deployment: Arc<Object>,
+    sets: Vec<ReplicaSet>,
+}
+
+struct ReplicaSet {
+    object: Arc<Object>,
+    pods: Vec<Arc<Object>>,
+}
+
+impl ReplicaSet {
+    fn template(&self) -> Value {
+        plain_template(&self.object.value(None))
+    }
+
+    fn live_pods(&self) -> impl Iterator<Item = &Arc<Object>> {
+        self.pods.iter().filter(|pod| !pod.is_terminating())
+    }
+}
+
+/// The objects that a change makes obsolete.
+#[derive(Default)]
+pub(super) struct Obsolete {
+    pub(super) uids: Vec<Uid>,
+    /// The longest grace period of the pods.
+    pub(super) grace: Duration,
+}
+
+impl Obsolete {
+    fn add(&mut self, object: &Object) {
+        self.uids.extend(object.metadata().uid.clone());
+    }
+}
+
+/// Returns whether an object belongs to the plugin with this name.
+pub(super) fn is_part_of(object: &Object, plugin: &str) -> bool {
+    let label = object.metadata().labels.get(PLUGIN_LABEL);
+    label.is_some_and(|name| name == plugin)
+}
+
+/// Returns the error for a foreign object that has the name of one of a plugin's objects.
+pub(super) fn not_a_plugin(object: &Object) -> PluginError {
+    PluginError::new(
+        PluginErrorKind::NotAPlugin,
+        format!("{} exists, and is not part of a plugin", object.key()),
+    )
+}
+
+impl Objects {
+    /// Looks up a plugin. Fails if its name belongs to another Deployment.
+    pub(super) fn find(view: &View, name: &PluginName) -> Result<Option<Self>, PluginError> {
+        match view.object(&name.deployment()) {
+            None => Ok(None),
+            Some(found) if is_part_of(found, &name.name) => Ok(Some(Self::of(view, found))),
+            Some(other) => Err(not_a_plugin(other)),
+        }
+    }
+
+    pub(super) fn of(view: &View, deployment: &Arc<Object>) -> Self {
+        let sets = dependents(view, deployment, &REPLICA_SETS).into_iter();
+        let sets = sets.map(|object| ReplicaSet {
+            pods: dependents(view, &object, &PODS),
+            object,
+        });
+        Self {
+            deployment: Arc::clone(deployment),
+            sets: sets.collect(),
+        }
+    }
+
+    /// Returns the revisions of all objects. They tell whether anything has changed, without
+    /// decoding.
+    pub(super) fn revisions(&self) -> Vec<Revision> {
+        let sets = self.sets.iter().map(|set| &set.object);
+        let pods = self.sets.iter().flat_map(|set| &set.pods);
+        let all = std::iter::once(&self.deployment).chain(sets).chain(pods);
+        all.map(|object| object.revision()).collect()
+    }
+
+    /// Returns the Deployment's pod template.
+    pub(super) fn template(&self) -> Value {
+        plain_template(&self.deployment.value(None))
+    }
+
+    /// Returns the templates from which pods may still be created.
+    pub(super) fn active_templates(&self) -> Vec<Value> {
+        let sets = self.sets.iter().map(|set| set.object.value(None));
+        sets.filter(|set| Workload(set).spec().replicas() != Some(0))
+            .map(|set| plain_template(&set))
+            .chain([self.template()])
+            .collect()
+    }
+
+    /// Returns the images of all versions.
+    pub(super) fn images(&self) -> BTreeSet<String> {
+        let templates = self.sets.iter().map(ReplicaSet::template);
+        templates
+            .chain([self.template()])
+            .map(|template| image_of(&template).to_owned())
+            .collect()
+    }
+
+    /// Returns the template of the newest version that has a ready pod, other than the Deployment's
+    /// own.
+    pub(super) fn serving_template(&self) -> Option<Value> {
+        let current = self.template();
+        self.sets
+            .iter()
+            .filter(|set| set.template() != current)
+            .filter(|set| set.live_pods().any(|pod| Pod(&pod.value(None)).is_ready()))
+            .max_by_key(|set| set.object.metadata().creation_timestamp)
+            .map(ReplicaSet::template)
+    }
+
+    /// Returns the pods of the Deployment's template that are not terminating.
+    pub(super) fn current_pods(&self) -> Vec<&Arc<Object>> {
+        let current = self.template();
+        let sets = self.sets.iter().filter(|set| set.template() == current);
+        sets.flat_map(ReplicaSet::live_pods).collect()
+    }
+
+    pub(super) fn has_pod(&self, pod: &Object) -> bool {
+        let mut pods = self.sets.iter().flat_map(|set| &set.pods);
+        pods.any(|own| own.metadata().uid == pod.metadata().uid)
+    }
+
+    /// Returns the objects that disappear once the plugin has this Deployment, or none at all.
+    pub(super) fn obsoleted_by(&self, deployment: Option<&Value>) -> Obsolete {
+        let mut obsolete = Obsolete::default();
+        if deployment.is_none() {
+            obsolete.add(&self.deployment);
+        }
+        let kept = deployment.map(plain_template);
+        for set in &self.sets {
+            let template = set.template();
+            if kept.as_ref() == Some(&template) {
+                continue;
+            }
+            obsolete.add(&set.object);
+            for pod in &set.pods {
+                obsolete.add(pod);
+            }
+            let grace = Pod(&template).spec().termination_grace_period_seconds();
+            obsolete.grace = obsolete.grace.max(seconds(grace.unwrap_or(0)));
+        }
+        obsolete
+    }
+
+    /// Describes what keeps a pod of the current version from being created or becoming ready.
+    pub(super) fn problem(&self) -> Option<String> {
+        let deployment = self.deployment.value(None);
+        let conditions = Workload(&deployment).status().conditions();
+        let rejection = conditions.of_type("ReplicaFailure");
+        if rejection.is_true() {
+            return Some(rejection.message().to_owned());
+        }
+        let mut pods = self.current_pods().into_iter();
+        pods.find_map(|pod| obstacle(Pod(&pod.value(None))))
+    }
+}
+
+/// Describes why a pod is waiting, unless it is only starting.
+fn obstacle(pod: Pod<'_>) -> Option<String> {
+    let scheduled = pod.status().conditions().of_type("PodScheduled");
+    if scheduled.reason() == "Unschedulable" {
+        return Some(format!("no node can run it: {}", scheduled.message()));
+    }
+    let waiting = pod.status().container_statuses().next()?.state().waiting();
+    match waiting.reason() {
+        "CrashLoopBackOff" => crash(pod),
+        reason if START_ERRORS.contains(&reason) => Some(waiting.message().to_owned()),
+        _ => None,
+    }
+}
+
+/// Describes how a pod that is not ready has last terminated, if it ever has.
+pub(super) fn crash(pod: Pod<'_>) -> Option<String> {
+    if pod.is_ready() {
+        return None;
+    }
+    let status = pod.status();
+    if pod.is_terminal() {
+        return Some(format!("the node terminated it: {}", status.message()));
+    }
+    let container = status.container_statuses().next()?;
+    let states = [container.state(), container.last_state()];
+    let exit = states
+        .into_iter()
+        .find_map(|state| state.terminated().present())?;
+    Some(match exit.message() {
+        "" => format!("it exited with code {}", exit.exit_code()),
+        message => message.to_owned(),
+    })
+}

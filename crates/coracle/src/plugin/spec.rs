@@ -1,0 +1,283 @@
+//! Turns a plugin's settings and version into a Deployment, and reads them back from its template.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use coracle_api::annotations::calls::{self, CallSettings, InstanceReuse};
+use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES, ENFORCEMENT_LABEL};
+use coracle_api::annotations::interfaces::{self, LABEL_PREFIX};
+use coracle_api::annotations::outgoing::{ALLOWED_HOSTS, AllowedHosts};
+use coracle_api::name::env_name;
+use coracle_api::typed::{Container, Pod, Workload};
+use coracle_api::well_known::{HOSTNAME_LABEL, PLUGIN_LABEL, POD_TEMPLATE_HASH_LABEL};
+use serde_json::{Value, json};
+
+use super::error::PluginError;
+use super::name::PluginName;
+
+/// The memory limit of one instance, unless the host sets another.
+const MEMORY_DEFAULT: u64 = 64 << 20;
+/// The time limit of one call, unless the host sets another.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
+/// The valid memory limits, in bytes. The lowest is one WebAssembly page.
+const MEMORY_RANGE: RangeInclusive<u64> = (64 << 10)..=(64 << 30);
+/// How many instances fit into a container's memory limit. It runs 32 calls at once, and needs some
+/// room to spare, because exceeding this limit would fail all of them.
+const INSTANCES_PER_CONTAINER: u64 = 33;
+/// More fuel than any call can use within the longest timeout.
+const FUEL_UNLIMITED: u64 = 10_u64.pow(18);
+
+/// The pod annotation that lists the interfaces that the host has granted. It only records them.
+/// The plugin's Role is what gives the permission.
+const GRANTS: &str = "coracle.dev/plugin-grants";
+
+/// Everything about a plugin except for its component.
+#[derive(Clone)]
+pub(super) struct Settings {
+    pub(super) memory: u64,
+    pub(super) timeout: Duration,
+    /// `None` if fuel is not counted.
+    pub(super) fuel: Option<u64>,
+    pub(super) instances: InstanceReuse,
+    pub(super) replicas: u32,
+    pub(super) env: BTreeMap<String, String>,
+    /// The names of interfaces, without their versions.
+    pub(super) grants: BTreeSet<String>,
+    pub(super) hosts: BTreeSet<String>,
+    pub(super) disk: Option<u64>,
+    pub(super) has_key_value: bool,
+}
+
+impl Default for Settings {
+    fn default() -> Self {
+        Self {
+            memory: MEMORY_DEFAULT,
+            timeout: TIMEOUT_DEFAULT,
+            fuel: Some(FUEL_UNLIMITED),
+            instances: InstanceReuse::PerCall,
+            replicas: 1,
+            env: BTreeMap::new(),
+            grants: BTreeSet::new(),
+            hosts: BTreeSet::new(),
+            disk: None,
+            has_key_value: false,
+        }
+    }
+}
+
+impl Settings {
+    /// Checks the settings, so that the error names a setting instead of a field of the Deployment.
+    pub(super) fn check(&self) -> Result<(), PluginError> {
+        let invalid = |message: String| Err(PluginError::invalid(message));
+        if !MEMORY_RANGE.contains(&self.memory) {
+            let bytes = self.memory;
+            return invalid(format!(
+                "the memory must be from 64 KiB to 64 GiB, not {bytes} bytes"
+            ));
+        }
+        if let Err(reason) = CallSettings::default().set(calls::TIMEOUT, &self.timeout_text()) {
+            return invalid(format!("the timeout {reason}"));
+        }
+        let amounts = [
+            ("fuel", self.fuel),
+            ("disk space", self.disk),
+            ("number of replicas", Some(self.replicas.into())),
+        ];
+        if let Some((setting, _)) = amounts.iter().find(|(_, amount)| *amount == Some(0)) {
+            return invalid(format!("the {setting} must not be zero"));
+        }
+        if let Some(name) = self.env.keys().find(|name| !env_name(name).is_empty()) {
+            return invalid(format!("{name:?} is not a valid name for a variable"));
+        }
+        let is_interface = |name: &str| interfaces::label(name).is_some();
+        if let Some(name) = self.grants.iter().find(|name| !is_interface(name)) {
+            return invalid(format!(
+                "the grant {name:?} must have the form NAMESPACE:PACKAGE/INTERFACE"
+            ));
+        }
+        // A comma would let a name from an untrusted source allow a second host.
+        let is_one_host = |host: &str| !host.trim().is_empty() && !host.contains(',');
+        if let Some(host) = self.hosts.iter().find(|host| !is_one_host(host)) {
+            return invalid(format!("the allowed host {host:?} must be a single host"));
+        }
+        match AllowedHosts::parse(&joined(&self.hosts)) {
+            Ok(_) => Ok(()),
+            Err(reason) => invalid(format!("the list of allowed hosts is invalid: {reason}")),
+        }
+    }
+
+    /// Returns the Deployment's `spec`, which [`Version::apply_to`] completes.
+    pub(super) fn spec(&self, name: &PluginName) -> Value {
+        let labels = json!({PLUGIN_LABEL: name.name});
+        let mut pod = json!({
+            "automountServiceAccountToken": false,
+            "enableServiceLinks": false,
+            // A terminating pod lets its calls finish.
+            "terminationGracePeriodSeconds": self.timeout.as_secs() + 2,
+            "containers": [self.container()],
+        });
+        if self.has_key_value || !self.grants.is_empty() {
+            pod["serviceAccountName"] = name.account().into();
+        }
+        json!({
+            "replicas": self.replicas,
+            // An old ReplicaSet is useless, because its image is removed.
+            "revisionHistoryLimit": 0,
+            "strategy": {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": "100%"}},
+            "selector": {"matchLabels": labels},
+            "template": {
+                "metadata": {"labels": labels, "annotations": self.annotations()},
+                "spec": pod,
+            },
+        })
+    }
+
+    fn container(&self) -> Value {
+        let memory = self.memory * INSTANCES_PER_CONTAINER;
+        let mut container = json!({
+            "name": "plugin",
+            // A request would default to its limit, but an idle plugin uses almost nothing.
+            "resources": {"requests": {"memory": "0"}, "limits": {"memory": memory.to_string()}},
+            // Every guest satisfies these, and the strictest Pod Security level demands them.
+            "securityContext": {
+                "allowPrivilegeEscalation": false,
+                "capabilities": {"drop": ["ALL"]},
+                "runAsNonRoot": true,
+                "seccompProfile": {"type": "RuntimeDefault"},
+            },
+        });
+        if let Some(bytes) = self.disk {
+            container["resources"]["requests"]["ephemeral-storage"] = "0".into();
+            container["resources"]["limits"]["ephemeral-storage"] = bytes.to_string().into();
+        }
+        if !self.env.is_empty() {
+            // The node would expand `$(NAME)` in a value, unless the dollar sign is doubled.
+            container["env"] = self
+                .env
+                .iter()
+                .map(|(name, value)| json!({"name": name, "value": value.replace('$', "$$")}))
+                .collect();
+        }
+        container
+    }
+
+    fn annotations(&self) -> Value {
+        let is_denied = |capability: &Capability| match capability {
+            Capability::Files => self.disk.is_none(),
+            Capability::KeyValue => !self.has_key_value,
+            Capability::Listening | Capability::ServiceVariables => true,
+        };
+        let denied = Capability::ALL.into_iter().filter(is_denied);
+        let denied: Vec<&str> = denied.map(Capability::name).collect();
+        let mut annotations = json!({
+            ALLOWED_HOSTS: joined(&self.hosts),
+            DENIED_CAPABILITIES: denied.join(","),
+        });
+        annotations[calls::INSTANCES] = self.instances.as_str().into();
+        annotations[calls::MEMORY] = self.memory.to_string().into();
+        annotations[calls::TIMEOUT] = self.timeout_text().into();
+        if let Some(fuel) = self.fuel {
+            annotations[calls::FUEL] = fuel.min(FUEL_UNLIMITED).to_string().into();
+        }
+        if !self.grants.is_empty() {
+            annotations[GRANTS] = joined(&self.grants).into();
+        }
+        annotations
+    }
+
+    /// Writes the timeout as in `2s` or `1.5ms`.
+    fn timeout_text(&self) -> String {
+        format!("{:?}", self.timeout)
+    }
+}
+
+fn joined(entries: &BTreeSet<String>) -> String {
+    let entries: Vec<&str> = entries.iter().map(String::as_str).collect();
+    entries.join(",")
+}
+
+/// A checked component, and where it should run.
+pub(super) struct Version<'a> {
+    pub(super) image: &'a str,
+    /// The host's interfaces that the component imports.
+    pub(super) imports: &'a [String],
+    /// The node of the host that deploys it.
+    pub(super) node: &'a str,
+}
+
+impl Version<'_> {
+    /// Makes a Deployment run this version. `previous` is the template that it had before, or null.
+    pub(super) fn apply_to(&self, deployment: &mut Value, previous: &Value) {
+        let is_single = Workload(deployment).spec().replicas() == Some(1);
+        let selector = deployment["spec"]["selector"].clone();
+        let pod = &mut deployment["spec"]["template"]["spec"];
+        pod["containers"][0]["image"] = self.image.into();
+        self.select_nodes(&mut pod["nodeSelector"]);
+        if let Some(fields) = pod.as_object_mut() {
+            fields.remove("affinity");
+            fields.remove("topologySpreadConstraints");
+        }
+        if is_single {
+            pod["affinity"] = self.affinity(previous);
+        } else {
+            pod["topologySpreadConstraints"] = json!([{
+                "topologyKey": HOSTNAME_LABEL,
+                "maxSkew": 1,
+                "whenUnsatisfiable": "ScheduleAnyway",
+                "labelSelector": selector,
+                // The pods of the version that is being replaced must not count.
+                "matchLabelKeys": [POD_TEMPLATE_HASH_LABEL],
+            }]);
+        }
+    }
+
+    fn select_nodes(&self, selector: &mut Value) {
+        if let Some(labels) = selector.as_object_mut() {
+            labels.retain(|label, _| !label.starts_with(LABEL_PREFIX));
+        }
+        selector[ENFORCEMENT_LABEL] = "true".into();
+        for label in self
+            .imports
+            .iter()
+            .filter_map(|name| interfaces::label(name))
+        {
+            selector[label] = "true".into();
+        }
+    }
+
+    /// Prefers the deploying host's node, so that its calls stay local. An unchanged component
+    /// keeps its node, or each host would move the plugin when it starts.
+    fn affinity(&self, previous: &Value) -> Value {
+        let affinity = Pod(previous).spec().affinity().present();
+        if let Some(affinity) = affinity.filter(|_| image_of(previous) == self.image) {
+            return affinity.json().clone();
+        }
+        let requirement = json!({"key": HOSTNAME_LABEL, "operator": "In", "values": [self.node]});
+        let preference = json!({"weight": 100, "preference": {"matchExpressions": [requirement]}});
+        json!({"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [preference]}})
+    }
+}
+
+/// Returns the image of a pod template.
+pub(super) fn image_of(template: &Value) -> &str {
+    let container = Pod(template).spec().containers().next();
+    container.map_or("", Container::image)
+}
+
+/// Returns the interfaces that a pod template has been granted.
+pub(super) fn grants_of(template: &Value) -> impl Iterator<Item = &str> {
+    let grants = Pod(template).metadata().annotations().get(GRANTS);
+    grants.into_iter().flat_map(|grants| grants.split(','))
+}
+
+/// Returns whether the pods of a template count fuel.
+pub(super) fn counts_fuel(template: &Value) -> bool {
+    let annotations = Pod(template).metadata().annotations();
+    annotations.get(calls::FUEL).is_some()
+}
+
+/// Returns the name of an interface without its version.
+pub(super) fn without_version(interface: &str) -> &str {
+    interface.split('@').next().unwrap_or(interface)
+}

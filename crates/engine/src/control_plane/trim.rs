@@ -1,0 +1,50 @@
+//! Frees the watch window of a cluster that has become idle.
+//!
+//! The store trims its window only when it applies an entry. After a burst of writes, every member
+//! would keep the replaced and deleted objects until the next write, so the leader proposes an
+//! entry that changes nothing.
+
+use std::time::Duration;
+
+use coracle_api::Revision;
+use coracle_base::{Instant, Now};
+use coracle_store::Transaction;
+
+use super::ControlPlane;
+use crate::feature_level::OWN_PROPOSAL;
+use crate::{Input, Output};
+
+/// A smaller window is not worth waking the members for.
+const IDLE_WINDOW_BYTES_MAX: usize = 4 << 20;
+/// How long after the last change has expired the leader proposes the entry.
+const MARGIN: Duration = Duration::from_secs(1);
+
+/// The leader's timer for trimming the window.
+#[derive(Debug, Default)]
+pub(super) struct Trim {
+    /// The revision at which the timer was last set.
+    seen: Option<Revision>,
+    pub(super) due: Option<Instant>,
+}
+
+impl ControlPlane {
+    /// Proposes an empty transaction once all changes in a large window have expired.
+    pub(super) fn trim_window(&mut self, now: Now, out: &mut Vec<Output>) {
+        if !self.is_leading() {
+            self.trim = Trim::default();
+            return;
+        }
+        let revision = self.view.revision();
+        if self.trim.seen.replace(revision) != Some(revision) {
+            let is_large = self.view.window_bytes() > IDLE_WINDOW_BYTES_MAX;
+            self.trim.due = is_large.then(|| now.mono + self.options.store.window + MARGIN);
+        }
+        if self.trim.due.take_if(|due| *due <= now.mono).is_some() {
+            let empty = Transaction {
+                term: self.lead_term(),
+                ..Transaction::default()
+            };
+            self.take(now, Input::Submit(OWN_PROPOSAL, empty), out);
+        }
+    }
+}

@@ -1,0 +1,303 @@
+//! Chooses the pods that one call tries, and waits for a pod that is on its way.
+//!
+//! A client keeps its [`Route`] until the member's view changes, so a call to a local pod looks
+//! nothing up.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use coracle_api::ObjectKey;
+use coracle_network::dialer::{CallRoute, Callee, CalleePod, OpenCall, Outlook};
+use coracle_runtime::OpenError;
+use coracle_runtime_wasm::{
+    Attempt, CallError, CallErrorKind, CallOptions, ContextValue, LibraryContainer, Refusal,
+};
+use coracle_store::View;
+use parking_lot::RwLock;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use super::CallContext;
+use super::remote::library;
+
+/// How long a call without a timeout waits for a pod that is starting.
+const START_WAIT_MAX: Duration = Duration::from_secs(30);
+/// The same for a Deployment that has scaled to zero, whose image may have to be pulled again.
+const SCALE_UP_WAIT_MAX: Duration = Duration::from_mins(1);
+/// How long a call waits for the view to catch up. For example, a terminating pod starts refusing
+/// calls a few milliseconds before its endpoint is removed.
+const VIEW_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How often a waiting call tries again although the view has not changed.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// What a client calls. Its clones share this.
+pub(super) struct Target {
+    /// Supplies the member through which calls go.
+    pub(super) context: Arc<dyn Fn() -> CallContext + Send + Sync>,
+    pub(super) key: ObjectKey,
+    pub(super) container: Option<String>,
+    /// The last route, if it had a local pod. Other routes are not kept, because their order
+    /// depends on which members respond, and a remote call costs far more than its route.
+    pub(super) route: RwLock<Option<Arc<Route>>>,
+}
+
+/// A target's pods according to one view.
+pub(super) struct Route {
+    context: CallContext,
+    callee: Callee,
+    /// Has seen nothing newer than the view that the pods come from.
+    views: watch::Receiver<View>,
+    pods: CallRoute,
+    /// Why there are no pods.
+    unroutable: Option<OpenError>,
+    /// The container of each local pod, once a call has found it.
+    libraries: Vec<OnceLock<LibraryContainer>>,
+    /// Counts the calls, so that the local pods take turns.
+    turn: AtomicUsize,
+}
+
+impl Route {
+    fn is_current(&self) -> bool {
+        self.views.has_changed().is_ok_and(|changed| !changed)
+            && !self.context.plane.shutdown.is_cancelled()
+    }
+
+    /// Returns the position of the local pod that the next call should try first.
+    fn next_turn(&self) -> usize {
+        if self.pods.local_count < 2 || self.pods.has_affinity() {
+            return 0;
+        }
+        self.turn.fetch_add(1, Ordering::Relaxed) % self.pods.local_count
+    }
+}
+
+impl Target {
+    fn route(&self) -> Arc<Route> {
+        let known = self.route.read().clone();
+        known
+            .filter(|route| route.is_current())
+            .unwrap_or_else(|| self.new_route())
+    }
+
+    fn new_route(&self) -> Arc<Route> {
+        let context = (self.context)();
+        let plane = &context.plane;
+        let mut views = plane.views.clone();
+        views.mark_unchanged();
+        let callee = Callee::new(self.key.clone(), &plane.node);
+        let routed = if plane.shutdown.is_cancelled() {
+            Err(OpenError::other("the cluster has stopped"))
+        } else {
+            callee.route(plane)
+        };
+        let unroutable = routed.as_ref().err().cloned();
+        let pods = routed.unwrap_or_default();
+        let route = Arc::new(Route {
+            libraries: vec![OnceLock::new(); pods.local_count],
+            context,
+            callee,
+            views,
+            pods,
+            unroutable,
+            turn: AtomicUsize::new(0),
+        });
+        *self.route.write() = (route.pods.local_count > 0).then(|| Arc::clone(&route));
+        route
+    }
+}
+
+/// The progress of one call through its target's pods.
+pub(super) struct Attempts<'a> {
+    pub(super) target: &'a Target,
+    options: CallOptions,
+    deadline: Option<Instant>,
+    route: Arc<Route>,
+    /// The position of the first local pod to try.
+    turn: usize,
+    /// How many pods of the route have been handed out.
+    tried: usize,
+    /// Why the last of those pods did not start the call.
+    refusal: Option<Refusal>,
+    /// When the call first ran out of pods.
+    waiting_since: Option<Instant>,
+    _open: Option<OpenCall>,
+}
+
+impl<'a> Attempts<'a> {
+    pub(super) fn new(target: &'a Target, options: CallOptions) -> Self {
+        let route = target.route();
+        let deadline = |timeout| Instant::now().checked_add(timeout);
+        Self {
+            target,
+            deadline: options.timeout.and_then(deadline),
+            options,
+            turn: route.next_turn(),
+            tried: 0,
+            refusal: None,
+            waiting_since: None,
+            _open: route.callee.begin_call(&route.context.plane),
+            route,
+        }
+    }
+
+    /// Moves on to the next pod. After the last one, waits for more as long as that is promising.
+    pub(super) async fn advance(&mut self) -> Result<(), CallError> {
+        while self.tried >= self.usable_pods() {
+            // Boxed, because most calls never wait.
+            Box::pin(self.wait()).await?;
+        }
+        if self.time_left() == Some(Duration::ZERO) {
+            return Err(self.unavailable("its timeout has expired"));
+        }
+        self.tried += 1;
+        Ok(())
+    }
+
+    fn is_confined(&self) -> bool {
+        let context = self.options.context.as_ref();
+        context.is_some_and(ContextValue::is_local)
+    }
+
+    fn usable_pods(&self) -> usize {
+        if self.is_confined() {
+            self.route.pods.local_count
+        } else {
+            self.route.pods.pods.len()
+        }
+    }
+
+    /// The position of the current pod in the route.
+    fn position(&self) -> usize {
+        let local_count = self.route.pods.local_count;
+        match self.tried - 1 {
+            attempt if attempt < local_count => (self.turn + attempt) % local_count,
+            attempt => attempt,
+        }
+    }
+
+    pub(super) fn pod(&self) -> &CalleePod {
+        &self.route.pods.pods[self.position()]
+    }
+
+    pub(super) fn context(&self) -> &CallContext {
+        &self.route.context
+    }
+
+    /// Returns the current pod's container, or `None` if it runs on another member.
+    pub(super) fn local_library<T>(&self) -> Option<Result<&LibraryContainer, Attempt<T>>> {
+        let known = self.route.libraries.get(self.position())?;
+        if let Some(library) = known.get() {
+            return Some(Ok(library));
+        }
+        let found = library(self.context(), self.pod(), self.target.container.as_deref());
+        Some(found.map(|library| known.get_or_init(|| library)))
+    }
+
+    /// Returns the caller's options, with what is left of the timeout.
+    pub(super) fn options(&self) -> CallOptions {
+        CallOptions {
+            timeout: self.time_left(),
+            ..self.options.clone()
+        }
+    }
+
+    fn time_left(&self) -> Option<Duration> {
+        let deadline = self.deadline?;
+        Some(deadline.saturating_duration_since(Instant::now()))
+    }
+
+    /// Records that the current pod has taken the call.
+    pub(super) fn taken(&self) {
+        let route = &self.route;
+        route
+            .callee
+            .taken(&route.context.plane, &route.pods, self.position());
+    }
+
+    /// Records why the current pod did not start the call.
+    pub(super) fn refused(&mut self, refusal: Refusal) {
+        // The pod's container may have been replaced without a change of the view.
+        *self.target.route.write() = None;
+        self.refusal = Some(refusal);
+    }
+
+    /// Waits for a new route, or fails if no pod can be expected in time.
+    async fn wait(&mut self) -> Result<(), CallError> {
+        let since = *self.waiting_since.get_or_insert_with(Instant::now);
+        let patience = self.patience().saturating_sub(since.elapsed());
+        let patience = patience.min(self.time_left().unwrap_or(Duration::MAX));
+        let mut views = self.route.views.clone();
+        if patience.is_zero() {
+            return Err(self.failure());
+        }
+        tokio::select! {
+            biased;
+            Ok(()) = views.changed() => {}
+            () = sleep(patience.min(RETRY_INTERVAL)) => {}
+        }
+        self.route = self.target.new_route();
+        self.turn = 0;
+        self.tried = 0;
+        self.refusal = None;
+        Ok(())
+    }
+
+    /// Returns how long it is worth waiting altogether.
+    fn patience(&self) -> Duration {
+        let plane = &self.route.context.plane;
+        if plane.shutdown.is_cancelled() {
+            // Another member of this process may take over.
+            let is_last = (self.target.context)().plane.shutdown.is_cancelled();
+            return if is_last {
+                Duration::ZERO
+            } else {
+                VIEW_WAIT_MAX
+            };
+        }
+        let until_timeout = |default| self.deadline.map_or(default, |_| Duration::MAX);
+        match (self.route.callee.demand(plane), &self.refusal) {
+            (_, Some(Refusal::Busy(_))) | (Outlook::Failing, _) => Duration::ZERO,
+            (Outlook::ScalingUp, _) => until_timeout(SCALE_UP_WAIT_MAX),
+            // In the second case, the status dates from before the node's restart.
+            (Outlook::Starting, _) | (Outlook::Ready, Some(Refusal::NotRunning)) => {
+                until_timeout(START_WAIT_MAX)
+            }
+            (Outlook::Ready, None) if self.has_only_remote_pods() => Duration::ZERO,
+            (Outlook::Ready | Outlook::NoPods, _) => VIEW_WAIT_MAX,
+        }
+    }
+
+    fn has_only_remote_pods(&self) -> bool {
+        self.usable_pods() == 0 && !self.route.pods.pods.is_empty()
+    }
+
+    fn failure(&self) -> CallError {
+        let ObjectKey {
+            resource,
+            namespace,
+            name,
+        } = &self.target.key;
+        let plane = &self.route.context.plane;
+        if plane.shutdown.is_cancelled() {
+            return CallError::new(CallErrorKind::Unavailable, "the cluster has stopped");
+        }
+        if plane.views.borrow().object(&self.target.key).is_none() {
+            let message = format!("{resource} {name:?} not found in namespace {namespace:?}");
+            return CallError::new(CallErrorKind::NotFound, message);
+        }
+        match (&self.refusal, &self.route.unroutable) {
+            (Some(refusal), _) => self.unavailable(refusal),
+            (None, Some(unroutable)) => self.unavailable(unroutable),
+            (None, None) => self.unavailable(
+                "its pods run on other members, and a local context does not cross members",
+            ),
+        }
+    }
+
+    fn unavailable(&self, reason: impl std::fmt::Display) -> CallError {
+        let ObjectKey { resource, name, .. } = &self.target.key;
+        let message = format!("no pod took the call of {resource} {name:?}: {reason}");
+        CallError::new(CallErrorKind::Unavailable, message)
+    }
+}

@@ -1,0 +1,161 @@
+//! Removes imported images from the cluster: one by its name, all unused ones in a prune, and the
+//! unused ones of plugins.
+//!
+//! A removal marks the image's entry, and each node's controller then deletes its copy. The copies
+//! of this process go at once, so that the caller learns of a disk error.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::Status;
+use coracle_credentials::keyring::Client;
+use coracle_engine::member_controller::{
+    ImportTimes, Imports, PluginImages, RemoveImage, RemoveUnusedImages, Trigger, listed_image,
+    prunable_imports,
+};
+use coracle_engine::update::Guarded;
+use coracle_replica::reconciler::Reconciler;
+use coracle_runtime::canonical_image_name;
+use futures_util::stream;
+
+use super::ImageReplicator;
+use crate::images::{ImageRecord, Images, with_imported};
+
+/// How long a prune waits before it removes the images that it has found unused. A workload that is
+/// applied right after its import appears in that time.
+const PRUNE_WAIT: Duration = Duration::from_secs(3);
+
+/// One member's means to remove images.
+#[derive(Clone, Debug)]
+pub struct ImageRemover {
+    pub copies: ImageReplicator,
+    pub images: Arc<Images>,
+    /// The client on whose behalf the member writes, if its credential can be revoked.
+    pub client: Option<Client>,
+}
+
+impl ImageRemover {
+    /// Removes an image, whether it is in use or not. Fails with 404 if it does not exist.
+    pub async fn remove(&self, name: &str) -> Result<(), Status> {
+        let replica = &self.copies.link.replica;
+        let canonical = canonical_image_name(name).unwrap_or_default();
+        let _lock = self.copies.nodes.lock(&canonical).await;
+        let removal = Guarded {
+            client: self.client.clone(),
+            update: RemoveImage {
+                name: canonical.clone(),
+            },
+        };
+        let was_listed = replica.update(removal).await?;
+        if was_listed {
+            return self.remove_copies(&canonical).await;
+        }
+        let name = name.to_owned();
+        self.with_images(move |images| images.remove(&name))
+            .await??;
+        self.copies.nodes.removed(&canonical);
+        Ok(())
+    }
+
+    /// Removes the imported images that no pod and no pod template refers to, and returns them.
+    pub async fn prune(&self) -> Result<Vec<ImageRecord>, Status> {
+        let replica = &self.copies.link.replica;
+        replica.check_is_full()?;
+        replica.read().await?;
+        let stored = self.import_times().await?;
+        let unused = prunable_imports(&replica.view(), &stored, replica.now().wall);
+        if unused.is_empty() {
+            return Ok(Vec::new());
+        }
+        // A process without a node has no store to list.
+        let local = self.with_images(Images::list).await?.unwrap_or_default();
+        let mut records = with_imported(local, self.copies.list());
+        tokio::time::sleep(PRUNE_WAIT).await;
+        let removed = self.remove_unused(unused).await?;
+        records.retain(|record| {
+            canonical_image_name(&record.name).is_ok_and(|name| removed.contains(&name))
+        });
+        Ok(records)
+    }
+
+    /// Runs [`PluginImages`] until the member stops.
+    pub async fn collect_plugin_images(self, reconciler: Reconciler) {
+        let keys = stream::iter([PluginImages::key()]);
+        reconciler
+            .run(PluginImages::default(), keys, |expired| {
+                self.collect(expired)
+            })
+            .await;
+    }
+
+    async fn collect(&self, expired: Imports) -> ImportTimes {
+        match self.remove_unused(expired).await {
+            Ok(removed) if removed.is_empty() => {}
+            Ok(removed) => tracing::info!(count = removed.len(), "removed unused plugin images"),
+            Err(status) => {
+                tracing::warn!(error = %status.message, "cannot remove unused plugin images");
+            }
+        }
+        self.import_times().await.unwrap_or_default()
+    }
+
+    /// Removes the images that have been neither used nor imported again since they were found, and
+    /// returns their names.
+    async fn remove_unused(&self, mut unused: Imports) -> Result<BTreeSet<String>, Status> {
+        let replica = &self.copies.link.replica;
+        let mut removed = BTreeSet::new();
+        while !unused.is_empty() {
+            let stored = self.import_times().await?;
+            let removal = Guarded {
+                client: self.client.clone(),
+                update: RemoveUnusedImages::next_batch(&mut unused, &stored),
+            };
+            let marked = replica.update(removal).await?;
+            for name in marked.into_keys() {
+                let _lock = self.copies.nodes.lock(&name).await;
+                // The update held no lock, so an import may have followed it.
+                let canonical = name.clone();
+                let imported = self
+                    .with_images(move |images| images.import_time(&canonical))
+                    .await?;
+                let is_listed = listed_image(&replica.view(), &name).is_some();
+                if is_listed || imported > stored.get(&name).copied() {
+                    continue;
+                }
+                self.remove_copies(&name).await?;
+                removed.insert(name);
+            }
+        }
+        Ok(removed)
+    }
+
+    /// Removes the process's copies of an image that is not listed, if it has any. The caller must
+    /// hold the lock of the canonical name.
+    async fn remove_copies(&self, name: &str) -> Result<(), Status> {
+        let canonical = name.to_owned();
+        self.with_images(move |images| images.remove_copies(&canonical))
+            .await??;
+        self.copies.nodes.removed(name);
+        // While the entry records this node's copy, the node would take the same contents for that
+        // copy if a user added them again, and would remove them.
+        if !self.copies.link.replica.clock.is_virtual()
+            && let Err(error) = self.copies.reconcile(name, Trigger::Watch).await
+        {
+            tracing::debug!(image = name, %error, "the node's controller will finish the removal");
+        }
+        Ok(())
+    }
+
+    async fn import_times(&self) -> Result<ImportTimes, Status> {
+        self.with_images(Images::import_times).await
+    }
+
+    async fn with_images<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Images) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let images = Arc::clone(&self.images);
+        self.copies.blocking(move || work(&images)).await
+    }
+}

@@ -1,0 +1,161 @@
+//! An instance of a library: creating it, and running a job in it.
+
+use std::sync::Arc;
+
+use tokio::sync::Mutex;
+use wasmtime::component::Instance;
+use wasmtime::{AsContextMut as _, Store};
+
+use crate::calls::job::{CallStore, Job, Output};
+use crate::calls::options::ContextValue;
+use crate::compiler::program::{Code, Linked};
+use crate::container::Container;
+use crate::container::guest::{CallScope, Guest, charge_fuel, refuel};
+use crate::cpu::meter::Meter;
+use crate::cpu::slices;
+use crate::memory::permits::Permit;
+use crate::shared::Shared;
+
+/// A store that a call's closure can borrow for `'static`.
+struct SharedStore(Arc<Mutex<Store<Guest>>>);
+
+/// Charges the fuel of a call that was canceled, or that failed while creating its instance.
+impl Drop for SharedStore {
+    fn drop(&mut self) {
+        if let Ok(mut store) = self.0.try_lock() {
+            let _ = charge_fuel(store.as_context_mut());
+        }
+    }
+}
+
+/// An instance of a library, with its store.
+pub(super) struct LiveInstance {
+    store: SharedStore,
+    instance: Instance,
+    pub(super) code: Arc<Code>,
+    /// The bytes of memory that the instance held right after instantiation.
+    pub(super) first_bytes: u64,
+    /// The bytes of memory that the instance held after its last call.
+    pub(super) held_bytes: u64,
+    /// An instance asks for its directories only once, but each later call may block on a file.
+    has_files: bool,
+    _permit: Permit,
+}
+
+/// Everything that it takes to create an instance.
+pub(super) struct NewInstance {
+    pub(super) shared: Arc<Shared>,
+    pub(super) container: Arc<Container>,
+    pub(super) code: Arc<Code>,
+    pub(super) permit: Permit,
+}
+
+/// What a call runs in.
+pub(super) enum Start {
+    Idle(LiveInstance),
+    New(NewInstance),
+}
+
+/// One use of an instance.
+pub(super) struct Work {
+    /// `None` only creates the instance.
+    pub(super) job: Option<Job>,
+    /// The fuel for creating the instance and running the job together.
+    pub(super) fuel: Option<u64>,
+    pub(super) meter: Arc<Meter>,
+    pub(super) context: Option<ContextValue>,
+}
+
+/// The outcome of a successful job.
+pub(super) struct Done {
+    /// The instance, unless the closure has kept its store.
+    pub(super) instance: Option<LiveInstance>,
+    pub(super) output: Output,
+}
+
+/// Runs a job in an instance, creating the instance if necessary. An error discards the instance,
+/// because wasmtime locks a store in which anything has trapped.
+pub(super) async fn enter(start: Start, work: Work) -> wasmtime::Result<Done> {
+    let scope = CallScope {
+        meter: Arc::clone(&work.meter),
+        context: work.context,
+    };
+    let mut live = match start {
+        Start::Idle(live) => live,
+        // Boxed, so that the future of a call with an idle instance does not reserve space for a
+        // store.
+        Start::New(new) => Box::pin(instantiate(new, scope.clone(), work.fuel)).await?,
+    };
+    let Some(Job(closure)) = work.job else {
+        return Ok(Done {
+            instance: Some(live),
+            output: Box::new(()),
+        });
+    };
+    if live.has_files {
+        slices::has_files().await;
+    }
+
+    let mut store = Arc::clone(&live.store.0).try_lock_owned()?;
+    store.data_mut().set_call(Some(scope));
+    let fuel_left = work.fuel.map(|fuel| fuel.saturating_sub(work.meter.fuel()));
+    refuel(&mut store, fuel_left)?;
+    let output = closure(CallStore(store), live.instance).await?;
+
+    // If the store is still locked, the closure has kept it, and the instance cannot be reused.
+    let Ok(mut store) = live.store.0.try_lock() else {
+        return Ok(Done {
+            instance: None,
+            output,
+        });
+    };
+    // If this exhausts the container's fuel, the next call finds out.
+    let _ = charge_fuel(store.as_context_mut());
+    store.data_mut().set_call(None);
+    live.held_bytes = store.data().memory.0.held();
+    live.has_files = slices::may_block();
+    drop(store);
+    Ok(Done {
+        instance: Some(live),
+        output,
+    })
+}
+
+async fn instantiate(
+    new: NewInstance,
+    scope: CallScope,
+    fuel: Option<u64>,
+) -> wasmtime::Result<LiveInstance> {
+    let NewInstance {
+        shared,
+        container,
+        code,
+        permit,
+    } = new;
+    let (Ok(Linked::Library(pre)), Some(library)) = (&code.linked, &container.library) else {
+        wasmtime::bail!("the program is not a library")
+    };
+    let shared_store = SharedStore(Arc::new(Mutex::new(container.store(&code, &shared)?)));
+    let mut store = shared_store.0.try_lock()?;
+    if let Some(limit) = library.settings.memory {
+        store.data_mut().memory.0.limit_to(limit);
+        let copy_limit = usize::try_from(limit).unwrap_or(usize::MAX);
+        let copy_limit = copy_limit.min(store.hostcall_fuel());
+        store.set_hostcall_fuel(copy_limit);
+    }
+    store.data_mut().set_call(Some(scope));
+    refuel(&mut store, fuel)?;
+    let instance = pre.instantiate_async(&mut *store).await?;
+    charge_fuel(store.as_context_mut())?;
+    let first_bytes = store.data().memory.0.held();
+    drop(store);
+    Ok(LiveInstance {
+        store: shared_store,
+        instance,
+        code,
+        first_bytes,
+        held_bytes: first_bytes,
+        has_files: slices::may_block(),
+        _permit: permit,
+    })
+}

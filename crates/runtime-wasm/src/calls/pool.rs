@@ -1,0 +1,290 @@
+//! Admits calls to one container, and keeps its idle instances.
+//!
+//! A running call occupies one of a fixed number of slots. Taking a slot and an idle instance is a
+//! single step under one lock. Calls that find no free slot wait in the order of their arrival.
+
+use std::pin::pin;
+
+use parking_lot::Mutex;
+use tokio::sync::{MutexGuard, Notify};
+
+/// The maximum number of running and waiting calls in one container. Further calls are rejected and
+/// try another pod.
+const CALLS_MAX: u32 = 1_024;
+
+/// The slots and the idle instances of a container.
+pub(super) struct Pool<T> {
+    state: Mutex<State<T>>,
+    /// Held by the first waiting call. tokio's mutex is fair, so it doubles as the queue.
+    head: tokio::sync::Mutex<()>,
+    /// Notified when a slot becomes free while someone waits, or when the pool opens or closes.
+    changed: Notify,
+    /// Notified when there are idle instances again after [`Pool::sweep`] has left none.
+    has_idle: Notify,
+}
+
+struct State<T> {
+    /// Zero until the pool opens.
+    slots: u32,
+    running: u32,
+    /// The total weight of the waiting calls.
+    waiting: u32,
+    is_closed: bool,
+    /// Ordered from least to most recently used.
+    idle: Vec<T>,
+    /// How many of the first idle instances no call has taken since the last sweep.
+    unused: usize,
+    /// Whether the owner knows that there are instances to sweep.
+    is_sweep_due: bool,
+}
+
+impl<T> State<T> {
+    fn pop(&mut self) -> Option<T> {
+        let instance = self.idle.pop();
+        self.unused = self.unused.min(self.idle.len());
+        instance
+    }
+
+    fn take_slot(&mut self) -> Result<Option<T>, Rejection> {
+        if self.is_closed {
+            return Err(Rejection::Closed);
+        }
+        if self.running >= self.slots {
+            return Err(Rejection::Full);
+        }
+        self.running += 1;
+        Ok(self.pop())
+    }
+}
+
+/// Why a pool doesn't take a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rejection {
+    Full,
+    Closed,
+}
+
+impl<T> Pool<T> {
+    pub(super) fn new() -> Self {
+        let state = State {
+            slots: 0,
+            running: 0,
+            waiting: 0,
+            is_closed: false,
+            idle: Vec::new(),
+            unused: 0,
+            is_sweep_due: false,
+        };
+        Self {
+            state: Mutex::new(state),
+            head: tokio::sync::Mutex::new(()),
+            changed: Notify::new(),
+            has_idle: Notify::new(),
+        }
+    }
+
+    /// Starts admitting calls.
+    pub(super) fn open(&self, slots: u32, first: Option<T>) {
+        let mut state = self.state.lock();
+        state.slots = slots;
+        state.idle.extend(first);
+        drop(state);
+        self.changed.notify_waiters();
+    }
+
+    /// Rejects all waiting and future calls.
+    pub(super) fn close(&self) {
+        self.state.lock().is_closed = true;
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until no call runs in a closed pool, and drops the idle instances.
+    pub(super) async fn drain(&self) {
+        let take_idle = |state: &mut State<T>| {
+            let is_drained = state.running == 0;
+            is_drained.then(|| std::mem::take(&mut state.idle))
+        };
+        drop(self.wait_for(take_idle).await);
+    }
+
+    /// Takes a slot if one is free and no call is waiting, and returns an idle instance if there is
+    /// one. The caller must [release](Self::release) the slot.
+    pub(super) fn try_admit(&self) -> Result<Option<T>, Rejection> {
+        let mut state = self.state.lock();
+        if state.waiting > 0 {
+            return Err(Rejection::Full);
+        }
+        state.take_slot()
+    }
+
+    /// Joins the queue, and waits until this call is the first in it. The call counts as `weight`
+    /// calls toward the queue's limit.
+    pub(super) async fn enqueue(&self, weight: u32) -> Result<Ticket<'_, T>, Rejection> {
+        {
+            let mut state = self.state.lock();
+            if (state.running + state.waiting).saturating_add(weight) > CALLS_MAX {
+                return Err(Rejection::Full);
+            }
+            state.waiting += weight;
+        }
+        // Created before the wait, so that a canceled call leaves the queue.
+        let mut ticket = Ticket {
+            pool: self,
+            weight,
+            head: None,
+        };
+        ticket.head = Some(self.head.lock().await);
+        Ok(ticket)
+    }
+
+    /// Frees a slot, and keeps the call's instance for the next call.
+    pub(super) fn release(&self, instance: Option<T>) {
+        let mut state = self.state.lock();
+        state.running -= 1;
+        let starts_sweeping = instance.is_some() && !state.is_sweep_due;
+        state.is_sweep_due |= starts_sweeping;
+        state.idle.extend(instance);
+        let is_awaited = state.waiting > 0 || state.is_closed;
+        drop(state);
+        if is_awaited {
+            self.changed.notify_waiters();
+        }
+        if starts_sweeping {
+            self.has_idle.notify_one();
+        }
+    }
+
+    /// Waits until there is something to [sweep](Self::sweep).
+    pub(super) async fn has_idle(&self) {
+        self.has_idle.notified().await;
+    }
+
+    /// Drops the instances that no call has used since the previous sweep. Returns whether any
+    /// instance is left.
+    pub(super) fn sweep(&self) -> bool {
+        let mut state = self.state.lock();
+        let unused = state.unused;
+        let recent = state.idle.split_off(unused);
+        let expired = std::mem::replace(&mut state.idle, recent);
+        state.unused = state.idle.len();
+        state.is_sweep_due = !state.idle.is_empty();
+        let is_sweep_due = state.is_sweep_due;
+        // Dropping an instance makes system calls, which should not delay other calls.
+        drop(state);
+        drop(expired);
+        is_sweep_due
+    }
+
+    async fn wait_for<R>(&self, mut ready: impl FnMut(&mut State<T>) -> Option<R>) -> R {
+        loop {
+            // Listen before looking, so that no change goes unnoticed.
+            let mut changed = pin!(self.changed.notified());
+            changed.as_mut().enable();
+            let outcome = ready(&mut self.state.lock());
+            match outcome {
+                Some(outcome) => return outcome,
+                None => changed.await,
+            }
+        }
+    }
+}
+
+/// The first place in a pool's queue. Dropping it lets the next call move up.
+pub(super) struct Ticket<'a, T> {
+    pool: &'a Pool<T>,
+    weight: u32,
+    head: Option<MutexGuard<'a, ()>>,
+}
+
+impl<T> Ticket<'_, T> {
+    /// Like [`Pool::try_admit`], but waits for a free slot.
+    pub(super) async fn admit(&self) -> Result<Option<T>, Rejection> {
+        let take_slot = |state: &mut State<T>| match state.take_slot() {
+            Err(Rejection::Full) => None,
+            outcome => Some(outcome),
+        };
+        self.pool.wait_for(take_slot).await
+    }
+
+    /// Waits for an instance from another call. This is for a call that has a slot, but cannot
+    /// create an instance because the node has too many.
+    pub(super) async fn idle_instance(&self) -> Result<T, Rejection> {
+        let pop = |state: &mut State<T>| {
+            if state.is_closed {
+                return Some(Err(Rejection::Closed));
+            }
+            state.pop().map(Ok)
+        };
+        self.pool.wait_for(pop).await
+    }
+}
+
+impl<T> Drop for Ticket<'_, T> {
+    fn drop(&mut self) {
+        self.pool.state.lock().waiting -= self.weight;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    fn open(slots: u32) -> Pool<&'static str> {
+        let pool = Pool::new();
+        pool.open(slots, None);
+        pool
+    }
+
+    #[tokio::test]
+    async fn a_call_that_waits_for_an_instance_gets_the_one_that_another_call_returns() {
+        let pool = open(2);
+        assert_eq!(pool.try_admit(), Ok(None));
+        let ticket = pool.enqueue(1).await.unwrap();
+        assert_eq!(ticket.admit().await, Ok(None));
+        let mut waiting = Box::pin(ticket.idle_instance());
+        assert_eq!(waiting.as_mut().now_or_never(), None);
+
+        pool.release(Some("returned"));
+
+        assert_eq!(waiting.now_or_never(), Some(Ok("returned")));
+    }
+
+    #[tokio::test]
+    async fn a_new_call_does_not_overtake_a_waiting_one() {
+        let pool = open(1);
+        let ticket = pool.enqueue(1).await.unwrap();
+        assert_eq!(pool.try_admit(), Err(Rejection::Full));
+        drop(ticket);
+        assert_eq!(pool.try_admit(), Ok(None));
+    }
+
+    #[tokio::test]
+    async fn a_canceled_call_gives_up_its_place_in_a_full_queue() {
+        let pool = open(1);
+        let _first = pool.enqueue(1).await.unwrap();
+        let mut heavy = Box::pin(pool.enqueue(CALLS_MAX - 1));
+        assert!(heavy.as_mut().now_or_never().is_none());
+        assert_eq!(pool.enqueue(1).await.err(), Some(Rejection::Full));
+
+        drop(heavy);
+
+        assert!(pool.enqueue(1).now_or_never().is_none(), "the call waits");
+    }
+
+    #[test]
+    fn a_sweep_drops_only_the_instances_that_were_idle_since_the_previous_one() {
+        let pool = open(2);
+        assert_eq!([pool.try_admit(), pool.try_admit()], [Ok(None); 2]);
+        pool.release(Some("spare"));
+        pool.release(Some("busy"));
+        assert!(pool.sweep());
+        assert_eq!(pool.try_admit(), Ok(Some("busy")));
+        pool.release(Some("busy"));
+
+        assert!(pool.sweep());
+        assert_eq!(pool.state.lock().idle, ["busy"]);
+        assert!(!pool.sweep());
+    }
+}

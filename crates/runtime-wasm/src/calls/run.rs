@@ -1,0 +1,362 @@
+//! Runs one call to a library.
+//!
+//! The first time slice runs on the caller's task, because most calls finish within it and a
+//! handoff to another thread would cost more than the call. A call that needs longer, or that waits
+//! for anything, moves to the runtime's own threads. There, one task runs the guest while another
+//! watches the time, so the timeout fires even if a host function blocks the guest's thread.
+//! Dropping the caller's future aborts both.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_api::annotations::calls;
+use futures_util::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use tracing::instrument::WithSubscriber as _;
+use tracing::{Instrument as _, Span};
+
+use crate::calls::error::CallError;
+use crate::calls::instance::{Done, LiveInstance, NewInstance, Start, Work, enter};
+use crate::calls::job::{Job, Output};
+use crate::calls::library::Library;
+use crate::calls::options::CallOptions;
+use crate::calls::pool::Rejection;
+use crate::calls::usage::{CallUsage, Metered};
+use crate::container::termination::TerminationRequest;
+use crate::container::{Container, termination_requested};
+use crate::cpu::meter::Meter;
+use crate::cpu::slices::{self, Sliced};
+use crate::shared::Shared;
+use crate::wasi::panics;
+
+/// A dynamic call counts as one extra call toward the queue's limit for every this many bytes of
+/// arguments.
+const CALL_BYTES: usize = 32 << 10;
+/// How long a call that has timed out waits for its guest to be dropped, which completes its usage.
+/// Only a guest whose thread is blocked takes that long.
+const UNWIND_WAIT: Duration = Duration::from_millis(10);
+
+/// The outcome of offering a call to one container.
+#[derive(Debug)]
+pub enum Attempt<T, R = ()> {
+    /// The call finished, successfully or not.
+    Ended(Result<Metered<T>, CallError>),
+    /// The container did not start the call. Another pod may take it.
+    Refused(R, Refusal),
+}
+
+/// Why a pod did not start a call.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Refusal {
+    /// None of the pod's containers is running, whatever its status says.
+    #[error("the pod's containers are not running")]
+    NotRunning,
+    /// The container has too many calls. Waiting any longer would only add to its load.
+    #[error("{0}")]
+    Busy(String),
+    /// Anything else. The pod is probably about to be replaced or removed.
+    #[error("{0}")]
+    Other(String),
+}
+
+impl From<Rejection> for Refusal {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Full => Self::Busy("the container has too many calls".into()),
+            Rejection::Closed => Self::Other("the container is terminating".into()),
+        }
+    }
+}
+
+/// A call took too long.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub(super) enum TimedOut {
+    #[error(
+        "the call exceeded its time limit of {0:?}, which the annotation {name} sets",
+        name = calls::TIMEOUT
+    )]
+    Pod(Duration),
+    #[error("the call exceeded the timeout that its caller has set")]
+    Caller,
+}
+
+/// The container was terminated during a call.
+#[derive(Debug, thiserror::Error)]
+#[error("the container was killed")]
+pub(super) struct Killed;
+
+/// How long a guest may run, and the error that it gets afterwards.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TimeLimit {
+    duration: Duration,
+    error: TimedOut,
+}
+
+impl TimeLimit {
+    pub(super) fn of_pod(duration: Duration) -> Self {
+        Self {
+            duration,
+            error: TimedOut::Pod(duration),
+        }
+    }
+
+    /// Applies what is left of the caller's timeout, if that is shorter.
+    fn capped(self, callers: Option<Duration>) -> Self {
+        match callers {
+            Some(duration) if duration < self.duration => Self {
+                duration,
+                error: TimedOut::Caller,
+            },
+            _ => self,
+        }
+    }
+}
+
+type Guest = Sliced<BoxFuture<'static, wasmtime::Result<Done>>>;
+
+/// A call that has not been admitted yet.
+pub(super) struct Request {
+    pub(super) job: Job,
+    pub(super) options: CallOptions,
+    /// The size of a dynamic call's arguments.
+    pub(super) bytes: usize,
+}
+
+/// One of a library's slots, which is freed when this is dropped.
+struct Slot {
+    container: Arc<Container>,
+    /// The instance that goes back to the pool with the slot.
+    reusable: Option<LiveInstance>,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        library(&self.container).pool.release(self.reusable.take());
+    }
+}
+
+impl Slot {
+    /// Takes over a slot that the container's pool has just handed out.
+    fn new(container: Arc<Container>) -> Self {
+        Self {
+            container,
+            reusable: None,
+        }
+    }
+
+    /// Returns the means to create an instance, if that needs no waiting.
+    fn try_new_instance(&self, shared: &Arc<Shared>) -> Option<NewInstance> {
+        Some(NewInstance {
+            code: self.container.program.loaded_code()?,
+            permit: library(&self.container).instances.try_acquire()?,
+            shared: Arc::clone(shared),
+            container: Arc::clone(&self.container),
+        })
+    }
+}
+
+/// A call with a slot and an instance to run in.
+struct Admitted {
+    slot: Slot,
+    start: Start,
+}
+
+/// A call that has started.
+struct Running {
+    slot: Slot,
+    meter: Arc<Meter>,
+    limit: TimeLimit,
+}
+
+fn library(container: &Container) -> &Library {
+    let library = container.library.as_ref();
+    library.expect("only a library's container gets calls")
+}
+
+/// Runs a call. Dropping the future cancels it.
+pub(super) async fn call(
+    shared: &Arc<Shared>,
+    container: Arc<Container>,
+    request: Request,
+) -> Attempt<Output, Job> {
+    if request.options.fuel.is_some() && !container.account.metered {
+        return Attempt::Ended(Err(CallError::invalid(format!(
+            "the call has a fuel budget, but its pod doesn't count fuel; set the annotation {}",
+            calls::FUEL
+        ))));
+    }
+    let task = match try_admit(shared, container) {
+        Ok(admitted) => {
+            let (running, mut guest) = admitted.begin(shared, request);
+            let outcome = shared.services.enter(|| guest.run_on_caller());
+            if let Some(outcome) = outcome {
+                let result = running.finish(outcome);
+                slices::yield_after_a_slice().await;
+                return Attempt::Ended(result);
+            }
+            let continued = running.continue_with(Arc::clone(shared), guest);
+            shared.services.spawn(continued)
+        }
+        Err(container) => {
+            let queued = queue(Arc::clone(shared), container, request);
+            shared.services.spawn(in_callers_span(queued))
+        }
+    };
+    let stopped = |_| Attempt::Ended(Err(CallError::unknown("the pod's node has stopped")));
+    AbortOnDropHandle::new(task).await.unwrap_or_else(stopped)
+}
+
+/// Admits a call if that needs no waiting, and otherwise gives the container back.
+fn try_admit(shared: &Arc<Shared>, container: Arc<Container>) -> Result<Admitted, Arc<Container>> {
+    let Ok(idle) = library(&container).pool.try_admit() else {
+        return Err(container);
+    };
+    let slot = Slot::new(container);
+    let start = idle.map(Start::Idle);
+    match start.or_else(|| slot.try_new_instance(shared).map(Start::New)) {
+        Some(start) => Ok(Admitted { slot, start }),
+        None => Err(Arc::clone(&slot.container)),
+    }
+}
+
+/// Waits until the call is admitted, and runs it.
+async fn queue(
+    shared: Arc<Shared>,
+    container: Arc<Container>,
+    mut request: Request,
+) -> Attempt<Output, Job> {
+    let began = Instant::now();
+    let pods_limit = TimeLimit::of_pod(library(&container).settings.timeout);
+    let patience = pods_limit.capped(request.options.timeout).duration;
+    let weight = u32::try_from(1 + request.bytes / CALL_BYTES).unwrap_or(u32::MAX);
+    let admitted = match timeout(patience, admit(&shared, &container, weight)).await {
+        Ok(Ok(admitted)) => admitted,
+        Ok(Err(refusal)) => return Attempt::Refused(request.job, refusal),
+        Err(_) => {
+            let reason = format!("the container had no free instance for {patience:.1?}");
+            return Attempt::Refused(request.job, Refusal::Busy(reason));
+        }
+    };
+    if let Some(left) = &mut request.options.timeout {
+        *left = left.saturating_sub(began.elapsed());
+    }
+    let (running, guest) = admitted.begin(&shared, request);
+    running.continue_with(shared, guest).await
+}
+
+async fn admit(
+    shared: &Arc<Shared>,
+    container: &Arc<Container>,
+    weight: u32,
+) -> Result<Admitted, Refusal> {
+    let library = library(container);
+    let ticket = library.pool.enqueue(weight).await?;
+    let idle = ticket.admit().await?;
+    let slot = Slot::new(Arc::clone(container));
+    if let Some(idle) = idle {
+        let start = Start::Idle(idle);
+        return Ok(Admitted { slot, start });
+    }
+    let code = shared.compiler.load(&container.program).await;
+    let code = code.map_err(|error| Refusal::Other(error.to_string()))?;
+    let start = tokio::select! {
+        biased;
+        idle = ticket.idle_instance() => Start::Idle(idle?),
+        permit = library.instances.acquire() => Start::New(NewInstance {
+            shared: Arc::clone(shared),
+            container: Arc::clone(container),
+            code,
+            permit: permit.ok_or(Rejection::Closed)?,
+        }),
+    };
+    Ok(Admitted { slot, start })
+}
+
+impl Admitted {
+    fn begin(self, shared: &Shared, request: Request) -> (Running, Guest) {
+        let container = &self.slot.container;
+        let settings = &library(container).settings;
+        container.account.count_request();
+        let CallOptions {
+            timeout,
+            fuel,
+            context,
+        } = request.options;
+        let meter = Arc::<Meter>::default();
+        let work = Work {
+            job: Some(request.job),
+            fuel: fuel.into_iter().chain(settings.fuel).min(),
+            meter: Arc::clone(&meter),
+            context,
+        };
+        let guest = guest(shared, container, self.start, work);
+        let running = Running {
+            limit: TimeLimit::of_pod(settings.timeout).capped(timeout),
+            slot: self.slot,
+            meter,
+        };
+        (running, guest)
+    }
+}
+
+impl Running {
+    async fn continue_with(self, shared: Arc<Shared>, guest: Guest) -> Attempt<Output, Job> {
+        let outcome = supervise(&shared, &self.slot.container, guest, self.limit).await;
+        Attempt::Ended(self.finish(outcome))
+    }
+
+    fn finish(mut self, outcome: wasmtime::Result<Done>) -> Result<Metered<Output>, CallError> {
+        let container = &self.slot.container;
+        let library = library(container);
+        let usage = CallUsage::read(&self.meter, &container.account);
+        let done = outcome.map_err(|error| library.failed(container, &error).with_usage(usage))?;
+        let is_reusable = |instance: &LiveInstance| library.can_reuse(container, instance);
+        self.slot.reusable = done.instance.filter(is_reusable);
+        Ok(Metered {
+            value: done.output,
+            usage,
+        })
+    }
+}
+
+/// Prepares a guest's work for running in time slices.
+pub(super) fn guest(shared: &Shared, container: &Container, start: Start, work: Work) -> Guest {
+    let meter = Arc::clone(&work.meter);
+    let guest = in_callers_span(panics::caught(enter(start, work)));
+    let account = Arc::clone(&container.account);
+    Sliced::new(guest, account, shared.slicing.clone()).for_call(meter)
+}
+
+/// Keeps the current tracing span and subscriber on whichever thread polls the future.
+fn in_callers_span<F: Future + Send + 'static>(future: F) -> BoxFuture<'static, F::Output> {
+    let span = Span::current();
+    if span.is_none() {
+        return Box::pin(future);
+    }
+    Box::pin(future.instrument(span).with_current_subscriber())
+}
+
+/// Runs a guest on the runtime's threads until it finishes, its time is up, or its container is
+/// killed.
+pub(super) async fn supervise(
+    shared: &Shared,
+    container: &Container,
+    guest: Guest,
+    limit: TimeLimit,
+) -> wasmtime::Result<Done> {
+    let mut task = AbortOnDropHandle::new(shared.services.spawn(guest));
+    let error: wasmtime::Error = tokio::select! {
+        biased;
+        outcome = &mut task => return outcome.map_err(|_| Killed)?,
+        () = sleep(limit.duration) => limit.error.into(),
+        _ = termination_requested(container, TerminationRequest::Kill) => {
+            let cause = container.account.memory.killed();
+            cause.map_or_else(|| Killed.into(), Into::into)
+        }
+    };
+    task.abort();
+    let _ = timeout(UNWIND_WAIT, task).await;
+    Err(error)
+}

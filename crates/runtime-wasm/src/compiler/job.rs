@@ -1,0 +1,21 @@
+//! What the compiler knows about an image after reading it.
+
+use std::sync::Arc;
+
+use super::engine::Flavor;
+use super::footprint::Footprint;
+use crate::wasi::offers::Calls;
+
+/// An image to compile.
+#[derive(Clone, Debug)]
+pub(super) struct Job {
+    pub(super) digest: String,
+    /// The key of the stored code: the digest, plus a suffix if a format converted the program.
+    pub(super) key: String,
+    /// The engine for the final code.
+    pub(super) flavor: Arc<Flavor>,
+    pub(super) calls: Calls,
+    pub(super) cost: u64,
+    pub(super) footprint: Footprint,
+    pub(super) imports: Vec<String>,
+}

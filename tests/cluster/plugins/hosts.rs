@@ -1,0 +1,68 @@
+//! Plugins across restarts of a host, and between two hosts.
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_plugin_survives_a_restart_and_deploying_it_again_changes_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let start = async || host().data_dir(directory.path()).start().await.unwrap();
+    let cluster = start().await;
+    let granted = pricing(&cluster, STOCKED).grant(STOCK);
+    granted.deploy().await.unwrap();
+    let pods = of_pods(&cluster, "/metadata/uid").await;
+    cluster.shutdown().await;
+
+    let cluster = start().await;
+    let found = cluster.find_plugin("acme/pricing").await.unwrap();
+    let granted = pricing(&cluster, STOCKED).grant(STOCK);
+    let (answer, deployed) = tokio::join!(quote(&found, 1), granted.deploy());
+    assert_eq!(answer.unwrap(), 7);
+    assert_eq!(deployed.unwrap().status().await.unwrap().ready_replicas, 1);
+    assert_eq!(of_pods(&cluster, "/metadata/uid").await, pods);
+
+    found.update(priced(2)).await.unwrap();
+    assert_eq!(quote(&found, 1).await.unwrap(), 2);
+    assert_eq!(images(&cluster).await.len(), 1);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+async fn two_hosts_share_a_plugin_and_agree_after_concurrent_updates() {
+    let directory = tempfile::tempdir().unwrap();
+    let machine = |name: &str| {
+        host()
+            .name(name)
+            .data_dir(directory.path().join(name))
+            .listen("127.0.0.1:0".parse().unwrap())
+    };
+    let first = machine("first").start().await.unwrap();
+    let address = first.address().unwrap().to_string();
+    let token = first.join_token(TIMEOUT).await.unwrap();
+    let joining = machine("second").join(address, token);
+    let second = joining.start().await.unwrap();
+
+    let of_second = pricing(&second, priced(1)).deploy().await.unwrap();
+    assert_eq!(of_pods(&first, "/spec/nodeName").await, ["second"]);
+    let pods = of_pods(&first, "/metadata/uid").await;
+    let of_first = pricing(&first, priced(1)).deploy().await.unwrap();
+    assert_eq!(of_pods(&first, "/metadata/uid").await, pods);
+    assert_eq!(quote(&of_first, 1).await.unwrap(), 1);
+
+    let updates = [of_first.update(priced(2)), of_second.update(priced(3))];
+    let results = join_all(updates).await;
+    assert!(results.iter().any(Result::is_ok), "{results:?}");
+    for error in results.into_iter().filter_map(Result::err) {
+        assert_eq!(error.kind(), PluginErrorKind::Superseded, "{error:?}");
+    }
+    let has_settled = async || {
+        let is_tidy = objects(&first).await.len() == 3 && images(&first).await.len() == 1;
+        is_tidy.then_some(())
+    };
+    eventually("one version is left", TIMEOUT, has_settled).await;
+    let price = quote(&of_second, 1).await.unwrap();
+    assert!([2, 3].contains(&price));
+    assert_settled(&first, &of_first, price).await;
+    second.shutdown().await;
+    first.shutdown().await;
+}

@@ -1,0 +1,298 @@
+//! What a plugin can reach and use, by default and with grants.
+
+use axum::Router;
+use axum::routing::get;
+use coracle_test_targets::needs_wasm_targets;
+
+use self::tenant::Tenant;
+use super::*;
+use crate::support::component::component;
+
+mod tenant {
+    coracle::bindgen!(Tenant {
+        inline: "package test:tenant; world tenant {
+            export attempt: func(what: string, subject: string) -> result<string, string>;
+        }"
+    });
+}
+
+const TOKEN: &str = "/var/run/secrets/kubernetes.io/serviceaccount/token";
+
+/// Like [`STOCKED`], but it first asks for its directories, as some C libraries do.
+const ASKING_FOR_DIRECTORIES: &str = r#"(component
+    (import "wasi:filesystem/types@0.2.0"
+        (instance $types (export "descriptor" (type (sub resource)))))
+    (alias export $types "descriptor" (type $descriptor))
+    (import "wasi:filesystem/preopens@0.2.0" (instance $preopens
+        (export "descriptor" (type $own (eq $descriptor)))
+        (export "get-directories" (func (result (list (tuple (own $own) string)))))))
+    (import "test:shop/stock@1.0.0" (instance $stock (export "count" (func (result u32)))))
+    (core module $heap
+        (memory (export "memory") 1)
+        (func (export "realloc") (param i32 i32 i32 i32) (result i32) (i32.const 1024)))
+    (core instance $heap (instantiate $heap))
+    (alias core export $heap "memory" (core memory $memory))
+    (alias core export $heap "realloc" (core func $realloc))
+    (core func $list
+        (canon lower (func $preopens "get-directories") (memory $memory) (realloc $realloc)))
+    (core func $count (canon lower (func $stock "count")))
+    (core module $m
+        (import "" "list" (func $list (param i32)))
+        (import "" "count" (func $count (result i32)))
+        (func (export "f") (param i32) (result i32) (call $list (i32.const 0)) (call $count)))
+    (core instance $i (instantiate $m
+        (with "" (instance (export "list" (func $list)) (export "count" (func $count))))))
+    (func (export "quote") (param "count" u32) (result u32) (canon lift (core func $i "f"))))"#;
+
+/// Starts a cluster with the Services `web` and `other` in the namespace `default`.
+async fn cluster_with_services() -> Cluster {
+    let router = Router::new().route("/", get(async || "hello"));
+    let builder = virtual_host()
+        .service("web", router.clone())
+        .service("other", router);
+    builder.start().await.unwrap()
+}
+
+fn tenant<'a>(cluster: &'a Cluster, name: &str) -> PluginBuilder<'a, Tenant> {
+    cluster.plugin(name).wasm(component("examples/tenant"))
+}
+
+/// Returns the guest's result, or its error after `failed: `.
+async fn attempt(plugin: &Plugin<Tenant>, what: &'static str, subject: &str) -> String {
+    let subject = subject.to_owned();
+    let call = plugin.call(async move |p, store| p.call_attempt(store, what, &subject).await);
+    let outcome = call.await.unwrap();
+    outcome.unwrap_or_else(|error| format!("failed: {error}"))
+}
+
+async fn assert_denied(plugin: &Plugin<Tenant>, what: &'static str, subject: &str) {
+    let outcome = attempt(plugin, what, subject).await;
+    assert!(
+        outcome.starts_with("failed: "),
+        "{what} {subject}: {outcome}"
+    );
+}
+
+async fn address_of(cluster: &Cluster, service: &str, port: u16) -> String {
+    let path = format!("/api/v1/namespaces/default/services/{service}");
+    let service = read(cluster, &path).await;
+    format!("{}:{port}", service["spec"]["clusterIP"].as_str().unwrap())
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn by_default_a_plugin_has_no_network_files_token_keys_or_environment() {
+    let cluster = cluster_with_services().await;
+    let plugin = tenant(&cluster, "tenant").deploy().await.unwrap();
+    let web = address_of(&cluster, "web", 80).await;
+    let api_server = address_of(&cluster, "kubernetes", 443).await;
+    let of_host = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let of_host = of_host.local_addr().unwrap().to_string();
+    for (what, subject) in [
+        ("resolve", "web:80"),
+        ("connect", web.as_str()),
+        ("connect", api_server.as_str()),
+        ("connect", of_host.as_str()),
+        ("get", "web"),
+        ("get", web.as_str()),
+        ("get", of_host.as_str()),
+        ("listen", "0.0.0.0:8080"),
+        ("listen", "127.0.0.1:8080"),
+        ("datagram", "127.0.0.1:5353"),
+        ("read", TOKEN),
+        ("list", "/"),
+        ("list", "/dev"),
+        ("write", "1"),
+        ("set-key", "value"),
+        ("key", ""),
+    ] {
+        assert_denied(&plugin, what, subject).await;
+    }
+    assert_eq!(attempt(&plugin, "env", "").await, "");
+    cluster.shutdown().await;
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn a_plugin_gets_only_the_hosts_files_and_variables_that_it_is_given() {
+    let cluster = cluster_with_services().await;
+    let plugin = tenant(&cluster, "tenant")
+        .allow_host("web:80")
+        .disk(1 << 20)
+        .env("PRICE", "$(HOME) $$5")
+        .deploy()
+        .await
+        .unwrap();
+    assert_eq!(attempt(&plugin, "get", "web").await, "200");
+    assert_eq!(attempt(&plugin, "connect", "web:80").await, "80");
+    assert_eq!(attempt(&plugin, "write", "1000").await, "1000");
+    assert_eq!(attempt(&plugin, "read", "/tmp/scratch").await, "1000");
+    assert_eq!(attempt(&plugin, "env", "").await, "PRICE=$(HOME) $$5");
+    for (what, subject) in [
+        ("get", "other"),
+        ("listen", "0.0.0.0:8080"),
+        ("write", "2000000"),
+        ("read", TOKEN),
+        ("key", ""),
+    ] {
+        assert_denied(&plugin, what, subject).await;
+    }
+    cluster.shutdown().await;
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn a_plugins_keys_are_its_own_survive_a_rollout_and_go_with_it() {
+    let cluster = virtual_cluster(1).await;
+    let with_keys = |name: &str| tenant(&cluster, name).key_value();
+    let plugin = with_keys("acme/one").deploy().await.unwrap();
+    let neighbor = with_keys("acme/two").deploy().await.unwrap();
+    assert_eq!(attempt(&plugin, "set-key", "secret").await, "secret");
+    assert_eq!(attempt(&neighbor, "key", "").await, "");
+    assert_eq!(attempt(&neighbor, "set-key", "own").await, "own");
+
+    let changed = with_keys("acme/one").env("VERSION", "2");
+    changed.deploy().await.unwrap();
+    assert_eq!(attempt(&plugin, "key", "").await, "secret");
+
+    plugin.remove().await.unwrap();
+    let successor = with_keys("acme/one").deploy().await.unwrap();
+    assert_eq!(attempt(&successor, "key", "").await, "");
+    assert_eq!(attempt(&neighbor, "key", "").await, "own");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_grant_lasts_as_long_as_a_version_has_it() {
+    let cluster = virtual_cluster(3).await;
+    let granted = || pricing(&cluster, STOCKED).grant(STOCK);
+    let plugin = granted().deploy().await.unwrap();
+    let with_context = plugin.call(async |p, store| p.call_quote(store, 1).await);
+    assert_eq!(with_context.context(12_u32).await.unwrap(), 12);
+    let template = deployment(&cluster).await["spec"]["template"].clone();
+    assert_eq!(
+        template["spec"]["nodeSelector"]["interfaces.coracle.dev/test.shop.stock.v1"],
+        "true"
+    );
+
+    // A failed version without the grant must not take it from the version that serves.
+    let all = objects(&cluster).await;
+    assert_eq!(all[3..], ["serviceaccounts", "roles", "rolebindings"]);
+    let result = pricing(&cluster, trapping_at_start()).deploy().await;
+    assert_refused(result, PluginErrorKind::StartFailed, "unreachable");
+    assert_eq!(objects(&cluster).await, all);
+    assert_eq!(quote(&plugin, 1).await.unwrap(), 7);
+
+    pricing(&cluster, priced(2)).deploy().await.unwrap();
+    assert_settled(&cluster, &plugin, 2).await;
+
+    // The garbage collector finds the objects of a plugin that is deleted with kubectl.
+    granted().deploy().await.unwrap();
+    let path = "/apis/apps/v1/namespaces/acme/deployments/pricing";
+    let request = Request::new(Method::Delete, path, UserInfo::default());
+    assert!(cluster.request(request).await.is_success());
+    let is_gone = async || objects(&cluster).await.is_empty().then_some(());
+    eventually("all objects are gone", TIMEOUT, is_gone).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_that_traps_or_exceeds_a_limit_fails_alone() {
+    let cluster = virtual_cluster(1).await;
+    let limited = pricing(&cluster, priced(2)).timeout(Duration::from_millis(20));
+    let plugin = limited.deploy().await.unwrap();
+    for _ in 0..3 {
+        for (count, kind) in [
+            (TRAP, CallErrorKind::Trap),
+            (GROW_128_MIB, CallErrorKind::OutOfMemory),
+            (SPIN, CallErrorKind::Timeout),
+        ] {
+            assert_eq!(quote(&plugin, count).await.unwrap_err().kind(), kind);
+        }
+    }
+    assert_eq!(quote(&plugin, CALLS).await.unwrap(), 1);
+    assert_eq!(quote(&plugin, CALLS).await.unwrap(), 1);
+    let pods = labeled(&cluster, "/api/v1", "pods").await;
+    assert_eq!(pods[0]["status"]["containerStatuses"][0]["restartCount"], 0);
+
+    let generous = pricing(&cluster, priced(2)).memory(256 << 20).fuel(100_000);
+    generous.deploy().await.unwrap();
+    assert!(quote(&plugin, GROW_128_MIB).await.is_ok());
+    let error = quote(&plugin, SPIN).await.unwrap_err();
+    assert_eq!(error.kind(), CallErrorKind::OutOfFuel);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn fuel_is_counted_unless_the_host_opts_out() {
+    let cluster = virtual_cluster(1).await;
+    let plugin = pricing(&cluster, priced(2)).deploy().await.unwrap();
+    let fuel = async || {
+        let call = plugin.call(async |p, store| p.call_quote(store, 1).await);
+        call.metered().await.unwrap().usage.fuel
+    };
+    assert!(fuel().await > Some(0));
+
+    let uncounted = pricing(&cluster, priced(2)).without_fuel();
+    uncounted.deploy().await.unwrap();
+    assert_eq!(fuel().await, None);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn thirty_two_calls_that_each_use_their_memory_run_at_once() {
+    let cluster = virtual_cluster(1).await;
+    let builder = pricing(&cluster, STOCKED).grant(STOCK).memory(1 << 20);
+    let plugin = builder.deploy().await.unwrap();
+    let barrier = Arc::new(Barrier::new(32));
+    let calls = (0..32).map(|_| {
+        let call = plugin.call(async |p, store| p.call_quote(store, 1).await);
+        call.local_context(Arc::clone(&barrier)).into_future()
+    });
+    for result in join_all(calls).await {
+        assert_eq!(result.unwrap(), 7);
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_plugin_without_files_stays_on_the_callers_thread_when_it_asks_for_them() {
+    let cluster = host().start().await.unwrap();
+    let builder = pricing(&cluster, ASKING_FOR_DIRECTORIES).grant(STOCK);
+    let plugin = builder.instances(Instances::Pooled).deploy().await.unwrap();
+    // On a busy machine, a call may also leave the thread because its time slice is over.
+    let has_stayed = async || {
+        let call = plugin.call(async |p, store| p.call_quote(store, 1).await);
+        let call = call.local_context(std::thread::current().id());
+        (call.await.unwrap() == 1).then_some(())
+    };
+    eventually("a call stays on its thread", TIMEOUT, has_stayed).await;
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_cannot_misspell_or_drop_its_denied_capabilities() {
+    let builder = virtual_host().image("priced", priced(1).into_bytes());
+    let cluster = builder.start().await.unwrap();
+    let pod = |denied: &str| {
+        let annotations = json!({"coracle.dev/denied-capabilities": denied});
+        json!({
+            "apiVersion": "v1",
+            "kind": "Pod",
+            "metadata": {"name": "own", "annotations": annotations},
+            "spec": {"containers": [{"name": "main", "image": "priced"}]},
+        })
+    };
+    let error = cluster.apply(&pod("file")).await.unwrap_err();
+    assert!(error.to_string().contains("must be one of"), "{error}");
+
+    // This pod mounts its ServiceAccount's token.
+    cluster.apply(&pod("files")).await.unwrap();
+    let wait = cluster.wait_for("pod/own", "Ready", Duration::from_secs(5));
+    let error = wait.await.unwrap_err();
+    assert!(error.to_string().contains("denies files"), "{error}");
+
+    let error = cluster.apply(&pod("")).await.unwrap_err();
+    assert!(error.to_string().contains("may not be added"), "{error}");
+    cluster.shutdown().await;
+}
