@@ -168,6 +168,23 @@ async fn a_write_happens_unless_the_error_comes_before_it() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn an_outage_of_the_api_ends_a_clients_watches_and_refuses_its_requests_for_a_time() {
+    let cluster = builder().start().await.unwrap();
+    set(&cluster, 1).await;
+    let jane = cluster.test_client("jane");
+    let api = maps(jane.client());
+    let params = kube::api::WatchParams::default();
+    let events = api.watch(&params, "0").await.unwrap();
+    jane.inject(Fault::api_outage(MINUTE).verb("get")).unwrap();
+    assert!(api.get("a").await.is_err());
+    assert_eq!(events.count().await, 0);
+    assert!(api.list(&ListParams::default()).await.is_err());
+    maps(cluster.client()).get("a").await.unwrap();
+    sleep(MINUTE).await;
+    api.get("a").await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_conflict_is_a_real_change_and_needs_a_resource_version() {
     let cluster = builder().start().await.unwrap();
     let jane = cluster.test_client("jane");

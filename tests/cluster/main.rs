@@ -28,6 +28,7 @@ mod plugins;
 mod readme;
 mod restarts;
 mod search;
+mod simulation;
 mod snapshots;
 mod support;
 #[cfg(target_os = "linux")]

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coracle::{Cluster, Effect, Search};
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{ApiResource, DynamicObject, ListParams, Patch, PatchParams, PostParams};
@@ -15,6 +16,9 @@ use kube::runtime::watcher::Config;
 use kube::runtime::{WatchStreamExt as _, watcher};
 use kube::{Api, Client, Resource as _, ResourceExt as _};
 use serde_json::{Value, json};
+
+mod noise;
+mod planted;
 
 const INPUT: &str =
     "{apiVersion: v1, kind: ConfigMap, metadata: {name: a, labels: {input: 'yes'}}}";
@@ -26,23 +30,36 @@ fn search<F>(
 where
     F: Future<Output = kube::Result<()>> + Send + 'static,
 {
-    let controller = move |client: Client| {
-        let reconcile = reconcile.clone();
-        let reconcile = move |map, client: Arc<Client>| {
-            let done = reconcile(map, (*client).clone());
-            async { done.await.map(|()| Action::await_change()) }
-        };
-        Controller::new(Api::all(client.clone()), Config::default().labels("input"))
-            .run(
-                reconcile,
-                |_, _, _| Action::requeue(Duration::from_secs(20)),
-                Arc::new(client),
-            )
-            .for_each(async |_| ())
+    without_steps(move |client| reconciler(client, reconcile.clone())).apply(INPUT)
+}
+
+fn without_steps<F>(controller: impl Fn(Client) -> F + Send + Sync + 'static) -> Search
+where
+    F: Future<Output: std::fmt::Debug> + Send + 'static,
+{
+    Search::new(Cluster::builder(), controller).quiet_period(Duration::from_secs(30))
+}
+
+/// Reconciles the labeled ConfigMaps, and retries after an error.
+fn reconciler<F>(
+    client: Client,
+    reconcile: impl Fn(Arc<ConfigMap>, Client) -> F + Send + Sync + 'static,
+) -> BoxFuture<'static, ()>
+where
+    F: Future<Output = kube::Result<()>> + Send + 'static,
+{
+    let reconcile = move |map, client: Arc<Client>| {
+        let done = reconcile(map, (*client).clone());
+        async { done.await.map(|()| Action::await_change()) }
     };
-    Search::new(Cluster::builder(), controller)
-        .quiet_period(Duration::from_secs(30))
-        .apply(INPUT)
+    let controller = Controller::new(Api::all(client.clone()), Config::default().labels("input"))
+        .run(
+            reconcile,
+            |_, _, _| Action::requeue(Duration::from_secs(20)),
+            Arc::new(client),
+        )
+        .for_each(async |_| ());
+    Box::pin(controller)
 }
 
 async fn create(client: &Client, secret: Value) -> kube::Result<()> {
@@ -57,6 +74,17 @@ async fn create(client: &Client, secret: Value) -> kube::Result<()> {
         Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
         created => created.map(drop),
     }
+}
+
+/// Applies the Secret `key` with these fields.
+async fn apply_key(client: Client, mut key: Value) -> kube::Result<()> {
+    key["apiVersion"] = "v1".into();
+    key["kind"] = "Secret".into();
+    key["metadata"]["name"] = "key".into();
+    Api::<Secret>::default_namespaced(client)
+        .patch("key", &PatchParams::apply("test"), &Patch::Apply(key))
+        .await
+        .map(drop)
 }
 
 async fn patch(client: Client, map: &ConfigMap, patch: Value) -> kube::Result<()> {
@@ -282,7 +310,10 @@ fn a_bug_in_the_path_of_a_retry_needs_a_pair() {
             }
             Ok(())
         };
-        search(reconcile).filter(|fault| fault.effect() == Effect::Error)
+        // A second fault at the retry would find another bug first.
+        search(reconcile)
+            .second_faults(0)
+            .filter(|fault| fault.effect() == Effect::Error && fault.to_json().contains("create"))
     };
     assert_eq!(tries_twice().run().unwrap().runs, 2);
     let failure = tries_twice().pairs(1).run().unwrap_err();
@@ -399,13 +430,23 @@ fn a_search_that_could_prove_nothing_is_refused() {
     );
 }
 
+#[test]
+fn a_limit_on_the_runs_is_reported_and_must_leave_room_for_one() {
+    let summary = search(ownerless_key).max_runs(1).run().unwrap();
+    assert_eq!(summary.runs, 1);
+    assert!(summary.to_string().contains("left out"), "{summary}");
+    let refusal = search(ownerless_key).max_runs(0).run().unwrap_err();
+    assert!(refusal.to_string().contains("no room"), "{refusal}");
+    let refusal = search(ownerless_key).replicas(0).run().unwrap_err();
+    assert!(refusal.to_string().contains("from 1 to 5"), "{refusal}");
+}
+
 /// Returns the report of a search for a controller that is not a reconciler.
 fn report_of<F>(controller: impl Fn(Client) -> F + Send + Sync + 'static) -> String
 where
     F: Future<Output: std::fmt::Debug> + Send + 'static,
 {
-    Search::new(Cluster::builder(), controller)
-        .quiet_period(Duration::from_secs(30))
+    without_steps(controller)
         .apply(INPUT)
         .run()
         .unwrap_err()

@@ -381,8 +381,12 @@ async fn virtual_time_needs_a_runtime_of_one_thread() {
 }
 
 mod autoscalers;
+mod disk_faults;
 mod guests;
 mod isolation;
+mod machine_faults;
 mod modules;
 mod network;
+mod network_faults;
+mod replay;
 mod webhooks;

@@ -65,6 +65,7 @@ fn kubectl_sees_injected_faults_in_requests_and_watches() {
     assert_eq!(happened, [1, 1, 0, 1, 1]);
     for (fault, words) in [
         (json!({"effect": "crash"}), "only a test"),
+        (json!({"effect": "apiOutage", "seconds": 1}), "only a test"),
         (
             json!({"effect": "error", "resourse": "pods"}),
             "unknown field",

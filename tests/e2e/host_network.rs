@@ -1,5 +1,5 @@
 //! The host network: a machine and its containers reach Services and pods by address, through one
-//! table and two routes. The process restores these if they are removed, and removes them when it
+//! table and three routes. The process restores these if they are removed, and removes them when it
 //! exits.
 //!
 //! Hosts are network namespaces here, and a "container" is another namespace on its host's bridge.

@@ -57,13 +57,17 @@ mod pod_features;
 mod pods;
 mod pressure;
 mod registry;
+mod replay;
 mod revocation;
 mod rollout;
 mod scale_to_zero;
+mod search;
 mod services;
 mod sessions;
 mod shell_guides;
 mod shop;
+mod simulate;
+mod simulate_bank;
 mod small_members;
 mod spin;
 mod starts;
@@ -137,12 +141,16 @@ fn main() -> ExitCode {
         pods::TESTS,
         pressure::TESTS,
         registry::TESTS,
+        replay::TESTS,
         rollout::TESTS,
         scale_to_zero::TESTS,
+        search::TESTS,
         services::TESTS,
         sessions::TESTS,
         shell_guides::TESTS,
         shop::TESTS,
+        simulate::TESTS,
+        simulate_bank::TESTS,
         small_members::TESTS,
         spin::TESTS,
         starts::TESTS,

@@ -40,6 +40,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "network",
             "node",
             "node-driver",
+            "os",
             "peers",
             "raft",
             "replica",
@@ -48,6 +49,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "runtime-function",
             "runtime-wasm",
             "server",
+            "simulation",
             "store",
             "testing",
             "why",
@@ -62,7 +64,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-cel", &["api"]),
     (
         "coracle-cli",
-        &["coracle", "disk", "os", "outbound", "routes", "spin"],
+        &[
+            "coracle", "disk", "os", "outbound", "routes", "spin", "testing",
+        ],
     ),
     ("coracle-controllers", &["api", "base", "store"]),
     (
@@ -73,6 +77,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "base",
             "disk",
             "engine",
+            "os",
             "outbound",
             "raft",
             "replica",
@@ -106,7 +111,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-kinds", &["api", "base", "cel", "store"]),
     (
         "coracle-manifest",
-        &["api", "replica", "routes", "store", "why"],
+        &["api", "os", "replica", "routes", "store", "why"],
     ),
     (
         "coracle-member",
@@ -129,13 +134,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "runtime-docker",
             "runtime-function",
             "runtime-wasm",
+            "sandbox",
             "server",
             "store",
         ],
     ),
     (
         "coracle-network",
-        &["api", "base", "http", "outbound", "runtime", "store"],
+        &["api", "base", "http", "os", "outbound", "runtime", "store"],
     ),
     ("coracle-node", &["api", "base", "runtime"]),
     (
@@ -161,6 +167,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "runtime-docker",
             "runtime-function",
             "runtime-wasm",
+            "sandbox",
             "store",
         ],
     ),
@@ -199,6 +206,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "engine",
             "network",
             "node",
+            "os",
             "raft",
             "store",
         ],
@@ -214,7 +222,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "coracle-runtime-function",
-        &["api", "base", "http", "probe", "runtime", "sandbox"],
+        &["api", "base", "http", "os", "probe", "runtime", "sandbox"],
     ),
     (
         "coracle-runtime-wasm",
@@ -222,7 +230,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "api", "base", "disk", "http", "images", "os", "probe", "runtime", "sandbox",
         ],
     ),
-    ("coracle-sandbox", &["disk", "os", "runtime"]),
+    ("coracle-sandbox", &["base", "disk", "os", "runtime"]),
     ("coracle-scheduler", &["api", "base", "runtime", "store"]),
     (
         "coracle-server",
@@ -262,11 +270,37 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "store",
         ],
     ),
+    (
+        "coracle-simulation",
+        &[
+            "api",
+            "base",
+            "manifest",
+            "member",
+            "node-driver",
+            "os",
+            "replica",
+            "runtime",
+            "server",
+            "store",
+            "why",
+        ],
+    ),
     ("coracle-spin", &["os", "runtime", "runtime-wasm"]),
     ("coracle-store", &["api", "base", "raft"]),
     (
         "coracle-testing",
-        &["api", "base", "member", "replica", "server", "store"],
+        &[
+            "api",
+            "apiserver",
+            "base",
+            "manifest",
+            "member",
+            "os",
+            "replica",
+            "server",
+            "store",
+        ],
     ),
     ("coracle-why", &["api", "base", "store"]),
     ("protobuf-build", &[]),
@@ -342,6 +376,7 @@ const PRODUCTION_DRIVER: &[&str] = &[
     "peers",
     "replica",
     "server",
+    "simulation",
     "testing",
 ];
 

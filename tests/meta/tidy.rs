@@ -180,6 +180,46 @@ fn errors_are_types_instead_of_strings() {
     }
 }
 
+/// The code that never runs under virtual time, because it needs a socket, Docker or a terminal.
+const ONLY_IN_REAL_TIME: &[&str] = &[
+    "crates/cli/",
+    "crates/network/src/dialer/datagrams.rs",
+    "crates/network/src/dns/server.rs",
+    "crates/network/src/host_network",
+    "crates/network/src/ingress",
+    "crates/network/src/services",
+    "crates/outbound/",
+    "crates/peers/",
+    "crates/runtime-docker/",
+    "crates/server/src/http/listen.rs",
+];
+
+/// tokio's generator cannot be seeded. It orders the branches of `select!` and the receivers of a
+/// `watch` channel.
+#[test]
+fn no_code_under_virtual_time_leaves_an_order_to_chance() {
+    let mut found = String::new();
+    for (path, code) in production_code() {
+        if ONLY_IN_REAL_TIME
+            .iter()
+            .any(|start| path.starts_with(start))
+        {
+            continue;
+        }
+        let lines = code.lines().map(str::trim);
+        let lines: Vec<&str> = lines.filter(|line| !line.starts_with("//")).collect();
+        for pair in lines.windows(2) {
+            if pair[0].ends_with("select! {") && pair[1] != "biased;" {
+                let _ = writeln!(found, "{path}: put `biased;` before `{}`", pair[1]);
+            }
+            if pair[0].contains("tokio::sync::") && pair[0].contains("watch") {
+                let _ = writeln!(found, "{path}: use `coracle_os::watch`");
+            }
+        }
+    }
+    assert!(found.is_empty(), "{found}");
+}
+
 #[test]
 fn no_code_handles_poisoned_locks() {
     check_absent(&sources(), &["PoisonError"], "use parking_lot");
@@ -250,8 +290,8 @@ const OWN_WRITES: &[(&str, &str)] = &[
         "writes through a checked handle, beside other processes",
     ),
     (
-        "crates/runtime-wasm/src/wasi/filesystem/forwarded.rs",
-        "forwards a guest's own calls",
+        "crates/sandbox/src/usage/sync.rs",
+        "makes a guest's own calls",
     ),
 ];
 
@@ -315,7 +355,7 @@ fn no_file_contains_a_machine_specific_path() {
 fn every_crate_takes_the_lints_of_the_workspace() {
     let own = ["crates/os/Cargo.toml", "crates/runtime-wasm/Cargo.toml"];
     let is_member = |path: &String| {
-        !["/guests/", "/programs/", "/fuzz/", "/shop/rules/"]
+        !["/bank/", "/guests/", "/programs/", "/fuzz/", "/shop/rules/"]
             .iter()
             .any(|directory| path.contains(directory))
     };
@@ -367,6 +407,7 @@ fn only_crates_that_do_io_have_lints_of_their_own() {
         "crates/runtime-wasm/clippy.toml",
         "crates/sandbox/clippy.toml",
         "crates/server/clippy.toml",
+        "crates/simulation/clippy.toml",
         "crates/spin/clippy.toml",
         "crates/testing/clippy.toml",
         "examples/clippy.toml",

@@ -16,5 +16,7 @@ pub use backoff::Backoff;
 pub use delay_queue::DelayQueue;
 pub use panic::{Panic, caught};
 pub use rng::Rng;
-pub use time::{Instant, Now, ParseTimestampError, Timestamp, human_duration};
+pub use time::{
+    Instant, Now, ParseTimestampError, Timestamp, exact_duration, human_duration, parse_duration,
+};
 pub use token_bucket::TokenBucket;

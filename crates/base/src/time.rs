@@ -220,9 +220,80 @@ pub fn human_duration(duration: Duration) -> String {
     }
 }
 
+/// Parses an unsigned Go duration, such as `250ms`, `3.2s` or `1h30m`.
+pub fn parse_duration(text: &str) -> Option<Duration> {
+    let mut sum = Duration::ZERO;
+    let mut rest = text;
+    while !rest.is_empty() {
+        let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+        let unit = rest[number..]
+            .find(|c: char| c.is_ascii_digit())
+            .map_or(rest.len(), |end| number + end);
+        let seconds = match &rest[number..unit] {
+            "h" => 3600.0,
+            "m" => 60.0,
+            "s" => 1.0,
+            "ms" => 1e-3,
+            "us" | "µs" => 1e-6,
+            "ns" => 1e-9,
+            _ => return None,
+        };
+        let part =
+            Duration::try_from_secs_f64(rest[..number].parse::<f64>().ok()? * seconds).ok()?;
+        sum = sum.checked_add(part)?;
+        rest = &rest[unit..];
+    }
+    (!text.is_empty()).then_some(sum)
+}
+
+/// Formats a duration without rounding, as `250ms` or `3.2s`. [`parse_duration`] reads the result.
+pub fn exact_duration(duration: Duration) -> String {
+    if duration.is_zero() {
+        "0s".to_owned()
+    } else {
+        format!("{duration:?}")
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn durations_are_read_as_go_writes_them() {
+        for (text, seconds) in [
+            ("90s", 90.0),
+            ("1h30m", 5400.0),
+            ("1m0.5s", 60.5),
+            ("250ms", 0.25),
+        ] {
+            assert_eq!(
+                parse_duration(text),
+                Some(Duration::from_secs_f64(seconds)),
+                "{text}"
+            );
+        }
+        for text in [
+            "",
+            "soon",
+            "5",
+            "5 s",
+            "-5s",
+            "1e9h",
+            "9999999999999999999h",
+        ] {
+            assert_eq!(parse_duration(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_exact_duration_is_read_back_unchanged() {
+        for millis in 0..40_000 {
+            let duration = Duration::from_millis(millis);
+            assert_eq!(parse_duration(&exact_duration(duration)), Some(duration));
+        }
+        assert_eq!(exact_duration(Duration::from_millis(3_200)), "3.2s");
+    }
 
     #[test]
     fn times_are_written_as_kubernetes_writes_them() {

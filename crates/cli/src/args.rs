@@ -3,6 +3,8 @@
 pub(crate) mod envtest;
 mod everyday;
 mod manifests;
+pub(crate) mod search;
+pub(crate) mod simulate;
 mod volume;
 
 use std::net::{Ipv4Addr, SocketAddr};
@@ -103,6 +105,18 @@ pub(crate) enum Command {
     Logs(Logs),
     /// Open the dashboard in the browser
     Dashboard(crate::command::dashboard::Dashboard),
+    /// Find an application's bugs by running it under many seeds with faults
+    ///
+    /// Each seed runs the manifests on a new cluster under virtual time, and injects faults of the
+    /// network, the machines and the disks. No running cluster is needed. The exit code is 0 if all
+    /// seeds pass, 1 if one fails, and 2 if the simulation cannot run.
+    Simulate(simulate::Simulate),
+    /// Find a controller's bugs by running it through a scenario with faults
+    ///
+    /// The program gets a cluster in memory through $KUBECONFIG, and is killed and restarted. The
+    /// search uses the real clock, so a replay repeats the faults but not the program's own timing.
+    /// The exit code is 0 if it finds no bug, 1 if it finds one, and 2 if it cannot run.
+    Search(search::Search),
     /// Create a KUBEBUILDER_ASSETS directory in which Coracle replaces etcd and kube-apiserver
     ///
     /// The command prints the directory's path: `KUBEBUILDER_ASSETS=$(coracle envtest bin/coracle)
@@ -238,8 +252,14 @@ pub(crate) enum ParseError {
     Duration,
     #[error("expected `auto` or a size such as 512Mi")]
     Quota,
+    #[error("expected an effect such as crash, error, lag, restart or apiOutage")]
+    Effect,
     #[error("expected NAME=VALUE")]
     Variable,
+    #[error("expected NAME=FILE")]
+    ImageFile,
+    #[error("expected job/NAME, NAMESPACE/job/NAME or `crash`")]
+    Check,
     #[error(
         "expected 6443 or localhost:6443 for this machine only, 0.0.0.0:6443 for the network, or IP:PORT"
     )]
@@ -278,7 +298,7 @@ impl std::str::FromStr for Docker {
 #[command(next_help_heading = "Network")]
 pub(crate) struct Network {
     /// Make Service and pod addresses reachable from this machine and its containers. `auto`
-    /// installs one nftables table, two iptables rules and two routes while the cluster runs.
+    /// installs one nftables table, two iptables rules and three routes while the cluster runs.
     /// Requires Linux, and either root or Docker Engine
     #[arg(long = "host-network", value_name = "WHEN", value_enum, default_value_t = HostNetwork::Auto)]
     pub(crate) host: HostNetwork,

@@ -25,8 +25,10 @@ mod logs;
 mod members;
 mod recover;
 mod run;
+mod search;
 mod service;
 mod settings;
+pub(crate) mod simulate;
 mod snapshot;
 mod status;
 mod token;
@@ -76,6 +78,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::Members(members) => members::run(members).await,
         Command::Recover(recover) => recover::run(&recover),
         Command::Run(options) => run::run(options).await,
+        Command::Search(options) => search::run(options).await,
         Command::Service(service) => service::run(service).await,
         Command::Status(status) => status::run(status).await,
         Command::Version(selector) => status::version(&selector).await,
@@ -85,6 +88,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
         Command::Man { directory } => completion::man(&directory),
         Command::Names { words } => completion::names(&words).await,
         Command::Settings(settings) => settings::run(settings).await,
+        Command::Simulate(options) => simulate::run(options).await,
         Command::Snapshot(snapshot) => snapshot::run(snapshot.command).await,
         Command::Volume(volume) => volume::run(volume).await,
         Command::Token(token) => token::run(token.command).await,

@@ -5,6 +5,19 @@ use anyhow::{Error, anyhow};
 /// The prefix of each line of an error after the first.
 pub(crate) const INDENT: &str = "  ";
 
+/// The context of an error that has an exit code other than 1.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct WithExitCode {
+    pub(crate) code: u8,
+    pub(crate) message: &'static str,
+}
+
+pub(crate) fn exit_code(error: &Error) -> u8 {
+    let context = error.downcast_ref::<WithExitCode>();
+    context.map_or(1, |context| context.code)
+}
+
 /// Joins an error and its causes. The text is one line, unless a cause has several.
 fn describe(error: &Error) -> String {
     let mut text = String::new();

@@ -117,6 +117,22 @@ const EXAMPLES: &[(&str, &str)] = &[
         "envtest bin/coracle --controllers --fake-nodes 2",
         "Let Deployments become ready in those tests",
     ),
+    (
+        "simulate -f app.yaml --check job/verify --seeds 500",
+        "Search for faults that make the Job fail",
+    ),
+    (
+        "simulate -f app.yaml --check job/verify --seed 212 --logs",
+        "Replay one seed",
+    ),
+    (
+        "search -f crds/ --scenario steps/ -- ./manager",
+        "Search for bugs in an operator",
+    ),
+    (
+        "search --scenario steps/ --jobs 4 -- ./manager --port={port}",
+        "Make four runs at a time",
+    ),
     ("snapshot save monday.backup", "Back up the running cluster"),
     (
         "volume move data --to laptop",

@@ -56,7 +56,11 @@ pub fn run_at(feature_level: u32) -> ExitCode {
     if let args::Command::Up(up) = &mut args.command {
         up.feature_level = feature_level;
     }
-    terminal::log(args.log_format);
+    let log_filter = match args.command {
+        args::Command::Simulate(_) => command::simulate::LOG_FILTER,
+        _ => "warn,hickory_net=error",
+    };
+    terminal::log(args.log_format, log_filter);
     raise_open_file_limit();
     let mut threads = match args.command {
         #[cfg(target_os = "linux")]
@@ -101,5 +105,5 @@ fn raise_open_file_limit() {}
 /// Prints the failure and its causes.
 fn fail(error: &anyhow::Error) -> ExitCode {
     terminal::error(&failure::indented(error));
-    ExitCode::FAILURE
+    ExitCode::from(failure::exit_code(error))
 }

@@ -20,6 +20,17 @@ pub(crate) struct Manifests {
     pub(crate) images: Vec<(String, PathBuf)>,
 }
 
+impl Manifests {
+    /// Adds the images that a directory's `images.txt` lists, if it has that file.
+    pub(crate) fn add_images_of(&mut self, directory: &Path) -> Result<()> {
+        let list = directory.join("images.txt");
+        if list.exists() {
+            read_images(directory, &list, self)?;
+        }
+        Ok(())
+    }
+}
+
 /// Reads every path. `-` means stdin.
 pub(crate) fn read(paths: &[PathBuf]) -> Result<Manifests> {
     let mut manifests = Manifests::default();
@@ -33,10 +44,7 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<Manifests> {
             Manifest::read(path)?
         };
         manifests.objects = manifests.objects.and(more)?;
-        let images = path.join("images.txt");
-        if images.exists() {
-            read_images(path, &images, &mut manifests)?;
-        }
+        manifests.add_images_of(path)?;
     }
     // Report unusable objects before a cluster starts.
     cli::check_kinds(&manifests.objects)?;

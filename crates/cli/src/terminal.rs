@@ -144,10 +144,10 @@ pub(crate) fn confirm(question: &str) -> bool {
     matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
 }
 
-/// Sets up logging to stderr. The level is `warn` unless RUST_LOG says otherwise.
-pub(crate) fn log(format: LogFormat) {
-    let filter = EnvFilter::try_from_default_env()
-        .unwrap_or_else(|_| EnvFilter::new("warn,hickory_net=error"));
+/// Sets up logging to stderr. RUST_LOG replaces the default filter.
+pub(crate) fn log(format: LogFormat, default_filter: &str) {
+    let filter =
+        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new(default_filter));
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr);

@@ -438,9 +438,13 @@ impl ClusterBuilder {
         self
     }
 
-    /// Seeds the random number generator for UIDs, generated names and timeouts, so that a run
-    /// under virtual time is reproducible. The default is a random seed. Keys and tokens never
-    /// depend on the seed.
+    /// Seeds the random number generator for UIDs, generated names and timeouts. The default is a
+    /// random seed.
+    ///
+    /// Under virtual time, the seed fixes the whole run, including the output of guests, if each
+    /// run has a new tokio runtime that starts paused. It also seeds this thread's `fastrand`,
+    /// which kube-rs uses for jitter. The CAs and the tokens of pods depend on the seed only under
+    /// virtual time.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -470,6 +474,27 @@ impl ClusterBuilder {
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
         self.config.seed = Some(seed);
+        self
+    }
+
+    /// Lets the [seed](Self::seed) vary how WebAssembly guests interleave, so that their races show
+    /// up across seeds. One seed still gives the same run every time.
+    ///
+    /// The seed picks which runnable guest goes first and the length of its slice, and delays some
+    /// wake-ups by 1 to 10 ms. A fault can then hit a guest between two of its calls, such as a
+    /// sync and the reply. Without [`ClusterClock::Virtual`], [`Self::start`] fails.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use coracle::{Cluster, ClusterClock};
+    /// let builder = Cluster::builder().clock(ClusterClock::Virtual).seed(7);
+    /// let cluster = builder.shuffle_guests().start().await?;
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn shuffle_guests(mut self) -> Self {
+        self.config.shuffles_guests = true;
         self
     }
 
@@ -634,7 +659,7 @@ impl ClusterBuilder {
     /// Makes Service and pod addresses reachable from this machine and its containers.
     ///
     /// This needs Linux and root. The cluster installs one nftables table, two iptables rules and
-    /// two routes, and removes them when it stops. Only one process per machine can do this. The
+    /// three routes, and removes them when it stops. Only one process per machine can do this. The
     /// `coracle.dev/HostNetwork` node condition shows the current state.
     ///
     /// Requires the `daemon` feature.
@@ -779,7 +804,7 @@ impl ClusterBuilder {
         let manifests: Result<Vec<String>, CrdError> = self.crds.drain(..).collect();
         let manifests =
             manifests.map_err(|error| Error::new(crate::ErrorKind::Invalid, error.to_string()))?;
-        let cluster = Cluster::new(Arc::new(start::start(self.config).await?));
+        let cluster = Cluster::new(start::start(self.config).await?);
         for manifest in manifests {
             if let Err(error) = cluster.apply(&manifest).await {
                 // Dropping the cluster would not wait for it to stop, and the caller may retry

@@ -12,6 +12,7 @@ mod network;
 #[cfg(feature = "wasm")]
 mod plugins;
 pub(crate) mod target;
+mod trace;
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -749,7 +750,7 @@ impl ClusterMember<'_> {
     }
 
     /// Restarts the member from its durable state, and waits until it has caught up and its node is
-    /// back. In an in-memory cluster, you need to import its images again.
+    /// back. In an in-memory cluster on the system clock, you need to import its images again.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]

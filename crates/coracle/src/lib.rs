@@ -83,6 +83,7 @@
 //! | `registry` | pulls WebAssembly images from registries; includes `wasm` |
 //! | `daemon` | serves clients and other machines: the HTTPS listener, joining, mDNS discovery, node ports, Ingresses, the DNS server and the dashboard |
 //! | `docker` | runs pods on Docker Engine, on Linux; includes `wasm`, `registry` and `daemon` |
+//! | `simulation` | provides `simulation::Simulation`, which runs an application under many seeds; includes `wasm` |
 //! | `redis` | keeps the guests' keys on a Valkey or Redis server; includes `wasm` |
 //! | `client` | provides an in-process `kube::Client`, and `Search`, which finds bugs in a controller |
 //!
@@ -108,6 +109,7 @@ pub mod function;
 pub mod plugin;
 #[cfg(feature = "client")]
 mod search;
+pub mod simulation;
 
 pub use builder::ClusterBuilder;
 pub use cluster::{
@@ -122,6 +124,7 @@ pub use coracle_member::recovery::{Recovered, delete_data, recover, rotate_keys}
 pub use coracle_node_driver::backup::{BackupSummary, inspect_backup, restore_backup};
 #[cfg(feature = "wasm")]
 pub use coracle_node_driver::registries::Registries;
+pub use coracle_node_driver::trace::{Trace, TraceEntry, TraceKind};
 pub use coracle_replica::{ClusterResult, Error, ErrorKind, Location};
 pub use coracle_server::audit::AuditOptions;
 pub use coracle_server::fault::{Effect, Fault};
@@ -133,11 +136,9 @@ pub use coracle_testing::client::TestClient;
 #[cfg(feature = "client")]
 pub use coracle_testing::objects::Objects;
 #[cfg(feature = "client")]
+pub use coracle_testing::search::{SearchFailure, SearchSummary};
+#[cfg(feature = "client")]
 pub use search::Search;
-#[cfg(feature = "client")]
-pub use search::SearchFailure;
-#[cfg(feature = "client")]
-pub use search::SearchSummary;
 
 /// A connection between the host or one of its functions and a Service or pod.
 pub use coracle_runtime_function::Connection;

@@ -180,6 +180,19 @@ impl Identity {
         })
     }
 
+    /// Derives the identity of a cluster under virtual time from its seed, because pods can read
+    /// the CA's certificate and their tokens. Only the admin token, which they cannot, is secret.
+    pub fn seeded(pod_range: Option<(Ipv4Addr, u8)>, seed: u64) -> Result<Self, Error> {
+        Ok(Self {
+            ca: CertificateAuthority::seeded(CLUSTER, seed)?,
+            peer_ca: CertificateAuthority::seeded(PEERS, seed)?,
+            token: random_token()?,
+            token_key: Arc::new(TokenKey::seeded(seed)?),
+            pod_range,
+            replacement: None,
+        })
+    }
+
     /// Returns the front proxy's CA. It never signs user certificates, so no user can pose as the
     /// front proxy.
     pub fn front_proxy_ca(&self) -> &CertificateAuthority {

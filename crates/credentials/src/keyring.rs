@@ -13,10 +13,10 @@ use coracle_disk::DataDirectory;
 pub use coracle_engine::credentials::{Credential, Holder};
 use coracle_engine::credentials::{Keys as _, revoked};
 use coracle_engine::update::Guard;
+use coracle_os::watch;
 use coracle_replica::Error;
 use coracle_store::{Transaction, View};
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 pub use self::publisher::TokenPublisher;
 use crate::identity::Identity;

@@ -1,6 +1,7 @@
 //! The cluster's CA and the API server's serving certificate.
 //!
-//! Keys come from the operating system's randomness, never from the seeded generator.
+//! Keys come from the operating system's randomness, except for those of a cluster under virtual
+//! time, which has no socket and no disk.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -47,6 +48,12 @@ const CLOCK_MIN: i64 = 1_796_083_200;
 /// How many former CAs can still verify the API server. rustls accepts six intermediate
 /// certificates between a server certificate and a trusted root.
 pub(crate) const LINKS_MAX: usize = 4;
+/// How long a seeded CA is valid, counted from [`CLOCK_MIN`].
+const SEEDED_CA_DAYS: i64 = 100 * 365;
+/// What precedes the 32 bytes of an Ed25519 private key in PKCS #8 (RFC 8410, section 7).
+const ED25519_PREFIX: [u8; 16] = [
+    0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
+];
 /// The length of a user certificate's serial number: the byte 1, a revision, and random bytes.
 const SERIAL_BYTES: usize = 18;
 
@@ -70,10 +77,19 @@ impl std::fmt::Debug for CertificateAuthority {
 impl CertificateAuthority {
     /// Generates a CA that is valid for ten years from now.
     pub fn generate(common_name: &str) -> Result<Self, Error> {
-        let key = new_key()?;
-        let certificate = ca_params(common_name)
-            .self_signed(&key)
-            .map_err(Error::certificate)?;
+        Self::self_signed(&ca_params(common_name), &new_key()?)
+    }
+
+    /// Derives a CA from a seed. It does not depend on today's date either.
+    pub(crate) fn seeded(common_name: &str, seed: u64) -> Result<Self, Error> {
+        let mut params = ca_params(common_name);
+        (params.not_before, params.not_after) =
+            validity_from(OffsetDateTime::UNIX_EPOCH, SEEDED_CA_DAYS);
+        Self::self_signed(&params, &seeded_key(common_name, seed)?)
+    }
+
+    fn self_signed(params: &CertificateParams, key: &KeyPair) -> Result<Self, Error> {
+        let certificate = params.self_signed(key).map_err(Error::certificate)?;
         Ok(Self {
             certificate: certificate.pem(),
             key: key.serialize_pem(),
@@ -425,6 +441,14 @@ pub fn self_signed(host: &str) -> Result<CertifiedKey, Error> {
 /// curve is explicit because the library's default is different and has changed before.
 pub fn new_key() -> Result<KeyPair, Error> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Error::certificate)
+}
+
+/// Derives the key for one purpose from a seed, so it is not secret. It is an Ed25519 key, because
+/// ring adds randomness to P-256 keys and to each of their signatures.
+pub(crate) fn seeded_key(purpose: &str, seed: u64) -> Result<KeyPair, Error> {
+    let mut der = ED25519_PREFIX.to_vec();
+    der.extend(Sha256::digest(format!("{purpose}/{seed}")));
+    KeyPair::try_from(der).map_err(Error::certificate)
 }
 
 /// The provider for servers, without secp384r1. A rustls server picks that group whenever both

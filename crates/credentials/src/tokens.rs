@@ -1,5 +1,5 @@
 //! Signing ServiceAccount tokens and checking their signatures: JSON Web Tokens (RFC 7519) with
-//! ES256 (RFC 7518, section 3.4).
+//! ES256 (RFC 7518, section 3.4), or with EdDSA (RFC 8037) under virtual time.
 //!
 //! `coracle-apiserver` creates and checks the claims. This module only holds the key.
 
@@ -9,13 +9,13 @@ use coracle_replica::{Error, ErrorKind};
 use rcgen::KeyPair;
 use ring::rand::SystemRandom;
 use ring::signature::{
-    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _,
-    UnparsedPublicKey,
+    ECDSA_P256_SHA256_FIXED, ECDSA_P256_SHA256_FIXED_SIGNING, ED25519, EcdsaKeyPair,
+    Ed25519KeyPair, KeyPair as _, UnparsedPublicKey, VerificationAlgorithm,
 };
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use crate::tls::new_key;
+use crate::tls::{new_key, seeded_key};
 
 /// The maximum token length, in bytes. It is limited because any client can send a token with every
 /// request.
@@ -26,10 +26,40 @@ const NOT_OURS: &str = "the key of ServiceAccount tokens is not a P-256 key; no 
 
 /// The key that signs a cluster's ServiceAccount tokens.
 pub struct TokenKey {
-    pair: EcdsaKeyPair,
+    pair: Pair,
     /// The key ID, sent as `kid`.
     id: String,
     pem: String,
+}
+
+enum Pair {
+    P256(Box<EcdsaKeyPair>),
+    /// Signs the same claims with the same bytes every time.
+    Ed25519(Box<Ed25519KeyPair>),
+}
+
+impl Pair {
+    /// The name of the algorithm, sent as `alg`.
+    fn algorithm(&self) -> &'static str {
+        match self {
+            Self::P256(_) => "ES256",
+            Self::Ed25519(_) => "EdDSA",
+        }
+    }
+
+    fn verification(&self) -> &'static dyn VerificationAlgorithm {
+        match self {
+            Self::P256(_) => &ECDSA_P256_SHA256_FIXED,
+            Self::Ed25519(_) => &ED25519,
+        }
+    }
+
+    fn public_key(&self) -> &[u8] {
+        match self {
+            Self::P256(pair) => pair.public_key().as_ref(),
+            Self::Ed25519(pair) => pair.public_key().as_ref(),
+        }
+    }
 }
 
 impl std::fmt::Debug for TokenKey {
@@ -54,26 +84,39 @@ impl TokenKey {
         let pair =
             EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &der, &SystemRandom::new())
                 .map_err(|_| Error::new(ErrorKind::Certificate, NOT_OURS))?;
-        let id = BASE64.encode(Sha256::digest(pair.public_key()));
-        Ok(Self {
-            pair,
-            id,
-            pem: pem.to_owned(),
-        })
+        Ok(Self::new(Pair::P256(Box::new(pair)), pem.to_owned()))
     }
 
-    /// Returns the private key in the format that [`Self::read`] accepts.
+    /// Derives a key from a seed.
+    pub(crate) fn seeded(seed: u64) -> Result<Self, Error> {
+        let key = seeded_key("tokens", seed)?;
+        let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&key.serialize_der())
+            .map_err(|rejected| Error::new(ErrorKind::Certificate, rejected.to_string()))?;
+        Ok(Self::new(
+            Pair::Ed25519(Box::new(pair)),
+            key.serialize_pem(),
+        ))
+    }
+
+    fn new(pair: Pair, pem: String) -> Self {
+        let id = BASE64.encode(Sha256::digest(pair.public_key()));
+        Self { pair, id, pem }
+    }
+
+    /// Returns the private key in PEM format. [`Self::read`] accepts it unless it is seeded.
     pub(crate) fn pem(&self) -> &str {
         &self.pem
     }
 
     pub(crate) fn sign(&self, claims: &Value) -> Result<String, Error> {
-        let header = json!({ "alg": "ES256", "kid": self.id });
+        let header = json!({ "alg": self.pair.algorithm(), "kid": self.id });
         let mut token = format!("{}.{}", part(&header), part(claims));
-        let signature = self
-            .pair
-            .sign(&SystemRandom::new(), token.as_bytes())
-            .map_err(|_| Error::randomness())?;
+        let signature = match &self.pair {
+            Pair::P256(pair) => pair
+                .sign(&SystemRandom::new(), token.as_bytes())
+                .map_err(|_| Error::randomness())?,
+            Pair::Ed25519(pair) => pair.sign(token.as_bytes()),
+        };
         token.push('.');
         BASE64.encode_string(signature, &mut token);
         Ok(token)
@@ -88,23 +131,33 @@ impl TokenKey {
         let (header, claims) = signed.split_once('.')?;
         let decode = |text: &str| BASE64.decode(text).ok();
         let header: Value = serde_json::from_slice(&decode(header)?).ok()?;
-        if header["alg"] != "ES256" || header["kid"] != self.id.as_str() {
+        if header["alg"] != self.pair.algorithm() || header["kid"] != self.id.as_str() {
             return None;
         }
         // The algorithm is fixed rather than taken from the header, and the claims are parsed only
         // after the signature is verified.
-        let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, self.pair.public_key());
+        let public = UnparsedPublicKey::new(self.pair.verification(), self.pair.public_key());
         public.verify(signed.as_bytes(), &decode(signature)?).ok()?;
         serde_json::from_slice(&decode(claims)?).ok()
     }
 
     /// Returns the public key as a JSON Web Key Set (RFC 7517), so that others can verify tokens.
     pub fn public_set(&self) -> Value {
-        // An uncompressed point: 4, then the two coordinates.
-        let (x, y) = self.pair.public_key().as_ref()[1..].split_at(32);
-        let x = BASE64.encode(x);
-        let y = BASE64.encode(y);
-        json!({ "keys": [{ "use": "sig", "kty": "EC", "kid": self.id, "crv": "P-256", "alg": "ES256", "x": x, "y": y }] })
+        let public = self.pair.public_key();
+        let mut key = match self.pair {
+            Pair::P256(_) => {
+                // An uncompressed point: 4, then the two coordinates.
+                let (x, y) = public[1..].split_at(32);
+                json!({ "kty": "EC", "crv": "P-256", "x": BASE64.encode(x), "y": BASE64.encode(y) })
+            }
+            Pair::Ed25519(_) => {
+                json!({ "kty": "OKP", "crv": "Ed25519", "x": BASE64.encode(public) })
+            }
+        };
+        key["use"] = "sig".into();
+        key["kid"] = self.id.as_str().into();
+        key["alg"] = self.pair.algorithm().into();
+        json!({ "keys": [key] })
     }
 }
 
@@ -118,6 +171,16 @@ mod tests {
 
     fn key() -> TokenKey {
         TokenKey::read(&TokenKey::generate().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_seeded_key_signs_the_same_bytes_and_accepts_no_token_of_another_seed() {
+        let seeded = |seed| TokenKey::seeded(seed).unwrap();
+        let claims = json!({"sub": "system:serviceaccount:default:web"});
+        let token = seeded(1).sign(&claims).unwrap();
+        assert_eq!(seeded(1).sign(&claims).unwrap(), token);
+        assert_eq!(seeded(1).verify(&token), Some(claims));
+        assert_eq!(seeded(2).verify(&token), None);
     }
 
     #[test]

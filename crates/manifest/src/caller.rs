@@ -7,13 +7,13 @@ use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::codec::percent;
 use coracle_api::{ObjectKey, Response, Status};
+use coracle_os::watch;
 use coracle_replica::lost_containers::LostContainers;
 use coracle_routes::Operation as _;
 use coracle_routes::table::Explain;
 use coracle_routes::types::ExplainParameters;
 use coracle_store::View;
 use serde_json::Value;
-use tokio::sync::watch;
 use tower::ServiceExt as _;
 
 use crate::condition::lag;

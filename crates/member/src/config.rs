@@ -76,6 +76,8 @@ pub struct ClusterConfig {
     pub tls_sans: Vec<String>,
     pub clock: ClusterClock,
     pub seed: Option<u64>,
+    pub records_trace: bool,
+    pub shuffles_guests: bool,
     pub images: Vec<Image>,
     pub capacity: Option<Capacity>,
     /// The host's functions, each with its image name exactly as the host wrote it.

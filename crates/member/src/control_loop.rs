@@ -18,6 +18,7 @@ use coracle_engine::{
     ControlPlane, Input, Interrupted, MEMBERS, Output, PeerMessage, ProposalId, ProposalOutcome,
     clock_jumped,
 };
+use coracle_os::task::spawn_blocking;
 use coracle_peers::Peers;
 use coracle_raft::{MemberId, Membership, PersistId, ReadId, SnapshotMark};
 use coracle_replica::clock::Clock;
@@ -135,7 +136,7 @@ impl ControlLoop {
         self.inputs.close();
         if let Disk::File(wal) = self.disk {
             // Closing the log blocks until everything is written.
-            let _ = tokio::task::spawn_blocking(move || wal.close()).await;
+            let _ = spawn_blocking(move || wal.close()).await;
         }
     }
 
@@ -373,7 +374,7 @@ impl ControlLoop {
                 let disk = Arc::clone(disk);
                 let control_loop = self.api.replica.control_loop.clone();
                 self.requests.spawn(async move {
-                    let encoded = tokio::task::spawn_blocking(move || {
+                    let encoded = spawn_blocking(move || {
                         disk.save(index, view.snapshot().into());
                     })
                     .await;
@@ -400,7 +401,7 @@ impl ControlLoop {
         let peers = Arc::clone(&self.peers);
         let control_loop = self.api.replica.control_loop.clone();
         self.requests.spawn(async move {
-            let state = tokio::task::spawn_blocking(move || source.read(mark.index))
+            let state = spawn_blocking(move || source.read(mark.index))
                 .await
                 .ok()
                 .flatten();
@@ -442,7 +443,7 @@ impl ControlLoop {
         let options = self.store.clone();
         let control_loop = self.api.replica.control_loop.clone();
         self.requests.spawn(async move {
-            let read = tokio::task::spawn_blocking(move || {
+            let read = spawn_blocking(move || {
                 // Decode first, so that a corrupt snapshot is never stored.
                 let store = Store::restore(options, &state).map_err(std::io::Error::other)?;
                 target.write(mark.index, state)?;

@@ -19,6 +19,7 @@ use coracle_network::DataPlane;
 use coracle_network::dialer::{Addresses, Balancer};
 #[cfg(feature = "daemon")]
 use coracle_network::dns::Upstream;
+use coracle_network::faults::NetworkFaults;
 #[cfg(all(feature = "daemon", target_os = "linux"))]
 use coracle_network::host_network::Privileged;
 use coracle_network::scale_to_zero::Scaler;
@@ -28,6 +29,8 @@ use coracle_node_driver::images::Images;
 use coracle_node_driver::key_values::KeyValues;
 use coracle_node_driver::logs::LogStore;
 use coracle_node_driver::node::{NodeLoop, NodeMessage, Nodes};
+use coracle_os::task::InlineGuard;
+use coracle_os::watch;
 use coracle_peers::credentials::{Credentials, member_key};
 use coracle_peers::presence::advertised;
 use coracle_peers::presence::monitor::Presence;
@@ -43,6 +46,7 @@ use coracle_replica::reconciler::Reconciler;
 use coracle_replica::replica::Replica;
 use coracle_replica::supervisor::{MemberCommand, Supervisor, watched};
 use coracle_replica::{Error, ErrorKind};
+use coracle_sandbox::virtual_disk::{NodeDisk, VirtualDisks};
 use coracle_server::admit::Gate;
 use coracle_server::api_server::ApiServer;
 use coracle_server::audit::AuditLog;
@@ -57,7 +61,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -90,11 +94,15 @@ pub struct Process {
     pub peers: Arc<Peers>,
     pub nodes: Arc<Nodes>,
     pub images: Arc<Images>,
-    pub(crate) logs: Arc<LogStore>,
+    pub logs: Arc<LogStore>,
     pub(crate) open_ports: Arc<OpenPorts>,
     pub(crate) traffic: Arc<Traffic>,
+    /// The faults in the traffic of pods, which exist only under virtual time.
+    pub(crate) network_faults: Option<Arc<NetworkFaults>>,
     /// The state that members of an in-memory cluster keep while they are stopped.
     pub(crate) disks: Mutex<BTreeMap<MemberId, Arc<MemoryDisk>>>,
+    /// The disks of the real nodes under virtual time.
+    pub(crate) virtual_disks: Option<VirtualDisks>,
     /// The address of each member in this process. A restarted member reuses its address.
     pub(crate) addresses: RwLock<BTreeMap<MemberId, SocketAddr>>,
     /// This process's membership record, if it can be part of a multi-machine cluster.
@@ -103,6 +111,8 @@ pub struct Process {
     pub(crate) audit: Option<Arc<AuditLog>>,
     /// The faults injected for all clients, if administrators are allowed to inject them.
     pub(crate) faults: Option<Arc<Injector>>,
+    /// Keeps blocking work on the runtime's own thread under virtual time.
+    pub(crate) _inline_guard: Option<InlineGuard>,
     /// The error message of the first member that failed.
     pub(crate) failure: Arc<OnceLock<String>>,
     /// The queue of commands to stop and start this process's members.
@@ -232,6 +242,11 @@ impl Process {
         )
     }
 
+    /// Returns the disk of a real node under virtual time.
+    pub(crate) fn virtual_disk_of(&self, node: &str) -> Option<NodeDisk> {
+        Some(self.virtual_disks.as_ref()?.of_node(node))
+    }
+
     fn raft(&self, id: MemberId) -> Config {
         let joined = self
             .member_file
@@ -267,7 +282,9 @@ impl Process {
     }
 
     fn disk_of(&self, id: MemberId) -> Option<Arc<MemoryDisk>> {
-        if self.is_single() {
+        // Under virtual time, a fault can crash and reboot even the only node.
+        let can_reboot = self.clock.is_virtual() && self.node_of(id).is_some();
+        if self.is_single() && !can_reboot {
             return None;
         }
         let mut disks = self.disks.lock();
@@ -310,6 +327,7 @@ impl Process {
                 service_range,
                 api_address: options.advertise.parse().ok(),
                 is_isolated: self.clock.is_virtual(),
+                faults: self.network_faults.clone(),
                 pods: Arc::new(PodRoutes {
                     nodes: Arc::clone(&self.nodes),
                     peers: Arc::clone(&self.peers),
@@ -611,6 +629,7 @@ impl Member {
 
     fn watch(&mut self, name: &'static str, task: BoxFuture<'static, ()>, wait: Duration) {
         let supervisor = Arc::clone(&self.server.supervisor);
+        let task = pausable(&self.api, task);
         let handle = coracle_network::task::spawn(watched(name, task, move |reason| {
             supervisor.fail(reason);
         }));
@@ -656,6 +675,7 @@ impl Member {
             certificate: Arc::clone(&presence.certificate),
             stand_in,
             network: process.peers.network().cloned(),
+            test_client: None,
         };
         if let Some(network) = &endpoints.network {
             network.serve(Arc::<HttpServer>::downgrade(&server));
@@ -707,13 +727,25 @@ impl Member {
     }
 }
 
+/// Under virtual time, makes a member's task stand still while a fault pauses the member's node.
+fn pausable(api: &ApiServer, task: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+    if !api.replica.clock.is_virtual() {
+        return task;
+    }
+    let faults = Arc::clone(&api.nodes.machine_faults);
+    let node = api.data_plane.node.clone();
+    Box::pin(faults.run_unless_paused(node, api.replica.shutdown.clone(), task))
+}
+
 /// Runs the control loop on its own thread, or on the caller's runtime under virtual time.
 fn spawn_control_loop(
     control_loop: ControlLoop,
     clock: ClusterClock,
 ) -> Result<JoinHandle<()>, Error> {
     if clock == ClusterClock::Virtual {
-        return Ok(coracle_network::task::spawn(control_loop.run()));
+        let api = Arc::clone(&control_loop.api);
+        let task = pausable(&api, Box::pin(control_loop.run()));
+        return Ok(coracle_network::task::spawn(task));
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

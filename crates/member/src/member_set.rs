@@ -1,7 +1,11 @@
 //! The members that run in this process: the final steps of startup, restarts, and shutdown.
 
 mod connector;
+mod disk_faults;
+mod faults;
+mod machine_faults;
 mod network;
+mod reboots;
 mod servers;
 mod spin;
 
@@ -10,6 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::typed::Pod;
 use coracle_api::{Request, Response, UserInfo};
 use coracle_engine::{MemberRecord, NodeSetInput, Wants};
 use coracle_raft::MemberId;
@@ -20,13 +25,15 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-pub use self::connector::Connector;
+pub use self::connector::{Connector, TestListener};
 use coracle_node_driver::node::NodeMessage;
 use coracle_peers::presence;
 use coracle_replica::{ClusterResult, Error, ErrorKind};
 use coracle_server::http::HttpServer;
 
-use self::servers::Servers;
+use self::faults::ActiveFaults;
+use self::reboots::Reboots;
+use self::servers::{Servers, is_paused};
 use self::spin::SpinDetector;
 use crate::member::{Member, Process};
 use crate::{data_plane, start};
@@ -41,6 +48,8 @@ pub struct MemberSet {
     /// Killed and stopped members that may still be flushing their logs or removing their
     /// containers.
     shutting_down: Mutex<BTreeMap<MemberId, JoinHandle<()>>>,
+    reboots: Reboots,
+    active_faults: Mutex<ActiveFaults>,
     dns_address: Mutex<Option<SocketAddr>>,
     /// The members' servers, for clients inside this process.
     pub servers: Arc<Servers>,
@@ -56,7 +65,7 @@ impl std::fmt::Debug for MemberSet {
 }
 
 impl MemberSet {
-    pub(crate) fn new(process: Arc<Process>, members: BTreeMap<MemberId, Member>) -> Self {
+    pub(crate) fn new(process: Arc<Process>, members: BTreeMap<MemberId, Member>) -> Arc<Self> {
         let servers = Arc::new(Servers::default());
         for (id, member) in &members {
             servers.set(*id, &member.server);
@@ -69,14 +78,16 @@ impl MemberSet {
             stop,
             failure,
         ));
-        Self {
+        Arc::new_cyclic(|set| Self {
             process,
             running: RwLock::new(members),
             shutting_down: Mutex::default(),
+            reboots: Reboots::new(set.clone()),
+            active_faults: Mutex::default(),
             dns_address: Mutex::default(),
             servers,
             spin,
-        }
+        })
     }
 
     /// Returns the server of the first running member. If none is running, this is a stopped
@@ -251,7 +262,8 @@ impl MemberSet {
         self.running
             .read()
             .values()
-            .find(|member| *member.leads.borrow())
+            // A paused member cannot notice that it has lost the leadership.
+            .find(|member| *member.leads.borrow() && !is_paused(&member.server))
             .map(|member| member.id.0)
     }
 
@@ -294,8 +306,9 @@ impl MemberSet {
             .values()
             .next()
             .map(|member| Arc::clone(&member.server));
-        // Transferring leadership only helps if the other members outlive this process.
-        if let Some(server) = single.filter(|_| self.process.is_single()) {
+        // Transferring leadership only helps if the other members outlive this process. A paused
+        // member would never answer.
+        if let Some(server) = single.filter(|it| self.process.is_single() && !is_paused(it)) {
             server.replica.hand_over().await;
         }
         self.process.shutdown.cancel();
@@ -306,6 +319,8 @@ impl MemberSet {
         futures_util::future::join_all(stopping).await;
         let shutting_down = std::mem::take(&mut *self.shutting_down.lock());
         futures_util::future::join_all(shutting_down.into_values()).await;
+        self.process.images.release();
+        self.remove_virtual_disks();
     }
 
     /// The server of a member. Fails with [`ErrorKind::Stopped`] if the member is not running.
@@ -367,6 +382,14 @@ impl MemberSet {
         let _ = self.end(id).await;
     }
 
+    /// Waits until a member that was killed or stopped has finished.
+    async fn until_stopped(&self, id: MemberId) {
+        let shutting_down = self.shutting_down.lock().remove(&id);
+        if let Some(shutting_down) = shutting_down {
+            let _ = shutting_down.await;
+        }
+    }
+
     /// Restarts a stopped member, and waits until it has caught up and its node is ready.
     pub async fn restart(&self, id: MemberId) -> ClusterResult<()> {
         if self.server_of(id).is_ok() {
@@ -376,10 +399,7 @@ impl MemberSet {
             ));
         }
         // The previous instance may still hold the port and the lock on the log.
-        let shutting_down = self.shutting_down.lock().remove(&id);
-        if let Some(shutting_down) = shutting_down {
-            let _ = shutting_down.await;
-        }
+        self.until_stopped(id).await;
         let listener = match self.address_of(id) {
             Some(address) => Some((coracle_server::http::listen::bind(address).await?, address)),
             None => None,
@@ -416,23 +436,41 @@ impl MemberSet {
         started
     }
 
-    /// Kills containers of a node, whichever member runs that node.
-    pub fn kill_containers(&self, node: &str, containers: &[ContainerId]) {
+    /// Kills the containers that a pod's status shows as running, whichever member runs its node.
+    /// Returns `false` if there are none, or if the node is on another machine.
+    pub fn kill_containers(&self, pod: Pod<'_>) -> bool {
+        let node = pod.spec().node_name();
+        let statuses = pod.status().init_and_main_statuses();
+        let containers: Vec<_> = statuses
+            .filter(|status| status.state().running().exists())
+            .map(|status| ContainerId {
+                pod: pod.metadata().uid().into(),
+                container: status.name().to_owned(),
+                instance: status.restart_count() as u32,
+            })
+            .collect();
+        if containers.is_empty() || self.process.peers.remote_member(node).is_some() {
+            return false;
+        }
         let running = self.running.read();
         for nodes in running.values().filter_map(|member| member.nodes.as_ref()) {
-            for container in containers {
+            for container in &containers {
                 let _ = nodes.send(NodeMessage::Input(NodeSetInput::Kill(
                     node.into(),
                     container.clone(),
                 )));
             }
         }
+        true
     }
 }
 
 impl Drop for MemberSet {
     fn drop(&mut self) {
         self.process.shutdown.cancel();
+        // Clients may keep the process's state alive for longer.
+        self.process.images.release();
+        self.remove_virtual_disks();
         self.spin.fail_the_test();
     }
 }

@@ -14,12 +14,15 @@ use coracle_credentials::tls::random_token;
 use coracle_disk::{DataDirectory, Life, has_log};
 use coracle_engine::settings::ChangeSettings;
 use coracle_engine::{MemberRecord, small_members};
+use coracle_network::faults::NetworkFaults;
 #[cfg(all(feature = "daemon", target_os = "linux"))]
 use coracle_network::host_network::Privileged;
+use coracle_os::task::InlineGuard;
 use coracle_raft::MemberId;
 use coracle_replica::clock::Clock;
 use coracle_replica::member_file::MemberFile;
 use coracle_replica::{Error, ErrorKind};
+use coracle_sandbox::virtual_disk::VirtualDisks;
 use coracle_server::audit::AuditLog;
 use coracle_server::http;
 use coracle_store::View;
@@ -62,7 +65,7 @@ type Listeners = BTreeMap<MemberId, (TcpListener, SocketAddr)>;
 ///
 /// The future is boxed so that embedding programs and test binaries do not each compile the whole
 /// startup code again.
-pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet, Error>> {
+pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<MemberSet>, Error>> {
     Box::pin(async move {
         options.check_features()?;
         check(&options)?;
@@ -113,8 +116,11 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
             .stand_in
             .as_ref()
             .and_then(|stand_in| stand_in.token_key.as_deref());
+        let seed = options.seed.map_or_else(random_seed, Ok)?;
+        let is_virtual = options.clock == ClusterClock::Virtual;
         let identity = match &directory {
             Some(directory) => Identity::load_or_create(directory, options.pod_range)?,
+            None if is_virtual && token_key.is_none() => Identity::seeded(options.pod_range, seed)?,
             None => Identity::generate(options.pod_range, token_key)?,
         };
         options.follow_pod_range(identity.pod_range)?;
@@ -122,7 +128,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
             ClusterClock::System => Clock::system(),
             ClusterClock::Virtual => Clock::virtual_from(VIRTUAL_START),
         };
-        let rng = Rng::seeded(options.seed.map_or_else(random_seed, Ok)?);
+        let rng = Rng::seeded(seed);
         let addresses = listeners
             .iter()
             .map(|(id, (_, address))| (*id, *address))
@@ -135,6 +141,12 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
             let helpers = None;
             Arc::new(Privileged::new(helpers))
         };
+        let has_virtual_disks = clock.is_virtual() && options.has_node();
+        let virtual_disks = has_virtual_disks
+            .then(|| virtual_disks(&clock, &rng))
+            .transpose()?;
+        // The network has a generator of its own, so that it changes none of the members' numbers.
+        let network_faults = is_virtual.then(|| NetworkFaults::new(Rng::seeded(!seed).fork()));
         let (orders, taken) = mpsc::channel(ORDERS_MAX);
         let process = Arc::new(Process {
             #[cfg(all(feature = "daemon", target_os = "linux"))]
@@ -150,20 +162,41 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
             images: Arc::default(),
             logs: Arc::default(),
             traffic: Arc::default(),
+            network_faults: network_faults.map(Arc::new),
             open_ports: Arc::default(),
             disks: Mutex::default(),
+            virtual_disks,
             addresses: RwLock::new(addresses),
             member_file,
             shutdown: CancellationToken::new(),
             audit,
+            _inline_guard: is_virtual.then(|| InlineGuard::new(&Handle::current())),
             failure: Arc::default(),
             orders: (orders, tokio::sync::Mutex::new(taken)),
         });
         if let Some(directory) = &process.settings.data_dir {
             process.logs.persist_in(&directory.join("logs"))?;
         }
+        if process.settings.records_trace {
+            process.logs.record_trace();
+        }
         process.connect(address)?;
-        start_members(process, listeners).await
+        let cluster = start_members(process, listeners).await?;
+        if is_virtual {
+            // kube-rs takes the jitter of its backoff from this thread's generator.
+            fastrand::seed(seed);
+        }
+        Ok(cluster)
+    })
+}
+
+/// Creates the disks of the real nodes under virtual time.
+fn virtual_disks(clock: &Clock, rng: &Rng) -> Result<VirtualDisks, Error> {
+    // Derive a different seed from a copy, so that the disks change none of the members' numbers.
+    let rng = Rng::seeded(!rng.clone().next_u64());
+    let clock = clock.clone();
+    VirtualDisks::new(rng, Box::new(move || clock.now().mono)).map_err(|source| {
+        Error::new(ErrorKind::Runtime, "cannot create a directory for volumes").because(source)
     })
 }
 
@@ -172,7 +205,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<MemberSet,
 async fn start_members(
     process: Arc<Process>,
     mut listeners: Listeners,
-) -> Result<MemberSet, Error> {
+) -> Result<Arc<MemberSet>, Error> {
     let mut members = BTreeMap::new();
     // Stop everything before returning an error. The caller may retry immediately, and needs the
     // directory and the address to be free.
@@ -398,6 +431,11 @@ fn check(options: &ClusterConfig) -> Result<(), Error> {
             );
             return Err(Error::new(ErrorKind::DataDirectory, message));
         }
+    }
+    if options.shuffles_guests && options.clock == ClusterClock::System {
+        return invalid(
+            "`shuffle_guests` needs virtual time, because the operating system schedules guests on the system clock",
+        );
     }
     // The remaining checks apply only to virtual time.
     if options.clock == ClusterClock::System {

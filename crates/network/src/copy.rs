@@ -43,6 +43,7 @@ pub(crate) async fn copy_upgraded(one: OnUpgrade, other: OnUpgrade) {
     let mut there = std::pin::pin!(copy_one_direction(&mut from_one, &mut to_other));
     let mut back = std::pin::pin!(copy_one_direction(&mut from_other, &mut to_one));
     let rest = tokio::select! {
+        biased;
         result = &mut there => result.map(|()| back as std::pin::Pin<&mut (dyn Future<Output = _> + Send)>),
         result = &mut back => result.map(|()| there as _),
     };

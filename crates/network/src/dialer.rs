@@ -13,7 +13,7 @@ use coracle_api::cluster::fake_node;
 use coracle_api::resources::{NODES, PODS, SERVICES};
 use coracle_api::{Object, ObjectKey, Revision, Uid};
 use coracle_outbound::{RESTRICTED, Scheme, is_restricted};
-use coracle_runtime::{ByteStream, Destination, OpenError, Runtime, StreamSpec};
+use coracle_runtime::{ByteStream, Destination, OpenError, OpenErrorKind, Runtime, StreamSpec};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,7 @@ mod balancer;
 mod callee;
 mod datagrams;
 mod endpoints;
+mod faults;
 mod guests;
 mod handover;
 mod host;
@@ -45,14 +46,13 @@ mod requests;
 pub use addresses::Addresses;
 pub use balancer::Balancer;
 pub use callee::{CallRoute, Callee, CalleePod, OpenCall, Outlook};
-pub(crate) use datagrams::{
-    DATAGRAM_MAX, dial_datagrams, read_datagram, still_accepts, write_datagram,
-};
+pub(crate) use datagrams::{DATAGRAM_MAX, dial_datagrams, still_accepts};
 use endpoints::{Candidates, Unroutable};
 pub(crate) use endpoints::{
     Endpoint, Published, Service, external_name, published, published_in, ready_on, service,
     service_at, service_port,
 };
+pub use faults::{connect_for_call, container_started};
 use guests::plain;
 pub use guests::{datagrams_from_pod, resolve};
 use handover::ServiceStream;
@@ -384,7 +384,16 @@ fn service_stream(
 }
 
 /// Connects to a pod's port, on this member or another.
-pub(crate) async fn dial_pod(plane: &DataPlane, to: &PodPort) -> Result<ByteStream, OpenError> {
+pub(crate) async fn dial_pod(
+    plane: &DataPlane,
+    from: &End,
+    to: &PodPort,
+) -> Result<ByteStream, OpenError> {
+    // A cluster with faults runs under virtual time, so all of its pods are in this process.
+    if let Some(network) = &plane.faults {
+        // Boxed to keep the future small for all other clusters.
+        return Box::pin(faults::dial(plane, network, from, to)).await;
+    }
     match dial_local_pod(plane, to).await {
         Err(error) if plane.pods.runtime(&to.node).is_none() => match plane.pods.dial(to) {
             Some(dialing) => dialing.await,
@@ -493,6 +502,10 @@ async fn reach<T>(
             Ok(reached) => {
                 attempts.connected(&endpoint);
                 return Ok(reached);
+            }
+            // Behind kube-proxy, a client does not get another endpoint if its own is silent.
+            Err(error) if plane.faults.is_some() && error.kind == OpenErrorKind::TimedOut => {
+                return Err(error);
             }
             Err(error) => attempts.last = error,
         }
@@ -608,6 +621,7 @@ async fn open(plane: &DataPlane, from: &End, endpoint: &Endpoint) -> Result<Byte
         Some((node, pod)) if is_member_node(plane, node) => {
             dial_pod(
                 plane,
+                from,
                 &endpoint
                     .in_pod(node, pod, Protocol::Tcp)
                     .from(source(plane, from)),
@@ -679,7 +693,7 @@ pub(crate) fn end_at(plane: &DataPlane, view: &View, address: IpAddr) -> End {
 /// The source address that the other end sees. A node has several addresses, so it reports none.
 fn source(plane: &DataPlane, end: &End) -> Option<SocketAddr> {
     let address = match end {
-        End::Node => return None,
+        End::Node | End::Host => return None,
         End::Address(address) => *address,
         End::Pod(pod) => own_address(plane, &plane.view(), pod)?,
     };
@@ -717,6 +731,7 @@ async fn own_port(
 ) -> Result<ByteStream, OpenError> {
     dial_pod(
         plane,
+        &End::Pod(from.clone()),
         &PodPort::of(node_of(view, from), from.clone(), port, Protocol::Tcp).inside(),
     )
     .await
@@ -733,13 +748,15 @@ async fn dial_address(
     let port = to.port();
     if let Some((node, pod)) = plane.pods.pod_at(address) {
         permit(plane, from, &End::Pod(pod.clone()), port, protocol)?;
-        return dial_pod(plane, &PodPort::of(node, pod, port, protocol).from(source)).await;
+        let to = PodPort::of(node, pod, port, protocol).from(source);
+        return dial_pod(plane, from, &to).await;
     }
     if let Some((node, pod)) = pod_with(plane, &plane.view(), address)
         && plane.pods.is_remote(&node)
     {
         permit(plane, from, &End::Pod(pod.clone()), port, protocol)?;
-        return dial_pod(plane, &PodPort::of(node, pod, port, protocol).from(source)).await;
+        let to = PodPort::of(node, pod, port, protocol).from(source);
+        return dial_pod(plane, from, &to).await;
     }
     let address = SocketAddr::new(address, port);
     let network = if protocol == Protocol::Tcp {

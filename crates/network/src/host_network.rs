@@ -2,8 +2,8 @@
 //! host's network.
 //!
 //! An nftables table redirects cluster traffic to sockets of this process, which passes it to the
-//! Dialer. Two routes direct the pod and Service ranges to this host. Coracle owns the table and
-//! the routes, restores them if another program removes them, and deletes them on exit.
+//! Dialer. Routes direct the pod, Service and overflow ranges to this host. Coracle owns the table
+//! and the routes, restores them if another program removes them, and deletes them on exit.
 //!
 //! Only one process per network namespace can do this. Any other reports a node condition and
 //! otherwise works normally. The process itself needs no privileges, because a helper can change
@@ -238,6 +238,9 @@ impl HostNetwork {
             let routes = tools::routes().await.map_err(failed)?;
             plan.neighbors = tools::neighbors(&routes, &plan.bridges);
             let known = [&plan.bridges[..], &plan.neighbors].concat();
+            let overflow_lack = yield_overflow(&mut plan.cluster, &routes).map(|route| {
+                format!(", except at overflow addresses, which another route uses ({route})")
+            });
             if let Some(route) = tools::foreign_route(&routes, &plan.cluster, &known) {
                 let message = format!(
                     "the machine has a route into the cluster's addresses ({route}): it is left alone"
@@ -301,7 +304,8 @@ impl HostNetwork {
                 .err()
                 .map(|reason| format!(", but a closed port accepts before it resets: {reason}"));
             let message = format!(
-                "the host and its containers reach Services and pods{}",
+                "the host and its containers reach Services and pods{}{}",
+                overflow_lack.unwrap_or_default(),
                 lack.unwrap_or_default()
             );
             self.report(true, "Held", message).await;
@@ -401,13 +405,24 @@ fn acquire() -> Result<UnixListener, Refusal> {
     })
 }
 
+const OVERFLOW: Range = Range {
+    network: overflow::NETWORK,
+    prefix: overflow::PREFIX,
+};
+
 /// The ranges of pods and services.
 fn ranges(plane: &DataPlane) -> Vec<Range> {
-    let overflow = Range {
-        network: overflow::NETWORK,
-        prefix: overflow::PREFIX,
-    };
-    vec![plane.pod_range, plane.service_range, overflow]
+    vec![plane.pod_range, plane.service_range, OVERFLOW]
+}
+
+/// Removes the overflow range if another program has a route into it, and returns that route.
+///
+/// Overlay networks such as Ubuntu's Fan use these addresses too. Few clusters need them and none
+/// can choose others, so such a route must not disable the whole host network.
+fn yield_overflow(ranges: &mut Vec<Range>, routes: &[Value]) -> Option<String> {
+    let route = tools::foreign_route(routes, &[OVERFLOW], &[])?;
+    ranges.retain(|range| *range != OVERFLOW);
+    Some(route)
 }
 
 /// The revisions that the rules depend on.

@@ -27,6 +27,8 @@ pub mod dialer;
 pub mod dns;
 
 pub mod extension;
+pub mod faults;
+mod framing;
 pub mod guest_http;
 #[cfg(all(feature = "daemon", target_os = "linux"))]
 pub mod host_network;

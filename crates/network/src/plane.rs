@@ -9,14 +9,15 @@ use bytes::Bytes;
 use coracle_api::cluster::overflow::{self, Overflow};
 use coracle_api::{Request, Response, Uid};
 use coracle_base::{Now, Rng};
+use coracle_os::watch;
 use coracle_runtime::{Connecting, Runtime};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::Range;
 use crate::dialer::{Addresses, Balancer, PodPort};
+use crate::faults::NetworkFaults;
 use crate::scale_to_zero::Scaler;
 use crate::traffic::Traffic;
 
@@ -39,6 +40,8 @@ pub struct DataPlane {
     /// Whether nothing exists outside the cluster, so that no socket or resolver of the machine is
     /// used. This holds under virtual time, which a real network does not follow.
     pub is_isolated: bool,
+    /// The faults that a test injects into the traffic of pods. `None` on the system clock.
+    pub faults: Option<Arc<NetworkFaults>>,
     /// Access to local and remote pods.
     pub pods: Arc<dyn Pods>,
     /// The API server of the member.

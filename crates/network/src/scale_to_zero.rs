@@ -17,6 +17,7 @@ use crate::DataPlane;
 mod hold;
 mod index;
 
+pub use hold::HeldCall;
 pub(crate) use hold::Hold;
 use index::Index;
 

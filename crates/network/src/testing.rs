@@ -7,10 +7,10 @@ use coracle_api::{
     Attributes, GroupResource, ObjectKey, Request, Status, canonical_json, resources as r,
 };
 use coracle_base::{Instant, Now, Rng, Timestamp};
+use coracle_os::watch;
 pub(crate) use coracle_outbound::provider;
 use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};
 use serde_json::Value;
-use tokio::sync::watch;
 
 use crate::{Api, DataPlane, Pods, Range, ResponseFuture};
 
@@ -116,6 +116,7 @@ pub(crate) fn plane(
         service_range: range(43),
         api_address,
         is_isolated: false,
+        faults: None,
         pods: Arc::new(pods),
         api: Arc::new(Refusing),
         balancer: crate::dialer::Balancer::default(),

@@ -7,6 +7,7 @@ mod client;
 mod libraries;
 pub mod remote;
 pub mod route;
+mod transit;
 
 pub use call::Call;
 pub use client::{CallContext, ComponentClient, InvalidTarget};

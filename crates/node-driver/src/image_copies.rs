@@ -27,6 +27,7 @@ use coracle_engine::member_controller::{
 use coracle_engine::update::Guarded;
 use coracle_engine::worker::Call;
 use coracle_engine::{Published as _, unavailable};
+use coracle_os::task::spawn_blocking;
 use coracle_peers::transfer::{self, Chunks, Link};
 use coracle_replica::reconciler::Reconciler;
 use coracle_routes::table::{OfferImage, ReadImage};
@@ -207,16 +208,12 @@ impl ImageReplicator {
         self.run_task(&call.name, task).await
     }
 
-    /// Runs work that may block on a store. Under virtual time it runs on the caller's thread,
-    /// because another thread would make the order of events differ from run to run.
+    /// Runs work that may block on a store.
     pub async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Status> {
-        if self.link.replica.clock.is_virtual() {
-            return Ok(work());
-        }
-        let done = tokio::task::spawn_blocking(work).await;
+        let done = spawn_blocking(work).await;
         done.map_err(Status::internal)
     }
 

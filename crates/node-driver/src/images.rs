@@ -99,10 +99,11 @@ mod wasm {
     use std::sync::{Arc, OnceLock};
 
     use bytes::Bytes;
-    use coracle_images::Registries;
+    use coracle_images::{ImageStore, Registries};
     use coracle_replica::{Error, ErrorKind};
-    use coracle_runtime::{RuntimeHost, canonical_image_name};
+    use coracle_runtime::{FaultTarget, RuntimeHost, canonical_image_name};
     use coracle_runtime_wasm::{Interface, NodeMemory, Placement, WasmOptions, WasmRuntime};
+    use coracle_sandbox::virtual_disk::NodeDisk;
     use futures_util::Stream;
     use parking_lot::RwLock;
     use ring::digest::{SHA256, digest};
@@ -124,6 +125,8 @@ mod wasm {
         #[cfg(feature = "docker")]
         docker: RwLock<BTreeMap<String, Arc<coracle_runtime_docker::DockerRuntime>>>,
         builtin: OnceLock<Vec<ImageRecord>>,
+        /// The stores that nodes under virtual time keep while they are down.
+        retained: RwLock<BTreeMap<String, Arc<ImageStore>>>,
         /// The guest memory of all nodes that use the system clock, since they share one machine.
         pub guest_memory: OnceLock<Arc<NodeMemory>>,
     }
@@ -134,6 +137,48 @@ mod wasm {
             self.builtin
                 .get_or_init(|| builtin.iter().map(builtin_record).collect());
             self.runtimes.write().insert(node.to_owned(), runtime);
+        }
+
+        /// Keeps a node's images for its next start. Without a data directory, they would be lost
+        /// with its runtime.
+        pub fn retain(&self, node: &str, store: Arc<ImageStore>) {
+            self.retained.write().insert(node.to_owned(), store);
+        }
+
+        /// Returns what [`Self::retain`] has kept for a node.
+        pub fn retained(&self, node: &str) -> Option<Arc<ImageStore>> {
+            self.retained.read().get(node).cloned()
+        }
+
+        /// Lets go of what [`Self::retain`] has kept, because no node will start again.
+        pub fn release(&self) {
+            self.retained.write().clear();
+        }
+
+        /// Returns the retained stores of the nodes that are down. Imports and removals reach them
+        /// directly, because no controller copies images under virtual time.
+        fn of_stopped_nodes(&self) -> Vec<Arc<ImageStore>> {
+            let mut retained = self.retained.read().clone();
+            retained.retain(|node, _| self.of_node(node).is_none());
+            retained.into_values().collect()
+        }
+
+        /// Stops the guests of a pod or a node at once. Returns `false` if the pod has no running
+        /// WebAssembly container, or the node no runtime.
+        pub fn crash(&self, target: &FaultTarget) -> bool {
+            if let FaultTarget::Node(node) = target {
+                let Some(runtime) = self.of_node(node) else {
+                    return false;
+                };
+                runtime.halt();
+                return true;
+            }
+            // A pod and its replacement with the same name may run on two nodes.
+            let mut has_found = false;
+            for runtime in self.all() {
+                has_found |= runtime.crash_pod(target);
+            }
+            has_found
         }
 
         /// Registers the container runtime of a node.
@@ -238,6 +283,10 @@ mod wasm {
 
         pub fn import(&self, name: &str, bytes: &[u8]) -> Result<ImageRecord, Status> {
             let mut imported = Err(no_store());
+            for store in self.of_stopped_nodes() {
+                let image = store.import(name, bytes);
+                imported = Ok(image.map(record).map_err(|error| refused(&error))?);
+            }
             for runtime in self.all() {
                 imported = Ok(runtime
                     .import(name, bytes)
@@ -310,11 +359,13 @@ mod wasm {
 
         /// Removes an imported or pulled image from every node, and returns whether any had it.
         pub fn remove_copies(&self, name: &str) -> Result<bool, Status> {
+            let stopped = self.of_stopped_nodes();
             // Try every node, even after a failure.
             let outcome = self
                 .all()
                 .into_iter()
                 .map(|runtime| runtime.remove(name))
+                .chain(stopped.iter().map(|store| store.remove(name)))
                 .reduce(|earlier, later| Ok(earlier? | later?));
             outcome
                 .unwrap_or(Ok(false))
@@ -466,6 +517,10 @@ mod wasm {
         /// The stack size of a guest, in bytes.
         pub stack: Option<u64>,
         pub placement: Placement,
+        pub shuffles_guests: bool,
+        /// The store from the node's previous start, if it was retained.
+        pub images: Option<Arc<ImageStore>>,
+        pub virtual_disk: Option<NodeDisk>,
         pub memory: Arc<NodeMemory>,
         pub builtin: Vec<Image>,
         pub registries: Registries,
@@ -484,6 +539,9 @@ mod wasm {
             pods,
             stack,
             placement,
+            shuffles_guests,
+            images,
+            virtual_disk,
             memory,
             builtin,
             registries,
@@ -498,6 +556,9 @@ mod wasm {
         options.max_instances = options.max_instances.max(pods.saturating_mul(2));
         options.stack_bytes = stack.unwrap_or(options.stack_bytes);
         options.placement = placement;
+        options.shuffles_guests = shuffles_guests;
+        options.images = images;
+        options.virtual_disk = virtual_disk;
         options.memory = memory;
         options.registries = Some(registries);
         options.interfaces = interfaces;
@@ -546,6 +607,12 @@ pub struct Images;
 #[cfg(not(feature = "wasm"))]
 impl Images {
     pub(crate) fn forget(&self, _node: &str) {}
+
+    pub fn release(&self) {}
+
+    pub fn crash(&self, _target: &coracle_runtime::FaultTarget) -> bool {
+        false
+    }
 
     pub fn stores(
         &self,

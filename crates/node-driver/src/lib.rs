@@ -8,7 +8,7 @@
 //! | `node` | the loop that connects the node agents to their runtimes and to the API server |
 //! | `images`, `registries`, `image_copies` | the image store, registry settings, and copies between members |
 //! | `volumes`, `claims` | local volumes, and their moves between members |
-//! | `logs`, `usage` | container logs and resource usage |
+//! | `logs`, `trace`, `usage` | container logs, one timeline of them all, and resource usage |
 //! | `key_values`, `component` | the guests' key-value calls, and calls of their exports |
 //! | `backup` | backups of the state together with images and volumes |
 
@@ -35,5 +35,6 @@ pub mod logs;
 pub mod node;
 #[cfg(feature = "wasm")]
 pub mod registries;
+pub mod trace;
 pub mod usage;
 pub mod volumes;

@@ -14,15 +14,17 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_base::Timestamp;
+use coracle_os::watch;
 use coracle_replica::Error;
-use coracle_runtime::{ContainerId, LogStream};
+use coracle_runtime::{ContainerId, Exit, LogStream};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::watch;
 
 mod query;
 
 pub use query::{Instance, InvalidInstance, LogQuery};
+
+use crate::trace::{Recorder, Trace, TraceKind};
 
 /// The maximum size of one instance's log, measured as in its file. The oldest lines are dropped
 /// first. Kubernetes' default is 10 MiB per file.
@@ -83,6 +85,7 @@ type Shared = Arc<Mutex<Instances>>;
 #[derive(Debug, Default)]
 pub struct LogStore {
     directory: OnceLock<PathBuf>,
+    recorder: OnceLock<Recorder>,
     containers: Mutex<BTreeMap<(Uid, String), Shared>>,
     /// The pods that still exist in the API. Their logs are kept even after all their containers
     /// have stopped.
@@ -108,9 +111,26 @@ impl LogStore {
         Ok(())
     }
 
+    /// Also records a trace of the pods that start from now on.
+    pub fn record_trace(&self) {
+        self.recorder.get_or_init(Recorder::start);
+    }
+
+    /// Returns the trace so far, which is empty unless it is being recorded.
+    pub fn trace(&self) -> Trace {
+        self.recorder().map(Recorder::snapshot).unwrap_or_default()
+    }
+
+    pub(crate) fn recorder(&self) -> Option<&Recorder> {
+        self.recorder.get()
+    }
+
     /// Marks a container as running, so that followers wait for its output.
     pub(crate) fn started(&self, id: &ContainerId) {
         self.change(id, |_| ());
+        if let Some(recorder) = self.recorder() {
+            recorder.record(id, TraceKind::Started);
+        }
     }
 
     /// Modifies an instance's log, updates its file and notifies followers.
@@ -123,7 +143,14 @@ impl LogStore {
         );
         let mut instances = shared.lock();
         let log: &mut InstanceLog = instances.entry(id.instance).or_default();
+        let count_before = log.count();
         change(log);
+        if let Some(recorder) = self.recorder() {
+            let first_new = count_before.saturating_sub(log.first) as usize;
+            for line in log.lines.range(first_new..) {
+                recorder.record_line(id, &line.text);
+            }
+        }
         if let Some(directory) = self.directory.get() {
             self.save(directory, id, log);
         }
@@ -211,6 +238,18 @@ impl LogStore {
         });
     }
 
+    /// Handles a runtime's report of an exit.
+    pub(crate) fn exited(&self, id: &ContainerId, exit: &Exit) {
+        self.mark_terminated(id, exit.code != 0);
+        if let Some(recorder) = self.recorder() {
+            let kind = TraceKind::Exited {
+                code: exit.code,
+                reason: coracle_node::exit_reason(exit),
+            };
+            recorder.record(id, kind);
+        }
+    }
+
     /// Marks a container as terminated. The store keeps its log for a while.
     pub(crate) fn mark_terminated(&self, id: &ContainerId, failed: bool) {
         self.change(id, |log| log.end(failed));
@@ -268,6 +307,9 @@ impl LogStore {
     /// Records that a pod's sandbox is gone. The logs of a terminated pod stay readable until the
     /// pod is deleted.
     pub(crate) fn sandbox_removed(&self, pod: &Uid) {
+        if let Some(recorder) = self.recorder() {
+            recorder.remove_pod(pod);
+        }
         if !self.pods.lock().contains(pod) {
             self.remove(pod);
         }

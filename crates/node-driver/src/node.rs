@@ -13,6 +13,7 @@ use coracle_credentials::keyring::Keyring;
 use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput, has_state};
 use coracle_node::fake::Script;
 use coracle_node::{Input, NodeAgent};
+use coracle_os::watch;
 use coracle_raft::MemberId;
 use coracle_replica::lost_containers::{LostContainer, LostContainers};
 use coracle_replica::metrics::Metrics;
@@ -20,7 +21,7 @@ use coracle_replica::replica::Replica;
 use coracle_runtime::{ContainerId, ImageError, Runtime, RuntimeCommand, RuntimeEvent};
 use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use crate::image_copies::{ImageNodes, ImageReplicator};
@@ -33,11 +34,13 @@ mod checkpoint;
 #[cfg(feature = "docker")]
 mod guests;
 mod host;
+mod machine_faults;
 #[cfg(feature = "docker")]
 mod runtimes;
 
 pub use checkpoint::CheckpointStore;
 pub use host::Host;
+pub use machine_faults::MachineFaults;
 #[cfg(feature = "docker")]
 pub use runtimes::Part;
 #[cfg(feature = "docker")]
@@ -56,6 +59,8 @@ pub struct Nodes {
     pub usage: UsageStore,
     pub images: Arc<ImageNodes>,
     pub volumes: Arc<VolumeNodes>,
+    /// Empty unless time is virtual.
+    pub machine_faults: Arc<MachineFaults>,
     /// The runtimes that calls to component exports are routed to.
     #[cfg(feature = "wasm")]
     pub libraries: Arc<crate::component::Libraries>,
@@ -379,6 +384,11 @@ impl Effects {
     /// image of that name.
     fn command(&self, node: Arc<str>, command: RuntimeCommand) {
         let runtime = Arc::clone(&self.real[&node].runtime);
+        if let RuntimeCommand::CreateSandbox(sandbox) = &command
+            && let Some(recorder) = self.logs.recorder()
+        {
+            recorder.add_pod(sandbox);
+        }
         let RuntimeCommand::PullImage { pull, image, .. } = &command else {
             return runtime.command(command);
         };

@@ -2,6 +2,7 @@
 //! [`VolumeDirectories`] and [`VolumeMoves`].
 
 pub(crate) mod archive;
+mod virtual_time;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,6 +22,7 @@ use coracle_peers::transfer::{self, Chunks, Link, TransferError, blocking};
 use coracle_replica::reconciler::Reconciler;
 use coracle_routes::table::{ReadVolume, UploadVolume};
 use coracle_routes::types::{TransferParameters, UploadParameters};
+use coracle_sandbox::virtual_disk::NodeDisk;
 use futures_util::{TryFutureExt as _, stream};
 use parking_lot::RwLock;
 use tempfile::TempDir;
@@ -50,6 +52,8 @@ pub enum VolumeError {
     PathNotUtf8,
     #[error("an upload's id must have 1 to 64 letters and digits")]
     InvalidUploadId,
+    #[error("the files of a volume cannot be moved, saved or restored under virtual time")]
+    VirtualTime,
     #[error("node {node:?} sends no files: {cause}")]
     Fetch { node: String, cause: Box<Self> },
     #[error("{}", archive::describe(.0))]
@@ -88,9 +92,10 @@ impl Volumes {
             .0
             .write()
             .insert(node.clone(), Arc::clone(&directories));
-        let directory = directories.directory.clone();
-        let restored =
-            blocking(move || Ok(directory.as_deref().map(after_start).unwrap_or_default())).await;
+        let restored = match directories.directory.clone() {
+            Some(directory) => blocking(move || Ok(after_start(&directory))).await,
+            None => Ok(BTreeSet::new()),
+        };
         let moves = VolumeMoves::new(node.clone(), restored.unwrap_or_default());
         let call = |call| directories.call(call).map_err(DriverError::new);
         tokio::join!(
@@ -120,6 +125,9 @@ impl Volumes {
         name: String,
         call: MoveCall,
     ) -> Result<String, VolumeError> {
+        if directories.virtual_disk.is_some() {
+            return virtual_time::move_call(&name, &call);
+        }
         let root = directories.root()?;
         let directory = root.join(VOLUMES).join(&name);
         let staging = root.join(STAGING).join(&name);
@@ -179,7 +187,11 @@ impl Volumes {
 
     fn directories(&self, node: &str) -> Result<Arc<Directories>, VolumeError> {
         let found = self.nodes.0.read().get(node).cloned();
-        found.ok_or_else(|| VolumeError::NodeNotRunning(node.to_owned()))
+        match found {
+            Some(found) if found.virtual_disk.is_some() => Err(VolumeError::VirtualTime),
+            Some(found) => Ok(found),
+            None => Err(VolumeError::NodeNotRunning(node.to_owned())),
+        }
     }
 
     /// Streams an archive of a volume's files from its node.
@@ -333,6 +345,8 @@ pub struct Directories {
     directory: Option<PathBuf>,
     /// Replaces the data directory in an in-memory cluster. It is created with the first volume.
     temporary: OnceLock<TempDir>,
+    /// Replaces both under virtual time.
+    virtual_disk: Option<NodeDisk>,
     #[cfg(feature = "docker")]
     docker: Option<PathBuf>,
 }
@@ -345,12 +359,24 @@ impl Directories {
         Self {
             directory,
             temporary: OnceLock::new(),
+            virtual_disk: None,
             #[cfg(feature = "docker")]
             docker,
         }
     }
 
+    /// The directories of a node under virtual time, which outlive its member.
+    pub fn on_virtual_disk(disk: NodeDisk) -> Self {
+        Self {
+            virtual_disk: Some(disk),
+            ..Self::new(None, None)
+        }
+    }
+
     async fn call(&self, call: DirectoryCall) -> io::Result<Found> {
+        if let Some(disk) = &self.virtual_disk {
+            return virtual_time::directory_call(disk, call);
+        }
         match call {
             DirectoryCall::Find { tail, recorded } => {
                 let own = self.root()?.join(tail);

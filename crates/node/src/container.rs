@@ -745,11 +745,7 @@ impl Container {
         if !self.is_alive() || self.instance != Some(id.instance) {
             return;
         }
-        let reason = match (exit.reason, exit.code) {
-            (Some(reason), _) => reason,
-            (None, 0) => reasons::COMPLETED.into(),
-            (None, _) => reasons::ERROR.into(),
-        };
+        let reason = reasons::exit_reason(&exit);
         let falls_back = self.spec.fields().termination_message_policy() == "FallbackToLogsOnError";
         let message = exit.message.filter(|message| !message.is_empty());
         let message = message

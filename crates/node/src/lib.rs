@@ -40,6 +40,7 @@ pub use eviction::pressure::{
 pub use input::{Input, RequestId};
 pub use output::{Heartbeat, Output};
 pub use pod_worker::tokens::TokenCheckpoint;
+pub use reasons::exit_reason;
 pub use restart::Termination;
 pub use spec::credentials::{DockerConfigError, Keyring};
 pub use spec::feature::RuntimeFeature;

@@ -1,6 +1,8 @@
 //! The reasons that the agent uses in Events, container states and conditions. Most are the same as
 //! in Kubernetes.
 
+use coracle_runtime::Exit;
+
 pub(crate) const BACK_OFF: &str = "BackOff";
 /// Specific to Coracle: Kubernetes does not compile images.
 pub(crate) const COMPILING: &str = "Compiling";
@@ -66,3 +68,9 @@ pub(crate) const STARTING: &str = "Starting";
 pub(crate) const STILL_RUNNING: &str = "StillRunning";
 pub(crate) const TERMINATION_BY_KUBELET: &str = "TerminationByKubelet";
 pub(crate) const UNHEALTHY: &str = "Unhealthy";
+
+/// Returns the reason that a container's status gives for an exit.
+pub fn exit_reason(exit: &Exit) -> String {
+    let default = if exit.code == 0 { COMPLETED } else { ERROR };
+    exit.reason.as_deref().unwrap_or(default).to_owned()
+}

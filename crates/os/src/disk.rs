@@ -80,6 +80,41 @@ pub fn open_for_metadata(path: &Path, follows: bool) -> io::Result<fs::File> {
         .open(path)
 }
 
+/// Opens a file again for reading, given only a descriptor, which may be write-only.
+#[cfg(target_os = "linux")]
+pub fn reopen_for_reading(file: &fs::File) -> io::Result<fs::File> {
+    let number = std::os::fd::AsRawFd::as_raw_fd(file);
+    fs::File::open(format!("/proc/self/fd/{number}"))
+}
+
+/// Opens a file again for reading, given only a descriptor, which may be write-only. On macOS, a
+/// path can consist of a device and an inode number (Apple's QA1113).
+#[cfg(all(unix, not(target_os = "linux")))]
+pub fn reopen_for_reading(file: &fs::File) -> io::Result<fs::File> {
+    use std::os::unix::fs::MetadataExt as _;
+
+    let found = file.metadata()?;
+    fs::File::open(format!("/.vol/{}/{}", found.dev(), found.ino()))
+}
+
+/// Opens a file again for reading, given only a handle, which may be write-only.
+#[cfg(windows)]
+#[expect(unsafe_code, reason = "the standard library does not reopen files")]
+pub fn reopen_for_reading(file: &fs::File) -> io::Result<fs::File> {
+    use std::os::windows::io::{AsRawHandle as _, FromRawHandle as _};
+
+    let access = FileSystem::FILE_GENERIC_READ;
+    let sharing =
+        FileSystem::FILE_SHARE_READ | FileSystem::FILE_SHARE_WRITE | FileSystem::FILE_SHARE_DELETE;
+    // SAFETY: the handle stays open for as long as `file` is borrowed.
+    let handle = unsafe { FileSystem::ReOpenFile(file.as_raw_handle(), access, sharing, 0) };
+    if handle == Foundation::INVALID_HANDLE_VALUE {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the handle is valid, and nothing else owns it.
+    Ok(unsafe { fs::File::from_raw_handle(handle) })
+}
+
 /// Makes a directory's entries durable.
 pub fn sync_directory(directory: &Path) -> io::Result<()> {
     let mut options = fs::OpenOptions::new();

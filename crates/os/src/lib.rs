@@ -1,5 +1,8 @@
-//! The differences between Linux, macOS and Windows, with one module per concern. This crate only
-//! wraps system calls and contains no policy.
+//! The differences between Linux, macOS and Windows, with one module per concern. These modules
+//! only wrap system calls and contain no policy.
+//!
+//! `task` and `watch` keep the operating system's threads and randomness from deciding the order of
+//! tokio's tasks, so that a run under virtual time can be replayed.
 //!
 //! The Windows code follows the Win32 reference for each function. `docs/reference/systems.md`
 //! lists which parts have been run on which system.
@@ -10,7 +13,9 @@ pub mod machine;
 pub mod names;
 pub mod private;
 pub mod process;
+pub mod task;
 pub mod thread;
+pub mod watch;
 #[cfg(windows)]
 mod win32;
 

@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Rejects a name, or a slash-separated path, that this system would not interpret literally. The
 /// caller must handle `.` and `..`.
@@ -54,6 +55,16 @@ pub fn folded(name: &OsStr) -> Cow<'_, OsStr> {
     // Convert both ways, because some letters, such as the Kelvin sign and the long s, map to their
     // counterparts in only one direction.
     Cow::Owned(name.to_string_lossy().to_lowercase().to_uppercase().into())
+}
+
+/// Returns a prefix for a temporary directory that no other call in a running process returns.
+///
+/// tempfile's random names repeat on threads whose `fastrand` has the same seed. One cluster could
+/// then create a directory that another has just removed, and is about to remove again.
+pub fn unique_prefix(name: &str) -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    format!("{name}-{}-{number}-", std::process::id())
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use std::os::windows::io::AsRawHandle as _;
 use std::os::windows::io::FromRawHandle as _;
 #[cfg(windows)]
 use std::os::windows::io::OwnedHandle;
-use std::process::{Child, Command};
+use std::process::{Child, Command, ExitStatus};
 
 #[cfg(windows)]
 use windows_sys::Win32::Foundation;
@@ -81,6 +81,44 @@ pub fn spawn_detached(command: &mut Command) -> io::Result<Child> {
         command.creation_flags(flags);
     }
     command.spawn()
+}
+
+/// A child process together with its descendants. Dropping it kills them all.
+///
+/// On Unix they form a process group, which also shields them from the terminal's Ctrl-C. A
+/// descendant that leaves the group is not killed.
+#[derive(Debug)]
+pub struct ProcessGroup(Child);
+
+impl ProcessGroup {
+    pub fn spawn(command: &mut Command) -> io::Result<Self> {
+        #[cfg(unix)]
+        std::os::unix::process::CommandExt::process_group(command, 0);
+        command.spawn().map(Self)
+    }
+
+    /// Returns the status of the first process, if it has exited.
+    pub fn try_wait(&mut self) -> io::Result<Option<ExitStatus>> {
+        self.0.try_wait()
+    }
+}
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        // These calls fail only if the processes have already exited.
+        #[cfg(unix)]
+        let _ = rustix::process::kill_process_group(
+            rustix::process::Pid::from_child(&self.0),
+            rustix::process::Signal::KILL,
+        );
+        #[cfg(windows)]
+        let _ = Command::new("taskkill")
+            .args(["/F", "/T", "/PID", &self.0.id().to_string()])
+            .output();
+        let _ = self.0.kill();
+        // Once it is reaped, a successor can use its ports.
+        let _ = self.0.wait();
+    }
 }
 
 /// Detaches from the terminal, so that closing it does not terminate this process.

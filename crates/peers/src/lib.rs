@@ -124,7 +124,8 @@ impl Peers {
         self.links_changed();
     }
 
-    fn is_cut(&self, from: MemberId, to: MemberId) -> bool {
+    /// Returns whether a test has cut this direction of a link.
+    pub fn is_cut(&self, from: MemberId, to: MemberId) -> bool {
         self.cut.read().contains(&(from, to))
     }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use coracle_engine::membership::{HandshakeResponse, PeerTable, Rejection, Verdict};
 use coracle_engine::{Input, PEER_MESSAGE_BYTES_MAX, PeerMessage};
+use coracle_os::watch;
 use coracle_raft::MemberId;
 use coracle_replica::metrics::PeerTraffic;
 use coracle_replica::supervisor::watched;
@@ -23,7 +24,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader, BufWriter, ReadHalf, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_util::either::Either;

@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 
 use coracle_engine::membership::{PeerTable, Verdict};
 use coracle_engine::{MemberRecord, Wants};
+use coracle_os::watch;
 use coracle_raft::MemberId;
 use parking_lot::RwLock;
-use tokio::sync::watch;
 
 /// How many addresses are remembered per member, in addition to those in the member list.
 const HINTS_MAX: usize = 8;

@@ -19,13 +19,13 @@ use coracle_engine::worker::{
 };
 use coracle_engine::{Input, PeerMessage, Published as _, unavailable};
 use coracle_network::CallFailure;
+use coracle_os::watch;
 use coracle_raft::MemberId;
 use coracle_replica::inbox::{Inbox, Message};
 use coracle_replica::replica::{Publisher, Replica};
 use coracle_replica::supervisor::Supervisor;
 use coracle_store::View;
 use serde::de::DeserializeOwned;
-use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::{Network, frame};

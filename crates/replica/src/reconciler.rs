@@ -11,11 +11,11 @@ use coracle_engine::member_controller::{
     Context, Input, Job, MemberController, MemberManager, Output,
 };
 use coracle_network::Api;
+use coracle_os::watch;
 use coracle_store::View;
 use futures_util::future::Either;
 use futures_util::stream::{FuturesUnordered, Stream};
 use futures_util::{FutureExt as _, StreamExt as _};
-use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 

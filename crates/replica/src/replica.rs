@@ -17,9 +17,10 @@ use coracle_engine::{
     ControlPlane, Input, Interrupted, Proposal, ProposalOutcome, Published, QuorumLoss, Readiness,
     Wait, Waited,
 };
+use coracle_os::watch;
 use coracle_raft::{MemberId, Membership};
 use coracle_store::{Applied, Refused, Store, StoreOptions, Transaction, View};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::Clock;
@@ -412,6 +413,7 @@ impl Replica {
             return Err(Interrupted::Closed);
         }
         tokio::select! {
+            biased;
             readable = readable => readable.unwrap_or(Err(Interrupted::Stopped)),
             lost = self.quorum_lost() => Err(lost),
             () = self.shutdown.cancelled() => Err(Interrupted::Stopped),

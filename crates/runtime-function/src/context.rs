@@ -8,6 +8,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
+use coracle_os::task::spawn_blocking_on;
 use coracle_runtime::{Destination, LogStream, RuntimeEvent};
 use coracle_sandbox::invocation::absolute;
 use coracle_sandbox::volume::{Access, Mounts};
@@ -198,10 +199,8 @@ impl Context {
     ) -> io::Result<T> {
         let mounts = Arc::clone(&self.0.files.mounts);
         let absolute_path = self.absolute(path)?;
-        self.0
-            .environment
-            .threads
-            .spawn_blocking(move || work(&mounts, &absolute_path))
+        let threads = &self.0.environment.threads;
+        spawn_blocking_on(threads, move || work(&mounts, &absolute_path))
             .await?
             .map_err(|error| named(path, &error))
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use coracle_os::task::spawn_blocking;
 use coracle_runtime::{ContainerSpec, Exit, LogStream, RuntimeEvent, RuntimeHost, Sandbox, Usage};
 use coracle_sandbox::invocation;
 use coracle_sandbox::pod_files::TERMINATION_MESSAGE_MAX;
@@ -138,7 +139,7 @@ impl Instance {
             );
         }
         let file = self.files.termination_message.clone();
-        let left = tokio::task::spawn_blocking(move || volume::termination_message(&file))
+        let left = spawn_blocking(move || volume::termination_message(&file))
             .await
             .ok()
             .flatten();

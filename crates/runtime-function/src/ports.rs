@@ -6,7 +6,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use coracle_runtime::{ByteStream, Connecting, ContainerId, OpenError};
+use coracle_runtime::{ByteStream, Connecting, ContainerId, OpenError, ResetFlag};
 use coracle_sandbox::addresses::{EPHEMERAL, PodAddresses};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -82,7 +82,12 @@ impl Ports {
     }
 
     /// Connects a client to a port.
-    pub(crate) fn connect(&self, port: u16, from: Option<SocketAddr>) -> Connecting {
+    pub(crate) fn connect(
+        &self,
+        port: u16,
+        from: Option<SocketAddr>,
+        reset: Option<ResetFlag>,
+    ) -> Connecting {
         let backlog = self
             .open
             .lock()
@@ -94,9 +99,13 @@ impl Ports {
             let refused =
                 || OpenError::refused(format!("dial tcp {at}: connect: connection refused"));
             let (client, server) = tokio::io::duplex(BUFFER);
+            let mut server: ByteStream = Box::pin(server.compat());
+            if let Some(reset) = reset {
+                server = reset.apply_to(server);
+            }
             let backlog = backlog.ok_or_else(refused)?;
             backlog
-                .send_timeout((Box::pin(server.compat()), from), BACKLOG_WAIT)
+                .send_timeout((server, from), BACKLOG_WAIT)
                 .await
                 .map_err(|_| refused())?;
             Ok(Box::pin(client.compat()) as ByteStream)

@@ -9,12 +9,14 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use coracle_api::Uid;
+use coracle_os::names::unique_prefix;
+use coracle_os::task::{spawn_blocking, spawn_blocking_on};
 use coracle_runtime::{
     ByteStream, Connecting, ContainerError, ContainerId, ContainerSpec, Destination, DiskUsage,
-    Exit, ImageError, ImageInfo, OpenError, Opening, ProbeAction, ProbeResult, Responder, Runtime,
-    RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox, Serving,
-    SessionKind, SessionSpec, StreamSpec, Usage, VolumeSource, canonical_image_name,
-    check_memory_limit,
+    Exit, ImageError, ImageInfo, OpenError, Opening, ProbeAction, ProbeResult, ResetFlag,
+    Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind,
+    Sandbox, Serving, SessionKind, SessionSpec, StreamSpec, Usage, VolumeSource,
+    canonical_image_name, check_memory_limit,
 };
 use coracle_sandbox::absent::{absent, absent_exit};
 use coracle_sandbox::invocation::working_dir;
@@ -91,7 +93,7 @@ impl FunctionRuntime {
         let (pods_dir, temporary) = if let Some(pods_dir) = pods_dir {
             (pods_dir, None)
         } else {
-            let made = tempfile::TempDir::with_prefix("coracle-")?;
+            let made = tempfile::TempDir::with_prefix(unique_prefix("coracle"))?;
             (made.path().to_owned(), Some(made))
         };
         let (queue, commands) = mpsc::unbounded_channel();
@@ -183,9 +185,7 @@ impl FunctionRuntime {
     /// Runs a measurement on a blocking thread, because it walks whole directories.
     fn measure(&self, work: impl FnOnce() -> RuntimeEvent + Send + 'static) {
         let host = Arc::clone(&self.environment.host);
-        self.environment
-            .threads
-            .spawn_blocking(move || host.event(work()));
+        spawn_blocking_on(&self.environment.threads, move || host.event(work()));
     }
 
     async fn execute(&self, command: RuntimeCommand) {
@@ -434,10 +434,22 @@ impl FunctionRuntime {
                         port,
                     },
                 ),
-                None => instance.ports.connect(port, None),
+                None => instance.ports.connect(port, None, None),
             };
             coracle_probe::probe(&connect, instance.sandbox.address, action, timeout).await
         })
+    }
+
+    fn open_port(&self, spec: &StreamSpec, reset: Option<ResetFlag>) -> Connecting {
+        let (StreamSpec::Port { pod, port, .. } | StreamSpec::Datagrams { pod, port, .. }) = spec;
+        match (spec, self.pod(pod)) {
+            (StreamSpec::Port { from, .. }, Some(found)) => {
+                found.ports.connect(*port, *from, reset)
+            }
+            _ => Box::pin(ready(Err(OpenError::refused(format!(
+                "pod {pod} port {port}: connect: connection refused"
+            ))))),
+        }
     }
 
     fn open_session(&self, spec: &SessionSpec) -> Result<coracle_runtime::Session, OpenError> {
@@ -527,13 +539,11 @@ fn not_found(id: &ContainerId) -> CommandError {
     CommandError::ContainerNotFound(id.clone())
 }
 
-/// Runs file operations on a blocking thread. tokio's paused clock does not advance meanwhile.
+/// Runs file operations that may block. tokio's paused clock does not advance meanwhile.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, CommandError> + Send + 'static,
 ) -> Result<T, CommandError> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(CommandError::Task)?
+    spawn_blocking(work).await.map_err(CommandError::Task)?
 }
 
 impl Runtime for FunctionRuntime {
@@ -569,15 +579,18 @@ impl Runtime for FunctionRuntime {
     }
 
     fn open(&self, spec: StreamSpec) -> Connecting {
-        let (StreamSpec::Port { pod, port, .. } | StreamSpec::Datagrams { pod, port, .. }) = &spec;
-        if let Some(other) = self.other_of(pod) {
-            return other.open(spec);
+        let (StreamSpec::Port { pod, .. } | StreamSpec::Datagrams { pod, .. }) = &spec;
+        match self.other_of(pod) {
+            Some(other) => other.open(spec),
+            None => self.open_port(&spec, None),
         }
-        match (&spec, self.pod(pod)) {
-            (StreamSpec::Port { from, .. }, Some(found)) => found.ports.connect(*port, *from),
-            _ => Box::pin(ready(Err(OpenError::refused(format!(
-                "pod {pod} port {port}: connect: connection refused"
-            ))))),
+    }
+
+    fn open_resettable(&self, spec: StreamSpec, reset: ResetFlag) -> Connecting {
+        let (StreamSpec::Port { pod, .. } | StreamSpec::Datagrams { pod, .. }) = &spec;
+        match self.other_of(pod) {
+            Some(other) => other.open_resettable(spec, reset),
+            None => self.open_port(&spec, Some(reset)),
         }
     }
 

@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::extract::ConnectInfo;
 use bytes::Bytes;
 use coracle_http::body::WakeOnEnd;
+use coracle_os::task::is_inline;
 use coracle_sandbox::clients::Clients;
 use futures_util::future::BoxFuture;
 use http::{Request, Response, StatusCode};
@@ -122,8 +123,12 @@ async fn serve_connection(
     let began = CancellationToken::new();
     let termination = context.0.termination().clone();
     let mut builder = auto::Builder::new(Tasks(context.clone()));
+    // hyper takes the date from the machine's clock, which virtual time must not reveal.
+    let has_date = !is_inline();
+    builder.http2().auto_date_header(has_date);
     builder
         .http1()
+        .auto_date_header(has_date)
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_MAX);
     let begin = began.clone();

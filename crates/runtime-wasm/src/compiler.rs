@@ -5,7 +5,7 @@
 //! image is first compiled by Winch ("quick code"), and then by Cranelift at a low priority. New
 //! instances switch to the optimized code, while a running instance keeps the code that it started
 //! with. Under virtual time, Winch compiles every image that it can, and its code is never
-//! replaced.
+//! replaced. All such runtimes of a process share their commands and services (`process.rs`).
 //!
 //! Outside virtual time, a state directory stores only optimized code. A cache stores quick code
 //! too, because a short test finishes before Cranelift does.
@@ -22,6 +22,8 @@ pub(crate) mod error;
 mod footprint;
 mod job;
 mod machine_code;
+mod nesting;
+pub(crate) mod process;
 pub(crate) mod program;
 mod program_cache;
 pub(crate) mod proposals;
@@ -38,8 +40,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coracle_images::{Image, ImageDetails, ImageStore};
+use coracle_os::task::spawn_blocking;
+use coracle_os::watch;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use self::error::{CompileError, EngineError, MemoryShortage};
 use self::footprint::Footprint;
@@ -50,12 +53,12 @@ use self::queue::{Permit, Queue};
 use self::store::{CodeDirectory, CodeStore};
 use self::unload::Unloader;
 use crate::compiler::binary::code_size;
-use crate::compiler::engine::{Engines, Flavor};
+use crate::compiler::engine::{Engines, Flavor, ProgramKey};
 use crate::compiler::program::{Code, Compiled, Program};
 use crate::cpu::slices::Metering;
 use crate::http::application::{ApplicationFormat, adapted};
 use crate::memory::{InsufficientMemory, NodeMemory, Reservation};
-use crate::options::WasmOptions;
+use crate::options::{Placement, WasmOptions};
 use crate::wasi::interface::Interfaces;
 use crate::wasi::offers;
 use crate::wasi::offers::Calls;
@@ -94,6 +97,9 @@ pub(crate) struct Compiler {
     memory: Arc<NodeMemory>,
     pub(crate) formats: Vec<Arc<dyn ApplicationFormat>>,
     quick_start: bool,
+    is_inline: bool,
+    /// The state directory or the cache that stores the code.
+    code_dir: Option<PathBuf>,
     /// A separate queue for reading images and loading stored code, so that neither waits behind a
     /// compilation.
     reading: Queue,
@@ -137,6 +143,7 @@ impl Compiler {
         options: &WasmOptions,
     ) -> Self {
         let queue = || Queue::new(options.compile_concurrency);
+        let code_dir = dir.clone().or_else(|| options.code_cache.clone());
         let store = Arc::new(CodeStore::new(dir, options.code_cache.as_deref()));
         Self {
             unloader: Arc::new(Unloader::new(unloaded_dir, Arc::clone(&store), options)),
@@ -147,6 +154,8 @@ impl Compiler {
             formats: options.formats.clone(),
             // Winch has tier 1 support in wasmtime, with fuzzing and security releases, on x86-64.
             quick_start: options.quick_start && cfg!(target_arch = "x86_64"),
+            is_inline: options.placement != Placement::Threads,
+            code_dir,
             reading: queue(),
             small: queue(),
             large: queue(),
@@ -269,6 +278,12 @@ impl Compiler {
         self.run(admission, compile).await
     }
 
+    /// Returns whether so many libraries have instances that their code may use up the process's
+    /// file descriptors.
+    pub(crate) fn has_too_many_in_use(&self) -> bool {
+        self.unloader.has_too_many_in_use()
+    }
+
     /// Returns the task that unloads idle libraries. It runs until it is dropped.
     pub(crate) fn unload_idle(&self) -> impl Future<Output = ()> + Send + use<> {
         Arc::clone(&self.unloader).run()
@@ -366,14 +381,14 @@ impl Compiler {
         }
     }
 
-    /// Runs an admitted step on a blocking thread.
+    /// Runs an admitted step, which may block.
     async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         admission: Admission,
         work: impl FnOnce(&Self) -> Result<T, CompileError> + Send + 'static,
     ) -> Result<T, CompileError> {
         let compiler = Arc::clone(self);
-        let done = tokio::task::spawn_blocking(move || {
+        let done = spawn_blocking(move || {
             let result = work(&compiler);
             if admission.memory.bytes() >= TRIM_FROM {
                 coracle_os::process::trim_heap();
@@ -393,37 +408,71 @@ impl Compiler {
     ) -> Result<Arc<Program>, CompileError> {
         // Clear any delay left by an earlier attempt that gave up while waiting.
         entry.delay.send_replace(None);
-        if metering == Metering::Virtual && self.quick_start {
-            match self
-                .build_with(Engines::quick, image, metering, entry)
-                .await
-            {
-                Ok(program) => return Ok(program),
-                Err(error) => tracing::debug!(digest = image.digest, %error, "no quick code"),
-            }
-        }
-        self.build_with(Engines::flavor, image, metering, entry)
-            .await
-    }
-
-    async fn build_with(
-        self: &Arc<Self>,
-        engine: Choice,
-        image: &Image,
-        metering: Metering,
-        entry: &Entry,
-    ) -> Result<Arc<Program>, CompileError> {
         let digest = image.digest.clone();
         let admission = self.admit(self.reading_step(image), &entry.delay).await?;
-        let (job, stored_code) = self
-            .run(admission, move |this| this.read(engine, digest, metering))
-            .await?;
+        // Under virtual time, building takes one step wherever the code comes from. Otherwise the
+        // order of tasks would depend on what is cached.
+        if self.is_inline || metering == Metering::Virtual {
+            let build = move |this: &Self| this.shared_program(&digest, metering);
+            return self.run(admission, build).await;
+        }
+        let read = move |this: &Self| this.read(Engines::flavor, digest, metering);
+        let (job, stored_code) = self.run(admission, read).await?;
         if let Some(compiled) = stored_code {
             return Program::new(&job, &job.flavor, &compiled);
         }
         let program = self.compile(job, image.size, metering, entry).await;
         entry.delay.send_replace(None);
         program
+    }
+
+    /// Returns the program that another runtime of this process has built, or builds it.
+    fn shared_program(
+        &self,
+        digest: &str,
+        metering: Metering,
+    ) -> Result<Arc<Program>, CompileError> {
+        let shared = self.engines.shared_program(ProgramKey {
+            code: self.contents(digest)?.1,
+            metering,
+            quick_start: self.quick_start,
+            code_dir: self.code_dir.clone(),
+        });
+        let mut shared = shared.lock();
+        if let Some(program) = shared.as_ref() {
+            return Ok(Arc::clone(program));
+        }
+        let program = self.final_program(digest, metering)?;
+        // A library is not shared, because each runtime unloads its own when it is idle.
+        if !program.is_library() {
+            *shared = Some(Arc::clone(&program));
+        }
+        Ok(program)
+    }
+
+    /// Loads or compiles a program whose code is never replaced.
+    fn final_program(
+        &self,
+        digest: &str,
+        metering: Metering,
+    ) -> Result<Arc<Program>, CompileError> {
+        let build = |engine: Choice| -> Result<Arc<Program>, CompileError> {
+            let (job, stored_code) = self.read(engine, digest.to_owned(), metering)?;
+            match stored_code {
+                Some(compiled) => Program::new(&job, &job.flavor, &compiled),
+                None => self.optimized_program(&job),
+            }
+        };
+        if metering == Metering::Virtual && self.quick_start {
+            match build(Engines::quick) {
+                Ok(program) => return Ok(program),
+                // A busy machine must not change the compiler, because the two may end a guest's
+                // slices at different instructions.
+                Err(error @ CompileError::Threads(_)) => return Err(error),
+                Err(error) => tracing::debug!(digest, %error, "no quick code"),
+            }
+        }
+        build(Engines::flavor)
     }
 
     async fn compile(
@@ -538,7 +587,7 @@ impl Compiler {
         metering: Metering,
     ) -> Result<(Job, Option<Compiled>), CompileError> {
         let (bytes, key) = self.contents(&digest)?;
-        let imports = offers::imports(&bytes);
+        let imports = process::imports_of(&key, &bytes);
         let is_concurrent = imports
             .iter()
             .any(|import| self.interfaces().is_concurrent(import));

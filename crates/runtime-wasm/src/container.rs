@@ -8,12 +8,14 @@ pub(crate) mod termination;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coracle_os::task::spawn_blocking;
+use coracle_os::watch;
 use coracle_runtime::{
     ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, LogStream, RuntimeEvent,
     Terminal as TerminalSpec,
 };
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use wasmtime::Store;
 use wasmtime::component::Accessor;
 
@@ -226,7 +228,7 @@ impl Container {
         let states = self.states.lock().take();
         // The host's `Drop` may block or panic.
         if states.is_some() {
-            tokio::task::spawn_blocking(move || drop(states));
+            spawn_blocking(move || drop(states));
         }
     }
 
@@ -320,7 +322,7 @@ pub(crate) async fn run(
         exit = exit::out_of_memory(cause);
     }
     let path = container.termination_message.clone();
-    let left = tokio::task::spawn_blocking(move || volume::termination_message(&path))
+    let left = spawn_blocking(move || volume::termination_message(&path))
         .await
         .ok()
         .flatten();

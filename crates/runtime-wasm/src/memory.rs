@@ -20,6 +20,9 @@ use crate::cpu::meter::Meter;
 /// The maximum number of linear memories per instance. Each reserves 4 GiB of address space,
 /// however small it is.
 pub(crate) const MEMORIES_MAX: u32 = 32;
+/// The maximum number of tables per instance. They take as large a part of a pool as the most
+/// memories do.
+const TABLES_MAX: usize = 128;
 /// The size of a table element in bytes.
 const TABLE_ELEMENT_BYTES: usize = size_of::<usize>();
 /// Stands for no limit, so that a limit fits into an atomic.
@@ -386,6 +389,10 @@ impl ResourceLimiter for InstanceMemory {
 
     fn memories(&self) -> usize {
         MEMORIES_MAX as usize
+    }
+
+    fn tables(&self) -> usize {
+        TABLES_MAX
     }
 
     fn memory_grow_failed(&mut self, _error: wasmtime::Error) -> wasmtime::Result<()> {

@@ -20,8 +20,8 @@ use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_runtime::{
-    ByteStream, Connecting, Destination, OpenError, OpenErrorKind, OpenPort, Responder,
-    RuntimeHost, RuntimeKind, Sandbox, Serving,
+    ByteStream, Connecting, Destination, OpenError, OpenErrorKind, OpenPort, ResetFlag, Responder,
+    RuntimeHost, RuntimeKind, Sandbox, Serving, StreamSpec,
 };
 pub(crate) use coracle_sandbox::addresses::Side;
 use coracle_sandbox::addresses::{EPHEMERAL, PodAddresses};
@@ -340,7 +340,7 @@ impl Network {
             .as_ref()
             .and_then(|network| network.side(to.ip()))
             .unwrap_or(Side::Own);
-        match (self.open(pod, to.port(), side, from), network) {
+        match (self.open(pod, to.port(), side, from, None), network) {
             (Ok(connecting), _) => connecting,
             // No guest accepted the connection, but a container of the other runtime may hold the
             // port.
@@ -357,13 +357,29 @@ impl Network {
         }
     }
 
+    /// Opens a stream for a client outside the runtime.
+    pub(crate) fn open_stream(&self, spec: StreamSpec, reset: Option<ResetFlag>) -> Connecting {
+        match spec {
+            StreamSpec::Port { pod, port, from } => {
+                let opened = self.open(&pod, port, Side::of(from), from, reset);
+                opened.unwrap_or_else(|error| Box::pin(ready(Err(error))))
+            }
+            StreamSpec::Datagrams { pod, port, from } => {
+                Box::pin(ready(self.open_datagrams(&pod, port, Side::of(from), from)))
+            }
+        }
+    }
+
     /// Connects to a port. Returns an error if the connection is refused immediately.
-    pub(crate) fn open(
+    ///
+    /// Only a socket needs `reset`, because HTTP itself reveals a request that was cut short.
+    fn open(
         &self,
         pod: &Uid,
         port: u16,
         side: Side,
         from: Option<SocketAddr>,
+        reset: Option<ResetFlag>,
     ) -> Result<Connecting, OpenError> {
         let inner = self.0.lock();
         let network = inner.pods.get(pod);
@@ -390,7 +406,7 @@ impl Network {
             }
             (Some(Holder::Stream(accept_queue)), Some(network)) => {
                 let at = SocketAddr::new(network.address_at(side, false), port);
-                let connecting = accept_queue.connect(at, network.named(from));
+                let connecting = accept_queue.connect(at, network.named(from), reset);
                 let refused = refused();
                 Ok(Box::pin(async move { connecting.await.ok_or(refused) }))
             }
@@ -439,7 +455,7 @@ impl Network {
     }
 
     /// Opens a stream that carries datagrams to a UDP port.
-    pub(crate) fn open_datagrams(
+    fn open_datagrams(
         &self,
         pod: &Uid,
         port: u16,

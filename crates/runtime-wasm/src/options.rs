@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use coracle_base::Timestamp;
-use coracle_images::{BuiltinImages, Registries};
+use coracle_images::{BuiltinImages, ImageStore, Registries};
+use coracle_sandbox::virtual_disk::NodeDisk;
 
 use crate::http::application::ApplicationFormat;
 use crate::memory::NodeMemory;
@@ -40,12 +41,21 @@ pub struct WasmOptions {
     /// The directory for images, compiled code and volumes. If `None`, images stay in memory, and
     /// volumes use a temporary directory that is deleted with the runtime.
     pub state_dir: Option<PathBuf>,
+    /// The [image store](crate::WasmRuntime::images) of an earlier runtime, which this one uses
+    /// instead of opening its own. The store keeps its built-in images.
+    pub images: Option<Arc<ImageStore>>,
+    /// The disk that holds the pods' files under virtual time, instead of the state directory. It
+    /// tracks the guests' unsynced changes and injects faults.
+    pub virtual_disk: Option<NodeDisk>,
     /// A directory of compiled code that runtimes and processes share. It is used only without a
     /// [`Self::state_dir`]. If it is not private to this user, the runtime logs a warning and
     /// stores no code.
     pub code_cache: Option<PathBuf>,
     /// Where guests run. The thread count below applies only to [`Placement::Threads`].
     pub placement: Placement,
+    /// Whether the seed of [`Placement::Inline`] also varies the order of runnable guests, the
+    /// length of their slices, and small delays. Threads are scheduled by the operating system.
+    pub shuffles_guests: bool,
     /// The number of threads for services, at least 1. Other guests get the same number again. The
     /// default is one per core.
     pub guest_threads: usize,
@@ -85,8 +95,11 @@ impl Default for WasmOptions {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
             state_dir: None,
+            images: None,
+            virtual_disk: None,
             code_cache: None,
             placement: Placement::Threads,
+            shuffles_guests: false,
             guest_threads: cores,
             max_instances: 1_000,
             stack_bytes: 4 << 20,
@@ -108,8 +121,11 @@ impl fmt::Debug for WasmOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WasmOptions")
             .field("state_dir", &self.state_dir)
+            .field("images", &self.images)
+            .field("virtual_disk", &self.virtual_disk)
             .field("code_cache", &self.code_cache)
             .field("placement", &self.placement)
+            .field("shuffles_guests", &self.shuffles_guests)
             .field("guest_threads", &self.guest_threads)
             .field("max_instances", &self.max_instances)
             .field("stack_bytes", &self.stack_bytes)

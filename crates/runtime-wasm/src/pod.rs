@@ -10,12 +10,15 @@ use coracle_api::Uid;
 use coracle_api::annotations::calls::CallSettings;
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_images::Image;
+use coracle_os::task::spawn_blocking;
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeError,
     RuntimeEvent, Sandbox, VolumeSource, canonical_image_name,
 };
+use coracle_sandbox::attributes::FileAttributes;
 use coracle_sandbox::pod_files::one_component;
 use coracle_sandbox::usage::PodUsage;
+use coracle_sandbox::virtual_disk::NodeDisk;
 
 use self::error::PodError;
 use crate::absent::absent_exit;
@@ -150,6 +153,16 @@ impl PodWorker {
                 .disk_usage
                 .lock()
                 .insert(self.uid.clone(), Arc::clone(usage));
+            if let Some(disk) = &self.shared.virtual_disk {
+                let add = || disk.add_pod(&sandbox.namespace, &sandbox.name);
+                self.node_files.disk.get_or_insert_with(add);
+            }
+            if let Some(inline) = &self.shared.inline {
+                let disk = self.shared.virtual_disk.as_ref();
+                let table = disk.map(NodeDisk::inode_table).unwrap_or_default();
+                let clock = inline.file_clock(&sandbox, &self.shared.host);
+                self.node_files.attributes = Some(FileAttributes::new(table, clock));
+            }
             self.sandbox = Some(sandbox);
         }
         self.emit(RuntimeEvent::SandboxCreated {
@@ -168,6 +181,9 @@ impl PodWorker {
         }
         if let Ok(dir) = self.dir() {
             let path = dir.0.clone();
+            if let Some(disk) = &self.shared.virtual_disk {
+                disk.forget(&path);
+            }
             if let Err(error) = blocking(move || dir.remove().map_err(PodError::Io)).await {
                 tracing::warn!(path = %path.display(), %error, "cannot remove a pod's directory");
             }
@@ -175,6 +191,7 @@ impl PodWorker {
         self.shared.network.forget(&self.uid);
         self.shared.disk_usage.lock().remove(&self.uid);
         self.node_files.usage = None;
+        self.node_files.disk = None;
         self.sandbox = None;
         self.emit(RuntimeEvent::SandboxRemoved {
             pod: self.uid.clone(),
@@ -240,6 +257,9 @@ impl PodWorker {
         spec.limits.fuel = spec.limits.fuel.or(calls.fuel.map(|_| u64::MAX));
         let mut account =
             Account::new(&spec.limits, &self.account, &shared.memory, &shared.slicing);
+        if let Some(inline) = &shared.inline {
+            account.run_in(inline.virtual_pod(sandbox, &shared.host));
+        }
         let metering = if account.metered {
             Metering::On
         } else {
@@ -274,7 +294,9 @@ impl PodWorker {
         };
         let handle = ContainerHandle::new(&platform, sandbox, &spec, &wasi_env.env);
         let states = self.states(&program, handle).await?;
-        let library = program.is_library().then(|| Library::new(calls, shared));
+        let library = program
+            .is_library()
+            .then(|| Library::new(calls, program.weight, shared));
         let environment = Environment {
             states: states.as_ref().map(Arc::downgrade),
             id: spec.id.clone(),
@@ -431,11 +453,14 @@ impl PodWorker {
         };
         container.set_state(State::Running);
         self.shared.started(Arc::clone(container));
+        let disk = self.node_files.disk.as_ref();
+        let running = disk.map(|disk| disk.start(&id.container));
         started(Ok(()));
         let shared = Arc::clone(&self.shared);
         let container = Arc::clone(container);
         self.shared.io.spawn(async move {
             let exit = container::run(&shared, &container, permit).await;
+            drop(running);
             shared.record_exit(&id);
             shared.host.event(RuntimeEvent::ContainerExited {
                 id,
@@ -573,11 +598,11 @@ fn write_counted_volume(
         .map_err(PodError::Io)
 }
 
-/// Runs file operations on a blocking thread.
+/// Runs file operations, which may block.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, PodError> + Send + 'static,
 ) -> Result<T, PodError> {
-    tokio::task::spawn_blocking(work)
+    spawn_blocking(work)
         .await
         .unwrap_or_else(|error| Err(PodError::Task(error)))
 }

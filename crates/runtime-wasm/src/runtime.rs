@@ -5,7 +5,6 @@ pub(crate) mod check;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fmt;
-use std::future::ready;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +13,12 @@ use coracle_api::Uid;
 use coracle_api::annotations::interfaces::ImageImports;
 use coracle_disk::directories;
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore};
+use coracle_os::names::unique_prefix;
+use coracle_os::task::InlineGuard;
 use coracle_runtime::{
-    ByteStream, Connecting, ImageError, OpenError, Opening, Responder, Runtime, RuntimeCommand,
-    RuntimeError, RuntimeEvent, RuntimeHost, Serving, SessionSpec, StreamSpec,
-    canonical_image_name,
+    ByteStream, Connecting, FaultTarget, ImageError, OpenError, Opening, ResetFlag, Responder,
+    Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, Serving, SessionSpec,
+    StreamSpec, canonical_image_name,
 };
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
@@ -29,12 +30,12 @@ use crate::calls::run::Attempt;
 use crate::compiler::binary::code_size;
 use crate::compiler::engine::Engines;
 use crate::compiler::{Compiler, LARGE};
+use crate::container::termination::TerminationRequest;
 use crate::cpu::placement::{Inline, Spawner};
 use crate::cpu::shutdown;
 use crate::cpu::slices::{Slicing, Ticker, WITH_FILES_MAX};
 use crate::error::Error;
 use crate::exec::session;
-use crate::network::Side;
 use crate::network::probe::{self, Target};
 use crate::options::{Placement, WasmOptions};
 use crate::pod::PodWorker;
@@ -64,6 +65,7 @@ pub struct WasmRuntime {
     pods: Pods,
     /// The runtime's thread pools for I/O, services and other guests. `None` if it runs inline.
     threads: Option<[tokio::runtime::Runtime; 3]>,
+    _inline_guard: Option<InlineGuard>,
     /// The temporary state directory, if any. It is owned here so that it is deleted with the
     /// runtime, not with the last task that uses it.
     temporary: Option<tempfile::TempDir>,
@@ -91,16 +93,21 @@ impl WasmRuntime {
         let interfaces = Interfaces::new(builtin::interfaces(), options.interfaces.clone())
             .map_err(Error::Interface)?;
         let (state, temporary) = state(options.state_dir.clone())?;
-        let images = ImageStore::open(
-            options.state_dir.as_ref().map(|dir| dir.join("images")),
-            options.builtin_images.clone(),
-        )?;
-        let images = Arc::new(images);
+        let images = match options.images.clone() {
+            Some(images) => images,
+            None => Arc::new(ImageStore::open(
+                options.state_dir.as_ref().map(|dir| dir.join("images")),
+                options.builtin_images.clone(),
+            )?),
+        };
         let compiled = options.state_dir.as_ref().map(|dir| dir.join("compiled"));
         if let Some(dir) = &compiled {
             directories::create_private_dir(dir).map_err(Error::io("create", dir))?;
         }
-        let pods_dir = state.join("pods");
+        let pods_dir = match &options.virtual_disk {
+            Some(disk) => disk.pods_dir(),
+            None => state.join("pods"),
+        };
         directories::create_private_dir(&pods_dir).map_err(Error::io("create", &pods_dir))?;
         let unloaded_dir = empty_dir(state.join("unloaded"))?;
         let fetcher = match (options.registries.clone(), &options.placement) {
@@ -118,14 +125,24 @@ impl WasmRuntime {
                 ),
                 None,
             ),
-            Placement::Inline { wall, seed } => (Slicing::Fuel, Some(Inline::new(wall, seed))),
+            Placement::Inline { wall, seed } => {
+                let mut inline = Inline::new(wall, seed);
+                inline.shuffles_guests = options.shuffles_guests;
+                (Slicing::Fuel, Some(inline))
+            }
         };
-        let engines = Arc::new(Engines::new(
+        let mut engines = Engines::new(
             options.max_instances.clamp(1, MAX_INSTANCES),
             stack,
             slicing.clone(),
             interfaces,
-        ));
+        );
+        let mut inline_guard = None;
+        if inline.is_some() {
+            inline_guard = Some(InlineGuard::new(&current_runtime()?));
+            engines.share_within_process();
+        }
+        let engines = Arc::new(engines);
         let instances = engines.instances();
         let threads = match &inline {
             None => Some(threads(options.guest_threads).map_err(Error::Threads)?),
@@ -159,6 +176,7 @@ impl WasmRuntime {
             memory: options.memory,
             network: Arc::default(),
             pods_dir,
+            virtual_disk: options.virtual_disk,
             disk_usage: Mutex::default(),
             running: Mutex::default(),
             builtin_names: options.builtin_names,
@@ -166,12 +184,16 @@ impl WasmRuntime {
         });
         io.spawn(shared.compiler.unload_idle());
         // Create the engine now, so that the first container finds it ready. A failure can be
-        // ignored here, because every container will report it.
-        io.spawn_blocking(move || drop(engines.flavor(slicing.metering(), Calls::Single)));
+        // ignored here, because every container will report it. An inline runtime has no other
+        // thread to do that on, and may never need this engine.
+        if threads.is_some() {
+            io.spawn_blocking(move || drop(engines.flavor(slicing.metering(), Calls::Single)));
+        }
         Ok(Arc::new(Self {
             shared,
             pods: Pods::default(),
             threads,
+            _inline_guard: inline_guard,
             temporary,
         }))
     }
@@ -183,6 +205,35 @@ impl WasmRuntime {
             .pods_dir
             .parent()
             .unwrap_or(&self.shared.pods_dir)
+    }
+
+    /// Kills the running containers of a pod, whose guests execute no further instruction. Returns
+    /// whether it had any. This applies only to an inline runtime.
+    pub fn crash_pod(&self, target: &FaultTarget) -> bool {
+        let mut has_found = false;
+        for container in self.shared.running.lock().values() {
+            if let Some(pod) = &container.account.virtual_pod
+                && pod.target == *target
+            {
+                pod.crash();
+                container.end(TerminationRequest::Kill);
+                has_found = true;
+            }
+        }
+        has_found
+    }
+
+    /// Closes all ports and, if the runtime is inline, stops all its tasks and guests at once. No
+    /// exit is reported, and the runtime is of no further use.
+    pub fn halt(&self) {
+        // A call may still find a container, and start a guest that the spawner does not know yet.
+        for container in self.shared.running.lock().values() {
+            if let Some(pod) = &container.account.virtual_pod {
+                pod.crash();
+            }
+        }
+        self.shared.network.close();
+        self.shared.io.end();
     }
 
     /// Imports an image into the store. `bytes` may be a module or component in binary or text
@@ -251,7 +302,7 @@ impl WasmRuntime {
     }
 
     /// The node's store, for reading. Changes go through [`Self::import`] and [`Self::remove`].
-    pub fn images(&self) -> &ImageStore {
+    pub fn images(&self) -> &Arc<ImageStore> {
         &self.shared.images
     }
 
@@ -361,7 +412,7 @@ fn state(dir: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::TempDir>), E
         directories::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
         return Ok((dir, None));
     }
-    let scratch = tempfile::Builder::new().prefix("coracle-").tempdir();
+    let scratch = tempfile::TempDir::with_prefix(unique_prefix("coracle"));
     let scratch = scratch.map_err(Error::io("create a directory in", std::env::temp_dir()))?;
     Ok((scratch.path().to_owned(), Some(scratch)))
 }
@@ -504,19 +555,11 @@ impl Runtime for WasmRuntime {
     }
 
     fn open(&self, spec: StreamSpec) -> Connecting {
-        let network = &self.shared.network;
-        match spec {
-            StreamSpec::Port { pod, port, from } => {
-                let opened = network.open(&pod, port, Side::of(from), from);
-                opened.unwrap_or_else(|error| Box::pin(ready(Err(error))))
-            }
-            StreamSpec::Datagrams { pod, port, from } => Box::pin(ready(network.open_datagrams(
-                &pod,
-                port,
-                Side::of(from),
-                from,
-            ))),
-        }
+        self.shared.network.open_stream(spec, None)
+    }
+
+    fn open_resettable(&self, spec: StreamSpec, reset: ResetFlag) -> Connecting {
+        self.shared.network.open_stream(spec, Some(reset))
     }
 
     fn serve(&self, spec: &StreamSpec, client: ByteStream) -> Result<Serving, ByteStream> {
@@ -550,9 +593,8 @@ impl Runtime for WasmRuntime {
 
 impl Drop for WasmRuntime {
     fn drop(&mut self) {
-        self.shared.network.close();
+        self.halt();
         self.shared.slicing.close();
-        self.shared.io.end();
         // Dropping a tokio runtime normally waits for its threads, and panics in an async context.
         if let Some([io, services, guests]) = self.threads.take() {
             shutdown::after_guests(

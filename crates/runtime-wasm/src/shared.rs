@@ -9,11 +9,13 @@ use std::sync::Arc;
 use coracle_api::Uid;
 use coracle_api::phrases::IMPORT_AGAIN;
 use coracle_images::{Fetcher, Image, ImageStore};
+use coracle_os::task::spawn_blocking;
 use coracle_runtime::{
     ContainerId, DiskUsage, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent,
     RuntimeHost, StoredImage, Usage, canonical_image_name,
 };
 use coracle_sandbox::usage::PodUsage;
+use coracle_sandbox::virtual_disk::NodeDisk;
 use parking_lot::Mutex;
 
 pub(crate) use self::imports::Imports;
@@ -48,6 +50,8 @@ pub(crate) struct Shared {
     pub(crate) network: Arc<Network>,
     /// The parent of the pods' directories.
     pub(crate) pods_dir: PathBuf,
+    /// `None` unless time is virtual.
+    pub(crate) virtual_disk: Option<NodeDisk>,
     /// The disk usage of each pod that has a sandbox. It is kept here so that it can be read while
     /// the pod's worker is busy.
     pub(crate) disk_usage: Mutex<BTreeMap<Uid, Arc<PodUsage>>>,
@@ -75,8 +79,7 @@ impl Shared {
             let shared = Arc::clone(self);
             let image = image.clone();
             // This may block, because a built-in image is translated and hashed on first use.
-            let looked =
-                tokio::task::spawn_blocking(move || look_up(&shared.images, &image, policy)).await;
+            let looked = spawn_blocking(move || look_up(&shared.images, &image, policy)).await;
             looked.unwrap_or_else(|error| {
                 Err(ImageError::Pull(format!("the runtime failed: {error}")))
             })
@@ -144,7 +147,12 @@ impl Shared {
             .into_iter()
             .map(|(id, size)| StoredImage { id, size })
             .collect();
-        (disk_use(&self.pods_dir), images)
+        // The machine's disk must not decide when a node under virtual time removes images.
+        let disk = match self.inline {
+            Some(_) => DiskUsage::default(),
+            None => disk_use(&self.pods_dir),
+        };
+        (disk, images)
     }
 
     /// Removes all names of a pulled image, and its compiled code once no name refers to it. For an
@@ -173,6 +181,10 @@ impl Shared {
 
     /// Starts compiling an image before the container that needs it is created.
     pub(crate) fn compile_ahead(self: &Arc<Self>, image: Image) {
+        // An inline runtime does nothing else while it compiles, so an early start gains nothing.
+        if self.inline.is_some() {
+            return;
+        }
         let shared = Arc::clone(self);
         self.io.spawn(async move {
             let metering = shared.slicing.metering();

@@ -15,22 +15,26 @@ use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
 mod error;
+mod fault;
 mod image;
 mod image_name;
 mod key_value;
 mod open_error;
 mod open_port;
+mod reset;
 mod responder;
 mod session;
 mod spec;
 mod storage;
 
 pub use error::RuntimeError;
+pub use fault::{FaultId, FaultTarget, InvalidFault, Link, ParseFaultError, WorkloadFault};
 pub use image::{DiskUsage, ImageError, ImageInfo, Login, PullId, PullPolicy, StoredImage};
 pub use image_name::{ImageNameError, canonical_image_name, image_id, repository_of};
 pub use key_value::{KeyValueCall, KeyValueError, KeyValueFuture, KeyValueResponse};
 pub use open_error::{OpenError, OpenErrorKind};
 pub use open_port::OpenPort;
+pub use reset::ResetFlag;
 pub use responder::{HttpBody, Responder};
 pub use session::{
     ByteReader, ByteWriter, Opening, Resize, Session, SessionExit, SessionKind, SessionSpec,
@@ -495,6 +499,14 @@ pub trait Runtime: fmt::Debug + Send + Sync {
     /// Opens a stream. Its reads and writes may fail with [`Drained`].
     fn open(&self, spec: StreamSpec) -> Connecting;
 
+    /// Like [`Self::open`], but a program that accepts the connection reads an error instead of EOF
+    /// if the caller sets `reset` before it drops the stream. Injected faults use this, so only a
+    /// runtime that works under virtual time has to implement it.
+    fn open_resettable(&self, spec: StreamSpec, reset: ResetFlag) -> Connecting {
+        let _ = reset;
+        self.open(spec)
+    }
+
     /// Serves a client on a port directly, if possible, which avoids an intermediate stream and the
     /// threads that relay it. Otherwise returns the client in `Err`, and the caller must connect it
     /// to a stream.
@@ -536,6 +548,9 @@ pub struct Destination {
 
 /// A future that resolves to a connection.
 pub type Connecting = Pin<Box<dyn Future<Output = Result<ByteStream, OpenError>> + Send>>;
+
+/// A future that completes when the faults of a machine change.
+pub type FaultChange = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A connection for a guest's HTTP requests.
 pub struct HttpConnection {
@@ -682,5 +697,19 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// network.
     fn network_lost(&self, pod: &Uid) {
         let _ = pod;
+    }
+
+    /// Returns `None` if a pod's guests may run. Otherwise a fault has paused the pod or its node,
+    /// and the runtime asks again when the future completes. It only asks under virtual time.
+    fn paused(&self, pod: &FaultTarget) -> Option<FaultChange> {
+        let _ = pod;
+        None
+    }
+
+    /// Returns how far faults have set the wall clock of a pod's guests ahead, or back if the
+    /// number is negative. The runtime only asks under virtual time.
+    fn clock_skew_millis(&self, pod: &FaultTarget) -> i64 {
+        let _ = pod;
+        0
     }
 }

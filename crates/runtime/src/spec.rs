@@ -159,8 +159,8 @@ pub enum VolumeSource {
         /// `medium: Memory`: keep the volume in memory if the runtime can.
         in_memory: bool,
     },
-    /// A file or directory on the node. The agent only sends this to runtimes with the `HostPaths`
-    /// feature.
+    /// A file or directory on the node. A runtime without the `HostPaths` feature only gets the
+    /// directories that the node has created for claims.
     HostPath {
         /// The path on the node.
         path: String,

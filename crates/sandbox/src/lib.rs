@@ -7,9 +7,11 @@
 
 pub mod absent;
 pub mod addresses;
+pub mod attributes;
 pub mod clients;
 pub mod invocation;
 pub mod open_files;
 pub mod pod_files;
 pub mod usage;
+pub mod virtual_disk;
 pub mod volume;

@@ -81,6 +81,11 @@ impl OpenFiles {
 
     /// Acquires a permit and dials. The returned stream holds the permit.
     pub fn dial(&self, dial: impl FnOnce() -> Connecting) -> Connecting {
+        // Under virtual time no connection has a descriptor, and the other clusters of the process
+        // must not decide whether one succeeds.
+        if coracle_os::task::is_inline() {
+            return dial();
+        }
         let dialing = self.acquire().map(|permit| (dial(), permit));
         Box::pin(async move {
             let (connecting, permit) = dialing?;

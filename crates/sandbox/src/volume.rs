@@ -30,12 +30,14 @@ use self::mounts::MountedFile;
 pub use self::mounts::{Access, Location, Mounts, PATH_MAX};
 pub(crate) use self::mounts::{Identity, expect, identity, links};
 use self::root::Root;
+use crate::attributes::{FileAttributes, mark};
 use crate::invocation::absolute;
 use crate::open_files::{OpenFiles, Permit};
 use crate::pod_files::{
     FileKind, HostPathType, container_dir, one_component, read_termination_message, relative,
 };
 use crate::usage::{Meter, PodUsage, measure_volumes};
+use crate::virtual_disk::{Medium, PodDisk};
 
 /// A pod's directory on the node.
 #[derive(Clone, Debug)]
@@ -46,14 +48,20 @@ pub struct PodDir(pub PathBuf);
 pub struct NodeFiles {
     /// The pod's `hostPath` volumes by name, each with its path and the paths to hide.
     host_paths: BTreeMap<String, (PathBuf, Vec<PathBuf>)>,
+    /// The names of the pod's `emptyDir` volumes with `medium: Memory`.
+    in_memory: BTreeSet<String>,
     /// The pod's file descriptor budget.
     pub open: OpenFiles,
     /// The pod's disk usage, or `None` if the node does not see the pod's writes.
     pub usage: Option<Arc<PodUsage>>,
+    /// Observes the pod's meters under virtual time.
+    pub disk: Option<PodDisk>,
+    /// The inode numbers and times of the pod's files under virtual time.
+    pub attributes: Option<FileAttributes>,
 }
 
 impl NodeFiles {
-    /// Records a volume if it is a `hostPath`.
+    /// Records a volume if it is a `hostPath` or in memory.
     pub fn note(&mut self, volume: &str, source: &VolumeSource) {
         if let VolumeSource::HostPath {
             path, protected, ..
@@ -62,6 +70,37 @@ impl NodeFiles {
             self.host_paths
                 .insert(volume.to_owned(), (path.into(), protected.clone()));
         }
+        if let VolumeSource::EmptyDir {
+            in_memory: true, ..
+        } = source
+        {
+            self.in_memory.insert(volume.to_owned());
+        }
+    }
+
+    /// Creates the meter for the root of a container's new instance.
+    fn root_meter(&self, spec: &ContainerSpec) -> Option<Meter> {
+        let meter = self.usage.as_ref()?.new_root(spec);
+        let meter = meter.dated_by(self.attributes.clone());
+        Some(match &self.disk {
+            Some(disk) => disk.observe_root(&spec.id.container, meter),
+            None => meter,
+        })
+    }
+
+    /// Returns the meter through which a container changes the volume in `directory`.
+    fn volume_meter(&self, container: &str, volume: &str, directory: &Path) -> Option<Meter> {
+        let meter = self.usage.as_ref()?.volume(volume)?;
+        let meter = meter.dated_by(self.attributes.clone());
+        let Some(disk) = &self.disk else {
+            return Some(meter);
+        };
+        let medium = if self.in_memory.contains(volume) {
+            Medium::Memory
+        } else {
+            Medium::Disk
+        };
+        Some(disk.observe_volume(container, directory, medium, meter))
     }
 }
 
@@ -243,8 +282,9 @@ impl PodDir {
     ) -> Result<Prepared, ContainerError> {
         let failed = |error: VolumeError| ContainerError::Create(error.to_string());
         let own = self.renew_container(spec).map_err(failed)?;
-        let meter = node.usage.as_ref().map(|usage| usage.new_root(spec));
+        let meter = node.root_meter(spec);
         let mut mounts = Mounts::default();
+        mounts.attributes.clone_from(&node.attributes);
         let mut single_files = Vec::new();
         // Register all protected paths before resolving any mount, so that no mount can expose one.
         for (_, protected) in spec
@@ -255,7 +295,8 @@ impl PodDir {
             mounts.protect(protected);
         }
         for (number, mount) in spec.mounts.iter().enumerate() {
-            let mounted = self.mounted(mount, &mounts, node, &own.join(format!("copy-{number}")));
+            let copy = own.join(format!("copy-{number}"));
+            let mounted = self.mounted(&spec.id.container, mount, &mounts, node, &copy);
             match mounted.map_err(|error| ContainerError::of_mount(mount, error.to_string()))? {
                 Mounted::Dir(preopen) => mounts.preopens.push(preopen),
                 Mounted::File(file) => single_files.push((file, mount.path.as_str())),
@@ -372,6 +413,7 @@ impl PodDir {
     /// new directory `copy`.
     fn mounted(
         &self,
+        container: &str,
         mount: &Mount,
         mounts: &Mounts,
         node: &NodeFiles,
@@ -408,10 +450,7 @@ impl PodDir {
                 })?
             };
         let read_only = mount.read_only || is_projected;
-        let meter = node
-            .usage
-            .as_ref()
-            .and_then(|usage| usage.volume(&mount.volume));
+        let meter = node.volume_meter(container, &mount.volume, &root);
         let directory = |directory| {
             Mounted::Dir(Preopen {
                 directory,
@@ -520,7 +559,7 @@ fn copy_into(file: &Location, directory: &Path) -> io::Result<Directory> {
     let mut from = file.open_file()?.into_std();
     let mut target = fs::File::create(directory.join(&file.name))?;
     io::copy(&mut from, &mut target)?;
-    target.set_permissions(from.metadata()?.permissions())?;
+    target.set_permissions(mark::without(from.metadata()?.permissions()))?;
     Ok(directory.to_owned().into())
 }
 

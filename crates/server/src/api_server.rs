@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 
 use crate::extensions::Extensions;
 use crate::http::fair::Turn;
+use crate::http::faults::WebhookFaults;
 
 /// Serves the requests of clients, nodes and controllers.
 #[derive(Debug)]
@@ -50,6 +51,13 @@ pub struct ApiServer {
     /// The data sources for the metrics API.
     pub nodes: Arc<Nodes>,
     pub peers: Arc<Peers>,
+}
+
+/// Returns the requester for a client, whose writes depend on its credential.
+pub(crate) fn requester(credential: Option<&Credential>) -> Requester {
+    credential
+        .cloned()
+        .map_or(Requester::Unconditional, Requester::Client)
 }
 
 impl Published for ApiServer {
@@ -147,7 +155,7 @@ impl ApiServer {
     /// Runs a request until it completes or turns into a stream. `turn` is the concurrency slot
     /// held by a client that connected over a socket.
     pub(crate) async fn answer(&self, request: Request, turn: Option<&mut Turn>) -> Reply {
-        self.answer_from(self, request, Requester::Unconditional, turn)
+        self.answer_from(self, request, Requester::Unconditional, turn, None)
             .await
     }
 
@@ -159,10 +167,7 @@ impl ApiServer {
         request: Request,
         turn: Option<&mut Turn>,
     ) -> impl Future<Output = Reply> {
-        let requester = credential
-            .cloned()
-            .map_or(Requester::Unconditional, Requester::Client);
-        self.answer_from(self, request, requester, turn)
+        self.answer_from(self, request, requester(credential), turn, None)
     }
 
     /// Like [`Self::answer`], but uses the views of `member`.
@@ -172,6 +177,7 @@ impl ApiServer {
         request: Request,
         requester: Requester,
         mut turn: Option<&mut Turn>,
+        faults: Option<&WebhookFaults>,
     ) -> Reply {
         let replica = &*self.replica;
         let (mut handler, mut step) = RequestHandler::start(
@@ -189,7 +195,11 @@ impl ApiServer {
                 Step::Wait(wait) => replica.wait(wait).await,
                 Step::Call(Callout::Usage) => Waited::Called(Ok(self.usage().await)),
                 Step::Call(Callout::Webhooks(calls)) => {
-                    match self.call_webhooks(&calls, turn.as_deref_mut()).await {
+                    let outcomes = match faults.and_then(|faults| faults.intercept(&calls)) {
+                        Some(injected) => Ok(injected),
+                        None => self.call_webhooks(&calls, turn.as_deref_mut()).await,
+                    };
+                    match outcomes {
                         Ok(outcomes) => Waited::Webhooks(outcomes),
                         Err(status) => return Reply::Response(status.into()),
                     }
@@ -254,7 +264,7 @@ impl ApiServer {
         }
         let read = (request.method == coracle_api::Method::Get).then(|| request.clone());
         match (
-            self.answer_from(self, request, Requester::Leader { term }, None)
+            self.answer_from(self, request, Requester::Leader { term }, None, None)
                 .await,
             read,
         ) {
@@ -333,7 +343,7 @@ impl MemberApi for ApiServer {
             return self.respond(request);
         }
         Box::pin(async move {
-            self.answer_from(self, request, Requester::NodeOf(member), None)
+            self.answer_from(self, request, Requester::NodeOf(member), None, None)
                 .await
                 .into_response()
         })

@@ -30,9 +30,11 @@ pub enum FaultError {
     #[error("the body is not a fault: {0}")]
     Malformed(serde_json::Error),
     #[error(
-        "only a test that runs the controller can use the effect \"crash\" and the field \"steps\""
+        "only a test that runs the controller can use crashes, restarts, outages and the field \"steps\""
     )]
     NeedsController,
+    #[error("the effect \"restart\" takes only the field afterStep, which no other effect takes")]
+    InvalidRestart,
     #[error("each string of a fault may have at most {TEXT_BYTES_MAX} bytes")]
     StringTooLong,
     #[error("nth and times count from 1")]
@@ -83,12 +85,38 @@ pub enum Effect {
     Relist,
     /// The client reconnects to a server with older state. See [`Fault::older_view`].
     OlderView,
+    /// The controller crashes before a write. See [`Fault::crash_before`].
+    CrashBefore,
+    /// The controller is down for some time. See [`Fault::controller_outage`].
+    ControllerOutage,
+    /// The client cannot use the API for some time. See [`Fault::api_outage`].
+    ApiOutage,
+    /// The webhooks are down for some time. See [`Fault::webhook_outage`].
+    WebhookOutage,
+    /// A search restarts the controller after a step, while the cluster is quiet.
+    Restart,
 }
 
 impl Effect {
     /// Returns whether the effect is triggered by a watch event rather than by a request.
     pub(crate) fn is_of_watch(self) -> bool {
         matches!(self, Self::Lag | Self::Relist | Self::OlderView)
+    }
+
+    #[doc(hidden)]
+    pub fn is_outage(self) -> bool {
+        matches!(
+            self,
+            Self::ControllerOutage | Self::ApiOutage | Self::WebhookOutage
+        )
+    }
+
+    #[doc(hidden)]
+    pub fn stops_controller(self) -> bool {
+        matches!(
+            self,
+            Self::Crash | Self::CrashBefore | Self::ControllerOutage | Self::Restart
+        )
     }
 }
 
@@ -108,13 +136,16 @@ pub struct Fault {
     /// The HTTP status code of an error.
     #[serde(skip_serializing_if = "Option::is_none")]
     code: Option<u16>,
-    /// How long a delay or a watch fault lasts.
+    /// How long a delay, a watch fault or an outage lasts.
     #[serde(skip_serializing_if = "Option::is_none")]
     seconds: Option<f64>,
-    /// In a search, a watch fault also ends once the cluster is quiet after this many more steps.
+    /// How many more steps a search takes before it ends a watch fault or waits out an outage.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[doc(hidden)]
     pub steps: Option<u32>,
+    /// The step of a search after which a restart happens.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    after_step: Option<u32>,
     /// Selects the authenticated user, before any impersonation.
     #[serde(skip_serializing_if = "Option::is_none")]
     user: Option<String>,
@@ -194,6 +225,7 @@ impl Fault {
             code: None,
             seconds: None,
             steps: None,
+            after_step: None,
             user: None,
             user_agent: None,
             verb: None,
@@ -212,12 +244,21 @@ impl Fault {
         }
     }
 
-    /// Creates a watch fault for a search.
+    /// Creates a watch fault or an outage for a search.
     #[doc(hidden)]
     pub fn for_steps(effect: Effect, steps: u32, at_most: Duration) -> Self {
         Self {
             steps: Some(steps),
             ..Self::lasting(effect, at_most)
+        }
+    }
+
+    /// Creates a restart for a search.
+    #[doc(hidden)]
+    pub fn restart_after(step: u32) -> Self {
+        Self {
+            after_step: Some(step),
+            ..Self::new(Effect::Restart)
         }
     }
 
@@ -256,6 +297,29 @@ impl Fault {
     /// later without its in-memory state.
     pub fn crash() -> Self {
         Self::new(Effect::Crash)
+    }
+
+    /// The controller terminates as it is about to write, so the server never gets the write. It
+    /// restarts a second later without its in-memory state.
+    pub fn crash_before() -> Self {
+        Self::new(Effect::CrashBefore)
+    }
+
+    /// The controller terminates just before a request or an event, and stays down for `duration`.
+    pub fn controller_outage(duration: Duration) -> Self {
+        Self::lasting(Effect::ControllerOutage, duration)
+    }
+
+    /// The client's watches end, and a request and all later ones get 503 for `duration`. Other
+    /// clients and other replicas of the controller are not affected.
+    pub fn api_outage(duration: Duration) -> Self {
+        Self::lasting(Effect::ApiOutage, duration)
+    }
+
+    /// For a write and all later requests of the client within `duration`, no webhook can be
+    /// reached. Each webhook's `failurePolicy` decides what that means.
+    pub fn webhook_outage(duration: Duration) -> Self {
+        Self::lasting(Effect::WebhookOutage, duration)
     }
 
     /// A watch holds back an event and all later ones for `duration`, and then delivers them in
@@ -343,7 +407,8 @@ impl Fault {
         self.code.unwrap_or(500)
     }
 
-    pub(crate) fn duration(&self) -> Duration {
+    #[doc(hidden)]
+    pub fn duration(&self) -> Duration {
         Duration::try_from_secs_f64(self.seconds.unwrap_or_default()).unwrap_or_default()
     }
 
@@ -376,7 +441,11 @@ impl Fault {
         {
             return Err(FaultError::InvalidCode);
         }
-        let lasts = self.effect.is_of_watch() || self.effect == Effect::Delay;
+        let is_restart = effect == Effect::Restart || self.after_step.is_some();
+        if is_restart && self.after_step.map(Self::restart_after).as_ref() != Some(&self) {
+            return Err(FaultError::InvalidRestart);
+        }
+        let lasts = effect.is_of_watch() || effect.is_outage() || effect == Effect::Delay;
         match self.seconds {
             Some(seconds) if lasts && (0.0..=f64::from(SECONDS_MAX)).contains(&seconds) => {}
             _ if lasts => return Err(FaultError::InvalidSeconds(effect)),
@@ -384,7 +453,10 @@ impl Fault {
             None => {}
         }
         let verbs = match self.effect {
-            Effect::Error | Effect::Delay => [&READS[..], &WRITES, &["write"]].concat(),
+            Effect::Error | Effect::Delay | Effect::ApiOutage => {
+                [&READS[..], &WRITES, &["write"]].concat()
+            }
+            Effect::ControllerOutage => [&READS[..], &WRITES, &["write"], &EVENTS].concat(),
             Effect::Conflict => vec!["update", "patch", "delete", "write"],
             effect if effect.is_of_watch() => EVENTS.to_vec(),
             _ => [&WRITES[..], &["write"]].concat(),
@@ -418,9 +490,15 @@ impl Fault {
     #[doc(hidden)]
     pub fn selects(&self, subject: &Subject) -> bool {
         let fits = match self.effect {
-            Effect::Error | Effect::Delay => !subject.is_event(),
+            Effect::Error | Effect::Delay | Effect::ApiOutage => !subject.is_event(),
             Effect::Conflict => subject.is_write() && subject.is_conditional,
-            Effect::ErrorAfterWrite | Effect::LostAnswer | Effect::Crash => subject.is_write(),
+            Effect::ErrorAfterWrite
+            | Effect::LostAnswer
+            | Effect::Crash
+            | Effect::CrashBefore
+            | Effect::WebhookOutage => subject.is_write(),
+            Effect::ControllerOutage => true,
+            Effect::Restart => false,
             Effect::Lag | Effect::Relist | Effect::OlderView => subject.is_event(),
         };
         let is = |expected: &Option<String>, found: &str| {
@@ -465,6 +543,10 @@ mod tests {
         assert!(refusal(Fault::crash().nth(0)).contains("from 1"));
         assert!(refusal(Fault::delay(Duration::MAX)).contains("86400"));
         assert!(refusal(Fault::new(Effect::Relist)).contains("needs seconds"));
+        assert!(refusal(Fault::new(Effect::ApiOutage)).contains("needs seconds"));
+        assert!(refusal(Fault::webhook_outage(second).verb("get")).contains("only create"));
+        assert!(refusal(Fault::new(Effect::Restart)).contains("afterStep"));
+        assert!(refusal(Fault::restart_after(1).name("web")).contains("afterStep"));
     }
 
     #[test]

@@ -249,10 +249,11 @@ fn log(
         (reader, shutdown),
         move |(mut reader, shutdown)| async move {
             let chunk = tokio::select! {
-                chunk = reader.next() => chunk?,
+                biased;
                 // Cut off only followed logs. Any other log ends by itself, and its client would
                 // mistake a truncated one for the whole log.
                 () = shutdown.cancelled(), if follow => return None,
+                chunk = reader.next() => chunk?,
             };
             Some((Ok::<_, std::convert::Infallible>(chunk), (reader, shutdown)))
         },

@@ -7,9 +7,11 @@ use coracle_api::resources::{
     PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS, REPLICA_SETS,
 };
 use coracle_api::{GroupResource, Object, ObjectKey, Revision};
+use coracle_server::fault::Subject;
 use coracle_store::{Change, View};
 
-use super::fields::{Flat, Placeholders, describe, pattern};
+use super::fields::{Flat, Placeholders, describe, differing, pattern};
+use super::noise::{Revisions, Stored, differing_beyond_order};
 
 /// The maximum number of characters of a value that a difference shows.
 const VALUE_SHOWN: usize = 60;
@@ -40,18 +42,15 @@ impl Changes {
 
 /// The cluster after a step of a run.
 #[derive(Clone)]
-#[expect(
-    missing_debug_implementations,
-    reason = "it holds every object of a cluster"
-)]
-pub struct State {
-    pub view: View,
+pub(super) struct State {
+    pub(super) view: View,
     /// The objects that have changed since the run began. All others are the same in every run.
     pub(super) touched: BTreeSet<ObjectKey>,
     /// The deleted objects that had no owner.
     pub(super) deleted: BTreeSet<ObjectKey>,
     /// How many times each claim's deletion has started.
     claims_deleted: BTreeMap<ObjectKey, usize>,
+    revisions: Revisions,
 }
 
 impl State {
@@ -61,17 +60,17 @@ impl State {
             touched: BTreeSet::new(),
             deleted: BTreeSet::new(),
             claims_deleted: BTreeMap::new(),
+            revisions: Revisions::default(),
         }
     }
 
     /// Advances to a later view.
     pub(super) fn follow(&mut self, view: View) {
-        for Change { old, new, .. } in Changes::after(&self.view).next(&view) {
-            self.touched.extend(
-                new.as_ref()
-                    .or(old.as_ref())
-                    .map(|object| object.key().clone()),
-            );
+        for Change { revision, old, new } in Changes::after(&self.view).next(&view) {
+            if let Some(object) = new.as_ref().or(old.as_ref()) {
+                self.touched.insert(object.key().clone());
+                self.revisions.add(revision, object.key().clone());
+            }
             let Some(old) = old else { continue };
             let owners = &old.metadata().owner_references;
             if new.is_none() && owners.is_empty() {
@@ -89,6 +88,31 @@ impl State {
         }
     }
 
+    /// Returns the paths at which `flat`, an object of this state, differs in more than noise from
+    /// `other_flat`, its counterpart in `other`.
+    fn differing_from<'a>(
+        &self,
+        other: &Self,
+        flat: &'a Flat,
+        other_flat: &'a Flat,
+    ) -> Vec<&'a String> {
+        let mut paths = differing_beyond_order(flat, other_flat);
+        paths.retain(|path| {
+            let Some((text, other_text)) = flat.get(*path).zip(other_flat.get(*path)) else {
+                return true;
+            };
+            let stored = Stored {
+                text,
+                revisions: &self.revisions,
+            };
+            !stored.differs_only_in_versions(Stored {
+                text: other_text,
+                revisions: &other.revisions,
+            })
+        });
+        paths
+    }
+
     /// Returns the changed objects that still exist.
     pub(super) fn objects(&self) -> impl Iterator<Item = &Object> {
         self.touched
@@ -100,8 +124,8 @@ impl State {
 
 /// A problem found in a run.
 #[derive(Clone, Debug)]
-pub struct Problem {
-    pub words: String,
+pub(super) struct Problem {
+    pub(super) words: String,
     /// The resource whose writes may explain it.
     pub(super) resource: Option<GroupResource>,
 }
@@ -202,6 +226,16 @@ impl Comparison {
         self.ignored_of(view, key).contains(&None)
     }
 
+    /// Returns whether the object of a request is ignored, or its whole kind.
+    pub(super) fn ignores_subject(&self, view: &View, subject: &Subject) -> bool {
+        let resource = subject.resource.split('/').next().unwrap_or_default();
+        view.registry().by_name(resource).is_some_and(|resource| {
+            let resource = resource.group_resource.clone();
+            let key = ObjectKey::new(resource, &subject.namespace, &subject.name);
+            self.ignores(view, &key)
+        })
+    }
+
     fn flatten(&self, view: &View, placeholders: &Placeholders, object: &Object) -> Flat {
         let mut flat = placeholders.flatten(object);
         for field in self.ignored_of(view, object.key()).into_iter().flatten() {
@@ -270,7 +304,7 @@ impl Comparison {
     }
 
     /// Learns what is random, such as passwords, by comparing the states of two fault-free runs.
-    pub fn learn(&mut self, one: &[State], other: &[State]) {
+    pub(super) fn learn(&mut self, one: &[State], other: &[State]) {
         let pairs = |comparison: &Self| -> Vec<[Groups; 2]> {
             one.iter()
                 .zip(other)
@@ -298,7 +332,7 @@ impl Comparison {
         for [one, other] in pairs(self) {
             for (key, group) in one {
                 for (one, other) in group.iter().zip(other.get(&key).into_iter().flatten()) {
-                    for path in differing(one, other) {
+                    for path in differing_beyond_order(one, other) {
                         let is_optional = self
                             .varying
                             .entry(key.clone())
@@ -357,10 +391,8 @@ impl Comparison {
                 }
                 _ => {
                     for (usual, flat) in usual.iter().zip(group) {
-                        for path in differing(usual, flat) {
-                            let [usual, value] = [usual, flat].map(|flat| {
-                                flat.get(path).map_or("absent".into(), |text| shown(text))
-                            });
+                        for path in found.differing_from(expected, flat, usual) {
+                            let [usual, value] = [usual, flat].map(|flat| shown(flat, path));
                             fields.push(problem(
                                 key,
                                 &format!(
@@ -373,6 +405,39 @@ impl Comparison {
             }
         }
         problems.append(&mut fields);
+        problems
+    }
+
+    /// Returns what a restart has changed. Both states are from the same run, so this also sees the
+    /// values that differ between runs, such as passwords and UIDs.
+    pub(super) fn changes_at_restart(&self, before: &State, after: &State) -> Vec<Problem> {
+        let view = &after.view;
+        let placeholders = Placeholders::within_run();
+        let mut problems = Vec::new();
+        for old in before.objects() {
+            let key = old.key();
+            if is_derived(old) || self.ignores(view, key) {
+                continue;
+            }
+            let same = view
+                .object(key)
+                .filter(|new| new.metadata().uid == old.metadata().uid);
+            let Some(new) = same else {
+                let words = "is deleted and created again after the restart";
+                problems.push(Problem::of(view, key, words));
+                continue;
+            };
+            let old = self.flatten(view, &placeholders, old);
+            let new = self.flatten(view, &placeholders, new);
+            for path in after.differing_from(before, &new, &old) {
+                let words = format!(
+                    "changes after the restart: {path} is {}, but was {}",
+                    shown(&new, path),
+                    shown(&old, path)
+                );
+                problems.push(Problem::of(view, key, &words));
+            }
+        }
         problems
     }
 }
@@ -392,16 +457,13 @@ fn holding(flat: &Flat) -> Option<&String> {
         .filter(|_| flat.contains_key("metadata.deletionTimestamp"))
 }
 
-fn differing<'a>(one: &'a Flat, other: &'a Flat) -> BTreeSet<&'a String> {
-    one.keys()
-        .chain(other.keys())
-        .filter(|path| one.get(*path) != other.get(*path))
-        .collect()
-}
-
-fn shown(value: &str) -> String {
-    value.char_indices().nth(VALUE_SHOWN).map_or_else(
-        || value.to_owned(),
-        |(end, _)| format!("{}...", &value[..end]),
-    )
+/// Returns the value at a path, shortened for a report.
+fn shown(flat: &Flat, path: &str) -> String {
+    let Some(value) = flat.get(path) else {
+        return "absent".into();
+    };
+    match value.char_indices().nth(VALUE_SHOWN) {
+        Some((end, _)) => format!("{}...", &value[..end]),
+        None => value.clone(),
+    }
 }

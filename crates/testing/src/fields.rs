@@ -1,7 +1,7 @@
 //! Flattens an object into a list of fields, masking what differs between any two runs: UIDs,
 //! times, generated names and addresses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api::resources::{PODS, SERVICES};
 use coracle_api::{Fields, Object, ObjectKey};
@@ -37,6 +37,13 @@ const SUFFIX_BYTES: usize = 5;
 /// An object's values as JSON, keyed by paths such as `spec.containers[web].image`.
 pub(super) type Flat = BTreeMap<String, String>;
 
+pub(super) fn differing<'a>(one: &'a Flat, other: &'a Flat) -> BTreeSet<&'a String> {
+    one.keys()
+        .chain(other.keys())
+        .filter(|path| one.get(*path) != other.get(*path))
+        .collect()
+}
+
 /// Describes an object as in `Secret keys`, adding the namespace unless it is `default`.
 pub(super) fn describe(view: &View, key: &ObjectKey) -> String {
     let registry = view.registry();
@@ -59,11 +66,23 @@ pub(super) fn pattern(object: &Object) -> Option<String> {
     (object.key().name.len() >= (prefix.len() + SUFFIX_BYTES).min(63)).then(|| format!("{prefix}*"))
 }
 
-/// The generated names and addresses of one state, each with its placeholder.
+/// What to mask in one state.
 #[derive(Default)]
-pub(super) struct Placeholders(Vec<(String, String)>);
+pub(super) struct Placeholders {
+    /// The generated names and addresses, each with its placeholder.
+    known: Vec<(String, String)>,
+    keeps_uids: bool,
+}
 
 impl Placeholders {
+    /// For two states of the same run, in which only times differ without a reason.
+    pub(super) fn within_run() -> Self {
+        Self {
+            known: Vec::new(),
+            keeps_uids: true,
+        }
+    }
+
     pub(super) fn of<'a>(objects: impl Iterator<Item = &'a Object>) -> Self {
         const ADDRESSES: Fields = Fields::Only(&[
             ("spec", Fields::Only(&[("clusterIP", Fields::All)])),
@@ -84,7 +103,10 @@ impl Placeholders {
                 );
             }
         }
-        Self(texts)
+        Self {
+            known: texts,
+            keeps_uids: false,
+        }
     }
 
     /// Replaces each UID, time, generated name and address in a string with a placeholder.
@@ -122,7 +144,9 @@ impl Placeholders {
                 .all(fits)
                 .then_some(at + form.len())
         };
-        if let Some(length) = has_form(0, "%%%%%%%%-%%%%-%%%%-%%%%-%%%%%%%%%%%%") {
+        if !self.keeps_uids
+            && let Some(length) = has_form(0, "%%%%%%%%-%%%%-%%%%-%%%%-%%%%%%%%%%%%")
+        {
             return Some((length, "<uid>"));
         }
         if let Some(mut length) =
@@ -146,7 +170,7 @@ impl Placeholders {
             text.strip_prefix(word)
                 .is_some_and(|rest| !rest.starts_with(|next: char| next.is_ascii_alphanumeric()))
         };
-        self.0
+        self.known
             .iter()
             .find(|(word, _)| begins(word))
             .map(|(word, placeholder)| (word.len(), placeholder.as_str()))
@@ -221,8 +245,12 @@ mod tests {
         let known = [("web-x7k2p", "web-*"), ("10.0.0.1", "<address>")]
             .map(|(text, stands)| (text.into(), stands.into()));
         let text = "pvc-0b0e1a6c-1c2d-4e5f-8a9b-0c1d2e3f4a5b é 2026-01-01T00:00:10.25+01:00, web-x7k2p.web at 10.0.0.1:80, not 10.0.0.12";
+        let placeholders = Placeholders {
+            known: known.into(),
+            keeps_uids: false,
+        };
         assert_eq!(
-            Placeholders(known.into()).replace(text),
+            placeholders.replace(text),
             "pvc-<uid> é <time>, web-*.web at <address>:80, not 10.0.0.12"
         );
     }

@@ -5,17 +5,11 @@ use std::fmt;
 
 use coracle_server::fault::injector::{Exchange, Record, Recorded};
 
-/// The resources whose writes do not count as work. The search does not compare them, and even a
-/// broken controller renews its Lease and reports its failures.
-const BOOKKEEPING: [&str; 3] = [
-    "events",
-    "events.events.k8s.io",
-    "leases.coordination.k8s.io",
-];
+use super::plans::is_bookkeeping;
 
 /// Why a run has not exercised the controller.
 #[derive(Debug)]
-pub struct Idle {
+pub(crate) struct Idle {
     reason: Reason,
     /// The first refused request that may be the cause.
     refusal: Option<String>,
@@ -73,11 +67,10 @@ impl Request {
     fn of(step: usize, exchange: &Exchange) -> Self {
         let subject = &exchange.subject;
         let outcome = &exchange.outcome;
-        let is_bookkeeping = BOOKKEEPING.contains(&subject.resource.as_str());
         let purpose = match subject.verb {
             "list" => Purpose::List,
             "watch" => Purpose::Watch,
-            _ if subject.is_write() && !is_bookkeeping => Purpose::Write,
+            _ if subject.is_write() && !is_bookkeeping(subject) => Purpose::Write,
             _ => Purpose::Other,
         };
         let error = outcome.code.filter(|code| *code >= 400);
@@ -116,7 +109,7 @@ impl Request {
 }
 
 /// Checks that the controller has done some work in a run without faults.
-pub fn check(journal: &[Record]) -> Result<(), Idle> {
+pub(crate) fn check(journal: &[Record]) -> Result<(), Idle> {
     let requests = requests(journal);
     let select = |is_wanted: fn(&Request) -> bool| -> Vec<&Request> {
         requests.iter().filter(|one| is_wanted(one)).collect()
@@ -182,7 +175,7 @@ fn requests(journal: &[Record]) -> Vec<Request> {
             Recorded::Unserved { method, path } => {
                 requests.push(Request::unserved(step, method, path));
             }
-            Recorded::Exchange(_) | Recorded::Note(_) => {}
+            _ => {}
         }
     }
     requests

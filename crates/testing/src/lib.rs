@@ -1,23 +1,35 @@
-//! Tools for testing controllers: a client with its own faults, and the parts of the search that
-//! tries one fault after another. `coracle::Search` is the public entry point and orders the runs.
+//! Tools for testing controllers: a client with its own faults, and the search that tries one fault
+//! after another. `coracle::Search` and `coracle search` are its two entry points. They differ only
+//! in the controller, which is a kube-rs future or a program, and in the clock.
 //!
 //! Read the modules in this order:
 //!
 //! | module | holds |
 //! | --- | --- |
-//! | `client`, `quiet` | the client, the restarts of its controller, and the wait for quiet |
-//! | `run`, `objects` | one run of a scenario, and its checks |
+//! | `controller`, `quiet` | the starts and restarts of a controller, and the wait for quiet |
+//! | `client`, `objects` | everything that uses kube-rs, behind the feature `client` |
+//! | `program` | a controller in another process |
+//! | `search`, `pace` | the order of the runs, their limits, and their waits on each clock |
+//! | `run`, `remains` | one run of a scenario, and its checks |
 //! | `idle` | the check that a run without faults has exercised the controller |
-//! | `plans` | the faults that a run without faults suggests |
-//! | `compare`, `fields` | the differences of two states |
+//! | `plans` | the faults that earlier runs suggest |
+//! | `compare`, `fields`, `noise` | the differences of two states, and those that mean nothing |
 //! | `report` | the text of a failure |
 
+#[cfg(feature = "client")]
 pub mod client;
 pub mod compare;
+pub mod controller;
 mod fields;
-pub mod idle;
+mod idle;
+mod noise;
+#[cfg(feature = "client")]
 pub mod objects;
-pub mod plans;
+pub mod pace;
+mod plans;
+pub mod program;
 mod quiet;
+mod remains;
 pub mod report;
 pub mod run;
+pub mod search;

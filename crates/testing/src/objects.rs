@@ -9,9 +9,14 @@ use serde::de::DeserializeOwned;
 /// The methods panic if an object does not deserialize into the requested type. See
 /// `Search::invariant` for an example.
 #[derive(Debug)]
-pub struct Objects<'a>(pub(super) &'a View);
+pub struct Objects<'a>(&'a View);
 
-impl Objects<'_> {
+impl<'a> Objects<'a> {
+    #[doc(hidden)]
+    pub fn new(view: &'a View) -> Self {
+        Self(view)
+    }
+
     /// Returns an object by name, written as `web` or with a namespace as `shop/web`.
     pub fn get<K: kube::Resource<DynamicType = ()> + DeserializeOwned>(
         &self,

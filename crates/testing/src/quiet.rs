@@ -3,19 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_member::member_set::Connector;
 use coracle_server::fault::Subject;
-use coracle_server::fault::injector::{Injector, Record, Recorded};
+use coracle_server::fault::injector::{Record, Recorded};
 use coracle_store::Change;
 use tokio::time::Instant;
 
 use super::compare::{Changes, Comparison};
+use super::controller::Link;
 use super::fields::describe;
 
-/// The polling interval. Checking every change would compare many states that are soon replaced.
+/// The longest polling interval, and the least number of polls in a period. Checking every change
+/// would compare many states that are soon replaced.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const POLLS_MIN: u32 = 10;
 /// The timeout is three quiet periods plus this.
-const QUIET_WAIT: Duration = Duration::from_mins(10);
+pub(super) const QUIET_WAIT: Duration = Duration::from_mins(10);
 /// The shortest gap that counts as a pause. Without one, a client is considered to be looping after
 /// `REPEATS_MAX` identical requests or `BURST_MAX` requests of any kind.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -80,26 +82,29 @@ impl Burst {
     }
 }
 
-/// See [`super::TestClient::until_quiet`].
+/// See `TestClient::until_quiet`. The timeout is three periods plus `margin`.
 pub(super) async fn wait(
-    connector: &Connector,
-    injector: &Injector,
+    link: &Link,
     period: Duration,
+    margin: Duration,
     comparison: &Comparison,
 ) -> Result<(), NeverQuiet> {
+    let connector = &link.connector;
+    let injector = &link.injector;
     let began = Instant::now();
-    let timeout = period.saturating_mul(3).saturating_add(QUIET_WAIT);
+    let timeout = period.saturating_mul(3).saturating_add(margin);
+    let interval = POLL_INTERVAL.min(period / POLLS_MIN);
     let mut changes = Changes::after(&connector.view());
     let mut place = injector.end();
     let mut burst = Burst::default();
     let mut active = began;
     let mut latest = Vec::new();
-    let mut last_note = None;
+    let mut last_exit = None;
     loop {
         tokio::time::sleep(
             period
                 .saturating_sub(active.elapsed())
-                .min(POLL_INTERVAL)
+                .min(interval)
                 .max(Duration::from_millis(1)),
         )
         .await;
@@ -113,7 +118,7 @@ pub(super) async fn wait(
         {
             active = Instant::now();
             latest = new;
-            last_note = None;
+            last_exit = None;
         }
         active = active.max(injector.disturbed().unwrap_or(began));
         for record in &records {
@@ -121,20 +126,17 @@ pub(super) async fn wait(
                 let detail = changing(&view, &latest, comparison);
                 return Err(NeverQuiet::Looping { cause, detail });
             }
-            match &record.what {
-                Recorded::Note(note) if !note.ends_with("starts again") => {
-                    last_note = Some(note.clone());
-                }
-                _ => {}
+            if let Recorded::Exit(exit) = &record.what {
+                last_exit = Some(exit.clone());
             }
         }
         if active.elapsed() >= period {
             return Ok(());
         }
         if began.elapsed() >= timeout {
-            let detail = last_note.map_or_else(
+            let detail = last_exit.map_or_else(
                 || changing(&view, &latest, comparison),
-                |note| format!("; last, {note}"),
+                |exit| format!("; last, {exit}"),
             );
             return Err(NeverQuiet::TimedOut {
                 period,

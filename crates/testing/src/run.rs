@@ -12,75 +12,130 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::ObjectKey;
-use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
+use coracle_api::{Object, UserInfo};
+use coracle_manifest::Manifest;
+use coracle_manifest::options::ApplyOptions;
+use coracle_manifest::run::Verb;
 use coracle_member::member_set::MemberSet;
-use coracle_replica::{Error, ErrorKind};
+use coracle_replica::{ClusterResult, Error, ErrorKind};
 use coracle_server::fault::Fault;
 use coracle_server::fault::injector::{Record, Recorded};
 use coracle_store::View;
 use futures_util::FutureExt as _;
 use futures_util::future::LocalBoxFuture;
+use tokio::runtime::{Builder, Runtime};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
-use super::client::{Start, TestClient, panic_text};
-use super::compare::{Comparison, Problem, State, is_derived};
-use super::objects::Objects;
-use super::plans::exchanges;
-use super::quiet::NeverQuiet;
-
-/// How long a run must be quiet before it moves to the next step, provided that its state is as
-/// expected.
-const SHORT_QUIET: Duration = Duration::from_secs(10);
+use super::compare::{Comparison, Problem, State};
+use super::controller::{Account, Link, Start, Supervisor, panic_text};
+use super::pace::Pace;
+use super::quiet::{self, NeverQuiet};
+use super::{noise, remains, report};
 
 pub type StepResult = Result<(), Box<dyn std::error::Error>>;
 type Action = Box<dyn Fn(Arc<MemberSet>) -> LocalBoxFuture<'static, StepResult> + Send + Sync>;
-/// Starts the cluster of a run under virtual time, with the given seed.
-type StartCluster =
-    Box<dyn Fn(u64) -> LocalBoxFuture<'static, Result<Arc<MemberSet>, Error>> + Send + Sync>;
+/// Starts the cluster of a run on the scenario's clock, with the given seed.
+pub type StartCluster =
+    Box<dyn Fn(u64) -> LocalBoxFuture<'static, ClusterResult<Arc<MemberSet>>> + Send + Sync>;
 
 pub struct Step {
     pub name: String,
     pub action: Action,
 }
 
+impl Step {
+    /// Creates a step that applies or deletes the objects of a manifest.
+    pub fn of_manifest(verb: Verb, manifest: Manifest) -> Self {
+        let mut objects: Vec<_> = manifest
+            .entries
+            .iter()
+            .map(|entry| format!("{} {}", entry.kind, entry.name))
+            .collect();
+        if objects.len() > 3 {
+            let more = format!("and {} more", objects.len() - 2);
+            objects.truncate(2);
+            objects.push(more);
+        }
+        let word = match verb {
+            Verb::Apply => "apply",
+            Verb::Delete => "delete",
+        };
+        Self {
+            name: format!("{word} {}", objects.join(", ")),
+            action: Box::new(move |cluster| {
+                let manifest = manifest.clone();
+                async move {
+                    let sent = send(&cluster, verb, &manifest).await;
+                    sent.map_err(Box::<dyn std::error::Error>::from)
+                }
+                .boxed_local()
+            }),
+        }
+    }
+}
+
+/// Applies or deletes a manifest as the administrator. An apply forces conflicts.
+async fn send(cluster: &MemberSet, verb: Verb, manifest: &Manifest) -> ClusterResult<()> {
+    let caller = coracle_server::http::caller(&cluster.server(), UserInfo::admin("admin"));
+    let options = ApplyOptions::new().force(verb == Verb::Apply);
+    let run = coracle_manifest::run::Run {
+        caller: &caller,
+        verb,
+        options: &options,
+        keeps_objects: false,
+    };
+    let report = Box::pin(run.report(manifest)).await;
+    let report = report.map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
+    report.into_result().map(drop)
+}
+
 pub struct Invariant {
     pub name: String,
     /// Whether the invariant must hold after every change, not just after each step.
     pub is_continuous: bool,
-    pub holds: Box<dyn Fn(&Objects<'_>) -> bool + Send + Sync>,
+    pub holds: Box<dyn Fn(&View) -> bool + Send + Sync>,
 }
 
 /// The setup shared by all runs of a search.
 pub struct Scenario {
-    pub start_cluster: StartCluster,
-    pub controller: Start,
+    start_cluster: StartCluster,
+    /// The objects that exist before the controller starts.
+    pub installed: Manifest,
+    controller: Start,
+    /// The controller's ServiceAccount. Without one, it is an administrator.
+    pub account: Option<Account>,
+    pub replicas: usize,
     /// The first step only starts the controller.
     pub steps: Vec<Step>,
     pub invariants: Vec<Invariant>,
-    pub quiet_period: Duration,
+    pub pace: Pace,
     pub comparison: Comparison,
+    /// Canceling this ends the runs in progress, and makes them fail.
+    pub stop: CancellationToken,
 }
 
 /// A finished run.
-pub struct Run {
-    pub(super) began: Instant,
-    pub journal: Vec<Record>,
+pub(crate) struct Run {
+    pub(crate) began: Instant,
+    pub(crate) journal: Vec<Record>,
     /// The state after each step. It is only recorded in a run without expected states.
-    pub states: Vec<State>,
+    pub(crate) states: Vec<State>,
     /// Whether the run was compared with the states of another.
-    pub(super) is_compared: bool,
+    pub(crate) is_compared: bool,
     /// The faults of the plan that actually happened.
-    pub happened: Vec<Fault>,
-    pub verdict: Verdict,
+    pub(crate) happened: Vec<Fault>,
+    pub(crate) verdict: Verdict,
     /// The step at which the run ended.
-    pub step: usize,
+    pub(crate) step: usize,
+    /// If a run under virtual time has failed, an object that holds the machine's time.
+    pub(crate) holder_of_real_time: Option<String>,
 }
 
-pub enum Verdict {
+pub(crate) enum Verdict {
     Passed,
-    /// A step failed while a watch was held. It may have depended on the controller's work, so the
-    /// run is inconclusive.
+    /// A step failed during a watch fault or an outage. It may have depended on the controller's
+    /// work, so the run is inconclusive.
     Void,
     Failed(Vec<Problem>),
 }
@@ -97,61 +152,162 @@ impl From<NeverQuiet> for Verdict {
     }
 }
 
+fn require_none(problems: Vec<Problem>) -> Result<(), Verdict> {
+    if problems.is_empty() {
+        Ok(())
+    } else {
+        Err(Verdict::Failed(problems))
+    }
+}
+
 /// A run in progress.
 struct Running<'a> {
     scenario: &'a Scenario,
     cluster: &'a Arc<MemberSet>,
-    controller: &'a TestClient,
+    link: Link,
+    supervisor: Supervisor,
     state: RefCell<State>,
 }
 
 impl Scenario {
+    /// Creates a scenario that only starts one replica of the controller.
+    pub fn new(pace: Pace, start_cluster: StartCluster, controller: Start) -> Self {
+        let start = Step {
+            name: "the controller's start".into(),
+            action: Box::new(|_| std::future::ready::<StepResult>(Ok(())).boxed_local()),
+        };
+        Self {
+            start_cluster,
+            installed: Manifest::default(),
+            controller,
+            account: None,
+            replicas: 1,
+            steps: vec![start],
+            invariants: Vec::new(),
+            pace,
+            comparison: Comparison::default(),
+            stop: CancellationToken::new(),
+        }
+    }
+
     /// Runs all steps, and compares the state after each with `expected`. Without `expected`, the
     /// run waits for the full quiet period after every step.
     ///
-    /// The runtime is dropped at the end of the run, which stops all of the controller's tasks.
-    pub fn run(&self, seed: u64, plan: &[Fault], expected: Option<&[State]>) -> Result<Run, Error> {
+    /// The runtime is dropped at the end of the run, which stops all of the controller's tasks and
+    /// processes.
+    pub(crate) fn run(
+        &self,
+        seed: u64,
+        plan: &[Fault],
+        expected: Option<&[State]>,
+    ) -> ClusterResult<Run> {
         // kube-rs takes its backoff jitter from this thread's generator.
+        #[cfg(feature = "client")]
         fastrand::seed(seed);
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .start_paused(true)
-            .build();
-        let runtime = runtime.map_err(|source| {
+        let runtime = self.runtime().map_err(|source| {
             Error::new(ErrorKind::Runtime, "cannot create a runtime").because(source)
         })?;
         runtime.block_on(Box::pin(async {
             let cluster = (self.start_cluster)(seed).await?;
-            let controller = TestClient::new(cluster.connector(), "controller").running(self.controller.clone());
-            controller.injector().inject(plan.to_vec()).map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
-            let began = Instant::now();
-            let state = State::new(cluster.connector().view()).into();
-            let running = Running { scenario: self, cluster: &cluster, controller: &controller, state };
-            let mut states = Vec::new();
-            let verdict = tokio::select! {
-                biased;
-                broken = running.follow() => broken.into(),
-                outcome = running.steps(expected, &mut states) => outcome.err().unwrap_or(Verdict::Passed),
-            };
-            let journal = controller.injector().journal(0).0;
-            let rules = controller.injector().rules();
-            drop(controller);
+            let run = self.run_in(&cluster, plan, expected).await;
             cluster.shutdown().await;
-            let happened = rules.into_iter().filter(|rule| rule.happened > 0).map(|rule| rule.fault).collect();
-            let step = journal
-                .iter()
-                .rev()
-                .find_map(|record| if let Recorded::Step(step) = record.what { Some(step) } else { None });
-            Ok(Run {
-                began,
-                journal,
-                states,
-                is_compared: expected.is_some(),
-                happened,
-                verdict,
-                step: step.unwrap_or_default(),
-            })
+            run
         }))
+    }
+
+    fn runtime(&self) -> std::io::Result<Runtime> {
+        if self.pace.is_virtual() {
+            let mut builder = Builder::new_current_thread();
+            return builder.enable_all().start_paused(true).build();
+        }
+        // The server gets a thread of its own, so that a long comparison does not delay it.
+        let mut builder = Builder::new_multi_thread();
+        builder.worker_threads(1).enable_all().build()
+    }
+
+    /// Prepares a cluster for the controller, and returns the controller's link to it.
+    async fn install(&self, cluster: &MemberSet) -> ClusterResult<Link> {
+        if !self.installed.is_empty() {
+            send(cluster, Verb::Apply, &self.installed).await?;
+        }
+        let mut link = Link::new(cluster.connector(), "controller");
+        if !self.pace.is_virtual() {
+            // On the real clock, the last writes of the cluster's start would otherwise fall into
+            // some runs and not into others.
+            let period = self.pace.short_quiet();
+            quiet::wait(&link, period, self.pace.quiet_wait, &self.comparison)
+                .await
+                .map_err(|error| Error::new(ErrorKind::Timeout, error.to_string()))?;
+        }
+        if let Some(account) = &self.account {
+            if link.connector.view().object(&account.key()).is_none() {
+                let message = format!(
+                    "the ServiceAccount {}/{} does not exist when the controller starts",
+                    account.namespace, account.name
+                );
+                return Err(Error::new(ErrorKind::Invalid, message));
+            }
+            link.act_as(account);
+        }
+        Ok(link)
+    }
+
+    async fn run_in(
+        &self,
+        cluster: &Arc<MemberSet>,
+        plan: &[Fault],
+        expected: Option<&[State]>,
+    ) -> ClusterResult<Run> {
+        let interrupted = || Error::new(ErrorKind::Stopped, "it was interrupted");
+        let link = self.stop.run_until_cancelled(self.install(cluster)).await;
+        let link = link.ok_or_else(interrupted)??;
+        let injector = Arc::clone(&link.injector);
+        injector
+            .inject(plan.to_vec())
+            .map_err(|error| Error::new(ErrorKind::Invalid, error.to_string()))?;
+        let began = Instant::now();
+        let running = Running {
+            scenario: self,
+            cluster,
+            state: RefCell::new(State::new(link.connector.view())),
+            supervisor: Supervisor::start(&link, &self.controller, self.replicas),
+            link,
+        };
+        let mut states = Vec::new();
+        let verdict = tokio::select! {
+            biased;
+            () = self.stop.cancelled() => return Err(interrupted()),
+            failure = running.supervisor.failure() => {
+                let output = report::output(&injector.journal(0).0, began);
+                return Err(Error::new(failure.kind(), format!("{failure}{output}")));
+            }
+            broken = running.follow() => Verdict::from(broken),
+            outcome = running.steps(expected, &mut states) => {
+                outcome.err().unwrap_or(Verdict::Passed)
+            }
+        };
+        let (journal, _) = injector.journal(0);
+        let rules = injector.rules().into_iter();
+        let happened = rules.filter(|rule| rule.happened > 0);
+        let step = journal.iter().rev().find_map(|record| match record.what {
+            Recorded::Step(step) => Some(step),
+            _ => None,
+        });
+        let mut holder_of_real_time = None;
+        if self.pace.is_virtual() && matches!(verdict, Verdict::Failed(_)) {
+            let state = running.state.borrow();
+            holder_of_real_time = noise::holder_of_real_time(&state.view, &state.touched);
+        }
+        Ok(Run {
+            began,
+            journal,
+            states,
+            is_compared: expected.is_some(),
+            happened: happened.map(|rule| rule.fault).collect(),
+            verdict,
+            step: step.unwrap_or_default(),
+            holder_of_real_time,
+        })
     }
 }
 
@@ -162,7 +318,9 @@ impl Running<'_> {
             let mut views = self.cluster.server().replica.views.clone();
             loop {
                 let view = views.borrow_and_update().clone();
-                if let Some(broken) = self.broken(&view, true).next() {
+                let invariants = self.scenario.invariants.iter();
+                let mut continuous = invariants.filter(|one| one.is_continuous);
+                if let Some(broken) = continuous.find_map(|one| one.violation(&view)) {
                     return broken;
                 }
                 self.state.borrow_mut().follow(view);
@@ -175,33 +333,12 @@ impl Running<'_> {
         }
     }
 
-    fn broken(&self, view: &View, is_continuous: bool) -> impl Iterator<Item = String> {
-        let invariants = self
-            .scenario
-            .invariants
-            .iter()
-            .filter(move |one| one.is_continuous == is_continuous);
-        // A restarting member briefly shows an empty view, which was never the cluster's state.
-        invariants
-            .filter(move |_| view.revision().0 > 0)
-            .filter_map(move |Invariant { name, holds, .. }| {
-                match catch_unwind(AssertUnwindSafe(|| holds(&Objects(view)))) {
-                    Ok(true) => None,
-                    Ok(false) => Some(format!("the invariant {name:?} does not hold")),
-                    Err(panic) => Some(format!(
-                        "the invariant {name:?} panics: {}",
-                        panic_text(&*panic)
-                    )),
-                }
-            })
-    }
-
     async fn quiet(&self, period: Duration) -> Result<State, NeverQuiet> {
-        self.controller
-            .until_quiet_by(period, &self.scenario.comparison)
-            .await?;
+        let scenario = self.scenario;
+        let margin = scenario.pace.quiet_wait;
+        quiet::wait(&self.link, period, margin, &scenario.comparison).await?;
         let mut state = self.state.borrow_mut();
-        state.follow(self.cluster.connector().view());
+        state.follow(self.link.connector.view());
         Ok(state.clone())
     }
 
@@ -212,133 +349,152 @@ impl Running<'_> {
     ) -> Result<(), Verdict> {
         let Scenario {
             steps,
-            quiet_period,
+            pace,
+            comparison,
             ..
         } = self.scenario;
-        let injector = self.controller.injector();
-        let mut checked = injector.disturbed();
+        let injector = &self.link.injector;
+        // When a fault last disturbed the controller, as of the last full check.
+        let mut checked = None;
         for (index, step) in steps.iter().enumerate() {
             injector.record(Recorded::Step(index));
-            match AssertUnwindSafe((step.action)(Arc::clone(self.cluster)))
-                .catch_unwind()
-                .await
-            {
-                Ok(Ok(())) => {}
-                _ if injector.is_holding() => return Err(Verdict::Void),
-                Ok(Err(error)) => return Err(format!("the step fails: {error}").into()),
-                Err(panic) => {
-                    return Err(format!("the step panics: {}", panic_text(&*panic)).into());
-                }
-            }
+            self.perform(step).await?;
             let is_last = index + 1 == steps.len();
-            let expected = expected.map(|states| &states[index]);
-            if expected.is_some() {
-                let short = SHORT_QUIET.min(*quiet_period);
-                let mut state = self.quiet(short).await?;
-                // Let a deletion finish, as a user would, because the next step may recreate the
-                // object.
-                if injector
-                    .end_step(is_last || state.objects().any(coracle_api::Object::is_terminating))
-                {
-                    state = self.quiet(short).await?;
+            let Some(expected) = expected.map(|states| &states[index]) else {
+                let state = self.quiet(pace.quiet_period).await?;
+                let mut problems = self.problems(&state, None);
+                if is_last {
+                    problems.extend(remains::find(&injector.journal(0).0, &state, comparison));
                 }
-                if injector.is_holding() && !is_last {
-                    continue;
-                }
-                // Skip the long wait only if no fault happened since the last check. A retry after
-                // a fault may come late, and only then do its damage.
-                if injector.disturbed() == checked && self.problems(&state, expected).is_empty() {
-                    continue;
-                }
-            }
-            let state = self.quiet(*quiet_period).await?;
-            checked = injector.disturbed();
-            let mut problems = self.problems(&state, expected);
-            if expected.is_none() {
-                problems.extend(is_last.then(|| self.remains(&state)).into_iter().flatten());
                 states.push(state);
+                require_none(problems)?;
+                continue;
+            };
+            let mut state = self.quiet(pace.short_quiet()).await?;
+            // Let a deletion finish, as a user would, because the next step may recreate the
+            // object.
+            let has_ended = if is_last || state.objects().any(Object::is_terminating) {
+                injector.end_all().await
+            } else {
+                injector.end_step().await
+            };
+            if has_ended {
+                state = self.quiet(pace.short_quiet()).await?;
             }
-            if !problems.is_empty() {
-                return Err(Verdict::Failed(problems));
+            if injector.is_holding() && !is_last {
+                continue;
             }
+            // Skip the long wait only if no fault happened since the last check. A retry after a
+            // fault may come late, and only then do its damage.
+            if injector.disturbed() != checked || !self.problems(&state, Some(expected)).is_empty()
+            {
+                state = self.settle(expected).await?;
+            }
+            if injector.restarts_after(index) {
+                self.supervisor.restart();
+                let after = self.settle(expected).await?;
+                require_none(comparison.changes_at_restart(&state, &after))?;
+            }
+            checked = injector.disturbed();
         }
         Ok(())
     }
 
-    fn problems(&self, state: &State, expected: Option<&State>) -> Vec<Problem> {
-        let differences =
-            expected.map(|expected| self.scenario.comparison.differences(expected, state));
-        self.broken(&state.view, false)
-            .map(Problem::from)
-            .chain(differences.into_iter().flatten())
-            .collect()
+    async fn perform(&self, step: &Step) -> Result<(), Verdict> {
+        let action = AssertUnwindSafe((step.action)(Arc::clone(self.cluster)));
+        match action.catch_unwind().await {
+            Ok(Ok(())) => Ok(()),
+            _ if self.link.injector.is_holding() => Err(Verdict::Void),
+            Ok(Err(error)) => Err(format!("the step fails: {error}").into()),
+            Err(panic) => Err(format!("the step panics: {}", panic_text(&*panic)).into()),
+        }
     }
 
-    /// Finds objects that should be gone at the end of a run. This check needs no second run.
-    fn remains(&self, state: &State) -> Vec<Problem> {
-        let journal = self.controller.injector().journal(0).0;
-        let mut watched = BTreeSet::new();
-        let mut created = BTreeSet::new();
-        for (step, exchange) in exchanges(&journal) {
-            let subject = &exchange.subject;
-            if subject.verb == "watch" {
-                watched.insert(subject.resource.clone());
-            } else if exchange.outcome.code == Some(201) && step > 0 {
-                let name = exchange.outcome.created.as_ref().unwrap_or(&subject.name);
-                created.insert([&subject.resource, &subject.namespace, name].map(String::clone));
+    /// Waits until the faults are over and the cluster is quiet, and requires the expected state.
+    async fn settle(&self, expected: &State) -> Result<State, Verdict> {
+        let pace = &self.scenario.pace;
+        let mut state = self.quiet(pace.quiet_period).await?;
+        let mut since = Instant::now();
+        loop {
+            // A slow controller may have triggered a fault only during the wait.
+            if self.link.injector.end_all().await {
+                state = self.quiet(pace.quiet_period).await?;
+                since = Instant::now();
+                continue;
+            }
+            let problems = self.problems(&state, Some(expected));
+            if problems.is_empty() {
+                return Ok(state);
+            }
+            if since.elapsed() >= self.patience() {
+                return Err(Verdict::Failed(problems));
+            }
+            state = self.quiet(pace.short_quiet()).await?;
+        }
+    }
+
+    /// How long a wrong state may take to become right.
+    fn patience(&self) -> Duration {
+        let rules = self.link.injector.rules();
+        let outages = rules
+            .iter()
+            .filter(|rule| rule.happened > 0 && rule.fault.effect().is_outage());
+        let lasted: Duration = outages.map(|rule| rule.fault.duration()).sum();
+        // A backoff that doubles grows as long as the outage, and jitter can double that again.
+        self.scenario.pace.patience.saturating_add(lasted * 2)
+    }
+
+    fn problems(&self, state: &State, expected: Option<&State>) -> Vec<Problem> {
+        let mut problems = self.missing_permissions(&state.view);
+        for invariant in &self.scenario.invariants {
+            if !invariant.is_continuous {
+                problems.extend(invariant.violation(&state.view).map(Problem::from));
             }
         }
-        let is_created = |key: &ObjectKey| {
-            created.contains(
-                &[&key.resource.to_string(), &*key.namespace, &key.name].map(str::to_owned),
-            )
-        };
-        // The controller's input consists of the ownerless objects that it watches but did not
-        // create.
-        let is_input =
-            |key: &ObjectKey| watched.contains(&key.resource.to_string()) && !is_created(key);
-        let emptied: BTreeSet<_> = state
-            .deleted
-            .iter()
-            .filter(|key| is_input(key))
-            .map(|key| &key.resource)
-            .collect();
-        let has_input = emptied.is_empty()
-            || state.objects().any(|object| {
-                emptied.contains(&object.key().resource) && !is_created(object.key())
-            });
-        // An owner reference alone is not enough, because the garbage collector ignores one that it
-        // cannot resolve.
-        let exists = |uid| {
-            state
-                .objects()
-                .any(|object| object.metadata().uid.as_ref() == Some(&uid))
-        };
-        let may_stay = |object: &coracle_api::Object| {
-            object
-                .metadata()
-                .owner_references
-                .iter()
-                .any(|owner| exists(owner.uid.clone()))
-                || is_derived(object)
-                || object.key().resource == PERSISTENT_VOLUME_CLAIMS
-        };
-        let mut problems = Vec::new();
-        for object in state
-            .objects()
-            .filter(|object| !self.scenario.comparison.ignores(&state.view, object.key()))
-        {
-            let key = object.key();
-            let finalizers = &object.metadata().finalizers;
-            let words = if object.is_terminating() && !finalizers.is_empty() {
-                format!("is never deleted, because it keeps the finalizers {finalizers:?}")
-            } else if !has_input && is_created(key) && !may_stay(object) {
-                "is left behind: the controller has created it, and the objects that it reconciles are gone".into()
-            } else {
-                continue;
-            };
-            problems.push(Problem::of(&state.view, key, &words));
+        if let Some(expected) = expected {
+            problems.extend(self.scenario.comparison.differences(expected, state));
         }
         problems
+    }
+
+    /// Reports each verb and resource that the controller's roles lack, even if it copes without.
+    fn missing_permissions(&self, view: &View) -> Vec<Problem> {
+        if self.link.account.is_none() {
+            return Vec::new();
+        }
+        let (journal, _) = self.link.injector.journal(0);
+        let mut reported = BTreeSet::new();
+        let mut problems = Vec::new();
+        for exchange in journal.iter().filter_map(Record::exchange) {
+            let subject = &exchange.subject;
+            if exchange.outcome.is_unauthorized
+                && !self.scenario.comparison.ignores_subject(view, subject)
+                && reported.insert((subject.verb, &subject.resource))
+            {
+                problems.push(Problem::from(format!(
+                    "no role allows `{subject}`, which needs the verb {} on {}",
+                    subject.verb, subject.resource
+                )));
+            }
+        }
+        problems
+    }
+}
+
+impl Invariant {
+    fn violation(&self, view: &View) -> Option<String> {
+        // A restarting member briefly shows an empty view, which was never the cluster's state.
+        if view.revision().0 == 0 {
+            return None;
+        }
+        let name = &self.name;
+        match catch_unwind(AssertUnwindSafe(|| (self.holds)(view))) {
+            Ok(true) => None,
+            Ok(false) => Some(format!("the invariant {name:?} does not hold")),
+            Err(panic) => Some(format!(
+                "the invariant {name:?} panics: {}",
+                panic_text(&*panic)
+            )),
+        }
     }
 }

@@ -86,6 +86,11 @@ pub(crate) fn before_trap(log: &[String]) -> Option<Quote> {
     quote(&output)
 }
 
+/// Returns what a program printed about its failure before the last trap in its log.
+pub fn words_before_trap(log: &[String]) -> Option<String> {
+    before_trap(log).map(|quote| quote.text)
+}
+
 /// Selects the log lines that an explanation shows: the last ones, plus those around the quote if a
 /// stack trace has pushed it further up.
 pub(crate) fn excerpt(log: &[String]) -> Vec<String> {

@@ -21,11 +21,15 @@ mod value;
 mod view;
 mod workload;
 
+#[doc(hidden)]
+pub use crash::words_before_trap;
 pub use explanation::{Advice, Explanation, KINDS, Log, TimelineEntry, Verdict, explain};
 pub use members::{Member, Members, Role};
 pub use overview::{
     Certificate, HealthSummary, Machine, NodePort, Overview, UnhealthyObject, overview,
 };
 pub use value::relative;
+#[doc(hidden)]
+pub use value::{line, pluralize};
 pub use view::{AuthorizedView, Permission};
 pub use workload::is_rolled_out;

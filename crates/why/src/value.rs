@@ -78,14 +78,14 @@ pub(crate) fn pairs(map: StringMap<'_>) -> String {
 }
 
 /// Formats a count with its noun, as in `1 pod` or `2 pods`.
-pub(crate) fn pluralize(count: impl ToString, noun: &str) -> String {
+pub fn pluralize(count: impl ToString, noun: &str) -> String {
     let count = count.to_string();
     format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
 }
 
 /// Truncates a string to one line of limited length, replacing the control characters that a
 /// terminal would interpret.
-pub(crate) fn line(text: &str) -> String {
+pub fn line(text: &str) -> String {
     let mut characters = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     let mut line: String = characters.by_ref().take(LINE_MAX).collect();
     line.extend(characters.next().map(|_| '…'));

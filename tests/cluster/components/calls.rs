@@ -1,6 +1,6 @@
 //! Calls into one pod: values, instances, limits and failures.
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_all};
 use tokio::time::Instant;
 
 use super::plugin::exports::test::plugin::values::{Colour, Everything, Mixed, Rights};
@@ -334,6 +334,72 @@ async fn a_call_waits_for_a_pod_that_is_on_its_way_but_not_for_one_that_fails() 
         "no pod took the call",
     );
     assert!(began.elapsed() < Duration::from_secs(5));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_waits_out_a_slow_start_through_a_service_and_despite_a_short_time_limit() {
+    // Instantiating this takes four seconds of virtual time.
+    let slow = r#"(component
+        (core module $m
+            (func $count (local $i i32)
+                (loop
+                    (local.set $i (i32.add (local.get $i) (i32.const 1)))
+                    (br_if 0 (i32.lt_u (local.get $i) (i32.const 5000000)))))
+            (start $count)
+            (func (export "answer") (result i32) (i32.const 42)))
+        (core instance $i (instantiate $m))
+        (func (export "answer") (result u32) (canon lift (core func $i "answer"))))"#;
+    let builder = Cluster::builder().nodes(1).seed(1);
+    let builder = builder.image("plugin", slow.as_bytes().to_vec());
+    let cluster = builder.clock(ClusterClock::Virtual).start().await.unwrap();
+    let service = json!({
+        "apiVersion": "v1", "kind": "Service", "metadata": {"name": "slow"},
+        "spec": {"selector": {"app": "slow"}, "ports": [{"port": 80}]},
+    });
+    cluster.apply(&service).await.unwrap();
+    let pod = pod("slow", &[("instances", "shared"), ("timeout", "100ms")]);
+    cluster.apply(&pod).await.unwrap();
+    let began = Instant::now();
+
+    let call = async |target: &str| {
+        let client = cluster.component(target).unwrap();
+        client.call_wave("answer()").await
+    };
+    let answers = tokio::join!(call("service/slow"), call("pod/slow"));
+
+    let answer = Ok(Some("42".to_owned()));
+    assert_eq!(answers, (answer.clone(), answer));
+    assert!(began.elapsed() > Duration::from_secs(3));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_to_a_deployment_that_cannot_start_from_zero_wait_in_bounded_number() {
+    let builder = Cluster::builder().nodes(1).seed(1);
+    let cluster = builder.clock(ClusterClock::Virtual).start().await.unwrap();
+    let labels = json!({"app": "web"});
+    let service = json!({
+        "apiVersion": "v1", "kind": "Service", "metadata": {"name": "web"},
+        "spec": {"selector": labels, "ports": [{"port": 80}]},
+    });
+    cluster.apply(&service).await.unwrap();
+    let deployment = json!({
+        "apiVersion": "apps/v1", "kind": "Deployment",
+        "metadata": {"name": "web", "annotations": {"coracle.dev/scale-to-zero": "5s"}},
+        "spec": {"replicas": 0, "selector": {"matchLabels": labels}, "template": {
+            "metadata": {"labels": labels},
+            "spec": {"containers": [{"name": "main", "image": "absent"}]},
+        }},
+    });
+    cluster.apply(&deployment).await.unwrap();
+    let client = cluster.component("service/web").unwrap();
+
+    let calls = (0..1_025).map(|_| client.call_wave("answer()").into_future());
+    let (first, position, _) = select_all(calls).await;
+
+    assert_fails(first, CallErrorKind::Unavailable, "too many calls");
+    assert_eq!(position, 1_024);
     cluster.shutdown().await;
 }
 

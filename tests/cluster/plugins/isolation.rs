@@ -255,6 +255,39 @@ async fn thirty_two_calls_that_each_use_their_memory_run_at_once() {
     cluster.shutdown().await;
 }
 
+/// On the real clock, because only there do instances come from a pool.
+#[tokio::test]
+async fn a_plugin_with_many_memories_tables_or_core_instances_cannot_exhaust_the_pool() {
+    let with_instances = |fields: &str, count: usize| {
+        let instances = "(core instance (instantiate $more))".repeat(count);
+        let more = format!("(core module $more {fields}) {instances} (core module $m");
+        priced(2).replace("(core module $m", &more)
+    };
+    let four_tables = "(table 0 funcref)".repeat(4);
+    let cluster = host().start().await.unwrap();
+    for component in [
+        with_instances("(memory 0)", 31),
+        with_instances(&four_tables, 32),
+        with_instances("", 200),
+    ] {
+        let plugin = pricing(&cluster, component).deploy().await.unwrap();
+        let calls = (0..32).map(|_| {
+            let call = plugin.call(async |p, store| {
+                // Keeps the instance while the other calls begin.
+                tokio::time::sleep(Duration::from_millis(20)).await;
+                p.call_quote(store, 1).await
+            });
+            call.into_future()
+        });
+        assert_eq!(try_join_all(calls).await.unwrap(), [2; 32]);
+    }
+    let result = pricing(&cluster, with_instances(&four_tables, 33))
+        .deploy()
+        .await;
+    assert_refused(result, PluginErrorKind::StartFailed, "table count too high");
+    cluster.shutdown().await;
+}
+
 #[tokio::test]
 async fn a_plugin_without_files_stays_on_the_callers_thread_when_it_asks_for_them() {
     let cluster = host().start().await.unwrap();

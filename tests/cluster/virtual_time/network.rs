@@ -123,7 +123,7 @@ async fn a_policy_refuses_a_guests_connection() {
 }
 
 /// The runtime's guests for WASI 0.3.
-fn wasi3(name: &str) -> Vec<u8> {
+pub(super) fn wasi3(name: &str) -> Vec<u8> {
     let manifest = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../crates/runtime-wasm/tests/programs/wasi3/Cargo.toml"

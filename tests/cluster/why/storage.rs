@@ -117,7 +117,7 @@ async fn an_ephemeral_claim_explains_its_pod() {
     );
 }
 
-/// This uses real time, because a node under virtual time mounts no PersistentVolumes.
+/// This uses real time, because a node under virtual time refuses these volumes for another reason.
 #[tokio::test]
 async fn a_volume_that_the_node_cannot_mount_is_named() {
     let user = pod(

@@ -25,6 +25,7 @@ pub(crate) fn program(home: &Path) -> Command {
     command
         .env("HOME", home)
         .env_remove("KUBECONFIG")
+        .env_remove("XDG_CACHE_HOME")
         .env_remove("XDG_DATA_HOME");
     command
 }

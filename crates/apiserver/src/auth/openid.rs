@@ -5,7 +5,7 @@
 use coracle_api::cluster::settings::{CLUSTERS, NAME};
 use coracle_api::{Method, ObjectKey, Request, Response, Status};
 use coracle_store::View;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::options::ServerOptions;
 
@@ -18,12 +18,10 @@ pub(crate) fn respond(
     view: &View,
     request: &Request,
 ) -> Option<Result<Response, Status>> {
+    let keys = || replaced_keys(view).unwrap_or_else(|| options.token_keys.clone());
     let (text, content_type) = match request.path.as_str() {
-        CONFIGURATION => (configuration(&options.issuer), "application/json"),
-        KEYS => (
-            replaced_keys(view).unwrap_or_else(|| options.token_keys.clone()),
-            "application/jwk-set+json",
-        ),
+        CONFIGURATION => (configuration(&options.issuer, &keys()), "application/json"),
+        KEYS => (keys(), "application/jwk-set+json"),
         _ => return None,
     };
     if !matches!(request.method, Method::Get | Method::Head) {
@@ -49,13 +47,15 @@ fn replaced_keys(view: &View) -> Option<String> {
 
 /// Builds the discovery document. The keys are served under the issuer's URL, because pods can
 /// reach that name from every node and each member's certificate includes it.
-fn configuration(issuer: &str) -> String {
+fn configuration(issuer: &str, keys: &str) -> String {
+    let keys: Value = serde_json::from_str(keys).unwrap_or_default();
+    let algorithm = keys["keys"][0]["alg"].as_str().unwrap_or("ES256");
     json!({
         "issuer": issuer,
         "jwks_uri": format!("{}{KEYS}", issuer.trim_end_matches('/')),
         "response_types_supported": ["id_token"],
         "subject_types_supported": ["public"],
-        "id_token_signing_alg_values_supported": ["ES256"],
+        "id_token_signing_alg_values_supported": [algorithm],
     })
     .to_string()
 }
@@ -66,8 +66,11 @@ mod tests {
 
     #[test]
     fn the_keys_are_where_the_issuer_is() {
-        let configuration: serde_json::Value =
-            serde_json::from_str(&configuration(crate::auth::service_account::ISSUER)).unwrap();
+        let keys = r#"{"keys": [{"alg": "EdDSA"}]}"#;
+        let text = configuration(crate::auth::service_account::ISSUER, keys);
+        let configuration: Value = serde_json::from_str(&text).unwrap();
+        let algorithms = &configuration["id_token_signing_alg_values_supported"];
+        assert_eq!(*algorithms, json!(["EdDSA"]));
         let issuer = configuration["issuer"].as_str().unwrap();
         let keys = configuration["jwks_uri"].as_str().unwrap();
         assert_eq!(keys.strip_prefix(issuer), Some("/openid/v1/jwks"));

@@ -239,7 +239,7 @@ pub fn user_of(
 }
 
 /// Returns the user of a ServiceAccount, without a uid.
-pub(crate) fn user_named(namespace: &str, account: &str) -> UserInfo {
+pub fn user_named(namespace: &str, account: &str) -> UserInfo {
     let groups = vec![
         "system:serviceaccounts".to_owned(),
         format!("system:serviceaccounts:{namespace}"),

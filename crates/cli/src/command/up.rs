@@ -238,10 +238,7 @@ async fn start(
         builder = builder.guest_stack(bytes);
     }
     builder = builder.feature_level(up.feature_level);
-    builder = coracle_spin::interfaces()
-        .into_iter()
-        .fold(builder, coracle::ClusterBuilder::interface);
-    builder = builder.application_format(coracle_spin::Spin);
+    builder = with_spin(builder);
     if let Some(name) = &up.name {
         builder = builder.name(name);
     }
@@ -367,8 +364,16 @@ async fn start(
     }
 }
 
-/// Returns the paths where this user's clusters keep credentials, other than this cluster's data
-/// directory.
+/// Lets the nodes run Spin applications, and components that use Spin's interfaces.
+pub(super) fn with_spin(builder: coracle::ClusterBuilder) -> coracle::ClusterBuilder {
+    coracle_spin::interfaces()
+        .into_iter()
+        .fold(builder, coracle::ClusterBuilder::interface)
+        .application_format(coracle_spin::Spin)
+}
+
+/// Returns the paths where this user's clusters keep credentials or machine code, other than this
+/// cluster's data directory.
 fn credential_paths(up: &Up) -> impl Iterator<Item = PathBuf> {
     // Masking a single file in a container stops working when that file is replaced, so hide the
     // whole `.kube` directory.
@@ -383,6 +388,7 @@ fn credential_paths(up: &Up) -> impl Iterator<Item = PathBuf> {
         connection::default_data_dir().ok(),
         connection::key_dir(),
         crate::background::output_directory().ok(),
+        super::simulate::code_cache(),
     ];
     kubeconfigs.into_iter().chain(directories).flatten()
 }

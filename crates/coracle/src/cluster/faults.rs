@@ -5,17 +5,50 @@ use std::time::SystemTime;
 
 use coracle_api::cluster::fake_node::{self, FakeState};
 use coracle_api::resources::{NODES, PODS};
+use coracle_api::typed::Pod;
 use coracle_api::{Method, ObjectKey, Request, Status, UserInfo};
 use coracle_base::Timestamp;
-use coracle_runtime::ContainerId;
+use coracle_runtime::{FaultId, WorkloadFault};
 use serde_json::{Value, json};
 
 use super::{Cluster, ClusterResult};
 use crate::{Error, ErrorKind};
 
 impl Cluster {
-    /// Drops all messages between two members until [`Self::repair`] is called. Clients and pod
-    /// traffic still reach both.
+    /// Injects a fault into the network, the machines or the disks of workloads. It takes effect
+    /// before this returns, also on open connections, and may overlap with other faults. A pod that
+    /// it names need not exist yet.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let router = axum::Router::new();
+    /// # let cluster = coracle::Cluster::builder().clock(coracle::ClusterClock::Virtual).service("web", router).start().await?;
+    /// let fault = "partition node/coracle from all others".parse()?;
+    /// let partition = cluster.inject(fault).await?;
+    /// let error = cluster.connect("web", 80).await.unwrap_err();
+    /// assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
+    ///
+    /// cluster.heal(partition).await?;
+    /// cluster.connect("web", 80).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails without [`crate::ClusterClock::Virtual`], if the fault is invalid, if it names a node
+    /// that is missing or fake, or if 4,096 faults are active.
+    pub async fn inject(&self, fault: WorkloadFault) -> ClusterResult<FaultId> {
+        self.members.inject(fault).await
+    }
+
+    /// Ends a fault from [`Self::inject`]. Fails if it has been healed already.
+    pub async fn heal(&self, fault: FaultId) -> ClusterResult<()> {
+        self.members.heal(fault).await
+    }
+
+    /// Drops all messages between two members until [`Self::repair`] is called. Under virtual time,
+    /// this also cuts the traffic between their pods. Clients still reach both.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
@@ -40,32 +73,28 @@ impl Cluster {
     /// Panics if this process has no such member, or if both IDs are the same.
     #[track_caller]
     pub fn partition(&self, one: u64, other: u64) {
-        self.set_link(one, other, false);
-        self.set_link(other, one, false);
+        self.partition_oneway(one, other);
+        self.partition_oneway(other, one);
     }
 
     /// Drops messages from one member to another, but still delivers those in the opposite
     /// direction. Panics in the same cases as [`Self::partition`].
     #[track_caller]
     pub fn partition_oneway(&self, from: u64, to: u64) {
-        self.set_link(from, to, false);
+        assert!(from != to, "member {from} has no link to itself");
+        let from = self.member(from).id;
+        self.members.cut_link(from, self.member(to).id);
     }
 
     /// Restores message delivery between two members in both directions. Panics in the same cases
     /// as [`Self::partition`].
     #[track_caller]
     pub fn repair(&self, one: u64, other: u64) {
-        self.set_link(one, other, true);
-        self.set_link(other, one, true);
-    }
-
-    #[track_caller]
-    fn set_link(&self, from: u64, to: u64, delivers: bool) {
-        assert!(from != to, "member {from} has no link to itself");
-        self.members
-            .process
-            .peers
-            .set_link(self.member(from).id, self.member(to).id, delivers);
+        assert!(one != other, "member {one} has no link to itself");
+        let one = self.member(one).id;
+        let other = self.member(other).id;
+        self.members.repair_link(one, other);
+        self.members.repair_link(other, one);
     }
 
     /// Moves the cluster's wall clock forward or back. Timers keep their durations, and the clocks
@@ -160,28 +189,12 @@ impl Cluster {
     /// machine.
     pub fn crash_pod(&self, pod: &str) -> ClusterResult<()> {
         let object = self.object(&pod_key(pod))?;
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let statuses = ["initContainerStatuses", "containerStatuses"]
-            .map(|list| object["status"][list].as_array());
-        let running = statuses
-            .into_iter()
-            .flatten()
-            .flatten()
-            .filter(|status| status["state"]["running"].is_object());
-        let id = |status: &Value| ContainerId {
-            pod: text(&object["metadata"]["uid"]).as_str().into(),
-            container: text(&status["name"]),
-            instance: status["restartCount"].as_u64().unwrap_or_default() as u32,
-        };
-        let containers: Vec<_> = running.map(id).collect();
-        let node = text(&object["spec"]["nodeName"]);
-        if containers.is_empty() || self.members.process.peers.remote_member(&node).is_some() {
+        if !self.members.kill_containers(Pod(&object)) {
             return Err(Error::new(
                 ErrorKind::Invalid,
                 format!("pod {pod} has no running container in this process"),
             ));
         }
-        self.members.kill_containers(&node, &containers);
         Ok(())
     }
 

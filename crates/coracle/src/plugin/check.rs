@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_node_driver::images::{is_archive, is_invalid_program};
+use coracle_os::task::spawn_blocking;
 use coracle_replica::{Error, ErrorKind};
 use coracle_runtime_wasm::{CheckedLibrary, FuelCounting, LibraryError, WasmRuntime};
 use serde_json::Value;
-use tokio::task::spawn_blocking;
 
 use super::api::{Api, joined};
 use super::error::{PluginError, PluginErrorKind};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_api::Status;
 use coracle_engine::Published as _;
 use coracle_engine::credentials::Keys as _;
+use coracle_os::task::spawn_blocking;
 use coracle_raft::MemberId;
 use coracle_replica::replica::Replica;
 
@@ -53,7 +54,7 @@ impl TokenPublisher {
         let trust = self.keyring.trust();
         if trust.identity.generation() > 0 {
             let keyring = Arc::clone(&self.keyring);
-            let saved = tokio::task::spawn_blocking(move || keyring.save()).await;
+            let saved = spawn_blocking(move || keyring.save()).await;
             saved.map_err(Status::internal)?.map_err(Status::internal)?;
         }
         let publication = trust.token_publication(&self.replica.last_view(), self.id);

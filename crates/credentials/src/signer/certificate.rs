@@ -8,7 +8,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use coracle_api::Revision;
 use coracle_replica::Error;
-use rcgen::{KeyPair, SigningKey as _};
+use rcgen::{KeyPair, PKCS_ED25519, SigningKey as _};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use time::{Duration, OffsetDateTime};
@@ -28,8 +28,10 @@ const AUTHORITY_KEY: u64 = 35;
 const EXTENDED_KEY_USAGE: u64 = 37;
 const SERVER_AUTH: &[u64] = &[1, 3, 6, 1, 5, 5, 7, 3, 1];
 const CLIENT_AUTH: &[u64] = &[1, 3, 6, 1, 5, 5, 7, 3, 2];
-/// Every CA has a P-256 key, because `CertificateAuthority::check` rejects other types.
+/// A stored CA has a P-256 key, because `CertificateAuthority::check` rejects other types.
 const ECDSA_WITH_SHA256: &[u64] = &[1, 2, 840, 10045, 4, 3, 2];
+/// The algorithm of a seeded CA.
+const ED25519: &[u64] = &[1, 3, 101, 112];
 
 /// Issues a PEM-encoded certificate. It is never a CA certificate, and never expires later than its
 /// issuer.
@@ -43,6 +45,12 @@ pub(super) fn issue(
     let issuer =
         CertificateDer::from_pem_slice(ca.certificate.as_bytes()).map_err(|e| Error::tls(&e))?;
     let (_, issuer) = x509_parser::parse_x509_certificate(&issuer).map_err(|e| Error::tls(&e))?;
+    let key = KeyPair::from_pem(&ca.key).map_err(Error::certificate)?;
+    let algorithm = identifier(if key.is_compatible(&PKCS_ED25519) {
+        ED25519
+    } else {
+        ECDSA_WITH_SHA256
+    });
     let serial = serial_at(revision)?;
     let now = OffsetDateTime::now_utc();
     let info = &request.certification_request_info;
@@ -51,7 +59,7 @@ pub(super) fn issue(
         w.next()
             .write_tagged(Tag::context(0), |version| version.write_u8(2));
         w.next().write_bigint_bytes(&serial, true);
-        w.next().write_der(&identifier(ECDSA_WITH_SHA256));
+        w.next().write_der(&algorithm);
         w.next().write_der(issuer.subject().as_raw());
         w.next().write_sequence(|w| {
             write_time(w.next(), now - BACKDATE);
@@ -66,12 +74,10 @@ pub(super) fn issue(
             w.write_sequence(|w| write_extensions(w, &issuer, request, usages));
         });
     });
-    let signature = KeyPair::from_pem(&ca.key)
-        .and_then(|key| key.sign(&body))
-        .map_err(Error::certificate)?;
+    let signature = key.sign(&body).map_err(Error::certificate)?;
     let der = sequence(|w| {
         w.next().write_der(&body);
-        w.next().write_der(&identifier(ECDSA_WITH_SHA256));
+        w.next().write_der(&algorithm);
         w.next().write_bitvec_bytes(&signature, 8 * signature.len());
     });
     // 48 bytes encode to the 64 characters of a PEM line.

@@ -1,16 +1,25 @@
-//! Sends HTTP requests to a member's router without a socket.
+//! Sends HTTP requests to a member's router without a socket, and opens sockets for the test
+//! clients of other processes.
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_api::UserInfo;
+use coracle_credentials::tls::ServerCertificate;
 use coracle_engine::unavailable;
 use coracle_raft::MemberId;
+use coracle_replica::{ClusterResult, Error, ErrorKind};
+use coracle_server::http::faults::TestClientInfo;
+use coracle_server::http::listen::{self, Endpoints};
 use coracle_server::http::{HttpServer, Trusted, body, respond};
 use coracle_store::View;
+use futures_util::future::BoxFuture;
+use tokio::net::TcpListener;
 
 use super::MemberSet;
 use super::servers::Servers;
 use super::spin::SpinDetector;
+use crate::config::needs_daemon;
 
 impl MemberSet {
     /// Returns a handle for clients, which may outlive this set.
@@ -29,25 +38,71 @@ pub struct Connector {
     spin: Arc<SpinDetector>,
 }
 
+/// A socket for one test client.
+#[expect(missing_debug_implementations, reason = "it holds a future")]
+pub struct TestListener {
+    pub address: SocketAddr,
+    /// The CA of the server's certificate, in PEM format.
+    pub ca: String,
+    /// Accepts connections until it is dropped or the member stops.
+    pub serving: BoxFuture<'static, ()>,
+}
+
 impl Connector {
     /// Sends a request as an administrator, either to a specific member or to any.
     pub async fn send(
         &self,
         member: Option<MemberId>,
         user: &str,
+        request: http::Request<axum::body::Body>,
+    ) -> http::Response<axum::body::Body> {
+        self.send_as(member, UserInfo::admin(user), request).await
+    }
+
+    /// Like [`Self::send`], but as any user.
+    pub async fn send_as(
+        &self,
+        member: Option<MemberId>,
+        user: UserInfo,
         mut request: http::Request<axum::body::Body>,
     ) -> http::Response<axum::body::Body> {
         self.spin.note(|| {
             let query = coracle_server::http::query(request.uri().query().unwrap_or_default());
             super::spin::name(request.method().as_str(), request.uri().path(), &query)
         });
-        request
-            .extensions_mut()
-            .insert(Trusted(UserInfo::admin(user)));
+        request.extensions_mut().insert(Trusted(user));
         match self.servers.connect(member).await {
             Ok(server) => respond(server, request).await,
             Err(refusal) => body::plain(unavailable(&refusal.to_string()).into()),
         }
+    }
+
+    /// Serves HTTPS on a free port of 127.0.0.1. Clients authenticate as usual, and all their
+    /// requests belong to `test_client`.
+    pub fn listen(&self, test_client: TestClientInfo) -> ClusterResult<TestListener> {
+        if cfg!(not(feature = "daemon")) {
+            return Err(needs_daemon("listen"));
+        }
+        let unusable = |source: std::io::Error| {
+            Error::new(ErrorKind::Listen, "cannot listen on 127.0.0.1").because(source)
+        };
+        let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(unusable)?;
+        listener.set_nonblocking(true).map_err(unusable)?;
+        let address = listener.local_addr().map_err(unusable)?;
+        let listener = TcpListener::from_std(listener).map_err(unusable)?;
+        let server = self.server();
+        let ca = server.api.keyring.identity().ca.clone();
+        let endpoints = Endpoints {
+            certificate: ServerCertificate::new(ca.clone(), &[], &[address.ip()])?,
+            stand_in: None,
+            network: None,
+            test_client: Some(test_client),
+        };
+        Ok(TestListener {
+            address,
+            ca: ca.certificate,
+            serving: Box::pin(listen::serve(server, listener, endpoints)),
+        })
     }
 
     /// Returns the server of the member that currently serves requests. If no member is running,

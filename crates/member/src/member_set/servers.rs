@@ -23,13 +23,19 @@ impl Servers {
         self.0.write().insert(id, Arc::clone(server));
     }
 
+    /// Returns the latest server of a member, which may have stopped.
+    pub(super) fn of(&self, id: MemberId) -> Option<Arc<HttpServer>> {
+        self.0.read().get(&id).cloned()
+    }
+
     /// Returns the first running member that has caught up. Falls back to one that is still
-    /// starting, and then to a stopped one.
+    /// starting, then to a paused one, and then to a stopped one.
     pub fn best(&self) -> Arc<HttpServer> {
         let servers = self.0.read();
         let rank = |server: &&Arc<HttpServer>| {
             (
                 server.replica.shutdown.is_cancelled(),
+                is_paused(server),
                 !server.replica.is_current(),
             )
         };
@@ -45,7 +51,7 @@ impl Servers {
     /// as its socket would.
     pub(super) async fn connect(&self, member: Option<MemberId>) -> io::Result<Arc<HttpServer>> {
         let server = match member {
-            Some(id) => self.0.read().get(&id).cloned(),
+            Some(id) => self.of(id),
             None => Some(self.best()),
         };
         if let Some(server) = server.filter(|server| !server.replica.shutdown.is_cancelled()) {
@@ -61,4 +67,10 @@ impl Servers {
             format!("connection refused: {reason}"),
         ))
     }
+}
+
+/// Returns whether a fault has paused a member's node.
+pub(super) fn is_paused(server: &HttpServer) -> bool {
+    let api = &server.api;
+    server.replica.clock.is_virtual() && api.nodes.machine_faults.is_paused(&api.data_plane.node)
 }

@@ -11,6 +11,8 @@ use coracle_api::workload::taint::{NOT_READY, UNREACHABLE};
 use coracle_engine::member_controller::{MisplacedPods, RemovedNodes};
 use coracle_node::Input;
 use coracle_node_driver::node::{NodeLoop, NodeMessage};
+use coracle_node_driver::volumes::Directories;
+use coracle_raft::MemberId;
 use coracle_replica::Error;
 use coracle_replica::replica::Replica;
 use coracle_store::View;
@@ -117,15 +119,8 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
         let collection = remover.collect_plugin_images(member.reconciler());
         member.spawn("the removal of unused plugin images", collection);
     }
-    if options.has_node() && options.clock == ClusterClock::System {
-        let directory = process
-            .directory_of(member.id)
-            .map(|directory| directory.path().to_owned());
-        #[cfg(feature = "docker")]
-        let docker = options.docker.clone();
-        #[cfg(not(feature = "docker"))]
-        let docker = None;
-        let directories = coracle_node_driver::volumes::Directories::new(directory, docker);
+    if options.has_node() {
+        let directories = volume_directories(process, member.id);
         member.spawn(
             "the volume controller",
             member
@@ -133,6 +128,8 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
                 .volumes()
                 .run(directories, member.reconciler(), member.reconciler()),
         );
+    }
+    if options.has_node() && options.clock == ClusterClock::System {
         member.spawn(
             "image replication",
             member.api.copies().run(member.reconciler()),
@@ -145,6 +142,20 @@ pub(crate) fn start_controllers(process: &Process, member: &mut Member) {
             .run(misplaced, stream::empty(), std::future::ready);
         member.spawn("the search for misplaced pods", search);
     }
+}
+
+fn volume_directories(process: &Process, id: MemberId) -> Directories {
+    if let Some(disk) = process.virtual_disk_of(&process.name_of(id)) {
+        return Directories::on_virtual_disk(disk);
+    }
+    let directory = process
+        .directory_of(id)
+        .map(|directory| directory.path().to_owned());
+    #[cfg(feature = "docker")]
+    let docker = process.settings.docker.clone();
+    #[cfg(not(feature = "docker"))]
+    let docker = None;
+    Directories::new(directory, docker)
 }
 
 /// Starts the controller that deletes the Nodes of removed members. This member must already be in

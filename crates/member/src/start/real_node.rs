@@ -26,6 +26,7 @@ use coracle_runtime_wasm::Placement;
 use coracle_runtime_wasm::WASMTIME_VERSION;
 #[cfg(feature = "wasm")]
 use coracle_runtime_wasm::WasmRuntime;
+use coracle_sandbox::virtual_disk::NodeDisk;
 use tokio::sync::mpsc;
 
 use super::machine::{describe_machine, machine_capacity};
@@ -147,6 +148,7 @@ pub(super) async fn join(
         options: Arc::clone(&api.options),
         key_values: Arc::new(Pods::new(Arc::clone(&api.key_values))),
         data_plane: Arc::downgrade(&api.data_plane),
+        machine_faults: Arc::clone(&process.nodes.machine_faults),
         functions: OnceLock::new(),
     });
     let data_dir = directory.as_ref().map(DataDirectory::path);
@@ -182,7 +184,10 @@ pub(super) async fn join(
         other => {
             // Share the WebAssembly runtime's directory, so that it cleans up the files of pods
             // that are no longer known after a restart.
-            let pods_dir = data_dir.map(|dir| dir.join("wasm").join("pods"));
+            let pods_dir = match process.virtual_disk_of(&config.name) {
+                Some(disk) => Some(disk.pods_dir()),
+                None => data_dir.map(|dir| dir.join("wasm").join("pods")),
+            };
             let measures_cpu = options.clock == ClusterClock::System;
             start_functions(
                 FunctionOptions {
@@ -299,7 +304,9 @@ fn protect(
             .map(absolute)
             .transpose()?,
     );
+    let virtual_disk = process.virtual_disk_of(&config.name);
     config.volumes_dir = data_dir
+        .or(virtual_disk.as_ref().map(NodeDisk::directory))
         .map(|dir| absolute(&dir.join(coracle_node_driver::claims::VOLUMES)))
         .transpose()?;
     Ok(())
@@ -353,6 +360,9 @@ impl RuntimeBuilder<'_> {
             pods,
             stack: options.guest_stack,
             placement,
+            shuffles_guests: options.shuffles_guests,
+            images: self.process.images.retained(&config.name),
+            virtual_disk: self.process.virtual_disk_of(&config.name),
             memory,
             builtin,
             registries,
@@ -360,6 +370,10 @@ impl RuntimeBuilder<'_> {
             formats: options.formats.clone(),
         };
         let wasm = images::start_wasm(settings, host)?;
+        if options.clock == ClusterClock::Virtual {
+            let store = Arc::clone(wasm.images());
+            self.process.images.retain(&config.name, store);
+        }
         let labels = options
             .interfaces
             .iter()

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use coracle_runtime::{ByteStream, OpenError};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
+use tokio::io::DuplexStream;
 use tokio::net::UdpSocket;
 use tokio::time::Instant;
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
@@ -15,6 +15,7 @@ use super::endpoints::{self, Endpoint};
 use super::{
     Protocol, Resolved, ServicePort, candidates, count, dial_address, dial_pod, permit_endpoint,
 };
+use crate::framing::{read_datagram, write_datagram};
 use crate::scale_to_zero::Hold;
 use crate::{DataPlane, dns};
 
@@ -63,6 +64,7 @@ async fn dial_endpoint(
             {
                 dial_pod(
                     plane,
+                    &to.from,
                     &endpoint.in_pod(node, pod, Protocol::Udp).from(source),
                 )
                 .await
@@ -141,27 +143,4 @@ async fn forward(socket: &UdpSocket, stream: DuplexStream) -> io::Result<()> {
         result = sending => result,
         result = receiving => result,
     }
-}
-
-/// Reads one length-prefixed datagram.
-pub(crate) async fn read_datagram(
-    stream: &mut (impl tokio::io::AsyncRead + Unpin),
-) -> io::Result<bytes::Bytes> {
-    let length = stream.read_u16().await?;
-    let mut datagram = vec![0; usize::from(length)];
-    stream.read_exact(&mut datagram).await?;
-    Ok(datagram.into())
-}
-
-/// Writes one length-prefixed datagram.
-pub(crate) async fn write_datagram(
-    stream: &mut (impl tokio::io::AsyncWrite + Unpin),
-    datagram: &[u8],
-) -> io::Result<()> {
-    let length = u16::try_from(datagram.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
-    let mut framed = Vec::with_capacity(2 + datagram.len());
-    framed.extend_from_slice(&length.to_be_bytes());
-    framed.extend_from_slice(datagram);
-    stream.write_all(&framed).await?;
-    stream.flush().await
 }

@@ -44,11 +44,11 @@ pub fn datagrams_from_pod<'a>(
     Box::pin(async move {
         let to = SocketAddr::new(plain(to.ip()), to.port());
         let view = plane.view();
+        let end = End::Pod(from.clone());
         if to.ip().is_loopback() {
             let own = PodPort::of(node_of(&view, from), from.clone(), to.port(), Protocol::Udp);
-            return dial_pod(plane, &own.inside()).await;
+            return dial_pod(plane, &end, &own.inside()).await;
         }
-        let end = End::Pod(from.clone());
         let service = |service, via| {
             let peer = from.to_string();
             let from = end.clone();

@@ -36,7 +36,7 @@ pub fn dial_from_host<'a>(
                 protocol: Protocol::Tcp,
                 peer,
                 via: Via::Anyhow,
-                from: End::Node,
+                from: End::Host,
             })
         };
         let resolved = match names::look_up(&view, "default", &to.host) {
@@ -44,7 +44,7 @@ pub fn dial_from_host<'a>(
             Name::Address(address) => match endpoints::service_at(&view, address) {
                 Some(key) => service(key),
                 None if plane.is_in_cluster(address) || plane.pods.pod_at(address).is_some() => {
-                    Resolved::Address((address, port).into(), End::Node)
+                    Resolved::Address((address, port).into(), End::Host)
                 }
                 None => {
                     return Err(OpenError::other(format!(
@@ -58,17 +58,17 @@ pub fn dial_from_host<'a>(
                     .next();
                 return super::open(
                     plane,
-                    &End::Node,
+                    &End::Host,
                     &endpoint.ok_or_else(|| OpenError::no_such_host(&to.host))?,
                 )
                 .await;
             }
             // An ExternalName led to another name.
             Name::Outside(name) if !name.eq_ignore_ascii_case(to.host.trim_end_matches('.')) => {
-                return Ok(super::dial_outside(plane, &End::Node, &name, port, Scheme::Tcp).await?);
+                return Ok(super::dial_outside(plane, &End::Host, &name, port, Scheme::Tcp).await?);
             }
             Name::Outside(_) | Name::Unknown => {
-                return super::dial_pod(plane, &named_pod(&view, to)?).await;
+                return super::dial_pod(plane, &End::Host, &named_pod(&view, to)?).await;
             }
         };
         drop(view);

@@ -22,9 +22,17 @@ use super::{Protocol, RangeOfNode};
 pub(crate) enum End {
     /// A node, or Coracle itself acting for an authorized API user.
     Node,
+    /// The embedding program. Policies treat it as a node.
+    Host,
     Pod(Uid),
     /// An address that does not belong to a pod.
     Address(IpAddr),
+}
+
+impl End {
+    fn is_node(&self) -> bool {
+        matches!(self, Self::Node | Self::Host)
+    }
 }
 
 /// The reason why a connection is denied.
@@ -157,7 +165,7 @@ pub(crate) fn check(
     if view.count(&NETWORK_POLICIES, None) == 0 || from == to {
         return Ok(());
     }
-    if *from != End::Node && *to != End::Node {
+    if !from.is_node() && !to.is_node() {
         check_is_known(view, from, "egress")?;
         check_is_known(view, to, "ingress")?;
     }
@@ -176,7 +184,7 @@ pub(crate) fn check(
                 .as_ref()
                 .map_or_else(|| address_of(to), Seen::address),
         };
-        query.direction("egress", source, &other, matches!(to, End::Node))?;
+        query.direction("egress", source, &other, to.is_node())?;
     }
     if let Some(target) = &target {
         let other = Other {
@@ -185,7 +193,7 @@ pub(crate) fn check(
                 .as_ref()
                 .map_or_else(|| address_of(from), Seen::address),
         };
-        query.direction("ingress", target, &other, matches!(from, End::Node))?;
+        query.direction("ingress", target, &other, from.is_node())?;
     }
     Ok(())
 }
@@ -218,7 +226,7 @@ fn seen<'a>(view: &'a View, end: &End) -> Option<Seen<'a>> {
 fn address_of(end: &End) -> Option<IpAddr> {
     match end {
         End::Address(address) => Some(*address),
-        End::Node | End::Pod(_) => None,
+        End::Node | End::Host | End::Pod(_) => None,
     }
 }
 

@@ -258,7 +258,7 @@ async fn connections_to_a_stopped_deployment_are_held_in_bounded_number_and_time
         json!({"kind": "Service", "metadata": metadata("s"), "spec": {"clusterIP": "10.43.0.9", "selector": labels, "ports": [{"port": 80}]}}),
         json!({"kind": "Deployment", "metadata": metadata("d"), "spec": {"replicas": 0, "template": {"metadata": {"labels": labels}}}}),
     ]);
-    let (_member, views) = tokio::sync::watch::channel(view.clone());
+    let (_member, views) = coracle_os::watch::channel(view.clone());
     let plane = Arc::new(DataPlane {
         views,
         ..Arc::into_inner(plane(view, World::default(), None)).unwrap()

@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use coracle_http::body::BoxError;
+use coracle_os::watch;
 use coracle_runtime::ByteStream;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -23,7 +24,7 @@ use tokio::io::{
 };
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;

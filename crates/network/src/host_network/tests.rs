@@ -11,6 +11,21 @@ fn node(name: &str, range: &str, boot: &str, address: &str) -> Value {
 }
 
 #[test]
+fn a_foreign_route_into_the_overflow_range_takes_only_that_range() {
+    let pods = Range::parse("10.42.0.0/16").unwrap();
+    let mut ranges = vec![pods, OVERFLOW];
+    let own = json!({"type": "local", "dst": "250.0.0.0/7", "dev": "lo", "protocol": "67"});
+    assert_eq!(yield_overflow(&mut ranges, &[own]), None);
+    assert_eq!(ranges, [pods, OVERFLOW]);
+
+    let routes = [json!({"dst": "250.0.0.0/8", "dev": "fan-250"})];
+    let route = yield_overflow(&mut ranges, &routes);
+    assert_eq!(route.as_deref(), Some("250.0.0.0/8 dev fan-250"));
+    assert_eq!(ranges, [pods]);
+    assert_eq!(tools::foreign_route(&routes, &ranges, &[]), None);
+}
+
+#[test]
 fn containers_of_all_nodes_that_booted_with_this_one_are_reached_without_us() {
     let view = view_of(&[
         node("a", "10.42.0.0/24", "x", "192.0.2.1"),

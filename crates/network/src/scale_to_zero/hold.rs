@@ -2,6 +2,7 @@
 //! meanwhile.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::resources::{DEPLOYMENTS, ENDPOINT_SLICES, SERVICES};
@@ -10,7 +11,7 @@ use coracle_runtime::OpenError;
 use coracle_store::View;
 use tokio::time::Instant;
 
-use super::behind;
+use super::{Scaler, behind};
 use crate::DataPlane;
 
 /// How long a connection is held. The node may have to pull and compile the image.
@@ -46,6 +47,48 @@ fn is_full(held: &BTreeMap<ObjectKey, usize>, service: &ObjectKey) -> bool {
     held.get(service) >= Some(&HELD_PER_SERVICE_MAX)
         || same_namespace.map(|(_, count)| count).sum::<usize>() >= HELD_PER_NAMESPACE_MAX
         || held.values().sum::<usize>() >= HELD_MAX
+}
+
+impl Scaler {
+    /// Counts a held connection, and returns whether the limits allow it.
+    fn try_hold(&self, service: &ObjectKey) -> bool {
+        let held = &mut self.state.lock().held;
+        if is_full(held, service) {
+            return false;
+        }
+        *held.entry(service.clone()).or_default() += 1;
+        true
+    }
+
+    fn release(&self, service: &ObjectKey) {
+        let held = &mut self.state.lock().held;
+        if let Some(count @ 2..) = held.remove(service) {
+            held.insert(service.clone(), count - 1);
+        }
+    }
+}
+
+/// Counts a call to a component's export as a held connection, until this is dropped.
+#[derive(Debug)]
+pub struct HeldCall {
+    plane: Arc<DataPlane>,
+    service: ObjectKey,
+}
+
+impl HeldCall {
+    /// Returns `None` if the member already holds too many connections and calls.
+    pub fn new(plane: &Arc<DataPlane>, service: &ObjectKey) -> Option<Self> {
+        plane.scaler.try_hold(service).then(|| Self {
+            plane: Arc::clone(plane),
+            service: service.clone(),
+        })
+    }
+}
+
+impl Drop for HeldCall {
+    fn drop(&mut self) {
+        self.plane.scaler.release(&self.service);
+    }
 }
 
 impl<'a> Hold<'a> {
@@ -93,11 +136,9 @@ impl<'a> Hold<'a> {
     }
 
     fn enter(&mut self) -> Result<Instant, OpenError> {
-        let held = &mut self.plane.scaler.state.lock().held;
-        if is_full(held, self.service) {
+        if !self.plane.scaler.try_hold(self.service) {
             return Err(self.refused("too many connections wait for a pod"));
         }
-        *held.entry(self.service.clone()).or_default() += 1;
         Ok(*self.deadline.insert(Instant::now() + HOLD_MAX))
     }
 
@@ -112,10 +153,7 @@ impl<'a> Hold<'a> {
 impl Drop for Hold<'_> {
     fn drop(&mut self) {
         if self.deadline.is_some() {
-            let held = &mut self.plane.scaler.state.lock().held;
-            if let Some(count @ 2..) = held.remove(self.service) {
-                held.insert(self.service.clone(), count - 1);
-            }
+            self.plane.scaler.release(self.service);
         }
     }
 }

@@ -18,9 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{PortTarget, host_port};
 use crate::DataPlane;
-use crate::dialer::{
-    self, DATAGRAM_MAX, Endpoint, Protocol, Resolved, read_datagram, write_datagram,
-};
+use crate::dialer::{self, DATAGRAM_MAX, Endpoint, Protocol, Resolved};
+use crate::framing::{read_datagram, write_datagram};
 
 /// The maximum number of concurrent flows per port. Datagrams from further clients are dropped.
 const FLOWS_MAX: usize = 4096;

@@ -151,6 +151,7 @@ impl Session {
         let mut decoder = Decoder::default();
         loop {
             tokio::select! {
+                biased;
                 Some(joined) = self.tasks.join_next() => if let Ok(stream) = joined {
                     self.connections.remove(&stream);
                 },
@@ -351,6 +352,7 @@ async fn forward(
     let mut there: Pin<&mut (dyn Future<Output = ()> + Send)> = std::pin::pin!(there);
     let mut back = std::pin::pin!(back);
     tokio::select! {
+        biased;
         result = &mut back => return result,
         () = &mut there => {}
     }
@@ -393,6 +395,7 @@ async fn channels(
     drop(outgoing);
     loop {
         tokio::select! {
+            biased;
             joined = tasks.join_next() => if joined.is_none() { return },
             chunk = incoming.next() => {
                 let Some(mut chunk) = chunk else { return };

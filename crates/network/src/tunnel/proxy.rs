@@ -216,7 +216,9 @@ async fn dial(plane: &Arc<DataPlane>, target: &Target) -> Result<(ByteStream, St
     let (node, uid, address, port) = pod_port(&view, target)?;
     let to = PodPort::of(node, uid, port, Protocol::Tcp);
     Ok((
-        dialer::dial_pod(plane, &to).await.map_err(refused)?,
+        dialer::dial_pod(plane, &dialer::End::Node, &to)
+            .await
+            .map_err(refused)?,
         format!("{address}:{port}"),
     ))
 }

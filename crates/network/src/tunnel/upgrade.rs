@@ -95,6 +95,7 @@ pub fn send_messages(
         // Reading also answers the client's pings.
         let mut gone = std::pin::pin!(async { while let Some(Ok(_)) = source.next().await {} });
         let sent = tokio::select! {
+            biased;
             () = &mut gone => None,
             sent = sending => sent,
         };

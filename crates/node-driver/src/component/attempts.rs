@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use coracle_api::ObjectKey;
 use coracle_network::dialer::{CallRoute, Callee, CalleePod, OpenCall, Outlook};
+use coracle_network::scale_to_zero::HeldCall;
+use coracle_os::watch;
 use coracle_runtime::OpenError;
 use coracle_runtime_wasm::{
     Attempt, CallError, CallErrorKind, CallOptions, ContextValue, LibraryContainer, Refusal,
 };
 use coracle_store::View;
 use parking_lot::RwLock;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::CallContext;
@@ -107,6 +108,17 @@ impl Target {
     }
 }
 
+/// What a call that has run out of pods can wait for.
+enum Awaited {
+    Nothing,
+    /// The view, which may lag behind the pods.
+    View,
+    /// A pod that is being created or started.
+    Start,
+    /// The first pod of a Deployment that has scaled to zero.
+    ScaleUp,
+}
+
 /// The progress of one call through its target's pods.
 pub(super) struct Attempts<'a> {
     pub(super) target: &'a Target,
@@ -119,8 +131,13 @@ pub(super) struct Attempts<'a> {
     tried: usize,
     /// Why the last of those pods did not start the call.
     refusal: Option<Refusal>,
-    /// When the call first ran out of pods.
+    /// When the call first waited for a pod's start.
     waiting_since: Option<Instant>,
+    /// Since when it has waited only for the view. This starts over after a pod's start, because
+    /// the pod is ready a moment before its Service lists it.
+    lagging_since: Option<Instant>,
+    /// Set once the call waits for a Deployment that has scaled to zero.
+    held: Option<HeldCall>,
     _open: Option<OpenCall>,
 }
 
@@ -136,6 +153,8 @@ impl<'a> Attempts<'a> {
             tried: 0,
             refusal: None,
             waiting_since: None,
+            lagging_since: None,
+            held: None,
             _open: route.callee.begin_call(&route.context.plane),
             route,
         }
@@ -202,7 +221,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    fn time_left(&self) -> Option<Duration> {
+    pub(super) fn time_left(&self) -> Option<Duration> {
         let deadline = self.deadline?;
         Some(deadline.saturating_duration_since(Instant::now()))
     }
@@ -224,8 +243,18 @@ impl<'a> Attempts<'a> {
 
     /// Waits for a new route, or fails if no pod can be expected in time.
     async fn wait(&mut self) -> Result<(), CallError> {
-        let since = *self.waiting_since.get_or_insert_with(Instant::now);
-        let patience = self.patience().saturating_sub(since.elapsed());
+        let patience = match self.awaited() {
+            Awaited::Nothing => Duration::ZERO,
+            Awaited::View => {
+                let since = self.lagging_since.get_or_insert_with(Instant::now);
+                VIEW_WAIT_MAX.saturating_sub(since.elapsed())
+            }
+            Awaited::Start => self.patience_for_pod(START_WAIT_MAX),
+            Awaited::ScaleUp => {
+                self.hold()?;
+                self.patience_for_pod(SCALE_UP_WAIT_MAX)
+            }
+        };
         let patience = patience.min(self.time_left().unwrap_or(Duration::MAX));
         let mut views = self.route.views.clone();
         if patience.is_zero() {
@@ -243,29 +272,43 @@ impl<'a> Attempts<'a> {
         Ok(())
     }
 
-    /// Returns how long it is worth waiting altogether.
-    fn patience(&self) -> Duration {
+    fn awaited(&self) -> Awaited {
         let plane = &self.route.context.plane;
         if plane.shutdown.is_cancelled() {
             // Another member of this process may take over.
             let is_last = (self.target.context)().plane.shutdown.is_cancelled();
             return if is_last {
-                Duration::ZERO
+                Awaited::Nothing
             } else {
-                VIEW_WAIT_MAX
+                Awaited::View
             };
         }
-        let until_timeout = |default| self.deadline.map_or(default, |_| Duration::MAX);
         match (self.route.callee.demand(plane), &self.refusal) {
-            (_, Some(Refusal::Busy(_))) | (Outlook::Failing, _) => Duration::ZERO,
-            (Outlook::ScalingUp, _) => until_timeout(SCALE_UP_WAIT_MAX),
+            (_, Some(Refusal::Busy(_))) | (Outlook::Failing, _) => Awaited::Nothing,
+            (Outlook::ScalingUp, _) => Awaited::ScaleUp,
             // In the second case, the status dates from before the node's restart.
-            (Outlook::Starting, _) | (Outlook::Ready, Some(Refusal::NotRunning)) => {
-                until_timeout(START_WAIT_MAX)
-            }
-            (Outlook::Ready, None) if self.has_only_remote_pods() => Duration::ZERO,
-            (Outlook::Ready | Outlook::NoPods, _) => VIEW_WAIT_MAX,
+            (Outlook::Starting, _) | (Outlook::Ready, Some(Refusal::NotRunning)) => Awaited::Start,
+            (Outlook::Ready, None) if self.has_only_remote_pods() => Awaited::Nothing,
+            (Outlook::Ready | Outlook::NoPods, _) => Awaited::View,
         }
+    }
+
+    /// Returns how much longer to wait for a pod. `limit` applies to a call without a timeout.
+    fn patience_for_pod(&mut self, limit: Duration) -> Duration {
+        self.lagging_since = None;
+        let since = *self.waiting_since.get_or_insert_with(Instant::now);
+        let time_left = self.time_left();
+        time_left.unwrap_or_else(|| limit.saturating_sub(since.elapsed()))
+    }
+
+    /// Counts the call toward the member's limits on held connections.
+    fn hold(&mut self) -> Result<(), CallError> {
+        if self.held.is_none() {
+            let held = HeldCall::new(&self.route.context.plane, &self.target.key);
+            let full = || self.unavailable("too many calls and connections wait for a pod");
+            self.held = Some(held.ok_or_else(full)?);
+        }
+        Ok(())
     }
 
     fn has_only_remote_pods(&self) -> bool {
@@ -295,7 +338,7 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    fn unavailable(&self, reason: impl std::fmt::Display) -> CallError {
+    pub(super) fn unavailable(&self, reason: impl std::fmt::Display) -> CallError {
         let ObjectKey { resource, name, .. } = &self.target.key;
         let message = format!("no pod took the call of {resource} {name:?}: {reason}");
         CallError::new(CallErrorKind::Unavailable, message)

@@ -13,6 +13,7 @@ use serde::Serialize;
 
 use super::attempts::{Attempts, Target};
 use super::remote;
+use super::transit::Transit;
 
 /// What a call asks its pod to do.
 pub(super) enum Request {
@@ -155,13 +156,18 @@ async fn run(attempts: &mut Attempts<'_>, mut job: Job) -> Result<Metered<Output
     loop {
         attempts.advance().await?;
         let not_run = match attempts.local_library() {
-            Some(Ok(library)) => match library.call(job, attempts.options()).await {
-                Attempt::Ended(result) => return result.inspect(|_| attempts.taken()),
-                Attempt::Refused(unused, refusal) => {
-                    job = unused;
-                    Attempt::Refused((), refusal)
+            Some(Ok(library)) => {
+                let transit = Transit::request(attempts).await?;
+                let attempt = library.call(job, attempts.options()).await;
+                transit.reply(attempts).await?;
+                match attempt {
+                    Attempt::Ended(result) => return result.inspect(|_| attempts.taken()),
+                    Attempt::Refused(unused, refusal) => {
+                        job = unused;
+                        Attempt::Refused((), refusal)
+                    }
                 }
-            },
+            }
             Some(Err(attempt)) => attempt,
             None => match Box::pin(stub(attempts)).await {
                 Ok(stub) => return Box::pin(run_on_stub(attempts, &stub, job)).await,
@@ -226,7 +232,10 @@ async fn invoke(
     invocation: Invocation,
 ) -> Result<Metered<Option<Value>>, CallError> {
     loop {
-        match remote::call(attempts, &invocation).await {
+        let transit = Transit::request(attempts).await?;
+        let attempt = remote::call(attempts, &invocation).await;
+        transit.reply(attempts).await?;
+        match attempt {
             Attempt::Ended(result) => return result.inspect(|_| attempts.taken()),
             Attempt::Refused((), refusal) => attempts.refused(refusal),
         }

@@ -22,7 +22,7 @@ use super::attempts::Attempts;
 /// The version of the messages.
 const VERSION: u8 = 1;
 /// How long after its timeout a call still waits for the other member's reply, which has the usage.
-const REPLY_GRACE: Duration = Duration::from_millis(250);
+pub(super) const REPLY_GRACE: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Request {
@@ -313,4 +313,110 @@ async fn invoke(
         "the function returned, but its result has {size} bytes and may have at most 1 MiB"
     );
     failed(CallError::new(CallErrorKind::ResultTooLarge, message).with_usage(result.usage))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The bytes of a [`request`] before its query.
+    const HEADER: &[u8] = b"\x01\x01n\x01p\x01\x01\x01c";
+
+    fn request(query: Query) -> Vec<u8> {
+        let request = Request {
+            node: "n".into(),
+            pod: "p".into(),
+            while_terminating: WhileTerminating::Refuse,
+            container: Some("c".into()),
+            query,
+        };
+        wire::encode(&(VERSION, request))
+    }
+
+    #[track_caller]
+    fn assert_query(query: Query, bytes: &[u8]) {
+        let expected = [HEADER, bytes].concat();
+        assert_eq!(request(query), expected);
+        let body = wire::strip_version(VERSION, &expected).unwrap();
+        let read: Request = wire::decode(body).unwrap();
+        assert_eq!(wire::encode(&read), body);
+    }
+
+    #[track_caller]
+    fn assert_reply(reply: &Reply, bytes: &[u8]) {
+        assert_eq!(wire::encode(reply), bytes);
+        let read: Reply = wire::decode(bytes).unwrap();
+        assert_eq!(wire::encode(&read), bytes);
+    }
+
+    fn wave() -> Invocation {
+        Invocation::Wave("f()".into())
+    }
+
+    fn some_usage() -> CallUsage {
+        let mut usage = CallUsage::default();
+        usage.fuel = Some(7);
+        usage.cpu_time = Duration::new(1, 2);
+        usage.peak_memory = 9;
+        usage
+    }
+
+    fn returned() -> Outcome {
+        Attempt::Ended(Ok(Metered {
+            value: Some(Value::U32(5)),
+            usage: some_usage(),
+        }))
+    }
+
+    fn trapped() -> Outcome {
+        failed(CallError::new(CallErrorKind::Trap, "x").with_usage(some_usage()))
+    }
+
+    #[test]
+    fn plain_messages_have_the_bytes_of_the_earlier_version() {
+        assert_query(Query::PlainSignature, b"\x00");
+        assert_query(Query::PlainCall(wave()), b"\x01\x01\x03f()");
+        // `Flags` was the last kind of value.
+        let values = vec![Value::Bool(true), Value::Flags(vec!["a".into()])];
+        assert_query(
+            Query::PlainCall(Invocation::Values("f".into(), values)),
+            b"\x01\x00\x01f\x02\x00\x01\x15\x01\x01a",
+        );
+
+        let signature: Signature = wire::decode(b"\x01t\x01\x01f\x00").unwrap();
+        assert_reply(&Reply::Signature(signature), b"\x00\x01t\x01\x01f\x00");
+        assert_reply(&Reply::plain(returned()), b"\x01\x00\x01\x06\x05");
+        assert_reply(&Reply::plain(trapped()), b"\x01\x01\x03\x01x");
+        assert_reply(&Reply::plain(refused("x".into())), b"\x02\x01x");
+    }
+
+    /// The earlier version cannot read these, because it has only two queries and three replies.
+    #[test]
+    fn messages_with_options_and_usage_keep_their_bytes() {
+        assert_query(Query::Signature, b"\x02");
+        let options = SentOptions {
+            timeout: Some(Duration::new(1, 2)),
+            fuel: Some(7),
+            context_json: Some("4".into()),
+            caller_node: "m".into(),
+            span_name: Some("s".into()),
+            span_id: Some(9),
+        };
+        assert_query(
+            Query::Call(wave(), options),
+            b"\x03\x01\x03f()\x01\x01\x02\x01\x07\x01\x014\x01m\x01\x01s\x01\x09",
+        );
+
+        assert_reply(
+            &Reply::new(returned()),
+            b"\x03\x00\x01\x06\x05\x01\x07\x01\x02\x09",
+        );
+        assert_reply(
+            &Reply::new(trapped()),
+            b"\x03\x01\x03\x01x\x01\x07\x01\x02\x09",
+        );
+        assert_reply(&Reply::Refused(Refusal::NotRunning), b"\x04\x00");
+        assert_reply(&Reply::Refused(Refusal::Busy("x".into())), b"\x04\x01\x01x");
+        assert_reply(&Reply::new(refused("x".into())), b"\x04\x02\x01x");
+    }
 }

@@ -6,6 +6,7 @@ use coracle_api::cluster::images::ImageVersion;
 use coracle_base::Timestamp;
 use coracle_engine::member_controller::LocalImage;
 use coracle_images::IMAGE_SIZE_MAX;
+use coracle_os::task::spawn_blocking;
 use coracle_peers::transfer::{self, Chunks};
 use coracle_runtime_wasm::WasmRuntime;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
@@ -27,7 +28,7 @@ impl Wasm {
     ) -> Result<T, ReplicationError> {
         let runtime = Arc::clone(&self.0);
         let name = name.to_owned();
-        let done = tokio::task::spawn_blocking(move || work(&runtime, &name)).await?;
+        let done = spawn_blocking(move || work(&runtime, &name)).await?;
         done.map_err(ReplicationError::Store)
     }
 }

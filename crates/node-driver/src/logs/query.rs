@@ -4,8 +4,8 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use coracle_api::Uid;
 use coracle_apiserver::LogOptions;
 use coracle_base::{Now, Timestamp};
+use coracle_os::watch;
 use coracle_runtime::LogStream;
-use tokio::sync::watch;
 
 use super::{InstanceLog, Instances, LogStore, SharedLogs};
 

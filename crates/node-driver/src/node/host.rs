@@ -8,14 +8,14 @@ use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_network::{DataPlane, dialer, guest_http};
 use coracle_runtime::{
-    Connecting, ConnectingHttp, ContainerId, Destination, KeyValueCall, KeyValueError,
-    KeyValueFuture, LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeError,
-    RuntimeEvent, RuntimeHost,
+    Connecting, ConnectingHttp, ContainerId, Destination, FaultChange, FaultTarget, KeyValueCall,
+    KeyValueError, KeyValueFuture, LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, Resolving,
+    RuntimeError, RuntimeEvent, RuntimeHost,
 };
 use coracle_runtime_function::FunctionRuntime;
 use tokio::sync::mpsc;
 
-use super::NodeMessage;
+use super::{MachineFaults, NodeMessage};
 use crate::key_values::pods::Pods;
 use crate::logs::LogStore;
 
@@ -29,6 +29,7 @@ pub struct Host {
     pub options: Arc<coracle_apiserver::ServerOptions>,
     pub key_values: Arc<Pods>,
     pub data_plane: Weak<DataPlane>,
+    pub machine_faults: Arc<MachineFaults>,
     /// The runtime of the host's functions, if the node has any.
     pub functions: OnceLock<Weak<FunctionRuntime>>,
 }
@@ -44,9 +45,14 @@ impl Host {
 impl RuntimeHost for Host {
     fn event(&self, mut event: RuntimeEvent) {
         match &mut event {
-            RuntimeEvent::ContainerStarted { id, result: Ok(()) } => self.logs.started(id),
+            RuntimeEvent::ContainerStarted { id, result: Ok(()) } => {
+                self.logs.started(id);
+                if let Some(plane) = self.data_plane.upgrade() {
+                    dialer::container_started(&plane, &id.pod);
+                }
+            }
             RuntimeEvent::ContainerExited { id, exit } => {
-                self.logs.mark_terminated(id, exit.code != 0);
+                self.logs.exited(id, exit);
                 if exit.code != 0 {
                     exit.log_tail = self.logs.tail(id, LOG_TAIL_LINES, LOG_TAIL_BYTES);
                 }
@@ -164,6 +170,14 @@ impl RuntimeHost for Host {
             let plane = plane?;
             dialer::datagrams_from_pod(&plane, &from, port, to).await
         })
+    }
+
+    fn paused(&self, pod: &FaultTarget) -> Option<FaultChange> {
+        self.machine_faults.paused(&self.node, Some(pod))
+    }
+
+    fn clock_skew_millis(&self, pod: &FaultTarget) -> i64 {
+        self.machine_faults.clock_skew_millis(&self.node, pod)
     }
 
     fn resolve(&self, from: &Uid, name: &str) -> Resolving {

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_runtime::{
-    ByteStream, Connecting, ConnectingHttp, ContainerId, Destination, ImageError, KeyValueCall,
-    KeyValueFuture, LogStream, LoginsFuture, OpenPort, Opening, PullId, PullPolicy, Resolving,
-    Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind,
-    Serving, SessionSpec, StreamSpec, Usage,
+    ByteStream, Connecting, ConnectingHttp, ContainerId, Destination, FaultChange, FaultTarget,
+    ImageError, KeyValueCall, KeyValueFuture, LogStream, LoginsFuture, OpenPort, Opening, PullId,
+    PullPolicy, Resolving, Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent,
+    RuntimeHost, RuntimeKind, Serving, SessionSpec, StreamSpec, Usage,
 };
 use coracle_runtime_docker::DockerRuntime;
 use coracle_runtime_wasm::WasmRuntime;
@@ -178,6 +178,14 @@ impl RuntimeHost for Part {
 
     fn open_port(&self, pod: &Uid, at: SocketAddr, datagrams: bool) -> std::io::Result<OpenPort> {
         self.known.guests.open_port(pod, at, datagrams)
+    }
+
+    fn paused(&self, pod: &FaultTarget) -> Option<FaultChange> {
+        self.host.paused(pod)
+    }
+
+    fn clock_skew_millis(&self, pod: &FaultTarget) -> i64 {
+        self.host.clock_skew_millis(pod)
     }
 
     fn network_lost(&self, pod: &Uid) {

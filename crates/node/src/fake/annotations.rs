@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::Quantity;
+use coracle_base::parse_duration;
 use coracle_runtime::RunMode;
 
 use super::Script;
@@ -47,7 +48,7 @@ pub(super) fn script(
     run_mode: RunMode,
     annotations: &BTreeMap<String, String>,
 ) -> Result<Script, InvalidAnnotation> {
-    let delay = read(annotations, DELAY, "duration", duration)?;
+    let delay = read(annotations, DELAY, "duration", parse_duration)?;
     let code = read(annotations, EXIT_CODE, "exit code", |text| {
         text.parse::<u8>().ok()
     })?;
@@ -104,62 +105,4 @@ fn read<T>(
         value: text.clone(),
         expected,
     })
-}
-
-/// Parses an unsigned Go duration.
-fn duration(text: &str) -> Option<Duration> {
-    let mut sum = Duration::ZERO;
-    let mut rest = text;
-    while !rest.is_empty() {
-        let number = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let unit = rest[number..]
-            .find(|c: char| c.is_ascii_digit())
-            .map_or(rest.len(), |end| number + end);
-        let seconds = match &rest[number..unit] {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return None,
-        };
-        let part =
-            Duration::try_from_secs_f64(rest[..number].parse::<f64>().ok()? * seconds).ok()?;
-        sum = sum.checked_add(part)?;
-        rest = &rest[unit..];
-    }
-    (!text.is_empty()).then_some(sum)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn durations_are_read_as_go_writes_them() {
-        for (text, seconds) in [
-            ("90s", 90.0),
-            ("1h30m", 5400.0),
-            ("1m0.5s", 60.5),
-            ("250ms", 0.25),
-        ] {
-            assert_eq!(
-                duration(text),
-                Some(Duration::from_secs_f64(seconds)),
-                "{text}"
-            );
-        }
-        for text in [
-            "",
-            "soon",
-            "5",
-            "5 s",
-            "-5s",
-            "1e9h",
-            "9999999999999999999h",
-        ] {
-            assert_eq!(duration(text), None, "{text}");
-        }
-    }
 }

@@ -1,7 +1,7 @@
 //! Resolves a pod's volume through its claim to a path on the node. Runtimes see a `hostPath` with
 //! an optional size limit.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, Volume};
@@ -76,7 +76,7 @@ pub(super) fn source(
             in_memory: false,
         });
     }
-    if !host_paths {
+    if !host_paths && volume.local_node().is_none() {
         return Err(VolumeError::VirtualTime);
     }
     if let Some(state) = volume.unavailable_reason() {
@@ -126,7 +126,14 @@ pub(super) fn source(
         .volumes_dir
         .as_ref()
         .map(|dir| dir.join(volume.metadata().name()));
-    let is_own = volume.local_node().is_some() && own.is_some_and(|own| own.as_os_str() == path);
+    let own = own.as_deref().and_then(Path::to_str);
+    // Under virtual time, the annotation's path is relative, and no other directory is available.
+    let path = if host_paths {
+        path
+    } else {
+        own.ok_or(VolumeError::VirtualTime)?
+    };
+    let is_own = volume.local_node().is_some() && own == Some(path);
     let protected = if is_own {
         Vec::new()
     } else {

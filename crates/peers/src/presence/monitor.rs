@@ -11,13 +11,13 @@ use coracle_credentials::tls::{CertificateAuthority, ServerCertificate};
 use coracle_disk::DataDirectory;
 use coracle_engine::MemberRecord;
 use coracle_engine::worker::Call;
+use coracle_os::watch;
 use coracle_raft::MemberId;
 use coracle_replica::Error;
 use coracle_replica::member_file::MemberFile;
 use coracle_replica::replica::Replica;
 use coracle_store::View;
 use rcgen::SanType;
-use tokio::sync::watch;
 
 use super::{addresses, names, with_port};
 use crate::Network;

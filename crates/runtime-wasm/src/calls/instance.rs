@@ -37,6 +37,8 @@ pub(super) struct LiveInstance {
     pub(super) first_bytes: u64,
     /// The bytes of memory that the instance held after its last call.
     pub(super) held_bytes: u64,
+    /// Whether the node could afford to keep the code loaded when the instance was created.
+    pub(super) may_stay: bool,
     /// An instance asks for its directories only once, but each later call may block on a file.
     has_files: bool,
     _permit: Permit,
@@ -155,6 +157,7 @@ async fn instantiate(
         code,
         first_bytes,
         held_bytes: first_bytes,
+        may_stay: !shared.compiler.has_too_many_in_use(),
         has_files: slices::may_block(),
         _permit: permit,
     })

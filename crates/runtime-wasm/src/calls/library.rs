@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use coracle_api::annotations::calls::{CallSettings, InstanceReuse};
+use coracle_os::watch;
 use coracle_runtime::Exit;
-use tokio::sync::watch;
 use tokio::time::sleep;
 use wasmtime::{Trap, WasmBacktrace};
 
@@ -62,11 +62,11 @@ impl fmt::Debug for Library {
 pub(crate) struct InFunction(pub(crate) String);
 
 impl Library {
-    pub(crate) fn new(settings: CallSettings, shared: &Shared) -> Self {
+    pub(crate) fn new(settings: CallSettings, weight: u32, shared: &Shared) -> Self {
         Self {
             settings,
             pool: Pool::new(),
-            instances: Instances::new(&shared.instances),
+            instances: Instances::new(&shared.instances).with_weight(weight),
             slots: AtomicU64::new(1),
             fatal: watch::Sender::new(None),
         }
@@ -81,11 +81,23 @@ impl Library {
         let estimate = first.map(|instance| 2 * instance.first_bytes);
         let bytes_per_call = self.settings.memory.or(estimate).unwrap_or(1).max(1);
         let memory_limit = container.account.memory.limit().unwrap_or(u64::MAX);
-        let slots = (memory_limit / bytes_per_call).clamp(1, CONCURRENT_CALLS_MAX);
+        // Heavy instances must not take more of the node's pool than ordinary ones can.
+        let calls_max = (CONCURRENT_CALLS_MAX / u64::from(container.program.weight)).max(1);
+        let slots = (memory_limit / bytes_per_call).clamp(1, calls_max);
         self.slots.store(slots, Ordering::Relaxed);
         // The first instance is not kept, because a node may start thousands of libraries at once
         // and call only a few.
         self.pool.open(slots as u32, None);
+    }
+
+    /// Returns how long a call may wait before it begins. A short call timeout must not fail the
+    /// calls that arrive while the library starts, or while its code is unloaded.
+    pub(super) fn wait_limit(&self, container: &Container) -> Duration {
+        if self.pool.has_opened() && container.program.loaded_code().is_some() {
+            self.settings.timeout
+        } else {
+            self.settings.timeout.max(START_MIN)
+        }
     }
 
     /// Drops pooled instances once they have been idle long enough. No timer runs while there are
@@ -109,6 +121,7 @@ impl Library {
             // Dropping instances of outdated code moves the pool over to the optimized code.
             InstanceReuse::Pooled => {
                 container.program.is_current(&instance.code)
+                    && instance.may_stay
                     && !self.instances.are_scarce()
                     && !self.has_grown_too_much(container, instance)
             }

@@ -92,6 +92,10 @@ impl<T> Pool<T> {
         self.changed.notify_waiters();
     }
 
+    pub(super) fn has_opened(&self) -> bool {
+        self.state.lock().slots > 0
+    }
+
     /// Rejects all waiting and future calls.
     pub(super) fn close(&self) {
         self.state.lock().is_closed = true;

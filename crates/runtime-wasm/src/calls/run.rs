@@ -228,7 +228,7 @@ async fn queue(
     mut request: Request,
 ) -> Attempt<Output, Job> {
     let began = Instant::now();
-    let pods_limit = TimeLimit::of_pod(library(&container).settings.timeout);
+    let pods_limit = TimeLimit::of_pod(library(&container).wait_limit(&container));
     let patience = pods_limit.capped(request.options.timeout).duration;
     let weight = u32::try_from(1 + request.bytes / CALL_BYTES).unwrap_or(u32::MAX);
     let admitted = match timeout(patience, admit(&shared, &container, weight)).await {

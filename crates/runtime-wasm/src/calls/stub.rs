@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use coracle_api::Uid;
+use coracle_os::task::spawn_blocking;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use wasmtime::component::{Component, InstancePre, Linker};
@@ -71,7 +72,7 @@ impl Stubs {
         let stub = if let Some(stub) = known {
             stub
         } else {
-            let compiled = tokio::task::spawn_blocking(|| Stub::compile(signature))
+            let compiled = spawn_blocking(|| Stub::compile(signature))
                 .await
                 .map_err(Into::into)
                 .flatten();

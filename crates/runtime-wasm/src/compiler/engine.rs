@@ -3,27 +3,29 @@
 use std::collections::hash_map::DefaultHasher;
 use std::fmt;
 use std::hash::{Hash, Hasher};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use wasmtime::{
     Collector, Config, Enabled, Engine, InstanceAllocationStrategy, OperatorCost,
-    PoolingAllocationConfig, Strategy, VariableOperatorCost,
+    PoolingAllocationConfig, ResourcesRequired, Strategy, VariableOperatorCost,
 };
 
 use crate::compiler::error::EngineError;
+use crate::compiler::process::Recent;
+use crate::compiler::program::Program;
 use crate::compiler::proposals;
 use crate::container::guest::Guest;
 use crate::cpu::slices::{Metering, Slicing};
 use crate::memory::MEMORIES_MAX;
 use crate::memory::permits::Permits;
-use crate::wasi::interface::Interfaces;
+use crate::wasi::interface::{Interfaces, LinkKey};
 use crate::wasi::linker;
 use crate::wasi::offers::Calls;
 
-/// The number of core instances budgeted per guest. A Rust component has four.
-const CORE_INSTANCES_PER_GUEST: u32 = 6;
-/// The number of tables that one guest may have.
+/// The number of tables that a pool has for each guest, and that one core module may have.
 const TABLES_PER_GUEST: u32 = 4;
 /// The maximum number of elements in a table. Go uses one per function, so a large program exceeds
 /// wasmtime's default of 20,000.
@@ -97,18 +99,51 @@ impl ByCalls {
     }
 }
 
-/// The node's engines. Each is created on first use, because reserving a pool takes milliseconds
-/// that would delay startup.
-#[derive(Debug)]
-pub(crate) struct Engines {
+/// The engines of inline runtimes. They have no pools and no ticker, so they hold nothing that
+/// belongs to one node.
+static INLINE_FLAVORS: Recent<FlavorsKey, Flavors> = Recent::new();
+
+/// The settings that the engines of inline runtimes can differ in.
+#[derive(Debug, PartialEq, Eq)]
+struct FlavorsKey {
+    stack_bytes: usize,
+    interfaces: Vec<LinkKey>,
+}
+
+/// Each engine is created on first use, because reserving a pool takes milliseconds that would
+/// delay startup.
+#[derive(Debug, Default)]
+struct Flavors {
     plain: ByCalls,
     /// For containers that ask for fuel.
     metered: ByCalls,
     /// For the other containers under virtual time.
-    timed: LazyFlavor,
+    timed: ByCalls,
     /// The counterparts of `plain` and `timed` for quick code.
     quick_plain: ByCalls,
-    quick_timed: LazyFlavor,
+    quick_timed: ByCalls,
+    /// The commands and services that were built for these engines under virtual time.
+    programs: Recent<ProgramKey, SharedProgram>,
+}
+
+/// Everything besides the engines that decides how a program is built under virtual time.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ProgramKey {
+    /// The key of the stored code.
+    pub(super) code: String,
+    pub(super) metering: Metering,
+    pub(super) quick_start: bool,
+    /// Where the runtime stores code. Each directory must get its copy, for later processes.
+    pub(super) code_dir: Option<PathBuf>,
+}
+
+/// Whoever builds the program holds the lock meanwhile.
+pub(super) type SharedProgram = Mutex<Option<Arc<Program>>>;
+
+/// The node's engines.
+#[derive(Debug)]
+pub(crate) struct Engines {
+    flavors: Arc<Flavors>,
     max_instances: u32,
     /// The number of instances that the pools so far have room for.
     pooled_instances: AtomicU32,
@@ -126,11 +161,7 @@ impl Engines {
         interfaces: Interfaces,
     ) -> Self {
         Self {
-            plain: ByCalls::default(),
-            metered: ByCalls::default(),
-            timed: OnceLock::new(),
-            quick_plain: ByCalls::default(),
-            quick_timed: OnceLock::new(),
+            flavors: Arc::default(),
             max_instances,
             pooled_instances: AtomicU32::new(0),
             stack_bytes,
@@ -138,6 +169,19 @@ impl Engines {
             slicing,
             interfaces,
         }
+    }
+
+    /// Uses the same engines and linkers as the other inline runtimes with these settings.
+    pub(crate) fn share_within_process(&mut self) {
+        self.flavors = INLINE_FLAVORS.entry(FlavorsKey {
+            stack_bytes: self.stack_bytes,
+            interfaces: self.interfaces.link_keys(),
+        });
+    }
+
+    /// Returns the place of a program that all users of these engines share.
+    pub(super) fn shared_program(&self, key: ProgramKey) -> Arc<SharedProgram> {
+        self.flavors.programs.entry(key)
     }
 
     /// Returns the permits that limit the number of live instances.
@@ -151,17 +195,17 @@ impl Engines {
         metering: Metering,
         calls: Calls,
     ) -> Result<Arc<Flavor>, EngineError> {
-        let unpooled = |calls| Flavor::new(None, metering, calls, Strategy::Cranelift, self);
+        let unpooled = || Flavor::new(None, metering, calls, Strategy::Cranelift, self);
         let pooled = || self.start_pooled(metering, calls);
         match metering {
-            Metering::Off => self.once(self.plain.of(calls), pooled),
+            Metering::Off => self.once(self.flavors.plain.of(calls), pooled),
             // Under virtual time, a process starts many small clusters. A pool for each would take
             // longer than their guests.
             Metering::On if self.slicing.is_by_fuel() => {
-                self.once(self.metered.of(calls), || unpooled(calls))
+                self.once(self.flavors.metered.of(calls), unpooled)
             }
-            Metering::On => self.once(self.metered.of(calls), pooled),
-            Metering::Virtual => self.once(&self.timed, || unpooled(Calls::Concurrent)),
+            Metering::On => self.once(self.flavors.metered.of(calls), pooled),
+            Metering::Virtual => self.once(self.flavors.timed.of(calls), unpooled),
         }
     }
 
@@ -172,10 +216,10 @@ impl Engines {
         metering: Metering,
         calls: Calls,
     ) -> Result<Arc<Flavor>, EngineError> {
-        let start = |calls| Flavor::new(None, metering, calls, Strategy::Winch, self);
+        let start = || Flavor::new(None, metering, calls, Strategy::Winch, self);
         match metering {
-            Metering::Off => self.once(self.quick_plain.of(calls), || start(calls)),
-            Metering::Virtual => self.once(&self.quick_timed, || start(Calls::Concurrent)),
+            Metering::Off => self.once(self.flavors.quick_plain.of(calls), start),
+            Metering::Virtual => self.once(self.flavors.quick_timed.of(calls), start),
             Metering::On => Err(EngineError::FuelNeedsCranelift),
         }
     }
@@ -243,6 +287,12 @@ impl Flavor {
                 .cranelift_opt_level(wasmtime::OptLevel::None)
                 .debug_symbols(false);
         }
+        if is_virtual {
+            // These results would otherwise depend on the processor and on the compiler.
+            config
+                .cranelift_nan_canonicalization(true)
+                .relaxed_simd_deterministic(true);
+        }
         // Only Windows and native debuggers need unwind tables. Registering them with the process
         // gets slower with every program that is loaded.
         config.native_unwind_info(cfg!(windows));
@@ -270,8 +320,11 @@ impl Flavor {
             config.allocation_strategy(InstanceAllocationStrategy::Pooling(pooling(instances)));
         }
         let engine = Engine::new(&config)?;
-        let modules = linker::for_modules(&engine)?;
-        let components = linker::for_components(&engine, calls, interfaces)?;
+        let mut modules = linker::for_modules(&engine)?;
+        let mut components = linker::for_components(&engine, calls, interfaces)?;
+        if is_virtual {
+            linker::replace_for_virtual_time(&mut modules, &mut components, calls)?;
+        }
         let compatibility = compatibility(&engine);
         Ok(Self {
             engine,
@@ -318,7 +371,9 @@ fn pooling(instances: u32) -> PoolingAllocationConfig {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let shards = cores.min(SHARDS_MAX) as u32;
     let mut pool = PoolingAllocationConfig::new();
-    pool.total_core_instances(instances.saturating_mul(CORE_INSTANCES_PER_GUEST))
+    // Core instances take no slots, and their size is limited for each guest. A limit on their
+    // total would only let one guest exhaust it for all others.
+    pool.total_core_instances(u32::MAX)
         .total_component_instances(instances)
         .total_memories(instances)
         .total_tables(instances.saturating_mul(TABLES_PER_GUEST))
@@ -335,6 +390,15 @@ fn pooling(instances: u32) -> PoolingAllocationConfig {
         .async_stack_keep_resident(KEEP_STACK_BYTES)
         .pagemap_scan(Enabled::Auto);
     pool
+}
+
+/// Returns how many guests' memories or tables one instance takes from a pool. An instance beyond
+/// the upper bound cannot be created.
+pub(super) fn pool_slots(resources: &ResourcesRequired) -> u32 {
+    let for_tables = resources.num_tables.div_ceil(TABLES_PER_GUEST);
+    for_tables
+        .max(resources.num_memories)
+        .clamp(1, MEMORIES_MAX)
 }
 
 fn compatibility(engine: &Engine) -> String {

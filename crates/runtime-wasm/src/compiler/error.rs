@@ -27,6 +27,11 @@ pub(crate) enum CompileError {
     InvalidWasm(wasmtime::Error),
     #[error(transparent)]
     UnsupportedProposal(WasmError),
+    #[error(
+        "the component instantiates its nested components too often, or instantiates one that is \
+         an import or an instance's export"
+    )]
+    Nesting,
     #[error("cannot read the file: {0}")]
     ReadCode(std::io::Error),
     #[error("the file is corrupt or from another version")]

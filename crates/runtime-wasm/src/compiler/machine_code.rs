@@ -14,6 +14,7 @@ use wasmtime::{Engine, Module, Precompiled};
 use crate::compiler::binary::is_component;
 use crate::compiler::engine::Flavor;
 use crate::compiler::error::CompileError;
+use crate::compiler::nesting;
 use crate::compiler::program::Compiled;
 use crate::cpu::priority;
 
@@ -35,6 +36,9 @@ impl MachineCode {
         image: &[u8],
         niceness: i32,
     ) -> Result<Self, CompileError> {
+        if nesting::expands_too_far(image) {
+            return Err(CompileError::Nesting);
+        }
         let compile = || {
             // Use a temporary engine, because an engine keeps its compiler's buffers, sized for the
             // largest function, for as long as it lives.

@@ -11,7 +11,7 @@ use wasmtime::{Engine, ExternType, Module};
 
 use crate::calls::exports::Exports;
 use crate::compiler::binary::{HANDLER_2, HANDLER_3, RUN_2, RUN_3};
-use crate::compiler::engine::Flavor;
+use crate::compiler::engine::{Flavor, pool_slots};
 use crate::compiler::error::{CompileError, LinkError};
 use crate::compiler::job::Job;
 use crate::compiler::saved::SavedCode;
@@ -33,6 +33,15 @@ impl Compiled {
         };
         image.end.addr() - image.start.addr()
     }
+
+    fn weight(&self) -> u32 {
+        let resources = match self {
+            Self::Module(module) => Some(module.resources_required()),
+            Self::Component(component) => component.resources_required(),
+        };
+        // Only a component that imports a module has no answer, and no node offers one.
+        resources.as_ref().map_or(1, pool_slots)
+    }
 }
 
 /// A compiled image. All its containers share it.
@@ -50,6 +59,9 @@ pub(crate) struct Program {
     /// Held while a call loads the code, so that other calls wait instead of loading it too.
     pub(super) loading: tokio::sync::Mutex<()>,
     pub(super) job: Job,
+    /// How many ordinary instances one of a library's instances counts as, from 1 to 32. It is more
+    /// than 1 with several memories or many tables.
+    pub(crate) weight: u32,
     /// Whether the program asks for the termination signal, and is therefore expected to exit by
     /// itself.
     pub(crate) handles_termination: bool,
@@ -77,6 +89,7 @@ impl Program {
             saved: Mutex::default(),
             loading: tokio::sync::Mutex::default(),
             job: job.clone(),
+            weight: compiled.weight(),
             handles_termination,
             missing: code.missing.clone(),
             link_error: code.linked.as_ref().err().cloned(),

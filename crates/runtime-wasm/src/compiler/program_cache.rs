@@ -6,7 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
-use tokio::sync::{Mutex, watch};
+use coracle_os::watch;
+use tokio::sync::Mutex;
 
 use super::program::Program;
 use crate::cpu::slices::Metering;

@@ -8,6 +8,7 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -33,6 +34,9 @@ const BYTES_PER_IDLE_TIME: usize = 4 << 20;
 const IDLE_LOADED_MAX: usize = 512;
 /// Idle libraries may also hold at most one in this many of the process's file descriptors.
 const DESCRIPTOR_SHARE: usize = 8;
+/// While the libraries with instances hold more than one in this many file descriptors, no new
+/// instance is kept for later calls.
+const IN_USE_DESCRIPTOR_SHARE: usize = 4;
 /// The longest time between two sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of newly loaded libraries that starts a sweep early.
@@ -51,6 +55,9 @@ pub(super) struct Unloader {
     store: Arc<CodeStore>,
     is_inline: bool,
     idle_loaded_max: usize,
+    in_use_max: usize,
+    /// Whether the last sweep found the libraries with instances beyond `in_use_max`.
+    has_too_many_in_use: AtomicBool,
     /// Limits concurrent loads, so that a burst of calls cannot outrun the sweeps.
     loads: Queue,
     /// The libraries that were loaded since the last sweep.
@@ -62,6 +69,8 @@ pub(super) struct Unloader {
 #[derive(Debug)]
 struct Loaded {
     program: Weak<Program>,
+    /// How many libraries it counts as. Each of its memories may hold a file descriptor.
+    weight: usize,
     idle_time: Duration,
     /// The last sweep that found the library in use. It is `None` before the first sweep.
     used_at: Option<Instant>,
@@ -84,10 +93,16 @@ impl Unloader {
             store,
             is_inline: options.placement != Placement::Threads,
             idle_loaded_max: IDLE_LOADED_MAX.min(open_files::limit() / DESCRIPTOR_SHARE),
+            in_use_max: open_files::limit() / IN_USE_DESCRIPTOR_SHARE,
+            has_too_many_in_use: AtomicBool::new(false),
             loads: Queue::new(options.compile_concurrency),
             arrivals: Mutex::default(),
             has_arrival: Notify::new(),
         }
+    }
+
+    pub(super) fn has_too_many_in_use(&self) -> bool {
+        self.has_too_many_in_use.load(Ordering::Relaxed)
     }
 
     /// Starts watching a library whose code has just been loaded.
@@ -95,6 +110,7 @@ impl Unloader {
         let size = program.current_code().map_or(0, |code| code.size);
         self.arrivals.lock().push(Loaded {
             program: Arc::downgrade(program),
+            weight: program.weight as usize,
             idle_time: IDLE_TIME * (1 + size / BYTES_PER_IDLE_TIME) as u32,
             used_at: None,
             has_warned: false,
@@ -183,11 +199,16 @@ impl Unloader {
             }
         }
 
+        let is_too_many = total_weight(&loaded) > self.in_use_max;
+        self.has_too_many_in_use
+            .store(is_too_many, Ordering::Relaxed);
+
         idle.sort_by_key(|library| library.used_at);
-        let excess = idle.len().saturating_sub(self.idle_loaded_max);
-        for (rank, mut library) in idle.into_iter().enumerate() {
+        let mut excess = total_weight(&idle).saturating_sub(self.idle_loaded_max);
+        for mut library in idle {
             let unused_for = now.duration_since(library.used_at.unwrap_or(now));
-            let is_due = rank < excess || unused_for >= library.idle_time;
+            let is_due = excess > 0 || unused_for >= library.idle_time;
+            excess = excess.saturating_sub(library.weight);
             let is_unloaded = is_due && self.try_unload(&mut library);
             if !is_unloaded {
                 loaded.push(library);
@@ -250,6 +271,10 @@ impl Unloader {
         let this = Arc::clone(self);
         tokio::task::spawn_blocking(move || work(&this)).await
     }
+}
+
+fn total_weight(libraries: &[Loaded]) -> usize {
+    libraries.iter().map(|library| library.weight).sum()
 }
 
 #[cfg(test)]

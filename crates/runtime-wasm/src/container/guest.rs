@@ -134,6 +134,20 @@ pub struct PodGuest {
     fuel: u64,
 }
 
+impl PodGuest {
+    /// Delays a shuffled guest after a sync, so that a fault can hit when its data is durable but
+    /// it has told nobody yet.
+    pub(crate) fn after_sync(&self) -> impl Future<Output = ()> + use<> {
+        let pod = self.account.virtual_pod.as_ref();
+        let delay = pod.and_then(|pod| pod.delay_after_sync());
+        async move {
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
+        }
+    }
+}
+
 impl fmt::Debug for Guest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Guest")

@@ -10,12 +10,13 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
+use coracle_os::watch;
 use coracle_runtime::{
     ContainerId, ContainerSpec, KeyValueCall, KeyValueError, KeyValueFuture, LogStream,
     RuntimeEvent, RuntimeHost, Sandbox,
 };
 use coracle_sandbox::usage::Full;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::container::termination::TerminationRequest;

@@ -1,6 +1,6 @@
 //! Requests to terminate a container.
 
-use tokio::sync::watch;
+use coracle_os::watch;
 
 /// A request to terminate a container, ordered from weakest to strongest. A request can only
 /// escalate.

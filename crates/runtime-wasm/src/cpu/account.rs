@@ -18,6 +18,7 @@ use self::quota::Quota;
 use crate::cpu::priority;
 use crate::cpu::slices::Slicing;
 use crate::cpu::virtual_core::{SLICE_FUEL_MAX, core_time};
+use crate::cpu::virtual_pod::VirtualPod;
 use crate::memory::{MemoryAccount, NodeMemory, PodMemory};
 
 /// The period over which CPU and fuel quotas are enforced. It is short enough that a throttled
@@ -55,6 +56,8 @@ pub(crate) struct Account {
     pub(crate) may_block: bool,
     /// Whether time slices are measured in instructions.
     pub(crate) by_fuel: bool,
+    /// `None` unless time is virtual.
+    pub(crate) virtual_pod: Option<Arc<VirtualPod>>,
     /// The number of instructions between updates of an instance's fuel count. With a fuel rate,
     /// this is a fraction of one period's allowance.
     pub(crate) fuel_interval: u64,
@@ -96,6 +99,7 @@ impl Account {
             metered: limits.fuel.is_some() || limits.fuel_per_second.is_some(),
             may_block: false,
             by_fuel,
+            virtual_pod: None,
             fuel_interval: if by_fuel { SLICE_FUEL_MAX } else { often },
             fuel_used: AtomicU64::new(0),
             fuel_total: limits.fuel,
@@ -110,6 +114,12 @@ impl Account {
         };
         account.set_cpu(limits, now);
         account
+    }
+
+    /// Subjects the container's guests to the faults and the shuffling of virtual time.
+    pub(crate) fn run_in(&mut self, pod: VirtualPod) {
+        self.fuel_interval = pod.fuel_interval();
+        self.virtual_pod = Some(Arc::new(pod));
     }
 
     pub(crate) fn count_request(&self) {
@@ -178,7 +188,7 @@ impl Account {
         self.metered || self.by_fuel
     }
 
-    /// Charges a full slice of instructions, and returns the virtual time that it takes.
+    /// Charges a full fuel interval, and returns the virtual time that it takes.
     pub(crate) fn charge_slice(&self) -> Duration {
         let took = core_time(self.fuel_interval);
         self.charge_cpu(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));

@@ -5,6 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_base::{Rng, Timestamp};
+use coracle_os::task::spawn_blocking_on;
+use coracle_runtime::{FaultTarget, RuntimeHost, Sandbox};
+use coracle_sandbox::attributes;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use rand::SeedableRng as _;
@@ -13,6 +16,9 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::Instant;
 use wasmtime_wasi::{HostMonotonicClock, HostWallClock, WasiCtxBuilder};
+
+use crate::cpu::shuffle::Shuffle;
+use crate::cpu::virtual_pod::VirtualPod;
 
 /// The number of tasks at which the spawner first drops finished ones.
 const PRUNE_THRESHOLD_MIN: usize = 256;
@@ -80,8 +86,7 @@ impl Spawner {
     }
 
     pub(crate) fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
-        let work: Box<dyn FnOnce() + Send> = Box::new(work);
-        self.handle.spawn_blocking(work);
+        spawn_blocking_on(&self.handle, work);
     }
 
     /// Aborts the tasks that were spawned on the caller's runtime.
@@ -99,6 +104,7 @@ pub(crate) struct Inline {
     origin: Instant,
     wall: Timestamp,
     rng: Mutex<Rng>,
+    pub(crate) shuffles_guests: bool,
 }
 
 impl Inline {
@@ -107,11 +113,37 @@ impl Inline {
             origin: Instant::now(),
             wall,
             rng: Mutex::new(Rng::seeded(seed)),
+            shuffles_guests: false,
         }
     }
 
-    /// Configures an instance with virtual clocks and seeded randomness.
-    pub(crate) fn configure(&self, builder: &mut WasiCtxBuilder) {
+    /// Creates the state for a new container of this pod.
+    pub(crate) fn virtual_pod(&self, sandbox: &Sandbox, host: &Arc<dyn RuntimeHost>) -> VirtualPod {
+        let target = FaultTarget::pod_in(&sandbox.namespace, &sandbox.name);
+        let shuffle = self
+            .shuffles_guests
+            .then(|| Shuffle::new(self.rng.lock().fork()));
+        VirtualPod::new(target, Arc::clone(host), shuffle)
+    }
+
+    /// Returns the clock that dates a pod's files. Its guests read the same time.
+    pub(crate) fn file_clock(
+        &self,
+        sandbox: &Sandbox,
+        host: &Arc<dyn RuntimeHost>,
+    ) -> Arc<dyn attributes::WallClock> {
+        let target = FaultTarget::pod_in(&sandbox.namespace, &sandbox.name);
+        let pod = VirtualPod::new(target, Arc::clone(host), None);
+        Arc::new(VirtualClock {
+            origin: self.origin,
+            wall: self.wall,
+            pod: Some(Arc::new(pod)),
+        })
+    }
+
+    /// Configures an instance with virtual clocks and seeded randomness. Its wall clock follows the
+    /// faults of `pod`.
+    pub(crate) fn configure(&self, builder: &mut WasiCtxBuilder, pod: Option<Arc<VirtualPod>>) {
         let mut rng = self.rng.lock().fork();
         // Unlike `StdRng` and `SmallRng`, this generator gives the same numbers on every platform
         // and in every release of rand.
@@ -119,9 +151,10 @@ impl Inline {
         let clock = VirtualClock {
             origin: self.origin,
             wall: self.wall,
+            pod,
         };
         builder
-            .wall_clock(clock)
+            .wall_clock(clock.clone())
             .monotonic_clock(clock)
             .secure_random(generator())
             .insecure_random(generator());
@@ -130,10 +163,11 @@ impl Inline {
 }
 
 /// Exposes tokio's clock to guests.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct VirtualClock {
     origin: Instant,
     wall: Timestamp,
+    pod: Option<Arc<VirtualPod>>,
 }
 
 impl HostWallClock for VirtualClock {
@@ -142,8 +176,19 @@ impl HostWallClock for VirtualClock {
     }
 
     fn now(&self) -> Duration {
-        Duration::from_nanos(u64::try_from(self.wall.as_nanos()).unwrap_or_default())
-            + self.origin.elapsed()
+        let skew_millis = self.pod.as_ref().map_or(0, |pod| pod.clock_skew_millis());
+        let nanos = u64::try_from(self.wall.as_nanos()).unwrap_or_default();
+        // WASI 0.1 can express no time before 1970, and none beyond 64 bits of nanoseconds.
+        let nanos = nanos
+            .saturating_add(HostMonotonicClock::now(self))
+            .saturating_add_signed(skew_millis.saturating_mul(1_000_000));
+        Duration::from_nanos(nanos)
+    }
+}
+
+impl attributes::WallClock for VirtualClock {
+    fn now(&self) -> Duration {
+        HostWallClock::now(self)
     }
 }
 
@@ -180,7 +225,7 @@ mod tests {
     /// Returns the first bytes that a new instance draws.
     fn draw(inline: &Inline, source: Draw, count: usize) -> Vec<u8> {
         let mut builder = WasiCtxBuilder::new();
-        inline.configure(&mut builder);
+        inline.configure(&mut builder, None);
         source(builder.build().random(), count as u64).unwrap()
     }
 

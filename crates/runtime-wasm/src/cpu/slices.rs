@@ -36,6 +36,7 @@
 //!   thread. The same applies to a component that imports a blocking interface of the host.
 //!
 //! Under virtual time there are no threads and no ticker, and a slice is a number of instructions.
+//! `virtual_pod.rs` then holds back the guests that are paused or shuffled.
 //! `permits.rs` only limits the number of instances.
 //!
 //! The `wasm-cpu` benchmark measures steps 1, 2 and 5, `wasm-http` step 3, `wasm-hostile` steps 4
@@ -63,7 +64,8 @@ use crate::cpu::priority;
 use crate::cpu::shares::{Shares, SpinGuard};
 use crate::cpu::spinning::{Cancellation, ThreadTask, Threads};
 use crate::cpu::thread_time::{ThreadClock, Turn};
-use crate::cpu::wakes::{TrackingWaker, WakeTracker};
+use crate::cpu::virtual_pod::SliceGate;
+use crate::cpu::wakes::WakeTracker;
 
 /// The length of an epoch tick, and of a time slice.
 const TICK: Duration = Duration::from_millis(1);
@@ -442,6 +444,8 @@ pub(crate) struct Sliced<F: Future> {
     /// `None` while the guest runs on another thread.
     guest: Option<Guest<F>>,
     thread_task: Option<ThreadTask<TurnResult<F>>>,
+    /// `None` unless time is virtual.
+    gate: Option<Box<SliceGate>>,
 }
 
 type Acquire = Pin<Box<dyn Future<Output = Result<OwnedSemaphorePermit, AcquireError>> + Send>>;
@@ -600,7 +604,9 @@ where
             has_files: account.may_block,
             call: None,
         };
+        let gate = account.virtual_pod.clone().map(SliceGate::new);
         Self {
+            gate: gate.map(Box::new),
             account,
             slicing,
             pause: None,
@@ -726,19 +732,44 @@ where
         Poll::Ready(turned)
     }
 
-    /// Runs one slice that is measured in instructions. A guest that uses up its slice wakes itself
-    /// during the poll. It resumes once the slice's virtual time has passed.
+    /// Runs one slice that is measured in instructions. A guest that uses up a fuel interval wakes
+    /// itself during the poll. It gets its next slice once the virtual time of these intervals has
+    /// passed.
     fn poll_fuel(&mut self, cx: &mut Context<'_>) -> Poll<F::Output> {
         let Some(guest) = &mut self.guest else {
             return Poll::Pending;
         };
-        let tracker = TrackingWaker::new(cx.waker());
-        let waker = Waker::from(Arc::clone(&tracker));
-        let polled = guest.future.as_mut().poll(&mut Context::from_waker(&waker));
-        if polled.is_pending() && tracker.was_woken() {
-            self.pause = Some(Box::pin(tokio::time::sleep(self.account.charge_slice())));
+        let intervals = match &mut self.gate {
+            Some(gate) => ready!(gate.poll_slice(cx)),
+            None => 1,
+        };
+        // The tracker is new, so that a waker from an earlier slice cannot pass for a yield.
+        let mut wakes = WakeTracker::default();
+        let mut took = Duration::ZERO;
+        let mut is_busy = true;
+        for _ in 0..intervals {
+            let mut tracked = Context::from_waker(wakes.begin(cx.waker()));
+            let polled = guest.future.as_mut().poll(&mut tracked);
+            if polled.is_ready() {
+                return polled;
+            }
+            is_busy = wakes.end();
+            if !is_busy {
+                break;
+            }
+            took += self.account.charge_slice();
         }
-        polled
+        if !took.is_zero() {
+            self.pause = Some(Box::pin(tokio::time::sleep(took)));
+        }
+        if is_busy {
+            if let Some(gate) = &mut self.gate {
+                gate.preempt();
+            }
+            // The next poll starts the timer of the pause.
+            cx.waker().wake_by_ref();
+        }
+        Poll::Pending
     }
 }
 
@@ -790,6 +821,7 @@ mod tests {
     use coracle_runtime::Limits;
 
     use super::*;
+    use crate::cpu::wakes::TrackingWaker;
     use crate::http::exchange::RequestBody;
     use crate::http::reuse::{CountingOwner, PoolOwner as _, Tracked};
     use crate::memory::NodeMemory;

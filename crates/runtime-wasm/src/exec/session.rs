@@ -1,16 +1,17 @@
 //! Exec and attach sessions. A session runs another instance of the container's program with
 //! different arguments, runs one of the built-in tools, or attaches to the container's own streams.
 
-use std::io::Write;
+use std::io::{Cursor, Write};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_os::task::is_inline;
+use coracle_os::watch;
 use coracle_runtime::{
     ByteReader, ByteWriter, LogStream, OpenError, ProbeResult, Resize, Session, SessionKind,
     SessionSpec,
 };
 use tokio::io::AsyncReadExt as _;
-use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::compat::{
     FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _, TokioAsyncWriteCompatExt as _,
@@ -269,7 +270,44 @@ impl<W: Write> Write for TerminalLines<W> {
     }
 }
 
+/// Runs a tool to its end on this thread. Returns `None` if its output does not fit in the buffers.
+/// A tool without input changes nothing, so it can then run again.
+fn finished_tool_session(
+    container: &Container,
+    tool: &Tool,
+    spec: &SessionSpec,
+) -> Option<Session> {
+    let buffer = || Cursor::new(vec![0_u8; TOOL_BUFFER].into_boxed_slice());
+    let mut stdout = buffer();
+    let mut stderr = buffer();
+    let mounts = &container.environment.wasi_env.mounts;
+    let code = tool.run(mounts, &mut std::io::empty(), &mut stdout, &mut stderr);
+    let reader = |output: Cursor<Box<[u8]>>| {
+        let length = output.position() as usize;
+        let written = Cursor::new(output.get_ref()[..length].to_vec());
+        (length < TOOL_BUFFER).then(|| Box::pin(written.compat()) as ByteReader)
+    };
+    let stdout = reader(stdout)?;
+    let stderr = reader(stderr)?;
+    Some(Session {
+        stdin: None,
+        stdout: spec.stdout.then_some(stdout),
+        stderr: spec.stderr.then_some(stderr),
+        resize: None,
+        exit: Box::pin(std::future::ready(Ok(code))),
+    })
+}
+
 fn tool_session(container: &Arc<Container>, tool: Tool, spec: &SessionSpec) -> Session {
+    // A tool that waits for its client needs a thread. Under virtual time, the result of a probe or
+    // a hook must not depend on the speed of one.
+    if is_inline()
+        && !spec.stdin
+        && !spec.tty
+        && let Some(session) = finished_tool_session(container, &tool, spec)
+    {
+        return session;
+    }
     let wasi_env = Arc::clone(&container.environment.wasi_env);
     let pipe = || tokio::io::duplex(TOOL_BUFFER);
     let (client_in, own_in) = pipe();

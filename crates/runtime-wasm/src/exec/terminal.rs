@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use coracle_os::watch;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
 use crate::container::termination::TerminationRequest;
 use crate::network::flow::{Flow, GuestOut};

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_os::task::is_inline;
 use http::{Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use hyper::server::conn::http2::Builder;
@@ -37,6 +38,8 @@ pub(crate) fn server() -> Builder<TokioExecutor> {
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .timer(TokioTimer::new())
+        // hyper takes the date from the machine's clock, which virtual time must not reveal.
+        .auto_date_header(!is_inline())
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(BUFFER_BYTES)
         .max_send_buf_size(BUFFER_BYTES as usize)

@@ -14,6 +14,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_http::headers::join_cookies;
+use coracle_os::task::is_inline;
+use coracle_os::watch;
 use coracle_runtime::{ByteStream, Exit, HttpBody, OpenPort, Responder, Serving, Unserved};
 use coracle_sandbox::clients::Clients;
 use http::{Request, Response, StatusCode};
@@ -24,7 +26,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt as _;
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::AbortHandle;
 use wasmtime::Store;
 use wasmtime_wasi_http::p2::bindings::http::types::{ErrorCode, Scheme};
@@ -225,6 +227,7 @@ impl HttpService for Service {
 impl Service {
     async fn serve_until_closed(&self) -> Exit {
         let termination = tokio::select! {
+            biased;
             termination = termination_requested(&self.container, TerminationRequest::Interrupt) => termination,
             exit = self.failed() => {
                 // Close the connections now, so that each open request logs its path before the log
@@ -243,6 +246,7 @@ impl Service {
         self.release_ports();
         self.phase.send_replace(Phase::Draining);
         tokio::select! {
+            biased;
             _ = self.connections.acquire_many(CONNECTIONS_MAX) => exit::code(0),
             _ = termination_requested(&self.container, TerminationRequest::Kill) => exit::killed(),
             exit = self.failed() => exit,
@@ -299,6 +303,8 @@ impl Service {
         let mut builder = http1::Builder::new();
         builder
             .half_close(true)
+            // hyper takes the date from the machine's clock, which virtual time must not reveal.
+            .auto_date_header(!is_inline())
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_MAX);
         let mut connection = builder.serve_connection(TokioIo::new(stream), service);
@@ -369,10 +375,12 @@ impl Service {
         let mut connection =
             pin!(http2::server().serve_connection(http2::rewound(read, stream), service));
         tokio::select! {
+            biased;
             _ = connection.as_mut() => return,
             () = PollOnWake::new(self.reached(Phase::Draining)) => connection.as_mut().graceful_shutdown(),
         }
         tokio::select! {
+            biased;
             _ = connection => {}
             () = PollOnWake::new(self.reached(Phase::Closed)) => {}
         }
@@ -560,8 +568,9 @@ impl PoolOwner for Arc<Service> {
         let service = Arc::clone(self);
         self.shared.services.spawn(async move {
             let permit = tokio::select! {
-                permit = service.instances.acquire() => permit,
+                biased;
                 () = service.reached(Phase::Closed) => None,
+                permit = service.instances.acquire() => permit,
             };
             service.waits_for_permit.store(false, Ordering::Release);
             match permit {

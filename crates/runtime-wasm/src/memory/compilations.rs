@@ -3,7 +3,7 @@
 //! The compiler allocates on the process's own heap, where no limit can stop it. A compilation
 //! therefore starts only when its estimate fits.
 
-use tokio::sync::watch;
+use coracle_os::watch;
 
 /// Admission control for the compilations of all nodes in a process. It admits everything until the
 /// first measurement of the machine.

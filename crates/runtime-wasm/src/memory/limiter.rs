@@ -66,4 +66,8 @@ impl ResourceLimiterAsync for Limiter {
     fn memories(&self) -> usize {
         self.0.memories()
     }
+
+    fn tables(&self) -> usize {
+        self.0.tables()
+    }
 }

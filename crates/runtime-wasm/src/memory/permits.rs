@@ -33,25 +33,32 @@ impl Permits {
     }
 
     pub(crate) fn try_acquire(&self) -> Option<OwnedSemaphorePermit> {
+        self.try_acquire_many(1)
+    }
+
+    fn try_acquire_many(&self, count: u32) -> Option<OwnedSemaphorePermit> {
         loop {
-            let permit = Arc::clone(&self.free).try_acquire_owned().ok()?;
+            let permit = Arc::clone(&self.free).try_acquire_many_owned(count).ok()?;
             if let Some(permit) = self.unless_excess(permit) {
                 return Some(permit);
             }
         }
     }
 
-    async fn acquire(&self) -> Option<OwnedSemaphorePermit> {
+    async fn acquire_many(&self, count: u32) -> Option<OwnedSemaphorePermit> {
         loop {
-            let permit = Arc::clone(&self.free).acquire_owned().await.ok()?;
+            let permit = Arc::clone(&self.free)
+                .acquire_many_owned(count)
+                .await
+                .ok()?;
             if let Some(permit) = self.unless_excess(permit) {
                 return Some(permit);
             }
         }
     }
 
-    /// Retires a permit if there are more than the limit allows, and otherwise returns it.
-    fn unless_excess(&self, permit: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
+    /// Retires one of these permits if there are too many, and otherwise returns them.
+    fn unless_excess(&self, mut permit: OwnedSemaphorePermit) -> Option<OwnedSemaphorePermit> {
         let one_less = |excess: usize| excess.checked_sub(1);
         let retired = self
             .excess
@@ -59,7 +66,7 @@ impl Permits {
         if retired.is_err() {
             return Some(permit);
         }
-        permit.forget();
+        permit.split(1)?.forget();
         None
     }
 
@@ -76,6 +83,8 @@ pub(crate) struct Instances {
     own: Permits,
     /// The node's permits, which all guests share.
     node: Arc<Permits>,
+    /// How many of the node's permits one instance takes.
+    weight: u32,
 }
 
 /// Permission for one instance to exist.
@@ -91,13 +100,24 @@ impl Instances {
         Self {
             own: Permits::new(node.share()),
             node: Arc::clone(node),
+            weight: 1,
+        }
+    }
+
+    /// Makes each instance take several of the node's permits, but no more than the service's
+    /// share, so that it can also run on a small node.
+    pub(crate) fn with_weight(self, weight: u32) -> Self {
+        let share = u32::try_from(self.node.share()).unwrap_or(u32::MAX);
+        Self {
+            weight: weight.min(share),
+            ..self
         }
     }
 
     pub(crate) fn try_acquire(&self) -> Option<Permit> {
         Some(Permit {
             _own: self.own().try_acquire()?,
-            _node: self.node.try_acquire()?,
+            _node: self.node.try_acquire_many(self.weight)?,
         })
     }
 
@@ -106,8 +126,8 @@ impl Instances {
         // Acquire the service's own permit first, so that no node permit is held while waiting for
         // it.
         Some(Permit {
-            _own: self.own().acquire().await?,
-            _node: self.node.acquire().await?,
+            _own: self.own().acquire_many(1).await?,
+            _node: self.node.acquire_many(self.weight).await?,
         })
     }
 
@@ -145,6 +165,13 @@ mod tests {
         assert!(other.acquire().await.is_some());
         drop(taken);
         assert!(greedy.try_acquire().is_some());
+    }
+
+    #[test]
+    fn a_heavy_instance_takes_several_permits_but_fits_a_small_node() {
+        let node = Arc::new(Permits::new(10));
+        assert_eq!(taken(&Instances::new(&node).with_weight(3)).len(), 3);
+        assert_eq!(taken(&Instances::new(&node).with_weight(32)).len(), 2);
     }
 
     #[test]

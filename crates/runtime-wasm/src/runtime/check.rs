@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use coracle_images::Image;
+use coracle_os::task::spawn_blocking;
 use coracle_runtime::canonical_image_name;
 use futures_util::future::BoxFuture;
 use wasmtime::component::InstancePre;
@@ -84,6 +85,7 @@ impl LibraryError {
             CompileError::NoExports => Self::NotLibrary("a component without any function"),
             CompileError::InvalidWasm(_)
             | CompileError::UnsupportedProposal(_)
+            | CompileError::Nesting
             | CompileError::Load(_) => Self::Invalid(wasmtime::Error::new(error)),
             _ => Self::unavailable(error),
         }
@@ -123,7 +125,7 @@ async fn check(
     fuel: FuelCounting,
 ) -> Result<CheckedLibrary, LibraryError> {
     let own = Arc::clone(&shared);
-    let found = tokio::task::spawn_blocking(move || find_library(&own, &name)).await;
+    let found = spawn_blocking(move || find_library(&own, &name)).await;
     let image = found.map_err(LibraryError::unavailable)??;
 
     let metering = match fuel {

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use coracle_api::annotations::interfaces::{ImageImports, label};
 use coracle_api::cluster::images::is_plugin_image;
+use coracle_os::task::spawn_blocking;
 use coracle_runtime::RuntimeEvent;
 use parking_lot::Mutex;
 
 use super::Shared;
+use crate::compiler::process::imports_of;
 use crate::wasi::offers;
 
 /// A report of at least this many images delays the next one. Each report lists all of them, so a
@@ -109,7 +111,7 @@ impl Shared {
                 return;
             };
             let shared = Arc::clone(&self);
-            let report = tokio::task::spawn_blocking(move || shared.next_report(stale)).await;
+            let report = spawn_blocking(move || shared.next_report(stale)).await;
             let Ok(Some(report)) = report else {
                 continue;
             };
@@ -155,8 +157,8 @@ impl Shared {
         let Ok(bytes) = self.images.contents(&digest) else {
             return;
         };
+        let mut imports = imports_of(&digest, &bytes);
         known.digests.insert(name.to_owned(), digest);
-        let mut imports = offers::imports(&bytes);
         imports.retain(|import| self.is_host_interface(import));
         if !imports.is_empty() {
             known.imports.insert(name.to_owned(), imports);

@@ -53,6 +53,9 @@ impl WasiEnvironment {
             permits.push(files.acquire()?);
             builder.preopened_dir(&preopen.directory.host, &preopen.guest, perms(preopen))?;
         }
+        // The directories keep the setting that they were added with. The context must not have it,
+        // because a module's sleeps would then block the thread too.
+        builder.allow_blocking_current_thread(false);
         let mut wasi = builder.build_p1();
         let mut preopens = Vec::new();
         let opened = wasi

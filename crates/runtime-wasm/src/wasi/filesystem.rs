@@ -9,6 +9,8 @@
 pub(crate) mod changes;
 mod forwarded;
 mod streams;
+mod sync;
+pub(crate) mod virtual_time;
 pub(crate) mod wasi1;
 
 use std::io;
@@ -133,6 +135,7 @@ pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
 
     let mut types = linker.instance("wasi:filesystem/types@0.2.12")?;
     forwarded::add_wasi2(&mut types)?;
+    sync::add_wasi2(&mut types)?;
     macro_rules! link_own {
         ($name:literal ($($argument:ident: $type:ty),*), |$guest:ident| $work:expr) => {
             types.define(concat!("[method]descriptor.", $name), |mut store, ($($argument,)*): ($($type,)*)| {
@@ -210,6 +213,7 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
 
     let mut types = linker.instance("wasi:filesystem/types@0.3.0")?;
     forwarded::add_wasi3(&mut types)?;
+    sync::add_wasi3(&mut types)?;
     macro_rules! link_own {
         ($name:literal ($($argument:ident: $type:ty),*), |$guest:ident| $work:expr) => {
             types.define_concurrent(concat!("[method]descriptor.", $name), |store, ($($argument,)*): ($($type,)*)| {
@@ -323,10 +327,13 @@ fn entries(
                 .map_err(|_| ErrorCode::IllegalByteSequence)?,
         })
     };
-    cap_std::fs::Dir::from_std_file(dir.try_clone()?)
+    let mut entries = cap_std::fs::Dir::from_std_file(dir.try_clone()?)
         .entries()?
         .map(entry)
-        .collect()
+        .collect::<Result<Vec<DirectoryEntry>, ErrorCode>>()?;
+    // The file system's own order differs between directories with the same names.
+    entries.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(entries)
 }
 
 /// Runs a call that the node implements. An `io::Error` from `work` becomes the guest's error code,

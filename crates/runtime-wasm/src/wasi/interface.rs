@@ -124,6 +124,8 @@ type Link = dyn Fn(&mut Linker<Guest>) -> wasmtime::Result<()> + Send + Sync;
 pub struct Interface {
     names: Vec<String>,
     link: Arc<Link>,
+    /// The address of `add_to_linker`.
+    link_address: usize,
     state: Arc<dyn Fn(&ContainerHandle) -> State + Send + Sync>,
     state_type: (TypeId, &'static str),
     is_restricted: bool,
@@ -159,6 +161,7 @@ impl Interface {
         Self {
             names: names.into_iter().map(Into::into).collect(),
             link: Arc::new(move |linker| add_to_linker(linker, caller::<S>)),
+            link_address: add_to_linker as usize,
             state: Arc::new(move |container| State::new(state(container))),
             state_type: (TypeId::of::<S>(), type_name::<S>()),
             is_restricted: true,
@@ -224,6 +227,15 @@ impl Interface {
 #[derive(Debug, Default)]
 pub(crate) struct Interfaces(Vec<Entry>);
 
+/// Identifies what an [`Interface`] adds to a linker. That is only code, because each container
+/// gets its state separately.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct LinkKey {
+    names: Vec<String>,
+    link_address: usize,
+    state_type: TypeId,
+}
+
 #[derive(Debug)]
 struct Entry {
     interface: Interface,
@@ -275,6 +287,16 @@ impl Interfaces {
                     .flat_map(|entry| entry.interface.names.clone()),
             )
             .collect()
+    }
+
+    /// Nodes with equal keys build equal linkers.
+    pub(crate) fn link_keys(&self) -> Vec<LinkKey> {
+        let key = |Entry { interface, .. }: &Entry| LinkKey {
+            names: interface.names.clone(),
+            link_address: interface.link_address,
+            state_type: interface.state_type.0,
+        };
+        self.0.iter().map(key).collect()
     }
 
     /// Links the interfaces that this kind of engine supports.

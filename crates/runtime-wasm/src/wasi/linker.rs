@@ -84,12 +84,10 @@ fn add_forwarded_wasi1(linker: &mut wasmtime::Linker<Guest>) -> wasmtime::Result
     }
     forward_async! {
         fd_advise(fd: i32, offset: i64, len: i64, advice: i32);
-        fd_datasync(fd: i32);
         fd_filestat_set_times(fd: i32, read: i64, written: i64, which: i32);
         fd_pread(fd: i32, buffers: i32, count: i32, offset: i64, out: i32);
         fd_readdir(fd: i32, buffer: i32, len: i32, cookie: i64, out: i32);
         fd_seek(fd: i32, offset: i64, whence: i32, out: i32);
-        fd_sync(fd: i32);
     }
     Ok(())
 }
@@ -108,6 +106,24 @@ pub(crate) fn for_components(
     }
     interfaces.link(&mut linker, calls)?;
     Ok(linker)
+}
+
+/// Replaces the file functions that would reveal the machine's times and inodes, or use a thread.
+pub(crate) fn replace_for_virtual_time(
+    modules: &mut wasmtime::Linker<Guest>,
+    components: &mut Linker<Guest>,
+    calls: Calls,
+) -> wasmtime::Result<()> {
+    modules.allow_shadowing(true);
+    components.allow_shadowing(true);
+    filesystem::wasi1::virtual_time::add_to_linker(modules)?;
+    filesystem::virtual_time::add_wasi2_to_linker(components)?;
+    if calls == Calls::Concurrent {
+        filesystem::virtual_time::add_wasi3_to_linker(components)?;
+    }
+    modules.allow_shadowing(false);
+    components.allow_shadowing(false);
+    Ok(())
 }
 
 fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {

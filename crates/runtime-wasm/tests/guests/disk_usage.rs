@@ -34,6 +34,22 @@ fn check_in_small_volume(world: &World, name: &str, steps: &[(&str, &str)]) {
 
 #[needs_wasm_targets]
 #[test]
+fn files_and_directories_can_be_synced() {
+    let steps = [
+        ("mkdir:/v/directory", "ok"),
+        ("write:1:/v/directory/file", "ok"),
+        ("sync:/v/directory/file", "ok"),
+        ("sync-data:/v/directory/file", "ok"),
+        ("sync:/v/directory", "ok"),
+        ("sync-data:/v/directory", "ok"),
+        ("sync:/v", "ok"),
+        ("sync:/tmp", "ok"),
+    ];
+    check_in_small_volume(&world(), "syncs", &steps);
+}
+
+#[needs_wasm_targets]
+#[test]
 fn every_way_to_grow_a_volume_fails_at_its_limit() {
     let steps = [
         ("write:600:/v/a", "ok"),

@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// Prints a message, and also stores it as the container's termination message.
 macro_rules! say {
@@ -27,6 +27,7 @@ fn main() {
         [_, "udp-serve", address] => udp_serve(address),
         [_, "udp-ask", to, question] => udp_ask(to, question),
         [_, "udp-insist", to, question] => udp_insist(to, question),
+        [_, "udp-count", peer, start] => udp_count(peer, start.parse().unwrap()),
         [_, "crowd", to] => crowd(to),
         [_, "many"] => many(),
         other => panic!("no such task: {other:?}"),
@@ -187,6 +188,31 @@ fn udp_insist(to: &str, question: &str) -> std::io::Result<()> {
             return Ok(());
         }
     }
+}
+
+/// Sends the numbers below 20 to a peer that does the same, and prints those that arrive. Both
+/// begin at `start`, in seconds since 1970, and send one number every 100 ms.
+fn udp_count(peer: &str, start: u64) -> std::io::Result<()> {
+    let socket = UdpSocket::bind("0.0.0.0:7000")?;
+    socket.set_nonblocking(true)?;
+    let sleep_until = |millis: u64| {
+        let due = SystemTime::UNIX_EPOCH + Duration::from_millis(millis);
+        std::thread::sleep(due.duration_since(SystemTime::now()).unwrap_or_default());
+    };
+    sleep_until((start - 1) * 1_000);
+    let peer = peer.to_socket_addrs()?.next().unwrap();
+    for number in 0..20_u8 {
+        sleep_until(start * 1_000 + u64::from(number) * 100);
+        socket.send_to(&[number], peer)?;
+    }
+    sleep_until((start + 5) * 1_000);
+    let mut arrived = Vec::new();
+    let mut buffer = [0_u8];
+    while socket.recv_from(&mut buffer).is_ok() {
+        arrived.push(buffer[0]);
+    }
+    say!("{arrived:?}");
+    Ok(())
 }
 
 /// Binds sockets until it hits the limit.

@@ -77,6 +77,11 @@ fn one(words: &[&str], held: &mut Vec<fs::File>) -> io::Result<String> {
                 fs::File::create_new(format!("{prefix}{number}"))?;
             }
         }
+        ["sync", path] => fs::File::open(path)?.sync_all()?,
+        ["sync-data", path] => fs::File::open(path)?.sync_data()?,
+        ["sleep", seconds, _] => {
+            std::thread::sleep(std::time::Duration::from_secs(seconds.parse().unwrap()));
+        }
         ["hold", path] => held.push(fs::File::open(path)?),
         ["close", _] => held.clear(),
         ["mkdir", path] => fs::create_dir(path)?,

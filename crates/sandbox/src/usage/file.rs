@@ -8,6 +8,7 @@ use cap_std::fs::Metadata;
 
 use super::budget::OpenInode;
 use super::ledger::{Meter, cost, cost_of_length};
+use super::observer::FileChange;
 
 /// Where a write begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +43,11 @@ impl FileMeter {
         Ok(Self { meter, inode })
     }
 
+    /// The meter of the file's directory.
+    pub fn meter(&self) -> &Meter {
+        &self.meter
+    }
+
     /// Writes all bytes, and returns the offset after them.
     ///
     /// # Errors
@@ -49,10 +55,11 @@ impl FileMeter {
     /// Returns [`io::ErrorKind::StorageFull`], without writing anything, if the bytes would exceed
     /// a limit. Any other error comes from the operating system.
     pub fn write(&self, file: &File, position: Position, bytes: &[u8]) -> io::Result<u64> {
-        let end = |length: u64| match position {
-            Position::At(offset) => offset.saturating_add(bytes.len() as u64),
-            Position::End => length.saturating_add(bytes.len() as u64),
+        let start = |length: u64| match position {
+            Position::At(offset) => offset,
+            Position::End => length,
         };
+        let end = |length: u64| start(length).saturating_add(bytes.len() as u64);
         // An empty write never extends a file, whatever its offset.
         let new_length = |length: u64| {
             if bytes.is_empty() {
@@ -61,9 +68,17 @@ impl FileMeter {
                 length.max(end(length))
             }
         };
-        let write = |length: u64| match position {
-            Position::At(offset) => write_at(file, bytes, offset),
-            Position::End => append(file, bytes, length),
+        let write = |length: u64| {
+            let offset = start(length);
+            let change = FileChange::Write {
+                file,
+                offset,
+                bytes,
+            };
+            self.meter.perform(change, || match position {
+                Position::At(_) => write_at(file, bytes, offset),
+                Position::End => append(file, bytes, length),
+            })
         };
         self.change(file, new_length, write).map(end)
     }
@@ -74,8 +89,9 @@ impl FileMeter {
     ///
     /// Fails in the same cases as [`Self::write`].
     pub fn set_len(&self, file: &File, length: u64) -> io::Result<()> {
-        self.change(file, |_| length, |_| file.set_len(length))
-            .map(drop)
+        let change = FileChange::Resize { file, length };
+        let resize = |_: u64| self.meter.perform(change, || file.set_len(length));
+        self.change(file, |_| length, resize).map(drop)
     }
 
     /// Runs `work` if the new length fits within the limits. Both closures receive the current

@@ -20,7 +20,9 @@ use coracle_runtime::Footprint;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::budget::{Budget, Full, OpenInode};
+use super::observer::{FileChange, Observer};
 use super::walk::{WalkError, walk};
+use crate::attributes::FileAttributes;
 use crate::volume::{Identity, identity, links};
 
 /// File sizes are rounded up to a multiple of this.
@@ -165,6 +167,8 @@ pub struct Meter {
     pub(super) ledger: Arc<Ledger>,
     /// The net usage added through this meter and its clones.
     added: Arc<Mutex<Footprint>>,
+    pub(super) observer: Option<Arc<dyn Observer>>,
+    attributes: Option<FileAttributes>,
 }
 
 impl Meter {
@@ -172,7 +176,56 @@ impl Meter {
         Self {
             ledger,
             added: Arc::default(),
+            observer: None,
+            attributes: None,
         }
+    }
+
+    /// Records the times of this meter's changes in `attributes`, if there are any.
+    pub(crate) fn dated_by(self, attributes: Option<FileAttributes>) -> Self {
+        Self { attributes, ..self }
+    }
+
+    /// Passes the changes and syncs of this meter and its future clones through `observer`.
+    pub(crate) fn observed_by(self, observer: Arc<dyn Observer>) -> Self {
+        Self {
+            observer: Some(observer),
+            ..self
+        }
+    }
+
+    /// Runs `work`, which makes the system calls of `change`, unless the observer refuses it. The
+    /// caller must have called [`Self::begin`].
+    pub(crate) fn perform<T>(
+        &self,
+        change: FileChange<'_>,
+        work: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
+        let work = || -> io::Result<T> {
+            let value = work()?;
+            if let Some(attributes) = &self.attributes {
+                // The change has been made, so it must not fail for want of its time.
+                let _ = attributes.record(change);
+            }
+            Ok(value)
+        };
+        let Some(observer) = &self.observer else {
+            return work();
+        };
+        let mut value = None;
+        let perform = || -> io::Result<()> {
+            value = Some(work()?);
+            Ok(())
+        };
+        observer.change(change, Box::new(perform))?;
+        Ok(value.expect("an observer makes every change that it accepts"))
+    }
+
+    /// Counts the directory again, because its files were changed without a meter.
+    pub(crate) fn recount(&self, directory: &Path) -> Result<(), WalkError> {
+        let mut next_walk = self.ledger.change_lock.lock();
+        *next_walk = None;
+        self.ledger.count_locked(&mut next_walk, directory)
     }
 
     pub(super) fn added(&self) -> Footprint {

@@ -15,7 +15,7 @@ use coracle_os::errno::{EISDIR, ELOOP, EPERM};
 use coracle_runtime::Footprint;
 
 use super::mounts::{Location, errno, expect, identity};
-use crate::usage::{BLOCK_BYTES, FileMeter, Meter, cost};
+use crate::usage::{BLOCK_BYTES, FileChange, FileMeter, Meter, cost};
 
 /// The maximum number of attempts to open a file that another guest keeps removing or replacing.
 pub const OPEN_ATTEMPTS_MAX: usize = 8;
@@ -107,7 +107,8 @@ impl Location {
         // The directory may need another block for the name.
         change.reserve(BLOCK_BYTES)?;
         let before = to.cost_of_directory()?;
-        self.dir.hard_link(&self.name, &to.dir, &to.name)?;
+        let link = || self.dir.hard_link(&self.name, &to.dir, &to.name);
+        meter.perform(FileChange::Add(to), link)?;
         change.record(before, to.cost_of_directory()?);
         Ok(())
     }
@@ -135,7 +136,8 @@ impl Location {
             Ok(self.cost_of_directory()?.plus(other))
         };
         let before = cost_of_directories()?;
-        self.dir.rename(&self.name, &to.dir, &to.name)?;
+        let rename = || self.dir.rename(&self.name, &to.dir, &to.name);
+        meter.perform(FileChange::Rename { from: self, to }, rename)?;
         // Renaming one hard link onto another link to the same file does nothing.
         if let Some(replaced) = replaced.filter(|replaced| identity(replaced) != moved) {
             change.record_unlink(&replaced);
@@ -166,7 +168,7 @@ impl Location {
         // One block is for the inode, and the directory may need another for the name.
         change.reserve(2 * BLOCK_BYTES)?;
         let before = self.cost_of_directory()?;
-        let created = work()?;
+        let created = meter.perform(FileChange::Add(self), work)?;
         // The file can be missing only if an unmetered writer has already removed it.
         let inode = self
             .metadata()
@@ -182,7 +184,7 @@ impl Location {
         let change = meter.begin();
         let found = self.metadata()?;
         let before = self.cost_of_directory()?;
-        work()?;
+        meter.perform(FileChange::Remove(self), work)?;
         change.record_unlink(&found);
         change.record(before, self.cost_of_directory()?);
         Ok(())

@@ -16,6 +16,7 @@ use coracle_os::errno::{EBUSY, ELOOP, ENAMETOOLONG, ENOENT, ENOTDIR, EPERM};
 use coracle_os::names;
 
 use super::{Directory, Preopen};
+use crate::attributes::FileAttributes;
 use crate::usage::Meter;
 
 /// The maximum number of symbolic links in one path, as on Linux.
@@ -31,6 +32,8 @@ pub(crate) type Identity = (u64, u64);
 pub struct Mounts {
     /// The preopened directories, with the working directory first.
     pub preopens: Vec<Preopen>,
+    /// Replaces the machine's inode numbers and file times under virtual time.
+    pub attributes: Option<FileAttributes>,
     /// The single files, keyed by the directory and name of their mount point.
     files: BTreeMap<(Identity, OsString), MountedFile>,
     /// The host path of each single file, keyed by its path in the container.

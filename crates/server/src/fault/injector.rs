@@ -1,7 +1,8 @@
 //! Tracks the injected faults that are waiting for a matching request or event, and keeps the
 //! journal of a test client. `http/faults.rs` applies the faults.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::Revision;
@@ -38,6 +39,8 @@ struct State {
     rules: Vec<Rule>,
     holds: Vec<ActiveHold>,
     older: VecDeque<Older>,
+    /// For each replica, the token that ends its open watches.
+    watches: BTreeMap<Option<usize>, CancellationToken>,
     journal: VecDeque<Record>,
     /// The number of records that have been evicted from the journal.
     dropped: usize,
@@ -57,10 +60,12 @@ pub struct Rule {
     pub happened: u64,
 }
 
-/// The injector's handle to a watch fault in progress.
+/// The injector's handle to a watch fault or an outage in progress.
 #[derive(Debug)]
 struct ActiveHold {
     ended: CancellationToken,
+    effect: Effect,
+    replica: Option<usize>,
     steps: Option<u32>,
 }
 
@@ -116,6 +121,12 @@ pub enum Recorded {
     },
     /// A description of something that happened to the client.
     Note(String),
+    /// A description of how the controller ended by itself.
+    Exit(String),
+    /// A line that the controller's process has printed.
+    Output(String),
+    /// A fault that no request or event has triggered.
+    Fault(Box<Fault>),
     /// A step of a scenario begins.
     Step(usize),
 }
@@ -124,6 +135,8 @@ pub enum Recorded {
 #[derive(Clone, Debug, Default)]
 pub struct Exchange {
     pub subject: Subject,
+    /// The number of the controller's replica, if it has several.
+    pub replica: Option<usize>,
     pub fault: Option<Fault>,
     pub outcome: Outcome,
     /// The request accepts any `resourceVersion`.
@@ -142,9 +155,25 @@ pub struct Outcome {
     pub has_changed: bool,
     /// The name that the server assigned to a new object.
     pub created: Option<String>,
+    /// The authorizer refused the request, as opposed to admission, which also responds with 403.
+    pub is_unauthorized: bool,
+    pub has_called_webhook: bool,
 }
 
 impl Record {
+    /// Returns the fault that happened here, if any.
+    pub fn fault(&self) -> Option<&Fault> {
+        match &self.what {
+            Recorded::Exchange(exchange) => exchange.fault.as_ref(),
+            Recorded::Fault(fault) => Some(&**fault),
+            _ => None,
+        }
+    }
+
+    pub fn is_fault(&self) -> bool {
+        self.fault().is_some()
+    }
+
     pub fn exchange(&self) -> Option<&Exchange> {
         if let Recorded::Exchange(exchange) = &self.what {
             Some(exchange)
@@ -181,7 +210,7 @@ impl Injector {
         self.state.lock().rules.clone()
     }
 
-    /// Removes all faults, and ends the watch faults in progress.
+    /// Removes all faults, and ends the watch faults and outages in progress.
     pub fn heal(&self) {
         let mut state = self.state.lock();
         state.rules.clear();
@@ -197,7 +226,7 @@ impl Injector {
     pub(crate) fn arrive(&self, mut exchange: Exchange, can_crash: bool) -> (usize, Option<Fault>) {
         let mut state = self.state.lock();
         let applies = |fault: &Fault| {
-            fault.selects(&exchange.subject) && (can_crash || fault.effect != Effect::Crash)
+            fault.selects(&exchange.subject) && (can_crash || !fault.effect.stops_controller())
         };
         let mut due = None;
         // Every matching rule counts the match, even after an earlier rule has triggered.
@@ -216,6 +245,22 @@ impl Injector {
         drop(state);
         exchange.fault.clone_from(&due);
         (self.record(Recorded::Exchange(Box::new(exchange))), due)
+    }
+
+    /// Returns whether a restart is planned after this step of a scenario, and records it if so.
+    pub fn restarts_after(&self, step: usize) -> bool {
+        let fault = Fault::restart_after(step as u32);
+        let mut state = self.state.lock();
+        let Some(rule) = state.rules.iter_mut().find(|rule| rule.fault == fault) else {
+            return false;
+        };
+        rule.selected += 1;
+        rule.happened += 1;
+        state.disturbed = Some(Instant::now());
+        // `record` takes the same lock.
+        drop(state);
+        self.record(Recorded::Fault(Box::new(fault)));
+        true
     }
 
     /// Appends an entry to the journal, and returns its position.
@@ -295,19 +340,59 @@ impl Injector {
         }
     }
 
-    /// Starts a watch fault.
-    pub(crate) fn hold(&self, fault: &Fault) -> Hold {
+    /// Starts a watch fault or an outage.
+    pub(crate) fn hold(&self, fault: &Fault, replica: Option<usize>) -> Hold {
         let hold = Hold::new(fault.duration());
         let mut state = self.state.lock();
         state.holds.retain(|holding| !holding.ended.is_cancelled());
         state.holds.push(ActiveHold {
             ended: hold.ended.clone(),
+            effect: fault.effect,
+            replica,
             steps: fault.steps,
         });
         hold
     }
 
-    /// Returns whether a watch fault is in progress.
+    /// Starts an outage, unless the replica is already in one of this kind.
+    pub(crate) fn begin_outage(self: &Arc<Self>, fault: &Fault, replica: Option<usize>) {
+        if self.outage(fault.effect, replica).is_some() {
+            return;
+        }
+        let hold = self.hold(fault, replica);
+        if fault.effect == Effect::ApiOutage
+            && let Some(watches) = self.state.lock().watches.remove(&replica)
+        {
+            watches.cancel();
+        }
+        let injector = Arc::clone(self);
+        coracle_network::task::spawn(async move {
+            hold.ended().await;
+            injector.note("the outage ends".into());
+            drop(hold);
+        });
+    }
+
+    /// If a replica is in an outage of this kind, returns a token that is canceled at its end.
+    pub fn outage(&self, effect: Effect, replica: Option<usize>) -> Option<CancellationToken> {
+        // All replicas depend on the same webhooks.
+        let is_shared = effect == Effect::WebhookOutage;
+        let state = self.state.lock();
+        let found = state.holds.iter().find(|holding| {
+            holding.effect == effect
+                && (is_shared || holding.replica == replica)
+                && !holding.ended.is_cancelled()
+        });
+        found.map(|holding| holding.ended.clone())
+    }
+
+    /// Returns a token that is canceled when the replica next loses the API.
+    pub(crate) fn next_api_outage(&self, replica: Option<usize>) -> CancellationToken {
+        let mut state = self.state.lock();
+        state.watches.entry(replica).or_default().clone()
+    }
+
+    /// Returns whether a watch fault or an outage is in progress.
     pub fn is_holding(&self) -> bool {
         self.state
             .lock()
@@ -316,24 +401,40 @@ impl Injector {
             .any(|holding| !holding.ended.is_cancelled())
     }
 
-    /// Finishes a step of a scenario. Ends the watch faults that have no steps left, or all of them
-    /// if `ends_all` is set. Returns whether any ended.
-    pub fn end_step(&self, ends_all: bool) -> bool {
-        let mut has_ended = false;
-        for holding in self
-            .state
-            .lock()
-            .holds
-            .iter_mut()
-            .filter(|holding| !holding.ended.is_cancelled())
-        {
-            holding.steps = holding.steps.and_then(|steps| steps.checked_sub(1));
-            if ends_all || holding.steps.is_none() {
-                holding.ended.cancel();
-                has_ended = true;
-            }
+    /// Finishes a step of a scenario. Of the faults with no steps left, it ends those of watches
+    /// and waits out the outages. Returns whether there were any.
+    pub async fn end_step(&self) -> bool {
+        let due = self.count_step();
+        for ended in &due {
+            ended.cancelled().await;
         }
-        has_ended
+        !due.is_empty()
+    }
+
+    /// Returns the tokens of the faults that have no steps left.
+    fn count_step(&self) -> Vec<CancellationToken> {
+        let mut state = self.state.lock();
+        state.holds.retain(|holding| !holding.ended.is_cancelled());
+        let mut due = Vec::new();
+        for holding in &mut state.holds {
+            holding.steps = holding.steps.and_then(|steps| steps.checked_sub(1));
+            if holding.steps.is_some() {
+                continue;
+            }
+            if !holding.effect.is_outage() {
+                holding.ended.cancel();
+            }
+            due.push(holding.ended.clone());
+        }
+        due
+    }
+
+    /// Like [`Self::end_step`], but for all faults in progress, however many steps they have left.
+    pub async fn end_all(&self) -> bool {
+        for holding in &mut self.state.lock().holds {
+            holding.steps = None;
+        }
+        self.end_step().await
     }
 
     /// Saves a view to serve to the watching client on its next list.

@@ -12,6 +12,13 @@ pub fn describe(fault: &Fault, subject: &Subject) -> String {
         Some(steps) => format!("{steps} more steps are over"),
         None => format!("{:?} later", fault.duration()),
     };
+    let outage = match fault.steps {
+        None | Some(0) => format!("for {:?} from `{subject}` on", fault.duration()),
+        Some(_) => format!(
+            "for {:?} from `{subject}` on, while the scenario continues",
+            fault.duration()
+        ),
+    };
     match fault.effect() {
         Effect::Error => format!("the server refuses `{subject}` with {}", fault.code()),
         Effect::ErrorAfterWrite => {
@@ -24,12 +31,24 @@ pub fn describe(fault: &Fault, subject: &Subject) -> String {
         Effect::Lag => format!("{watch} lags from `{subject}` until {until}"),
         Effect::Relist => format!("{watch} misses the events from `{subject}` until {until}"),
         Effect::OlderView => format!("{watch} goes back to the state of `{subject}`, at {until}"),
+        Effect::CrashBefore => format!("it crashes just before `{subject}`"),
+        Effect::ControllerOutage => format!("it is down {outage}"),
+        Effect::ApiOutage => format!("it cannot use the API {outage}"),
+        Effect::WebhookOutage => format!("the webhooks are down {outage}"),
+        Effect::Restart => "it restarts while the cluster is quiet".into(),
     }
 }
 
-/// Suggests where to look for the bug that an effect has exposed.
-pub fn hint(effect: Effect) -> &'static str {
+/// Suggests where to look for the bug that an effect at `subject` has exposed.
+pub fn hint(effect: Effect, subject: &Subject) -> &'static str {
     match effect {
+        Effect::Error if !subject.is_write() => {
+            "A failed read says nothing about the object. Look for code that takes an error for absence, that does not retry,\n\
+             or that uses a cache before it is filled."
+        }
+        Effect::Delay if !subject.is_write() => {
+            "A read can be slow. Look for code that uses a cache before it is filled, or that takes a timeout for absence."
+        }
         Effect::Crash => {
             "After the restart, the controller must finish what it began. Look for code that takes this write as proof of a later one,\n\
              that fails when it repeats this write, or that keeps its progress only in memory."
@@ -56,6 +75,25 @@ pub fn hint(effect: Effect) -> &'static str {
             "A list with resourceVersion=0 may show an older state than the controller has seen. Read from the server before a deletion,\n\
              or list without that resourceVersion."
         }
+        Effect::CrashBefore => {
+            "The controller has lost what it was about to write. Look for work in another system that only this write records.\n\
+             Give that work a name or a key by which the next reconcile can find it."
+        }
+        Effect::ControllerOutage => {
+            "After its start, the controller sees only the current state. Look for work that only an event triggers,\n\
+             and for a replica that takes over with what it read before it became the leader."
+        }
+        Effect::ApiOutage => {
+            "The controller must outlast an outage. Look for a limit on retries, a watch that is not started again or has no backoff,\n\
+             and a replica that keeps working after it has lost its Lease."
+        }
+        Effect::WebhookOutage => {
+            "A webhook may be down for a long time. Look for code that takes its errors as final,\n\
+             and for an object that a webhook with `failurePolicy: Ignore` has not mutated."
+        }
+        Effect::Restart => {
+            "A restart should change nothing. Look for a value that the controller generates or remembers instead of reading it from the cluster."
+        }
     }
 }
 
@@ -63,6 +101,11 @@ pub fn hint(effect: Effect) -> &'static str {
 pub fn mark(effect: Effect) -> &'static str {
     match effect {
         Effect::Crash => "the controller crashes",
+        Effect::CrashBefore => "not sent, because the controller crashes",
+        Effect::ControllerOutage => "the controller goes down before this",
+        Effect::ApiOutage => "the API goes down",
+        Effect::WebhookOutage => "the webhooks go down",
+        Effect::Restart => "the controller is stopped",
         Effect::Error => "not executed",
         Effect::ErrorAfterWrite => "executed",
         Effect::LostAnswer => "executed, but the connection breaks",

@@ -1,11 +1,12 @@
 //! Applies an [`Injector`]'s faults to responses and watches, and serves `/coracle/v1/faults`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::{Reason, Revision, Status, StatusDetails};
-use coracle_apiserver::RequestInfo;
+use coracle_apiserver::{RequestInfo, WebhookCall, WebhookError, WebhookOutcome};
 use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::Trust;
 use coracle_engine::credentials::KeyHolder;
@@ -30,6 +31,47 @@ pub struct TestClientInfo {
     pub injector: Arc<Injector>,
     /// Canceling this terminates the controller that sent the request.
     pub controller: Option<CancellationToken>,
+    /// The number of the controller's replica, if it has several.
+    pub replica: Option<usize>,
+}
+
+impl TestClientInfo {
+    /// Counts and records a request or event, and starts the outage that it triggers, if any.
+    /// Returns its position in the journal, and its fault.
+    pub(super) fn arrive(&self, mut exchange: Exchange) -> (usize, Option<Fault>) {
+        exchange.replica = self.replica;
+        let (place, fault) = self.injector.arrive(exchange, self.controller.is_some());
+        if let Some(outage) = fault.as_ref().filter(|fault| fault.effect().is_outage()) {
+            self.injector.begin_outage(outage, self.replica);
+        }
+        (place, fault)
+    }
+
+    pub(super) fn is_in(&self, outage: Effect) -> bool {
+        self.injector.outage(outage, self.replica).is_some()
+    }
+
+    pub(super) fn stop_controller(&self) {
+        if let Some(controller) = &self.controller {
+            controller.cancel();
+        }
+    }
+}
+
+/// Notices the webhook calls of one request, and fails them during an outage.
+#[derive(Debug)]
+pub(crate) struct WebhookFaults {
+    pub(super) is_down: bool,
+    pub(super) was_called: AtomicBool,
+}
+
+impl WebhookFaults {
+    /// Returns the outcomes of the calls, or `None` if the server should really make them.
+    pub(crate) fn intercept(&self, calls: &[WebhookCall]) -> Option<Vec<WebhookOutcome>> {
+        self.was_called.store(true, Ordering::Relaxed);
+        let refused = |_| Err(WebhookError::Transport("connection refused".into()));
+        self.is_down.then(|| calls.iter().map(refused).collect())
+    }
 }
 
 /// Marks a response whose connection breaks.
@@ -53,9 +95,10 @@ impl Interception {
         replica: Arc<Replica>,
         frames: impl Stream<Item = Vec<Bytes>> + Send + 'static,
     ) -> BoxStream<'static, Vec<Bytes>> {
+        let outage = self.tested.injector.next_api_outage(self.tested.replica);
         let watch = Watch {
             behind: self.tested.injector.behind(&self.subject),
-            injector: self.tested.injector,
+            tested: self.tested,
             subject: self.subject,
             replica,
             frames: frames.flat_map(stream::iter).boxed(),
@@ -64,6 +107,7 @@ impl Interception {
         stream::unfold(watch, |mut watch| async move {
             Some((vec![watch.next().await?], watch))
         })
+        .take_until(outage.cancelled_owned())
         .boxed()
     }
 }
@@ -108,6 +152,13 @@ pub(super) fn refusal(code: u16) -> Status {
         ),
         _ => Status::failure(code, None, "etcdserver: leader changed"),
     }
+}
+
+/// Returns the error for a request during an outage. Unlike [`refusal`], it has no `Retry-After`,
+/// with which client-go would hide a short outage from its controller.
+pub(super) fn api_is_down() -> Status {
+    let message = "the API server is down";
+    Status::failure(503, Some(Reason::ServiceUnavailable), message)
 }
 
 /// A simulated stale member that has seen nothing after `view`.
@@ -168,7 +219,7 @@ struct FrameMetadata {
 }
 
 struct Watch {
-    injector: Arc<Injector>,
+    tested: TestClientInfo,
     replica: Arc<Replica>,
     subject: Subject,
     frames: BoxStream<'static, Bytes>,
@@ -184,7 +235,7 @@ impl Watch {
             Some((hold, view)) => tokio::select! {
                 biased;
                 () = hold.ended() => {
-                    self.injector.fall_behind(&self.subject, view.clone());
+                    self.tested.injector.fall_behind(&self.subject, view.clone());
                     return Some(self.expire());
                 }
                 frame = self.frames.next() => frame?,
@@ -217,18 +268,19 @@ impl Watch {
             name: metadata.name,
             ..self.subject.clone()
         };
-        let (_, fault) = self.injector.arrive(
-            Exchange {
-                subject,
-                is_terminating,
-                ..Exchange::default()
-            },
-            false,
-        );
+        let (_, fault) = self.tested.arrive(Exchange {
+            subject,
+            is_terminating,
+            ..Exchange::default()
+        });
         let Some(fault) = fault else {
             return Some(frame);
         };
-        let hold = self.injector.hold(&fault);
+        if fault.effect() == Effect::ControllerOutage {
+            self.tested.stop_controller();
+            return None;
+        }
+        let hold = self.tested.injector.hold(&fault, self.tested.replica);
         if fault.effect() == Effect::OlderView {
             let view = self.replica.view();
             self.older = Some((hold, view.at(revision).unwrap_or(view)));
@@ -247,7 +299,7 @@ impl Watch {
     }
 
     fn note(&self, what: &str) {
-        self.injector.note(format!(
+        self.tested.injector.note(format!(
             "the watch of {} {what}",
             without_group(&self.subject.resource)
         ));
@@ -307,7 +359,9 @@ fn read(body: &[u8], view: &View) -> Result<Vec<Fault>, FaultError> {
         serde_json::from_slice(body).map(|fault| vec![fault])
     };
     let check = |fault: Fault| {
-        if fault.effect() == Effect::Crash || fault.steps.is_some() {
+        let effect = fault.effect();
+        // This injector serves all clients, so an outage could not tell whose it is.
+        if effect.stops_controller() || effect.is_outage() || fault.steps.is_some() {
             return Err(FaultError::NeedsController);
         }
         fault.checked(&view.registry())

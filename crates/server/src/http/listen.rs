@@ -22,6 +22,7 @@ use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::connections::{Connections, Reserved};
+use super::faults::TestClientInfo;
 use super::request_body::WINDOW_BYTES;
 use super::stall::{StallTracker, Watched};
 use super::{CertificateUser, RemoteClient};
@@ -68,6 +69,8 @@ pub struct Endpoints {
     /// A test suite's TLS configuration, which overrides `certificate`.
     pub stand_in: Option<Arc<rustls::ServerConfig>>,
     pub network: Option<Arc<Network>>,
+    /// The test client to which all requests on this socket belong.
+    pub test_client: Option<TestClientInfo>,
 }
 
 /// Accepts connections until the cluster stops.
@@ -148,6 +151,7 @@ async fn connection(
         .with_interval(KEEPALIVE_INTERVAL);
     let _ = SockRef::from(&stream).set_tcp_keepalive(&keepalive);
     let identity = server.api.keyring.identity();
+    let test_client = endpoints.test_client.clone();
     let handshake = tokio::time::timeout(
         HANDSHAKE_TIMEOUT,
         tls_handshake(endpoints, &identity.ca, stream),
@@ -202,6 +206,9 @@ async fn connection(
             }
             if let Some(reserved) = &reserved {
                 request.extensions_mut().insert(Arc::clone(reserved));
+            }
+            if let Some(test_client) = &test_client {
+                request.extensions_mut().insert(test_client.clone());
             }
             let is_head = request.method() == http::Method::HEAD;
             let own = Arc::clone(&own);

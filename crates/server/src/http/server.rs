@@ -2,15 +2,19 @@
 //! Other parts take individual handles.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use coracle_api::{Method, Request, Status, UserInfo};
 use coracle_apiserver::RequestInfo;
+use coracle_apiserver::rbac::check_request;
+use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::Credential;
 use coracle_disk::BackupSource;
 use coracle_engine::{Reply, Requester};
 use coracle_network::services::OpenPorts;
 use coracle_node_driver::images::Images;
 use coracle_node_driver::logs::LogStore;
+use coracle_os::task::spawn_blocking;
 use coracle_peers::transfer::Chunks;
 use coracle_replica::inbox::Message;
 use coracle_replica::metrics::Metrics;
@@ -22,9 +26,11 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::dashboard::Sessions;
 use super::fair::{PriorityLevels, Turn};
-use super::faults::{Interception, StaleMember, TestClientInfo, refusal};
+use super::faults::{
+    Interception, StaleMember, TestClientInfo, WebhookFaults, api_is_down, refusal,
+};
 use crate::admit::Gate;
-use crate::api_server::ApiServer;
+use crate::api_server::{ApiServer, requester};
 use crate::audit::AuditLog;
 use crate::fault::injector::{Exchange, Injector, Outcome, Recorded};
 use crate::fault::{Effect, Fault, Subject};
@@ -111,8 +117,14 @@ impl HttpServer {
         self.replica.read().await?;
         // Read the keys before the state. A restored member can follow its state to newer keys, but
         // never to older ones.
+        let mut identity = self.api.keyring.identity();
+        if self.replica.clock.is_virtual() {
+            // Keys that come from a seed are not secret, so a restored cluster must not have them.
+            let fresh = Identity::generate(identity.pod_range, None).map_err(Status::internal)?;
+            identity = Arc::new(fresh);
+        }
         let source = BackupSource {
-            identity: self.api.keyring.identity().files(),
+            identity: identity.files(),
             ..self.backup.clone()
         };
         let (reply, state) = oneshot::channel();
@@ -120,7 +132,7 @@ impl HttpServer {
         let (view, (index, term)) = state.await.map_err(|_| stopping())?;
         let files = with_files.then(|| (self.api.copies(), self.api.volumes(), view.clone()));
         let now = self.replica.now().wall;
-        let saved = tokio::task::spawn_blocking(move || {
+        let saved = spawn_blocking(move || {
             coracle_node_driver::backup::save(
                 &source,
                 &view,
@@ -152,12 +164,19 @@ impl Interception {
             Some(TestClientInfo {
                 injector: server.faults.clone()?,
                 controller: None,
+                replica: None,
             })
         };
         let tested = extensions
             .get::<TestClientInfo>()
             .cloned()
             .or_else(of_server)?;
+        // A process is killed a moment after its crash, and must not write in that moment.
+        if let Some(controller) = &tested.controller
+            && controller.is_cancelled()
+        {
+            std::future::pending::<()>().await;
+        }
         let info = RequestInfo::of(&server.replica.view().registry(), request)?;
         let slash = if info.subresource.is_empty() { "" } else { "/" };
         let subject = Subject {
@@ -176,9 +195,7 @@ impl Interception {
             accepts_stale,
             ..Exchange::default()
         };
-        let (place, fault) = tested
-            .injector
-            .arrive(exchange, tested.controller.is_some());
+        let (place, fault) = tested.arrive(exchange);
         if let Some(fault) = fault
             .as_ref()
             .filter(|fault| fault.effect() == Effect::Delay)
@@ -206,6 +223,16 @@ impl Interception {
     ) -> Option<Reply> {
         let injector = &self.tested.injector;
         let effect = self.fault.as_ref().map(Fault::effect);
+        if matches!(effect, Some(Effect::CrashBefore | Effect::ControllerOutage)) {
+            self.tested.stop_controller();
+            return None;
+        }
+        let is_authorized = request.user.is_master()
+            || check_request(&server.api.options, &server.replica.view(), &request).is_ok();
+        let webhooks = WebhookFaults {
+            is_down: self.tested.is_in(Effect::WebhookOutage),
+            was_called: AtomicBool::new(false),
+        };
         if effect == Some(Effect::Conflict) {
             self.change_object(server, &request).await;
         }
@@ -222,7 +249,9 @@ impl Interception {
             .accepts_stale
             .then(|| injector.older_view(&self.subject))
             .flatten();
+        let is_api_down = self.tested.is_in(Effect::ApiOutage);
         let answer = match (&self.fault, older) {
+            _ if is_api_down => Reply::Response(api_is_down().into()),
             (Some(fault), _) if fault.effect() == Effect::Error => {
                 Reply::Response(refusal(fault.code()).into())
             }
@@ -234,17 +263,23 @@ impl Interception {
                 let member = &*server.api;
                 let behind = StaleMember { member, view };
                 member
-                    .answer_from(&behind, request, Requester::Unconditional, turn)
+                    .answer_from(&behind, request, Requester::Unconditional, turn, None)
                     .await
             }
-            _ => server.api.answer_client(credential, request, turn).await,
+            _ => {
+                let api = &*server.api;
+                api.answer_from(api, request, requester(credential), turn, Some(&webhooks))
+                    .await
+            }
         };
         let mut outcome = Outcome {
             code: Some(200),
+            has_called_webhook: webhooks.was_called.into_inner(),
             ..Outcome::default()
         };
         if let Reply::Response(response) = &answer {
             outcome.code = Some(response.status);
+            outcome.is_unauthorized = response.status == 403 && !is_authorized;
             outcome.message = response
                 .failure()
                 .map(|status| status.message)
@@ -277,8 +312,8 @@ impl Interception {
             _ => Some(answer),
         };
         injector.answered(self.place, outcome);
-        if let (Some(Effect::Crash), Some(controller)) = (effect, &self.tested.controller) {
-            controller.cancel();
+        if effect == Some(Effect::Crash) {
+            self.tested.stop_controller();
         }
         answer
     }

@@ -10,11 +10,11 @@ use bytes::{Bytes, BytesMut};
 use coracle_api::{Reason, Revision, Status};
 use coracle_apiserver::Watcher;
 use coracle_base::Instant;
+use coracle_os::watch::Receiver;
 use coracle_store::View;
 use futures_util::{Stream, StreamExt as _, stream};
 use http::header::ORIGIN;
 use http::{HeaderMap, HeaderValue, Response};
-use tokio::sync::watch::Receiver;
 
 use super::fair::StreamPermit;
 use super::faults::Interception;
@@ -163,8 +163,9 @@ async fn wait(state: &mut State, polled: Revision, wake_at: Option<Instant>) {
     let clock = &state.server.replica.clock;
     let timer = clock.wake_at(wake_at);
     tokio::select! {
+        biased;
+        () = state.server.replica.shutdown.cancelled() => state.closed = true,
         changed = state.views.wait_for(|view| state.watcher.last_change(view) != polled) => state.closed |= changed.is_err(),
         () = timer => {}
-        () = state.server.replica.shutdown.cancelled() => state.closed = true,
     }
 }

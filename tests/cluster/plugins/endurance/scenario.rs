@@ -44,7 +44,7 @@ const GROUP_SIZE: usize = 20;
 
 // A cluster keeps the history of its objects, even after they are gone. Raft's log holds up to
 // 64 MiB and a tail of 16 MiB, and the watch window up to 64 MiB. Events stay for an hour.
-const HISTORY_BYTES_PER_PLUGIN: u64 = 384 << 10;
+const HISTORY_BYTES_PER_PLUGIN: u64 = 768 << 10;
 const HISTORY_BYTES_MAX: u64 = (64 + 16 + 64) << 20;
 const EVENT_BYTES_PER_PLUGIN: u64 = 32 << 10;
 

@@ -63,6 +63,7 @@ impl Environment {
         &self,
         code: &Code,
         files: &OpenFiles,
+        account: &Account,
         shared: &Shared,
     ) -> wasmtime::Result<(WasiP1Ctx, ModuleFiles)> {
         let mut builder: WasiCtxBuilder = WasiCtx::builder();
@@ -94,16 +95,16 @@ impl Environment {
                     .stderr(stderr.clone());
             }
         }
-        // A component with files runs on a thread that may block on them. A module must not block,
-        // because with this flag its sleeps would block the thread too.
-        builder.allow_blocking_current_thread(!code.is_module());
+        // A component with files runs on a thread that may block on them, and an inline runtime
+        // must use no other thread.
+        builder.allow_blocking_current_thread(!code.is_module() || shared.inline.is_some());
         // Guests must never reach the operating system's network directly.
         builder
             .allow_tcp(false)
             .allow_udp(false)
             .allow_ip_name_lookup(false);
         if let Some(inline) = &shared.inline {
-            inline.configure(&mut builder);
+            inline.configure(&mut builder, account.virtual_pod.clone());
         }
         let (mut wasi, module_files) = if code.is_module() {
             self.wasi_env.configure(builder, files)?
@@ -127,7 +128,7 @@ impl Environment {
             .network
             .pod(&uid)
             .ok_or_else(|| wasmtime::Error::msg("the pod has no sandbox"))?;
-        let (wasi, module_files) = self.context(code, &pod.files, shared)?;
+        let (wasi, module_files) = self.context(code, &pod.files, account, shared)?;
         let network = GuestNetwork {
             network: Arc::clone(&shared.network),
             host: Arc::clone(host),

@@ -1,26 +1,44 @@
-//! The functions of `wasi:filesystem/types` that go to wasmtime unchanged. None of them takes a
-//! path or changes the disk usage.
+//! The functions of `wasi:filesystem/types` that go to wasmtime. None of them takes a path or
+//! changes the disk usage.
 //!
 //! wasmtime's `add_to_linker` would also link the functions that the parent module implements. They
 //! could never be called, but would still be compiled.
 
 use wasmtime::component::{Access, LinkerInstance, Resource, ResourceType};
 use wasmtime_wasi::filesystem::{Descriptor, WasiFilesystem, WasiFilesystemView as _};
+use wasmtime_wasi::p2::bindings::filesystem::types::DirectoryEntry;
 use wasmtime_wasi::{TrappableError, WasiView as _, p2, p3};
 
 use super::Handle;
 use crate::container::guest::Guest;
 use crate::wasi::host_function::Define as _;
 
+/// wasmtime's entries of a directory for WASI 0.2, sorted by name. The file system's own order
+/// differs between directories with the same names.
+struct Listing(std::vec::IntoIter<p2::FsResult<DirectoryEntry>>);
+
+impl Listing {
+    async fn read(guest: &mut Guest, dir: Handle) -> p2::FsResult<Resource<Self>> {
+        use p2::bindings::filesystem::types::HostDescriptor as _;
+
+        let mut files = guest.filesystem();
+        let unsorted = files.read_directory(dir).await?;
+        let mut entries: Vec<_> = files.table.delete(unsorted)?.into_iter().collect();
+        // Errors come last, because a guest stops at the first one.
+        entries.sort_by_cached_key(|entry| {
+            let name = entry.as_ref().ok().map(|entry| entry.name.clone());
+            (name.is_none(), name)
+        });
+        Ok(files.table.push(Self(entries.into_iter()))?)
+    }
+}
+
 /// Adds the resources and the forwarded functions of WASI 0.2.
 pub(super) fn add_wasi2(types: &mut LinkerInstance<'_, Guest>) -> wasmtime::Result<()> {
-    use p2::bindings::filesystem::types::{
-        Advice, DirectoryEntryStream, HostDescriptor as _, HostDirectoryEntryStream as _,
-        NewTimestamp,
-    };
+    use p2::bindings::filesystem::types::{Advice, HostDescriptor as _, NewTimestamp};
 
     add_resource::<Descriptor>(types, "descriptor")?;
-    add_resource::<DirectoryEntryStream>(types, "directory-entry-stream")?;
+    add_resource::<Listing>(types, "directory-entry-stream")?;
     macro_rules! forward {
         ($($name:literal => $function:ident($($argument:ident: $type:ty),*);)*) => {$(
             types.define_async(concat!("[method]", $name), |mut store, ($($argument,)*): ($($type,)*)| {
@@ -36,13 +54,22 @@ pub(super) fn add_wasi2(types: &mut LinkerInstance<'_, Guest>) -> wasmtime::Resu
         "descriptor.get-type" => get_type(file: Handle);
         "descriptor.metadata-hash" => metadata_hash(file: Handle);
         "descriptor.read" => read(file: Handle, length: u64, offset: u64);
-        "descriptor.read-directory" => read_directory(dir: Handle);
         "descriptor.set-times" => set_times(file: Handle, read: NewTimestamp, written: NewTimestamp);
         "descriptor.stat" => stat(file: Handle);
-        "descriptor.sync" => sync(file: Handle);
-        "descriptor.sync-data" => sync_data(file: Handle);
-        "directory-entry-stream.read-directory-entry" => read_directory_entry(entries: Resource<DirectoryEntryStream>);
     }
+    types.define_async(
+        "[method]descriptor.read-directory",
+        |mut store, (dir,): (Handle,)| {
+            Box::new(async move { for_guest(Listing::read(store.data_mut(), dir).await) })
+        },
+    )?;
+    types.define(
+        "[method]directory-entry-stream.read-directory-entry",
+        |mut store, (listing,): (Resource<Listing>,)| {
+            let listing = store.data_mut().ctx().table.get_mut(&listing)?;
+            for_guest(listing.0.next().transpose())
+        },
+    )?;
     types.define_async(
         "[method]descriptor.is-same-object",
         |mut store, (file, other): (Handle, Handle)| {
@@ -82,8 +109,6 @@ pub(super) fn add_wasi3(types: &mut LinkerInstance<'_, Guest>) -> wasmtime::Resu
         "descriptor.metadata-hash" => metadata_hash(file: Handle);
         "descriptor.set-times" => set_times(file: Handle, read: NewTimestamp, written: NewTimestamp);
         "descriptor.stat" => stat(file: Handle);
-        "descriptor.sync" => sync(file: Handle);
-        "descriptor.sync-data" => sync_data(file: Handle);
     }
     types.define_concurrent(
         "[method]descriptor.is-same-object",

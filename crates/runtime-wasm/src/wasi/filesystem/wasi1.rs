@@ -6,21 +6,23 @@
 //! its file name and results. A module that exceeds its pod's file descriptor budget gets `EMFILE`.
 
 pub(crate) mod descriptors;
+pub(crate) mod virtual_time;
 
 use std::io;
 use std::sync::{Arc, Weak};
 
-use coracle_sandbox::usage::Meter;
+use coracle_os::task::is_inline;
+use coracle_sandbox::usage::{Meter, SyncScope};
 use wasmtime::Linker;
 use wasmtime_wasi::WasiView as _;
+use wasmtime_wasi::filesystem::{Descriptor, Dir, File};
 use wasmtime_wasi::p1::types::{Errno, Error, Fd, Fdflags, Filestat, Lookupflags, Oflags, Rights};
 use wasmtime_wasi::p1::wasi_snapshot_preview1::{
     WasiSnapshotPreview1 as _, {self as abi},
 };
-use wasmtime_wasi::runtime::spawn_blocking;
 use wiggle::{GuestMemory, GuestPtr, GuestType as _};
 
-use self::descriptors::{Open, fd_filestat_set_size, fd_pwrite, fd_renumber};
+use self::descriptors::{Open, fd_filestat_set_size, fd_pwrite, fd_renumber, fd_sync};
 use super::changes::{GuestPath, Metered, NameChange, OpenRequest};
 use super::{file_of, for_wasmtime, just_opened, wasi2_code};
 use crate::container::guest::{Guest, PodGuest};
@@ -48,6 +50,8 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
     }
     link!(fd_renumber(from: i32, to: i32), |guest, memory| fd_renumber(guest, memory, from, to).await);
     link!(fd_filestat_set_size(fd: i32, size: i64), |guest, memory| fd_filestat_set_size(guest, memory, fd, size).await);
+    link!(fd_sync(fd: i32), |guest, _memory| fd_sync(guest, fd, SyncScope::All).await);
+    link!(fd_datasync(fd: i32), |guest, _memory| fd_sync(guest, fd, SyncScope::Data).await);
     link!(fd_pwrite(fd: i32, buffers: i32, count: i32, offset: i64, out: i32), |guest, memory| {
         fd_pwrite(guest, memory, fd, buffers, count, offset, out).await
     });
@@ -138,6 +142,25 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
     Ok(())
 }
 
+/// Runs file operations on a blocking thread. An inline runtime runs them within the guest's call.
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    if is_inline() {
+        return work();
+    }
+    wasmtime_wasi::runtime::spawn_blocking(work).await
+}
+
+/// Returns a copy of a descriptor, for which wasmtime uses no other thread.
+fn without_threads(descriptor: &Descriptor) -> io::Result<Descriptor> {
+    let copy = file_of(descriptor).try_clone()?;
+    Ok(match descriptor {
+        Descriptor::File(file) => {
+            Descriptor::File(File::new(copy, file.perms, file.open_mode, true))
+        }
+        Descriptor::Dir(dir) => Descriptor::Dir(Dir::new(copy, dir.perms, dir.open_mode, true)),
+    })
+}
+
 fn follows(flags: i32) -> Result<bool, Error> {
     Ok(Lookupflags::try_from(flags)?.contains(Lookupflags::SYMLINK_FOLLOW))
 }
@@ -158,7 +181,7 @@ async fn change_names(
 ) -> Result<(), Error> {
     let change = change?;
     let mounts = Arc::clone(&guest.wasi_env.mounts);
-    spawn_blocking(move || change.execute(&mounts))
+    run_blocking(move || change.execute(&mounts))
         .await
         .map_err(|error| error_of(guest, &error))
 }
@@ -212,9 +235,11 @@ async fn open(
     } else {
         open_existing(guest, memory, arguments, &path).await?
     };
-    let descriptor = just_opened(guest.wasi.ctx().table)
-        .ok_or(Errno::Badf)?
-        .clone();
+    let entry = just_opened(guest.wasi.ctx().table).ok_or(Errno::Badf)?;
+    if is_inline() {
+        *entry = without_threads(entry).map_err(|error| Error::trap(error.into()))?;
+    }
+    let descriptor = entry.clone();
     permit.keep_for(file_of(&descriptor));
     // wasmtime has already registered the descriptor, so trap rather than let the guest use it
     // unmetered.
@@ -253,7 +278,7 @@ async fn create_and_open(
     for _ in 0..OPEN_ATTEMPTS_MAX {
         let mounts = Arc::clone(&guest.wasi_env.mounts);
         let own = path.clone();
-        let created = spawn_blocking(move || request.open(&own, &mounts).map(drop)).await;
+        let created = run_blocking(move || request.open(&own, &mounts).map(drop)).await;
         created.map_err(|error| error_of(guest, &error))?;
         match open_existing(guest, memory, existing, path).await {
             // Another guest removed the file between the two steps, so try again.
@@ -389,8 +414,8 @@ impl<'a, 'memory> Call<'a, 'memory> {
         access: Access,
     ) -> Result<(i32, i32, i32), Error> {
         let mounts = Arc::clone(&self.guest.wasi_env.mounts);
-        let found =
-            spawn_blocking(move || for_wasmtime(path.locate(&mounts, access)?, false)).await;
+        let blocks = is_inline();
+        let found = run_blocking(move || for_wasmtime(path.locate(&mounts, access)?, blocks)).await;
         let found = found.map_err(|error| error_of(self.guest, &error))?;
         self.meter = found.meter;
         // Get a descriptor number by opening `.`, then swap the resolved directory into its table

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use coracle_runtime::{ByteStream, Destination, OpenError};
+use coracle_runtime::{ByteStream, Destination, OpenError, ResetFlag};
 use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc::error::TrySendError;
@@ -43,6 +43,7 @@ pub(crate) struct AcceptQueue {
 #[derive(Debug)]
 struct PendingConnection {
     stream: DuplexStream,
+    reset: Option<ResetFlag>,
     at: SocketAddr,
     from: SocketAddr,
     held: Held,
@@ -62,6 +63,7 @@ impl AcceptQueue {
         &self,
         at: SocketAddr,
         from: SocketAddr,
+        reset: Option<ResetFlag>,
     ) -> impl Future<Output = Option<ByteStream>> + Send + use<> {
         let queue = self.queue.lock().clone();
         let memory = Arc::clone(&self.memory);
@@ -80,6 +82,7 @@ impl AcceptQueue {
             let (theirs, stream) = tokio::io::duplex(BUFFER);
             place.send(PendingConnection {
                 stream,
+                reset,
                 at,
                 from,
                 held,
@@ -127,6 +130,7 @@ impl Accepting {
         };
         let Some(PendingConnection {
             stream,
+            reset,
             at,
             from,
             held,
@@ -134,7 +138,11 @@ impl Accepting {
         else {
             return Poll::Pending;
         };
-        let (reader, writer) = split(Box::new(stream), held, &self.net.io);
+        let stream: Box<dyn Stream> = match reset {
+            Some(reset) => Box::new(TokioStream(reset.apply_to(Box::pin(stream.compat())))),
+            None => Box::new(stream),
+        };
+        let (reader, writer) = split(stream, held, &self.net.io);
         let connected = Connected {
             at,
             peer: from,
@@ -156,8 +164,8 @@ impl Accepting {
     }
 }
 
-/// Socket options that are stored but have no effect. The virtual network is lossless, so it needs
-/// no keepalive or hop limit.
+/// Socket options that are stored but have no effect. The virtual network has no routers, and only
+/// an injected fault makes a peer disappear without a close.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Options {
     pub(crate) keep_alive: bool,
@@ -540,7 +548,7 @@ mod tests {
             memory,
         };
         let here = SocketAddr::from(([127, 0, 0, 1], 1));
-        let connect = || Box::pin(accept_queue.connect(here, here));
+        let connect = || Box::pin(accept_queue.connect(here, here, None));
         assert!(connect().await.is_some());
         let mut second = connect();
         assert!((&mut second).now_or_never().is_none());

@@ -156,7 +156,7 @@ impl Mailbox {
         let Ok(held) = self.net.memory.hold(2 * FLOW_BUFFER) else {
             return;
         };
-        let Some((number, outgoing)) = self.begin(to) else {
+        let Some((number, mut outgoing)) = self.begin(to) else {
             return;
         };
         let Some(mailbox) = self.itself.upgrade() else {
@@ -172,6 +172,9 @@ impl Mailbox {
             .files
             .dial(|| self.net.host.datagrams(&self.net.uid, port, to));
         self.net.io.spawn(async move {
+            if mailbox.merge_into_newer_flow(to, number, &mut outgoing) {
+                return;
+            }
             match dialing.await {
                 Ok(stream) => mailbox.relay(to, stream.compat(), outgoing).await,
                 Err(error) => tracing::debug!(pod = %mailbox.net.uid, %to, %error, "dropping a guest's datagrams"),
@@ -179,6 +182,26 @@ impl Mailbox {
             mailbox.end(to, number);
             drop(held);
         });
+    }
+
+    /// Moves the datagrams of a flow that is not dialed yet into the flow that the peer has opened
+    /// meanwhile. Returns `false` if there is none. Dialing would replace the peer's flow in turn,
+    /// and so close both.
+    fn merge_into_newer_flow(
+        &self,
+        peer: SocketAddr,
+        number: u64,
+        outgoing: &mut mpsc::Receiver<Datagram>,
+    ) -> bool {
+        let flows = self.flows.lock();
+        let current = flows.by_peer.get(&peer);
+        let Some((_, newer)) = current.filter(|(current, _)| *current != number) else {
+            return false;
+        };
+        while let Ok(datagram) = outgoing.try_recv() {
+            let _ = newer.try_send(datagram);
+        }
+        true
     }
 
     /// Relays datagrams in both directions, until either end closes or the flow is idle.
@@ -211,6 +234,7 @@ impl Mailbox {
             {}
         };
         tokio::select! {
+            biased;
             () = incoming => {}
             () = sending => {}
             () = silence => {}

@@ -11,7 +11,9 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
+use coracle_os::task::is_inline;
 use wasmtime::{AsContextMut as _, Caller, Extern, Linker};
+use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi::p1::types::{
     Errno, Error, Event, EventFdReadwrite, Eventrwflags, Eventtype, Subscription, SubscriptionU,
 };
@@ -23,7 +25,7 @@ use wiggle::{GuestMemory, GuestPtr, GuestType as _};
 pub(crate) use self::descriptors::Descriptors;
 use self::descriptors::{Call, is_socket, pointer};
 use crate::container::guest::Guest;
-use crate::wasi::filesystem::wasi1::descriptors as files;
+use crate::wasi::filesystem::wasi1::descriptors::{self as files, ModuleFiles};
 
 /// The module that guests import WASI 0.1 from.
 pub(crate) const MODULE: &str = "wasi_snapshot_preview1";
@@ -54,7 +56,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
         fd_close() => ours, files.await;
         fd_fdstat_get(out: i32) => ours, abi[wasi].await;
         fd_fdstat_set_flags(flags: i32) => ours, files;
-        fd_filestat_get(out: i32) => ours, abi[wasi].await;
+        fd_filestat_get(out: i32) => ours, files.await;
         fd_read(buffers: i32, count: i32, out: i32) => ours.await, abi[wasi].await;
         fd_write(buffers: i32, count: i32, out: i32) => ours.await, files.await;
         sock_accept(flags: i32, out: i32) => ours.await, abi[wasi];
@@ -69,7 +71,8 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
             Box::new(async move {
                 let export = caller.get_export("memory");
                 let (mut memory, guest) = enter(&mut caller, export.as_ref())?;
-                let Some(read) = with_sockets(&memory, pointer(requested), count as u32) else {
+                let first = pointer(requested);
+                let Some(read) = with_own(&memory, &guest.module_files, first, count as u32) else {
                     return abi::poll_oneoff(
                         &mut guest.wasi,
                         &mut memory,
@@ -128,10 +131,26 @@ fn socket_of(subscription: &Subscription) -> Option<(u32, Eventtype)> {
     is_socket(fd).then_some((fd, kind))
 }
 
-/// Reads a call's subscriptions if any of them is for a socket. Otherwise returns `None`, which
+/// Returns whether an inline runtime's guest waits to read a file. That is always ready, but
+/// wasmtime would find out on another thread.
+fn is_inline_file_read(subscription: &Subscription, files: &ModuleFiles) -> bool {
+    let SubscriptionU::FdRead(on) = &subscription.u else {
+        return false;
+    };
+    let descriptor = files.descriptor(on.file_descriptor.into());
+    matches!(descriptor, Some(Descriptor::File(_))) && is_inline()
+}
+
+/// Returns whether this module handles a subscription, instead of wasmtime.
+fn is_own(subscription: &Subscription, files: &ModuleFiles) -> bool {
+    socket_of(subscription).is_some() || is_inline_file_read(subscription, files)
+}
+
+/// Reads a call's subscriptions if this module handles any of them. Otherwise returns `None`, which
 /// leaves the call to wasmtime, so a plain sleep allocates nothing here.
-fn with_sockets(
+fn with_own(
     memory: &GuestMemory<'_>,
+    files: &ModuleFiles,
     first: GuestPtr<Subscription>,
     count: u32,
 ) -> Option<Vec<Subscription>> {
@@ -139,7 +158,7 @@ fn with_sockets(
     if count > SUBSCRIPTIONS_MAX
         || (0..count)
             .map_while(read)
-            .all(|requested| socket_of(&requested).is_none())
+            .all(|requested| !is_own(&requested, files))
     {
         return None;
     }
@@ -150,7 +169,7 @@ fn with_sockets(
 async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec<Event>, Error> {
     let others = subscriptions
         .iter()
-        .filter(|requested| socket_of(requested).is_none())
+        .filter(|requested| !is_own(requested, &guest.module_files))
         .cloned()
         .collect();
     let guest = &mut **guest;
@@ -161,10 +180,17 @@ async fn wait(guest: &mut Guest, subscriptions: Vec<Subscription>) -> Result<Vec
             Poll::Pending => (Vec::new(), false),
         };
         for requested in &subscriptions {
-            if let Some((fd, type_)) = socket_of(requested)
-                && let Poll::Ready(error) =
-                    guest.descriptors.poll_ready(&guest.network, fd, type_, cx)
-            {
+            let (type_, polled) = match socket_of(requested) {
+                Some((fd, type_)) => (
+                    type_,
+                    guest.descriptors.poll_ready(&guest.network, fd, type_, cx),
+                ),
+                None if is_inline_file_read(requested, &guest.module_files) => {
+                    (Eventtype::FdRead, Poll::Ready(Errno::Success))
+                }
+                None => continue,
+            };
+            if let Poll::Ready(error) = polled {
                 let fd_readwrite = EventFdReadwrite {
                     nbytes: 1,
                     flags: Eventrwflags::empty(),

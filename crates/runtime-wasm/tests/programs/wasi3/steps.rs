@@ -127,6 +127,18 @@ async fn one(words: &[&str], held: &mut Vec<Descriptor>) -> Result<String, Error
                 .await?;
             }
         }
+        ["sync", _] => {
+            let file = open(OpenFlags::empty(), DescriptorFlags::READ).await?;
+            file.sync().await?;
+        }
+        ["sync-data", _] => {
+            let file = open(OpenFlags::empty(), DescriptorFlags::READ).await?;
+            file.sync_data().await?;
+        }
+        ["sleep", seconds, _] => {
+            let nanos = seconds.parse::<u64>().unwrap() * 1_000_000_000;
+            wasip3::clocks::monotonic_clock::wait_for(nanos).await;
+        }
         ["hold", _] => held.push(open(OpenFlags::empty(), DescriptorFlags::READ).await?),
         ["close", _] => held.clear(),
         ["mkdir", _] => dir.create_directory_at(path).await?,

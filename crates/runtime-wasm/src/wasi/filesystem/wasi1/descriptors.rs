@@ -7,18 +7,18 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use coracle_sandbox::usage::Position;
+use coracle_sandbox::usage::{Position, SyncScope};
 use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi::p1::types::{Ciovec, Errno, Error, Fdflags, Whence};
 use wasmtime_wasi::p1::wasi_snapshot_preview1::{
     WasiSnapshotPreview1 as _, {self as abi},
 };
-use wasmtime_wasi::runtime::spawn_blocking;
 use wiggle::{GuestMemory, GuestPtr};
 
-use super::error_of;
+use super::{error_of, run_blocking, virtual_time};
 use crate::container::guest::PodGuest;
 use crate::wasi::filesystem::changes::{GuestPath, Metered, Writer};
+use crate::wasi::filesystem::sync::SyncCall;
 use crate::wasi::sockets::wasi1::errno;
 
 /// The maximum number of bytes copied out of guest memory at once.
@@ -56,6 +56,11 @@ impl ModuleFiles {
 
     pub(super) fn insert(&mut self, fd: i32, open: Open) {
         self.0.insert(fd, open);
+    }
+
+    /// Returns `None` for a standard stream or a socket too.
+    pub(crate) fn descriptor(&self, fd: i32) -> Option<&Descriptor> {
+        self.0.get(&fd).map(|open| &open.descriptor)
     }
 
     /// Returns a path relative to a descriptor.
@@ -109,6 +114,18 @@ pub(crate) fn fd_fdstat_set_flags(
     Ok(result)
 }
 
+pub(crate) async fn fd_filestat_get(
+    guest: &mut PodGuest,
+    memory: &mut GuestMemory<'_>,
+    fd: i32,
+    out: i32,
+) -> wasmtime::Result<i32> {
+    if guest.wasi_env.mounts.attributes.is_some() && guest.module_files.0.contains_key(&fd) {
+        return errno(virtual_time::fd_filestat_get(guest, memory, fd, out));
+    }
+    abi::fd_filestat_get(&mut guest.wasi, memory, fd, out).await
+}
+
 pub(super) async fn fd_filestat_set_size(
     guest: &mut PodGuest,
     _memory: &mut GuestMemory<'_>,
@@ -119,8 +136,25 @@ pub(super) async fn fd_filestat_set_size(
         return Ok(Errno::Badf as i32);
     };
     let writer = open.metered.writer(&open.descriptor);
-    let resized = spawn_blocking(move || writer?.set_len(size as u64)).await;
+    let resized = run_blocking(move || writer?.set_len(size as u64)).await;
     errno(resized.map_err(|error| error_of(guest, &error)))
+}
+
+/// Implements both `fd_sync` and `fd_datasync`, for files and for directories.
+pub(super) async fn fd_sync(
+    guest: &mut PodGuest,
+    fd: i32,
+    scope: SyncScope,
+) -> wasmtime::Result<i32> {
+    let Some(open) = guest.module_files.0.get(&fd) else {
+        return Ok(Errno::Badf as i32);
+    };
+    let call = SyncCall::new(&open.metered, &open.descriptor, scope);
+    call.wait().await;
+    let synced = run_blocking(move || call.execute()).await;
+    let delay = guest.after_sync();
+    delay.await;
+    errno(synced.map_err(|error| error_of(guest, &error)))
 }
 
 pub(crate) async fn fd_write(
@@ -231,7 +265,7 @@ async fn write(
 }
 
 async fn write_chunk(writer: Writer, position: Position, bytes: Vec<u8>) -> io::Result<u64> {
-    spawn_blocking(move || writer.write_at(position, &bytes)).await
+    run_blocking(move || writer.write_at(position, &bytes)).await
 }
 
 fn first_buffer(

@@ -1,0 +1,20 @@
+//! Faults for applications under virtual time.
+//!
+//! [`Cluster::inject`](crate::Cluster::inject) inflicts one [`WorkloadFault`]. With the
+//! `simulation` feature, `Simulation` runs a manifest under many seeds, each with faults of its
+//! own, and shrinks the first failure. See `docs/guides/simulation.md` for a guide.
+
+#[cfg(feature = "simulation")]
+mod builder;
+
+pub use coracle_runtime::{
+    FaultId, FaultTarget, InvalidFault, Link, ParseFaultError, WorkloadFault,
+};
+#[cfg(feature = "simulation")]
+pub use coracle_simulation::{
+    CheckResult, Detail, FaultKind, Finding, ParseFaultKindError, Plan, PlanError, PlannedFault,
+    Progress, SimulationError, Summary,
+};
+
+#[cfg(feature = "simulation")]
+pub use self::builder::Simulation;

@@ -1,0 +1,40 @@
+//! The faults of virtual disks. A cluster without a real node has no such disks, and no guests that
+//! a fault could affect.
+
+use coracle_runtime::{FaultId, FaultTarget, WorkloadFault};
+
+use super::MemberSet;
+
+impl MemberSet {
+    /// Begins a [`WorkloadFault::DiskErrors`] or a [`WorkloadFault::DiskFull`].
+    pub(crate) fn inject_on_disk(&self, id: FaultId, fault: &WorkloadFault) {
+        if let Some(disks) = &self.process.virtual_disks {
+            disks.inject(id, fault.clone());
+        }
+    }
+
+    pub(crate) fn heal_on_disk(&self, id: FaultId) {
+        if let Some(disks) = &self.process.virtual_disks {
+            disks.heal(id);
+        }
+    }
+
+    /// Loses or tears what the target has not synced. Its running containers can change no file
+    /// afterwards, so the caller must kill all of them in the same instant.
+    pub(crate) fn lose_unsynced(&self, target: &FaultTarget) {
+        if let Some(disks) = &self.process.virtual_disks
+            && let Err(error) = disks.crash(target)
+        {
+            tracing::warn!(%error, "a crash could not undo all of the changes that it lost");
+        }
+    }
+
+    /// Removes the files of the virtual disks, because the cluster has ended.
+    pub(super) fn remove_virtual_disks(&self) {
+        if let Some(disks) = &self.process.virtual_disks
+            && let Err(error) = disks.remove_all()
+        {
+            tracing::warn!(%error, "cannot remove a temporary directory");
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! Relays a flow of datagrams through the model in `udp.rs`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_runtime::ByteStream;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use tokio::io::{ReadHalf, WriteHalf};
+use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _, TokioAsyncReadCompatExt as _};
+
+use super::NetworkFaults;
+use super::rules::{Path, Route, Side};
+use super::udp::InFlight;
+use crate::framing::{read_datagram, write_datagram};
+
+/// The bytes that are buffered in each direction between the client and the relay.
+const BUFFER_BYTES: usize = 8 << 10;
+
+impl NetworkFaults {
+    /// Subjects a flow to faults, and returns the client's end. UDP has no handshake, so a flow
+    /// opens even during a partition.
+    pub(crate) fn relay_datagrams(self: &Arc<Self>, path: Path, server: ByteStream) -> ByteStream {
+        let (theirs, ours) = tokio::io::duplex(BUFFER_BYTES);
+        let client: ByteStream = Box::pin(ours.compat());
+        let (from_client, to_client) = tokio::io::split(client.compat());
+        let (from_server, to_server) = tokio::io::split(server.compat());
+        let requests = datagrams(from_client);
+        let replies = datagrams(from_server);
+        let faults = Arc::clone(self);
+        self.spawn(async move {
+            tokio::select! {
+                biased;
+                () = carry(&faults, path.route(Side::Client), requests, to_server) => {}
+                () = carry(&faults, path.route(Side::Server), replies, to_client) => {}
+            }
+        });
+        Box::pin(theirs.compat())
+    }
+}
+
+/// Reads datagrams until the sender closes. Unlike `read_datagram`, this is cancel-safe.
+fn datagrams(sender: ReadHalf<Compat<ByteStream>>) -> BoxStream<'static, Bytes> {
+    Box::pin(stream::unfold(sender, |mut sender| async move {
+        let datagram = read_datagram(&mut sender).await.ok()?;
+        Some((datagram, sender))
+    }))
+}
+
+/// Carries one direction, until the sender has closed and nothing is in flight.
+fn carry<'a>(
+    faults: &'a NetworkFaults,
+    route: Route<'a>,
+    mut sent: BoxStream<'static, Bytes>,
+    mut receiver: WriteHalf<Compat<ByteStream>>,
+) -> BoxFuture<'a, ()> {
+    Box::pin(async move {
+        let mut in_flight = InFlight::default();
+        let mut is_open = true;
+        while is_open || in_flight.next_wakeup().is_some() {
+            let due = in_flight.next_wakeup();
+            tokio::select! {
+                biased;
+                next = sent.next(), if is_open => match next {
+                    Some(datagram) => {
+                        in_flight.send(faults.now(), datagram, route, &mut faults.rules.lock());
+                    }
+                    None => is_open = false,
+                },
+                () = faults.wake_at(due) => {}
+            }
+            let arrived = in_flight.receive(faults.now(), route, &faults.rules.lock());
+            for datagram in arrived {
+                // If the receiver has closed, the other direction ends the flow.
+                let _ = write_datagram(&mut receiver, &datagram).await;
+            }
+        }
+    })
+}

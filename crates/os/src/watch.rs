@@ -1,0 +1,266 @@
+//! A channel that holds only its latest value, with the interface of `tokio::sync::watch`.
+//!
+//! tokio's channel wakes its receivers in a random order, from a generator that stable tokio does
+//! not let a program seed. This one wakes them in the order in which they began to wait, so that a
+//! run under virtual time can be replayed.
+
+use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use parking_lot::{RwLock, RwLockReadGuard};
+use tokio::sync::Notify;
+use tokio::task::coop::cooperative;
+
+/// A reference to the value. Senders wait until it is dropped.
+#[derive(Debug)]
+pub struct Ref<'a, T>(RwLockReadGuard<'a, T>);
+
+impl<T> Deref for Ref<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+/// All senders have been dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("channel closed")]
+pub struct Closed;
+
+#[derive(Debug)]
+struct Shared<T> {
+    value: RwLock<T>,
+    /// The number of changes. It only grows while the value is locked for writing.
+    version: AtomicU64,
+    senders: AtomicUsize,
+    /// Notified after each change, and when the last sender is dropped.
+    wakes: Notify,
+}
+
+impl<T> Shared<T> {
+    fn version(&self) -> u64 {
+        self.version.load(Ordering::SeqCst)
+    }
+
+    fn is_closed(&self) -> bool {
+        self.senders.load(Ordering::SeqCst) == 0
+    }
+
+    /// Waits until the version differs from `seen`.
+    async fn changed_since(&self, seen: u64) -> Result<(), Closed> {
+        loop {
+            // This future receives every notification from its creation on, so none is missed.
+            let woken = self.wakes.notified();
+            // Read this before the version, because a sender may change the value and then close.
+            let is_closed = self.is_closed();
+            if self.version() != seen {
+                return Ok(());
+            }
+            if is_closed {
+                return Err(Closed);
+            }
+            woken.await;
+        }
+    }
+}
+
+/// Creates a channel with its first value, which the receiver counts as seen.
+pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
+    let sender = Sender::new(value);
+    let receiver = sender.subscribe();
+    (sender, receiver)
+}
+
+/// Changes the value. The channel closes when its last sender is dropped.
+#[derive(Debug)]
+pub struct Sender<T>(Arc<Shared<T>>);
+
+impl<T> Sender<T> {
+    pub fn new(value: T) -> Self {
+        Self(Arc::new(Shared {
+            value: RwLock::new(value),
+            version: AtomicU64::new(0),
+            senders: AtomicUsize::new(1),
+            wakes: Notify::new(),
+        }))
+    }
+
+    /// Creates a receiver that counts the current value as seen.
+    pub fn subscribe(&self) -> Receiver<T> {
+        Receiver {
+            shared: Arc::clone(&self.0),
+            seen: self.0.version(),
+        }
+    }
+
+    pub fn borrow(&self) -> Ref<'_, T> {
+        Ref(self.0.value.read())
+    }
+
+    /// Modifies the value, and wakes the receivers if `modify` returns true.
+    pub fn send_if_modified(&self, modify: impl FnOnce(&mut T) -> bool) -> bool {
+        let mut value = self.0.value.write();
+        if !modify(&mut value) {
+            return false;
+        }
+        self.0.version.fetch_add(1, Ordering::SeqCst);
+        drop(value);
+        self.0.wakes.notify_waiters();
+        true
+    }
+
+    pub fn send_modify(&self, modify: impl FnOnce(&mut T)) {
+        self.send_if_modified(|value| {
+            modify(value);
+            true
+        });
+    }
+
+    /// Sets the value, and returns the previous one.
+    pub fn send_replace(&self, mut value: T) -> T {
+        self.send_modify(|current| std::mem::swap(current, &mut value));
+        value
+    }
+}
+
+impl<T: Default> Default for Sender<T> {
+    fn default() -> Self {
+        Self::new(T::default())
+    }
+}
+
+impl<T> Clone for Sender<T> {
+    fn clone(&self) -> Self {
+        self.0.senders.fetch_add(1, Ordering::SeqCst);
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<T> Drop for Sender<T> {
+    fn drop(&mut self) {
+        if self.0.senders.fetch_sub(1, Ordering::SeqCst) == 1 {
+            self.0.wakes.notify_waiters();
+        }
+    }
+}
+
+/// Reads the value and waits for changes. A clone has seen what the original has.
+#[derive(Debug)]
+pub struct Receiver<T> {
+    shared: Arc<Shared<T>>,
+    seen: u64,
+}
+
+impl<T> Receiver<T> {
+    /// Returns the value, without marking it as seen.
+    pub fn borrow(&self) -> Ref<'_, T> {
+        Ref(self.shared.value.read())
+    }
+
+    /// Returns the value, and marks it as seen.
+    pub fn borrow_and_update(&mut self) -> Ref<'_, T> {
+        let value = self.shared.value.read();
+        self.seen = self.shared.version();
+        Ref(value)
+    }
+
+    /// Returns whether the value is unseen. Fails once the channel has closed, even if it is.
+    pub fn has_changed(&self) -> Result<bool, Closed> {
+        if self.shared.is_closed() {
+            return Err(Closed);
+        }
+        Ok(self.shared.version() != self.seen)
+    }
+
+    pub fn mark_changed(&mut self) {
+        self.seen = self.seen.wrapping_sub(1);
+    }
+
+    pub fn mark_unchanged(&mut self) {
+        self.seen = self.shared.version();
+    }
+
+    /// Waits for an unseen value, and marks it as seen. Fails if the channel closes without one.
+    /// Dropping the future loses no change.
+    pub async fn changed(&mut self) -> Result<(), Closed> {
+        cooperative(self.shared.changed_since(self.seen)).await?;
+        self.mark_unchanged();
+        Ok(())
+    }
+
+    /// Waits for a value that satisfies the condition, beginning with the current one. Fails if the
+    /// channel closes without one.
+    pub async fn wait_for(
+        &mut self,
+        mut condition: impl FnMut(&T) -> bool,
+    ) -> Result<Ref<'_, T>, Closed> {
+        let Self { shared, seen } = self;
+        let shared: &Shared<T> = shared;
+        cooperative(async move {
+            loop {
+                // The block releases the lock before the wait.
+                {
+                    let value = shared.value.read();
+                    *seen = shared.version();
+                    if condition(&value) {
+                        return Ok::<_, Closed>(Ref(value));
+                    }
+                }
+                shared.changed_since(*seen).await?;
+            }
+        })
+        .await
+    }
+}
+
+impl<T> Clone for Receiver<T> {
+    fn clone(&self) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            seen: self.seen,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn receivers_wake_in_the_order_in_which_they_began_to_wait() {
+        let sender = Sender::new(false);
+        let (woken, mut order) = mpsc::unbounded_channel();
+        for number in 0..20 {
+            let mut receiver = sender.subscribe();
+            let woken = woken.clone();
+            tokio::spawn(async move {
+                receiver.changed().await.unwrap();
+                woken.send(number).unwrap();
+            });
+        }
+        // This task runs after the others, which are all waiting by then.
+        tokio::spawn(async move { sender.send_replace(true) });
+        for number in 0..20 {
+            assert_eq!(order.recv().await, Some(number));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_receiver_sees_the_last_change_before_it_learns_of_the_close() {
+        let (sender, mut receiver) = channel(1);
+        assert!(!sender.send_if_modified(|_| false));
+        assert_eq!(receiver.has_changed(), Ok(false));
+        drop(sender.clone());
+        assert_eq!(sender.send_replace(2), 1);
+        assert_eq!(receiver.has_changed(), Ok(true));
+        drop(sender);
+        assert_eq!(receiver.changed().await, Ok(()));
+        assert_eq!(receiver.changed().await, Err(Closed));
+        assert!(receiver.wait_for(|value| *value == 2).await.is_ok());
+        assert!(receiver.wait_for(|value| *value == 3).await.is_err());
+    }
+}

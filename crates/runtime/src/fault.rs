@@ -1,0 +1,77 @@
+//! Faults that a cluster under virtual time can inflict on its workloads.
+
+mod validation;
+mod words;
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+pub use self::validation::InvalidFault;
+pub use self::words::ParseFaultError;
+
+/// Identifies an injected fault, so that it can be healed. A cluster never reuses an ID.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FaultId(pub u64);
+
+/// What a fault applies to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub enum FaultTarget {
+    /// The pod with this name, including a later pod that gets the same name.
+    Pod { namespace: String, name: String },
+    /// The node with this name, and every pod on it.
+    Node(String),
+}
+
+/// The traffic that a network fault applies to.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub struct Link {
+    /// The sender.
+    pub from: FaultTarget,
+    /// The receiver. `None` stands for everything outside `from`, including the host.
+    pub to: Option<FaultTarget>,
+    /// Whether traffic in the opposite direction is spared.
+    pub is_one_way: bool,
+}
+
+/// A fault in the network, a machine or a disk. Every random choice comes from the cluster's seed.
+///
+/// A fault lasts until it is healed, unless its description says otherwise.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+pub enum WorkloadFault {
+    /// Nothing gets through. Datagrams are lost, and streams stall until the fault is healed.
+    Partition(Link),
+    /// Everything arrives late by `delay`, plus a random part of `jitter`.
+    Latency {
+        link: Link,
+        delay: Duration,
+        jitter: Duration,
+    },
+    /// This percentage of datagrams, from 1 to 100, is lost.
+    DatagramLoss { link: Link, percent: u8 },
+    /// This percentage of datagrams, from 1 to 100, arrives twice.
+    DatagramDuplication { link: Link, percent: u8 },
+    /// This percentage of datagrams, from 1 to 100, is overtaken by later ones.
+    DatagramReordering { link: Link, percent: u8 },
+    /// The open connections are reset, and the data in flight is lost. Until the fault is healed,
+    /// each new connection is reset at a random point, such as between a request and its response.
+    Reset(Link),
+    /// The open connections go silent for good without being closed. New ones work.
+    Silence(Link),
+    /// The target loses power. Its connections are not closed, and what it has not synced to disk
+    /// is lost or torn. A node stays down until the fault is healed. A pod's containers restart
+    /// according to its restart policy.
+    Crash(FaultTarget),
+    /// The target's guests don't run, but their clocks do.
+    Pause(FaultTarget),
+    /// The wall clock of the target's guests is ahead by this many milliseconds, or behind if the
+    /// number is negative. Their monotonic clock is not affected.
+    ClockSkew { target: FaultTarget, millis: i64 },
+    /// This percentage of the target's writes and syncs, from 1 to 100, fails with an I/O error.
+    DiskErrors { target: FaultTarget, percent: u8 },
+    /// Writes of the target that need more space fail.
+    DiskFull(FaultTarget),
+}

@@ -1,0 +1,327 @@
+//! Faults in words, such as `partition db-0 from db-1`. What `Display` writes, `FromStr` reads.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use coracle_base::{exact_duration, parse_duration};
+
+use super::{FaultTarget, Link, WorkloadFault};
+
+const DEFAULT_NAMESPACE: &str = "default";
+
+/// Words that don't describe a [`WorkloadFault`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected {expected}, but found {found:?}")]
+pub struct ParseFaultError {
+    expected: &'static str,
+    found: String,
+}
+
+impl ParseFaultError {
+    fn new(expected: &'static str, found: &[&str]) -> Self {
+        Self {
+            expected,
+            found: found.join(" "),
+        }
+    }
+}
+
+impl FaultTarget {
+    /// Creates the target for a pod in the namespace `default`.
+    pub fn pod(name: impl Into<String>) -> Self {
+        Self::pod_in(DEFAULT_NAMESPACE, name)
+    }
+
+    /// Creates the target for a pod in any namespace.
+    pub fn pod_in(namespace: impl Into<String>, name: impl Into<String>) -> Self {
+        Self::Pod {
+            namespace: namespace.into(),
+            name: name.into(),
+        }
+    }
+
+    /// Creates the target for a node and its pods.
+    pub fn node(name: impl Into<String>) -> Self {
+        Self::Node(name.into())
+    }
+}
+
+impl Link {
+    /// Creates the link for the traffic between two targets, in both directions.
+    pub fn between(first: FaultTarget, second: FaultTarget) -> Self {
+        Self {
+            from: first,
+            to: Some(second),
+            is_one_way: false,
+        }
+    }
+
+    /// Creates the link for the traffic that one target sends to another.
+    pub fn one_way(from: FaultTarget, to: FaultTarget) -> Self {
+        Self {
+            from,
+            to: Some(to),
+            is_one_way: true,
+        }
+    }
+
+    /// Creates the link for all traffic that enters or leaves a target.
+    pub fn around(target: FaultTarget) -> Self {
+        Self {
+            from: target,
+            to: None,
+            is_one_way: false,
+        }
+    }
+
+    fn receiver(&self) -> String {
+        self.to
+            .as_ref()
+            .map_or_else(|| "all others".to_owned(), ToString::to_string)
+    }
+}
+
+/// Formats as `db-0` in the namespace `default`, as `shop/pod/db-0` in another, or as `node/NAME`.
+impl fmt::Display for FaultTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Pod { namespace, name } if namespace == DEFAULT_NAMESPACE => f.write_str(name),
+            Self::Pod { namespace, name } => write!(f, "{namespace}/pod/{name}"),
+            Self::Node(name) => write!(f, "node/{name}"),
+        }
+    }
+}
+
+impl FromStr for FaultTarget {
+    type Err = ParseFaultError;
+
+    fn from_str(text: &str) -> Result<Self, ParseFaultError> {
+        match text.split('/').collect::<Vec<_>>()[..] {
+            [name] | ["pod", name] => Ok(Self::pod(name)),
+            [namespace, "pod", name] => Ok(Self::pod_in(namespace, name)),
+            ["node", name] => Ok(Self::node(name)),
+            _ => Err(ParseFaultError::new(
+                "POD, NAMESPACE/pod/POD or node/NODE",
+                &[text],
+            )),
+        }
+    }
+}
+
+/// Formats as `between a and b`, or as `from a to b` for one direction.
+impl fmt::Display for Link {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_one_way {
+            write!(f, "from {} to {}", self.from, self.receiver())
+        } else {
+            write!(f, "between {} and {}", self.from, self.receiver())
+        }
+    }
+}
+
+/// Formats as a command, such as `partition db-0 from db-1` or `crash node/coracle-2`.
+impl fmt::Display for WorkloadFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Partition(link) if link.is_one_way => write!(f, "block traffic {link}"),
+            Self::Partition(link) => write!(f, "partition {} from {}", link.from, link.receiver()),
+            Self::Latency {
+                link,
+                delay,
+                jitter,
+            } => {
+                write!(f, "delay traffic {link} by {}", exact_duration(*delay))?;
+                if jitter.is_zero() {
+                    return Ok(());
+                }
+                write!(f, " to {}", exact_duration(delay.saturating_add(*jitter)))
+            }
+            Self::DatagramLoss { link, percent } => {
+                write!(f, "lose {percent}% of the datagrams {link}")
+            }
+            Self::DatagramDuplication { link, percent } => {
+                write!(f, "duplicate {percent}% of the datagrams {link}")
+            }
+            Self::DatagramReordering { link, percent } => {
+                write!(f, "reorder {percent}% of the datagrams {link}")
+            }
+            Self::Reset(link) => write!(f, "reset connections {link}"),
+            Self::Silence(link) => write!(f, "silence connections {link}"),
+            Self::Crash(target) => write!(f, "crash {target}"),
+            Self::Pause(target) => write!(f, "pause {target}"),
+            Self::ClockSkew { target, millis } => {
+                let direction = if *millis < 0 { "back" } else { "ahead" };
+                let skew = exact_duration(Duration::from_millis(millis.unsigned_abs()));
+                write!(f, "set the clock of {target} {direction} by {skew}")
+            }
+            Self::DiskErrors { target, percent } => {
+                write!(f, "fail {percent}% of the writes of {target}")
+            }
+            Self::DiskFull(target) => write!(f, "fill the disk of {target}"),
+        }
+    }
+}
+
+/// Reads the words that `Display` writes. This does not [validate](WorkloadFault::validate) them.
+impl FromStr for WorkloadFault {
+    type Err = ParseFaultError;
+
+    fn from_str(text: &str) -> Result<Self, ParseFaultError> {
+        let words: Vec<&str> = text.split_whitespace().collect();
+        Ok(match words.as_slice() {
+            ["partition", from, "from", to @ ..] => Self::Partition(Link {
+                from: from.parse()?,
+                to: parse_receiver(to)?,
+                is_one_way: false,
+            }),
+            ["block", "traffic", link @ ..] => Self::Partition(parse_link(link)?),
+            ["delay", "traffic", link @ .., "by", shortest, "to", longest] => {
+                let delay = parse_time(shortest)?;
+                let jitter = parse_time(longest)?.checked_sub(delay);
+                let reversed = || ParseFaultError::new("the shorter delay first", &words);
+                Self::Latency {
+                    link: parse_link(link)?,
+                    delay,
+                    jitter: jitter.ok_or_else(reversed)?,
+                }
+            }
+            ["delay", "traffic", link @ .., "by", delay] => Self::Latency {
+                link: parse_link(link)?,
+                delay: parse_time(delay)?,
+                jitter: Duration::ZERO,
+            },
+            ["lose", percent, "of", "the", "datagrams", link @ ..] => Self::DatagramLoss {
+                link: parse_link(link)?,
+                percent: parse_percent(percent)?,
+            },
+            ["duplicate", percent, "of", "the", "datagrams", link @ ..] => {
+                Self::DatagramDuplication {
+                    link: parse_link(link)?,
+                    percent: parse_percent(percent)?,
+                }
+            }
+            ["reorder", percent, "of", "the", "datagrams", link @ ..] => Self::DatagramReordering {
+                link: parse_link(link)?,
+                percent: parse_percent(percent)?,
+            },
+            ["reset", "connections", link @ ..] => Self::Reset(parse_link(link)?),
+            ["silence", "connections", link @ ..] => Self::Silence(parse_link(link)?),
+            ["crash", target] => Self::Crash(target.parse()?),
+            ["pause", target] => Self::Pause(target.parse()?),
+            ["set", "the", "clock", "of", target, "ahead", "by", skew] => Self::ClockSkew {
+                target: target.parse()?,
+                millis: parse_millis(skew)?,
+            },
+            ["set", "the", "clock", "of", target, "back", "by", skew] => Self::ClockSkew {
+                target: target.parse()?,
+                millis: -parse_millis(skew)?,
+            },
+            ["fail", percent, "of", "the", "writes", "of", target] => Self::DiskErrors {
+                target: target.parse()?,
+                percent: parse_percent(percent)?,
+            },
+            ["fill", "the", "disk", "of", target] => Self::DiskFull(target.parse()?),
+            _ => {
+                let expected = "a fault such as `crash db-0` or `partition db-0 from db-1`";
+                return Err(ParseFaultError::new(expected, &words));
+            }
+        })
+    }
+}
+
+fn parse_link(words: &[&str]) -> Result<Link, ParseFaultError> {
+    let (["from", from, "to", to @ ..] | ["between", from, "and", to @ ..]) = words else {
+        let expected = "`between A and B` or `from A to B`";
+        return Err(ParseFaultError::new(expected, words));
+    };
+    Ok(Link {
+        from: from.parse()?,
+        to: parse_receiver(to)?,
+        is_one_way: words[0] == "from",
+    })
+}
+
+fn parse_receiver(words: &[&str]) -> Result<Option<FaultTarget>, ParseFaultError> {
+    match words {
+        ["all", "others"] => Ok(None),
+        [target] => target.parse().map(Some),
+        _ => Err(ParseFaultError::new("a target or `all others`", words)),
+    }
+}
+
+fn parse_percent(word: &str) -> Result<u8, ParseFaultError> {
+    let percent = word
+        .strip_suffix('%')
+        .and_then(|number| number.parse().ok());
+    percent.ok_or_else(|| ParseFaultError::new("a percentage such as 30%", &[word]))
+}
+
+fn parse_time(word: &str) -> Result<Duration, ParseFaultError> {
+    parse_duration(word).ok_or_else(|| ParseFaultError::new("a time such as 50ms or 3.2s", &[word]))
+}
+
+fn parse_millis(word: &str) -> Result<i64, ParseFaultError> {
+    // Validation refuses a skew long before it reaches this maximum.
+    Ok(i64::try_from(parse_time(word)?.as_millis()).unwrap_or(i64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_fault_is_read_from_the_words_that_describe_it() {
+        for words in [
+            "partition db-0 from db-1",
+            "partition node/coracle-1 from all others",
+            "block traffic from shop/pod/db-0 to all others",
+            "delay traffic between a and b by 250ms",
+            "delay traffic from a to b by 0s to 1.5s",
+            "lose 30% of the datagrams from a to b",
+            "duplicate 1% of the datagrams between a and all others",
+            "reorder 100% of the datagrams between node/a and node/a",
+            "reset connections between a and b",
+            "silence connections from a to b",
+            "crash node",
+            "pause node/a",
+            "set the clock of a ahead by 3.217s",
+            "set the clock of a back by 17ms",
+            "fail 50% of the writes of a",
+            "fill the disk of a",
+        ] {
+            let fault: WorkloadFault = words.parse().unwrap();
+            assert_eq!(fault.to_string(), words);
+            assert_eq!(fault.validate(), Ok(()), "{words}");
+        }
+    }
+
+    #[test]
+    fn the_words_give_the_direction() {
+        let link = Link::one_way(FaultTarget::pod("a"), FaultTarget::node("b"));
+        assert_eq!(
+            "block traffic from a to node/b".parse(),
+            Ok(WorkloadFault::Partition(link))
+        );
+        let behind = WorkloadFault::ClockSkew {
+            target: FaultTarget::pod_in("shop", "a"),
+            millis: -2_000,
+        };
+        assert_eq!("set the clock of shop/pod/a back by 2s".parse(), Ok(behind));
+    }
+
+    #[test]
+    fn an_error_quotes_the_words_that_are_wrong() {
+        for (words, found) in [
+            ("explode db-0", "explode db-0"),
+            ("crash deployment/db", "deployment/db"),
+            ("reset connections of a", "of a"),
+            ("partition a from b and c", "b and c"),
+            ("fail half of the writes of a", "half"),
+            ("delay traffic from a to b by 5", "5"),
+        ] {
+            let error = words.parse::<WorkloadFault>().unwrap_err();
+            assert_eq!(error.found, found);
+        }
+    }
+}

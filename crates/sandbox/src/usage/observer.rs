@@ -1,0 +1,51 @@
+//! The stream of changes and syncs that guests make in a metered directory.
+//!
+//! A [`Meter`](super::Meter) passes every such call through its [`Observer`], if it has one.
+//! Changes to file times are not part of the stream.
+
+use std::fs::File;
+use std::time::Duration;
+use std::{fmt, io};
+
+use crate::volume::Location;
+
+/// A change that is about to be made.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum FileChange<'a> {
+    /// The offset of an append is the file's current length.
+    Write {
+        file: &'a File,
+        offset: u64,
+        bytes: &'a [u8],
+    },
+    /// Truncates or extends a file. Opening a file with `O_TRUNC` does this too.
+    Resize { file: &'a File, length: u64 },
+    /// Adds a name: for a new file, directory or symbolic link, or for another link to a file.
+    Add(&'a Location),
+    /// Moves a name, and replaces whatever has the new one.
+    Rename {
+        from: &'a Location,
+        to: &'a Location,
+    },
+    /// Removes a name of any kind.
+    Remove(&'a Location),
+}
+
+/// Makes the system calls of a change or a sync.
+pub(crate) type Perform<'a> = Box<dyn FnOnce() -> io::Result<()> + 'a>;
+
+/// Sees the changes and syncs that go through a meter. It can inspect the files before and after
+/// each one, and it can refuse one by returning an error, which the guest receives.
+pub(crate) trait Observer: fmt::Debug + Send + Sync {
+    /// Wraps a change that fits within the limits. It may succeed only if `perform` has. The
+    /// changes to one metered directory arrive one at a time, in the order in which they take
+    /// effect.
+    fn change(&self, change: FileChange<'_>, perform: Perform<'_>) -> io::Result<()>;
+
+    /// Wraps a sync of a file or a directory. It may skip `perform` if it provides durability in
+    /// another way. Changes can arrive during a sync.
+    fn sync(&self, file: &File, perform: Perform<'_>) -> io::Result<()>;
+
+    /// Returns how long the guest waits before its next sync.
+    fn sync_delay(&self) -> Duration;
+}

@@ -1,0 +1,269 @@
+//! One pod's use of a virtual disk. It observes the changes and syncs of the pod's containers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_runtime::{FaultTarget, WorkloadFault};
+use parking_lot::Mutex;
+
+use super::volume::{Medium, Volume};
+use super::{Shared, State};
+use crate::usage::{FileChange, Meter, Observer, Perform};
+
+/// The longest time that a sync takes. tokio's timers count whole milliseconds, so the shortest
+/// time is one.
+const SYNC_MILLIS_MAX: u64 = 5;
+
+/// A pod's handle to its node's disk.
+#[derive(Clone, Debug)]
+pub struct PodDisk(pub(super) Arc<Pod>);
+
+#[derive(Debug)]
+pub(super) struct Pod {
+    pub(super) shared: Arc<Shared>,
+    pub(super) node: String,
+    pub(super) namespace: String,
+    pub(super) name: String,
+    /// The latest instance of each container.
+    pub(super) containers: Mutex<BTreeMap<String, Arc<Mutex<Phase>>>>,
+    /// The directories of the volumes that its containers have mounted.
+    pub(super) volumes: Mutex<BTreeSet<PathBuf>>,
+}
+
+/// The state of one instance of a container.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// Only the node changes files, to prepare the mounts.
+    #[default]
+    Created,
+    Running,
+    Exited,
+    /// It was running at a crash, so nothing that it does afterwards may reach the disk.
+    Crashed,
+}
+
+/// Marks a container as running until it is dropped.
+#[derive(Debug)]
+pub struct Running(Arc<Mutex<Phase>>);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let mut phase = self.0.lock();
+        if *phase == Phase::Running {
+            *phase = Phase::Exited;
+        }
+    }
+}
+
+/// Why a virtual disk fails a call.
+#[derive(Debug, thiserror::Error)]
+enum Failure {
+    #[error("the container has crashed")]
+    Crashed,
+    #[error("an injected I/O error")]
+    Io,
+    #[error("no space left: an injected fault has filled the disk")]
+    Full,
+}
+
+impl From<Failure> for io::Error {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Crashed | Failure::Io => Self::other(failure),
+            Failure::Full => Self::new(io::ErrorKind::StorageFull, failure),
+        }
+    }
+}
+
+impl PodDisk {
+    /// Records that the latest instance of a container starts to run.
+    pub fn start(&self, container: &str) -> Running {
+        let phase = self.phase_of(container);
+        *phase.lock() = Phase::Running;
+        Running(phase)
+    }
+
+    /// Begins a new instance of a container, and returns the meter for its root. No changes are
+    /// kept for a root, because the next instance gets a new one.
+    pub(crate) fn observe_root(&self, container: &str, meter: Meter) -> Meter {
+        self.0.containers.lock().remove(container);
+        self.observe(container, None, meter)
+    }
+
+    /// Returns the meter through which the latest instance of a container changes a volume.
+    pub(crate) fn observe_volume(
+        &self,
+        container: &str,
+        directory: &Path,
+        medium: Medium,
+        meter: Meter,
+    ) -> Meter {
+        let pod = &self.0;
+        pod.volumes.lock().insert(directory.to_owned());
+        let mut state = pod.shared.state.lock();
+        let State { volumes, rng, .. } = &mut *state;
+        let known = volumes.entry(directory.to_owned()).or_insert_with(|| {
+            let new = Volume::new(pod.node.clone(), directory.to_owned(), medium, rng.fork());
+            Arc::new(new)
+        });
+        let volume = Arc::clone(known);
+        drop(state);
+        volume.set_meter(meter.clone());
+        self.observe(container, Some(volume), meter)
+    }
+
+    fn observe(&self, container: &str, volume: Option<Arc<Volume>>, meter: Meter) -> Meter {
+        meter.observed_by(Arc::new(Mount {
+            pod: Arc::clone(&self.0),
+            phase: self.phase_of(container),
+            volume,
+        }))
+    }
+
+    fn phase_of(&self, container: &str) -> Arc<Mutex<Phase>> {
+        let mut containers = self.0.containers.lock();
+        Arc::clone(containers.entry(container.to_owned()).or_default())
+    }
+}
+
+impl Pod {
+    pub(super) fn is_part_of(&self, target: &FaultTarget) -> bool {
+        match target {
+            FaultTarget::Pod { namespace, name } => {
+                *namespace == self.namespace && *name == self.name
+            }
+            FaultTarget::Node(node) => *node == self.node,
+        }
+    }
+
+    /// Whether the pod mounts this volume and has a running container.
+    pub(super) fn is_using(&self, directory: &Path) -> bool {
+        let is_running = |phase: &Arc<Mutex<Phase>>| *phase.lock() == Phase::Running;
+        self.volumes.lock().contains(directory) && self.containers.lock().values().any(is_running)
+    }
+
+    /// Keeps the running containers from changing any more files.
+    pub(super) fn crash(&self) {
+        for phase in self.containers.lock().values() {
+            let mut phase = phase.lock();
+            if *phase == Phase::Running {
+                *phase = Phase::Crashed;
+            }
+        }
+    }
+
+    fn is_disk_full(&self) -> bool {
+        let state = self.shared.state.lock();
+        state.faults.values().any(
+            |fault| matches!(fault, WorkloadFault::DiskFull(target) if self.is_part_of(target)),
+        )
+    }
+
+    /// Decides whether a write or a sync fails.
+    fn draws_error(&self) -> bool {
+        let mut state = self.shared.state.lock();
+        let State { faults, rng, .. } = &mut *state;
+        faults.values().any(|fault| match fault {
+            WorkloadFault::DiskErrors { target, percent } => {
+                self.is_part_of(target) && rng.below(100) < u64::from(*percent)
+            }
+            _ => false,
+        })
+    }
+}
+
+/// A volume or the root, as one instance of a container has mounted it.
+#[derive(Debug)]
+struct Mount {
+    pod: Arc<Pod>,
+    phase: Arc<Mutex<Phase>>,
+    /// `None` for the root.
+    volume: Option<Arc<Volume>>,
+}
+
+impl Mount {
+    fn phase(&self) -> Result<Phase, Failure> {
+        match *self.phase.lock() {
+            Phase::Crashed => Err(Failure::Crashed),
+            phase => Ok(phase),
+        }
+    }
+
+    fn is_in_memory(&self) -> bool {
+        self.volume
+            .as_ref()
+            .is_some_and(|volume| volume.medium == Medium::Memory)
+    }
+
+    fn check_faults(&self, change: FileChange<'_>) -> io::Result<()> {
+        if self.pod.is_disk_full() && needs_space(change)? {
+            return Err(Failure::Full.into());
+        }
+        if matches!(change, FileChange::Write { .. }) && self.pod.draws_error() {
+            return Err(Failure::Io.into());
+        }
+        Ok(())
+    }
+}
+
+impl Observer for Mount {
+    fn change(&self, change: FileChange<'_>, perform: Perform<'_>) -> io::Result<()> {
+        let is_by_node = self.phase()? == Phase::Created;
+        if self.is_in_memory() {
+            return perform();
+        }
+        if !is_by_node {
+            self.check_faults(change)?;
+        }
+        let Some(volume) = &self.volume else {
+            return perform();
+        };
+        volume.change(self.pod.shared.now(), change, perform)?;
+        // A crash must not take away a directory that the node has just mounted.
+        if is_by_node {
+            volume.commit_journal();
+        }
+        Ok(())
+    }
+
+    /// The machine's disk is never synced, because the files do not outlive the process.
+    fn sync(&self, file: &File, _perform: Perform<'_>) -> io::Result<()> {
+        self.phase()?;
+        if self.is_in_memory() {
+            return Ok(());
+        }
+        if self.pod.draws_error() {
+            return Err(Failure::Io.into());
+        }
+        match &self.volume {
+            Some(volume) => volume.sync(self.pod.shared.now(), file),
+            None => Ok(()),
+        }
+    }
+
+    fn sync_delay(&self) -> Duration {
+        let millis = self.pod.shared.state.lock().rng.below(SYNC_MILLIS_MAX);
+        Duration::from_millis(1 + millis)
+    }
+}
+
+/// Returns whether a change adds a name or makes a file longer.
+fn needs_space(change: FileChange<'_>) -> io::Result<bool> {
+    Ok(match change {
+        FileChange::Write {
+            file,
+            offset,
+            bytes,
+        } => {
+            let end = offset.saturating_add(bytes.len() as u64);
+            !bytes.is_empty() && end > file.metadata()?.len()
+        }
+        FileChange::Resize { file, length } => length > file.metadata()?.len(),
+        FileChange::Add(_) => true,
+        FileChange::Rename { .. } | FileChange::Remove(_) => false,
+    })
+}

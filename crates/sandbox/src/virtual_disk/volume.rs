@@ -1,0 +1,237 @@
+//! A claim or an `emptyDir` on a virtual disk. It tells the model about the changes to its real
+//! files, and reads the data that they replace.
+
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::ops::Range;
+use std::path::PathBuf;
+
+use cap_std::fs::Metadata;
+use coracle_base::{Instant, Rng};
+use coracle_disk::directories;
+use parking_lot::Mutex;
+
+use super::inodes::Inodes;
+use super::tree::Tree;
+use super::unsynced::{Change, Contents, OLD_BYTES_MAX, Removed, Unsynced, Write};
+use crate::usage::{FileChange, Meter, Perform};
+use crate::volume::{Location, identity, links};
+
+/// Where a volume's files would be on a real node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Medium {
+    Disk,
+    /// An `emptyDir` with `medium: Memory`.
+    Memory,
+}
+
+#[derive(Debug)]
+pub(super) struct Volume {
+    pub(super) node: String,
+    pub(super) medium: Medium,
+    directory: PathBuf,
+    /// A meter of the directory, whose count a crash makes outdated.
+    meter: Mutex<Meter>,
+    tracked: Mutex<Tracked>,
+    /// Each volume has its own generator, so that what it loses does not depend on the others.
+    rng: Mutex<Rng>,
+}
+
+#[derive(Debug, Default)]
+struct Tracked {
+    unsynced: Unsynced,
+    inodes: Inodes,
+}
+
+impl Volume {
+    pub(super) fn new(node: String, directory: PathBuf, medium: Medium, rng: Rng) -> Self {
+        Self {
+            node,
+            medium,
+            directory,
+            meter: Mutex::default(),
+            tracked: Mutex::default(),
+            rng: Mutex::new(rng),
+        }
+    }
+
+    pub(super) fn set_meter(&self, meter: Meter) {
+        *self.meter.lock() = meter;
+    }
+
+    pub(super) fn change(
+        &self,
+        now: Instant,
+        change: FileChange<'_>,
+        perform: Perform<'_>,
+    ) -> io::Result<()> {
+        let mut tracked = self.tracked.lock();
+        let Tracked { unsynced, inodes } = &mut *tracked;
+        inodes.sweep(unsynced);
+        if let Some(change) = make_change(inodes, change, perform)? {
+            unsynced.record(now, change);
+        }
+        Ok(())
+    }
+
+    pub(super) fn sync(&self, now: Instant, file: &File) -> io::Result<()> {
+        let found = Metadata::from_file(file)?;
+        let mut tracked = self.tracked.lock();
+        let Tracked { unsynced, inodes } = &mut *tracked;
+        // Of a file that has no name, only the removal can become durable.
+        if found.is_dir() || links(&found) == 0 {
+            unsynced.commit_journal();
+        } else {
+            inodes.sweep(unsynced);
+            unsynced.sync_file(now, inodes.of(&found));
+        }
+        Ok(())
+    }
+
+    pub(super) fn commit_journal(&self) {
+        self.tracked.lock().unsynced.commit_journal();
+    }
+
+    /// Leaves the files in a state that a power failure could have left.
+    pub(super) fn lose_unsynced(&self, now: Instant) -> io::Result<()> {
+        let Tracked {
+            unsynced,
+            mut inodes,
+        } = std::mem::take(&mut *self.tracked.lock());
+        let steps = unsynced.crash(now, &mut self.rng.lock());
+        if steps.is_empty() {
+            return Ok(());
+        }
+        let mut tree = Tree::read(&self.directory, &mut inodes)?;
+        let undone = steps.into_iter().try_for_each(|step| tree.apply(step));
+        undone.and(self.recount())
+    }
+
+    /// Removes all files.
+    pub(super) fn clear(&self) -> io::Result<()> {
+        directories::remove_dir(&self.directory)?;
+        fs::create_dir(&self.directory)?;
+        self.recount()
+    }
+
+    fn recount(&self) -> io::Result<()> {
+        let meter = self.meter.lock().clone();
+        meter.recount(&self.directory).map_err(io::Error::other)
+    }
+}
+
+/// Makes a change, and describes it for the model. Returns `None` if there is nothing to undo.
+fn make_change(
+    inodes: &mut Inodes,
+    change: FileChange<'_>,
+    perform: Perform<'_>,
+) -> io::Result<Option<Change>> {
+    match change {
+        FileChange::Write {
+            file,
+            offset,
+            bytes,
+        } => {
+            let found = Metadata::from_file(file)?;
+            // If a crash brings a removed file back, it has the contents from before its removal.
+            if bytes.is_empty() || links(&found) == 0 {
+                return perform().map(|()| None);
+            }
+            let end = offset.saturating_add(bytes.len() as u64);
+            let overwritten = read_open(file, offset..end.min(found.len()))?;
+            perform()?;
+            Ok(Some(Change::Write(Write {
+                file: inodes.of(&found),
+                range: offset..end,
+                old_length: found.len(),
+                overwritten,
+            })))
+        }
+        FileChange::Resize { file, length } => {
+            let found = Metadata::from_file(file)?;
+            if length == found.len() || links(&found) == 0 {
+                return perform().map(|()| None);
+            }
+            let truncated = read_open(file, length..found.len())?;
+            perform()?;
+            Ok(Some(Change::Resize {
+                file: inodes.of(&found),
+                old_length: found.len(),
+                truncated,
+            }))
+        }
+        FileChange::Add(at) => {
+            perform()?;
+            Ok(Some(Change::Add {
+                entry: inodes.entry(at)?,
+                inode: inodes.of(&at.metadata()?),
+            }))
+        }
+        FileChange::Rename { from, to } => {
+            let moved = from.metadata()?;
+            let replaced = match to.metadata() {
+                // Renaming one hard link onto another link to the same file does nothing.
+                Ok(found) if identity(&found) == identity(&moved) => {
+                    return perform().map(|()| None);
+                }
+                Ok(found) => Some(remove(inodes, to, &found, perform)?),
+                Err(_) => perform().map(|()| None)?,
+            };
+            Ok(Some(Change::Rename {
+                from: inodes.entry(from)?,
+                to: inodes.entry(to)?,
+                inode: inodes.of(&moved),
+                replaced,
+            }))
+        }
+        FileChange::Remove(at) => {
+            let removed = remove(inodes, at, &at.metadata()?, perform)?;
+            Ok(Some(Change::Remove {
+                entry: inodes.entry(at)?,
+                removed,
+            }))
+        }
+    }
+}
+
+/// Makes a change that takes the name `at` from the inode `found`.
+fn remove(
+    inodes: &mut Inodes,
+    at: &Location,
+    found: &Metadata,
+    perform: Perform<'_>,
+) -> io::Result<Removed> {
+    let contents = if found.is_dir() {
+        Contents::Directory
+    } else if links(found) > 1 {
+        Contents::Linked
+    } else if found.is_symlink() {
+        Contents::Symlink(at.dir.read_link_contents(&at.name)?)
+    } else {
+        Contents::File(read(at.open_file()?.into_std(), 0..found.len())?)
+    };
+    perform()?;
+    let inode = inodes.of(found);
+    if contents != Contents::Linked {
+        inodes.forget(found);
+    }
+    Ok(Removed { inode, contents })
+}
+
+/// Like [`read`], for a guest's descriptor, which may be write-only.
+fn read_open(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
+    if range.is_empty() {
+        return Ok(Vec::new());
+    }
+    read(coracle_os::disk::reopen_for_reading(file)?, range)
+}
+
+/// Reads a part of a file. It stops one byte beyond the model's limit, because the model then
+/// counts the change as written back and never uses the bytes.
+fn read(mut file: File, range: Range<u64>) -> io::Result<Vec<u8>> {
+    let count = (range.end - range.start).min(OLD_BYTES_MAX as u64 + 1);
+    let mut bytes = Vec::with_capacity(count as usize);
+    file.seek(SeekFrom::Start(range.start))?;
+    file.take(count).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}

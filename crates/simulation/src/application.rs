@@ -1,0 +1,273 @@
+//! What a run reads from the cluster: whether the application is ready, and where its pods are.
+//!
+//! A run has a cluster of its own, so every workload in it belongs to the application.
+
+use coracle_api::resources::{
+    DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
+    STATEFUL_SETS,
+};
+use coracle_api::typed::{Container, Pod, Volume};
+use coracle_api::{GroupResource, Object, ObjectKey, Uid};
+use coracle_manifest::condition::{self, Condition, Progress};
+use coracle_runtime::{FaultTarget, WorkloadFault, canonical_image_name};
+use coracle_store::View;
+
+use crate::kind::FaultKind;
+use crate::plan::Plan;
+
+const WORKLOADS: [GroupResource; 5] = [
+    DAEMON_SETS,
+    DEPLOYMENTS,
+    REPLICA_SETS,
+    REPLICATION_CONTROLLERS,
+    STATEFUL_SETS,
+];
+/// The reasons for which a container waits without an image. No node of a simulation can pull one.
+const IMAGE_PROBLEMS: [&str; 4] = [
+    "ErrImagePull",
+    "ImagePullBackOff",
+    "ErrImageNeverPull",
+    "InvalidImageName",
+];
+/// The maximum number of targets that an error lists.
+const TARGETS_SHOWN: usize = 20;
+
+pub(crate) fn target_of(pod: &Object) -> FaultTarget {
+    FaultTarget::pod_in(&*pod.key().namespace, &*pod.key().name)
+}
+
+/// Returns an object that is not ready yet. Pods come first, because they explain the most.
+pub(crate) fn unready(view: &View) -> Option<ObjectKey> {
+    let is_starting = |pod: &Object| {
+        let pod = pod.value(None);
+        !Pod(&pod).is_ready() && !Pod(&pod).is_terminal()
+    };
+    let is_rolling_out = |workload: &Object| {
+        Condition::RolledOut.progress(view, workload.key(), &workload.value(None)) != Progress::Met
+    };
+    let awaits_pod = |job: &Object| {
+        let uid = job.metadata().uid.as_ref();
+        uid.is_some_and(|uid| view.owned_by(uid).next().is_none())
+            && condition::of_applied(&JOBS, &job.value(None)) == Progress::Pending
+    };
+    let find = |resource: &GroupResource, is_unready: &dyn Fn(&Object) -> bool| {
+        let found = view.list(resource, None).find(|object| is_unready(object));
+        found.map(|object| object.key().clone())
+    };
+    find(&PODS, &is_starting)
+        .or_else(|| {
+            WORKLOADS
+                .iter()
+                .find_map(|resource| find(resource, &is_rolling_out))
+        })
+        .or_else(|| find(&JOBS, &awaits_pod))
+}
+
+/// Returns the name of an image that a container needs and the nodes lack.
+pub(crate) fn missing_image(view: &View) -> Option<String> {
+    view.list(&PODS, None).find_map(|pod| {
+        let pod = pod.value(None);
+        let mut statuses = Pod(&pod).status().init_and_main_statuses();
+        let waiting =
+            statuses.find(|status| IMAGE_PROBLEMS.contains(&status.state().waiting().reason()))?;
+        // The spec has the name as the user has written it.
+        let mut containers = Pod(&pod).spec().init_and_main_containers();
+        let container = containers.find(|container| container.name() == waiting.name())?;
+        Some(container.image().to_owned())
+    })
+}
+
+/// The running pods and the nodes at time zero.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Topology {
+    /// The application's pods.
+    pub(crate) pods: Vec<PlacedPod>,
+    /// The pods of the Jobs that are checks.
+    pub(crate) checks: Vec<PlacedPod>,
+    nodes: Vec<FaultTarget>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PlacedPod {
+    pub(crate) target: FaultTarget,
+    pub(crate) node: String,
+    pub(crate) owner: Option<Uid>,
+    /// Whether the pod has a volume that it can write to.
+    pub(crate) has_volume: bool,
+    /// Whether the pod runs a function of the host instead of WebAssembly.
+    is_function: bool,
+}
+
+impl PlacedPod {
+    pub(crate) fn can_suffer(&self, kind: FaultKind) -> bool {
+        match kind {
+            FaultKind::DiskErrors | FaultKind::DiskFull => self.has_volume && !self.is_function,
+            FaultKind::Pause | FaultKind::ClockSkew => !self.is_function,
+            _ => true,
+        }
+    }
+
+    fn is_covered_by(&self, target: &FaultTarget) -> bool {
+        match target {
+            FaultTarget::Node(node) => *node == self.node,
+            FaultTarget::Pod { .. } => *target == self.target,
+        }
+    }
+}
+
+/// The reason why a plan does not fit a cluster.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TargetError {
+    #[error("the plan names {target}, but the targets are {known}")]
+    Unknown { target: FaultTarget, known: String },
+    #[error("`{0}` would hit a check's pod, of which only the network may fail")]
+    HitsCheck(String),
+}
+
+impl Topology {
+    /// Reads the topology. `checks` are the pods of the Jobs that are checks, and `functions` are
+    /// the canonical image names of the host's functions.
+    pub(crate) fn of(view: &View, checks: &[FaultTarget], functions: &[String]) -> Self {
+        let is_function = |container: Container<'_>| {
+            canonical_image_name(container.image()).is_ok_and(|name| functions.contains(&name))
+        };
+        let nodes = view.list(&NODES, None);
+        let mut topology = Self {
+            nodes: nodes
+                .map(|node| FaultTarget::node(&*node.key().name))
+                .collect(),
+            ..Self::default()
+        };
+        for object in view.list(&PODS, None) {
+            let value = object.value(None);
+            let pod = Pod(&value);
+            if pod.is_terminal() || pod.spec().node_name().is_empty() {
+                continue;
+            }
+            let owners = &object.metadata().owner_references;
+            let placed = PlacedPod {
+                target: target_of(object),
+                node: pod.spec().node_name().to_owned(),
+                owner: owners.first().map(|owner| owner.uid.clone()),
+                has_volume: pod.spec().volumes().any(is_writable),
+                is_function: pod.spec().containers().any(is_function),
+            };
+            if checks.contains(&placed.target) {
+                topology.checks.push(placed);
+            } else {
+                topology.pods.push(placed);
+            }
+        }
+        topology
+    }
+
+    /// Returns whether a target is the pod of a check, or its node.
+    pub(crate) fn covers_check(&self, target: &FaultTarget) -> bool {
+        self.checks.iter().any(|pod| pod.is_covered_by(target))
+    }
+
+    /// Returns whether a target is this pod or its node. A pod that was created after time zero
+    /// may be on any node.
+    pub(crate) fn may_cover(&self, target: &FaultTarget, pod: &FaultTarget) -> bool {
+        let mut known = self.pods.iter().chain(&self.checks);
+        match known.find(|known| known.target == *pod) {
+            Some(placed) => placed.is_covered_by(target),
+            None => matches!(target, FaultTarget::Node(_)),
+        }
+    }
+
+    /// Rejects a fault that would have no effect, or that would make a check fail by itself.
+    pub(crate) fn check(&self, plan: &Plan) -> Result<(), TargetError> {
+        for planned in plan.faults() {
+            match &planned.fault {
+                WorkloadFault::Partition(link)
+                | WorkloadFault::Reset(link)
+                | WorkloadFault::Silence(link)
+                | WorkloadFault::Latency { link, .. }
+                | WorkloadFault::DatagramLoss { link, .. }
+                | WorkloadFault::DatagramDuplication { link, .. }
+                | WorkloadFault::DatagramReordering { link, .. } => {
+                    self.check_exists(&link.from)?;
+                    link.to.iter().try_for_each(|to| self.check_exists(to))?;
+                }
+                WorkloadFault::Crash(target)
+                | WorkloadFault::Pause(target)
+                | WorkloadFault::DiskFull(target)
+                | WorkloadFault::ClockSkew { target, .. }
+                | WorkloadFault::DiskErrors { target, .. } => {
+                    self.check_exists(target)?;
+                    if self.covers_check(target) {
+                        return Err(TargetError::HitsCheck(planned.fault.to_string()));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_exists(&self, target: &FaultTarget) -> Result<(), TargetError> {
+        let pods = self.pods.iter().chain(&self.checks);
+        let targets = pods.map(|pod| &pod.target).chain(&self.nodes);
+        if targets.clone().any(|known| known == target) {
+            return Ok(());
+        }
+        let mut known: Vec<String> = targets.map(ToString::to_string).collect();
+        if known.len() > TARGETS_SHOWN {
+            known.truncate(TARGETS_SHOWN);
+            known.push("and more".to_owned());
+        }
+        Err(TargetError::Unknown {
+            target: target.clone(),
+            known: known.join(", "),
+        })
+    }
+
+    /// Three replicas on the nodes `a`, `b` and `c`, and a check on `a`.
+    #[cfg(test)]
+    pub(crate) fn example() -> Self {
+        let pod = |name: &str, node: &str, owner: &str| PlacedPod {
+            target: FaultTarget::pod(name),
+            node: node.to_owned(),
+            owner: Some(owner.into()),
+            has_volume: true,
+            is_function: false,
+        };
+        Self {
+            pods: vec![
+                pod("db-0", "a", "db"),
+                pod("db-1", "b", "db"),
+                pod("db-2", "c", "db"),
+            ],
+            checks: vec![pod("verify-x", "a", "verify")],
+            nodes: ["a", "b", "c"].map(FaultTarget::node).into(),
+        }
+    }
+}
+
+fn is_writable(volume: Volume<'_>) -> bool {
+    volume.persistent_volume_claim().exists()
+        || volume.ephemeral().exists()
+        || volume.empty_dir().exists()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plan_must_name_existing_targets_and_spare_the_machine_of_a_check() {
+        let check = |plan: &str| {
+            let result = Topology::example().check(&plan.parse().unwrap());
+            result.err().map(|error| error.to_string())
+        };
+        assert_eq!(check("partition verify-x from node/a at 1s for 1s"), None);
+        assert_eq!(
+            check("partition db-0 from db-3 at 1s for 1s").unwrap(),
+            "the plan names db-3, but the targets are db-0, db-1, db-2, verify-x, node/a, \
+             node/b, node/c"
+        );
+        for plan in ["crash verify-x at 1s", "pause node/a at 1s for 1s"] {
+            assert!(check(plan).unwrap().contains("would hit a check's pod"));
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! The kinds of faults that a simulation chooses from.
+
+use std::fmt;
+use std::str::FromStr;
+
+/// A kind of `WorkloadFault`. Its name in text is in kebab case, such as `clock-skew`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum FaultKind {
+    /// No traffic gets through, in one direction or in both.
+    Partition,
+    /// Traffic arrives late.
+    Latency,
+    /// Some datagrams are lost.
+    DatagramLoss,
+    /// Some datagrams arrive twice.
+    DatagramDuplication,
+    /// Some datagrams arrive out of order.
+    DatagramReordering,
+    /// Connections are reset.
+    Reset,
+    /// Connections go silent without being closed.
+    Silence,
+    /// A pod, all replicas of a workload, or a node loses power.
+    Crash,
+    /// The guests of a pod or a node stop running for a while.
+    Pause,
+    /// The wall clock of a pod or a node is wrong.
+    ClockSkew,
+    /// Some writes of a pod with a writable volume fail.
+    DiskErrors,
+    /// The disk of a pod with a writable volume is full.
+    DiskFull,
+}
+
+impl FaultKind {
+    /// Every kind. A simulation uses them all by default.
+    pub const ALL: &'static [Self] = &[
+        Self::Partition,
+        Self::Latency,
+        Self::DatagramLoss,
+        Self::DatagramDuplication,
+        Self::DatagramReordering,
+        Self::Reset,
+        Self::Silence,
+        Self::Crash,
+        Self::Pause,
+        Self::ClockSkew,
+        Self::DiskErrors,
+        Self::DiskFull,
+    ];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::Partition => "partition",
+            Self::Latency => "latency",
+            Self::DatagramLoss => "datagram-loss",
+            Self::DatagramDuplication => "datagram-duplication",
+            Self::DatagramReordering => "datagram-reordering",
+            Self::Reset => "reset",
+            Self::Silence => "silence",
+            Self::Crash => "crash",
+            Self::Pause => "pause",
+            Self::ClockSkew => "clock-skew",
+            Self::DiskErrors => "disk-errors",
+            Self::DiskFull => "disk-full",
+        }
+    }
+}
+
+impl fmt::Display for FaultKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// A name that is not a [`FaultKind`].
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{name:?} is not a kind of fault; the kinds are {}", all_names())]
+pub struct ParseFaultKindError {
+    name: String,
+}
+
+fn all_names() -> String {
+    let names: Vec<&str> = FaultKind::ALL.iter().map(|kind| kind.name()).collect();
+    names.join(", ")
+}
+
+impl FromStr for FaultKind {
+    type Err = ParseFaultKindError;
+
+    fn from_str(name: &str) -> Result<Self, ParseFaultKindError> {
+        let found = Self::ALL.iter().find(|kind| kind.name() == name);
+        found.copied().ok_or_else(|| ParseFaultKindError {
+            name: name.to_owned(),
+        })
+    }
+}

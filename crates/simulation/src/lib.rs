@@ -1,0 +1,35 @@
+//! Runs an application under many seeds with faults, and shrinks the first failure.
+//! `coracle::simulation::Simulation` is the public entry point.
+//!
+//! Read the modules in this order. Only `run` and `pool` use a cluster, a clock or a thread.
+//!
+//! | module | holds |
+//! | --- | --- |
+//! | `scenario`, `job` | the options, and the Jobs that serve as checks |
+//! | `search` | the order of the runs: without faults, each seed, shrinking and replay |
+//! | `pool` | the threads of the runs, and the detection of a run that stands still |
+//! | `run` | one run: a new cluster, the application, a plan and the checks |
+//! | `application` | what a run reads from the cluster: readiness, and the targets of faults |
+//! | `plan`, `kind`, `planner` | faults with their times, and the plan of a seed |
+//! | `shrink` | the search for a smaller plan |
+//! | `problem`, `timeline`, `report` | the ways to fail, and their text |
+
+mod application;
+mod job;
+mod kind;
+mod plan;
+mod planner;
+mod pool;
+mod problem;
+mod report;
+mod run;
+mod scenario;
+mod search;
+mod shrink;
+mod timeline;
+
+pub use kind::{FaultKind, ParseFaultKindError};
+pub use plan::{Plan, PlanError, PlannedFault};
+pub use report::{Detail, Finding, Progress, SimulationError, Summary};
+pub use scenario::{CheckResult, Closure, Driver, Options};
+pub use search::simulate;

@@ -1,0 +1,220 @@
+//! A plan: the faults of one run, with their times. It can be written and read as words.
+
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use coracle_base::{exact_duration, parse_duration};
+use coracle_runtime::{FaultTarget, InvalidFault, ParseFaultError, WorkloadFault};
+
+/// The maximum number of faults in a plan. A report prints them all.
+const FAULTS_MAX: usize = 64;
+/// The limit on every time in a plan or an option. It keeps their sums far from an overflow.
+pub(crate) const TIME_MAX: Duration = Duration::from_hours(24);
+/// The words for an empty plan.
+const NO_FAULTS: &str = "no faults";
+
+/// A fault, and when it happens.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PlannedFault {
+    /// What happens.
+    pub fault: WorkloadFault,
+    /// When it is injected, up to 24 hours. Time zero is when the application is ready and the
+    /// checks have started.
+    pub at: Duration,
+    /// How much later it is healed, up to 24 hours. This is zero for a pod's crash and for silenced
+    /// connections, which have nothing to heal.
+    pub duration: Duration,
+}
+
+impl PlannedFault {
+    pub(crate) fn end(&self) -> Duration {
+        self.at + self.duration
+    }
+
+    fn validate(&self) -> Result<(), PlanError> {
+        self.fault.validate()?;
+        if self.at > TIME_MAX || self.duration > TIME_MAX {
+            return Err(PlanError::TooLate(self.fault.to_string()));
+        }
+        if is_momentary(&self.fault) && !self.duration.is_zero() {
+            return Err(PlanError::UnexpectedDuration(self.fault.to_string()));
+        }
+        if !is_momentary(&self.fault) && self.duration.is_zero() {
+            return Err(PlanError::MissingDuration(self.fault.to_string()));
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a fault does all its damage at once, so that a duration would mean nothing.
+pub(crate) fn is_momentary(fault: &WorkloadFault) -> bool {
+    matches!(
+        fault,
+        WorkloadFault::Crash(FaultTarget::Pod { .. }) | WorkloadFault::Silence(_)
+    )
+}
+
+/// Formats as `partition db-0 from db-1 at 3.2s for 4s`.
+impl fmt::Display for PlannedFault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {}", self.fault, exact_duration(self.at))?;
+        if self.duration.is_zero() {
+            return Ok(());
+        }
+        write!(f, " for {}", exact_duration(self.duration))
+    }
+}
+
+/// The faults of one run, in the order of their times.
+///
+/// As text, the faults are separated by semicolons or line breaks, as in
+/// `crash db-0 at 1s; partition db-1 from db-2 at 1.5s for 4s`. An empty plan is `no faults`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Plan {
+    faults: Vec<PlannedFault>,
+}
+
+/// The reason why a [`Plan`] is invalid.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PlanError {
+    /// The words for a fault are wrong.
+    #[error(transparent)]
+    Words(#[from] ParseFaultError),
+    /// A fault has an invalid name or value.
+    #[error(transparent)]
+    Fault(#[from] InvalidFault),
+    /// These words lack a time, or the time is malformed.
+    #[error("expected a fault and its time, such as `pause db-0 at 3.2s for 4s`, but found {0:?}")]
+    Time(String),
+    /// This fault lasts until it is healed, but has no duration.
+    #[error("`{0}` needs a duration, such as `for 4s`")]
+    MissingDuration(String),
+    /// This fault has nothing to heal, but has a duration.
+    #[error("`{0}` happens in an instant, so it takes no duration")]
+    UnexpectedDuration(String),
+    /// This fault's time or duration exceeds 24 hours.
+    #[error("the time and the duration of `{0}` may be at most 24h")]
+    TooLate(String),
+    /// The plan has more than 64 faults.
+    #[error("a plan may have at most {FAULTS_MAX} faults")]
+    TooManyFaults,
+}
+
+impl Plan {
+    /// Creates a plan. Faults with the same time are injected in the given order.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there are more than 64 faults, or if one has an invalid value, time or duration.
+    pub fn new(faults: Vec<PlannedFault>) -> Result<Self, PlanError> {
+        if faults.len() > FAULTS_MAX {
+            return Err(PlanError::TooManyFaults);
+        }
+        faults.iter().try_for_each(PlannedFault::validate)?;
+        Ok(Self::of_valid(faults))
+    }
+
+    pub(crate) fn of_valid(mut faults: Vec<PlannedFault>) -> Self {
+        faults.sort_by_key(|planned| planned.at);
+        Self { faults }
+    }
+
+    /// Returns the faults, earliest first.
+    pub fn faults(&self) -> &[PlannedFault] {
+        &self.faults
+    }
+
+    /// Returns the time at which the last fault is healed.
+    pub(crate) fn end(&self) -> Duration {
+        let ends = self.faults.iter().map(PlannedFault::end);
+        ends.max().unwrap_or_default()
+    }
+}
+
+impl fmt::Display for Plan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.faults.is_empty() {
+            return f.write_str(NO_FAULTS);
+        }
+        let faults: Vec<String> = self.faults.iter().map(ToString::to_string).collect();
+        f.write_str(&faults.join("; "))
+    }
+}
+
+impl FromStr for Plan {
+    type Err = PlanError;
+
+    fn from_str(text: &str) -> Result<Self, PlanError> {
+        if text.trim() == NO_FAULTS {
+            return Ok(Self::default());
+        }
+        let parts = text.split([';', '\n']).map(str::trim);
+        let faults: Vec<PlannedFault> = parts
+            .filter(|part| !part.is_empty())
+            .map(parse_fault)
+            .collect::<Result<_, _>>()?;
+        // An empty string is more likely an unset variable in a script than a wish for no faults.
+        if faults.is_empty() {
+            return Err(PlanError::Time(text.to_owned()));
+        }
+        Self::new(faults)
+    }
+}
+
+fn parse_fault(text: &str) -> Result<PlannedFault, PlanError> {
+    let malformed = || PlanError::Time(text.to_owned());
+    let time = |word: &str| parse_duration(word).ok_or_else(malformed);
+    let words: Vec<&str> = text.split_whitespace().collect();
+    match words.as_slice() {
+        [fault @ .., "at", at, "for", duration] => Ok(PlannedFault {
+            fault: fault.join(" ").parse()?,
+            at: time(at)?,
+            duration: time(duration)?,
+        }),
+        [fault @ .., "at", at] => Ok(PlannedFault {
+            fault: fault.join(" ").parse()?,
+            at: time(at)?,
+            duration: Duration::ZERO,
+        }),
+        _ => Err(malformed()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plan_is_read_from_words_and_ordered_by_time() {
+        let text = "partition db-0 from db-1 at 3.2s for 4s;\n crash db-2 at 0.25s\n";
+        let plan: Plan = text.parse().unwrap();
+        assert_eq!(
+            plan.to_string(),
+            "crash db-2 at 250ms; partition db-0 from db-1 at 3.2s for 4s"
+        );
+        assert_eq!(plan.end(), Duration::from_millis(7_200));
+        assert_eq!(Plan::default().to_string().parse(), Ok(Plan::default()));
+    }
+
+    #[test]
+    fn a_mistake_in_a_plan_is_explained() {
+        let many = "crash a at 1s;".repeat(FAULTS_MAX + 1);
+        for (text, explanation) in [
+            ("", "expected a fault and its time"),
+            ("crash a", "expected a fault and its time"),
+            ("crash a at noon", "expected a fault and its time"),
+            ("burn a at 1s", "expected a fault such as"),
+            ("pause a at 1s", "`pause a` needs a duration"),
+            ("crash node/a at 1s", "`crash node/a` needs a duration"),
+            ("crash a at 1s for 1s", "`crash a` happens in an instant"),
+            ("crash a at 25h", "the time and the duration of `crash a`"),
+            ("crash A at 1s", "\"A\" cannot be the name"),
+            (many.as_str(), "a plan may have at most 64 faults"),
+        ] {
+            let error = text.parse::<Plan>().unwrap_err().to_string();
+            assert!(error.starts_with(explanation), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,452 @@
+//! One run: a new cluster on a new runtime, the application, a plan of faults, and the checks.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::Poll;
+use std::time::Duration;
+
+use coracle_api::resources::PODS;
+use coracle_api::{ObjectKey, UserInfo};
+use coracle_base::caught;
+use coracle_member::member_set::MemberSet;
+use coracle_replica::{Error, ErrorKind};
+use coracle_runtime::{FaultTarget, canonical_image_name};
+use coracle_store::View;
+use futures_util::FutureExt as _;
+use futures_util::future::{try_join, try_join_all};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use crate::application::{self, Topology};
+use crate::job::CheckJob;
+use crate::plan::{Plan, PlannedFault, is_momentary};
+use crate::planner;
+use crate::problem::Problem;
+use crate::report::SimulationError;
+use crate::scenario::{Closure, Scenario};
+use crate::timeline::{Change, Timeline};
+
+/// How often a run shows the pool that its clock advances.
+const PULSE: Duration = Duration::from_millis(250);
+/// How often a wait looks for another member. A member that is down or paused publishes no views.
+const MEMBER_RECHECK: Duration = Duration::from_secs(1);
+/// The time after the last fault in which pod statuses catch up, before they count as recovered.
+const SETTLE: Duration = Duration::from_secs(10);
+/// How long the shutdown of a cluster may take.
+const SHUTDOWN_WAIT: Duration = Duration::from_mins(2);
+
+/// The input of a run.
+pub(crate) struct Task {
+    pub(crate) seed: u64,
+    /// The length of the period in which faults begin.
+    pub(crate) window: Duration,
+    /// `None` stands for the seed's own plan, which depends on the names of its pods.
+    pub(crate) plan: Option<Plan>,
+}
+
+/// The result of a run.
+#[derive(Default)]
+pub(crate) struct Outcome {
+    pub(crate) seed: u64,
+    pub(crate) verdict: Verdict,
+    pub(crate) topology: Topology,
+    pub(crate) plan: Plan,
+    pub(crate) timeline: Timeline,
+    /// How long after time zero the last Job or closure that faces the faults has ended.
+    pub(crate) checks_took: Duration,
+    pub(crate) virtual_time: Duration,
+    pub(crate) cpu_time: Duration,
+}
+
+#[derive(Default)]
+pub(crate) enum Verdict {
+    /// The run was stopped before it had a result.
+    #[default]
+    Stopped,
+    Passed,
+    Failed(Problem),
+    /// The run cannot happen as it was requested.
+    Invalid(SimulationError),
+}
+
+impl From<Problem> for Verdict {
+    fn from(problem: Problem) -> Self {
+        Self::Failed(problem)
+    }
+}
+
+impl From<Error> for Verdict {
+    fn from(error: Error) -> Self {
+        Self::Invalid(error.into())
+    }
+}
+
+/// What a run's thread shares with the pool.
+#[derive(Default)]
+pub(crate) struct Shared {
+    pub(crate) stop: CancellationToken,
+    /// Increases for as long as the virtual clock advances.
+    pub(crate) pulses: AtomicU64,
+    /// Whether the run has reached time zero.
+    pub(crate) has_started: AtomicBool,
+    /// Filled in along the way, so that even a run that never returns has a plan to report.
+    pub(crate) outcome: Mutex<Outcome>,
+}
+
+/// Performs a run on this thread, which must be new because all of its CPU time is counted.
+pub(crate) fn execute(scenario: &Scenario, task: &Task, shared: &Shared) {
+    let ended = caught(|| -> Result<(), Error> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .start_paused(true)
+            .build();
+        let runtime = runtime.map_err(|source| {
+            Error::new(ErrorKind::Runtime, "cannot create a runtime").because(source)
+        })?;
+        runtime.block_on(Box::pin(async {
+            tokio::select! {
+                biased;
+                never = pulse(shared) => match never {},
+                ended = on_new_cluster(scenario, task, shared) => ended,
+            }
+        }))
+    });
+    let mut outcome = shared.outcome.lock();
+    outcome.cpu_time = Duration::from_nanos(coracle_os::thread::cpu_nanos());
+    match ended {
+        Ok(Err(error)) => outcome.verdict = error.into(),
+        // A panic during the shutdown does not replace a bug that was found before.
+        Err(panic) if !matches!(outcome.verdict, Verdict::Failed(_)) => {
+            outcome.verdict = broke_down(&format!("it panicked: {panic}")).into();
+        }
+        _ => {}
+    }
+}
+
+async fn pulse(shared: &Shared) -> Infallible {
+    loop {
+        sleep(PULSE).await;
+        shared.pulses.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+async fn on_new_cluster(scenario: &Scenario, task: &Task, shared: &Shared) -> Result<(), Error> {
+    let began = Instant::now();
+    let run = Run {
+        scenario,
+        task,
+        shared,
+        cluster: (scenario.driver.start)(task.seed).await?,
+        began,
+    };
+    let cluster = &run.cluster;
+    let verdict = tokio::select! {
+        biased;
+        () = shared.stop.cancelled() => Verdict::Stopped,
+        () = cluster.process.shutdown.cancelled() => broke_down(&cluster.why_stopped()).into(),
+        ended = run.steps() => ended.err().unwrap_or(Verdict::Passed),
+    };
+    run.conclude(verdict);
+    // The verdict stands in any case, and dropping the runtime ends whatever is left.
+    let _ = timeout(SHUTDOWN_WAIT, cluster.shutdown()).await;
+    Ok(())
+}
+
+fn broke_down(cause: &dyn std::fmt::Display) -> Problem {
+    Problem::BrokeDown {
+        message: cause.to_string(),
+    }
+}
+
+struct Run<'a> {
+    scenario: &'a Scenario,
+    task: &'a Task,
+    shared: &'a Shared,
+    cluster: Arc<MemberSet>,
+    /// When the cluster began to start, which is also when its trace began.
+    began: Instant,
+}
+
+/// The moments that structure a run.
+#[derive(Clone, Copy)]
+struct Schedule {
+    /// Time zero of the plan.
+    origin: Instant,
+    /// When the period with faults is over, and all of them are healed.
+    calm: Instant,
+    /// When the checks that face the faults must have finished.
+    deadline: Instant,
+}
+
+impl Run<'_> {
+    /// Returns an error as soon as the verdict is known not to be `Passed`.
+    async fn steps(&self) -> Result<(), Verdict> {
+        self.start_application().await?;
+        let plan = self.choose_plan()?;
+        let origin = Instant::now();
+        let calm = origin + plan.end().max(self.task.window);
+        let schedule = Schedule {
+            origin,
+            calm,
+            deadline: calm + self.scenario.options.timeout,
+        };
+        self.shared.outcome.lock().timeline.origin = origin - self.began;
+        self.shared.has_started.store(true, Ordering::Relaxed);
+
+        let faults = self.inflict_all(&plan, schedule).boxed_local();
+        let checks = self.check_during(schedule).boxed_local();
+        if self.scenario.checks_afterwards() {
+            try_join(faults, checks).await?;
+            sleep_until(schedule.calm + SETTLE).await;
+            return self.check_afterwards().await;
+        }
+        // Nothing could notice the faults that come after the checks have passed.
+        tokio::select! {
+            biased;
+            Err(problem) = faults => Err(problem.into()),
+            checked = checks => checked.map_err(Verdict::from),
+        }
+    }
+
+    /// Applies the application and then the Jobs that are checks, and waits for their pods.
+    async fn start_application(&self) -> Result<(), Verdict> {
+        let scenario = self.scenario;
+        let apply = scenario.driver.apply;
+        let not_started = |cause: String| Problem::NotStarted { cause };
+        let manifest = &scenario.options.manifest;
+        if !manifest.is_empty() {
+            apply(Arc::clone(&self.cluster), manifest.clone()).await?;
+        }
+        self.until_ready(&application::unready, not_started).await?;
+
+        for job in &scenario.jobs {
+            apply(Arc::clone(&self.cluster), job.manifest.clone()).await?;
+        }
+        let starting_job = |view: &View| {
+            let job = scenario.jobs.iter().find(|job| !job.has_started(view))?;
+            let pods = job.pods(view);
+            Some(pods.first().map_or(&job.key, |pod| pod.key()).clone())
+        };
+        self.until_ready(&starting_job, not_started).await?;
+
+        if self.view().count(&PODS, None) == 0 {
+            let error = SimulationError::tests_nothing("the manifest creates no pod");
+            return Err(Verdict::Invalid(error));
+        }
+        Ok(())
+    }
+
+    fn choose_plan(&self) -> Result<Plan, Verdict> {
+        let task = self.task;
+        let functions = self.scenario.driver.functions.iter();
+        let functions: Vec<String> = functions
+            .filter_map(|image| canonical_image_name(image).ok())
+            .collect();
+        let topology = Topology::of(&self.view(), &self.check_pods(), &functions);
+        let plan = match &task.plan {
+            Some(plan) => plan.clone(),
+            None => planner::draw(
+                task.seed,
+                &self.scenario.options.kinds,
+                &topology,
+                task.window,
+            ),
+        };
+        topology.check(&plan).map_err(|error| {
+            let reason = format!("under seed {}, {error}", task.seed);
+            Verdict::Invalid(SimulationError::invalid(reason))
+        })?;
+        let mut outcome = self.shared.outcome.lock();
+        outcome.topology = topology;
+        outcome.plan.clone_from(&plan);
+        Ok(plan)
+    }
+
+    /// Each fault has a future of its own, so that one that is slow to heal does not delay others.
+    async fn inflict_all(&self, plan: &Plan, schedule: Schedule) -> Result<(), Problem> {
+        let faults = plan.faults().iter();
+        let all = try_join_all(faults.map(|planned| self.inflict(planned, schedule.origin)));
+        match timeout_at(schedule.deadline, all).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) => Err(broke_down(&error)),
+            Err(_) => Err(broke_down(&"a fault does not heal")),
+        }
+    }
+
+    async fn inflict(&self, planned: &PlannedFault, origin: Instant) -> Result<(), Error> {
+        let change = || Change {
+            time: self.began.elapsed(),
+            fault: planned.fault.clone(),
+            is_healing: false,
+        };
+        sleep_until(origin + planned.at).await;
+        self.record(change());
+        let id = self.cluster.inject(planned.fault.clone()).await?;
+        if !is_momentary(&planned.fault) {
+            sleep_until(origin + planned.end()).await;
+            self.record(Change {
+                is_healing: true,
+                ..change()
+            });
+        }
+        self.cluster.heal(id).await
+    }
+
+    fn record(&self, change: Change) {
+        self.shared.outcome.lock().timeline.changes.push(change);
+    }
+
+    /// Waits for the Jobs and the closures that face the faults.
+    async fn check_during(&self, schedule: Schedule) -> Result<(), Problem> {
+        let jobs = self.scenario.jobs.iter();
+        let jobs = try_join_all(jobs.map(|job| self.await_job(job, schedule.deadline)));
+        let closures = async {
+            let closures = self.scenario.options.during.iter();
+            try_join_all(closures.map(|closure| self.call(closure, schedule.deadline))).await?;
+            self.shared.outcome.lock().checks_took = schedule.origin.elapsed();
+            Ok::<(), Problem>(())
+        };
+        try_join(jobs, closures).await.map(drop)
+    }
+
+    async fn check_afterwards(&self) -> Result<(), Verdict> {
+        let not_recovered = |cause: String| Problem::NotRecovered { cause };
+        self.until_ready(&application::unready, not_recovered)
+            .await?;
+        for closure in &self.scenario.options.after {
+            let deadline = Instant::now() + self.scenario.options.timeout;
+            self.call(closure, deadline).await?;
+        }
+        Ok(())
+    }
+
+    async fn await_job(&self, job: &CheckJob, deadline: Instant) -> Result<(), Problem> {
+        let result = timeout_at(deadline, self.until(|view| job.result(view))).await;
+        result.unwrap_or_else(|_| Err(self.timed_out(&job.name)))
+    }
+
+    async fn call(&self, closure: &Closure, deadline: Instant) -> Result<(), Problem> {
+        let mut action = (closure.action)(Arc::clone(&self.cluster));
+        // A closure may use `assert!`, so a panic is one more way to fail.
+        let failure = poll_fn(|cx| match caught(|| action.as_mut().poll(cx)) {
+            Ok(poll) => poll.map(|result| result.err().map(|error| error.to_string())),
+            Err(panic) => Poll::Ready(Some(panic.message)),
+        });
+        match timeout_at(deadline, failure).await {
+            Ok(None) => Ok(()),
+            Ok(Some(message)) => Err(Problem::Closure {
+                check: closure.name.clone(),
+                message,
+            }),
+            Err(_) => Err(self.timed_out(&closure.name)),
+        }
+    }
+
+    fn timed_out(&self, check: &str) -> Problem {
+        Problem::TimedOut {
+            check: check.to_owned(),
+            timeout: self.scenario.options.timeout,
+        }
+    }
+
+    /// Waits until `unready` finds no object. After the timeout, `problem` receives the cause.
+    async fn until_ready(
+        &self,
+        unready: &dyn Fn(&View) -> Option<ObjectKey>,
+        problem: fn(String) -> Problem,
+    ) -> Result<(), Verdict> {
+        let ready = self.until(|view| {
+            // A member that has just restarted shows an empty view, in which nothing is unready.
+            if !coracle_member::start::is_bootstrapped(view) {
+                return None;
+            }
+            if unready(view).is_none() {
+                return Some(Ok(()));
+            }
+            let image = application::missing_image(view)?;
+            Some(Err(Verdict::Invalid(SimulationError::MissingImage(image))))
+        });
+        if let Ok(ended) = timeout(self.scenario.options.timeout, ready).await {
+            return ended;
+        }
+        let Some(key) = unready(&self.view()) else {
+            return Ok(());
+        };
+        let caller = coracle_server::http::caller(&self.cluster.server(), UserInfo::admin("admin"));
+        let cause = match caller.why(&key).boxed_local().await {
+            Some(cause) => format!("{key} is not ready. {cause}"),
+            None => format!("{key} is not ready"),
+        };
+        Err(problem(cause).into())
+    }
+
+    /// Waits until `look` finds something in the cluster's state, even if members crash meanwhile.
+    async fn until<T>(&self, look: impl Fn(&View) -> Option<T>) -> T {
+        loop {
+            let mut views = self.cluster.server().replica.views.clone();
+            let view = views.borrow_and_update().clone();
+            if let Some(found) = look(&view) {
+                return found;
+            }
+            drop(view);
+            if let Ok(Err(_)) = timeout(MEMBER_RECHECK, views.changed()).await {
+                sleep(MEMBER_RECHECK).await;
+            }
+        }
+    }
+
+    fn view(&self) -> View {
+        self.cluster.server().replica.view()
+    }
+
+    fn check_pods(&self) -> Vec<FaultTarget> {
+        let view = self.view();
+        let jobs = self.scenario.jobs.iter();
+        jobs.flat_map(|job| job.targets(&view)).collect()
+    }
+
+    /// Completes the outcome with what only the trace knows.
+    fn conclude(&self, mut verdict: Verdict) {
+        let trace = self.cluster.process.logs.trace();
+        let check_pods = self.check_pods();
+        let mut guard = self.shared.outcome.lock();
+        let outcome = &mut *guard;
+        outcome.virtual_time = self.began.elapsed();
+        outcome.timeline.trace = trace;
+        let jobs_took = outcome.timeline.last_exit_of(&check_pods);
+        outcome.checks_took = outcome.checks_took.max(jobs_took);
+        if let Verdict::Failed(Problem::JobExited { exit, .. }) = &mut verdict {
+            outcome.timeline.add_last_words(exit);
+        }
+        outcome.verdict = if self.scenario.options.checks_crashes {
+            with_crashes(verdict, outcome)
+        } else {
+            verdict
+        };
+    }
+}
+
+/// Lets a crash decide the verdict. It is the likely cause of whatever else has gone wrong.
+fn with_crashes(verdict: Verdict, outcome: &mut Outcome) -> Verdict {
+    let job_exit = match &verdict {
+        Verdict::Stopped | Verdict::Invalid(_) | Verdict::Failed(Problem::NotStarted { .. }) => {
+            return verdict;
+        }
+        Verdict::Failed(problem) => problem.exit(),
+        Verdict::Passed => None,
+    };
+    let timeline = &mut outcome.timeline;
+    match timeline.cut_at_crash(&outcome.plan, &outcome.topology) {
+        Some(exit) if Some(&exit) != job_exit => Problem::Crashed { exit }.into(),
+        None if timeline.trace.dropped > 0 && matches!(verdict, Verdict::Passed) => {
+            Verdict::Invalid(SimulationError::invalid(
+                "the containers print more than the trace can hold, so a crash could go \
+                 unnoticed; shorten the run, or print less",
+            ))
+        }
+        _ => verdict,
+    }
+}

@@ -1,0 +1,142 @@
+//! The options of a simulation, and their validation.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_manifest::Manifest;
+use coracle_member::member_set::MemberSet;
+use coracle_replica::ClusterResult;
+use futures_util::future::LocalBoxFuture;
+
+use crate::job::CheckJob;
+use crate::kind::FaultKind;
+use crate::plan::{Plan, TIME_MAX};
+use crate::report::SimulationError;
+
+/// The default limit on each wait. It exceeds the backoff of a container's first five restarts.
+const TIMEOUT: Duration = Duration::from_mins(5);
+/// The default length of the period with faults, if no check runs during it.
+const DURATION: Duration = Duration::from_secs(30);
+/// The maximum number of threads, each of which holds a whole cluster.
+const THREADS_MAX: usize = 64;
+
+/// The result of a check that is a closure.
+pub type CheckResult = Result<(), Box<dyn std::error::Error>>;
+type Action = Box<dyn Fn(Arc<MemberSet>) -> LocalBoxFuture<'static, CheckResult> + Send + Sync>;
+type Started = LocalBoxFuture<'static, ClusterResult<Arc<MemberSet>>>;
+type Applied = LocalBoxFuture<'static, ClusterResult<()>>;
+
+/// A check that the host's code performs.
+pub struct Closure {
+    pub name: String,
+    pub action: Action,
+}
+
+impl fmt::Debug for Closure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+/// What the crate `coracle` provides from the cluster's builder.
+#[expect(missing_debug_implementations, reason = "it holds a closure")]
+pub struct Driver {
+    /// Starts a cluster under virtual time, with the given seed and with a trace.
+    pub start: Box<dyn Fn(u64) -> Started + Send + Sync>,
+    pub apply: fn(Arc<MemberSet>, Manifest) -> Applied,
+    /// The image names of the host's functions.
+    pub functions: Vec<String>,
+}
+
+/// The options, not yet validated. `Simulation` fills them in, and its methods document each one.
+#[derive(Debug)]
+pub struct Options {
+    pub manifest: Manifest,
+    pub jobs: Vec<String>,
+    pub checks_crashes: bool,
+    pub during: Vec<Closure>,
+    pub after: Vec<Closure>,
+    pub seeds: RangeInclusive<u64>,
+    pub kinds: Vec<FaultKind>,
+    pub plan: Option<Plan>,
+    pub duration: Option<Duration>,
+    pub timeout: Duration,
+    pub threads: usize,
+    pub stall_timeout: Option<Duration>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            manifest: Manifest::default(),
+            jobs: Vec::new(),
+            checks_crashes: false,
+            during: Vec::new(),
+            after: Vec::new(),
+            seeds: 1..=100,
+            kinds: FaultKind::ALL.to_vec(),
+            plan: None,
+            duration: None,
+            timeout: TIMEOUT,
+            threads: 0,
+            stall_timeout: None,
+        }
+    }
+}
+
+/// The setup that all runs share.
+pub(crate) struct Scenario {
+    /// The options. Their manifest lacks the Jobs that are checks.
+    pub(crate) options: Options,
+    pub(crate) driver: Driver,
+    pub(crate) jobs: Vec<CheckJob>,
+}
+
+impl Scenario {
+    pub(crate) fn new(mut options: Options, driver: Driver) -> Result<Self, SimulationError> {
+        if options.seeds.is_empty() {
+            return Err(SimulationError::invalid("there is no seed to run"));
+        }
+        let is_in_range = |time: Duration| !time.is_zero() && time <= TIME_MAX;
+        if !is_in_range(options.timeout) || !options.duration.is_none_or(is_in_range) {
+            return Err(SimulationError::invalid(
+                "the duration and the timeout must be longer than zero and at most 24h",
+            ));
+        }
+        let mut jobs: Vec<CheckJob> = Vec::new();
+        for name in &options.jobs {
+            if jobs.iter().all(|job| job.name != *name) {
+                jobs.push(CheckJob::take(name, &mut options.manifest)?);
+            }
+        }
+        if jobs.is_empty() && options.during.is_empty() && options.after.is_empty() {
+            options.checks_crashes = true;
+        }
+        if options.threads == 0 {
+            options.threads = std::thread::available_parallelism().map_or(1, usize::from);
+        }
+        options.threads = options.threads.min(THREADS_MAX);
+        Ok(Self {
+            options,
+            driver,
+            jobs,
+        })
+    }
+
+    /// Returns the length of the period in which faults begin. `checks_took` is how long the Jobs
+    /// and the closures ran without faults.
+    pub(crate) fn window(&self, checks_took: Duration) -> Duration {
+        match self.options.duration {
+            Some(duration) => duration,
+            None if self.jobs.is_empty() && self.options.during.is_empty() => DURATION,
+            None => checks_took,
+        }
+    }
+
+    /// Returns whether a run goes on after the Jobs and the closures that face the faults.
+    pub(crate) fn checks_afterwards(&self) -> bool {
+        self.options.checks_crashes || !self.options.after.is_empty()
+    }
+}

@@ -1,0 +1,198 @@
+//! The order of a simulation's runs: one without faults, then each seed, and after a failure the
+//! smaller plans and a replay.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coracle_base::exact_duration;
+
+use crate::plan::Plan;
+use crate::planner;
+use crate::pool::Pool;
+use crate::problem::Problem;
+use crate::report::{Detail, Finding, Progress, SimulationError, Summary};
+use crate::run::{Outcome, Task, Verdict};
+use crate::scenario::{Driver, Options, Scenario};
+use crate::shrink::shrink;
+
+/// The seed of the run without faults. The period with faults is derived from that run, so its seed
+/// must not depend on which seeds were requested. Otherwise a single seed would replay differently.
+const FAULT_FREE_SEED: u64 = 0;
+/// A check that ends sooner than this leaves no time for a fault.
+const WINDOW_MIN: Duration = Duration::from_millis(10);
+
+/// Runs a simulation. `observer` is called on this thread, about ten times a second.
+pub fn simulate(
+    options: Options,
+    driver: Driver,
+    observer: &mut dyn FnMut(&Progress) -> ControlFlow<()>,
+) -> Result<Summary, SimulationError> {
+    let scenario = Arc::new(Scenario::new(options, driver)?);
+    let mut search = Search {
+        pool: Pool::new(Arc::clone(&scenario), observer),
+        window: scenario.window(Duration::ZERO),
+        scenario: &scenario,
+    };
+    let fault_free = search.run_without_faults()?;
+    search.window = scenario.window(fault_free.checks_took);
+    search.check_faults_can_happen(&fault_free)?;
+    search.run_seeds()
+}
+
+struct Search<'a> {
+    scenario: &'a Scenario,
+    pool: Pool<'a>,
+    /// The length of the period in which faults begin.
+    window: Duration,
+}
+
+impl Search<'_> {
+    fn task(&self, seed: u64, plan: &Plan) -> Task {
+        Task {
+            seed,
+            window: self.window,
+            plan: Some(plan.clone()),
+        }
+    }
+
+    fn run_without_faults(&mut self) -> Result<Outcome, SimulationError> {
+        let task = self.task(FAULT_FREE_SEED, &Plan::default());
+        let outcome = self.pool.run(task).ok_or(SimulationError::Interrupted)?;
+        match &outcome.verdict {
+            Verdict::Passed => Ok(outcome),
+            Verdict::Failed(problem @ Problem::NotStarted { .. }) => {
+                let timeline = outcome.timeline.text(Detail::Excerpt);
+                Err(SimulationError::invalid(format!("{problem}\n{timeline}")))
+            }
+            _ => Err(self.explain(outcome)),
+        }
+    }
+
+    /// Returns whether the user expects the planner's faults, as opposed to a given plan or none.
+    fn draws_faults(&self) -> bool {
+        let options = &self.scenario.options;
+        options.plan.is_none()
+            && !options.kinds.is_empty()
+            && *options.seeds.end() != FAULT_FREE_SEED
+    }
+
+    fn check_faults_can_happen(&self, fault_free: &Outcome) -> Result<(), SimulationError> {
+        if !self.draws_faults() {
+            return Ok(());
+        }
+        let topology = &fault_free.topology;
+        let kinds = &self.scenario.options.kinds;
+        let reason = if self.window < WINDOW_MIN {
+            format!(
+                "the checks are over after {}, before any fault could happen",
+                exact_duration(self.window)
+            )
+        } else if topology.pods.is_empty() {
+            "no pod is running apart from those of the checks".to_owned()
+        } else if planner::draw(1, kinds, topology, self.window) == Plan::default() {
+            "no pod can suffer these faults: disk faults need a claim or an emptyDir volume, and \
+             pauses and clock skews need WebAssembly"
+                .to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(SimulationError::tests_nothing(&reason))
+    }
+
+    fn run_seeds(&mut self) -> Result<Summary, SimulationError> {
+        let options = &self.scenario.options;
+        let window = self.window;
+        let mut tasks = options.seeds.clone().map(|seed| Task {
+            seed,
+            window,
+            plan: match &options.plan {
+                None if seed == FAULT_FREE_SEED => Some(Plan::default()),
+                given => given.clone(),
+            },
+        });
+        let mut last = None;
+        let found = self.pool.find(&mut tasks, &mut |outcome, progress| {
+            if !matches!(outcome.verdict, Verdict::Passed) {
+                return true;
+            }
+            progress.passed_seeds += 1;
+            progress.faults += outcome.timeline.injected_faults();
+            if outcome.seed == *options.seeds.end() {
+                last = Some(std::mem::take(outcome));
+            }
+            false
+        });
+        if let Some(found) = found {
+            return Err(self.explain(found.outcome));
+        }
+        let last = last.filter(|_| !self.pool.is_interrupted);
+        let last = last.ok_or(SimulationError::Interrupted)?;
+        let expects_faults = self.draws_faults() || !last.plan.faults().is_empty();
+        if expects_faults && self.pool.progress.faults == 0 {
+            return Err(SimulationError::tests_nothing(
+                "the checks are over before the first fault",
+            ));
+        }
+        Ok(Summary {
+            progress: self.pool.progress.clone(),
+            seed: last.seed,
+            plan: last.plan,
+            timeline: last.timeline,
+        })
+    }
+
+    /// Turns a run that has not passed into an error. A failure is first shrunk and replayed.
+    fn explain(&mut self, outcome: Outcome) -> SimulationError {
+        let problem = match outcome.verdict {
+            Verdict::Failed(problem) => problem,
+            Verdict::Invalid(error) => return error,
+            Verdict::Passed | Verdict::Stopped => return SimulationError::Interrupted,
+        };
+        self.pool.progress.failing_seed = Some(outcome.seed);
+        let mut finding = Finding {
+            seed: outcome.seed,
+            problem,
+            plan: outcome.plan,
+            timeline: outcome.timeline,
+            is_smallest: false,
+            is_unstable: false,
+        };
+        // Each further run that stalls would take a minute, and might leave a busy thread behind.
+        if finding.problem != Problem::Stalled {
+            if self.scenario.options.plan.is_none() {
+                self.shrink(&mut finding);
+            }
+            self.replay(&mut finding);
+        }
+        SimulationError::Bug(Box::new(finding))
+    }
+
+    fn shrink(&mut self, finding: &mut Finding) {
+        let seed = finding.seed;
+        let original = finding.problem.clone();
+        let smallest = shrink(finding.plan.clone(), &mut |plans: &[Plan]| {
+            let tasks: Vec<Task> = plans.iter().map(|plan| self.task(seed, plan)).collect();
+            let found = self.pool.find(&mut tasks.into_iter(), &mut |outcome, _| {
+                matches!(&outcome.verdict, Verdict::Failed(problem) if problem.is_like(&original))
+            })?;
+            if let Verdict::Failed(problem) = found.outcome.verdict {
+                finding.problem = problem;
+            }
+            finding.timeline = found.outcome.timeline;
+            Some(found.index)
+        });
+        finding.plan = smallest;
+        finding.is_smallest = !self.pool.is_interrupted;
+    }
+
+    /// Confirms that the plan gives the same problem and the same timeline again.
+    fn replay(&mut self, finding: &mut Finding) {
+        let task = self.task(finding.seed, &finding.plan);
+        if let Some(again) = self.pool.run(task) {
+            let is_same_problem =
+                matches!(&again.verdict, Verdict::Failed(problem) if *problem == finding.problem);
+            finding.is_unstable = !is_same_problem || again.timeline != finding.timeline;
+        }
+    }
+}

@@ -1,0 +1,351 @@
+//! What happened in a run: the containers' trace, merged with the faults.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_node_driver::trace::{Trace, TraceEntry, TraceKind};
+use coracle_runtime::{FaultTarget, WorkloadFault};
+use coracle_why::{line, pluralize, words_before_trap};
+
+use crate::application::Topology;
+use crate::plan::Plan;
+use crate::problem::Exit;
+use crate::report::Detail;
+
+/// The number of lines that an excerpt shows after each fault or healing, and at the end.
+const LINES_AFTER_FAULT: usize = 4;
+const LINES_AT_END: usize = 30;
+/// How long after a disk fault an exit may still be the program's response to it.
+const DISK_FAULT_GRACE: Duration = Duration::from_secs(5);
+/// The exit code of a guest that has trapped: 128 plus `SIGABRT`.
+const TRAPPED: i32 = 134;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Timeline {
+    /// Time zero of the plan. All times here count from the start of the cluster.
+    pub(crate) origin: Duration,
+    pub(crate) trace: Trace,
+    /// In the order in which they happened.
+    pub(crate) changes: Vec<Change>,
+}
+
+/// The injection or the healing of a fault.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub(crate) time: Duration,
+    pub(crate) fault: WorkloadFault,
+    pub(crate) is_healing: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Row<'a> {
+    Change(&'a Change),
+    Entry(&'a TraceEntry),
+}
+
+impl Row<'_> {
+    fn time(self) -> Duration {
+        match self {
+            Self::Change(change) => change.time,
+            Self::Entry(entry) => entry.time,
+        }
+    }
+}
+
+fn pod_of(entry: &TraceEntry) -> FaultTarget {
+    FaultTarget::pod_in(&entry.namespace, &entry.pod)
+}
+
+/// Returns the exit code of a container that has failed by itself. A kill or a stop signal comes
+/// from an injected crash or from the node, unless the container has exceeded a limit.
+fn own_failure(entry: &TraceEntry) -> Option<i32> {
+    let TraceKind::Exited { code, reason } = &entry.kind else {
+        return None;
+    };
+    let signals = [
+        coracle_runtime::Exit::KILLED,
+        coracle_runtime::Exit::TERMINATED,
+    ];
+    let is_over_limit = matches!(reason.as_str(), "OOMKilled" | "FuelExhausted");
+    (*code != 0 && (is_over_limit || !signals.contains(code))).then_some(*code)
+}
+
+impl Timeline {
+    pub(crate) fn injected_faults(&self) -> u64 {
+        let injections = self.changes.iter().filter(|change| !change.is_healing);
+        injections.count() as u64
+    }
+
+    /// Returns how long after time zero the last container of these pods exited.
+    pub(crate) fn last_exit_of(&self, pods: &[FaultTarget]) -> Duration {
+        let is_exit = |entry: &&TraceEntry| {
+            matches!(entry.kind, TraceKind::Exited { .. }) && pods.contains(&pod_of(entry))
+        };
+        let last = self.trace.entries.iter().rfind(is_exit);
+        last.map_or(Duration::ZERO, |exit| exit.time.saturating_sub(self.origin))
+    }
+
+    /// Finds the first container that has failed by itself, and drops all that followed, so that
+    /// the timeline ends with the cause.
+    pub(crate) fn cut_at_crash(&mut self, plan: &Plan, topology: &Topology) -> Option<Exit> {
+        let mut entries = self.trace.entries.iter().enumerate();
+        let (index, code) = entries.find_map(|(index, entry)| {
+            let code = own_failure(entry)?;
+            (!self.has_disk_fault(entry, plan, topology)).then_some((index, code))
+        })?;
+        self.trace.entries.truncate(index + 1);
+        let entry = &self.trace.entries[index];
+        self.changes.retain(|change| change.time <= entry.time);
+        Some(Exit {
+            pod: pod_of(entry),
+            container: entry.container.clone(),
+            code,
+            last_words: self.last_words(index, code),
+        })
+    }
+
+    /// Exiting is a correct response to a disk that fails.
+    fn has_disk_fault(&self, entry: &TraceEntry, plan: &Plan, topology: &Topology) -> bool {
+        plan.faults().iter().any(|planned| {
+            let (WorkloadFault::DiskErrors { target, .. } | WorkloadFault::DiskFull(target)) =
+                &planned.fault
+            else {
+                return false;
+            };
+            let period = self.origin + planned.at..=self.origin + planned.end() + DISK_FAULT_GRACE;
+            period.contains(&entry.time) && topology.may_cover(target, &pod_of(entry))
+        })
+    }
+
+    /// Completes an exit that was read from a pod's status.
+    pub(crate) fn add_last_words(&self, exit: &mut Exit) {
+        let index = self.trace.entries.iter().position(|entry| {
+            matches!(entry.kind, TraceKind::Exited { code, .. } if code == exit.code)
+                && entry.container == exit.container
+                && pod_of(entry) == exit.pod
+        });
+        exit.last_words = index.and_then(|index| self.last_words(index, exit.code));
+    }
+
+    /// Returns the last line that a container printed before the exit at `index`.
+    fn last_words(&self, index: usize, code: i32) -> Option<String> {
+        let exit = &self.trace.entries[index];
+        let is_own = |entry: &&TraceEntry| {
+            entry.container == exit.container
+                && entry.pod == exit.pod
+                && entry.namespace == exit.namespace
+        };
+        let earlier = self.trace.entries[..index].iter().rev().filter(is_own);
+        let mut log: Vec<String> = earlier
+            .map_while(|entry| match &entry.kind {
+                TraceKind::Output(text) => Some(text.clone()),
+                _ => None,
+            })
+            .collect();
+        log.reverse();
+        // After a trap, the last lines are the node's backtrace.
+        if code == TRAPPED
+            && let Some(words) = words_before_trap(&log)
+        {
+            return Some(words);
+        }
+        log.into_iter().rfind(|text| !text.trim().is_empty())
+    }
+
+    /// Returns a heading and one line for each row, all indented, without a final line break.
+    pub(crate) fn text(&self, detail: Detail) -> String {
+        let changes = self.changes.iter().map(Row::Change);
+        let mut rows: Vec<Row<'_>> = changes
+            .chain(self.trace.entries.iter().map(Row::Entry))
+            .collect();
+        // The sort is stable, so a fault precedes what it causes in the same instant.
+        rows.sort_by_key(|row| row.time());
+        let sources = self.sources(&rows);
+        let width = sources.iter().map(String::len).max().unwrap_or(0);
+
+        let mut lines = vec!["  timeline:".to_owned()];
+        let mut omitted = self.trace.dropped;
+        let mut since_change = usize::MAX;
+        for (index, (row, source)) in rows.iter().zip(&sources).enumerate() {
+            since_change = match row {
+                Row::Change(_) => 0,
+                Row::Entry(_) => since_change.saturating_add(1),
+            };
+            let is_shown = detail == Detail::Everything
+                || since_change <= LINES_AFTER_FAULT
+                || rows.len() - index <= LINES_AT_END;
+            if !is_shown {
+                omitted += 1;
+                continue;
+            }
+            if omitted > 0 {
+                lines.push(format!("    ... {} omitted", pluralize(omitted, "line")));
+                omitted = 0;
+            }
+            let time = self.time_text(row.time());
+            let event = event_text(*row, detail);
+            lines.push(format!("    {time:>8}  {source:width$} {event}"));
+        }
+        if rows.is_empty() {
+            lines.push("    (empty)".to_owned());
+        }
+        lines.join("\n")
+    }
+
+    /// Names the source of each row. A container is named only if its pod has several.
+    fn sources(&self, rows: &[Row<'_>]) -> Vec<String> {
+        let mut containers: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for entry in &self.trace.entries {
+            let of_pod = containers.entry(&entry.pod).or_default();
+            of_pod.insert(&entry.container);
+        }
+        let source = |row: &Row<'_>| match row {
+            Row::Change(change) if change.is_healing => "HEAL".to_owned(),
+            Row::Change(_) => "FAULT".to_owned(),
+            Row::Entry(entry) if containers[entry.pod.as_str()].len() > 1 => {
+                format!("{}/{}", pod_of(entry), entry.container)
+            }
+            Row::Entry(entry) => pod_of(entry).to_string(),
+        };
+        rows.iter().map(source).collect()
+    }
+
+    fn time_text(&self, time: Duration) -> String {
+        let sign = if time < self.origin { "-" } else { "" };
+        format!("{sign}{:.3}s", time.abs_diff(self.origin).as_secs_f64())
+    }
+}
+
+/// Output follows a `|` and everything else a `>`, so that a guest cannot fake an event. It cannot
+/// send control characters to the terminal either.
+fn event_text(row: Row<'_>, detail: Detail) -> String {
+    let entry = match row {
+        Row::Change(change) => return format!("> {}", change.fault),
+        Row::Entry(entry) => entry,
+    };
+    match &entry.kind {
+        TraceKind::Output(text) if detail == Detail::Excerpt => format!("| {}", line(text)),
+        TraceKind::Output(text) => format!("| {}", text.replace(char::is_control, " ")),
+        TraceKind::Started => "> started".to_owned(),
+        TraceKind::Exited { code, reason } => format!("> exited with {code} ({reason})"),
+        other => format!("> {other:?}"),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::plan::is_momentary;
+
+    fn entry(millis: u64, pod: &str, kind: TraceKind) -> TraceEntry {
+        TraceEntry {
+            time: Duration::from_millis(millis),
+            namespace: "default".to_owned(),
+            pod: pod.to_owned(),
+            container: "c".to_owned(),
+            kind,
+        }
+    }
+
+    pub(crate) fn output(millis: u64, pod: &str, text: &str) -> TraceEntry {
+        entry(millis, pod, TraceKind::Output(text.to_owned()))
+    }
+
+    pub(crate) fn exited(millis: u64, pod: &str, code: i32) -> TraceEntry {
+        let reason = "Error".to_owned();
+        entry(millis, pod, TraceKind::Exited { code, reason })
+    }
+
+    /// Creates a timeline whose time zero is one second after the start of the cluster.
+    pub(crate) fn timeline(plan: &str, entries: Vec<TraceEntry>) -> Timeline {
+        let mut timeline = Timeline {
+            origin: Duration::from_secs(1),
+            ..Timeline::default()
+        };
+        timeline.trace.entries = entries;
+        for planned in plan.parse::<Plan>().unwrap().faults() {
+            timeline.changes.push(Change {
+                time: timeline.origin + planned.at,
+                fault: planned.fault.clone(),
+                is_healing: false,
+            });
+            if !is_momentary(&planned.fault) {
+                timeline.changes.push(Change {
+                    time: timeline.origin + planned.end(),
+                    fault: planned.fault.clone(),
+                    is_healing: true,
+                });
+            }
+        }
+        timeline
+    }
+
+    fn crash(plan: &str, entries: Vec<TraceEntry>) -> Option<Exit> {
+        timeline(plan, entries).cut_at_crash(&plan.parse().unwrap(), &Topology::example())
+    }
+
+    #[test]
+    fn an_excerpt_keeps_every_fault_what_follows_it_and_the_end() {
+        let entries = (0..1_000).map(|number| output(1_000 + number * 10, "db-0", "tick"));
+        let timeline = timeline("crash db-1 at 2s", entries.collect());
+        let excerpt = timeline.text(Detail::Excerpt);
+        let lines: Vec<&str> = excerpt.lines().map(str::trim).collect();
+        assert_eq!(lines[1], "... 200 lines omitted");
+        assert_eq!(lines[2], "2.000s  FAULT > crash db-1");
+        assert_eq!(lines[3], "2.000s  db-0  | tick");
+        assert_eq!(lines[3 + LINES_AFTER_FAULT], "... 766 lines omitted");
+        assert_eq!(lines.len(), 4 + LINES_AFTER_FAULT + LINES_AT_END);
+        assert_eq!(timeline.text(Detail::Everything).lines().count(), 1_002);
+    }
+
+    #[test]
+    fn a_crash_is_the_first_exit_that_no_fault_or_signal_explains() {
+        let plan = "crash db-0 at 1s; fill the disk of node/b at 1s for 1s";
+        let excused = vec![
+            exited(2_000, "db-0", 137),
+            exited(2_500, "db-1", 1),
+            exited(2_600, "db-2", 143),
+            exited(2_700, "db-2", 0),
+        ];
+        assert_eq!(crash(plan, excused.clone()), None);
+
+        let over_limit = TraceKind::Exited {
+            code: 137,
+            reason: "OOMKilled".to_owned(),
+        };
+        for unexplained in [
+            exited(2_800, "db-2", 1),
+            exited(9_000, "db-1", 1),
+            entry(2_800, "db-0", over_limit),
+        ] {
+            let pod = pod_of(&unexplained);
+            let entries = [excused.clone(), vec![unexplained]].concat();
+            assert_eq!(crash(plan, entries).unwrap().pod, pod);
+        }
+    }
+
+    #[test]
+    fn the_timeline_ends_at_a_crash_whose_last_words_come_from_the_same_instance() {
+        let plan = "crash db-0 at 1s; crash db-0 at 9s";
+        let mut timeline = timeline(
+            plan,
+            vec![
+                output(1_500, "db-0", "of the earlier instance"),
+                exited(2_000, "db-0", 137),
+                entry(2_100, "db-0", TraceKind::Started),
+                output(2_200, "db-0", "the file is damaged"),
+                output(2_200, "db-0", ""),
+                output(2_200, "db-1", "of another pod"),
+                exited(2_200, "db-0", 3),
+                exited(12_000, "db-0", 4),
+            ],
+        );
+        let exit = timeline.cut_at_crash(&plan.parse().unwrap(), &Topology::example());
+        assert_eq!(
+            exit.unwrap().to_string(),
+            "exited with 3: \"the file is damaged\""
+        );
+        let text = timeline.text(Detail::Everything);
+        assert!(text.ends_with("> exited with 3 (Error)"), "{text}");
+    }
+}

@@ -1,0 +1,446 @@
+//! The order of a search's runs: three without faults, then single faults, second faults and random
+//! pairs, within limits on their number and their time.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::panic::resume_unwind;
+use std::time::{Duration, Instant};
+
+use coracle_api::Registry;
+use coracle_server::fault::{Fault, Subject};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::idle;
+use super::plans::{self, ErrorPath, Planner};
+use super::report::{self, Origin, REPLAY, Report, plan_text};
+use super::run::{Run, Scenario, Verdict};
+
+pub const CANNOT_RUN: &str = "the search cannot run";
+
+/// The default limit on the runs with faults.
+pub const RUNS_MAX: usize = 2_000;
+/// The default limit on the runs with a second fault. Their number can grow with the square of the
+/// controller's requests.
+pub const SECOND_FAULTS_MAX: usize = 100;
+/// The maximum number of replicas. Two already show what leader election can get wrong.
+const REPLICAS_MAX: usize = 5;
+/// The maximum number of threads, each of which holds a whole cluster.
+const THREADS_MAX: usize = 64;
+/// The stack size of a main thread on Linux, because the first runs may have used that thread.
+const STACK_BYTES: usize = 8 << 20;
+
+/// Statistics of a search that found no bug.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SearchSummary {
+    /// The number of writes that the controller made in a run without faults.
+    pub writes: usize,
+    /// The number of watch events that it received in that run.
+    pub events: usize,
+    /// The number of runs with faults.
+    pub runs: usize,
+    /// The number of those runs that were inconclusive, because no fault happened or a step failed
+    /// during a watch fault or an outage.
+    pub void: usize,
+    /// The number of further runs that were planned, but left out because of a limit.
+    pub skipped: usize,
+}
+
+impl fmt::Display for SearchSummary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            writes,
+            events,
+            runs,
+            void,
+            skipped,
+        } = self;
+        write!(
+            f,
+            "no bug in {runs} runs with faults at {writes} writes and {events} events; {void} runs were inconclusive"
+        )?;
+        if *skipped > 0 {
+            write!(f, "; the limits left out {skipped} more")?;
+        }
+        Ok(())
+    }
+}
+
+/// A bug, or the reason why a search cannot run. `Display` and `Debug` print the whole report.
+pub struct SearchFailure {
+    plan: Vec<Fault>,
+    problems: Vec<String>,
+    /// The report, or just the reason if there are no problems.
+    text: String,
+}
+
+impl SearchFailure {
+    /// Returns the faults that trigger the bug. The list is empty if the bug needs none.
+    pub fn plan(&self) -> &[Fault] {
+        &self.plan
+    }
+
+    /// Returns the problems, one line each. The list is empty if the search could not run.
+    pub fn problems(&self) -> &[String] {
+        &self.problems
+    }
+
+    #[doc(hidden)]
+    pub fn invalid(reason: impl fmt::Display) -> Self {
+        Self {
+            plan: Vec::new(),
+            problems: Vec::new(),
+            text: reason.to_string(),
+        }
+    }
+
+    /// Returns why the search could not run, or `None` if it has found a bug.
+    #[doc(hidden)]
+    pub fn reason(&self) -> Option<&str> {
+        self.problems.is_empty().then_some(self.text.as_str())
+    }
+}
+
+impl fmt::Display for SearchFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.reason() {
+            Some(reason) => write!(f, "{CANNOT_RUN}: {reason}"),
+            None => f.write_str(&self.text),
+        }
+    }
+}
+
+impl fmt::Debug for SearchFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for SearchFailure {}
+
+pub type SearchResult = Result<SearchSummary, SearchFailure>;
+
+/// A scenario, and which runs of it to make. The methods of `coracle::Search` document the fields.
+#[expect(missing_debug_implementations, reason = "it holds closures")]
+pub struct Search {
+    pub scenario: Scenario,
+    pub seed: u64,
+    pub pairs: usize,
+    pub second_faults: usize,
+    pub runs_max: usize,
+    /// No run with faults starts after this much real time.
+    pub time_limit: Option<Duration>,
+    /// Zero means one per CPU.
+    pub threads: usize,
+    pub filter: Box<dyn Fn(&Fault) -> bool + Send + Sync>,
+    pub replay: Option<String>,
+    pub origin: Origin,
+    /// Gets one line at the start of each run.
+    pub progress: fn(&str),
+}
+
+/// The fault-free runs that another run is compared with.
+#[derive(Clone, Copy)]
+struct Baseline<'a> {
+    /// The run with the expected states.
+    expected: &'a Run,
+    /// The run whose writes a report compares against.
+    fault_free: Option<&'a Run>,
+}
+
+/// The runs with faults.
+struct Exploration<'a> {
+    search: &'a Search,
+    baseline: Baseline<'a>,
+    planner: Planner<'a>,
+    began: Instant,
+    summary: SearchSummary,
+}
+
+/// What remains of a run that found no bug.
+struct Passed {
+    is_void: bool,
+    error_path: Option<ErrorPath>,
+}
+
+impl Search {
+    pub fn new(scenario: Scenario, origin: Origin) -> Self {
+        Self {
+            scenario,
+            seed: 1,
+            pairs: 0,
+            second_faults: SECOND_FAULTS_MAX,
+            runs_max: RUNS_MAX,
+            time_limit: None,
+            threads: 1,
+            filter: Box::new(|_| true),
+            replay: None,
+            origin,
+            progress: |_| (),
+        }
+    }
+
+    /// Runs the search on a thread of its own, for a caller inside a tokio runtime.
+    pub fn spawn(self) -> std::io::Result<oneshot::Receiver<SearchResult>> {
+        let (sender, result) = oneshot::channel();
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+        thread.spawn(move || drop(sender.send(self.run())))?;
+        Ok(result)
+    }
+
+    /// Runs the search until the first failure. Each run creates its own tokio runtime.
+    pub fn run(mut self) -> SearchResult {
+        let began = Instant::now();
+        if !(1..=REPLICAS_MAX).contains(&self.scenario.replicas) {
+            return Err(SearchFailure::invalid(format!(
+                "a controller has from 1 to {REPLICAS_MAX} replicas"
+            )));
+        }
+        let replay = self.plan_to_replay()?;
+
+        // The first fault-free run defines the states that all other runs must reach.
+        (self.progress)("run 1 of 3 without faults");
+        let expected = self.attempt(self.seed, &[], None)?;
+        let registry = expected.states[expected.step].view.registry();
+        self.check_ignored(&registry)?;
+        let replay = replay.map(|plan| checked(plan, &registry)).transpose()?;
+        idle::check(&expected.journal).map_err(|idle| {
+            let output = report::output(&expected.journal, expected.began);
+            SearchFailure::invalid(format!("{idle}{output}"))
+        })?;
+
+        // A second fault-free run with another seed shows what varies between correct runs.
+        (self.progress)("run 2 of 3 without faults");
+        let other = self.attempt(self.seed.wrapping_add(1), &[], None)?;
+        self.scenario
+            .comparison
+            .learn(&expected.states, &other.states);
+
+        // This fault-free run uses the same short waits as the runs with faults, so that requests
+        // have the same numbers in both.
+        (self.progress)("run 3 of 3 without faults");
+        let mut baseline = Baseline {
+            expected: &expected,
+            fault_free: None,
+        };
+        let fault_free = self.attempt(self.seed, &[], Some(baseline))?;
+        baseline.fault_free = Some(&fault_free);
+
+        let count = |is: fn(&Subject) -> bool| {
+            plans::exchanges(&fault_free.journal)
+                .filter(|seen| is(&seen.exchange.subject))
+                .count()
+        };
+        let exploration = Exploration {
+            search: &self,
+            baseline,
+            planner: Planner::new(&fault_free, &other, self.scenario.pace),
+            began,
+            summary: SearchSummary {
+                writes: count(Subject::is_write),
+                events: count(Subject::is_event),
+                ..SearchSummary::default()
+            },
+        };
+        match replay {
+            Some(plan) => exploration.replay(&plan),
+            None => exploration.try_all(),
+        }
+    }
+
+    fn plan_to_replay(&self) -> Result<Option<Vec<Fault>>, SearchFailure> {
+        let from_environment = || std::env::var(REPLAY).ok().filter(|plan| !plan.is_empty());
+        let Some(plan) = self.replay.clone().or_else(from_environment) else {
+            return Ok(None);
+        };
+        serde_json::from_str(&plan).map(Some).map_err(|error| {
+            SearchFailure::invalid(format!(
+                "the plan to replay is not a list of faults: {error}"
+            ))
+        })
+    }
+
+    fn check_ignored(&self, registry: &Registry) -> Result<(), SearchFailure> {
+        let mut ignored = self.scenario.comparison.ignored.iter();
+        match ignored.find(|one| registry.by_name(&one.kind).is_none()) {
+            Some(unknown) => Err(SearchFailure::invalid(format!(
+                "the server doesn't have a resource type {:?}",
+                unknown.kind
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Performs one run, and compares it with the baseline if there is one.
+    fn attempt(
+        &self,
+        seed: u64,
+        plan: &[Fault],
+        baseline: Option<Baseline<'_>>,
+    ) -> Result<Run, SearchFailure> {
+        let expected = baseline.map(|baseline| &baseline.expected.states[..]);
+        let run = self
+            .scenario
+            .run(seed, plan, expected)
+            .map_err(SearchFailure::invalid)?;
+        let Verdict::Failed(problems) = &run.verdict else {
+            return Ok(run);
+        };
+        let report = Report {
+            steps: &self.scenario.steps,
+            origin: &self.origin,
+            run: &run,
+            problems,
+            usual: baseline.and_then(|baseline| baseline.fault_free),
+        };
+        let words = problems.iter().map(|problem| problem.words.clone());
+        Err(SearchFailure {
+            text: report.render(),
+            problems: words.collect(),
+            plan: run.happened.clone(),
+        })
+    }
+
+    fn thread_count(&self) -> usize {
+        match self.threads {
+            0 => std::thread::available_parallelism().map_or(1, usize::from),
+            count => count,
+        }
+    }
+}
+
+fn checked(plan: Vec<Fault>, registry: &Registry) -> Result<Vec<Fault>, SearchFailure> {
+    plan.into_iter()
+        .map(|fault| fault.checked(registry).map_err(SearchFailure::invalid))
+        .collect()
+}
+
+impl Exploration<'_> {
+    fn replay(self, plan: &[Fault]) -> SearchResult {
+        let search = self.search;
+        (search.progress)(&format!("run 1 of 1: {}", plan_text(plan)));
+        let run = search.attempt(search.seed, plan, Some(self.baseline))?;
+        if run.happened.len() < plan.len() {
+            return Err(SearchFailure::invalid(format!(
+                "a fault of {} never happens; search again without the plan",
+                plan_text(plan)
+            )));
+        }
+        Ok(SearchSummary {
+            runs: 1,
+            void: matches!(run.verdict, Verdict::Void).into(),
+            ..self.summary
+        })
+    }
+
+    fn try_all(mut self) -> SearchResult {
+        let search = self.search;
+        let mut singles = self.planner.singles();
+        singles.retain(&search.filter);
+        // All single faults are tried first, so neither half of a failing pair fails on its own.
+        let alone: Vec<_> = singles.iter().map(|fault| vec![fault.clone()]).collect();
+        let error_paths = self.try_each(&alone)?;
+
+        let mut seconds = plans::with_second_faults(&error_paths);
+        seconds.retain(|plan| plan.iter().all(&search.filter));
+        self.summary.skipped += seconds.len().saturating_sub(search.second_faults);
+        seconds.truncate(search.second_faults);
+        self.try_each(&seconds)?;
+
+        let count = search.pairs.min(search.runs_max);
+        self.summary.skipped += search.pairs - count;
+        self.try_each(&plans::pairs(&singles, count, search.seed))?;
+
+        let summary = self.summary;
+        if summary.runs == 0 && summary.skipped > 0 {
+            return Err(SearchFailure::invalid(
+                "its limits leave no room for a run with faults",
+            ));
+        }
+        if summary.runs > 0 && summary.void == summary.runs {
+            return Err(SearchFailure::invalid(
+                "every run is inconclusive, because its fault never happens or a step fails during \
+                 a watch fault or an outage; does a step depend on the controller's work?",
+            ));
+        }
+        Ok(summary)
+    }
+
+    /// Runs as many of the plans as the limits allow, and counts them. Returns the error paths of
+    /// the runs with a single fault.
+    fn try_each(&mut self, plans: &[Vec<Fault>]) -> Result<Vec<ErrorPath>, SearchFailure> {
+        let room = self.search.runs_max.saturating_sub(self.summary.runs);
+        let outcomes = self.in_parallel(&plans[..plans.len().min(room)]);
+        self.summary.skipped += plans.len() - outcomes.len();
+        let mut error_paths = Vec::new();
+        for outcome in outcomes {
+            let passed = outcome?;
+            self.summary.runs += 1;
+            self.summary.void += usize::from(passed.is_void);
+            error_paths.extend(passed.error_path);
+        }
+        Ok(error_paths)
+    }
+
+    /// Returns the outcomes in the order of the plans, up to a failure or the time limit. Threads
+    /// take plans in order and finish each one, so the first failure is the same with any number.
+    fn in_parallel(&self, plans: &[Vec<Fault>]) -> Vec<Result<Passed, SearchFailure>> {
+        let search = self.search;
+        let waiting = Mutex::new(Some(plans.iter().enumerate()));
+        let outcomes = Mutex::new(BTreeMap::new());
+        let work = || {
+            while self.has_time() {
+                let next = waiting.lock().as_mut().and_then(Iterator::next);
+                let Some((index, plan)) = next else { return };
+                let number = self.summary.runs + index + 1;
+                let planned = self.summary.runs + plans.len();
+                (search.progress)(&format!("run {number} of {planned}: {}", plan_text(plan)));
+                let outcome = self.try_one(plan);
+                if outcome.is_err() {
+                    // Stop handing out plans. Runs in progress still finish, and one of them may be
+                    // earlier.
+                    *waiting.lock() = None;
+                }
+                outcomes.lock().insert(index, outcome);
+            }
+        };
+        std::thread::scope(|scope| {
+            // A report takes the test's name from its thread. If a thread cannot be spawned, the
+            // others do its work.
+            let name = std::thread::current().name().unwrap_or("main").to_owned();
+            let spawn = |_| {
+                std::thread::Builder::new()
+                    .name(name.clone())
+                    .stack_size(STACK_BYTES)
+                    .spawn_scoped(scope, work)
+                    .ok()
+            };
+            let threads = search.thread_count().min(THREADS_MAX).min(plans.len());
+            let others: Vec<_> = (1..threads).filter_map(spawn).collect();
+            work();
+            for other in others {
+                other.join().unwrap_or_else(|panic| resume_unwind(panic));
+            }
+        });
+        outcomes.into_inner().into_values().collect()
+    }
+
+    fn has_time(&self) -> bool {
+        let limit = self.search.time_limit;
+        limit.is_none_or(|limit| self.began.elapsed() < limit)
+    }
+
+    fn try_one(&self, plan: &[Fault]) -> Result<Passed, SearchFailure> {
+        let search = self.search;
+        let run = search.attempt(search.seed, plan, Some(self.baseline))?;
+        let is_void = run.happened.is_empty() || matches!(run.verdict, Verdict::Void);
+        let has_error_path = plan.len() == 1 && !is_void && search.second_faults > 0;
+        Ok(Passed {
+            is_void,
+            error_path: has_error_path
+                .then(|| self.planner.error_path(&run))
+                .flatten(),
+        })
+    }
+}

@@ -1,0 +1,111 @@
+//! What correct controllers do that could pass for a bug.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use coracle::{Effect, Search};
+use coracle_replica::clock::Clock;
+use futures_util::StreamExt as _;
+use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::rbac::v1::Role;
+use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use kube::runtime::WatchStreamExt as _;
+use kube::runtime::watcher::{Config, watcher};
+use kube::{Api, Client, ResourceExt as _};
+use serde_json::json;
+
+use super::{INPUT, apply_key, ownerless_key, patch, reconciler, search, without_steps};
+
+#[track_caller]
+fn survives_errors(search: Search) {
+    let search = search.filter(|fault| fault.effect() == Effect::Error);
+    let summary = search.second_faults(0).run().unwrap();
+    assert!(summary.runs > summary.void, "{summary}");
+}
+
+#[test]
+fn a_stored_resource_version_may_differ() {
+    const CHANGED: &str = "{apiVersion: v1, kind: ConfigMap,
+        metadata: {name: a, labels: {input: 'yes'}}, data: {size: large}}";
+    async fn reconcile(map: Arc<ConfigMap>, client: Client) -> kube::Result<()> {
+        // Each retry writes another log, which shifts all later versions.
+        let mut log = ConfigMap::default();
+        log.metadata.generate_name = Some("log-".into());
+        let maps = Api::<ConfigMap>::default_namespaced(client.clone());
+        maps.create(&PostParams::default(), &log).await?;
+        let annotations = json!({"source-version": map.resource_version()});
+        apply_key(client, json!({"metadata": {"annotations": annotations}})).await
+    }
+    survives_errors(search(reconcile).apply(CHANGED).ignore("configmaps"));
+}
+
+#[test]
+fn the_order_of_a_hash_map_may_differ() {
+    async fn apply_role(client: Client, verbs: [&'static str; 3]) -> kube::Result<()> {
+        let role = json!({
+            "apiVersion": "rbac.authorization.k8s.io/v1",
+            "kind": "Role",
+            "metadata": {"name": "reader", "annotations": {"verbs": verbs.join(",")}},
+            "rules": [{"apiGroups": [""], "resources": ["pods"], "verbs": verbs}],
+        });
+        Api::<Role>::default_namespaced(client)
+            .patch("reader", &PatchParams::apply("test"), &Patch::Apply(role))
+            .await
+            .map(drop)
+    }
+    let controller = |client: Client| {
+        let attempts = AtomicUsize::new(0);
+        reconciler(client, move |_, client| {
+            // The runs without faults happen to agree on the order, and a retry does not.
+            let mut verbs = ["get", "list", "watch"];
+            verbs.rotate_left(attempts.fetch_add(1, Ordering::Relaxed) % 3);
+            apply_role(client, verbs)
+        })
+    };
+    survives_errors(without_steps(controller).apply(INPUT));
+}
+
+#[test]
+fn a_shared_object_whose_entry_is_removed_is_not_left_behind() {
+    async fn controller(client: Client) {
+        let maps = Api::<ConfigMap>::all(client.clone());
+        let events = watcher(maps.clone(), Config::default().labels("input"));
+        let mut changes = events.touched_objects().boxed();
+        let selected = ListParams::default().labels("input");
+        while changes.next().await.is_some() {
+            let mut entries = BTreeMap::new();
+            for input in maps.list(&selected).await.unwrap().items {
+                entries.insert(input.name_any(), "present");
+            }
+            let shared = json!({"metadata": {"annotations": entries}});
+            apply_key(client.clone(), shared).await.unwrap();
+        }
+    }
+    let search = without_steps(controller).apply(INPUT).delete(INPUT);
+    search.filter(|_| false).run().unwrap();
+}
+
+#[test]
+fn a_report_names_the_machines_clock_if_the_controller_reads_it() {
+    async fn drops_an_error(map: Arc<ConfigMap>, client: Client) -> kube::Result<()> {
+        let _ = ownerless_key(map, client).await;
+        Ok(())
+    }
+    async fn also_stores_the_time(map: Arc<ConfigMap>, client: Client) -> kube::Result<()> {
+        if map.data.is_some() {
+            return Ok(());
+        }
+        let now = Clock::system().now().wall.rfc3339();
+        patch(client.clone(), &map, json!({"data": {"since": now}})).await?;
+        drops_an_error(map, client).await
+    }
+    let report = |search: Search| search.run().unwrap_err().to_string();
+    let with_clock = report(search(also_stores_the_time));
+    assert!(
+        with_clock.contains("ConfigMap a holds the machine's time"),
+        "{with_clock}"
+    );
+    let without_clock = report(search(drops_an_error));
+    assert!(!without_clock.contains("machine's time"), "{without_clock}");
+}

@@ -1,0 +1,193 @@
+//! `Simulation` with functions as its pods, so that no guest has to be compiled.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use coracle::function::Context;
+use coracle::simulation::{CheckResult, Detail, FaultKind, Finding, Simulation, SimulationError};
+use coracle::{Cluster, ClusterBuilder, TraceKind};
+
+const DATABASE: &str = "
+apiVersion: v1
+kind: Pod
+metadata: {name: db}
+spec: {containers: [{name: main, image: db}]}
+";
+
+async fn database(context: Context) {
+    context.log("listening");
+    context.termination().await;
+}
+
+/// Runs for two virtual seconds, and exits with this code.
+async fn verify(context: Context, code: i32) -> i32 {
+    let _ = tokio::time::timeout(Duration::from_secs(2), context.termination()).await;
+    context.log("balance is 90");
+    code
+}
+
+fn cluster() -> ClusterBuilder {
+    Cluster::builder()
+        .members(1)
+        .function("db", database)
+        .function("passes", |context| verify(context, 0))
+        .function("fails", |context| verify(context, 3))
+        .function("instant", |_| async {})
+}
+
+/// Simulates the database with a Job that runs this image.
+fn with_job(image: &str) -> Simulation {
+    let manifest = format!(
+        "{DATABASE}---
+apiVersion: batch/v1
+kind: Job
+metadata: {{name: verify}}
+spec:
+  template:
+    spec:
+      restartPolicy: Never
+      containers: [{{name: main, image: {image}}}]
+"
+    );
+    Simulation::new(cluster(), manifest).check_job("job/verify")
+}
+
+fn starts_once(cluster: &Cluster) -> CheckResult {
+    let entries = cluster.trace().entries;
+    let starts = entries
+        .iter()
+        .filter(|entry| entry.pod == "db" && entry.kind == TraceKind::Started);
+    match starts.count() {
+        1 => Ok(()),
+        starts => Err(format!("{starts} starts").into()),
+    }
+}
+
+#[track_caller]
+fn finding(simulation: Simulation) -> Finding {
+    match simulation.run() {
+        Err(SimulationError::Bug(finding)) => *finding,
+        other => panic!("no bug: {other:?}"),
+    }
+}
+
+#[track_caller]
+fn error(simulation: Simulation) -> String {
+    match simulation.run() {
+        Err(error) if error.finding().is_none() => error.to_string(),
+        other => panic!("no error: {other:?}"),
+    }
+}
+
+#[test]
+fn a_failure_is_shrunk_and_is_the_same_on_any_number_of_threads_and_in_a_replay() {
+    let simulation = || {
+        with_job("passes")
+            .faults([FaultKind::Crash, FaultKind::Partition])
+            .check_after("one start", async |cluster| starts_once(cluster))
+    };
+    let found = finding(simulation().threads(3));
+    assert_eq!(found.problem(), "one start: 2 starts", "{found}");
+    let plan = found.plan().to_string();
+    assert!(plan.starts_with("crash db at "), "{found}");
+    assert_eq!(found.plan().faults().len(), 1, "{found}");
+
+    let report = found.report(Detail::Everything, "");
+    assert!(!report.contains("warning"), "{report}");
+    let alone = finding(simulation().threads(1));
+    assert_eq!(alone.report(Detail::Everything, ""), report);
+
+    let planned = finding(simulation().seed(found.seed()).plan(plan.parse().unwrap()));
+    assert_eq!(
+        planned.report(Detail::Everything, ""),
+        report.replace("smallest plan", "plan")
+    );
+}
+
+#[test]
+fn an_injected_crash_is_no_finding() {
+    let simulation = with_job("passes").check_crashes().seeds(2);
+    let summary = simulation.faults([FaultKind::Crash]).run().unwrap();
+    assert_eq!(summary.progress().passed_seeds, 2);
+    assert!(summary.progress().faults >= 2, "{summary}");
+    let last = summary.last_run(Detail::Everything);
+    assert!(last.contains("> exited with 137"), "{last}");
+}
+
+#[test]
+fn a_job_fails_at_its_first_exit_and_a_container_crashes_by_itself() {
+    let found = finding(with_job("fails"));
+    assert_eq!(found.seed(), 0);
+    assert_eq!(
+        found.problem(),
+        "job/verify exited with 3: \"balance is 90\""
+    );
+
+    let crashing = DATABASE.replace("image: db", "image: fails");
+    let simulation = Simulation::new(cluster(), crashing).timeout(Duration::from_secs(20));
+    assert_eq!(
+        finding(simulation).problem(),
+        "the container main of db exited with 3: \"balance is 90\""
+    );
+}
+
+#[test]
+fn a_closure_fails_if_it_panics_or_does_not_finish() {
+    let simulation = || Simulation::new(cluster(), DATABASE).timeout(Duration::from_secs(20));
+    let panics = simulation().check_during("panics", async |_| panic!("on purpose"));
+    assert_eq!(finding(panics).problem(), "panics: on purpose");
+
+    let waits = simulation().check_during("waits", async |_| std::future::pending().await);
+    assert_eq!(
+        finding(waits).problem(),
+        "waits did not finish within the timeout of 20s"
+    );
+}
+
+#[test]
+fn a_task_that_never_lets_the_clock_advance_fails_its_run() {
+    let cluster = cluster().spin_timeout(Duration::from_secs(1));
+    let simulation = Simulation::new(cluster, DATABASE).check_during("spins", async |_| {
+        loop {
+            tokio::task::yield_now().await;
+        }
+    });
+    let found = finding(simulation);
+    assert!(found.problem().contains("stands still"), "{found}");
+}
+
+#[test]
+fn a_simulation_that_would_test_nothing_is_an_error() {
+    let config_map = "{apiVersion: v1, kind: ConfigMap, metadata: {name: a}}";
+    let plan = |plan: &str| with_job("passes").seed(1).plan(plan.parse().unwrap());
+    for (simulation, reason) in [
+        (Simulation::new(cluster(), config_map), "creates no pod"),
+        (with_job("instant"), "before any fault could happen"),
+        (
+            with_job("passes").faults([FaultKind::DiskFull]),
+            "no pod can suffer these faults",
+        ),
+        (plan("crash db at 1m"), "over before the first fault"),
+        (plan("crash web at 1s"), "the plan names web"),
+        (with_job("passes").seeds(0), "no seed"),
+    ] {
+        let error = error(simulation);
+        assert!(error.contains(reason), "{reason}: {error}");
+    }
+}
+
+#[test]
+fn the_observer_can_end_a_simulation() {
+    let simulation = with_job("passes").seeds(u64::MAX);
+    let ended = simulation.run_with(|progress| {
+        if progress.passed_seeds == 0 {
+            ControlFlow::Continue(())
+        } else {
+            ControlFlow::Break(())
+        }
+    });
+    assert!(
+        matches!(ended, Err(SimulationError::Interrupted)),
+        "{ended:?}"
+    );
+}
