@@ -44,22 +44,22 @@ fn proposal_name(proposal: WasmFeatures) -> Option<String> {
 mod tests {
     use crate::ImageStore;
 
-    fn import(bytes: &[u8]) -> Result<(), String> {
+    fn import(bytes: &[u8]) -> Result<(), crate::Error> {
         let store = ImageStore::open(None, None).unwrap();
         let imported = store.import("web", bytes);
         assert_eq!(store.list().len(), usize::from(imported.is_ok()));
-        imported.map(drop).map_err(|error| error.to_string())
+        imported.map(drop)
     }
 
     #[test]
     fn a_truncated_or_ill_typed_module_is_refused_at_import() {
         let whole = wat::parse_str(r#"(module (func (export "_start") nop))"#).unwrap();
-        assert_eq!(import(&whole), Ok(()));
+        import(&whole).unwrap();
         for (bytes, reason) in [
             (&whole[..whole.len() - 1], "unexpected end"),
             (&b"(module (func (result i32)))"[..], "type mismatch"),
         ] {
-            let refusal = import(bytes).unwrap_err();
+            let refusal = import(bytes).unwrap_err().to_string();
             assert!(
                 refusal.contains("it is truncated or invalid") && refusal.contains(reason),
                 "{refusal}"
@@ -79,7 +79,7 @@ mod tests {
                 "component-model-fixed-length-lists",
             ),
         ] {
-            let refusal = import(text.as_bytes()).unwrap_err();
+            let refusal = import(text.as_bytes()).unwrap_err().to_string();
             let start = format!("image \"web\" cannot run: it uses the proposal {proposal:?}");
             assert!(refusal.starts_with(&start), "{refusal}");
         }

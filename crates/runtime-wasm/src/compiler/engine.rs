@@ -288,7 +288,7 @@ impl Flavor {
                 .debug_symbols(false);
         }
         if is_virtual {
-            // These results would otherwise depend on the processor and on the compiler.
+            // These results would otherwise depend on the CPU and on the compiler.
             config
                 .cranelift_nan_canonicalization(true)
                 .relaxed_simd_deterministic(true);
