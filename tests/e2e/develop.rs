@@ -2,7 +2,7 @@
 //! images that a namespace's deployer uploads.
 
 use std::fs::{self, File};
-use std::process::Child;
+use std::process::{Child, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -14,6 +14,7 @@ tests! {
     a_program_keeps_its_replicas_has_one_name_and_is_deleted_with_its_images: [],
     a_job_prints_its_output_returns_its_exit_code_and_keeps_its_volume: [],
     a_job_says_how_much_of_its_output_is_missing: [],
+    a_job_runs_even_if_another_run_removes_its_image: [Kubectl],
     dev_serves_each_build_and_keeps_the_last_one_that_worked: [],
     dev_takes_back_a_crashing_version_even_if_the_next_build_fails: [],
     dev_cleans_up_when_its_terminal_closes: [],
@@ -120,6 +121,30 @@ fn a_job_says_how_much_of_its_output_is_missing() {
     let missing = 30_000 - ran.stdout.len();
     let is_told = ran.stderr.contains(&format!("{missing} bytes are missing"));
     assert_eq!(is_told, missing > 0, "{missing}: {}", ran.stderr);
+}
+
+fn a_job_runs_even_if_another_run_removes_its_image() {
+    let cluster = Cluster::up();
+    let node = cluster.kubectl("get nodes -o name");
+    cluster.kubectl(&format!("cordon {node}"));
+    cluster.write("task.wat", &Guest::new().print("done").wat());
+    let running = program(cluster.directory())
+        .args(["run", "task.wat", "--job"])
+        .env("KUBECONFIG", cluster.kubeconfig())
+        .current_dir(cluster.directory())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .expect("coracle runs");
+
+    let image = until_contains("coracle.local/task:", || {
+        cluster.kubectl("get jobs -o jsonpath={..image}")
+    });
+    coracle(&cluster, &format!("image rm {image}")).ok();
+    cluster.kubectl(&format!("uncordon {node}"));
+    let ran = running.wait_with_output().expect("it can be waited for");
+    assert!(ran.status.success(), "{ran:?}");
+    assert_eq!(ran.stdout, b"done");
 }
 
 /// A running `coracle dev`, which is killed on drop.

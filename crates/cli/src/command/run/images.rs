@@ -92,6 +92,19 @@ impl Program {
     }
 }
 
+/// Imports a program under this name, unless the cluster already has such an image.
+pub(super) async fn import_if_missing(
+    connection: &Connection,
+    name: &str,
+    program: &Program,
+) -> Result<()> {
+    let stored = image::stored(connection).await?;
+    if stored.iter().all(|image| image.name != name) {
+        image::upload(connection, name, &program.file, &program.bytes).await?;
+    }
+    Ok(())
+}
+
 /// Removes the image of a rejected program. It stays if the server has accepted the Deployment.
 pub(super) async fn undo_import(connection: &Connection, name: &str) {
     match remove_if_unused(connection, vec![name.to_owned()]).await {

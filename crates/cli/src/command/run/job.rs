@@ -48,7 +48,7 @@ pub(super) async fn run(
     let job = Object::new("Job", namespace, &name)?;
     // A hangup must not delete the Job, because listening for it would override `nohup`.
     let outcome = tokio::select! {
-        outcome = follow(connection, namespace, &job, &pods) => outcome,
+        outcome = follow(connection, namespace, &job, &pods, program) => outcome,
         () = interrupted() => Err(anyhow!("{job} was interrupted")),
     };
 
@@ -96,7 +96,13 @@ async fn create(
 }
 
 /// Prints the log of the Job's pod, and returns its exit code. `pods` is the path that lists it.
-async fn follow(connection: &Connection, namespace: &str, job: &Object, pods: &str) -> Result<i64> {
+async fn follow(
+    connection: &Connection,
+    namespace: &str,
+    job: &Object,
+    pods: &str,
+    program: Option<&Program>,
+) -> Result<i64> {
     let mut patience = Patience::new(note);
     let mut has_printed = false;
     loop {
@@ -115,6 +121,13 @@ async fn follow(connection: &Connection, namespace: &str, job: &Object, pods: &s
                 note(&format!("The program was terminated: {reason}."));
             }
             return Ok(code);
+        }
+        // Another run that ends just as this one starts can mistake its image for an unused one.
+        if state["waiting"]["reason"] == "ErrImageNeverPull"
+            && let Some(program) = program
+            && let Some(image) = pod["spec"]["containers"][0]["image"].as_str()
+        {
+            images::import_if_missing(connection, image, program).await?;
         }
         // A running program may take as long as it likes.
         if !state["running"].is_object() {
