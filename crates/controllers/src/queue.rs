@@ -111,9 +111,12 @@ impl Queue {
         self.queued.remove(&slot);
         let share = self.shares.entry(slot.0).or_default();
         // The controller's next slot joins the back of the queue, so controllers take turns.
-        match share.backlog.pop_front() {
-            Some(next) => self.ready.push_back(next),
-            None => share.in_queue -= 1,
+        if let Some(next) = share.backlog.pop_front() {
+            self.ready.push_back(next);
+        } else {
+            share.in_queue -= 1;
+            // Free the room that a burst has left.
+            share.backlog.shrink_to(SHARE_MAX);
         }
         // The reconcile will request the delayed wake-up again if it still needs it.
         self.delayed.remove(&slot);

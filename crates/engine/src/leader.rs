@@ -206,9 +206,12 @@ impl Leader {
         }
     }
 
-    /// Frees the memory of recorded Events. A later repetition of one becomes a new Event.
-    pub(crate) fn forget_events(&mut self) {
+    /// Frees the caches that outlive their objects. A later repetition of an Event becomes a new
+    /// Event.
+    pub(crate) fn clear_caches(&mut self) {
         self.recorder = EventRecorder::default();
+        self.series.forget_written();
+        self.scheduler.clear_caches();
     }
 
     /// Records that a node's agent is alive.

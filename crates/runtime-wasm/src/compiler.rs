@@ -716,6 +716,7 @@ impl Compiler {
     /// Removes an image's compiled code. Running guests keep theirs, and the next container
     /// compiles the image again.
     pub(crate) fn forget(&self, digest: &str) {
+        self.engines.release_large_pools();
         self.program_cache.lock().forget(digest);
         self.store.remove(digest);
     }

@@ -170,9 +170,18 @@ impl SeriesRecorder {
         self.expirations.next()
     }
 
+    /// Forgets the Events whose counts are all written. A repetition becomes a new Event.
+    pub fn forget_written(&mut self) {
+        self.forget_if(|known| known.count == known.written.0);
+    }
+
     /// Forgets an Event that no longer exists, so that the next occurrence creates it again.
     pub fn forget(&mut self, name: &str) {
-        let gone = self.known.extract_if(.., |_, known| known.name == name);
+        self.forget_if(|known| known.name == name);
+    }
+
+    fn forget_if(&mut self, is_gone: impl Fn(&Known) -> bool) {
+        let gone = self.known.extract_if(.., |_, known| is_gone(known));
         for (identity, _) in gone {
             self.expirations.remove(&identity);
         }
@@ -350,6 +359,20 @@ mod tests {
         };
         recorder.forget(&name);
         assert_eq!(told(&record(&mut recorder)), "create");
+    }
+
+    #[test]
+    fn a_series_is_not_forgotten_before_its_count_is_written() {
+        let mut recorder = SeriesRecorder::default();
+        let mut rng = Rng::seeded(1);
+        let now = Now::default();
+        for revision in [1, 2, 2, 2].map(Revision) {
+            recorder.record("c", "i", &event("no room"), revision, now, &mut rng);
+        }
+        recorder.forget_written();
+        assert_eq!(recorder.known.len(), 1);
+        let writes = recorder.finish(now.mono + FINISHED_AFTER);
+        assert_eq!(writes.iter().map(told).collect::<Vec<_>>(), ["3"]);
     }
 
     #[test]

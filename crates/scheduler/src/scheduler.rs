@@ -83,6 +83,12 @@ impl Scheduler {
         };
     }
 
+    /// Frees what is only kept to place further pods faster.
+    pub fn clear_caches(&mut self) {
+        self.shared = Shared::default();
+        self.last_unschedulable = None;
+    }
+
     /// Updates the scheduler's state with a change to an object.
     pub fn observe(&mut self, change: &Change) {
         // These objects are not cached, because each decision reads them from its view. A change to

@@ -35,7 +35,7 @@ impl ControlPlane {
         }
         self.snapshot_wanted = true;
         if let Some(leader) = &mut self.leader {
-            leader.forget_events();
+            leader.clear_caches();
         }
     }
 

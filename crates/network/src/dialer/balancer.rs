@@ -1,6 +1,7 @@
 //! Round-robin load balancing and session affinity for a Service's endpoints.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::hash::BuildHasher as _;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -25,7 +26,9 @@ const KNOWN_MAX: usize = 16_384;
 /// affinity.
 #[derive(Debug, Default)]
 pub struct Balancer {
-    positions: Mutex<BTreeMap<ObjectKey, usize>>,
+    /// By the hash of the Service's key. Nothing tells the balancer that a Service is gone, and
+    /// thousands of stale names would each keep a page of the heap in use.
+    positions: Mutex<HashMap<u64, usize>>,
     clients: Mutex<BTreeMap<(ObjectKey, String), Affinity>>,
     known: Mutex<Known>,
 }
@@ -140,11 +143,12 @@ impl Balancer {
     }
 
     fn next(&self, service: &ObjectKey) -> usize {
-        let mut balancer = self.positions.lock();
-        if balancer.len() >= TURNS_MAX && !balancer.contains_key(service) {
-            balancer.clear();
+        let mut positions = self.positions.lock();
+        let hash = positions.hasher().hash_one(service);
+        if positions.len() >= TURNS_MAX && !positions.contains_key(&hash) {
+            positions.clear();
         }
-        let turn = balancer.entry(service.clone()).or_default();
+        let turn = positions.entry(hash).or_default();
         *turn = turn.wrapping_add(1);
         *turn
     }

@@ -6,7 +6,7 @@ use std::hash::{Hash, Hasher};
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use wasmtime::{
@@ -55,6 +55,8 @@ const SHARDS_MAX: usize = 16;
 /// The maximum number of instances in all pools of a node together. Even unused, each takes 4 GiB
 /// of address space and two of the 65,530 memory mappings that Linux allows by default.
 const POOLED_INSTANCES_MAX: u32 = 20_000;
+/// If more of a pool's free slots have been used, its engine is dropped with its last program.
+const USED_SLOTS_MAX: u32 = 32;
 /// The maximum number of instances if the pool's address space cannot be reserved.
 const UNPOOLED_INSTANCES_MAX: u32 = 200;
 /// The most frames in a trap's backtrace. A Rust panic takes a dozen, which are not shown.
@@ -81,8 +83,18 @@ impl fmt::Debug for Flavor {
     }
 }
 
-/// An engine that is created on first use, or the reason why it cannot be.
-type LazyFlavor = OnceLock<Result<Arc<Flavor>, EngineError>>;
+/// An engine that is created on first use. Whoever creates it holds the lock meanwhile.
+type LazyFlavor = Mutex<FlavorState>;
+
+#[derive(Debug, Default)]
+enum FlavorState {
+    #[default]
+    Absent,
+    Kept(Arc<Flavor>),
+    /// A pooled engine that only its programs keep alive.
+    Released(Weak<Flavor>),
+    Failed(EngineError),
+}
 
 /// Two engines that differ only in their support for concurrent calls.
 #[derive(Debug, Default)]
@@ -230,12 +242,51 @@ impl Engines {
         flavor: &LazyFlavor,
         start: impl FnOnce() -> wasmtime::Result<Flavor>,
     ) -> Result<Arc<Flavor>, EngineError> {
-        let started = flavor.get_or_init(|| {
-            let flavor = start().map_err(|error| EngineError::Unsupported(Arc::new(error)))?;
-            self.slicing.add(&flavor.engine);
-            Ok(Arc::new(flavor))
-        });
-        started.clone()
+        let mut state = flavor.lock();
+        match &*state {
+            FlavorState::Absent => {}
+            FlavorState::Kept(flavor) => return Ok(Arc::clone(flavor)),
+            FlavorState::Released(flavor) => {
+                if let Some(flavor) = flavor.upgrade() {
+                    return Ok(flavor);
+                }
+                self.pooled_instances
+                    .fetch_sub(self.max_instances, Ordering::Relaxed);
+            }
+            FlavorState::Failed(error) => return Err(error.clone()),
+        }
+        match start() {
+            Ok(flavor) => {
+                self.slicing.add(&flavor.engine);
+                let flavor = Arc::new(flavor);
+                *state = FlavorState::Kept(Arc::clone(&flavor));
+                Ok(flavor)
+            }
+            Err(error) => {
+                let error = EngineError::Unsupported(Arc::new(error));
+                *state = FlavorState::Failed(error.clone());
+                Err(error)
+            }
+        }
+    }
+
+    /// Lets each engine whose pool has grown large be dropped with its last program.
+    ///
+    /// A free slot keeps some pages for its next instance, and wasmtime returns those only with the
+    /// whole pool. The next program gets a new engine.
+    pub(super) fn release_large_pools(&self) {
+        let Flavors { plain, metered, .. } = &*self.flavors;
+        for calls in [Calls::Single, Calls::Concurrent] {
+            for flavors in [plain, metered] {
+                // Do not wait for an engine that is being created, whose pool is empty anyway.
+                if let Some(mut state) = flavors.of(calls).try_lock()
+                    && let FlavorState::Kept(flavor) = &*state
+                    && flavor.used_slots() > USED_SLOTS_MAX
+                {
+                    *state = FlavorState::Released(Arc::downgrade(flavor));
+                }
+            }
+        }
     }
 
     fn start_pooled(&self, metering: Metering, calls: Calls) -> wasmtime::Result<Flavor> {
@@ -255,8 +306,10 @@ impl Engines {
             return None;
         }
         let size = self.max_instances;
-        let total = self.pooled_instances.fetch_add(size, Ordering::Relaxed) + size;
-        if total > POOLED_INSTANCES_MAX {
+        let add = |total| Some(total + size).filter(|total| *total <= POOLED_INSTANCES_MAX);
+        let pooled = &self.pooled_instances;
+        let reserved = pooled.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        if reserved.is_err() {
             tracing::info!("no room for another pool of Wasm instances: some guests start slower");
             return None;
         }
@@ -344,6 +397,17 @@ impl Flavor {
             components,
             offered: interfaces.offered(),
             compatibility,
+        })
+    }
+
+    /// Returns how many of the pool's free slots have been used, or 0 without a pool.
+    ///
+    /// wasmtime 48 also reports their resident bytes, but counts a memory as empty once its module
+    /// is dropped, although the pages stay.
+    fn used_slots(&self) -> u32 {
+        let pool = self.engine.pooling_allocator_metrics();
+        pool.map_or(0, |pool| {
+            pool.unused_warm_memories().max(pool.unused_warm_stacks())
         })
     }
 }
@@ -453,6 +517,37 @@ mod tests {
         let engines = engines(10_000, Slicing::Fuel);
         let pools = [(); 3].map(|()| engines.next_pool());
         assert_eq!(pools, [Some(10_000), Some(10_000), None]);
+    }
+
+    /// Creates instances, and drops them together.
+    #[cfg(unix)]
+    fn use_slots(flavor: &Flavor, count: usize) {
+        let binary = wat::parse_str("(module (memory 1))").unwrap();
+        let module = wasmtime::Module::new(&flavor.engine, binary).unwrap();
+        let mut store = wasmtime::Store::new(&flavor.engine, ());
+        for _ in 0..count {
+            wasmtime::Instance::new(&mut store, &module, &[]).unwrap();
+        }
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_pool_that_has_grown_large_is_dropped_with_its_last_program() {
+        let engines = engines(100, Slicing::Fuel);
+        let flavor = || engines.flavor(Metering::Off, Calls::Single).unwrap();
+        let first = Arc::downgrade(&flavor());
+        use_slots(&flavor(), 2);
+        engines.release_large_pools();
+        let in_use = first.upgrade().expect("a small pool is kept");
+
+        use_slots(&in_use, 80);
+        engines.release_large_pools();
+        assert!(Arc::ptr_eq(&in_use, &flavor()));
+        drop(in_use);
+        assert!(first.upgrade().is_none());
+
+        assert!(flavor().engine.pooling_allocator_metrics().is_some());
+        assert_eq!(engines.pooled_instances.load(Ordering::Relaxed), 100);
     }
 
     #[test]

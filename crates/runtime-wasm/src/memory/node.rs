@@ -90,6 +90,10 @@ impl NodeMemory {
         if self.used.load(Ordering::Relaxed) > self.limit() {
             self.reclaim(None, 0);
         }
+        // A weak reference keeps its account's allocation, and no new container may come to prune.
+        self.killable
+            .lock()
+            .retain(|account| account.strong_count() > 0);
     }
 
     pub(super) fn limit(&self) -> u64 {
