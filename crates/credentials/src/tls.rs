@@ -349,7 +349,7 @@ pub(crate) fn serial_at(revision: Revision) -> Result<[u8; SERIAL_BYTES], Error>
     Ok(serial)
 }
 
-/// Returns the revision that [`serial_at`] embedded in a certificate's serial number, or zero for
+/// Returns the revision that `serial_at` embedded in a certificate's serial number, or zero for
 /// any other certificate.
 pub fn signed_at(der: &[u8]) -> Revision {
     let revision = x509_parser::parse_x509_certificate(der)

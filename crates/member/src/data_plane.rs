@@ -180,7 +180,7 @@ async fn scale_from_zero(reconciler: Reconciler, plane: Arc<DataPlane>) {
         .await;
 }
 
-/// Runs the privileged helper for [`coracle::cli::CliOptions::host_network_helper`]. It
+/// Runs the privileged helper for `coracle::cli::CliOptions::host_network_helper`. It
 /// reads commands from standard input and applies them to the host's network until the input is
 /// closed.
 ///

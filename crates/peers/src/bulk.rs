@@ -64,7 +64,7 @@ const USAGE_BYTES_MAX: usize = 8 << 20;
 const REPLY_BYTES_MAX: usize = 4 << 20;
 /// The maximum length of the version string that a member reports.
 const VERSION_CHARS_MAX: usize = 40;
-/// The protocol that a connection to a pod upgrades to. See [`tunnel`].
+/// The protocol that a connection to a pod upgrades to. See [`crate::tunnel`].
 pub const PASSAGE: &str = "coracle-passage";
 /// The path of a stream for sessions with databases.
 pub const DATABASES: &str = "/databases";

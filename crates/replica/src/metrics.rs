@@ -159,7 +159,7 @@ impl Metrics {
         InFlight(gauge)
     }
 
-    /// Counts a request once its response starts. Beyond [`SERIES_MAX`], a new series keeps only
+    /// Counts a request once its response starts. Beyond `SERIES_MAX`, a new series keeps only
     /// the verb and the status code.
     pub fn request(&self, labels: RequestLabels, code: u16, took: Duration) {
         let mut series = Series(labels, Some(code));

@@ -65,9 +65,10 @@ impl Cluster {
 
     /// Runs a controller with a new [`TestClient`] until the returned client is dropped.
     ///
-    /// The function's future represents the controller's process. After a [crash](Fault::crash), a
-    /// panic or a return, the function is called again with a new client. The old client then sends
-    /// no more requests, even from tasks that the controller spawned.
+    /// The function's future represents the controller's process. After a
+    /// [crash](crate::Fault::crash), a panic or a return, the function is called again with a new
+    /// client. The old client then sends no more requests, even from tasks that the controller
+    /// spawned.
     pub fn controller<F>(
         &self,
         user: &str,

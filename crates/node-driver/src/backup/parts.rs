@@ -1,4 +1,4 @@
-//! The images and volumes in a backup. Each takes three sections: its [`Part`], its bytes, and an
+//! The images and volumes in a backup. Each takes three sections: its `Part`, its bytes, and an
 //! error message that is empty if the bytes are complete.
 
 use std::io::{self, Read};

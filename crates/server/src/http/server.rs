@@ -88,7 +88,7 @@ impl HttpServer {
         }
     }
 
-    /// Creates a join token with [`crate::admit::create`], if other machines can join. The token is
+    /// Creates a join token, if other machines can join. The token is
     /// attributed to the member whose admin token the client used, or else to this member.
     pub async fn join_token(
         &self,
