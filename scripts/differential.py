@@ -284,18 +284,6 @@ def emptied_map_with_invalid_default(difference):
     return difference.title.startswith("apply: Kubernetes 422, Coracle 200") and all(map(is_known, causes(difference.real)))
 
 
-def emptied_map_below_minimum(difference):
-    def is_known(cause):
-        node, before, real = {"properties": {"spec": difference.spec}}, difference.before, difference.real
-        for key in re.findall(r"\w+", cause.get("field", "")):
-            key = int(key) if key.isdigit() else key
-            node, before, real = child(node, key), below(before, key), below(real, key)
-        is_too_small = re.match(r"Invalid value: 0: .* should have at least", cause["message"])
-        return is_too_small and is_emptied(node, before, []) and real == defaulted(node, node.get("default", ABSENT))
-
-    return difference.title.startswith("apply: Kubernetes 200, Coracle 422") and all(map(is_known, causes(difference.ours)))
-
-
 def applied_null(difference):
     def has_only_null(value):
         """Kubernetes also removes the parents that the object's removal leaves empty."""
@@ -326,19 +314,6 @@ def null_in_default(difference):
         return None in defaults
 
     if not difference.title.endswith("other owners"):
-        return False
-    real, ours = (owned(stored(answer)["owners"]) for answer in (difference.real, difference.ours))
-    return ours < real and all(map(is_known, real - ours))
-
-
-def owner_of_emptied_list(difference):
-    def is_known(path):
-        node, sent, before, ours = difference.spec, difference.sent, difference.before.get("spec"), difference.ours.get("spec")
-        for key in (step.removeprefix("f:") for step in path[2:]):  # after the manager and `spec`
-            node, sent, before, ours = child(node, key), below(sent, key), below(before, key), below(ours, key)
-        return sent is ABSENT and isinstance(before, list) and len(before) > 0 and ours == defaulted(node, node.get("default", ABSENT))
-
-    if difference.title != "apply: other owners" or not difference.before:
         return False
     real, ours = (owned(stored(answer)["owners"]) for answer in (difference.real, difference.ours))
     return ours < real and all(map(is_known, real - ours))
@@ -379,8 +354,6 @@ def costly_comparison(difference):
 RARE = {
     emptied_map: "an apply that empties a map or a list leaves its default or nothing in 1.34, but not in 1.36.0",
     emptied_map_with_invalid_default: "1.34 gives an emptied map its default, and then refuses the apply if that default is invalid",
-    emptied_map_below_minimum: "Coracle refuses an emptied map that needs a field, where 1.34 has defaulted or dropped it",
-    owner_of_emptied_list: "an emptied list that gets its default keeps its other managers in 1.34, but not in Coracle",
     applied_null: "an applied null removes a nullable object with an unowned field in 1.34; Coracle keeps null",
     null_in_default: "both drop a null in a map's default, but 1.34 records a manager for it",
     default_in_items: "Kubernetes checks a default in the `items` of an object, which no value can get",

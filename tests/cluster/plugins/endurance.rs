@@ -35,9 +35,6 @@ fn no_innocent_call_fails_and_removed_plugins_leave_nothing_behind() {
     let run = Command::new(std::env::current_exe().unwrap())
         .args([name, "--exact", "--ignored", "--nocapture"])
         .env(ALONE, "1")
-        // By default, glibc keeps up to 64 MiB of free memory in each of its arenas, and no library
-        // can release that. `docs/reference/plugins.md` gives hosts the same setting.
-        .env("MALLOC_TRIM_THRESHOLD_", "131072")
         .stderr(Stdio::inherit())
         .output()
         .unwrap();

@@ -95,15 +95,11 @@ pub(crate) async fn run(plugins: usize, history: History) {
     assert!(host.cluster.plugins().await.unwrap().is_empty());
     assert!(host.cluster.images().await.unwrap().is_empty());
     let history_bytes = HISTORY_BYTES_MAX.min(plugins as u64 * HISTORY_BYTES_PER_PLUGIN);
-    let mut limit = before.allowing_for(history_bytes);
+    host.wait_for_usage(&before.allowing_for(history_bytes), TIMEOUT)
+        .await;
     if history == History::Expired {
-        // A long history is spread over the whole heap, so few pages are free until it expires.
-        limit.memory = u64::MAX;
-        host.wait_for_usage(&limit, TIMEOUT).await;
-        limit = before.allowing_for(LOG_TAIL_BYTES_MAX);
+        let limit = before.allowing_for(LOG_TAIL_BYTES_MAX);
         host.wait_for_usage(&limit, HISTORY_TTL + TIMEOUT).await;
-    } else {
-        host.wait_for_usage(&limit, TIMEOUT).await;
     }
     host.cluster.shutdown().await;
 }
