@@ -2,13 +2,6 @@
 
 use coracle_store::View;
 
-/// A smaller watch window is not worth waking the members for.
-const IDLE_WINDOW_BYTES_MAX: usize = 4 << 20;
-
-pub(crate) fn has_large_window(view: &View) -> bool {
-    view.window_bytes() > IDLE_WINDOW_BYTES_MAX
-}
-
 /// Follows the watch window from one view to the next.
 #[derive(Debug, Default)]
 pub(crate) struct IdleDetector {
@@ -18,7 +11,7 @@ pub(crate) struct IdleDetector {
 impl IdleDetector {
     /// Returns whether a large window has expired entirely since the previous view.
     pub(crate) fn has_become_idle(&mut self, view: &View) -> bool {
-        let was_large = std::mem::replace(&mut self.had_large_window, has_large_window(view));
+        let was_large = std::mem::replace(&mut self.had_large_window, view.has_large_window());
         was_large && view.window_bytes() == 0
     }
 }

@@ -235,7 +235,9 @@ impl ControlLoop {
                 inputs.push(Input::ClockJumped);
             }
         }
-        if self.waits.peak.has_fallen_to(self.plane.memory_bytes()) {
+        let memory_bytes = self.plane.memory_bytes();
+        heap::lower_trim_threshold_if_large(memory_bytes);
+        if self.waits.peak.has_fallen_to(memory_bytes) {
             self.requests.spawn(heap::trim_soon());
         }
         let revisions = self.plane.view().revision().0.saturating_sub(before.0);

@@ -160,6 +160,34 @@ pub fn trim_heap() {
     let _ = unsafe { libc::malloc_trim(0) };
 }
 
+/// Makes glibc's allocator return the free end of an arena to the system once it exceeds `bytes`.
+/// This affects the whole process, and cannot be undone. Does nothing without glibc, or if the
+/// environment has set the threshold.
+///
+/// [`trim_heap`] does not reach the ends of the threads' arenas, and by default glibc lets each of
+/// them grow to 64 MiB. See `M_TRIM_THRESHOLD` in `mallopt(3)`.
+pub fn set_trim_threshold(bytes: i32) {
+    let tunables = std::env::var("GLIBC_TUNABLES").unwrap_or_default();
+    if tunables.contains("glibc.malloc.trim_threshold=")
+        || std::env::var_os("MALLOC_TRIM_THRESHOLD_").is_some()
+    {
+        return;
+    }
+    set_glibc_trim_threshold(bytes);
+}
+
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(unsafe_code, reason = "the call has no safe wrapper")]
+fn set_glibc_trim_threshold(bytes: i32) {
+    // SAFETY: `mallopt` takes no pointer. glibc's manual calls it thread-unsafe because other threads
+    // read the threshold without a lock. But `free` itself changes the threshold in the same way,
+    // on any thread, and every value of it is valid.
+    let _ = unsafe { libc::mallopt(libc::M_TRIM_THRESHOLD, bytes) };
+}
+
+#[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+fn set_glibc_trim_threshold(_bytes: i32) {}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -99,6 +99,7 @@ impl Builder {
     /// The duration of the watch window. An older watch gets 410.
     pub fn window(mut self, window: Duration) -> Self {
         self.settings.store.window = window;
+        self.settings.store.idle_window = window;
         self
     }
 

@@ -19,6 +19,10 @@ use crate::{Applied, Entry, Refused, Transaction, View, codec};
 pub struct StoreOptions {
     /// How long the window keeps a change.
     pub window: Duration,
+    /// How long a [large](View::has_large_window) window outlasts the last change if it is also
+    /// more than twice the size of the state, as it is after many deletions. Listing again then
+    /// costs a watcher less than catching up. It has no effect if `window` is shorter.
+    pub idle_window: Duration,
     /// The size limit of the window, counting bodies and an estimated overhead per change. The
     /// limit grows to a quarter of the state's size if that is larger.
     pub window_bytes: usize,
@@ -34,6 +38,8 @@ impl Default for StoreOptions {
     fn default() -> Self {
         Self {
             window: Duration::from_mins(5),
+            // The watch cache of kube-apiserver aims to hold the changes of this period.
+            idle_window: Duration::from_secs(75),
             window_bytes: 64 << 20,
             cache_bytes: 64 << 20,
             indexed: vec![
@@ -94,8 +100,11 @@ impl Store {
 
     /// Applies one log entry from `term`, and returns one result per transaction.
     pub fn apply(&mut self, term: u64, entry: &Entry) -> Vec<Result<Applied, Refused>> {
-        // The cache expires a few values per entry, which would not empty it in an idle cluster.
-        if self.time + self.options.window < entry.time {
+        let mut retention = self.options.window;
+        let idle_timeout = self.idle_timeout();
+        if self.window.last_changed() + idle_timeout < entry.time {
+            retention = idle_timeout;
+            // The cache expires a few values per entry, which would not empty it in an idle cluster.
             self.cache.clear();
         }
         // The store's time never goes backward, even if a new leader's clock is behind.
@@ -112,8 +121,18 @@ impl Store {
         let bytes_max = self.options.window_bytes.max(self.root.bytes / 4);
         // Keep everything after `before`, because the leader's controllers have yet to read this
         // entry's changes.
-        Arc::make_mut(&mut self.window).trim(self.time, self.options.window, bytes_max, before);
+        Arc::make_mut(&mut self.window).trim(self.time, retention, bytes_max, before);
         results
+    }
+
+    /// How long after the last change the whole window expires. The next entry then trims it.
+    pub fn idle_timeout(&self) -> Duration {
+        let is_mostly_history = self.window.bytes() / 2 > self.root.bytes;
+        if self.window.is_large() && is_mostly_history {
+            self.options.idle_window.min(self.options.window)
+        } else {
+            self.options.window
+        }
     }
 
     /// Evicts the typed values of the objects that the previous entry replaced, and some that

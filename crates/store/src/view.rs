@@ -157,6 +157,11 @@ impl View {
         self.window().bytes()
     }
 
+    /// Whether the watch window exceeds 4 MiB, which makes it worth freeing in an idle cluster.
+    pub fn has_large_window(&self) -> bool {
+        self.window().is_large()
+    }
+
     /// The estimated size of the cache that [`Self::decode`] uses.
     pub fn cache_bytes(&self) -> usize {
         self.cache.bytes()

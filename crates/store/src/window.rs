@@ -23,6 +23,8 @@ const CHANGE_OVERHEAD: usize = 3072;
 /// The number of revisions between two retained roots. Retaining a root forces the next write to
 /// copy its path through every map, so most steps do not retain one.
 const ROOT_EVERY: u64 = 256;
+/// A smaller window is not worth waking the members of an idle cluster for.
+const IDLE_WINDOW_BYTES_MAX: usize = 4 << 20;
 
 /// The retained history of a store.
 #[derive(Clone, Debug)]
@@ -176,6 +178,15 @@ impl Window {
     /// The estimated size of the retained changes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub(crate) fn is_large(&self) -> bool {
+        self.bytes > IDLE_WINDOW_BYTES_MAX
+    }
+
+    /// The time of the latest revision.
+    pub(crate) fn last_changed(&self) -> Timestamp {
+        self.steps.back().map_or(Timestamp::EPOCH, |step| step.time)
     }
 
     /// The retained revisions, oldest first. The changes of the first are no longer available.

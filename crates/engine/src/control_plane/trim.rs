@@ -12,7 +12,6 @@ use coracle_store::Transaction;
 
 use super::ControlPlane;
 use crate::feature_level::OWN_PROPOSAL;
-use crate::idle::has_large_window;
 use crate::{Input, Output};
 
 /// How long after the last change has expired the leader proposes the entry.
@@ -47,8 +46,8 @@ impl ControlPlane {
         }
         let revision = self.view.revision();
         if self.trim.seen.replace(revision) != Some(revision) {
-            let is_large = has_large_window(&self.view);
-            self.trim.due = is_large.then(|| now.mono + self.options.store.window + MARGIN);
+            let is_large = self.view.has_large_window();
+            self.trim.due = is_large.then(|| now.mono + self.store.idle_timeout() + MARGIN);
         }
         if self.trim.due.take_if(|due| *due <= now.mono).is_some() {
             let empty = Transaction {

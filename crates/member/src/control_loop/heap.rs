@@ -3,15 +3,29 @@
 //! glibc's allocator keeps what a program frees, so an embedding host would otherwise stay at the
 //! size of its busiest moment.
 
+use std::sync::Once;
 use std::time::Duration;
 
-use coracle_os::process::trim_heap;
+use coracle_os::process::{set_trim_threshold, trim_heap};
 use coracle_os::task::spawn_blocking;
 
 /// Trimming walks the whole heap, so it is not worth it for fewer bytes than this.
 const FREED_BYTES_MIN: usize = 4 << 20;
 /// How long other tasks get to drop their older views first.
 const DELAY: Duration = Duration::from_secs(1);
+/// A smaller control plane leaves the allocator's settings alone, because they are also the host's.
+const LARGE_BYTES: usize = 64 << 20;
+/// The free memory that may then remain at the end of each arena.
+const TRIM_THRESHOLD_BYTES: i32 = 512 << 10;
+
+/// Lowers the allocator's trim threshold once the control plane is large. That has to happen
+/// before it shrinks, because the allocator applies the threshold only when memory is freed.
+pub(super) fn lower_trim_threshold_if_large(bytes: usize) {
+    static LOWERED: Once = Once::new();
+    if bytes >= LARGE_BYTES {
+        LOWERED.call_once(|| set_trim_threshold(TRIM_THRESHOLD_BYTES));
+    }
+}
 
 /// The largest size of the control plane since the heap was last trimmed.
 #[derive(Debug, Default)]

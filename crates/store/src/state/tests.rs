@@ -379,6 +379,39 @@ fn earlier_states_are_served_as_long_as_they_are_kept() {
     );
 }
 
+/// Replaces one object this often, applies an empty entry at each of these times, and returns
+/// whether the first change is still in the window.
+fn keeps_history(replacements: u64, seconds: &[i64]) -> bool {
+    let mut store = Store::new(StoreOptions::default());
+    let changes = (0..replacements).map(|n| write([put("a", n)]));
+    store.apply(1, &at(0, changes.collect()));
+    for second in seconds {
+        store.apply(1, &at(*second, vec![]));
+    }
+    store.view().at(Revision(1)).is_ok()
+}
+
+#[test]
+fn a_large_window_of_a_small_state_expires_75_seconds_after_the_last_change() {
+    assert!(keeps_history(2000, &[75]));
+    assert!(!keeps_history(2000, &[76]));
+    assert!(
+        !keeps_history(2000, &[50, 76]),
+        "an empty entry is no change"
+    );
+    assert!(keeps_history(1000, &[76, 300]), "this window is small");
+}
+
+#[test]
+fn a_large_window_keeps_five_minutes_while_changes_continue() {
+    let mut store = Store::new(StoreOptions::default());
+    for minute in 0..=5 {
+        let changes = (0..2000).map(|n| write([put("a", n)]));
+        store.apply(1, &at(60 * minute, changes.collect()));
+    }
+    assert!(store.view().at(Revision(1)).is_ok());
+}
+
 #[test]
 fn the_window_is_limited_in_bytes() {
     let mut store = Store::new(StoreOptions {

@@ -202,6 +202,26 @@ fn an_unreadable_last_snapshot_is_saved_again_even_without_a_new_entry() {
 }
 
 #[test]
+fn an_idle_leader_frees_a_window_that_is_mostly_history_after_75_seconds() {
+    let mut alone = Alone::new();
+    (0..5).for_each(|number| alone.write(number));
+    let delete = |number: u64| Write::Delete {
+        key: ObjectKey::new(CONFIG_MAPS, "default", &number.to_string()),
+    };
+    let deletions = Transaction {
+        writes: (0..5).map(delete).collect(),
+        ..Transaction::default()
+    };
+    alone.step(Input::Submit(ProposalId(5), deletions));
+    let deleted = alone.now.mono;
+    while alone.plane.view().window_bytes() > 0 {
+        alone.wake();
+    }
+    assert_eq!(alone.now.mono.saturating_since(deleted).as_secs(), 76);
+    assert_eq!(alone.snapshots, 1);
+}
+
+#[test]
 fn an_idle_leader_frees_a_large_watch_window_and_its_log_once() {
     let mut alone = Alone::new();
     (0..5).for_each(|number| alone.write(number));
