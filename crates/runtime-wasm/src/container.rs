@@ -12,8 +12,7 @@ use std::time::{Duration, Instant};
 use coracle_os::task::spawn_blocking;
 use coracle_os::watch;
 use coracle_runtime::{
-    ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, LogStream, RuntimeEvent,
-    Terminal as TerminalSpec,
+    ContainerId, ContainerSpec, EXIT_STATUS_UNKNOWN, Exit, RuntimeEvent, Terminal as TerminalSpec,
 };
 use http::Response;
 use parking_lot::Mutex;
@@ -308,7 +307,7 @@ impl Container {
         describe: fn(&wasmtime::Error, &Symbols) -> String,
     ) {
         let stack = self.stack_to_look_up(shared, &error);
-        let log = self.stderr(shared);
+        let log = self.stderr().clone();
         let write = move |symbols: &Symbols| log.line(&describe(&error, symbols));
         let Some(stack) = stack else {
             return write(&Symbols::default());
@@ -377,13 +376,8 @@ impl Container {
         response
     }
 
-    pub(crate) fn stderr(&self, shared: &Shared) -> Log {
-        Log::new(
-            Arc::clone(&shared.host),
-            self.id().clone(),
-            LogStream::Stderr,
-            Arc::clone(&self.environment.outputs),
-        )
+    pub(crate) fn stderr(&self) -> &Log {
+        &self.environment.platform.log
     }
 }
 
@@ -462,7 +456,7 @@ async fn command_or_service(
             exit = Box::pin(service::serve(shared, container)).await;
         } else if exit.code == exit::TRAPPED {
             let advice = "coracle: a service runs its `main` once before it serves; leave a placeholder `main` empty";
-            container.stderr(shared).line(advice);
+            container.stderr().line(advice);
         }
     }
     exit
@@ -501,7 +495,7 @@ async fn command(
             Ok(result) => {
                 if let Err(error) = &result && exit::is_unexplained(error) {
                     let explanation = container.explain(shared, error).await;
-                    container.stderr(shared).line(&explanation);
+                    container.stderr().line(&explanation);
                 }
                 exit::of(&result)
             }

@@ -14,7 +14,7 @@ use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_os::watch;
 use coracle_runtime::{
     ContainerId, ContainerSpec, DatabaseError, KeyValueCall, KeyValueError, KeyValueFuture,
-    LogStream, RuntimeEvent, RuntimeHost, Sandbox,
+    RuntimeEvent, RuntimeHost, Sandbox,
 };
 use coracle_sandbox::usage::Full;
 use coracle_telemetry::host_span;
@@ -78,12 +78,7 @@ impl Platform {
         outputs: &Arc<Outputs>,
         component: Option<(Membership, watch::Sender<TerminationRequest>)>,
     ) -> Result<Self, InvalidAllowedHosts> {
-        let log = Log::new(
-            Arc::clone(host),
-            spec.id.clone(),
-            LogStream::Stderr,
-            Arc::clone(outputs),
-        );
+        let log = Log::stderr(Arc::clone(host), spec.id.clone(), Arc::clone(outputs));
         let (component, termination) = component.unzip();
         Ok(Self {
             container: spec.id.clone(),

@@ -95,8 +95,8 @@ async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: Reques
     let permit = net.pod.socket().ok_or(Error::ConnectionLimitReached)?;
     let client = net.platform.http.get_or_init(|| {
         HttpClient::new(
-            Arc::clone(&net.host),
-            net.uid.clone(),
+            Arc::clone(net.host()),
+            net.uid().clone(),
             net.pod.files.clone(),
             net.io.clone(),
         )

@@ -20,6 +20,7 @@ use coracle_os::watch;
 use coracle_runtime::{ByteStream, Exit, HttpBody, OpenPort, Responder, Serving, Unserved};
 use coracle_sandbox::clients::Clients;
 use coracle_telemetry::in_trace;
+use futures_util::FutureExt as _;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -142,7 +143,7 @@ pub(crate) async fn serve(shared: &Arc<Shared>, container: &Arc<Container>) -> E
         }
         Err(port) => {
             let message = format!("listen tcp :{port}: bind: address already in use");
-            container.stderr(shared).line(&message);
+            container.stderr().line(&message);
             return exit::failed(&message);
         }
     }
@@ -431,10 +432,7 @@ impl Service {
     }
 
     fn reuses_instances(&self) -> bool {
-        matches!(
-            self.container.program().code().handler(),
-            Some(Handler::Wasi3(_))
-        )
+        self.container.program().reuses_instances
     }
 
     /// Handles a request with a pooled instance.
@@ -492,7 +490,7 @@ impl Service {
                 biased;
                 () = PollOnWake::new(service.reached(Phase::Closed)) => {}
                 overdue = PollOnWake::new(worker.abandoned()) => if let Some(reason) = overdue {
-                    service.container.stderr(&service.shared).line(&reason);
+                    service.container.stderr().line(&reason);
                 },
                 () = guest => {}
             }
@@ -549,14 +547,19 @@ impl Service {
     }
 
     /// Runs an instance and records its failure here, because the waiting client may leave at once.
-    async fn run_and_record(
+    ///
+    /// The future of an `async fn` would reserve space for `guest` twice.
+    fn run_and_record(
         self: Arc<Self>,
         guest: impl Future<Output = wasmtime::Result<()>>,
-        _permit: Permit,
-    ) {
-        if let Err(error) = panics::caught(guest).await {
-            self.broken(error);
-        }
+        permit: Permit,
+    ) -> impl Future<Output = ()> {
+        panics::caught(guest).map(move |result| {
+            if let Err(error) = result {
+                self.broken(error);
+            }
+            drop(permit);
+        })
     }
 
     /// Records a failed request in the log and in an Event. If the guest exceeded a limit, this

@@ -60,8 +60,8 @@ impl Connector {
             port: to.port,
         };
         let is_tls = to.is_tls;
-        let host = Arc::clone(&net.host);
-        let pod = net.uid.clone();
+        let host = Arc::clone(net.host());
+        let pod = net.uid().clone();
         let files = net.pod.files.clone();
         // The connection must belong to the I/O runtime, because a guest's thread may block or exit.
         let dialing = net.io.spawn(async move {

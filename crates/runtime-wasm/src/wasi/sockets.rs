@@ -44,15 +44,22 @@ const ACCEPTED_BYTES: usize = 2 * CONNECTION_BYTES;
 #[derive(Clone)]
 pub(crate) struct GuestNetwork {
     pub(crate) network: Arc<Network>,
-    pub(crate) host: Arc<dyn RuntimeHost>,
     pub(crate) io: Spawner,
-    pub(crate) uid: Uid,
     pub(crate) pod: Arc<PodNetwork>,
     pub(crate) memory: Arc<MemoryAccount>,
     pub(crate) platform: Arc<Platform>,
 }
 
 impl GuestNetwork {
+    pub(crate) fn host(&self) -> &Arc<dyn RuntimeHost> {
+        &self.platform.host
+    }
+
+    /// The pod's UID.
+    pub(crate) fn uid(&self) -> &Uid {
+        &self.platform.container.pod
+    }
+
     /// Whether a name or an address is that of the pod itself.
     pub(crate) fn is_own(&self, host: &str) -> bool {
         host == "localhost"
@@ -65,7 +72,7 @@ impl GuestNetwork {
 impl fmt::Debug for GuestNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("GuestNetwork")
-            .field("uid", &self.uid)
+            .field("uid", self.uid())
             .field("pod", &self.pod)
             .finish_non_exhaustive()
     }

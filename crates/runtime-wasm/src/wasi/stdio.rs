@@ -84,34 +84,56 @@ impl Outputs {
 /// One of a container's outputs.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
+    destination: Arc<Destination>,
+    stream: LogStream,
+}
+
+/// Where a container's output goes. Its logs share this, because every instance needs two of them.
+#[derive(Debug)]
+struct Destination {
     host: Arc<dyn RuntimeHost>,
     container: ContainerId,
-    stream: LogStream,
     outputs: Arc<Outputs>,
 }
 
 impl Log {
-    pub(crate) fn new(
+    /// Creates a container's standard error.
+    pub(crate) fn stderr(
         host: Arc<dyn RuntimeHost>,
         container: ContainerId,
-        stream: LogStream,
         outputs: Arc<Outputs>,
     ) -> Self {
         let stream = if outputs.terminal {
             LogStream::Stdout
         } else {
-            stream
+            LogStream::Stderr
         };
-        Self {
+        let destination = Arc::new(Destination {
             host,
             container,
-            stream,
             outputs,
+        });
+        Self {
+            destination,
+            stream,
         }
     }
 
+    /// Returns the standard output of the same container.
+    pub(crate) fn stdout(&self) -> Self {
+        Self {
+            destination: Arc::clone(&self.destination),
+            stream: LogStream::Stdout,
+        }
+    }
+
+    /// Returns the queues of the clients that are reading this stream.
+    fn attached(&self) -> Vec<Flow> {
+        self.destination.outputs.of(self.stream)
+    }
+
     pub(crate) fn put(&self, bytes: &[u8]) {
-        if self.outputs.terminal {
+        if self.destination.outputs.terminal {
             self.put_raw(&to_crlf(bytes));
         } else {
             self.put_raw(bytes);
@@ -121,8 +143,11 @@ impl Log {
     fn put_raw(&self, bytes: &[u8]) {
         // List the clients before writing the log. A client that reads the log and then attaches
         // must not get these bytes again.
-        let attached = self.outputs.of(self.stream);
-        self.host.log(&self.container, self.stream, bytes);
+        let attached = self.attached();
+        let Destination {
+            host, container, ..
+        } = &*self.destination;
+        host.log(container, self.stream, bytes);
         for flow in attached {
             flow.put(bytes);
         }
@@ -130,15 +155,14 @@ impl Log {
 
     /// Whether every attached client has room for `bytes`. Otherwise registers the waker.
     pub(crate) fn poll_capacity(&self, context: &Context<'_>, bytes: usize) -> bool {
-        self.outputs
-            .of(self.stream)
+        self.attached()
             .iter()
             .all(|flow| flow.poll_capacity(context, bytes))
     }
 
     /// Waits until every attached client has room for more output.
     pub(crate) async fn writable(&self) {
-        for flow in self.outputs.of(self.stream) {
+        for flow in self.attached() {
             flow.writable().await;
         }
     }
@@ -151,7 +175,7 @@ impl Log {
 
 impl IsTerminal for Log {
     fn is_terminal(&self) -> bool {
-        self.outputs.terminal
+        self.destination.outputs.terminal
     }
 }
 
@@ -179,8 +203,7 @@ impl OutputStream for Log {
     fn check_write(&mut self) -> StreamResult<usize> {
         // An attached client that stops reading blocks the guest.
         Ok(self
-            .outputs
-            .of(self.stream)
+            .attached()
             .iter()
             .filter_map(Flow::free_capacity)
             .fold(WRITE_MAX, usize::min))
@@ -193,7 +216,7 @@ impl Pollable for Log {
         'life: 'future,
         Self: 'future,
     {
-        let flows = self.outputs.of(self.stream);
+        let flows = self.attached();
         Box::pin(async move {
             std::future::poll_fn(|context| slices::poll_yield(context)).await;
             for flow in flows {

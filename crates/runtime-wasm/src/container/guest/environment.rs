@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
-use coracle_runtime::{ContainerId, LogStream};
+use coracle_runtime::ContainerId;
 use coracle_sandbox::replicated::LockHolder;
 use wasmtime::{Store, UpdateDeadline};
 use wasmtime_wasi::p1::WasiP1Ctx;
@@ -24,7 +24,7 @@ use crate::wasi::environment::WasiEnvironment;
 use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
 use crate::wasi::sockets::GuestNetwork;
 use crate::wasi::sockets::wasi1::Descriptors;
-use crate::wasi::stdio::{Log, Outputs};
+use crate::wasi::stdio::Outputs;
 
 /// The maximum number of handles per instance: open files, sockets, their streams and waiting
 /// tasks. They take a few megabytes of host memory at most, which is not charged to the guest.
@@ -71,17 +71,8 @@ impl Environment {
         let mut builder: WasiCtxBuilder = WasiCtx::builder();
         match &self.stdio {
             Stdio::Log | Stdio::Open(_) => {
-                let log = |stream| {
-                    Log::new(
-                        Arc::clone(&shared.host),
-                        self.id.clone(),
-                        stream,
-                        Arc::clone(&self.outputs),
-                    )
-                };
-                builder
-                    .stdout(log(LogStream::Stdout))
-                    .stderr(log(LogStream::Stderr));
+                let log = &self.platform.log;
+                builder.stdout(log.stdout()).stderr(log.clone());
                 if let Stdio::Open(stdin) = &self.stdio {
                     builder.stdin(stdin.clone());
                 }
@@ -121,9 +112,7 @@ impl Environment {
     pub(crate) fn network(&self, account: &Account, shared: &Shared) -> Option<GuestNetwork> {
         Some(GuestNetwork {
             network: Arc::clone(&shared.network),
-            host: Arc::clone(&shared.host),
             io: shared.io.clone(),
-            uid: self.id.pod.clone(),
             pod: shared.network.pod(&self.id.pod)?,
             memory: Arc::clone(&account.memory),
             platform: Arc::clone(&self.platform),

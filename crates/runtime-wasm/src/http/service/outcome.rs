@@ -82,10 +82,7 @@ impl Outcome {
                 self.method.as_str(),
                 self.uri.path()
             );
-            self.service
-                .container
-                .stderr(&self.service.shared)
-                .line(&line);
+            self.service.container.stderr().line(&line);
         }
     }
 }

@@ -50,7 +50,7 @@ impl Host {
         };
         let Err(error) = stopped;
         let message = exit::bounded(&error.to_string());
-        service.container.stderr(&service.shared).line(&message);
+        service.container.stderr().line(&message);
         service.fatal.send_replace(Some(exit::failed(&message)));
     }
 

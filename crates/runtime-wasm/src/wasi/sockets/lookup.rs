@@ -60,7 +60,7 @@ impl Lookup {
                 .files
                 .acquire()
                 .map_err(|_| LookupFailure::TooMany)?;
-            let resolving = net.host.resolve(&net.uid, name);
+            let resolving = net.host().resolve(net.uid(), name);
             let platform = Arc::clone(&net.platform);
             let name = name.to_owned();
             State::Asking(net.io.spawn(async move {

@@ -295,7 +295,13 @@ impl TcpSocket {
         let claim = self
             .net
             .network
-            .claim(&*self.net.host, &self.net.uid, at.port(), sides, &holder)
+            .claim(
+                self.net.host().as_ref(),
+                self.net.uid(),
+                at.port(),
+                sides,
+                &holder,
+            )
             .ok_or(SocketFailure::InUse)?;
         let at = SocketAddr::new(at.ip(), claim.port);
         self.state = State::Bound(Bound {
@@ -426,8 +432,8 @@ impl TcpSocket {
     ) -> JoinHandle<Result<ByteStream, OpenError>> {
         if side.is_some() {
             return self.net.io.spawn(self.net.network.connect(
-                &*self.net.host,
-                &self.net.uid,
+                self.net.host().as_ref(),
+                self.net.uid(),
                 to,
                 Some(at),
             ));
@@ -440,7 +446,7 @@ impl TcpSocket {
             self.net
                 .pod
                 .files
-                .dial(|| self.net.host.connect(&self.net.uid, destination)),
+                .dial(|| self.net.host().connect(self.net.uid(), destination)),
         )
     }
 
@@ -479,7 +485,7 @@ impl TcpSocket {
             }
             (Ok(Err(error)), _) => {
                 let fault = SocketFailure::from(&error);
-                tracing::debug!(pod = %self.net.uid, %peer, %error, "a guest's connection failed");
+                tracing::debug!(pod = %self.net.uid(), %peer, %error, "a guest's connection failed");
                 (State::Failed(fault), Err(fault))
             }
             _ => (

@@ -170,14 +170,14 @@ impl Mailbox {
             .net
             .pod
             .files
-            .dial(|| self.net.host.datagrams(&self.net.uid, port, to));
+            .dial(|| self.net.host().datagrams(self.net.uid(), port, to));
         self.net.io.spawn(async move {
             if mailbox.merge_into_newer_flow(to, number, &mut outgoing) {
                 return;
             }
             match dialing.await {
                 Ok(stream) => mailbox.relay(to, stream.compat(), outgoing).await,
-                Err(error) => tracing::debug!(pod = %mailbox.net.uid, %to, %error, "dropping a guest's datagrams"),
+                Err(error) => tracing::debug!(pod = %mailbox.net.uid(), %to, %error, "dropping a guest's datagrams"),
             }
             mailbox.end(to, number);
             drop(held);
@@ -367,7 +367,7 @@ impl Port {
         }
         let side = net.pod.side(to.ip());
         let other =
-            side.and_then(|side| Some((side, net.network.mailbox(&net.uid, to.port(), side)?)));
+            side.and_then(|side| Some((side, net.network.mailbox(net.uid(), to.port(), side)?)));
         match other.filter(|_| net.platform.hosts.accepts_peers) {
             Some((side, other)) => {
                 other.put(
@@ -413,7 +413,13 @@ impl UdpSocket {
         let claim = self
             .net
             .network
-            .claim(&*self.net.host, &self.net.uid, at.port(), sides, &holder)
+            .claim(
+                self.net.host().as_ref(),
+                self.net.uid(),
+                at.port(),
+                sides,
+                &holder,
+            )
             .ok_or(SocketFailure::InUse)?;
         let at = SocketAddr::new(at.ip(), claim.port);
         let port = Port(Arc::new(Claimed {
