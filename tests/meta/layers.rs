@@ -1,7 +1,7 @@
 //! The allowed dependencies between crates. Adding one that is not listed here is a design
 //! decision, not just an import.
 
-use crate::metadata::Metadata;
+use crate::metadata::{Metadata, library_built_from};
 
 /// The crates that are pure: the same inputs give the same outputs, on every member and in every
 /// replay.
@@ -739,6 +739,16 @@ fn functions_are_built_without_wasmtime() {
             && !built_from.contains("wasmtime")
             && !built_from.contains("wasmparser")
     );
+}
+
+/// wasmtime and its compiler take minutes to build, and the tests of a controller need neither.
+#[test]
+fn the_library_is_built_with_wasmtime_only_for_the_feature_wasm() {
+    assert!(library_built_from("wasm").contains("wasmtime"));
+    let built_from = library_built_from("client,daemon,telemetry");
+    for package in ["wasmtime", "cranelift-codegen", "wasmparser"] {
+        assert!(!built_from.contains(package), "it is built from {package}");
+    }
 }
 
 /// Its wire types and its parser stay inside one crate, so that either can be replaced there.

@@ -105,6 +105,26 @@ impl Metadata {
     }
 }
 
+/// Returns the names of the packages that the library needs with only these comma-separated
+/// features. [`Metadata`] cannot tell, because it resolves all features at once.
+pub(crate) fn library_built_from(features: &str) -> BTreeSet<String> {
+    let output = Command::new(env!("CARGO"))
+        .args(["tree", "--locked", "--package=coracle", "--edges=no-dev"])
+        .args(["--no-default-features", "--features", features])
+        .arg("--prefix=none")
+        .current_dir(crate::tidy::root())
+        .output()
+        .expect("cargo runs");
+    assert!(
+        output.status.success(),
+        "cargo tree: {}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    let tree = String::from_utf8_lossy(&output.stdout);
+    let names = tree.lines().filter_map(|line| line.split(' ').next());
+    names.map(str::to_owned).collect()
+}
+
 impl Package {
     fn read(value: &Value, member: bool) -> Self {
         Self {
