@@ -57,8 +57,8 @@ pub(super) fn create_new(path: &Path) -> io::Result<File> {
 
 pub(super) fn create_dir(path: &Path) -> io::Result<()> {
     let name = long_name(path)?;
-    // SAFETY: `name` is NUL-terminated, and `attributes` outlives the call.
     with_attributes(INHERITED, |attributes| {
+        // SAFETY: `name` is NUL-terminated, and `attributes` outlives the call.
         checked(unsafe { CreateDirectoryW(name.as_ptr(), attributes) })
     })
 }
