@@ -5,6 +5,7 @@ mod checks;
 mod endurance;
 mod hosts;
 mod isolation;
+mod slices;
 
 use std::sync::Arc;
 use std::thread::ThreadId;
@@ -182,6 +183,12 @@ async fn assert_settled(cluster: &Cluster, plugin: &Plugin<Pricing>, price: u32)
         objects(cluster).await,
         ["deployments", "replicasets", "pods"]
     );
+}
+
+/// Waits until the plugin's status shows a problem.
+async fn problem_of(plugin: &Plugin<Pricing>) -> String {
+    let problem = async || plugin.status().await.unwrap().problem;
+    eventually("the status shows a problem", TIMEOUT, problem).await
 }
 
 #[track_caller]

@@ -118,7 +118,7 @@ impl<B: Bindings> Plugin<B> {
         let name = PluginName::parse(name)?;
         let client = cluster.component(&name.target())?;
         Ok(Self {
-            client: client.described_as(format!("the plugin {name}")),
+            client: client.described_as(format!("the plugin {name}"), objects::takes_calls),
             lifecycle: Arc::new(Lifecycle::new(cluster, name, B::WORLD)),
             bindings: PhantomData,
         })

@@ -74,12 +74,8 @@ impl ClusterRecord {
 
     /// Writes the record unless it has changed since this view.
     pub fn update(&self, view: &View) -> Transaction {
-        let precondition = match view.object(&key()) {
-            Some(before) => Precondition::At(key(), before.revision()),
-            None => Precondition::Absent(key()),
-        };
         Transaction {
-            preconditions: vec![precondition],
+            preconditions: vec![Precondition::unchanged(view, key())],
             ..self.replace()
         }
     }

@@ -88,10 +88,7 @@ pub fn are_unreadable(view: &View) -> bool {
 
 fn put(view: &View, settings: &ClusterSettings) -> Transaction {
     let key = ClusterSettings::key();
-    let precondition = match view.object(&key) {
-        Some(object) => Precondition::At(key.clone(), object.revision()),
-        None => Precondition::Absent(key.clone()),
-    };
+    let precondition = Precondition::unchanged(view, key.clone());
     let put = Write::Put {
         key,
         body: canonical_json(&settings.body()).into(),

@@ -10,6 +10,7 @@ use coracle_api::Uid;
 use coracle_api::annotations::calls::CallSettings;
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_api::annotations::core_dump::CORE_DUMP;
+use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_images::Image;
 use coracle_os::task::spawn_blocking;
 use coracle_runtime::{
@@ -300,6 +301,11 @@ impl PodWorker {
         let working_dir = spec.working_dir.clone().unwrap_or_else(|| "/".to_owned());
         let image = resolve_program(shared, image, &args[0], &working_dir, &env).await?;
         let program = self.program(&spec, &image, metering, &mut account).await?;
+        // A plugin was checked when it was deployed, but its host may offer less since a restart.
+        if !program.missing.is_empty() && spec.pod.labels.contains_key(PLUGIN_LABEL) {
+            let message = missing::message(&spec.image, &program.missing);
+            return Err(ContainerError::Create(message));
+        }
         self.report_missing(&spec, &program.missing);
         let prepared = self.prepare(&spec, Some(image)).await?;
         let outputs = Arc::new(Outputs::new(spec.terminal.tty));

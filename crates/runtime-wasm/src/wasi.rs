@@ -11,5 +11,6 @@ pub(crate) mod linker;
 pub(crate) mod missing;
 pub(crate) mod offers;
 pub(crate) mod panics;
+pub(crate) mod random;
 pub(crate) mod sockets;
 pub(crate) mod stdio;

@@ -67,7 +67,10 @@ pub(crate) fn attempt(
     Ok(draft.finish(objects))
 }
 
-fn check_preconditions(root: &Root, preconditions: &[Precondition]) -> Result<(), Refused> {
+pub(crate) fn check_preconditions(
+    root: &Root,
+    preconditions: &[Precondition],
+) -> Result<(), Refused> {
     for precondition in preconditions {
         match precondition {
             Precondition::Absent(key) if root.object(key).is_some() => {

@@ -8,7 +8,8 @@ use coracle_api::{Attributes, Object, ObjectKey, Revision};
 use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::DeferredOp;
+use crate::apply::check_preconditions;
+use crate::{DeferredOp, View};
 
 /// A condition that a write depends on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +18,21 @@ pub enum Precondition {
     Absent(ObjectKey),
     /// The object exists and was last written at this revision.
     At(ObjectKey, Revision),
+}
+
+impl Precondition {
+    /// The precondition that an object, or its absence, is still as in `view`.
+    pub fn unchanged(view: &View, key: ObjectKey) -> Self {
+        match view.object(&key) {
+            Some(object) => Self::At(key, object.revision()),
+            None => Self::Absent(key),
+        }
+    }
+
+    /// Whether a transaction with only this precondition would be accepted in `view`.
+    pub fn holds_in(&self, view: &View) -> bool {
+        check_preconditions(view.root(), std::slice::from_ref(self)).is_ok()
+    }
 }
 
 /// A change to one object.

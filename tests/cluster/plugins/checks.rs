@@ -178,6 +178,8 @@ async fn an_invalid_name_or_setting_is_refused() {
         (valid().replicas(0), "replicas must not be zero"),
         (valid().replicas(u32::MAX), "replicas are too many"),
         (valid().env("A=B", ""), "not a valid name"),
+        (valid().env("A", "x\0y"), "must not contain a NUL"),
+        (valid().env("A", "x".repeat(4 << 20)), "must have at most"),
         (valid().grant("*"), "must have the form"),
         (valid().allow_host("a.example.com,*"), "a single host"),
         (
@@ -238,5 +240,40 @@ metadata: {name: plugin-stocked, namespace: acme}
     assert_eq!(read(&cluster, account).await["kind"], "ServiceAccount");
     assert!(cluster.plugins().await.unwrap().is_empty());
     assert!(images(&cluster).await.is_empty());
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_handle_does_not_call_a_deployment_that_is_not_a_plugin() {
+    let cluster = virtual_cluster(1).await;
+    let plugin = pricing(&cluster, priced(1)).deploy().await.unwrap();
+    assert_eq!(quote(&plugin, 1).await.unwrap(), 1);
+
+    let mut foreign = deployment(&cluster).await;
+    foreign["metadata"]["labels"] = json!({"app": "other"});
+    let path = "/apis/apps/v1/namespaces/acme/deployments/pricing";
+    let request = Request::new(Method::Put, path, UserInfo::default()).json(foreign);
+    assert!(cluster.request(request).await.is_success());
+
+    let error = quote(&plugin, 1).await.unwrap_err();
+    assert_eq!(error.kind(), CallErrorKind::NotFound, "{error}");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_missing_image_is_not_pulled_and_the_next_deploy_restores_it() {
+    let cluster = virtual_cluster(1).await;
+    let plugin = pricing(&cluster, priced(3)).deploy().await.unwrap();
+    let image = plugin.status().await.unwrap().image;
+    cluster.remove_image(&image).await.unwrap();
+    let pods = "/api/v1/namespaces/acme/pods";
+    let request = Request::new(Method::Delete, pods, UserInfo::default());
+    assert!(cluster.request(request).await.is_success());
+
+    let problem = problem_of(&plugin).await;
+    assert!(problem.contains("pull policy of Never"), "{problem}");
+
+    pricing(&cluster, priced(3)).deploy().await.unwrap();
+    assert_eq!(quote(&plugin, 1).await.unwrap(), 3);
     cluster.shutdown().await;
 }

@@ -1,6 +1,23 @@
 //! Plugins across restarts of a host, and between two hosts.
 
+use std::path::Path;
+
 use super::*;
+
+async fn two_hosts(directory: &Path) -> [Cluster; 2] {
+    let machine = |name: &str| {
+        host()
+            .name(name)
+            .data_dir(directory.join(name))
+            .listen("127.0.0.1:0".parse().unwrap())
+    };
+    let first = machine("first").start().await.unwrap();
+    let address = first.address().unwrap().to_string();
+    let token = first.join_token(TIMEOUT).await.unwrap();
+    let joining = machine("second").join(address, token);
+    let second = joining.start().await.unwrap();
+    [first, second]
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_plugin_survives_a_restart_and_deploying_it_again_changes_nothing() {
@@ -30,17 +47,7 @@ async fn a_plugin_survives_a_restart_and_deploying_it_again_changes_nothing() {
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 async fn two_hosts_share_a_plugin_and_agree_after_concurrent_updates() {
     let directory = tempfile::tempdir().unwrap();
-    let machine = |name: &str| {
-        host()
-            .name(name)
-            .data_dir(directory.path().join(name))
-            .listen("127.0.0.1:0".parse().unwrap())
-    };
-    let first = machine("first").start().await.unwrap();
-    let address = first.address().unwrap().to_string();
-    let token = first.join_token(TIMEOUT).await.unwrap();
-    let joining = machine("second").join(address, token);
-    let second = joining.start().await.unwrap();
+    let [first, second] = two_hosts(directory.path()).await;
 
     let of_second = pricing(&second, priced(1)).deploy().await.unwrap();
     assert_eq!(of_pods(&first, "/spec/nodeName").await, ["second"]);
@@ -65,4 +72,58 @@ async fn two_hosts_share_a_plugin_and_agree_after_concurrent_updates() {
     assert_settled(&first, &of_first, price).await;
     second.shutdown().await;
     first.shutdown().await;
+}
+
+/// The second host still has the old component, as during a rolling update of the hosts themselves.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+async fn a_host_can_deploy_the_version_that_another_host_is_cleaning_up() {
+    let directory = tempfile::tempdir().unwrap();
+    let [first, second] = two_hosts(directory.path()).await;
+    let of_first = pricing(&first, priced(1)).deploy().await.unwrap();
+
+    for price in 2..40 {
+        let old_pods = of_pods(&second, "/metadata/uid").await;
+        let going_back = async {
+            // The cleanup begins when the old pod is gone.
+            let deadline = Instant::now() + TIMEOUT;
+            while of_pods(&second, "/metadata/uid")
+                .await
+                .contains(&old_pods[0])
+            {
+                assert!(Instant::now() < deadline, "the old pod stays");
+                tokio::task::yield_now().await;
+            }
+            pricing(&second, priced(1)).deploy().await
+        };
+        let (updated, deployed) = tokio::join!(of_first.update(priced(price)), going_back);
+        if let Err(error) = updated {
+            assert_eq!(error.kind(), PluginErrorKind::Superseded, "{error:?}");
+        }
+        let of_second = deployed.unwrap();
+        assert_eq!(quote(&of_second, 1).await.unwrap(), 1);
+        let image = of_second.status().await.unwrap().image;
+        assert!(images(&second).await.contains(&image), "{image} is gone");
+    }
+    second.shutdown().await;
+    first.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_names_an_interface_that_a_restarted_host_no_longer_offers() {
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = host().data_dir(directory.path()).start().await.unwrap();
+    let granted = pricing(&cluster, STOCKED).grant(STOCK);
+    granted.deploy().await.unwrap();
+    cluster.shutdown().await;
+
+    let without_stock = Cluster::builder().nodes(1).data_dir(directory.path());
+    let cluster = without_stock.start().await.unwrap();
+    let plugin = cluster.find_plugin("acme/pricing").await.unwrap();
+    let problem = problem_of(&plugin).await;
+    assert!(problem.contains(STOCK), "{problem}");
+
+    plugin.update(priced(2)).await.unwrap();
+    assert_eq!(quote(&plugin, 1).await.unwrap(), 2);
+    cluster.shutdown().await;
 }

@@ -165,6 +165,51 @@ async fn a_plugins_keys_are_its_own_survive_a_rollout_and_go_with_it() {
     cluster.shutdown().await;
 }
 
+#[needs_wasm_targets]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_plugin_gets_no_keys_from_one_whose_removal_was_interrupted() {
+    let directory = tempfile::tempdir().unwrap();
+    let start = async || host().data_dir(directory.path()).start().await.unwrap();
+    let deploy = async |cluster: &Cluster| {
+        let builder = tenant(cluster, "acme/one").key_value().timeout(TIMEOUT);
+        builder.deploy().await.unwrap()
+    };
+    let cluster = start().await;
+    let plugin = deploy(&cluster).await;
+    assert_eq!(attempt(&plugin, "set-key", "secret").await, "secret");
+
+    // The finalizer keeps the pod, so the removal is still waiting when the host stops.
+    set_finalizers_of_pod(&cluster, &["example.com/hold"]).await;
+    let interruption = async {
+        let is_terminating = async || {
+            let pods = labeled(&cluster, "/api/v1", "pods").await;
+            pods[0]["metadata"].get("deletionTimestamp").cloned()
+        };
+        eventually("the pod terminates", TIMEOUT, is_terminating).await;
+        cluster.shutdown().await;
+    };
+    let (removed, ()) = tokio::join!(plugin.remove(), interruption);
+    assert_eq!(removed.unwrap_err().kind(), PluginErrorKind::Cluster);
+
+    let cluster = start().await;
+    set_finalizers_of_pod(&cluster, &[]).await;
+    let successor = deploy(&cluster).await;
+    assert_eq!(attempt(&successor, "key", "").await, "");
+    cluster.shutdown().await;
+}
+
+async fn set_finalizers_of_pod(cluster: &Cluster, finalizers: &[&str]) {
+    let is_written = async || {
+        let mut pod = labeled(cluster, "/api/v1", "pods").await.remove(0);
+        pod["metadata"]["finalizers"] = json!(finalizers);
+        let name = pod["metadata"]["name"].as_str().unwrap();
+        let path = format!("/api/v1/namespaces/acme/pods/{name}");
+        let request = Request::new(Method::Put, path, UserInfo::default()).json(pod);
+        cluster.request(request).await.is_success().then_some(())
+    };
+    eventually("the pod is updated", TIMEOUT, is_written).await;
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_grant_lasts_as_long_as_a_version_has_it() {
     let cluster = virtual_cluster(3).await;

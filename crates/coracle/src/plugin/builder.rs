@@ -141,6 +141,8 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
 
     /// Sets an environment variable, which the plugin can also read through `wasi:config`. Anyone
     /// who may read the plugin's Deployment or pods can see the value.
+    ///
+    /// A value must not contain NUL, and all names and values may have 256 KiB together.
     pub fn env(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.settings.env.insert(name.into(), value.into());
         self

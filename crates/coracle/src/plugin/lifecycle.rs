@@ -3,6 +3,10 @@
 //! Each change runs in its own task, so that it also finishes if the caller drops its future. The
 //! changes of one process take turns. Between processes, each write is conditional on the object
 //! that it was derived from, and the cleanup looks only at the current state.
+//!
+//! One host may clean up the image that another is deploying. An image is therefore removed only if
+//! the Deployment has not changed, and a host checks that its image still exists after it has
+//! written the Deployment. Whichever write comes first, the image is there in the end.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,10 +17,11 @@ use coracle_api::resources::{EVENTS, NAMESPACES, SERVICE_ACCOUNTS};
 use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_api::workload::plain_template;
 use coracle_api::{Object, ObjectKey};
+use coracle_engine::member_controller::listed_image;
 use coracle_member::member_set::Connector;
 use coracle_node_driver::key_values::route::clear_account;
 use coracle_replica::{ClusterResult, Error, ErrorKind};
-use coracle_store::View;
+use coracle_store::{Precondition, View};
 use futures_util::future::{BoxFuture, try_join_all};
 use serde_json::{Value, json};
 
@@ -26,7 +31,7 @@ use super::check;
 use super::error::{PluginError, PluginErrorKind};
 use super::locks::Locks;
 use super::name::PluginName;
-use super::objects::{Objects, Obsolete};
+use super::objects::{Objects, Obsolete, REMOVING_LABEL, is_being_removed, is_part_of};
 use super::rollout::{Outcome, Rollout};
 use super::spec::{Settings, Version, image_of};
 use super::status::PluginStatus;
@@ -118,9 +123,15 @@ impl Lifecycle {
         component: Bytes,
         settings: Option<&Settings>,
     ) -> Result<(), PluginError> {
-        let image = check::import(&self.api, &self.name, component).await?;
+        // A new plugin must not inherit the keys of one whose removal has not finished.
+        let found = Objects::find(&self.api.current_view().await?, &self.name)?;
+        if let Some(objects) = found.filter(|objects| is_being_removed(&objects.deployment)) {
+            Box::pin(self.finish_removal(&objects)).await?;
+        }
+
+        let image = check::import(&self.api, &self.name, component.clone()).await?;
         let mut images = BTreeSet::from([image.clone()]);
-        let result = match retrying(|| Box::pin(self.write(&image, settings))).await {
+        let result = match self.start_rollout(&image, &component, settings).await {
             Ok(rollout) => {
                 if let Some(before) = &rollout.before {
                     images.append(&mut before.images());
@@ -136,6 +147,44 @@ impl Lifecycle {
         result
     }
 
+    /// Writes the Deployment, and imports its image again if another host has removed it meanwhile.
+    async fn start_rollout(
+        &self,
+        image: &str,
+        component: &Bytes,
+        settings: Option<&Settings>,
+    ) -> Result<Rollout, PluginError> {
+        let mut attempts_left = ATTEMPTS_MAX;
+        loop {
+            attempts_left -= 1;
+            let written = retrying(|| Box::pin(self.write(image, settings))).await;
+            match self.import_if_removed(image, component).await {
+                // The check may have failed only because it did not find the image.
+                Ok(true) if written.is_err() && attempts_left > 0 => continue,
+                Ok(_) => {}
+                // If the image is really missing, the rollout fails and is rolled back.
+                Err(error) => {
+                    tracing::warn!(image, %error, "cannot ensure that a plugin's image exists");
+                }
+            }
+            return written;
+        }
+    }
+
+    /// Returns whether the image had to be imported again.
+    async fn import_if_removed(&self, image: &str, component: &Bytes) -> Result<bool, PluginError> {
+        // Under virtual time there is no other host, and the cluster does not list its images.
+        if self.api.server().replica.clock.is_virtual() {
+            return Ok(false);
+        }
+        let view = self.api.current_view().await?;
+        let is_removed = listed_image(&view, image).is_none();
+        if is_removed {
+            check::import(&self.api, &self.name, component.clone()).await?;
+        }
+        Ok(is_removed)
+    }
+
     /// Checks an image, and makes the Deployment run it.
     async fn write(
         &self,
@@ -145,6 +194,9 @@ impl Lifecycle {
         let view = self.api.current_view().await?;
         let before = Objects::find(&view, &self.name)?;
         let mut deployment = match (&before, settings) {
+            (Some(before), _) if is_being_removed(&before.deployment) => {
+                return Err(self.superseded());
+            }
             (Some(before), _) => before.deployment.value(None),
             (None, Some(_)) => {
                 let name = &self.name.name;
@@ -205,10 +257,7 @@ impl Lifecycle {
                 }
                 Ok(())
             }
-            Outcome::Superseded => Err(PluginError::new(
-                PluginErrorKind::Superseded,
-                format!("the plugin {name} was changed or removed during the rollout"),
-            )),
+            Outcome::Superseded => Err(self.superseded()),
             Outcome::Failed(reason) => {
                 let failure = format!("the plugin {name} does not start: {reason}");
                 let obsolete = retrying(|| Box::pin(self.roll_back(rollout))).await;
@@ -220,6 +269,14 @@ impl Lifecycle {
                 Err(PluginError::new(PluginErrorKind::StartFailed, failure))
             }
         }
+    }
+
+    fn superseded(&self) -> PluginError {
+        let name = &self.name;
+        PluginError::new(
+            PluginErrorKind::Superseded,
+            format!("the plugin {name} was changed or removed during the rollout"),
+        )
     }
 
     /// Undoes a failed rollout, unless another one has replaced it.
@@ -275,13 +332,24 @@ impl Lifecycle {
 
     /// Removes those of `images` that no version needs any more, and any access that none needs.
     async fn clean_up(&self, images: &BTreeSet<String>) -> Result<(), PluginError> {
-        let templates = retrying(|| Box::pin(self.trim_access())).await?;
+        retrying(|| Box::pin(self.try_clean_up(images))).await
+    }
+
+    async fn try_clean_up(&self, images: &BTreeSet<String>) -> Result<(), PluginError> {
+        let view = self.api.current_view().await?;
+        // A foreign Deployment with this name needs nothing of the plugin.
+        let objects = Objects::find(&view, &self.name).ok().flatten();
+        let access = self.access(objects.as_ref());
+        access.reconcile(&self.api, &view).await?;
+
         for image in images {
-            let is_used = templates.iter().any(|template| image_of(template) == image);
+            let mut templates = access.templates.iter();
+            let is_used = templates.any(|template| image_of(template) == image);
             if is_used || !self.name.owns_image(image) {
                 continue;
             }
-            let removal = self.api.server().remove_image(None, image);
+            let unchanged = Precondition::unchanged(&view, self.name.deployment());
+            let removal = self.api.server().remove_image_if(image, unchanged);
             match removal.await {
                 Err(status) if status.code != 404 => return Err(status.into()),
                 _ => {}
@@ -290,46 +358,74 @@ impl Lifecycle {
         Ok(())
     }
 
-    /// Reduces the plugin's access to what its active templates need, and returns those.
-    async fn trim_access(&self) -> Result<Vec<Value>, PluginError> {
-        let view = self.api.current_view().await?;
-        // A foreign Deployment with this name needs nothing of the plugin.
-        let objects = Objects::find(&view, &self.name).ok().flatten();
-        let access = self.access(objects.as_ref());
-        access.reconcile(&self.api, &view).await?;
-        Ok(access.templates)
+    async fn run_removal(&self) -> Result<(), PluginError> {
+        let objects = retrying(|| Box::pin(self.begin_removal())).await?;
+        self.finish_removal(&objects).await
     }
 
-    async fn run_removal(&self) -> Result<(), PluginError> {
-        let objects = retrying(|| Box::pin(self.delete_deployment())).await?;
+    /// Stops a plugin that may write keys, and returns the objects as they were.
+    ///
+    /// Its Deployment outlives the keys, so that any host can finish an interrupted removal.
+    async fn begin_removal(&self) -> Result<Objects, PluginError> {
+        let view = self.api.current_view().await?;
+        let objects = self.objects(&view)?;
+        if self.account(&view).is_some() {
+            let mut deployment = objects.deployment.value(None);
+            deployment["metadata"]["labels"][REMOVING_LABEL] = "true".into();
+            deployment["spec"]["replicas"] = 0.into();
+            self.api.write(objects.deployment.key(), deployment).await?;
+        }
+        Ok(objects)
+    }
+
+    async fn finish_removal(&self, objects: &Objects) -> Result<(), PluginError> {
         let obsolete = objects.obsoleted_by(None);
+        self.delete_keys(objects, obsolete.grace).await?;
+        match self.api.delete(&objects.deployment).await {
+            // A conflict means that another host has finished the removal and reused the name.
+            Err(status) if status.code != 409 => return Err(status.into()),
+            _ => {}
+        }
         self.drain(&obsolete).await?;
         self.clean_up(&objects.images()).await?;
         self.delete_events(&obsolete).await;
 
         let view = self.api.current_view().await?;
-        let uid = objects.deployment.metadata().uid.as_ref();
-        if uid.is_some_and(|uid| view.by_uid(uid).is_some()) {
+        if objects.as_of(&view).is_some() {
             let message = format!("finalizers keep the Deployment of the plugin {}", self.name);
             return Err(Error::new(ErrorKind::Timeout, message).into());
-        }
-        // If the account still exists, it belongs to someone else, or to a new plugin of this name.
-        let namespace = &self.name.namespace;
-        let account = self.name.account();
-        let key = ObjectKey::new(SERVICE_ACCOUNTS, namespace, &account);
-        if view.object(&key).is_none() {
-            let server = self.api.server();
-            Box::pin(clear_account(&server.api.key_values, namespace, &account)).await?;
         }
         Ok(())
     }
 
-    /// Deletes the Deployment, and returns the objects as they were.
-    async fn delete_deployment(&self) -> Result<Objects, PluginError> {
+    /// Waits for the pods that may still write keys, and then deletes the keys.
+    async fn delete_keys(&self, objects: &Objects, grace: Duration) -> Result<(), PluginError> {
+        let is_stopping = |now: Objects| is_being_removed(&now.deployment) && !now.is_stopped();
+        // The wait must see the write that began the removal.
+        self.api.current_view().await?;
+        let stopped = self
+            .api
+            .until(grace.saturating_add(DRAIN_SLACK), |_, view| {
+                (!objects.as_of(view).is_some_and(is_stopping)).then_some(())
+            });
+        stopped.await?;
+
         let view = self.api.current_view().await?;
-        let objects = self.objects(&view)?;
-        self.api.delete(&objects.deployment).await?;
-        Ok(objects)
+        let account = self.account(&view);
+        let is_foreign = account.is_some_and(|account| !is_part_of(account, &self.name.name));
+        // Once the Deployment is gone, the keys may be those of a new plugin with this name.
+        if is_foreign || objects.as_of(&view).is_none() {
+            return Ok(());
+        }
+        let server = self.api.server();
+        let account = self.name.account();
+        let clearing = clear_account(&server.api.key_values, &self.name.namespace, &account);
+        Ok(Box::pin(clearing).await?)
+    }
+
+    fn account<'a>(&self, view: &'a View) -> Option<&'a Arc<Object>> {
+        let key = ObjectKey::new(SERVICE_ACCOUNTS, &self.name.namespace, &self.name.account());
+        view.object(&key)
     }
 }
 

@@ -20,14 +20,18 @@ use super::spec::image_of;
 use crate::cluster::target::dependents;
 
 /// The reasons of a waiting container that cannot be created or started.
-const START_ERRORS: [&str; 6] = [
+const START_ERRORS: [&str; 7] = [
     "CreateContainerConfigError",
     "CreateContainerError",
+    "ErrImageNeverPull",
     "ErrImagePull",
     "ImagePullBackOff",
     "InvalidImageName",
     "RunContainerError",
 ];
+
+/// The label of a Deployment that remains only until the plugin's keys have been deleted.
+pub(super) const REMOVING_LABEL: &str = "coracle.dev/plugin-removing";
 
 pub(super) struct Objects {
     pub(super) deployment: Arc<Object>,
@@ -69,6 +73,16 @@ pub(super) fn is_part_of(object: &Object, plugin: &str) -> bool {
     label.is_some_and(|name| name == plugin)
 }
 
+/// Returns whether the removal of a plugin's Deployment has begun.
+pub(super) fn is_being_removed(deployment: &Object) -> bool {
+    deployment.metadata().labels.contains_key(REMOVING_LABEL)
+}
+
+/// Returns whether a plugin's handle may call a Deployment of its name.
+pub(super) fn takes_calls(deployment: &Object) -> bool {
+    is_part_of(deployment, &deployment.key().name) && !is_being_removed(deployment)
+}
+
 /// Returns the error for a foreign object that has the name of one of a plugin's objects.
 pub(super) fn not_a_plugin(object: &Object) -> PluginError {
     PluginError::new(
@@ -97,6 +111,13 @@ impl Objects {
             deployment: Arc::clone(deployment),
             sets: sets.collect(),
         }
+    }
+
+    /// Looks up the same plugin in a later view. A successor with its name does not count.
+    pub(super) fn as_of(&self, view: &View) -> Option<Self> {
+        let deployment = view.object(self.deployment.key())?;
+        let is_same = deployment.metadata().uid == self.deployment.metadata().uid;
+        is_same.then(|| Self::of(view, deployment))
     }
 
     /// Returns the revisions of all objects. They tell whether anything has changed, without
@@ -150,6 +171,13 @@ impl Objects {
         sets.flat_map(ReplicaSet::live_pods).collect()
     }
 
+    /// Returns whether no version has a pod or wants one.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.sets.iter().all(|set| {
+            set.pods.is_empty() && Workload(&set.object.value(None)).spec().replicas() == Some(0)
+        })
+    }
+
     pub(super) fn has_pod(&self, pod: &Object) -> bool {
         let mut pods = self.sets.iter().flat_map(|set| &set.pods);
         pods.any(|own| own.metadata().uid == pod.metadata().uid)
@@ -179,6 +207,9 @@ impl Objects {
 
     /// Describes what keeps a pod of the current version from being created or becoming ready.
     pub(super) fn problem(&self) -> Option<String> {
+        if is_being_removed(&self.deployment) {
+            return Some("its removal has not finished".to_owned());
+        }
         let deployment = self.deployment.value(None);
         let conditions = Workload(&deployment).status().conditions();
         let rejection = conditions.of_type("ReplicaFailure");

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::api::Api;
 use super::name::PluginName;
-use super::objects::{Objects, crash};
+use super::objects::{Objects, crash, is_being_removed};
 
 /// How long a rollout may take. Another member may have to fetch and compile a large component.
 const ROLLOUT_MAX: Duration = Duration::from_mins(10);
@@ -59,6 +59,7 @@ impl Rollout {
         let uid = objects.deployment.metadata().uid.as_ref();
         uid.is_some_and(|uid| uid.as_str() == Workload(&self.written).metadata().uid())
             && !objects.deployment.is_terminating()
+            && !is_being_removed(&objects.deployment)
             && objects.template() == plain_template(&self.written)
     }
 

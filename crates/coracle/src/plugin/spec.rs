@@ -25,6 +25,8 @@ const MEMORY_RANGE: RangeInclusive<u64> = (64 << 10)..=(64 << 30);
 /// How many instances fit into a container's memory limit. It runs 32 calls at once, and needs some
 /// room to spare, because exceeding this limit would fail all of them.
 const INSTANCES_PER_CONTAINER: u64 = 33;
+/// The size of all variables, with their names. They must fit into the Deployment and its pods.
+const ENV_BYTES_MAX: usize = 256 << 10;
 /// More fuel than any call can use within the longest timeout.
 const FUEL_UNLIMITED: u64 = 10_u64.pow(18);
 
@@ -94,6 +96,20 @@ impl Settings {
         if let Some(name) = self.env.keys().find(|name| !env_name(name).is_empty()) {
             return invalid(format!("{name:?} is not a valid name for a variable"));
         }
+        if let Some((name, _)) = self.env.iter().find(|(_, value)| value.contains('\0')) {
+            return invalid(format!(
+                "the variable {name} must not contain a NUL character"
+            ));
+        }
+        let sizes = self
+            .env
+            .iter()
+            .map(|(name, value)| name.len() + value.len());
+        if sizes.sum::<usize>() > ENV_BYTES_MAX {
+            return invalid(format!(
+                "the variables must have at most {ENV_BYTES_MAX} bytes together"
+            ));
+        }
         let is_interface = |name: &str| interfaces::label(name).is_some();
         if let Some(name) = self.grants.iter().find(|name| !is_interface(name)) {
             return invalid(format!(
@@ -141,6 +157,8 @@ impl Settings {
         let memory = self.memory * INSTANCES_PER_CONTAINER;
         let mut container = json!({
             "name": "plugin",
+            // The name of the image looks like a registry's, but only a host may supply its code.
+            "imagePullPolicy": "Never",
             // A request would default to its limit, but an idle plugin uses almost nothing.
             "resources": {"requests": {"memory": "0"}, "limits": {"memory": memory.to_string()}},
             // Every guest satisfies these, and the strictest Pod Security level demands them.

@@ -25,10 +25,7 @@ pub(super) fn key(name: &str) -> ObjectKey {
 
 /// Returns the precondition that an object has not changed since the view.
 pub(super) fn unchanged(view: &View, name: &str) -> Precondition {
-    match view.object(&key(name)) {
-        Some(object) => Precondition::At(key(name), object.revision()),
-        None => Precondition::Absent(key(name)),
-    }
+    Precondition::unchanged(view, key(name))
 }
 
 /// The contents of an object, or `None` if it is absent.

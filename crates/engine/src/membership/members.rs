@@ -83,10 +83,7 @@ impl MemberRecord {
 
     /// The condition that a member's record, or its absence, is still as in `view`.
     pub(crate) fn unchanged(view: &View, id: MemberId) -> Precondition {
-        match view.object(&key(id)) {
-            Some(record) => Precondition::At(key(id), record.revision()),
-            None => Precondition::Absent(key(id)),
-        }
+        Precondition::unchanged(view, key(id))
     }
 
     /// The id for a new member. If two callers choose the same id, only one [`Self::create`]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use coracle_api::ObjectKey;
+use coracle_api::{Object, ObjectKey};
 use coracle_network::dialer::{CallRoute, Callee, CalleePod, OpenCall, Outlook};
 use coracle_network::scale_to_zero::HeldCall;
 use coracle_os::watch;
@@ -40,6 +40,8 @@ pub(super) struct Target {
     pub(super) container: Option<String>,
     /// What errors call the target, if its user does not know it as a Kubernetes object.
     pub(super) description: Option<String>,
+    /// Whether the object with that key is the one that the client's user means.
+    pub(super) is_meant: fn(&Object) -> bool,
     /// The last route, if it had a local pod. Other routes are not kept, because their order
     /// depends on which members respond, and a remote call costs far more than its route.
     pub(super) route: RwLock<Option<Arc<Route>>>,
@@ -89,8 +91,11 @@ impl Target {
         let mut views = plane.views.clone();
         views.mark_unchanged();
         let callee = Callee::new(self.key.clone(), &plane.node);
+        let object = views.borrow().object(&self.key).cloned();
         let routed = if plane.shutdown.is_cancelled() {
             Err(OpenError::other("the cluster has stopped"))
+        } else if object.is_some_and(|object| !(self.is_meant)(&object)) {
+            Err(OpenError::other("its name belongs to another object"))
         } else {
             callee.route(plane)
         };
@@ -327,7 +332,8 @@ impl<'a> Attempts<'a> {
         if plane.shutdown.is_cancelled() {
             return CallError::new(CallErrorKind::Unavailable, "the cluster has stopped");
         }
-        if plane.views.borrow().object(&self.target.key).is_none() {
+        let object = plane.views.borrow().object(&self.target.key).cloned();
+        if object.is_none_or(|object| !(self.target.is_meant)(&object)) {
             let message = match &self.target.description {
                 Some(description) => format!("{description} does not exist"),
                 None => format!("{resource} {name:?} not found in namespace {namespace:?}"),

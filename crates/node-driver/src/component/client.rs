@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coracle_api::resources::{
     DAEMON_SETS, DEPLOYMENTS, PODS, REPLICA_SETS, SERVICES, STATEFUL_SETS,
 };
-use coracle_api::{ObjectKey, Registry};
+use coracle_api::{Object, ObjectKey, Registry};
 use coracle_network::DataPlane;
 use coracle_runtime_wasm::wasmtime::component::{Instance, Val};
 use coracle_runtime_wasm::{CallStore, Invocation, Job, Output, Value, wasmtime};
@@ -92,6 +92,7 @@ impl ComponentClient {
             key: ObjectKey::new(resource, namespace, name),
             container: None,
             description: None,
+            is_meant: |_| true,
             route: RwLock::default(),
         });
         Ok(Self { target })
@@ -110,20 +111,23 @@ impl ComponentClient {
             key: self.target.key.clone(),
             container: Some(name.into()),
             description: self.target.description.clone(),
+            is_meant: self.target.is_meant,
             route: RwLock::default(),
         });
         Self { target }
     }
 
-    /// Sets what errors call the target, such as "the plugin acme/pricing".
+    /// Sets what errors call the target, such as "the plugin acme/pricing". An object for which
+    /// `is_meant` is false counts as absent.
     #[doc(hidden)]
     #[must_use]
-    pub fn described_as(self, description: String) -> Self {
+    pub fn described_as(self, description: String, is_meant: fn(&Object) -> bool) -> Self {
         let target = Arc::new(Target {
             context: Arc::clone(&self.target.context),
             key: self.target.key.clone(),
             container: self.target.container.clone(),
             description: Some(description),
+            is_meant,
             route: RwLock::default(),
         });
         Self { target }

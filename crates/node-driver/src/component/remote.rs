@@ -210,7 +210,7 @@ fn encode_arguments<T>(message: &impl Serialize) -> Result<Bytes, Attempt<T>> {
         return Ok(encoded.into());
     }
     let message = format!(
-        "the arguments have {} bytes, and may have at most 1 MiB",
+        "the arguments and the context have {} bytes, and may have at most 1 MiB",
         encoded.len()
     );
     Err(failed(CallError::new(CallErrorKind::Invalid, message)))

@@ -17,6 +17,7 @@ use coracle_engine::member_controller::{
 use coracle_engine::update::Guarded;
 use coracle_replica::reconciler::Reconciler;
 use coracle_runtime::canonical_image_name;
+use coracle_store::Precondition;
 use futures_util::stream;
 
 use super::ImageReplicator;
@@ -36,8 +37,13 @@ pub struct ImageRemover {
 }
 
 impl ImageRemover {
-    /// Removes an image, whether it is in use or not. Fails with 404 if it does not exist.
-    pub async fn remove(&self, name: &str) -> Result<(), Status> {
+    /// Removes an image, whether it is in use or not. Fails with 404 if it does not exist, and with
+    /// 409 if the precondition does not hold.
+    pub async fn remove(
+        &self,
+        name: &str,
+        precondition: Option<Precondition>,
+    ) -> Result<(), Status> {
         let replica = &self.copies.link.replica;
         let canonical = canonical_image_name(name).unwrap_or_default();
         let _lock = self.copies.nodes.lock(&canonical).await;
@@ -45,6 +51,7 @@ impl ImageRemover {
             client: self.client.clone(),
             update: RemoveImage {
                 name: canonical.clone(),
+                precondition,
             },
         };
         let was_listed = replica.update(removal).await?;

@@ -97,6 +97,7 @@ pub(super) async fn enter(start: Start, work: Work) -> wasmtime::Result<Done> {
     if live.has_files {
         slices::has_files().await;
     }
+    slices::leave_caller_if_large(live.held_bytes).await;
 
     let mut store = Arc::clone(&live.store.0).try_lock_owned()?;
     store.data_mut().set_call(Some(scope));

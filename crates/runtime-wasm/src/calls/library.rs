@@ -294,7 +294,7 @@ async fn first_instance(
         context: None,
     };
     let guest = run::guest(shared, container, Start::New(new), work, None);
-    let limit = TimeLimit::of_pod(library.settings.timeout.max(START_MIN));
+    let limit = TimeLimit::of_start(library.settings.timeout.max(START_MIN));
     let done = run::supervise(shared, container, guest, limit).await?;
     Ok(done.instance)
 }

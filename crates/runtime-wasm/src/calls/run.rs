@@ -36,8 +36,10 @@ use crate::wasi::panics;
 /// arguments.
 const CALL_BYTES: usize = 32 << 10;
 /// How long a call that has timed out waits for its guest to be dropped, which completes its usage.
-/// Only a guest whose thread is blocked takes that long.
-const UNWIND_WAIT: Duration = Duration::from_millis(10);
+/// That usually takes the rest of a slice, but one instruction or host function can prolong it.
+const UNWIND_WAIT: Duration = Duration::from_secs(1);
+/// The same for a guest with a blocking interface, which is likely to be blocked in it.
+const BLOCKED_UNWIND_WAIT: Duration = Duration::from_millis(10);
 
 /// The outcome of offering a call to one container.
 #[derive(Debug)]
@@ -81,6 +83,8 @@ pub(super) enum TimedOut {
     Pod(Duration),
     #[error("the call exceeded the timeout that its caller has set")]
     Caller,
+    #[error("the component did not finish starting within {0:?}")]
+    Start(Duration),
 }
 
 /// The container was terminated during a call.
@@ -96,10 +100,17 @@ pub(super) struct TimeLimit {
 }
 
 impl TimeLimit {
-    pub(super) fn of_pod(duration: Duration) -> Self {
+    fn of_pod(duration: Duration) -> Self {
         Self {
             duration,
             error: TimedOut::Pod(duration),
+        }
+    }
+
+    pub(super) fn of_start(duration: Duration) -> Self {
+        Self {
+            duration,
+            error: TimedOut::Start(duration),
         }
     }
 
@@ -369,9 +380,10 @@ fn in_callers_span<F: Future + Send + 'static>(future: F) -> BoxFuture<'static, 
 pub(super) async fn supervise(
     shared: &Shared,
     container: &Container,
-    guest: Guest,
+    mut guest: Guest,
     limit: TimeLimit,
 ) -> wasmtime::Result<Done> {
+    let dropped = guest.on_drop();
     let mut task = AbortOnDropHandle::new(shared.services.spawn(guest));
     let error: wasmtime::Error = tokio::select! {
         biased;
@@ -383,6 +395,11 @@ pub(super) async fn supervise(
         }
     };
     task.abort();
-    let _ = timeout(UNWIND_WAIT, task).await;
+    let patience = if container.account.may_block {
+        BLOCKED_UNWIND_WAIT
+    } else {
+        UNWIND_WAIT
+    };
+    let _ = timeout(patience, dropped).await;
     Err(error)
 }

@@ -14,8 +14,8 @@ use crate::cpu::virtual_core::core_time;
 #[non_exhaustive]
 pub struct CallUsage {
     /// The units of fuel, which are roughly WebAssembly instructions, or `None` if the pod doesn't
-    /// count fuel. If the call timed out while it was computing, up to ten million units may be
-    /// missing.
+    /// count fuel. If the call trapped or timed out while it was computing, up to ten million units
+    /// may be missing.
     pub fuel: Option<u64>,
     /// The CPU time of the guest, and of the host functions that it called. Under virtual time, it
     /// is derived from the number of instructions.

@@ -26,6 +26,7 @@
 //! - The number of spinning threads is limited. Beyond the limit, guests take turns.
 //! - Services and commands run on separate threads.
 //! - A call runs its first slice on the caller's task, and has a higher priority while it spins.
+//!   An instance with a large memory does not stay there ([`leave_caller_if_large`]).
 //! - A reused instance that wakes itself continues immediately, because tokio would otherwise wake
 //!   another thread (`wakes.rs`, `reuse.rs`).
 //! - A reused instance with several requests lets its connections read more, and then responds to
@@ -53,7 +54,7 @@ use std::thread::Thread;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::block_in_place;
 use tokio::time::Sleep;
 use wasmtime::{Engine, EngineWeak};
@@ -85,6 +86,8 @@ const TURN: Duration = Duration::from_millis(10);
 /// The maximum number of guests with files that run at once. Each has a thread that may block on a
 /// disk, or forever on a pipe, so this limit exceeds a node's default number of pods.
 pub(crate) const WITH_FILES_MAX: usize = 512;
+/// The most memory that an instance may have while it runs on its caller's task.
+const ON_CALLER_BYTES_MAX: u64 = 4 << 20;
 
 thread_local! {
     /// The slice state of the guest that runs on this thread.
@@ -93,6 +96,8 @@ thread_local! {
     static SINCE: Cell<Option<Instant>> = const { Cell::new(None) };
     /// Whether that guest has files.
     static HAS_FILES: Cell<bool> = const { Cell::new(false) };
+    /// Whether that guest runs on its caller's task.
+    static IS_ON_CALLER: Cell<bool> = const { Cell::new(false) };
     /// The nanoseconds for which calls have borrowed this thread since a caller last yielded.
     static BORROWED_NANOS: Cell<u64> = const { Cell::new(0) };
     /// When a call last used up a whole slice on this thread.
@@ -180,6 +185,19 @@ pub(crate) async fn has_files() {
         // Yield once without counting as spinning, so that the next poll happens where blocking is
         // allowed.
         keep_on_shared_thread();
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
+}
+
+/// Moves this thread's guest off its caller's task if its instance has a large memory. Ticks cannot
+/// interrupt an instruction, and one instruction can write the whole memory.
+pub(crate) async fn leave_caller_if_large(memory_bytes: u64) {
+    poll_fn(|cx| {
+        if memory_bytes <= ON_CALLER_BYTES_MAX || !IS_ON_CALLER.get() {
+            return Poll::Ready(());
+        }
         cx.waker().wake_by_ref();
         Poll::Pending
     })
@@ -475,6 +493,8 @@ struct Guest<F> {
     has_files: bool,
     /// The meter of the call that the guest handles, if any.
     call: Option<Arc<Meter>>,
+    /// Declared after `future`, so that the channel closes once the future has been dropped.
+    on_drop: Option<oneshot::Sender<()>>,
 }
 
 impl<F: Future> Guest<F> {
@@ -618,6 +638,7 @@ where
             spins: false,
             has_files: account.may_block,
             call: None,
+            on_drop: None,
         };
         let gate = account.virtual_pod.clone().map(SliceGate::new);
         Self {
@@ -639,6 +660,16 @@ where
         self
     }
 
+    /// Returns a channel that closes once the guest is gone and its last slice has been charged. A
+    /// spinning guest outlives this future until its slice ends.
+    pub(crate) fn on_drop(&mut self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        if let Some(guest) = &mut self.guest {
+            guest.on_drop = Some(sender);
+        }
+        receiver
+    }
+
     /// Runs a call's first slice on this thread, which belongs to the caller. Returns the output if
     /// the guest has finished. Otherwise, this future must be spawned.
     pub(crate) fn run_on_caller(&mut self) -> Option<F::Output> {
@@ -655,8 +686,10 @@ where
             return None;
         }
 
+        IS_ON_CALLER.set(true);
         // No waker is needed, because the task that takes over polls the guest in any case.
         let polled = guest.run_on_shared_thread(ticker, &self.account, Waker::noop());
+        IS_ON_CALLER.set(false);
         OVERRUN_AT.set(guest.spins.then(Instant::now));
         let used = guest.call.as_ref().map(|meter| meter.cpu_time());
         BORROWED_NANOS.set(BORROWED_NANOS.get() + used.unwrap_or_default().as_nanos() as u64);

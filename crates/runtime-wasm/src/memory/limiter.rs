@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use crate::cpu::slices;
 use crate::memory::{InstanceMemory, MemoryExceeded};
 
 use wasmtime::{ResourceLimiter as _, ResourceLimiterAsync};
@@ -51,6 +52,8 @@ impl ResourceLimiterAsync for Limiter {
         if self.memory_max.is_some_and(|max| desired as u64 > max) {
             return Ok(false);
         }
+        let growth = desired.saturating_sub(current) as u64;
+        slices::leave_caller_if_large(self.instance.held().saturating_add(growth)).await;
         grow_with_retry(|| self.instance.memory_growing(current, desired, most)).await
     }
 

@@ -133,8 +133,7 @@ fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     io::streams::add_to_linker::<_, HasTable>(linker, |guest| guest.ctx().table)?;
     clocks::wall_clock::add_to_linker::<_, WasiClocks>(linker, Guest::clocks)?;
     clocks::monotonic_clock::add_to_linker::<_, WasiClocks>(linker, Guest::clocks)?;
-    random::random::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
-    random::insecure::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
+    super::random::add_wasi2_to_linker(linker)?;
     random::insecure_seed::add_to_linker::<_, WasiRandom>(linker, Guest::random)?;
     cli::exit::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;
     cli::stdin::add_to_linker::<_, WasiCli>(linker, Guest::cli)?;

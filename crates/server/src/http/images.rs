@@ -13,6 +13,7 @@ use coracle_engine::unavailable;
 use coracle_node_driver::image_copies::{ImageRemover, ImportWarning};
 use coracle_node_driver::images::{ImageDetails, ImageRecord, with_imported};
 use coracle_routes::types::ImportedImage;
+use coracle_store::Precondition;
 use futures_util::future::BoxFuture;
 
 use super::{HttpServer, upload};
@@ -59,7 +60,17 @@ impl HttpServer {
         name: &'a str,
     ) -> BoxFuture<'a, Result<(), Status>> {
         let remover = self.image_remover(credential);
-        Box::pin(async move { remover.remove(name).await })
+        Box::pin(async move { remover.remove(name, None).await })
+    }
+
+    /// Removes an image for the host program, or fails with 409 if the precondition does not hold.
+    pub fn remove_image_if<'a>(
+        &self,
+        name: &'a str,
+        precondition: Precondition,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        let remover = self.image_remover(None);
+        Box::pin(async move { remover.remove(name, Some(precondition)).await })
     }
 
     /// Removes the unused imported images from all nodes, and returns them.

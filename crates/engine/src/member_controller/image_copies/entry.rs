@@ -9,7 +9,7 @@ use std::fmt;
 use coracle_api::cluster::images::{ClusterImage, ImageCopy, ImageVersion};
 use coracle_api::{Reason, Status};
 use coracle_base::Timestamp;
-use coracle_store::{Transaction, View};
+use coracle_store::{Precondition, Transaction, View};
 
 use super::{ImageStep, LocalImage, Trigger, compare_image, listed_image, write_image};
 use crate::member_controller::Context;
@@ -181,6 +181,9 @@ impl<M> Update<M> for ReconcileImage {
 pub struct RemoveImage {
     /// The image's canonical name.
     pub name: String,
+    /// The state of a workload in which the caller has found the image unused. If it no longer
+    /// holds, the removal fails with 409.
+    pub precondition: Option<Precondition>,
 }
 
 impl<M> Update<M> for RemoveImage {
@@ -191,11 +194,18 @@ impl<M> Update<M> for RemoveImage {
     const POLICY: Policy = REMOVAL_POLICY;
 
     fn decide(&mut self, attempt: Attempt<'_, M>) -> Result<Decision<bool, Infallible>, Status> {
+        if let Some(precondition) = &self.precondition
+            && !precondition.holds_in(attempt.view)
+        {
+            return Err(conflict("the image's workload has changed"));
+        }
         let Some(entry) = listed_image(attempt.view, &self.name) else {
             return Ok(Decision::Done(false));
         };
+        let mut transaction = mark_removed(attempt.view, &self.name, entry, attempt.now.wall)?;
+        transaction.preconditions.extend(self.precondition.clone());
         Ok(Decision::Commit {
-            transaction: mark_removed(attempt.view, &self.name, entry, attempt.now.wall)?,
+            transaction,
             output: true,
         })
     }

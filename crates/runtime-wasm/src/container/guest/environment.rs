@@ -22,6 +22,7 @@ use crate::open_files::OpenFiles;
 use crate::shared::Shared;
 use crate::wasi::environment::WasiEnvironment;
 use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
+use crate::wasi::random;
 use crate::wasi::sockets::GuestNetwork;
 use crate::wasi::sockets::wasi1::Descriptors;
 use crate::wasi::stdio::Outputs;
@@ -102,6 +103,7 @@ impl Environment {
         let (mut wasi, module_files) = if code.is_module() {
             self.wasi_env.configure(builder, files, lock_holder)?
         } else {
+            builder.max_random_size(random::CHUNK_BYTES);
             (builder.build_p1(), ModuleFiles::default())
         };
         wasi.ctx().table.set_max_capacity(HANDLES_MAX);

@@ -126,7 +126,10 @@ impl World {
         self.storage.image_versions.removal_requested(&name);
         self.lock_image(process, name, move |world, image| {
             let name = image.name.clone();
-            let removal = RemoveImage { name: image.name };
+            let removal = RemoveImage {
+                name: image.name,
+                precondition: None,
+            };
             world.update(process, removal, move |world, was_listed| {
                 if let Ok(was_listed) = was_listed {
                     world
