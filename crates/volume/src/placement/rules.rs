@@ -193,9 +193,13 @@ impl Placement {
     /// A volume that has never had a writer is empty, so new copies can replace a group that lost
     /// one of its first members.
     fn start_over_if_stuck(&mut self, observed: &Observed) {
+        // The copies get their votes one by one. If the second voter dies before the third is
+        // promoted, the group has no majority although two nodes work.
+        let lacks_majority = !self.availability(observed).is_available();
         let is_stuck = |copy: &PlacedCopy| {
-            observed.must_replace(copy)
-                || (Some(copy.id) == self.founder && !observed.is_ready(&copy.node))
+            let is_needed =
+                Some(copy.id) == self.founder || (lacks_majority && copy.store.is_some());
+            observed.must_replace(copy) || (is_needed && !observed.is_ready(&copy.node))
         };
         if self.copies.iter().any(is_stuck) {
             self.copies.clear();

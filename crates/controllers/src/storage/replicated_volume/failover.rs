@@ -148,18 +148,23 @@ fn copy_of<'a>(placement: &'a Placement, host: &str) -> Option<&'a PlacedCopy> {
 fn is_lost(situation: &Situation<'_>, host: &str) -> bool {
     let placement = situation.placement;
     let observed = &situation.observed;
-    if placement.epoch == 0 {
-        return false;
-    }
+    let is_down = observed.nodes.get(host).is_some_and(|node| !node.ready);
     if let Some(copy) = copy_of(placement, host) {
+        // The copies of a new volume start in any order, and one that is late has not failed.
+        let report = observed.report_of(copy);
+        let is_starting = report.is_none_or(|report| report.state == CopyState::Created);
+        if placement.epoch == 0 && is_starting && !is_down {
+            return false;
+        }
         let assumed = Placement {
             writer: Some(copy.id),
             ..placement.clone()
         };
         return assumed.is_writer_lost(observed);
     }
-    observed.nodes.get(host).is_some_and(|node| !node.ready)
-        && placement.availability(observed).is_available()
+    // A claim's first pod can be bound to a dead node that still looks ready. The volume then
+    // starts on the other nodes, but gets no writer until that pod is replaced.
+    is_down && placement.availability(observed).is_available()
 }
 
 fn obstacle(view: &View, situation: &Situation<'_>, pod: &Object) -> Option<Obstacle> {

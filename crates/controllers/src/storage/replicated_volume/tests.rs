@@ -149,6 +149,50 @@ fn the_pod_of_an_unreachable_writer_is_deleted_and_its_replacement_gets_the_next
     assert_eq!(volume(&h).epoch_on("c"), Some(2));
 }
 
+/// Turns the volume into one with copies on these nodes that has never had a writer.
+fn start_anew(h: &mut Harness, nodes: &[&str], change: impl Fn(&mut ReplicatedVolume)) {
+    let mut volume = ReplicatedVolume::example(nodes);
+    volume.placement.epoch = 0;
+    volume.placement.writer = None;
+    change(&mut volume);
+    let annotations = volume.annotations();
+    h.change(&format!("pv/v metadata.annotations={annotations}"));
+}
+
+#[test]
+fn the_first_pod_of_a_claim_is_replaced_if_its_node_has_died() {
+    let mut h = with_replica("");
+    h.change("node/a Ready=Unknown");
+    start_anew(&mut h, &["b", "c"], |_| {});
+    h.advance(secs(2));
+    assert!(!has_pod(&h));
+}
+
+#[test]
+fn the_first_pod_of_a_claim_waits_for_a_copy_that_starts_but_not_for_a_stalled_one() {
+    let mut h = with_replica("");
+    start_anew(&mut h, &["a", "b", "c"], |volume| {
+        volume.reports.get_mut("a").unwrap().state = CopyState::Created;
+    });
+    h.advance(secs(60));
+    assert!(has_pod(&h));
+    report(&mut h, &["a"], |report| report.state = CopyState::Stalled);
+    h.advance(secs(2));
+    assert!(!has_pod(&h));
+}
+
+#[test]
+fn a_new_volume_starts_over_if_it_loses_one_of_its_first_two_voters() {
+    let mut h = with_replica("");
+    start_anew(&mut h, &["a", "b", "c"], |volume| {
+        for report in volume.reports.values_mut() {
+            report.roster.voters.pop();
+        }
+    });
+    h.change("node/b Ready=Unknown");
+    assert_eq!(copies(&h), ["a", "c"]);
+}
+
 #[test]
 fn a_writer_that_stops_on_purpose_is_replaced_at_once() {
     let mut h = with_replica("");
