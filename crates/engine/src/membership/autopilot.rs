@@ -96,12 +96,11 @@ impl Autopilot {
         self.silent.retain(|id, _| known.contains(id));
         self.caught_up.retain(|id, _| known.contains(id));
         for peer in &status.peers {
+            // Raft marks all peers inactive whenever it checks its quorum, until their next response.
+            // Every third check of ours can fall into that gap, so one miss must not restart the wait.
+            let responds = peer.active || !self.silent.contains_key(&peer.id);
             track(&mut self.silent, peer, !peer.active);
-            track(
-                &mut self.caught_up,
-                peer,
-                peer.active && peer.lag <= LAG_MAX,
-            );
+            track(&mut self.caught_up, peer, responds && peer.lag <= LAG_MAX);
         }
     }
 }
@@ -151,7 +150,7 @@ impl Group<'_> {
             .learners
             .iter()
             .copied()
-            .filter(|id| wants(id) && stable(id))
+            .filter(|id| wants(id) && stable(id) && self.is_live(*id))
             .collect()
     }
 

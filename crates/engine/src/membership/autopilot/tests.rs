@@ -130,6 +130,24 @@ fn the_second_member_stays_a_learner_and_with_the_third_both_become_voters() {
 }
 
 #[test]
+fn a_learner_may_look_inactive_at_one_check_but_not_at_two_in_a_row() {
+    for (inactive, expected) in [
+        ([1, 4], "2 Voter"),
+        ([3, 4], "nothing"),
+        ([2, 5], "nothing"),
+    ] {
+        let mut setting = Setting::new(&[1], &[2], &[(1, AUTO), (2, Wants::Voter)]);
+        let mut last = String::new();
+        for second in 0..=5 {
+            setting.now = Instant::ZERO + secs(second);
+            setting.peer(2).active = !inactive.contains(&second);
+            last = setting.next_step();
+        }
+        assert_eq!(last, expected, "{inactive:?}");
+    }
+}
+
+#[test]
 fn workers_and_spares_do_not_vote_unless_they_are_asked_to() {
     let mut setting = Setting::new(&[1], &[2], &[(1, AUTO), (2, AUTO), (3, Wants::Worker)]);
     assert_eq!(setting.after(secs(3600)), "nothing");
