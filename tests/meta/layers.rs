@@ -315,6 +315,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "runtime",
             "scheduler",
             "store",
+            "volume",
             "volume-swarm",
         ],
     ),
@@ -467,6 +468,7 @@ const SHARED_MACHINES: &[&str] = &[
     "NodeSet",
     "RequestHandler",
     "UpdateHandler",
+    "VolumeCopy",
 ];
 
 /// The decision functions that have no state machine of their own, and the peer table's. Each

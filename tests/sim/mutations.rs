@@ -8,7 +8,7 @@ use coracle_sim::Mutation;
 use coracle_sim::swarm::Plan;
 
 /// Every mutation, with the first seed that exposes it.
-const CAUGHT: [(Mutation, u64); 31] = [
+const CAUGHT: [(Mutation, u64); 33] = [
     (Mutation::SkippedFsync, 1),
     (Mutation::AckBeforeFsync, 10),
     (Mutation::AnswerBeforeCommit, 1),
@@ -34,6 +34,8 @@ const CAUGHT: [(Mutation, u64); 31] = [
     (Mutation::ExitReportedEarly, 7),
     (Mutation::ImageNotSynced, 1),
     (Mutation::FetchedImageDropped, 1),
+    (Mutation::NoFirstWriter, 11),
+    (Mutation::VolumesStopFirst, 18),
     (Mutation::RevocationUnchecked, 1),
     (Mutation::BlindRevocation, 1),
     (Mutation::BlindSettings, 1),

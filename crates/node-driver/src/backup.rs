@@ -9,9 +9,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use coracle_api::resources::{NAMESPACES, PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES};
-use coracle_api::storage::{
-    AWAITS_RESTORE, DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM, REPLICATED_CLASS,
-};
+use coracle_api::storage::{DIRECTORY, REPLICATED_CLASS};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Timestamp;
@@ -27,7 +25,7 @@ use coracle_raft::SnapshotMark;
 use coracle_replica::clock::Clock;
 use coracle_replica::{Error, ErrorKind};
 use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};
-use coracle_volume::forget_placement;
+use coracle_volume::await_import;
 use serde_json::Value;
 
 use self::parts::Part;
@@ -327,22 +325,6 @@ fn keep_archive(root: &Path, name: &str, bytes: &mut BackupSections) -> io::Resu
     let summary = archive::summary(io::BufReader::new(std::fs::File::open(&path)?));
     let summary = summary.inspect_err(|_| drop(coracle_disk::remove_durably(&path)))?;
     Ok(summary.has_changed)
-}
-
-/// Turns a replicated volume into a new one that no pod can use before its import.
-fn await_import(volume: &mut Value) {
-    forget_placement(volume);
-    if let Some(source) = volume["spec"]["csi"].as_object_mut() {
-        // This ends a conversion, whose files the backup has.
-        source.remove("volumeAttributes");
-    }
-    let annotations = &mut volume["metadata"]["annotations"];
-    annotations[AWAITS_RESTORE] = "true".into();
-    if let Some(annotations) = annotations.as_object_mut() {
-        for outdated in [DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM] {
-            annotations.remove(outdated);
-        }
-    }
 }
 
 /// Points the restored volumes at their new files. The old directories may still exist on this

@@ -7,6 +7,7 @@ pub(crate) mod credentials;
 pub(crate) mod image_holders;
 pub(crate) mod image_replicas;
 pub(crate) mod image_versions;
+pub(crate) mod journals;
 pub(crate) mod lost_machines;
 pub(crate) mod minority;
 mod one_instance;

@@ -7,6 +7,7 @@
 //! every event, and a failure prints the seed and the command that replays it.
 
 mod builder;
+mod claims;
 mod cluster;
 mod data_directory;
 mod disk;

@@ -16,7 +16,7 @@ use coracle_sim::swarm::{Plan, Report};
 use coracle_sim::{Mutation, Totals};
 
 const USAGE: &str =
-    "usage: coracle-sim [--seeds N] [--first SEED] [--seed SEED] [--trace LINES] [--mutation NAME [--control]] [--steady] [--volumes]
+    "usage: coracle-sim [--seeds N] [--first SEED] [--seed SEED] [--trace LINES] [--mutation NAME [--control]] [--steady | --claims | --volumes]
 
   --seeds N      runs N seeds (default 100), prints totals and the rate, and stops at the first failure
   --first SEED   starts at this seed (default 1)
@@ -25,6 +25,7 @@ const USAGE: &str =
   --mutation NAME  injects a deliberate bug, named by its Mutation variant
   --control      runs the plan of that mutation without the mutation, which must pass
   --steady       runs ten operations a second without pods or faults, to measure the simulator's overhead
+  --claims       runs only each seed's cluster with replicated claims, which otherwise every fourth seed has
   --volumes      runs the swarm of one replicated volume instead, which has its own mutations";
 
 /// The command line.
@@ -37,6 +38,7 @@ struct Arguments {
     mutation: Option<Mutation>,
     control: bool,
     steady: bool,
+    claims: bool,
     volumes: bool,
     volume_mutation: Option<coracle_volume_swarm::Mutation>,
 }
@@ -51,6 +53,7 @@ impl Arguments {
             mutation: None,
             control: false,
             steady: false,
+            claims: false,
             volumes: false,
             volume_mutation: None,
         };
@@ -68,6 +71,7 @@ impl Arguments {
                 "--trace" => arguments.trace = Some(usize::try_from(number()?).ok()?),
                 "--control" => arguments.control = true,
                 "--steady" => arguments.steady = true,
+                "--claims" => arguments.claims = true,
                 "--volumes" => arguments.volumes = true,
                 _ => return None,
             }
@@ -82,6 +86,12 @@ impl Arguments {
         if arguments.volumes && (arguments.steady || arguments.trace.is_some()) {
             return None;
         }
+        // A mutation has its own plan.
+        if arguments.claims
+            && (arguments.steady || arguments.volumes || arguments.mutation.is_some())
+        {
+            return None;
+        }
         Some(arguments)
     }
 
@@ -89,6 +99,7 @@ impl Arguments {
         let mut plan = match self.mutation {
             Some(mutation) => Plan::against(mutation, seed),
             None if self.steady => Plan::steady(seed),
+            None if self.claims => Plan::claims(seed),
             None => Plan::drawn(seed),
         };
         if self.control {

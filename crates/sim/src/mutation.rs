@@ -62,6 +62,10 @@ pub enum Mutation {
     ImageNotSynced,
     /// A node verifies a fetched image, and never stores it.
     FetchedImageDropped,
+    /// A pod on a dead node is not replaced if its replicated claim has never had a writer.
+    NoFirstWriter,
+    /// A member that shuts down stops its replicated volumes before its pods could save.
+    VolumesStopFirst,
     /// A client's write loses its precondition that no revocation has come first.
     RevocationUnchecked,
     /// A revocation or a replacement of the keys overwrites a concurrent one.
@@ -78,7 +82,7 @@ pub enum Mutation {
 
 impl Mutation {
     /// All mutations.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 33] = [
         Self::SkippedFsync,
         Self::AckBeforeFsync,
         Self::AnswerBeforeCommit,
@@ -104,6 +108,8 @@ impl Mutation {
         Self::ExitReportedEarly,
         Self::ImageNotSynced,
         Self::FetchedImageDropped,
+        Self::NoFirstWriter,
+        Self::VolumesStopFirst,
         Self::RevocationUnchecked,
         Self::BlindRevocation,
         Self::BlindSettings,
@@ -123,6 +129,11 @@ impl Mutation {
                 | Self::ImageNotSynced
                 | Self::FetchedImageDropped
         )
+    }
+
+    /// Whether only the drill for replicated claims can reveal this mutation.
+    pub(crate) fn needs_claims(self) -> bool {
+        matches!(self, Self::NoFirstWriter | Self::VolumesStopFirst)
     }
 
     /// Whether only a disaster drill can reveal this mutation.

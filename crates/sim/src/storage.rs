@@ -102,7 +102,12 @@ impl TestCluster {
         self.annotate_volume(via, claim, &annotations)
     }
 
-    fn annotate_volume(&mut self, via: MemberId, claim: &str, changes: &Value) -> Option<Ticket> {
+    pub(crate) fn annotate_volume(
+        &mut self,
+        via: MemberId,
+        claim: &str,
+        changes: &Value,
+    ) -> Option<Ticket> {
         let volume = self.volume_of(claim)?;
         let path = format!("/api/v1/persistentvolumes/{}", volume.key().name);
         let version = volume.revision().to_string();

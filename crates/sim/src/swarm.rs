@@ -1,7 +1,7 @@
 //! Swarm testing: whole clusters whose options are all drawn from one seed. A run has two phases.
 //! First, faults are injected under load, and all invariants must hold. Then the swarm heals a
 //! quorum and later all members, and the cluster must recover in time. Some seeds also run a
-//! disaster drill with workers.
+//! disaster drill with workers, or one with replicated claims.
 //!
 //! Invariants are checked after every event and a violation panics, so a run that returns has
 //! passed. Clocks and threads are left to the caller.
@@ -25,7 +25,9 @@ use coracle_base::Rng;
 
 use crate::{MemberId, NetworkConditions, Script, TestCluster, Ticket, Totals};
 
+use drill::claims::ClaimDrill;
 use fault::Fault;
+use plan::Claims;
 pub use plan::Plan;
 
 /// The minimum duration of the first phase.
@@ -107,6 +109,15 @@ impl Plan {
     ///
     /// When an invariant fails.
     pub fn run(&self) -> Report {
+        let run_claims = || ClaimDrill::drawn(self.seed).run(self);
+        match self.claims {
+            Claims::Without => self.run_without_claims(),
+            Claims::With => self.run_without_claims().plus(run_claims()),
+            Claims::Only => run_claims(),
+        }
+    }
+
+    fn run_without_claims(&self) -> Report {
         let drill = self.drill.as_ref().map(|drill| drill.run(self));
         let mut run = Run::begin(self);
         run.begin_administration();
@@ -161,6 +172,10 @@ impl<'a> Run<'a> {
         if plan.storage.is_some() {
             builder = builder.member_nodes();
         }
+        let part = match plan.claims {
+            Claims::Only => " --claims",
+            Claims::With | Claims::Without => "",
+        };
         let mut c = builder
             .nodes(plan.nodes)
             .seed(plan.seed)
@@ -171,7 +186,7 @@ impl<'a> Run<'a> {
             .trace_lines(plan.trace_lines)
             .mutation(plan.mutation)
             .replay(format!(
-                "cargo run --release -p coracle-sim -- --seed {}",
+                "cargo run --release -p coracle-sim -- --seed {}{part}",
                 plan.seed
             ))
             .script("v1", Script::ready_after(plan.ready_after))

@@ -118,6 +118,18 @@ pub enum Class {
     DiskErrors,
     /// Members that lost their volumes and images for good.
     LostDisks,
+    /// Writes to replicated claims that a sync acknowledged.
+    ReplicatedSyncs,
+    /// Programs that saved to a replicated claim while their member shut down.
+    ShutdownSaves,
+    /// New replicated claims that took writes while a machine was dead.
+    ClaimOutages,
+    /// Requests to revive a replicated claim from its last copy.
+    Revivals,
+    /// Replicated claims that were filled from an archive.
+    RestoredClaims,
+    /// Copies of replicated volumes that nodes deleted.
+    DeletedCopies,
     /// Acknowledged writes with a certificate or a token.
     CredentialWrites,
     /// Writes that a member had authenticated, and that a revocation then stopped.
@@ -141,7 +153,7 @@ pub enum Class {
 }
 
 /// Every class, with its label.
-const NAMES: [(Class, &str); 66] = [
+const NAMES: [(Class, &str); 72] = [
     (Class::Acknowledged, "acknowledged"),
     (Class::Unknown, "unknown"),
     (Class::Elections, "elections"),
@@ -198,6 +210,12 @@ const NAMES: [(Class, &str); 66] = [
     (Class::BrokenTransfers, "transfers broken"),
     (Class::DiskErrors, "disk errors"),
     (Class::LostDisks, "disks lost"),
+    (Class::ReplicatedSyncs, "syncs of replicated claims"),
+    (Class::ShutdownSaves, "saves during a shutdown"),
+    (Class::ClaimOutages, "claims created in an outage"),
+    (Class::Revivals, "claims revived"),
+    (Class::RestoredClaims, "claims restored"),
+    (Class::DeletedCopies, "copies deleted"),
     (Class::CredentialWrites, "writes with credentials"),
     (Class::OvertakenWrites, "writes overtaken by a revocation"),
     (Class::UserRevocations, "users revoked"),

@@ -12,6 +12,7 @@ mod machine;
 mod member;
 mod mutant;
 mod node;
+mod replication;
 mod request;
 mod restore;
 mod storage;
@@ -368,6 +369,7 @@ pub(crate) struct World {
     stepped: Option<usize>,
     pub(crate) nodes: BTreeMap<String, SimulatedNode>,
     pub(crate) storage: storage::Storage,
+    pub(crate) replication: replication::Replication,
     pub(crate) scripts: BTreeMap<String, Script>,
     /// How webhooks answer, by name.
     pub(crate) webhooks: BTreeMap<String, crate::WebhookScript>,
@@ -428,6 +430,7 @@ impl World {
             stepped: None,
             nodes: BTreeMap::new(),
             storage: storage::Storage::new(seed),
+            replication: replication::Replication::new(seed),
             scripts: BTreeMap::new(),
             webhooks: BTreeMap::new(),
             history: History::default(),
@@ -462,7 +465,7 @@ impl World {
     }
 
     /// Whether this mutation is active.
-    fn has_mutation(&self, mutation: Mutation) -> bool {
+    pub(crate) fn has_mutation(&self, mutation: Mutation) -> bool {
         self.settings.mutation == Some(mutation)
     }
 

@@ -9,9 +9,9 @@ use coracle_volume::Block;
 use coracle_volume::copy::{Saved, Storage, WriteFailed};
 
 #[derive(Debug, Default)]
-pub(crate) struct Disk {
-    pub(crate) log: Restored,
-    pub(crate) blocks: BTreeMap<Block, Bytes>,
+pub struct Disk {
+    pub log: Restored,
+    pub blocks: BTreeMap<Block, Bytes>,
     pub(crate) snapshots: BTreeMap<u64, Bytes>,
     unsynced: BTreeSet<Block>,
     /// The blocks that a fault has damaged, until they are replaced or freed.
@@ -23,7 +23,7 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn saved(&self) -> Saved {
+    pub fn saved(&self) -> Saved {
         Saved {
             log: self.log.clone(),
             snapshot: self.snapshots.get(&self.log.snapshot.mark.index).cloned(),
@@ -31,7 +31,7 @@ impl Disk {
     }
 
     /// Keeps, loses or tears each block that was not synced.
-    pub(crate) fn cut_power(&mut self, rng: &mut Rng) {
+    pub fn cut_power(&mut self, rng: &mut Rng) {
         for block in std::mem::take(&mut self.unsynced) {
             match rng.below(3) {
                 0 => drop(self.blocks.remove(&block)),

@@ -10,6 +10,7 @@ mod mutation;
 mod totals;
 mod world;
 
+pub use disk::Disk;
 pub use history::Violation;
 pub use mutation::Mutation;
 pub use totals::Totals;

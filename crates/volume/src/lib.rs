@@ -19,7 +19,6 @@ pub use file_system::{
 pub use memory::{Memory, MemoryVolume};
 pub use mount::{Backend, Mount};
 pub use object::{
-    ReplicatedVolume, forget_placement, placement_annotations, release_node_name,
-    report_annotations,
+    ReplicatedVolume, await_import, placement_annotations, release_node_name, report_annotations,
 };
 pub use tree::{Checkpoint, FILE_BYTES_MAX, INODES_MAX, Piece, Tree};

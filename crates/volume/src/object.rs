@@ -5,7 +5,10 @@ mod example;
 
 use std::collections::BTreeMap;
 
-use coracle_api::storage::{FEATURE_REPLICATED_VOLUMES, PLACEMENT, RELEASE_COPIES, attribute};
+use coracle_api::storage::{
+    AWAITS_RESTORE, DIRECTORY, FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM,
+    PLACEMENT, RELEASE_COPIES, attribute,
+};
 use coracle_api::typed::{Node, PersistentVolume};
 use coracle_api::well_known::WORKER_ROLE;
 use coracle_api::workload::pod::is_declared;
@@ -167,9 +170,25 @@ pub fn report_annotations(node: &str, report: Option<&Report>) -> Value {
     json!({key: value})
 }
 
-/// Removes the placement and the reports from a PersistentVolume, so that it gets new copies. This
-/// is only for a restored cluster, which has none of the old ones.
-pub fn forget_placement(volume: &mut Value) {
+/// Turns a replicated volume into a new one that no pod can use before its import. This is only for
+/// a restored cluster, which has none of the old copies.
+pub fn await_import(volume: &mut Value) {
+    forget_placement(volume);
+    if let Some(source) = volume["spec"]["csi"].as_object_mut() {
+        // This ends a conversion, whose files the backup has.
+        source.remove("volumeAttributes");
+    }
+    let annotations = &mut volume["metadata"]["annotations"];
+    annotations[AWAITS_RESTORE] = "true".into();
+    if let Some(annotations) = annotations.as_object_mut() {
+        for outdated in [DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM] {
+            annotations.remove(outdated);
+        }
+    }
+}
+
+/// Removes the placement and the reports from a PersistentVolume.
+fn forget_placement(volume: &mut Value) {
     if let Some(annotations) = volume["metadata"]["annotations"].as_object_mut() {
         annotations.retain(|key, _| key != PLACEMENT && !key.starts_with(REPORT_PREFIX));
     }

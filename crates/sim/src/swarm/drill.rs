@@ -4,6 +4,7 @@
 //! A drill has its own cluster, because its operations lose writes and force-delete pods, which the
 //! other phases' invariants forbid. It uses the same faults and the same clients.
 
+pub(super) mod claims;
 mod load;
 
 use std::fmt;

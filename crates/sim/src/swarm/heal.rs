@@ -62,7 +62,7 @@ impl Run<'_> {
         spare.then(|| self.pick(&membership.voters))
     }
 
-    fn wake(&mut self, member: MemberId) {
+    pub(super) fn wake(&mut self, member: MemberId) {
         if !self.c.running_members().contains(&member) {
             self.c.restart(member);
         }

@@ -7,6 +7,7 @@ use coracle_base::Rng;
 
 use super::Fault;
 use super::drill::Drill;
+use super::drill::claims::ClaimDrill;
 use super::storage::StoragePlan;
 use super::workloads::{WORKLOADS, Workload};
 use crate::{Mutation, NetworkConditions};
@@ -24,6 +25,14 @@ const WEIGHT_MAX: u64 = 8;
 const MUTATION_WEIGHT: u64 = 60;
 /// The extra weight of repairs.
 const REPAIR_WEIGHT: u64 = 6;
+
+/// Whether a run includes the drill for replicated claims, which has a cluster of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Claims {
+    Without,
+    With,
+    Only,
+}
 
 /// A run's options, all of them drawn from its seed.
 #[derive(Clone, Debug)]
@@ -49,6 +58,7 @@ pub struct Plan {
     pub(super) admin_every: Option<Duration>,
     /// The disaster drill that runs first, in a cluster of its own.
     pub(super) drill: Option<Drill>,
+    pub(super) claims: Claims,
     pub(super) registers: u64,
     /// The shares of reads and deletions among operations, in thousandths. The rest are writes.
     pub(super) reads: u64,
@@ -96,6 +106,10 @@ impl Plan {
         let rng = &mut Rng::seeded(seed ^ WORKLOAD_SALT);
         plan.faults.push((Fault::WallClockJump, weight(rng)));
         plan.drill = Drill::drawn(seed);
+        // Another cluster takes time, so only every fourth seed has it.
+        if seed % 4 == 2 {
+            plan.claims = Claims::With;
+        }
         Self {
             workloads: WORKLOADS
                 .iter()
@@ -108,6 +122,15 @@ impl Plan {
             storage: StoragePlan::drawn(seed),
             admin_every: super::admin::drawn_interval(seed),
             ..plan
+        }
+    }
+
+    /// Only the drill for replicated claims. If [`Self::drawn`] includes one for this seed, it is
+    /// the same.
+    pub fn claims(seed: u64) -> Self {
+        Self {
+            claims: Claims::Only,
+            ..Self::drawn(seed)
         }
     }
 
@@ -141,6 +164,7 @@ impl Plan {
             mutation: None,
             admin_every: None,
             drill: None,
+            claims: Claims::Without,
             registers: 8 + rng.below(8),
             reads: 200 + rng.below(500),
             deletions: rng.below(100),
@@ -181,7 +205,14 @@ impl Plan {
             // The ordinary swarm must find these without any help.
             return Self {
                 mutation: Some(mutation),
+                claims: Claims::Without,
                 ..Self::drawn(seed)
+            };
+        }
+        if mutation.needs_claims() {
+            return Self {
+                mutation: Some(mutation),
+                ..Self::claims(seed)
             };
         }
         let mut plan = Self {
@@ -320,6 +351,9 @@ impl fmt::Display for Plan {
         }
         if let Some(drill) = &self.drill {
             writeln!(f, "  a drill: {drill}")?;
+        }
+        if self.claims != Claims::Without {
+            writeln!(f, "  replicated claims: {}", ClaimDrill::drawn(self.seed))?;
         }
         if !self.workloads.is_empty() {
             let objects: Vec<&str> = self

@@ -63,6 +63,7 @@ impl World {
         let member = &self.members[m];
         self.start_controller(process, RemovedNodes::new(member.id, member.name()));
         self.start_node_controllers(m);
+        self.start_volume_host(m);
     }
 
     pub(super) fn start_controller<C: Simulated>(&mut self, process: Process, controller: C) {

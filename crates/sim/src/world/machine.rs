@@ -11,7 +11,7 @@ use coracle_api::Revision;
 use coracle_base::Rng;
 use coracle_engine::membership::{PeerTable, Rejection, Verdict};
 use coracle_engine::{Input, MEMBERS, MemberRecord, PeerMessage};
-use coracle_node::NodeConfig;
+use coracle_node::{NodeConfig, RuntimeFeature};
 use coracle_raft::{MemberId, Membership};
 
 use super::World;
@@ -113,6 +113,13 @@ impl World {
         let offset = (self.nodes.len() as u32 + 1) << 8;
         let network = self.options.ranges.pod_network.to_bits() + offset;
         config.pod_range = (Ipv4Addr::from_bits(network), 24);
+        if self.replication.is_enabled {
+            config.fakes_volumes = false;
+            for runtime in config.runtimes.values_mut() {
+                runtime.features.insert(RuntimeFeature::HostPaths);
+                runtime.features.insert(RuntimeFeature::ReplicatedVolumes);
+            }
+        }
         config
     }
 

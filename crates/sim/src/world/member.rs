@@ -176,7 +176,7 @@ impl Member {
     }
 
     /// Whether the member is the leader and its controllers are running.
-    pub(super) fn leads(&self) -> bool {
+    pub(crate) fn leads(&self) -> bool {
         self.plane.as_ref().is_some_and(ControlPlane::is_leading)
     }
 
@@ -221,7 +221,7 @@ impl Member {
 
     /// Whether a new event must wait, because the member is paused or still has a backlog from its
     /// last pause.
-    pub(super) fn is_behind(&self, now: Instant) -> bool {
+    pub(crate) fn is_behind(&self, now: Instant) -> bool {
         self.paused.is_some_and(|until| until > now)
             || !self.urgent.is_empty()
             || !self.ordinary.is_empty()
@@ -284,7 +284,7 @@ impl World {
         self.stop_member(m);
     }
 
-    fn stop_member(&mut self, m: usize) {
+    pub(crate) fn stop_member(&mut self, m: usize) {
         let seen = self.seen.clone();
         let alone = self.members.len() == 1;
         let applies_twice = self.has_mutation(Mutation::AppliedTwice);
@@ -526,6 +526,10 @@ impl World {
                             .collect(),
                     ),
                 );
+            }
+            Output::Prepare { id, request, .. } if self.skips_failover(&request) => {
+                let refusal = coracle_engine::unavailable("the failover is skipped");
+                self.respond(Origin::ControlLoop(m, boot, id), refusal.into());
             }
             Output::Prepare { id, term, request } => {
                 let flow = Flow::new(Origin::ControlLoop(m, boot, id), Some(term), request).via(m);

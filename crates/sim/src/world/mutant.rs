@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use coracle_api::GroupResource;
 use coracle_api::cluster::settings::SETTINGS;
-use coracle_api::resources::{CONFIG_MAPS, NODES, SECRETS};
+use coracle_api::resources::{CONFIG_MAPS, NODES, PERSISTENT_VOLUMES, PODS, SECRETS};
+use coracle_api::{GroupResource, Request, storage};
 use coracle_engine::membership::{HandshakeResponse, removed_node};
 use coracle_engine::worker::Item;
 use coracle_engine::{CLUSTERS, MEMBERS, PeerMessage};
@@ -12,6 +12,7 @@ use coracle_runtime::RuntimeEvent;
 use coracle_store::{
     Applied, Entry, Precondition, Refused, Store, StoreOptions, Transaction, View, Write,
 };
+use coracle_volume::ReplicatedVolume;
 
 use super::{Event, World};
 use crate::Mutation;
@@ -171,6 +172,28 @@ impl World {
         view.list(&SECRETS, None)
             .map(|secret| Item::put(secret))
             .collect()
+    }
+
+    /// Whether to drop a controller's request because it replaces a pod whose replicated claim has
+    /// never had a writer.
+    pub(super) fn skips_failover(&self, request: &Request) -> bool {
+        if !self.has_mutation(Mutation::NoFirstWriter)
+            || !request.user.name.ends_with("replicated-volume-controller")
+        {
+            return false;
+        }
+        let unwritten: Vec<_> = self
+            .seen
+            .list(&PERSISTENT_VOLUMES, None)
+            .filter(|volume| {
+                ReplicatedVolume::stored(volume).is_some_and(|it| it.placement.epoch == 0)
+            })
+            .filter_map(|volume| storage::claim_of(volume))
+            .collect();
+        self.seen.list(&PODS, None).any(|pod| {
+            request.path.contains(&format!("/pods/{}", pod.key().name))
+                && storage::claims_of(pod).any(|claim| unwritten.contains(&claim))
+        })
     }
 
     /// Whether an event of a watch gets lost.

@@ -464,6 +464,9 @@ impl World {
     }
 
     fn command(&mut self, node: &str, command: &RuntimeCommand) {
+        if self.command_for_claim(node, command).is_break() {
+            return;
+        }
         let now = self.now;
         let failed_mount = self.mount(node, command);
         let simulated = self.node_mut(node);

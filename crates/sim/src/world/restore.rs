@@ -3,12 +3,15 @@
 //! A recovery can leave two clusters running. The simulator observes one of them. The other's
 //! members count as outside, so no client uses them and no invariant compares their state.
 
+use std::collections::BTreeMap;
+
 use coracle_engine::Restored;
 use coracle_engine::recovery::{self, FIRST_MEMBER, NewCluster, SurvivorId};
 use coracle_raft::{HardState, SnapshotMark};
 use coracle_store::{Store, View};
 
 use super::{Event, World};
+use crate::invariants::journals::Journal;
 use crate::invariants::worker_side::Incarnation;
 use crate::{Class, Mutation};
 
@@ -17,6 +20,8 @@ use crate::{Class, Mutation};
 pub struct Backup {
     mark: SnapshotMark,
     state: Vec<u8>,
+    /// The contents of the replicated volumes, by their names.
+    archives: BTreeMap<String, Journal>,
 }
 
 impl World {
@@ -28,6 +33,7 @@ impl World {
         Backup {
             mark: SnapshotMark { index, term },
             state: plane.view().snapshot(),
+            archives: self.archives(plane.view()),
         }
     }
 
@@ -43,11 +49,12 @@ impl World {
         self.events
             .retain(|_, event| !matches!(event, Event::Peer { .. } | Event::State { .. }));
 
-        let read = || {
-            Store::restore(self.settings.store.clone(), &backup.state).expect("a backup is intact")
-        };
+        let options = self.settings.store.clone();
+        let read = || Store::restore(options.clone(), &backup.state).expect("a backup is intact");
+        let mut store = read();
+        self.restore_archives(&mut store, &backup.archives);
         let now = self.now.wall;
-        let mut cluster = recovery::restore(read(), backup.mark, &self.machines.rng.uuid(), now);
+        let mut cluster = recovery::restore(store, backup.mark, &self.machines.rng.uuid(), now);
         if self.has_mutation(Mutation::RevisionReused) {
             cluster.store = read();
         }

@@ -17,7 +17,7 @@ use coracle_api::Status;
 use coracle_api::cluster::images::IMAGES;
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_base::Rng;
-use coracle_engine::member_controller::MisplacedPods;
+use coracle_engine::member_controller::{DriverError, MisplacedPods};
 use coracle_store::Change;
 
 use super::World;
@@ -69,6 +69,8 @@ enum IoError {
     Digest,
     #[error("{}", .0.message)]
     NotCurrent(Box<Status>),
+    #[error(transparent)]
+    Import(DriverError),
 }
 
 impl Storage {

@@ -2,10 +2,13 @@
 //! pauses, mounts real volumes, and sends its requests to the member's own API server.
 
 use std::net::Ipv4Addr;
+use std::ops::ControlFlow;
+use std::time::Duration;
 
 use coracle_api::well_known::CONTROL_PLANE_ROLE;
 use coracle_engine::NodeSetInput;
-use coracle_node::{NodeAgent, NodeConfig, RuntimeFeature};
+use coracle_node::{Input, NodeAgent, NodeConfig, RuntimeFeature};
+use coracle_runtime::{RuntimeCommand, RuntimeEvent, VolumeSource};
 use serde_json::json;
 
 use super::{Host, SimulatedNode};
@@ -59,6 +62,70 @@ impl World {
         if self.storage.is_enabled {
             self.storage_stopped(m);
         }
+        self.volume_host_stopped(m);
+    }
+
+    pub(crate) fn begin_node_shutdown(&mut self, m: usize) {
+        self.step_node(&self.members[m].name(), Input::Shutdown);
+    }
+
+    pub(crate) fn has_stopped_pods(&self, m: usize) -> bool {
+        let set = self.members[m].fake_nodes.as_ref();
+        set.is_none_or(|set| set.has_stopped_pods(&self.members[m].name()))
+    }
+
+    pub(crate) fn save_final_checkpoint(&mut self, m: usize) {
+        let name = self.members[m].name();
+        let set = self.members[m].fake_nodes.as_ref();
+        if let Some(checkpoint) = set.and_then(|set| set.final_checkpoint(self.now, &name)) {
+            let bytes = serde_json::to_vec(&checkpoint).expect("a checkpoint is JSON");
+            self.node_mut(&name).checkpoint = Some(bytes);
+        }
+    }
+
+    /// Does the part of a command that concerns a replicated claim. Breaks if that is all of it.
+    pub(super) fn command_for_claim(
+        &mut self,
+        node: &str,
+        command: &RuntimeCommand,
+    ) -> ControlFlow<()> {
+        let Some(m) = self.member_with(node) else {
+            return ControlFlow::Continue(());
+        };
+        if let RuntimeCommand::StopContainer(id) = command {
+            self.signal_program(m, id);
+        }
+        let RuntimeCommand::WriteVolume {
+            pod,
+            volume,
+            source:
+                VolumeSource::Replicated {
+                    volume: handle,
+                    epoch,
+                    ..
+                },
+        } = command
+        else {
+            return ControlFlow::Continue(());
+        };
+        let power = self.node_mut(node).power;
+        let node = node.to_owned();
+        let pod = pod.clone();
+        let volume = volume.clone();
+        self.mount_for_pod(m, pod.clone(), handle, *epoch, move |world, result| {
+            let event = Event::Runtime {
+                node,
+                power,
+                event: RuntimeEvent::VolumeWritten {
+                    pod,
+                    volume,
+                    result,
+                },
+                later: false,
+            };
+            world.schedule(Duration::ZERO, event);
+        });
+        ControlFlow::Break(())
     }
 
     fn has_node(&self, m: usize) -> bool {

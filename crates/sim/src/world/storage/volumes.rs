@@ -54,17 +54,24 @@ impl Simulated for VolumeMoves {
                 );
             }),
             MoveCall::Copy(from) => world.copy_volume(process, &from, volume, done),
-            // No simulated client uploads an archive or converts a volume.
-            MoveCall::Unpack(_) | MoveCall::Replicated(_) => {
+            MoveCall::Replicated(call) => {
+                let done = Callback::new(|world, result: Result<(), DriverError>| {
+                    done(world, result.map_err(IoError::Import));
+                });
+                world.import_io(m, &volume, call, done);
+            }
+            // No simulated client uploads an archive for a local volume.
+            MoveCall::Unpack(_) => {
                 world.disk_io(process, label, |_| Err(IoError::NotFound), done);
             }
             MoveCall::Install => {
                 let install = move |world: &mut World| world.install_volume(m, &volume, path);
                 world.disk_io(process, label, install, done);
             }
-            MoveCall::CleanUp(_) => {
+            MoveCall::CleanUp(upload) => {
                 let tidy = move |world: &mut World| {
                     world.directory_of(m).staging.remove(&volume);
+                    world.remove_archives(m, &volume, &upload);
                     Ok(())
                 };
                 world.disk_io(process, label, tidy, done);

@@ -73,6 +73,7 @@ impl World {
         let Some(m) = self.member_with(node) else {
             return;
         };
+        self.follow_programs(m, event);
         match event {
             RuntimeEvent::ContainerStarted { id, result: Ok(()) } => self.start_writer(m, id),
             _ if self.has_mutation(Mutation::ExitReportedEarly) => {}
