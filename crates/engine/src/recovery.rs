@@ -9,7 +9,8 @@ use coracle_api::well_known::CONTROL_PLANE_ROLE;
 use coracle_base::Timestamp;
 use coracle_raft::{EntryKind, MemberId, Membership, SnapshotMark, SnapshotPointer};
 use coracle_store::{CodecError, Entry, Store, StoreOptions, Transaction, View, Write};
-use coracle_volume::release_node_name;
+use coracle_volume::{release_node_name, reset_if_unwritten};
+use serde_json::Value;
 
 use crate::membership::removed_node;
 use crate::{ClusterRecord, MemberRecord, Restored, Wants};
@@ -109,8 +110,10 @@ pub fn recover(
         SurvivorId::First => {
             remove(&mut store, mark.term, known.as_slice());
             if let Some(known) = &known {
-                let released = release_copies(&store.view(), &known.name);
-                apply(&mut store, mark.term, released);
+                // The survivor's node gets another name, under which it must find its copies.
+                change_volumes(&mut store, mark.term, |volume| {
+                    release_node_name(volume, &known.name)
+                });
             }
             FIRST_MEMBER
         }
@@ -146,6 +149,7 @@ pub fn restore(
         let marks = mark_unlisted_nodes(&store.view());
         apply(&mut store, mark.term, vec![marks]);
     }
+    change_volumes(&mut store, mark.term, reset_if_unwritten);
     let survivor = MemberRecord::voter(FIRST_MEMBER);
     NewCluster::begin(store, mark, &survivor, incarnation, now)
 }
@@ -191,24 +195,24 @@ fn remove(store: &mut Store, term: u64, members: &[MemberRecord]) {
     }
 }
 
-/// The survivor's node gets another name, under which it must find its copies of replicated volumes.
-fn release_copies(view: &View, node: &str) -> Vec<Transaction> {
-    let mut transactions = Vec::new();
+/// Stores each PersistentVolume for which `change` returns `true`.
+fn change_volumes(store: &mut Store, term: u64, change: impl Fn(&mut Value) -> bool) {
+    let view = store.view();
     for volume in view.list(&PERSISTENT_VOLUMES, None) {
         let mut value = volume.value(None);
-        if release_node_name(&mut value, node) {
+        if change(&mut value) {
             let write = Write::Put {
                 key: volume.key().clone(),
                 body: Object::body_of(&mut value),
                 attributes: volume.attributes().clone(),
             };
-            transactions.push(Transaction {
+            let transaction = Transaction {
                 writes: vec![write],
                 ..Transaction::default()
-            });
+            };
+            apply(store, term, vec![transaction]);
         }
     }
-    transactions
 }
 
 /// Marks the nodes of a cluster that cannot grow. It has no member list, so only a Node names its
@@ -268,7 +272,10 @@ fn apply(store: &mut Store, term: u64, transactions: Vec<Transaction>) {
 
 #[cfg(test)]
 mod tests {
-    use coracle_api::Revision;
+    use coracle_api::storage::REPLICATED_DRIVER;
+    use coracle_api::{Attributes, ObjectKey, Revision};
+    use coracle_volume::ReplicatedVolume;
+    use serde_json::json;
 
     use super::*;
     use crate::MEMBERS;
@@ -336,6 +343,35 @@ mod tests {
         // Recover a second time, and check that no revision is reused.
         start_incarnation(&mut store, 3, &record(1, Wants::Voter), "b");
         assert!(store.view().revision() > Revision(view.revision().0 + REVISION_JUMP));
+    }
+
+    #[test]
+    fn a_restore_forgets_the_copies_of_a_volume_only_if_it_has_never_had_a_writer() {
+        for (epoch, copies) in [(0, 0), (1, 3)] {
+            let mut volume = ReplicatedVolume::example(&["a", "b", "c"]);
+            volume.placement.epoch = epoch;
+            let key = ObjectKey::new(PERSISTENT_VOLUMES, "", "v");
+            let write = Write::Put {
+                key: key.clone(),
+                body: Object::body_of(&mut json!({
+                    "metadata": {"name": "v", "annotations": volume.annotations()},
+                    "spec": {"csi": {"driver": REPLICATED_DRIVER, "volumeHandle": "v"}},
+                })),
+                attributes: Attributes::default(),
+            };
+            let transaction = Transaction {
+                writes: vec![write],
+                ..Transaction::default()
+            };
+            let mut store = with_members(&[record(1, Wants::Voter)]);
+            apply(&mut store, 1, vec![transaction]);
+
+            let cluster = restore(store, SnapshotMark::default(), "a", Timestamp::from_secs(8));
+            let view = cluster.store.view();
+            let restored = ReplicatedVolume::stored(view.object(&key).unwrap()).unwrap();
+            assert_eq!(restored.placement.copies.len(), copies);
+            assert_eq!(restored.reports.len(), copies);
+        }
     }
 
     #[test]

@@ -20,5 +20,6 @@ pub use memory::{Memory, MemoryVolume};
 pub use mount::{Backend, Mount};
 pub use object::{
     ReplicatedVolume, await_import, placement_annotations, release_node_name, report_annotations,
+    reset_if_unwritten,
 };
 pub use tree::{Checkpoint, FILE_BYTES_MAX, INODES_MAX, Piece, Tree};

@@ -187,6 +187,18 @@ pub fn await_import(volume: &mut Value) {
     }
 }
 
+/// Lets a volume that has never had a writer start over in a restored cluster, and returns whether
+/// it is one. The backup has no files for it, but its old reports could still earn a lost copy the
+/// first epoch, after which the volume would wait for that copy forever.
+pub fn reset_if_unwritten(volume: &mut Value) -> bool {
+    let replicated = ReplicatedVolume::of(PersistentVolume(volume));
+    let is_unwritten = replicated.is_some_and(|it| it.placement.epoch == 0);
+    if is_unwritten {
+        forget_placement(volume);
+    }
+    is_unwritten
+}
+
 /// Removes the placement and the reports from a PersistentVolume.
 fn forget_placement(volume: &mut Value) {
     if let Some(annotations) = volume["metadata"]["annotations"].as_object_mut() {
