@@ -276,6 +276,41 @@ async fn a_fake_node_is_silent_while_it_lacks_its_annotation() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_fake_node_follows_its_object() {
+    let cluster = virtual_cluster().start().await.unwrap();
+    let node = json!({
+        "apiVersion": "v1", "kind": "Node",
+        "metadata": {"name": "n", "annotations": {"kwok.x-k8s.io/node": "fake"}, "labels": {"kubernetes.io/os": "windows"}},
+        "status": {"capacity": {"cpu": "12"}, "allocatable": {"cpu": "11"}, "nodeInfo": {"architecture": "arm64"}},
+    });
+    let create = Request::new(Method::Post, "/api/v1/nodes", UserInfo::default()).json(node);
+    assert!(cluster.request(create).await.is_success());
+    let minute = Duration::from_mins(1);
+    cluster.wait_for("node/n", "Ready", minute).await.unwrap();
+
+    let more = json!({"memory": "2Ti", "example.com/gpu": "3"});
+    let patch = Request::new(Method::Patch, "/api/v1/nodes/n/status", UserInfo::default())
+        .content_type("application/merge-patch+json")
+        .json(json!({"status": {"capacity": more, "allocatable": more}}));
+    let node = cluster.request(patch).await.value();
+    assert_eq!(node["status"]["capacity"]["cpu"], "12");
+    assert_eq!(node["status"]["allocatable"]["cpu"], "11");
+    assert_eq!(node["status"]["nodeInfo"]["architecture"], "arm64");
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "train"},
+        "spec": {
+            "nodeSelector": {"kubernetes.io/os": "windows", "kubernetes.io/arch": "arm64"},
+            "containers": [{"name": "main", "image": "train", "resources": {"limits": more}}],
+        },
+    });
+    cluster.apply(&pod.to_string()).await.unwrap();
+    cluster
+        .wait_for("pod/train", "Ready", minute)
+        .await
+        .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_pod_is_ready_when_its_probe_says_so() {
     let script = Script::ready_after(Duration::from_secs(42));
     let cluster = virtual_cluster()

@@ -159,6 +159,9 @@ pub struct NodeConfig {
     /// Whether a successful probe stays valid until its container exits, and pods never use the
     /// disk. The agent then repeats neither check.
     pub steady_containers: bool,
+    /// Whether the Node object decides the node's resources, labels and `nodeInfo`, as under kwok.
+    /// The agent then writes only what the object lacks. [`Self::follow`] sets this.
+    pub(crate) follows_object: bool,
     /// Whether the agent emits checkpoints.
     pub checkpoints: bool,
     /// The maximum crash loop backoff (`crashLoopBackOff.maxContainerRestartPeriod`), from 1 to 300
@@ -201,6 +204,7 @@ impl NodeConfig {
             steady_containers: false,
             protected_paths: Vec::new(),
             volumes_dir: None,
+            follows_object: false,
             checkpoints: true,
             crash_loop_max: Duration::from_mins(5),
         }

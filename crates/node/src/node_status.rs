@@ -2,6 +2,8 @@
 //!
 //! A heartbeat is a [`crate::Output::Heartbeat`], not a write. The agent writes only transitions.
 
+mod followed;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
@@ -136,6 +138,8 @@ pub(crate) struct NodeReport {
     /// The patch that aligns `allocatable` with `capacity` for extended resources that clients
     /// advertise.
     advertised: BTreeMap<String, Value>,
+    /// The part of the status that a followed Node still lacks, or null.
+    unstated: Value,
     /// Whether the Node's labels or annotations need another update.
     has_new_metadata: bool,
     /// The canonical names of the images that pulls have shown to be container images, oldest
@@ -183,6 +187,7 @@ impl Default for NodeReport {
             returning: None,
             runtimes: BTreeMap::new(),
             advertised: BTreeMap::new(),
+            unstated: Value::Null,
             has_new_metadata: false,
             container_images: VecDeque::new(),
         }
@@ -419,6 +424,11 @@ impl NodeReport {
     fn update_labels(&mut self, context: &mut Context<'_>) {
         let config = &context.shared.config;
         let mut metadata = metadata(config);
+        if config.follows_object
+            && let Some(labels) = metadata["labels"].as_object_mut()
+        {
+            labels.retain(|key, _| !context.shared.node_labels.contains_key(key));
+        }
         // A different binary may have run this node before, with other interfaces and images. A
         // null in a merge patch deletes the key.
         for key in stale_labels(context) {
@@ -442,7 +452,14 @@ impl NodeReport {
     }
 
     fn send_status(&mut self, ready: bool, context: &mut Context<'_>) {
-        let status = status(&context.shared.config, ready, self, context.now.wall);
+        let config = &context.shared.config;
+        let mut status = status(config, ready, self, context.now.wall);
+        if config.follows_object {
+            for field in followed::FIELDS {
+                // An empty map changes nothing, whereas null would delete the field.
+                status[field] = self.unstated.get(field).cloned().unwrap_or(json!({}));
+            }
+        }
         self.patch_status(&status, Sent::Status { ready }, context);
         self.report_transitions(ready, context);
     }
@@ -513,11 +530,17 @@ impl NodeReport {
                 .node_labels
                 .clone_from(&node.metadata().labels);
             self.has_new_metadata |= stale_labels(context).next().is_some();
-            self.observe(&node.value(None));
+            self.observe(&node.value(None), context);
         }
     }
 
-    fn observe(&mut self, node: &Value) {
+    fn observe(&mut self, node: &Value, context: &mut Context<'_>) {
+        let config = &mut context.shared.config;
+        if config.follows_object {
+            config.follow(node);
+            let own = status(config, true, self, context.now.wall);
+            self.unstated = followed::unstated(&own, &node["status"]);
+        }
         let status = Node(node).status();
         let observed = |one: Condition<'_>| {
             Some((
@@ -551,10 +574,12 @@ impl NodeReport {
         let differing =
             names.filter(|name| is_extended(name) && capacity[*name] != allocatable[*name]);
         self.advertised = differing
+            .filter(|_| !config.follows_object)
             .map(|name| (name.clone(), capacity[name].clone()))
             .collect();
         let pressures = self.pressures().all(|(kind, status, _)| is(kind, status));
-        if !same || !runtimes || !pressures || !self.advertised.is_empty() {
+        let is_complete = self.advertised.is_empty() && self.unstated.is_null();
+        if !same || !runtimes || !pressures || !is_complete {
             self.acknowledged = None;
         }
     }
@@ -581,7 +606,7 @@ impl NodeReport {
             (Sent::Creation | Sent::Metadata, 200..300) => {
                 self.registration = Registration::Done;
                 if newest {
-                    self.observe(&node);
+                    self.observe(&node, context);
                 }
             }
             (Sent::HeartbeatTime, 200..300) => {
@@ -592,14 +617,14 @@ impl NodeReport {
                     wakeup: deadline,
                 });
                 if newest {
-                    self.observe(&node);
+                    self.observe(&node, context);
                 }
             }
             (Sent::Status { ready }, 200..300) => {
                 self.backoff.reset();
                 if newest {
                     self.acknowledged = Some(ready);
-                    self.observe(&node);
+                    self.observe(&node, context);
                     self.wait_if_undone(context.now.mono);
                 }
             }
@@ -712,7 +737,8 @@ fn stale_labels<'a>(context: &'a Context<'_>) -> impl Iterator<Item = &'a String
         .node_labels
         .keys()
         .filter(|key| key.starts_with(interfaces::LABEL_PREFIX));
-    named.filter(|key| !context.shared.config.labels.contains_key(*key))
+    let config = &context.shared.config;
+    named.filter(|key| !config.follows_object && !config.labels.contains_key(*key))
 }
 
 fn metadata(config: &NodeConfig) -> Value {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use coracle_api::cluster::fake_node::FakeState;
 use coracle_api::resources::{NODES, PODS};
-use coracle_api::{Object, ObjectKey, Quantity, Revision, WatchEvent};
+use coracle_api::{Object, ObjectKey, Revision, WatchEvent};
 use coracle_base::Instant;
 use coracle_node::fake::Script;
 use coracle_node::{Capacity, Input, NodeAgent, NodeConfig};
@@ -266,28 +266,9 @@ fn fake_config(node: &Object) -> Option<NodeConfig> {
     let mut config = NodeConfig::new(&*node.key().name).fake();
     config.steady_containers = true;
     config.checkpoints = false;
-    let amount = |name: &str| {
-        value["status"]["capacity"][name]
-            .as_str()
-            .and_then(|text| text.parse::<Quantity>().ok())
-    };
-    let unsigned = |number: i64| u64::try_from(number).unwrap_or(0);
-    config.capacity = Capacity {
-        cpu_millis: amount("cpu").map_or(FAKE_CAPACITY.cpu_millis, |cpu| unsigned(cpu.millis())),
-        memory: amount("memory").map_or(FAKE_CAPACITY.memory, |memory| unsigned(memory.units())),
-        pods: amount("pods").map_or(FAKE_CAPACITY.pods, |pods| {
-            u32::try_from(pods.units()).unwrap_or(0)
-        }),
-    };
-    let capacity = value["status"]["capacity"]
-        .as_object()
-        .into_iter()
-        .flatten();
-    let extended = capacity.filter(|(name, _)| !matches!(name.as_str(), "cpu" | "memory" | "pods"));
+    config.capacity = FAKE_CAPACITY;
     config.extended = BTreeMap::from([(FAKE_STORAGE.0.to_owned(), FAKE_STORAGE.1)]);
-    config.extended.extend(
-        extended.filter_map(|(name, _)| Some((name.clone(), unsigned(amount(name)?.units())))),
-    );
+    config.follow(&value);
     let range = value["spec"]["podCIDR"]
         .as_str()
         .and_then(|text| text.split_once('/'));

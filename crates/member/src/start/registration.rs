@@ -30,7 +30,7 @@ pub(super) async fn register(
             "metadata": {"name": config.name, "labels": config.labels, "annotations": config.annotations},
             "status": {"capacity": {
                 "cpu": format!("{}m", config.capacity.cpu_millis),
-                "memory": config.capacity.memory.to_string(),
+                "memory": format!("{}Ki", config.capacity.memory / 1024),
                 "pods": config.capacity.pods.to_string(),
             }},
         });
