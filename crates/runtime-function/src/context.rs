@@ -19,7 +19,7 @@ use hyper::body::Incoming;
 use crate::error::ExecError;
 use crate::exec::ExecHandler;
 use crate::instance::Instance;
-use crate::ports::exited_error;
+use crate::ports::{Unreported, exited_error};
 use crate::{BoxError, Connection, HttpClient, Listener, connection, http_client, server};
 
 /// The delay before a failed connection attempt returns. Without it a retry loop would never yield,
@@ -208,8 +208,8 @@ impl Context {
 
     /// Listens on a TCP port of the pod; 0 picks a free one. Two pods may use the same port.
     ///
-    /// Without a readiness probe, the container is ready once it listens on one of its
-    /// `containerPort`s.
+    /// Without a readiness probe, the container is ready once it waits for a connection on one of
+    /// its `containerPort`s.
     ///
     /// # Errors
     ///
@@ -222,10 +222,11 @@ impl Context {
             environment,
             ..
         } = &*self.0;
-        let listener = ports.listen(&spec.id, exited, port)?;
+        let mut listener = ports.listen(&spec.id, exited, port)?;
         // Only a declared `containerPort` counts toward readiness.
         if spec.ports.contains(&port) {
-            environment.host.event(RuntimeEvent::Listening {
+            listener.unreported = Some(Unreported {
+                host: Arc::clone(&environment.host),
                 id: spec.id.clone(),
             });
         }

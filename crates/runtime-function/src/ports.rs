@@ -4,9 +4,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_runtime::{ByteStream, Connecting, ContainerId, OpenError, ResetFlag};
+use coracle_runtime::{
+    ByteStream, Connecting, ContainerId, OpenError, ResetFlag, RuntimeEvent, RuntimeHost,
+};
 use coracle_sandbox::addresses::{EPHEMERAL, PodAddresses};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -73,6 +76,7 @@ impl Ports {
             at: (self.addresses.address, port).into(),
             backlog,
             exited: exited.clone(),
+            unreported: None,
         })
     }
 
@@ -124,6 +128,15 @@ pub struct Listener {
     at: SocketAddr,
     backlog: mpsc::Receiver<PendingConnection>,
     exited: CancellationToken,
+    /// Set until the first `accept`, if that makes the container ready.
+    pub(crate) unreported: Option<Unreported>,
+}
+
+/// A container whose node does not know yet that it serves clients.
+#[derive(Debug)]
+pub(crate) struct Unreported {
+    pub(crate) host: Arc<dyn RuntimeHost>,
+    pub(crate) id: ContainerId,
 }
 
 impl Listener {
@@ -134,6 +147,9 @@ impl Listener {
     ///
     /// Fails if the container has exited.
     pub async fn accept(&mut self) -> io::Result<(Connection, SocketAddr)> {
+        if let Some(Unreported { host, id }) = self.unreported.take() {
+            host.event(RuntimeEvent::Listening { id });
+        }
         let (stream, from) = self.backlog.recv().await.ok_or_else(exited_error)?;
         Ok((Connection::new(stream, &self.exited), from))
     }

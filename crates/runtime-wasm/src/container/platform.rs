@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
-use std::{fmt, io};
+use std::{fmt, io, mem};
 
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_api::well_known::PLUGIN_LABEL;
@@ -35,6 +35,15 @@ use crate::wasi::stdio::{Log, Outputs};
 /// status.
 const READINESS_INTERVAL: Duration = Duration::from_millis(100);
 
+/// What keeps a container unready, whatever its probes say.
+#[derive(Default)]
+struct Unready {
+    /// The guest has said so, or is still starting.
+    is_reported: bool,
+    /// The guest listens, but has not waited for a connection yet.
+    awaits_accept: bool,
+}
+
 /// The state that a container's instances share.
 pub(crate) struct Platform {
     pub(crate) container: ContainerId,
@@ -49,6 +58,7 @@ pub(crate) struct Platform {
     pub(crate) http: OnceLock<HttpClient>,
     /// The last readiness report and its time. A guest counts as ready before its first report.
     readiness: Mutex<(bool, Option<Instant>)>,
+    unready: parking_lot::Mutex<Unready>,
     /// The ports that the container's spec declares.
     ports: Vec<u16>,
     /// Whether the agent has been told that the container is listening.
@@ -88,6 +98,7 @@ impl Platform {
             log,
             termination: termination.unwrap_or_else(|| watch::Sender::new(TerminationRequest::No)),
             readiness: Mutex::new((true, None)),
+            unready: parking_lot::Mutex::default(),
             ports: spec.ports.clone(),
             listens: AtomicBool::new(false),
             has_hit_disk_limit: AtomicBool::new(false),
@@ -116,16 +127,26 @@ impl Platform {
         }
     }
 
-    /// Records that a guest is listening on a port. Without a readiness probe, the container
-    /// becomes ready at the first port that its spec declares.
-    pub(crate) fn listens_on(&self, port: u16) {
-        if self.ports.contains(&port) {
-            self.serves();
+    /// Records that a guest is about to listen on a port, and returns whether the container is now
+    /// unready until [`Self::serves`]. A TCP probe succeeds as soon as there is a backlog, even if
+    /// the rest of the guest's start then fails.
+    pub(crate) fn listens_on(&self, port: u16) -> bool {
+        let mut unready = self.unready.lock();
+        if !self.ports.contains(&port) || self.listens.load(Ordering::Relaxed) {
+            return false;
         }
+        if !mem::replace(&mut unready.awaits_accept, true) {
+            self.send_readiness(&unready);
+        }
+        true
     }
 
     /// Tells the agent, once, that the container is serving clients.
     pub(crate) fn serves(&self) {
+        let mut unready = self.unready.lock();
+        if mem::take(&mut unready.awaits_accept) {
+            self.send_readiness(&unready);
+        }
         if !self.listens.swap(true, Ordering::Relaxed) {
             self.host.event(RuntimeEvent::Listening {
                 id: self.container.clone(),
@@ -147,6 +168,14 @@ impl Platform {
     }
 
     fn report_ready(&self, ready: bool) {
+        let mut unready = self.unready.lock();
+        unready.is_reported = !ready;
+        self.send_readiness(&unready);
+    }
+
+    /// The caller's lock keeps the events in order.
+    fn send_readiness(&self, unready: &Unready) {
+        let ready = !unready.is_reported && !unready.awaits_accept;
         self.host.event(RuntimeEvent::ReadinessReported {
             id: self.container.clone(),
             ready,

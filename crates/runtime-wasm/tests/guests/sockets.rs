@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 use coracle_runtime::{
     ContainerId, ContainerSpec, Limits, ProbeAction, ProbeResult, Runtime as _, RuntimeCommand,
-    RuntimeKind, Sandbox, StreamSpec,
+    RuntimeEvent, RuntimeKind, Sandbox, StreamSpec,
 };
 use coracle_test_targets::needs_wasm_targets;
 
@@ -169,7 +169,11 @@ fn listening_on_a_declared_port_is_reported() {
         world.start(&id).unwrap();
         world.wait_for_output(&id);
     }
+    world.host.wait("a waiting server", |event| {
+        matches!(event, RuntimeEvent::Listening { .. }).then_some(())
+    });
     assert_eq!(world.host.listening(), ["main"]);
+    assert_eq!(world.host.readiness_reports(), [false, true]);
 }
 
 #[needs_wasm_targets]

@@ -18,6 +18,7 @@ fn main() {
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     let done = match words.as_slice() {
         [_, "serve", address] => serve(address),
+        [_, "give-up", address] => give_up(address),
         [_, "hold", address] => hold(address),
         [_, "pour", address, count] => pour(address, count.parse().unwrap()),
         [_, "ask", to, question] => ask(to, question),
@@ -70,6 +71,13 @@ fn crowd(to: &str) -> std::io::Result<()> {
             Err(_) => return Ok(println!("{}", kept.len())),
         }
     }
+}
+
+/// Listens for longer than a probe's period, and panics without having accepted a connection.
+fn give_up(address: &str) -> std::io::Result<()> {
+    let _listener = TcpListener::bind(address)?;
+    std::thread::sleep(Duration::from_millis(2500));
+    panic!("no database");
 }
 
 /// Keeps every connection.

@@ -103,11 +103,16 @@ pub(crate) struct Accepting {
     queue: Backlog,
     /// The connection that a readiness check has taken from the queue.
     ahead: Option<PendingConnection>,
+    /// Whether the container is unready until the guest waits for a connection here.
+    decides_readiness: bool,
 }
 
 impl Accepting {
     /// Ready when there is a connection to accept.
     pub(crate) fn poll_arrived(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if std::mem::take(&mut self.decides_readiness) {
+            self.net.platform.serves();
+        }
         if self.ahead.is_none() {
             let next = self.queue.lock().poll_recv(cx);
             match ready!(next) {
@@ -355,15 +360,14 @@ impl TcpSocket {
         }
         match std::mem::replace(&mut self.state, State::New) {
             State::Bound(mut bound) => {
+                // A listener on loopback is unreachable for clients, so it does not make the
+                // container ready.
+                let decides_readiness =
+                    !bound.at.ip().is_loopback() && self.net.platform.listens_on(bound.at.port());
                 let queue = bound
                     .early
                     .take()
                     .unwrap_or_else(|| bound.accept_queue.open(self.backlog));
-                // A listener on loopback is unreachable for clients, so it does not make the
-                // container ready.
-                if !bound.at.ip().is_loopback() {
-                    self.net.platform.listens_on(bound.at.port());
-                }
                 self.state = State::Listening {
                     bound,
                     _backlog: Arc::clone(&queue),
@@ -373,6 +377,7 @@ impl TcpSocket {
                     family: self.family,
                     queue,
                     ahead: None,
+                    decides_readiness,
                 })
             }
             other => {
