@@ -17,7 +17,7 @@ use crate::tests;
 
 tests! {
     a_request_across_members_is_one_trace_that_survives_their_shutdown: [WasmTargets, Python("opentelemetry.proto"), Members(2)],
-    a_protocol_that_cannot_be_exported_stops_the_start: [],
+    a_protocol_that_cannot_be_exported_causes_only_a_warning: [],
     a_guest_and_the_ingress_count_requests_until_they_are_deleted: [WasmTargets],
     any_member_profiles_a_running_command_for_a_user_who_may_exec: [Members(2)],
     the_core_dump_of_a_failed_pod_has_its_memory: [],
@@ -255,15 +255,14 @@ fn a_request_across_members_is_one_trace_that_survives_their_shutdown() {
     assert!(!exported.contains("secret"), "{exported}");
 }
 
-fn a_protocol_that_cannot_be_exported_stops_the_start() {
+fn a_protocol_that_cannot_be_exported_causes_only_a_warning() {
     let mut cluster = Cluster::not_started().in_memory();
     let mut command = program(cluster.directory());
     command
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4317")
         .env("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc");
     let listen = format!("{}:0", cluster.ip());
-    cluster.begin(command, &["up", "--listen", &listen]);
-    assert!(!cluster.wait_for_exit().success());
+    cluster.run_program(command, &["up", "--listen", &listen]);
     let output = cluster.output();
     let reason = "OTEL_EXPORTER_OTLP_PROTOCOL=grpc is not supported; use http/protobuf";
     assert!(output.contains(reason), "{output}");

@@ -414,7 +414,7 @@ fn a_redis_trigger_runs_the_commands_of_both_versions_on_the_hosts_that_it_may_r
 }
 
 fn an_older_redis_handler_is_called_unless_the_pod_does_not_allow_its_server() {
-    let redis = Redis::start();
+    let mut redis = Redis::start();
     let program = wat::parse_str(FAILING_HANDLER).expect("the handler is valid");
     let cluster = with_redis_handler(&redis, &program);
     let no_hosts = json!({"coracle.dev/allowed-hosts": ""});
@@ -439,6 +439,19 @@ fn an_older_redis_handler_is_called_unless_the_pod_does_not_allow_its_server() {
                 .contains("the Redis handler returned an error")
         },
     );
+
+    // The trigger subscribes again after an outage, and the container keeps running.
+    redis.kill();
+    eventually("the loss is logged", || {
+        let log = cluster.logs("orders");
+        log.contains("the Redis trigger of")
+            .then_some(())
+            .ok_or(log)
+    });
+    redis.resume();
+    publish_order(&redis, "two");
+    let pod = cluster.get("/api/v1/namespaces/default/pods/orders");
+    assert_eq!(pod["status"]["containerStatuses"][0]["restartCount"], 0);
 }
 
 /// Nothing listens at these URLs.

@@ -771,8 +771,8 @@ impl ClusterBuilder {
     }
 
     /// Exports a trace of each request over OTLP/HTTP, if the environment variable
-    /// `OTEL_EXPORTER_OTLP_ENDPOINT` is set. The other `OTEL_*` variables apply too, and
-    /// [`Self::start`] fails if one of them cannot be honored, or if time is virtual.
+    /// `OTEL_EXPORTER_OTLP_ENDPOINT` is set. The other `OTEL_*` variables apply too, and one that
+    /// cannot be honored is logged as a warning. [`Self::start`] fails if time is virtual.
     ///
     /// The cluster has its own exporter, and leaves OpenTelemetry's global state to your program.
     /// [`Cluster::shutdown`] exports the last spans.

@@ -216,19 +216,6 @@ impl ClusterConfig {
             .find_map(|(method, is_set)| is_set.then_some(method))
     }
 
-    /// Starts the tracer that the environment describes, if traces are exported.
-    #[cfg(feature = "telemetry")]
-    pub(crate) fn tracer(
-        &self,
-    ) -> Result<Option<std::sync::Arc<dyn coracle_telemetry::Tracer>>, Error> {
-        if !self.exports_traces {
-            return Ok(None);
-        }
-        coracle_telemetry::otlp::from_env().map_err(|error| {
-            Error::new(ErrorKind::Invalid, format!("cannot export traces: {error}"))
-        })
-    }
-
     /// The feature level that the members advertise.
     pub(crate) fn level(&self) -> u32 {
         self.feature_level.unwrap_or(coracle_engine::FEATURE_LEVEL)
@@ -249,7 +236,6 @@ impl ClusterConfig {
     }
 
     /// The address on which node ports listen, or `None` if they stay closed.
-    #[cfg(feature = "daemon")]
     pub(crate) fn node_ports(&self) -> Option<IpAddr> {
         self.node_port_address.or_else(|| {
             self.listen

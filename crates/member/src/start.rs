@@ -70,7 +70,10 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
         options.check_features()?;
         check(&options)?;
         #[cfg(feature = "telemetry")]
-        let tracer = options.tracer()?;
+        let tracer = options
+            .exports_traces
+            .then(coracle_telemetry::otlp::from_env)
+            .flatten();
         #[cfg(not(feature = "telemetry"))]
         let tracer = None;
         let audit = options

@@ -62,6 +62,7 @@ impl ApplicationFormat for Spin {
             read => read.map_err(LoadError::ReadRuntimeConfig)?,
         };
         let settings = Settings::new(source.env, &runtime_config)?;
+        ignored.extend(settings.ignored_telemetry());
         let is_expected =
             |path: &str| matches!(path, RUNTIME_CONFIG | CA_BUNDLE) || path.starts_with(TOKENS);
         if let Some(path) = source.mounts.iter().find(|path| !is_expected(path)) {

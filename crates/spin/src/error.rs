@@ -177,11 +177,6 @@ pub enum LoadError {
         remedy: &'static str,
     },
     #[error(
-        "{name:.64} is not supported in the container's environment; remove it, and set \
-         OTEL_EXPORTER_OTLP_ENDPOINT for the member, which exports the traces"
-    )]
-    Telemetry { name: String },
-    #[error(
         "the volume at {path:.256} is not supported, because each component sees only its own \
          files; remove the mount"
     )]

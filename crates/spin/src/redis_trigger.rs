@@ -29,6 +29,10 @@ const HANDLER_V3: &str = "spin:redis/inbound-redis@3.0.0";
 /// How long a server may be silent before it gets a `PING`, and how long it may then take.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
+/// The first and the longest wait before another attempt to subscribe.
+const RETRY_INITIAL: Duration = Duration::from_millis(250);
+const RETRY_LONGEST: Duration = Duration::from_secs(10);
+
 /// The error of [`HANDLER_V1`].
 #[derive(Clone, Copy, ComponentType, Lift)]
 #[component(enum)]
@@ -67,6 +71,33 @@ struct TriggerError {
     cause: Lost,
 }
 
+/// Decides whether and when a trigger subscribes again.
+#[derive(Default)]
+struct Attempts {
+    has_subscribed: bool,
+    /// The last wait since the last subscription.
+    wait: Duration,
+}
+
+impl Attempts {
+    fn succeeded(&mut self) {
+        self.has_subscribed = true;
+        self.wait = Duration::ZERO;
+    }
+
+    /// Returns `None` if the pod's own settings are wrong, which no retry would change.
+    fn wait_after(&mut self, cause: &Lost) -> Option<Duration> {
+        match cause {
+            Lost::Terminated | Lost::Connect(ConnectError::Denied) => None,
+            Lost::Login(_) if !self.has_subscribed => None,
+            _ => {
+                self.wait = (self.wait * 2).clamp(RETRY_INITIAL, RETRY_LONGEST);
+                Some(self.wait)
+            }
+        }
+    }
+}
+
 /// The subscription of one component to one channel.
 pub(crate) struct RedisTrigger {
     pub(crate) component: String,
@@ -89,24 +120,38 @@ impl Trigger for RedisTrigger {
         host: Arc<dyn TriggerHost>,
     ) -> BoxFuture<'_, Result<Infallible, Box<dyn std::error::Error + Send + Sync>>> {
         Box::pin(async move {
-            let Err(cause) = self.deliver(host).await;
-            let component = self.component.clone();
-            Err(TriggerError { component, cause }.into())
+            let mut attempts = Attempts::default();
+            loop {
+                let Err(cause) = self.deliver(Arc::clone(&host), &mut attempts).await;
+                let wait = attempts.wait_after(&cause);
+                let component = self.component.clone();
+                let error = TriggerError { component, cause };
+                let Some(wait) = wait else {
+                    return Err(error.into());
+                };
+                host.report(&error);
+                tokio::time::sleep(wait).await;
+            }
         })
     }
 }
 
 impl RedisTrigger {
-    async fn deliver(&self, host: Arc<dyn TriggerHost>) -> Result<Infallible, Lost> {
+    async fn deliver(
+        &self,
+        host: Arc<dyn TriggerHost>,
+        attempts: &mut Attempts,
+    ) -> Result<Infallible, Lost> {
         let connector = host.connector().ok_or(Lost::Terminated)?;
         let stream = timeout(CONNECT_TIMEOUT, connect(&connector, &self.address)).await??;
-        self.subscribe(stream, host).await
+        self.subscribe(stream, host, attempts).await
     }
 
     async fn subscribe(
         &self,
         stream: impl AsyncRead + AsyncWrite,
         host: Arc<dyn TriggerHost>,
+        attempts: &mut Attempts,
     ) -> Result<Infallible, Lost> {
         let (mut reader, mut writer) = tokio::io::split(stream);
         writer.write_all(&self.subscription()).await?;
@@ -135,6 +180,9 @@ impl RedisTrigger {
                 Err(error) if is_login => return Err(Lost::Login(error.into())),
                 response => response?,
             };
+            if !is_login {
+                attempts.succeeded();
+            }
             if let Some(payload) = payload(value) {
                 let call: InstanceCall =
                     Box::new(move |store, instance| Box::pin(handle(store, instance, payload)));
@@ -219,6 +267,8 @@ mod tests {
             None
         }
 
+        fn report(&self, _error: &dyn std::error::Error) {}
+
         fn call(self: Arc<Self>, _call: InstanceCall) -> BoxFuture<'static, ()> {
             Box::pin(std::future::ready(()))
         }
@@ -232,7 +282,9 @@ mod tests {
             channel: "orders".to_owned(),
         };
         let stream = tokio::io::join(responses.as_bytes(), tokio::io::sink());
-        let Err(lost) = trigger.subscribe(stream, Arc::new(Idle)).await;
+        let Err(lost) = trigger
+            .subscribe(stream, Arc::new(Idle), &mut Attempts::default())
+            .await;
         lost.to_string()
     }
 

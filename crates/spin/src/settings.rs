@@ -39,7 +39,7 @@ pub(crate) struct Variables {
 }
 
 impl<'a> Settings<'a> {
-    /// Fails on any setting that Coracle cannot honor, because the application would keep its data
+    /// Fails on a section that Coracle cannot honor, because the application would keep its data
     /// elsewhere, or run without its secrets. No error quotes a value.
     pub(crate) fn new(
         env: &'a [(String, String)],
@@ -49,13 +49,6 @@ impl<'a> Settings<'a> {
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_str()))
             .collect();
-        if let Some(name) = env
-            .keys()
-            .find(|name| name.starts_with("OTEL_EXPORTER_OTLP_") && name.ends_with("_ENDPOINT"))
-        {
-            let name = (*name).to_owned();
-            return Err(LoadError::Telemetry { name });
-        }
         // Report only the position, because the parser's message could quote a secret.
         let config: toml::Table =
             toml::from_slice(runtime_config).map_err(|error| LoadError::InvalidRuntimeConfig {
@@ -82,6 +75,17 @@ impl<'a> Settings<'a> {
         // precedence.
         prefixes.extend([String::new(), PREFIX.to_owned()]);
         Ok(Self { env, prefixes })
+    }
+
+    /// Returns a message if the container names a receiver for telemetry, which has no effect.
+    pub(crate) fn ignored_telemetry(&self) -> Option<String> {
+        let mut names = self.env.keys();
+        let name = names
+            .find(|name| name.starts_with("OTEL_EXPORTER_OTLP_") && name.ends_with("_ENDPOINT"))?;
+        Some(format!(
+            "{name:.64} has no effect in the container's environment; set \
+             OTEL_EXPORTER_OTLP_ENDPOINT for the member, which exports the traces"
+        ))
     }
 
     /// Returns the components to run, if the container restricts them.
@@ -324,8 +328,6 @@ mod tests {
                 "{message}"
             );
         }
-        let telemetry = env(&[("OTEL_EXPORTER_OTLP_LOGS_ENDPOINT", "hush")]);
-        assert!(Settings::new(&telemetry, b"").is_err());
         let defaults = b"llm_compute = {}\nkey_value_store.carts.type = 'spin'";
         assert!(Settings::new(&[], defaults).is_ok());
         let refused = Settings::new(&[], b"token = hush").err().unwrap();
@@ -333,6 +335,17 @@ mod tests {
             refused.to_string(),
             "/runtime-config.toml is invalid TOML at byte 8"
         );
+    }
+
+    #[test]
+    fn a_receiver_for_telemetry_is_ignored_with_a_message() {
+        let name = "OTEL_EXPORTER_OTLP_LOGS_ENDPOINT";
+        let env = env(&[(name, "hush")]);
+        let message = Settings::new(&env, b"")
+            .unwrap()
+            .ignored_telemetry()
+            .unwrap();
+        assert!(message.contains(name) && !message.contains("hush"));
     }
 
     #[test]

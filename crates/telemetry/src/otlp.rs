@@ -28,8 +28,7 @@ use opentelemetry_sdk::trace::{
 };
 
 use self::client::Client;
-pub use self::settings::Error;
-use self::settings::Settings;
+use self::settings::{Error, Settings};
 use crate::{Span, SpanKind, SpanRecorder, TraceContext, Tracer};
 
 /// The name of the service, unless the environment gives one, and of the instrumentation scope.
@@ -38,16 +37,28 @@ const NAME: &str = "coracle";
 /// Starts a tracer as the `OTEL_*` environment variables say. Returns `None` if they name no
 /// endpoint, or turn tracing off.
 ///
-/// # Errors
-///
-/// Fails if a variable is invalid, or asks for something that the tracer cannot do.
-pub fn from_env() -> Result<Option<Arc<dyn Tracer>>, Error> {
+/// A variable that cannot be honored causes a warning, as OpenTelemetry's specification asks.
+pub fn from_env() -> Option<Arc<dyn Tracer>> {
+    start().unwrap_or_else(|error| {
+        tracing::warn!("no traces are exported: {error}");
+        None
+    })
+}
+
+fn start() -> Result<Option<Arc<dyn Tracer>>, Error> {
     let Some(settings) = Settings::read(&|name| std::env::var(name).ok())? else {
         return Ok(None);
     };
+    for error in &settings.ignored {
+        tracing::warn!("a setting for traces is ignored: {error}");
+    }
     // The rest of the URL may hold credentials.
     let receiver = settings.endpoint.origin().ascii_serialization();
     let queue_max = settings.queue_max;
+    let batches = BatchConfigBuilder::default()
+        .with_max_queue_size(queue_max)
+        .with_max_export_batch_size(settings.batch_max)
+        .with_scheduled_delay(settings.delay);
     let otlp = opentelemetry_otlp::SpanExporter::builder()
         .with_http()
         .with_protocol(Protocol::HttpBinary)
@@ -63,7 +74,6 @@ pub fn from_env() -> Result<Option<Arc<dyn Tracer>>, Error> {
         queue_max,
         has_warned: AtomicBool::new(false),
     };
-    let batches = BatchConfigBuilder::default().with_max_queue_size(queue_max);
     let provider = SdkTracerProvider::builder()
         .with_span_processor(BatchSpanProcessor::new(exporter, batches.build()))
         .with_resource(resource())

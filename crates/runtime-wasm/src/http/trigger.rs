@@ -38,6 +38,10 @@ pub trait TriggerHost: Send + Sync {
     /// terminated.
     fn connector(&self) -> Option<Connector>;
 
+    /// Reports a failure that the trigger will retry. It is logged and reported like that of a
+    /// request.
+    fn report(&self, error: &dyn Error);
+
     /// Runs a call in a new instance of the component, within the container's limits. A failure is
     /// logged and reported like that of a request.
     ///

@@ -1,7 +1,7 @@
 //! Reads and checks OpenTelemetry's environment variables.
 //!
 //! The SDK reads some of them again, such as the sampler and the headers. It silently replaces a
-//! value that it cannot use with a default, so this module rejects such values first.
+//! value that it cannot use with a default, so this module finds such values for a warning.
 
 use std::collections::HashMap;
 use std::io;
@@ -17,6 +17,10 @@ use url::{Url, form_urlencoded};
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The default of `OTEL_BSP_MAX_QUEUE_SIZE`, from the specification.
 const QUEUE_DEFAULT: usize = 2_048;
+/// The default of `OTEL_BSP_MAX_EXPORT_BATCH_SIZE`, from the specification.
+const BATCH_DEFAULT: usize = 512;
+/// The default of `OTEL_BSP_SCHEDULE_DELAY`, from the specification.
+const DELAY_DEFAULT: Duration = Duration::from_secs(5);
 /// The most spans that may wait for their export. The SDK allocates the whole queue at once.
 const QUEUE_MAX: usize = 65_536;
 
@@ -31,9 +35,8 @@ const SAMPLERS: [&str; 6] = [
 
 /// Why the environment's tracing settings cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    #[error("{name}={value} is not supported; use {choices}, or set OTEL_SDK_DISABLED=true")]
+pub(super) enum Error {
+    #[error("{name}={value} is not supported; use {choices}")]
     Unsupported {
         name: String,
         value: String,
@@ -62,7 +65,13 @@ pub(super) struct Settings {
     pub(super) timeout: Duration,
     /// The most spans that wait for their export.
     pub(super) queue_max: usize,
+    /// The most spans in one export.
+    pub(super) batch_max: usize,
+    /// The time between two exports.
+    pub(super) delay: Duration,
     pub(super) tls: TlsClient,
+    /// The variables whose defaults apply instead, as the specification asks.
+    pub(super) ignored: Vec<Error>,
 }
 
 /// Returns the value of an environment variable.
@@ -77,7 +86,8 @@ struct Variable {
 }
 
 impl Settings {
-    /// Returns `None` if tracing is off, whatever the other variables say.
+    /// Returns `None` if tracing is off, whatever the other variables say. Fails if the receiver
+    /// or the credentials are unusable, because a default could send spans to the wrong party.
     pub(super) fn read(lookup: Lookup<'_>) -> Result<Option<Self>, Error> {
         let environment = Environment(lookup);
         let is = |name: &str, value: &str| {
@@ -90,29 +100,30 @@ impl Settings {
         let Some(endpoint) = environment.endpoint()? else {
             return Ok(None);
         };
-        environment.check_choices()?;
-        environment.check_sampler()?;
+        let mut ignored = environment.unsupported_choices();
+        ignored.extend(environment.check_sampler().err());
         let headers = environment.headers()?;
 
-        let timeout = match environment.otlp("TIMEOUT") {
-            Some(variable) => Duration::from_millis(variable.number(u32::MAX as usize)? as u64),
-            None => TIMEOUT_DEFAULT,
+        let mut number = |variable: Option<Variable>, most: usize| {
+            let number = variable?.number(most);
+            number.map_err(|error| ignored.push(error)).ok()
         };
-        let queue_max = match environment.variable("OTEL_BSP_MAX_QUEUE_SIZE") {
-            Some(variable) => variable.number(QUEUE_MAX)?,
-            None => QUEUE_DEFAULT,
-        };
-        for name in ["OTEL_BSP_SCHEDULE_DELAY", "OTEL_BSP_MAX_EXPORT_BATCH_SIZE"] {
-            if let Some(variable) = environment.variable(name) {
-                variable.number(u32::MAX as usize)?;
-            }
-        }
+        let millis = |number: usize| Duration::from_millis(number as u64);
+        let batching = |option: &str| environment.variable(&format!("OTEL_BSP_{option}"));
+        let any = u32::MAX as usize;
+        let timeout = number(environment.otlp("TIMEOUT"), any).map_or(TIMEOUT_DEFAULT, millis);
+        let delay = number(batching("SCHEDULE_DELAY"), any).map_or(DELAY_DEFAULT, millis);
+        let queue_max = number(batching("MAX_QUEUE_SIZE"), QUEUE_MAX).unwrap_or(QUEUE_DEFAULT);
+        let batch_max = number(batching("MAX_EXPORT_BATCH_SIZE"), any).unwrap_or(BATCH_DEFAULT);
         Ok(Some(Self {
             endpoint,
             headers,
             timeout,
             queue_max,
+            batch_max,
+            delay,
             tls: environment.tls()?,
+            ignored,
         }))
     }
 }
@@ -153,16 +164,17 @@ impl Environment<'_> {
         Ok(Some(url))
     }
 
-    fn check_choices(&self) -> Result<(), Error> {
-        let check = |variable: Option<Variable>, choices: &[&str]| {
-            variable.map_or(Ok(()), |variable| variable.check(choices))
-        };
-        check(self.variable("OTEL_TRACES_EXPORTER"), &["otlp", "none"])?;
-        check(self.otlp("PROTOCOL"), &["http/protobuf"])?;
-        check(self.otlp("COMPRESSION"), &["none"])?;
+    fn unsupported_choices(&self) -> Vec<Error> {
+        let check = |variable: Option<Variable>, choices: &[&str]| variable?.check(choices).err();
         // The second choice is the default. `baggage` passes through the Ingress like any header.
         let propagators = ["tracecontext", "tracecontext,baggage"];
-        check(self.variable("OTEL_PROPAGATORS"), &propagators)
+        let errors = [
+            check(self.variable("OTEL_TRACES_EXPORTER"), &["otlp", "none"]),
+            check(self.otlp("PROTOCOL"), &["http/protobuf"]),
+            check(self.otlp("COMPRESSION"), &["none"]),
+            check(self.variable("OTEL_PROPAGATORS"), &propagators),
+        ];
+        errors.into_iter().flatten().collect()
     }
 
     fn check_sampler(&self) -> Result<(), Error> {
@@ -288,7 +300,10 @@ mod tests {
             pairs.find_map(|(key, value)| (key == name).then(|| value.to_owned()))
         };
         match Settings::read(&lookup) {
-            Ok(Some(settings)) => settings.endpoint.to_string(),
+            Ok(Some(settings)) => match settings.ignored.first() {
+                Some(error) => format!("{error} (ignored)"),
+                None => settings.endpoint.to_string(),
+            },
             Ok(None) => "off".to_owned(),
             Err(error) => error.to_string(),
         }
@@ -335,6 +350,10 @@ mod tests {
             let (name, _) = variable.split_once('=').unwrap();
             assert!(error.starts_with(name), "{variable}: {error}");
             assert!(!error.contains("secret"), "{error}");
+            let is_about_trust = ["ENDPOINT", "HEADERS", "KEY"]
+                .iter()
+                .any(|end| name.ends_with(end));
+            assert_eq!(error.ends_with("(ignored)"), !is_about_trust, "{error}");
         }
     }
 }

@@ -90,6 +90,13 @@ impl TriggerHost for Host {
             .map(Connector)
     }
 
+    fn report(&self, error: &dyn std::error::Error) {
+        let container = &self.application.container;
+        let message = exit::bounded(&error.to_string());
+        container.stderr().line(&message);
+        container.report_trap(&wasmtime::Error::msg(message));
+    }
+
     fn call(self: Arc<Self>, call: InstanceCall) -> BoxFuture<'static, ()> {
         let shared = Arc::clone(&self.application.shared);
         let task = shared.services.spawn(async move {
