@@ -7,7 +7,9 @@ use std::process::{Child, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::harness::{Cluster, CommandOutput, Guest, Http, Token, eventually, http_get, program};
+use crate::harness::{
+    Cluster, CommandOutput, Guest, Http, Token, eventually, http_get, program, sockets_program,
+};
 use crate::tests;
 
 tests! {
@@ -17,6 +19,8 @@ tests! {
     a_job_runs_even_if_another_run_removes_its_image: [Kubectl],
     dev_serves_each_build_and_keeps_the_last_one_that_worked: [],
     dev_takes_back_a_crashing_version_even_if_the_next_build_fails: [],
+    a_version_that_panics_after_bind_does_not_replace_the_working_one: [WasmTargets],
+    an_image_that_is_imported_again_rolls_out_and_an_internal_service_has_no_node_port: [],
     dev_cleans_up_when_its_terminal_closes: [],
     dev_watches_a_file_that_is_built_elsewhere: [],
     only_its_own_namespace_uses_lists_or_removes_an_uploaded_image: [],
@@ -75,6 +79,45 @@ fn a_program_keeps_its_replicas_has_one_name_and_is_deleted_with_its_images() {
     assert!(coracle("list").ok().starts_with("No workloads"));
     assert!(!coracle("image ls").ok().contains("coracle.local/web:"));
     assert!(coracle("delete web").fails().contains("web was not found"));
+}
+
+fn a_version_that_panics_after_bind_does_not_replace_the_working_one() {
+    const PODS: &str = "/api/v1/namespaces/default/pods";
+    let cluster = Cluster::up();
+    fs::write(cluster.path("web.wasm"), sockets_program()).expect("a file is written");
+    coracle(&cluster, "run web.wasm -- hold 0.0.0.0:8080").ok();
+    let pods = cluster.get(PODS);
+    let name = pods["items"][0]["metadata"]["name"]
+        .as_str()
+        .expect("a pod runs");
+
+    let broken = coracle(&cluster, "run web.wasm -o yaml -- give-up 0.0.0.0:8080").ok();
+    cluster.write("broken.yaml", &broken);
+    coracle(&cluster, "apply -f broken.yaml").ok();
+    until_contains("exitCode", || cluster.get(PODS).to_string());
+    let working = cluster.get(&format!("{PODS}/{name}"));
+    assert!(
+        working["metadata"]["deletionTimestamp"].is_null(),
+        "{working}"
+    );
+}
+
+fn an_image_that_is_imported_again_rolls_out_and_an_internal_service_has_no_node_port() {
+    const SERVICE: &str = "/api/v1/namespaces/default/services/web";
+    let cluster = Cluster::up();
+    for (version, command) in [(1, "run web"), (2, "run web --internal")] {
+        fs::write(cluster.path("web.wasm"), web(version)).expect("a file is written");
+        coracle(&cluster, "image import web web.wasm").ok();
+        coracle(&cluster, &format!("{command} {WEB}")).ok();
+        until_contains(&format!("express-api v{version}"), || {
+            cluster.http().get(&format!("{SERVICE}:3000/proxy/")).text
+        });
+    }
+    let service = cluster.get(SERVICE);
+    assert!(
+        service["spec"]["ports"][0]["nodePort"].is_null(),
+        "{service}"
+    );
 }
 
 fn a_job_prints_its_output_returns_its_exit_code_and_keeps_its_volume() {

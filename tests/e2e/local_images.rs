@@ -4,10 +4,11 @@
 use serde_json::json;
 
 use crate::containers::{container, create, event, logs, phase, pod, wait};
-use crate::harness::{Cluster, Docker, Options, unique};
+use crate::harness::{Cluster, Docker, Options, eventually, unique};
 use crate::tests;
 
 tests! {
+    run_builds_a_dockerfile_and_rolls_out_a_rebuilt_image: [Docker],
     an_image_that_was_built_on_the_node_runs_by_its_name_alone: [Docker],
     a_docker_save_archive_can_be_imported: [Docker],
 }
@@ -74,6 +75,49 @@ fn an_image_that_was_built_on_the_node_runs_by_its_name_alone() {
         container(status)["state"]["waiting"]["reason"] == "ImagePullBackOff"
     });
     event(&cluster, "absent", "`docker build -t localhost:1/absent .`");
+}
+
+fn run_builds_a_dockerfile_and_rolls_out_a_rebuilt_image() {
+    let docker = Docker::new();
+    let cluster = up(&docker);
+    let base = Image::built(&docker);
+    let name = format!("{}-web", base.name);
+    let _built = Image {
+        docker: &docker,
+        name: name.clone(),
+    };
+    let project = cluster.path(&name).to_string_lossy().into_owned();
+    std::fs::create_dir(&project).expect("a directory is created");
+    let dockerfile = format!(
+        "FROM {}\nEXPOSE 3000\nSTOPSIGNAL SIGKILL\nCOPY index.html /www/\nCMD httpd -f -p 3000 -h /www",
+        base.name
+    );
+    cluster.write(&format!("{name}/Dockerfile"), &dockerfile);
+
+    for (source, text) in [(&name, "first"), (&name, "second"), (&project, "third")] {
+        cluster.write(&format!("{name}/index.html"), text);
+        if *source == name {
+            docker.run(&["build", "-t", &name, &project]).ok();
+        }
+        cluster.coracle(&["run", source]).ok();
+        eventually("the new version answers on its exposed port", || {
+            let path = format!("/api/v1/namespaces/default/services/{name}:3000/proxy/");
+            let response = cluster.http().get(&path);
+            (response.text == text).then_some(()).ok_or(response)
+        });
+    }
+    let again = cluster.coracle(&["run", &project]).ok();
+    assert!(
+        again.contains(&format!("deployment.apps/{name} unchanged")),
+        "{again}"
+    );
+    cluster.coracle(&["delete", &name]).ok();
+    assert_eq!(
+        docker
+            .run(&["images", "-q", &format!("coracle.local/{name}")])
+            .ok(),
+        ""
+    );
 }
 
 fn a_docker_save_archive_can_be_imported() {

@@ -11,6 +11,7 @@ use crate::harness::{Cluster, Hosts, Options, eventually, program};
 use crate::tests;
 
 tests! {
+    a_restarted_member_keeps_an_option_until_it_is_reset: [],
     a_member_survives_a_failure_to_create_its_join_token: [Namespaces],
     a_service_prints_no_token: [Namespaces],
     a_cluster_that_began_on_loopback_names_its_new_address: [Namespaces],
@@ -522,4 +523,24 @@ fn a_service_prints_no_token() {
         }
     });
     assert!(!output.contains("--token"), "{output}");
+}
+
+fn a_restarted_member_keeps_an_option_until_it_is_reset() {
+    let mut cluster = Cluster::not_started();
+    let log = cluster.path("audit.log");
+    let listen = format!("{}:0", cluster.ip());
+    let mut is_audited = |arguments: &[&str]| {
+        cluster.start(arguments);
+        cluster.get("/api/v1/namespaces");
+        cluster.signal("INT");
+        std::fs::remove_file(&log).is_ok()
+    };
+    assert!(is_audited(&[
+        "--listen",
+        &listen,
+        "--audit-log",
+        &log.to_string_lossy()
+    ]));
+    assert!(is_audited(&[]));
+    assert!(!is_audited(&["--reset", "audit-log"]));
 }

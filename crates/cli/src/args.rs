@@ -13,6 +13,8 @@ use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
+use crate::member_options::{MemberOptions, REMEMBERED};
+
 pub(crate) use everyday::{Background, Call, Output, Service, Shell, Status, Why};
 pub(crate) use manifests::{Apply, Credentials, Delete, Files};
 pub(crate) use volume::{Claim, Volume};
@@ -52,8 +54,9 @@ pub(crate) enum Command {
     Run(Run),
     /// Build and run the project in this directory, and again after every change
     ///
-    /// The command knows a Cargo project and a spin.toml; for anything else, pass --build and
-    /// --file. It starts a temporary cluster if none is running. Ctrl-C removes the program.
+    /// The command knows a spin.toml, a Dockerfile and a Cargo project; for anything else, pass
+    /// --build and --file. It starts a temporary cluster if none is running. Ctrl-C removes the
+    /// program.
     Dev(Dev),
     /// List the workloads, with their ready pods and addresses
     #[command(alias = "ls")]
@@ -174,6 +177,12 @@ pub(crate) struct Up {
     pub(crate) listen: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) background: Background,
+    /// Return a remembered option to its default, as in `--reset audit-log`. Can be repeated
+    #[arg(long, value_name = "OPTION", value_delimiter = ',', value_parser = REMEMBERED, hide_possible_values = true)]
+    pub(crate) reset: Vec<String>,
+    /// The options to remember, as text.
+    #[arg(skip)]
+    pub(crate) options: MemberOptions,
     /// The name of this member and its node, which is kept across restarts. Defaults to the host
     /// name
     #[arg(long, value_name = "NAME")]
@@ -443,6 +452,12 @@ pub(crate) struct Join {
     pub(crate) listen: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) background: Background,
+    /// Return a remembered option to its default, as in `--reset audit-log`. Can be repeated
+    #[arg(long, value_name = "OPTION", value_delimiter = ',', value_parser = REMEMBERED, hide_possible_values = true)]
+    pub(crate) reset: Vec<String>,
+    /// The options to remember, as text.
+    #[arg(skip)]
+    pub(crate) options: MemberOptions,
     /// The name of this member and its node. Defaults to the host name
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,

@@ -4,7 +4,7 @@
 //! user knows them. Nothing is printed to stdout, which may carry a manifest.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use anyhow::{Context as _, Result, ensure};
@@ -15,6 +15,7 @@ use tokio::process::Command;
 use crate::manifest::fingerprint;
 use crate::terminal::note;
 
+const FILE_NAMES: [&str; 2] = ["Dockerfile", "Containerfile"];
 const NO_COMMAND: &str = "cannot run `docker`, which container images need";
 
 /// The inputs of `docker build`. Relative paths start at the current directory.
@@ -30,6 +31,26 @@ pub(crate) struct Build {
 }
 
 impl Build {
+    /// Returns the build of a Dockerfile, or of a directory that has one and no Spin manifest.
+    pub(crate) fn at(path: &Path) -> Option<Self> {
+        let file = if path.is_dir() && !path.join("spin.toml").exists() {
+            let mut files = FILE_NAMES.iter().map(|name| path.join(name));
+            files.find(|file| file.is_file())?
+        } else if is_dockerfile(path) && path.is_file() {
+            path.to_owned()
+        } else {
+            return None;
+        };
+        let parent = file
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty());
+        Some(Self {
+            context: parent.unwrap_or(Path::new(".")).to_owned(),
+            file: Some(file),
+            ..Self::default()
+        })
+    }
+
     /// Builds an image, which has no name until it is pinned. Dropping the future kills `docker`.
     pub(crate) async fn run(&self) -> Result<LocalImage> {
         let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
@@ -74,6 +95,18 @@ impl LocalImage {
         Self::inspect(&format!("{name}{tag}")).await.ok()
     }
 
+    /// Pulls a container image. Returns `None` after any failure, which a node will report.
+    pub(crate) async fn pull(name: &str) -> Option<Self> {
+        output(&["pull", "--quiet", "--", name]).await.ok()?;
+        let image = Self::find(name).await?;
+        // The containerd store also takes WebAssembly, which a node must not find there.
+        if image.0["Os"] != "linux" {
+            untag(name).await;
+            return None;
+        }
+        Some(image)
+    }
+
     async fn inspect(reference: &str) -> Result<Self> {
         let text = output(&["image", "inspect", "--", reference]).await?;
         let [description]: [Value; 1] = serde_json::from_slice(&text)?;
@@ -89,6 +122,15 @@ impl LocalImage {
         was_built || items(&self.0, "RepoDigests").is_empty()
     }
 
+    /// Returns the TCP ports of the image's `EXPOSE` instructions.
+    pub(crate) fn exposed_ports(&self) -> Vec<u16> {
+        let exposed = self.0["Config"]["ExposedPorts"].as_object();
+        let names = exposed.into_iter().flat_map(serde_json::Map::keys);
+        names
+            .filter_map(|name| name.trim_end_matches("/tcp").parse().ok())
+            .collect()
+    }
+
     /// Tags the image as `REPOSITORY:HASH`, and returns that reference. It changes with the
     /// contents, so a rebuilt image rolls out, and a rollback finds the earlier one. No registry
     /// has it, so pods should use it with `imagePullPolicy: Never`.
@@ -102,6 +144,24 @@ impl LocalImage {
         output(&["tag", id, &reference]).await?;
         Ok(reference)
     }
+}
+
+/// Whether a file has a name such as `Dockerfile`, `Dockerfile.dev` or `api.Dockerfile`.
+pub(crate) fn is_dockerfile(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.split('.').any(|part| FILE_NAMES.contains(&part))
+}
+
+/// Returns an image as an archive.
+pub(crate) async fn save(reference: &str) -> Result<Vec<u8>> {
+    output(&["save", "--", reference]).await
+}
+
+/// Removes a name, and its image if that has no other. A failure is expected if another machine has
+/// built the image, and otherwise costs only space.
+pub(crate) async fn untag(reference: &str) {
+    // The parents are the classic builder's cache.
+    let _ = output(&["image", "rm", "--no-prune", "--", reference]).await;
 }
 
 fn docker(arguments: &[&str]) -> Command {

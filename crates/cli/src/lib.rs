@@ -19,6 +19,7 @@ mod full_disk;
 mod help;
 mod kubeconfig;
 mod manifest;
+mod member_options;
 mod progress;
 mod server_file;
 mod terminal;
@@ -43,10 +44,7 @@ pub fn run() -> ExitCode {
 /// Like [`run`], but acts as a version with the given feature level (see
 /// [`coracle::cli::FEATURE_LEVEL`]). Upgrade tests use this.
 pub fn run_at(feature_level: u32) -> ExitCode {
-    let mut args = match help::command()
-        .try_get_matches()
-        .and_then(|matches| args::Args::from_arg_matches(&matches))
-    {
+    let mut args = match parse() {
         Ok(args) => args,
         Err(error) => {
             let _ = error.print();
@@ -79,6 +77,18 @@ pub fn run_at(feature_level: u32) -> ExitCode {
     // Do not let a guest or client that still occupies a thread keep the process alive.
     runtime.shutdown_timeout(std::time::Duration::from_secs(1));
     code
+}
+
+fn parse() -> Result<args::Args, clap::Error> {
+    let matches = help::command().try_get_matches()?;
+    let mut args = args::Args::from_arg_matches(&matches)?;
+    if let args::Command::Up(args::Up { options, .. })
+    | args::Command::Join(args::Join { options, .. }) = &mut args.command
+        && let Some((_, matches)) = matches.subcommand()
+    {
+        *options = member_options::MemberOptions::given(matches)?;
+    }
+    Ok(args)
 }
 
 /// Raises the open-file limit to the hard limit. Client connections and guests' files share it, and

@@ -412,6 +412,7 @@ impl Process {
                 &api.key_values,
             )),
             open_ports: Arc::clone(&self.open_ports),
+            node_port_address: self.settings.node_ports(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! Reads the commands that build an application's components, which `spin build` would run.
+//! Reads the commands that `spin build` would run, and the files that `spin watch` would watch.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 
 use crate::error::PackError;
+use crate::manifest::Files;
 
 /// One step in building an application.
 #[derive(Debug, PartialEq, Eq)]
@@ -15,6 +16,19 @@ pub struct BuildCommand {
     pub line: String,
     /// The directory to run it in.
     pub directory: PathBuf,
+}
+
+/// The files that an application is made from. Each entry is a file, a directory or a glob pattern,
+/// relative to the manifest's directory.
+#[derive(Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Inputs {
+    /// What the builds read, according to their `watch`.
+    pub sources: Vec<PathBuf>,
+    /// The working directories of the builds that have no `watch`.
+    pub undeclared: Vec<PathBuf>,
+    /// What is packed as it is: `files`, and the programs that have no build.
+    pub assets: Vec<PathBuf>,
 }
 
 /// The parts of a manifest that matter here. [`crate::pack`] checks the rest.
@@ -34,6 +48,10 @@ struct Trigger {
 
 #[derive(Deserialize)]
 struct Component {
+    /// A path, or a table for a download.
+    source: Option<toml::Value>,
+    #[serde(default)]
+    files: Vec<Files>,
     build: Option<Build>,
 }
 
@@ -42,6 +60,8 @@ struct Build {
     command: Lines,
     #[serde(default)]
     workdir: PathBuf,
+    #[serde(default)]
+    watch: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -59,14 +79,7 @@ enum Lines {
 /// Fails if the manifest cannot be read or is malformed.
 pub fn build_commands(manifest: &Path) -> Result<Vec<BuildCommand>, PackError> {
     let root = manifest.parent().unwrap_or(manifest);
-    let Manifest { component, trigger } = toml::from_str(&std::fs::read_to_string(manifest)?)?;
-    let mut components: Vec<Component> = component.into_values().collect();
-    let of_triggers = trigger.into_values().flatten();
-    for inline in of_triggers.filter_map(|trigger| trigger.component) {
-        if inline.is_table() {
-            components.push(inline.try_into()?);
-        }
-    }
+    let components = components(manifest)?;
     let mut commands = Vec::new();
     for build in components.into_iter().filter_map(|one| one.build) {
         let directory = root.join(build.workdir);
@@ -80,6 +93,44 @@ pub fn build_commands(manifest: &Path) -> Result<Vec<BuildCommand>, PackError> {
         }));
     }
     Ok(commands)
+}
+
+/// Returns the files whose changes affect a manifest's application.
+///
+/// # Errors
+///
+/// Fails if the manifest cannot be read or is malformed.
+pub fn inputs(manifest: &Path) -> Result<Inputs, PackError> {
+    let mut inputs = Inputs::default();
+    for component in components(manifest)? {
+        for Files::Pattern(source) | Files::Placed { source, .. } in component.files {
+            inputs.assets.push(source.into());
+        }
+        match component.build {
+            Some(build) if build.watch.is_empty() => inputs.undeclared.push(build.workdir),
+            Some(Build { workdir, watch, .. }) => {
+                let patterns = watch.iter().map(|pattern| workdir.join(pattern));
+                inputs.sources.extend(patterns);
+            }
+            None => {
+                let program = component.source.as_ref().and_then(toml::Value::as_str);
+                inputs.assets.extend(program.map(PathBuf::from));
+            }
+        }
+    }
+    Ok(inputs)
+}
+
+fn components(manifest: &Path) -> Result<Vec<Component>, PackError> {
+    let Manifest { component, trigger } = toml::from_str(&std::fs::read_to_string(manifest)?)?;
+    let mut components: Vec<Component> = component.into_values().collect();
+    let of_triggers = trigger.into_values().flatten();
+    for inline in of_triggers.filter_map(|trigger| trigger.component) {
+        if inline.is_table() {
+            components.push(inline.try_into()?);
+        }
+    }
+    Ok(components)
 }
 
 #[cfg(test)]

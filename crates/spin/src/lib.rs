@@ -32,7 +32,7 @@ use wasmtime::component::Linker;
 
 pub use application::Spin;
 use bucket::Budget;
-pub use build::{BuildCommand, build_commands};
+pub use build::{BuildCommand, Inputs, build_commands, inputs};
 pub use error::{ComponentizeError, DownloadError, LoadError, PackError, RouteError};
 pub use manifest::{Packed, pack, pack_directory};
 use redis_commands::Limits;

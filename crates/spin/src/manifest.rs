@@ -83,7 +83,7 @@ const FOR_TOOLS: [&str; 6] = [
     untagged,
     expecting = "a pattern, or a table with source and destination"
 )]
-enum Files {
+pub(crate) enum Files {
     Pattern(String),
     Placed { source: String, destination: String },
 }

@@ -8,12 +8,12 @@ use super::{ClusterSelector, Output, ParseError, bytes};
 
 #[derive(Debug, Args)]
 pub(crate) struct Run {
-    /// A .wasm or .wat file, the spin.toml of a built application, a directory of static files such
-    /// as ./site, or the name of an image
+    /// A .wasm or .wat file, the spin.toml of a built application, a Dockerfile or its directory, a
+    /// directory of static files such as ./site, or the name of an image
     #[arg(value_name = "FILE|IMAGE")]
     pub(crate) source: String,
     /// Run the program once as a Job, print its output, and exit with its exit code
-    #[arg(long, conflicts_with_all = ["port", "no_service", "replicas", "host"])]
+    #[arg(long, conflicts_with_all = ["port", "no_service", "replicas", "host", "internal"])]
     pub(crate) job: bool,
     #[command(flatten)]
     pub(crate) workload: WorkloadOptions,
@@ -29,7 +29,7 @@ pub(crate) struct Dev {
     /// The shell command that builds the program, instead of those of a spin.toml or Cargo
     #[arg(long, value_name = "COMMAND")]
     pub(crate) build: Option<String>,
-    /// What to run after a build: a .wasm or .wat file, a spin.toml, or a directory of static files
+    /// What to run: a .wasm or .wat file, a spin.toml, a Dockerfile, or a directory of static files
     #[arg(long, value_name = "PATH")]
     pub(crate) file: Option<PathBuf>,
     /// Also watch this directory, such as that of a dependency. Can be repeated
@@ -54,9 +54,12 @@ pub(crate) struct WorkloadOptions {
     /// `dev` adds -dev
     #[arg(long)]
     pub(crate) name: Option<String>,
-    /// The TCP port that the program listens on
-    #[arg(short, long, default_value_t = 8080, value_parser = clap::value_parser!(u16).range(1..))]
-    pub(crate) port: u16,
+    /// The TCP port that the program listens on. Defaults to the image's EXPOSE, or 8080
+    #[arg(short, long, value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) port: Option<u16>,
+    /// Keep the Service inside the cluster, instead of opening a port on every machine
+    #[arg(long, conflicts_with = "no_service")]
+    pub(crate) internal: bool,
     /// Do not create a Service or a probe, for a program that listens on no port
     #[arg(long, conflicts_with_all = ["port", "host"])]
     pub(crate) no_service: bool,

@@ -6,11 +6,13 @@
 //! command waits for the next change.
 
 mod cluster;
+mod ignore_file;
 mod logs;
 mod project;
+mod scope;
 mod watch;
 
-use std::path::PathBuf;
+use std::path::Path;
 
 use anyhow::Result;
 use coracle::ApplyOptions;
@@ -19,6 +21,7 @@ use tokio::time::Instant;
 
 use self::cluster::DevCluster;
 use self::project::Project;
+use self::scope::Role;
 use self::watch::Sources;
 use super::run::images::{self, Program};
 use super::run::workload::{Manager, Workload};
@@ -31,16 +34,13 @@ pub(crate) async fn run(dev: Dev) -> Result<()> {
     let mut ignored = dev.ignore.clone();
     ignored.extend(dev.selector.data_dir.clone());
     ignored.extend(project.output().map(ToOwned::to_owned));
-    let mut directories = vec![PathBuf::from(".")];
-    directories.extend(project.directory().map(ToOwned::to_owned));
-    directories.extend_from_slice(&dev.watch);
-    let mut sources = Sources::watch(&directories, &ignored, project.wasm_files())?;
+    let mut sources = Sources::new(Path::new("."), &dev.watch, &ignored)?;
     // One listener serves throughout, because tokio drops a signal that arrives between two.
     let mut interrupt = std::pin::pin!(interrupted_or_hung_up());
     let cluster = tokio::select! {
         biased;
         () = interrupt.as_mut() => return Ok(()),
-        cluster = Box::pin(DevCluster::find_or_start(&dev)) => cluster?,
+        cluster = Box::pin(DevCluster::find_or_start(&dev, project.docker())) => cluster?,
     };
     let mut session = Session {
         cluster: &cluster,
@@ -69,15 +69,18 @@ struct Session<'a> {
     /// `None` until the first build, whose program gives the workload its name.
     workload: Option<Workload<'a>>,
     /// The deployed version, until it is ready or the command gives up on it.
-    starting: Option<Version>,
-    /// The image of the last version that became ready.
-    serving: Option<String>,
+    starting: Option<Version<'a>>,
+    /// The last version that became ready.
+    serving: Option<Version<'a>>,
     /// The task that prints the pods' logs.
     logs: JoinSet<()>,
 }
 
 /// A version that the cluster has accepted.
-struct Version {
+#[derive(Clone)]
+struct Version<'a> {
+    /// Its port may differ from that of other versions.
+    workload: Workload<'a>,
     image: String,
     /// When its build finished.
     built: Instant,
@@ -86,10 +89,22 @@ struct Version {
 impl<'a> Session<'a> {
     /// Builds and deploys after every change. Returns only if the files cannot be watched.
     async fn repeat(&mut self, project: &Project, sources: &mut Sources) -> Result<()> {
+        // What the last build has produced, unless it failed or a source has changed since.
+        let mut built = None;
         loop {
-            match self.deploy(project).await {
-                Ok(version) => self.starting = Some(version),
-                Err(error) => terminal::error(&failure::indented(&error)),
+            if built.is_none() {
+                sources.watch(project.scope().await)?;
+                let outcome = project.build().await;
+                built = outcome
+                    .inspect_err(|error| terminal::error(&failure::indented(error)))
+                    .ok();
+                sources.accept_outputs()?;
+            }
+            if let Some(file) = &built {
+                match self.deploy(file).await {
+                    Ok(version) => self.starting = Some(version),
+                    Err(error) => terminal::error(&failure::indented(&error)),
+                }
             }
             let settling = async {
                 if let Err(error) = self.settle().await {
@@ -102,15 +117,17 @@ impl<'a> Session<'a> {
                 changed = sources.changed() => changed?,
                 never = settling => never,
             };
-            let line = format!("{} changed.", changed.display());
+            if changed.role != Role::Asset {
+                built = None;
+            }
+            let line = format!("{} changed.", changed.path.display());
             print_line(&paint(Tone::Strong, &line));
         }
     }
 
-    async fn deploy(&mut self, project: &Project) -> Result<Version> {
-        let file = project.build().await?;
+    async fn deploy(&mut self, file: &Path) -> Result<Version<'a>> {
+        let program = Program::read(file).await?;
         let built = Instant::now();
-        let program = Program::read(&file).await?;
         program.check_mounts(self.options)?;
         let connection = &self.cluster.connection;
         let workload = match self.workload.take() {
@@ -118,9 +135,13 @@ impl<'a> Session<'a> {
             None => self.begin(&program)?,
         };
         let workload = self.workload.insert(workload);
-        let image = workload.image_of(&program);
+        let image = workload.prepare(&program).await?;
         workload.deploy(connection, &image, Some(&program)).await?;
-        Ok(Version { image, built })
+        Ok(Version {
+            workload: workload.clone(),
+            image,
+            built,
+        })
     }
 
     /// Names the workload after its first program, and starts to print its logs.
@@ -143,16 +164,20 @@ impl<'a> Session<'a> {
         };
         let connection = &self.cluster.connection;
         if workload.becomes_ready(connection).await? {
-            self.serving = Some(version.image.clone());
+            self.serving = Some(version.clone());
             let took = version.built.elapsed().as_millis();
             let line = format!("{} is ready, {took} ms after the build.", workload.name);
             print_line(&paint(Tone::Good, &line));
             workload
                 .print_addresses(connection, self.cluster.host())
                 .await?;
-        } else if let Some(last) = self.serving.as_ref().filter(|last| **last != version.image) {
+        } else if let Some(last) = self
+            .serving
+            .as_ref()
+            .filter(|last| last.image != version.image)
+        {
             note("This version does not start. Going back to the last one that did.");
-            workload.deploy(connection, last, None).await?;
+            last.workload.deploy(connection, &last.image, None).await?;
         }
         self.starting = None;
         images::remove_unused(connection, &workload.repository()).await

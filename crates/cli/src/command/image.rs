@@ -1,5 +1,7 @@
 //! `coracle image`: manages the images on the nodes.
 
+mod source_code;
+
 use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
@@ -165,6 +167,7 @@ pub(super) async fn packed(file: &Path) -> Result<Option<coracle_spin::Packed>> 
         file
     };
     let packed = if manifest.is_dir() {
+        source_code::refuse(file)?;
         coracle_spin::pack_directory(file)
     } else if manifest.extension().is_some_and(|end| end == "toml") {
         let cache = dirs::cache_dir().context("there is no directory for downloads; set HOME")?;

@@ -41,6 +41,8 @@ pub(crate) async fn run(join: Join) -> Result<()> {
         manifests: Vec::new(),
         listen: join.listen.or_else(|| last.is_none().then_some(LISTEN)),
         background: join.background,
+        reset: join.reset,
+        options: join.options,
         name: join.name,
         lan: join.lan,
         feature_level: coracle::cli::FEATURE_LEVEL,

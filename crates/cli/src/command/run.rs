@@ -11,6 +11,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use anyhow::{Result, bail};
+use coracle::api::well_known::NAMESPACE_IMAGE_HOST;
 
 use self::images::Program;
 use self::workload::{Existing, Manager, Workload};
@@ -18,9 +19,11 @@ use super::status;
 use crate::args::{ClusterSelector, Run};
 use crate::background;
 use crate::connection::{self, Connection, Selected};
+use crate::docker::{self, LocalImage};
 use crate::terminal::{note, print_documents, print_line};
 
-pub(crate) async fn run(run: Run) -> Result<()> {
+pub(crate) async fn run(mut run: Run) -> Result<()> {
+    run.workload.no_service |= run.job;
     let program = if is_path(&run.source) {
         Some(Program::read(Path::new(&run.source)).await?)
     } else {
@@ -36,19 +39,21 @@ pub(crate) async fn run(run: Run) -> Result<()> {
         Some(program) => program.name.clone(),
         None => name_of(&run.source),
     };
-    let workload = Workload::new(&run.workload, Manager::Run, default_name)?;
-    let image = match &program {
-        Some(program) => workload.image_of(program),
-        None => run.source.clone(),
-    };
+    let mut workload = Workload::new(&run.workload, Manager::Run, default_name)?;
     if let Some(output) = run.output {
+        let mut image = run.source.clone();
+        if let Some(program) = &program {
+            image = workload.prepare(program).await?;
+        } else if let Some(local) = LocalImage::find(&image).await {
+            workload.take_port_of(&local)?;
+        }
         let objects = if run.job {
             workload.job_objects(&image, &Existing::default())
         } else {
             workload.objects(&image, &Existing::default())
         };
         print_documents(output, &objects);
-        if program.is_some() {
+        if program.is_some_and(|program| program.container().is_none()) {
             note(&format!(
                 "The cluster needs the image first: coracle image import {image} {}",
                 run.source
@@ -57,6 +62,14 @@ pub(crate) async fn run(run: Run) -> Result<()> {
         return Ok(());
     }
     let connection = running_cluster(&run.selector).await?;
+    let program = match program {
+        Some(program) => Some(program),
+        None => look_up(&connection, &run.source, &mut workload).await?,
+    };
+    let image = match &program {
+        Some(program) => workload.prepare(program).await?,
+        None => run.source.clone(),
+    };
     if run.job {
         return job::run(&connection, &workload, &image, program.as_ref()).await;
     }
@@ -86,12 +99,47 @@ pub(crate) async fn run(run: Run) -> Result<()> {
     Ok(())
 }
 
+/// Adapts the workload to a named image. Returns a program if the image was built on this machine,
+/// because its name will then mean something else after the next build.
+async fn look_up(
+    connection: &Connection,
+    name: &str,
+    workload: &mut Workload<'_>,
+) -> Result<Option<Program>> {
+    // Only an administrator may list images.
+    let record = images::find(connection, name).await.ok().flatten();
+    // Nodes look for WebAssembly first. A namespace's image is private only under its own name.
+    let may_use_docker = record
+        .as_ref()
+        .is_none_or(|record| record.runtime == "docker")
+        && !name.starts_with(NAMESPACE_IMAGE_HOST);
+    if may_use_docker {
+        let mut local = LocalImage::find(name).await;
+        if let Some(built) = local.take_if(|image| image.is_built_here()) {
+            return Ok(Some(Program::of_image(name, built)));
+        }
+        if local.is_none() && record.is_none() && workload.lacks_port() {
+            note(&format!(
+                "Looking for the port that {name} exposes; --port skips this."
+            ));
+            local = LocalImage::pull(name).await;
+        }
+        if let Some(image) = &local {
+            workload.take_port_of(image)?;
+        }
+    }
+    let imported = record.filter(|record| !record.nodes.is_empty());
+    workload.digest = imported.map(|record| record.digest);
+    Ok(None)
+}
+
 /// Whether the source is a file or a directory, and not an image. A directory must be written as a
 /// path, so that `nginx` means the same wherever the command runs.
 fn is_path(source: &str) -> bool {
     let path = Path::new(source);
     path.extension()
         .is_some_and(|end| end == "wasm" || end == "wat" || end == "toml")
+        || docker::is_dockerfile(path)
         || path.is_absolute()
         || source.starts_with('.')
         || source.ends_with(std::path::is_separator)
@@ -169,6 +217,23 @@ mod tests {
         ] {
             let error = refusal(site.path(), options).await;
             assert!(error.contains(reason), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn source_code_is_not_served_as_static_files() {
+        for files in [
+            ["index.html", "package.json"],
+            ["index.html", "app.py"],
+            ["README", "api/go.mod"],
+        ] {
+            let project = tempfile::tempdir().unwrap();
+            std::fs::create_dir(project.path().join("api")).unwrap();
+            for file in files {
+                std::fs::write(project.path().join(file), "").unwrap();
+            }
+            let error = refusal(project.path(), "").await;
+            assert!(error.contains("looks like source code"), "{error}");
         }
     }
 

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use coracle::cli::{self, CliOptions as _, Verb};
 use coracle::{Applied, ApplyOptions, AuditOptions, Cluster, Manifest};
 use coracle_routes::table::{CreateToken, ListPorts, MeetMember};
-use coracle_routes::types::{AddressParameters, TokenRequest};
+use coracle_routes::types::{AddressParameters, OpenPorts, TokenRequest};
 use serde_json::Value;
 
 use crate::args::{Audit, Docker, HostNetwork, Network, Up};
@@ -18,7 +18,7 @@ use crate::kubeconfig::{self, Entry, Owner, Written};
 use crate::manifest::{self, Manifests};
 use crate::server_file::{self, SLOW_STOP, ServerLock};
 use crate::terminal::{interrupted, note, print_line};
-use crate::{background, descriptions, full_disk, progress};
+use crate::{background, descriptions, full_disk, member_options, progress};
 
 /// How many times a node port is checked before it is reported as closed.
 const PORT_TRIES: u32 = 20;
@@ -89,11 +89,16 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
     if let Some(directory) = &data_dir
         && let Some((_, connection)) = server_file::running(directory).await?
     {
+        member_options::report_running(&up, directory);
         return match joining {
             Some(joining) => introduce_peer(&connection, &joining.address).await,
             None => apply_to_running(&connection, &manifests).await,
         };
     }
+    let up = match &data_dir {
+        Some(directory) => member_options::restore(up, directory)?,
+        None => up,
+    };
     // Starting and serving share one signal listener, because tokio drops a signal that arrives
     // between two listeners.
     let mut interrupt = std::pin::pin!(interrupted());
@@ -355,6 +360,7 @@ async fn start(
                 // most. Write the server file now, so that they can find it.
                 if let Some(directory) = data_dir.filter(|_| listen.port() != 0) {
                     *lock = Some(ServerLock::take(directory, &[server_at(listen)])?);
+                    up.options.save(directory)?;
                     // The user may need this terminal to start the other members.
                     if up.background.detach && cli::last_members(directory).is_ok_and(|others| !others.is_empty()) {
                         background::release_terminal(&down_command(up, data_dir, None));
@@ -498,6 +504,7 @@ async fn serve(
         // Release the old lock first, because Windows does not allow writes to a locked file.
         registration.lock = None;
         registration.lock = Some(ServerLock::take(directory, &entry.servers)?);
+        up.options.save(directory)?;
     }
     if cli::is_worker(cluster) {
         return serve_as_worker(up, data_dir, cluster, interrupt).await;
@@ -827,17 +834,17 @@ pub(super) async fn apply(connection: &Connection, objects: &Manifest) -> Result
     .await
 }
 
-/// Returns whether the cluster has opened a node port on this machine. It retries, because the port
-/// opens shortly after the Service is created.
-async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
+/// Returns the member's ports if this node port is among them. It retries, because the port opens
+/// shortly after the Service is created.
+async fn once_open(connection: &Connection, port: u16) -> Result<Option<OpenPorts>> {
     for _ in 0..PORT_TRIES {
         let open = connection.call(ListPorts, &(), &()).await?;
         if open.tcp.contains(&port) {
-            return Ok(true);
+            return Ok(Some(open));
         }
         tokio::time::sleep(PORT_INTERVAL).await;
     }
-    Ok(false)
+    Ok(None)
 }
 
 /// Prints the address of each node port of a Service.
@@ -857,8 +864,15 @@ pub(super) async fn print_addresses(
             .and_then(|port| u16::try_from(port).ok())
         {
             let name = service["metadata"]["name"].as_str().unwrap_or_default();
-            if is_open(connection, node_port).await? {
+            if let Some(open) = once_open(connection, node_port).await? {
                 print_line(&format!("Service {name}: http://{host}:{node_port}"));
+                let ip = open.address.and_then(|ip| ip.parse::<IpAddr>().ok());
+                if let Some(ip) = ip.filter(|ip| !ip.is_loopback()) {
+                    let address = SocketAddr::new(ip, node_port);
+                    print_line(&format!(
+                        "  It listens on {address}, so it is open to the network."
+                    ));
+                }
             } else {
                 print_line(&format!(
                     "Service {name}: node port {node_port} is not open here; `kubectl describe service {name}` says why."

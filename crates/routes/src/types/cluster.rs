@@ -60,6 +60,8 @@ pub struct ExplainParameters {
 pub struct OpenPorts {
     /// The TCP port numbers.
     pub tcp: Vec<u16>,
+    /// The IP address that they listen on, such as `127.0.0.1` or `0.0.0.0`.
+    pub address: Option<String>,
 }
 
 /// The settings to change. The others keep their values; the response describes each setting.

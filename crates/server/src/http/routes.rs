@@ -293,7 +293,8 @@ impl<'a> Incoming<'a> {
             }
             RouteId::ListPorts => {
                 let tcp = server.open_ports.tcp().into_iter().collect();
-                reply(ListPorts, &OpenPorts { tcp })
+                let address = server.node_port_address.map(|ip| ip.to_string());
+                reply(ListPorts, &OpenPorts { tcp, address })
             }
 
             RouteId::ListBuckets => {

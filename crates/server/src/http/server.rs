@@ -76,6 +76,8 @@ pub struct HttpServer {
     pub keys_of_workers: coracle_node_driver::key_values::pods::Pods,
     /// The ports that the members of this process hold for Services.
     pub open_ports: Arc<OpenPorts>,
+    /// The address on which they listen.
+    pub node_port_address: Option<std::net::IpAddr>,
 }
 
 impl HttpServer {

@@ -10,8 +10,9 @@ use coracle::api::json::items;
 use coracle_os::process::ProcessGroup;
 use serde_json::Value;
 
-use super::watch::WasmFiles;
-use crate::args::Dev;
+use super::scope::{self, Role, Root};
+use crate::args::{Dev, Docker};
+use crate::docker::{Build, is_dockerfile};
 use crate::terminal::print_line;
 
 const SPIN_MANIFEST: &str = "./spin.toml";
@@ -26,6 +27,8 @@ pub(super) enum Project {
     Custom { command: String, file: PathBuf },
     /// A Spin manifest has the commands.
     Spin { manifest: PathBuf },
+    /// Docker builds the Dockerfile when the program is read.
+    Container { file: PathBuf, context: PathBuf },
     /// Cargo says which file it has built, unless the user has chosen one.
     Cargo { file: Option<PathBuf> },
     /// The file or directory runs as it is.
@@ -40,8 +43,15 @@ impl Project {
             let file = file.context("--build needs --file, to name what the command builds")?;
             return Ok(Self::Custom { command, file });
         }
+        if let Some(build) = Build::at(file.as_deref().unwrap_or(Path::new(".")))
+            && let Some(file) = build.file
+        {
+            let context = build.context;
+            return Ok(Self::Container { file, context });
+        }
         let has_cargo = Path::new(CARGO_MANIFEST).is_file();
         Ok(match file {
+            Some(file) if file == Path::new(CARGO_MANIFEST) => Self::Cargo { file: None },
             Some(manifest) if has_extension(&manifest, "toml") => Self::Spin { manifest },
             Some(file) if has_cargo && has_extension(&file, "wasm") => {
                 Self::Cargo { file: Some(file) }
@@ -49,7 +59,7 @@ impl Project {
             Some(file) => Self::Unbuilt { file },
             None if has_cargo => Self::Cargo { file: None },
             None => bail!(
-                "this directory has neither a spin.toml nor a Cargo.toml; pass --build COMMAND and --file FILE"
+                "this directory has no spin.toml, Dockerfile or Cargo.toml; pass --build COMMAND and --file FILE"
             ),
         })
     }
@@ -57,31 +67,33 @@ impl Project {
     /// Returns what the user's own command writes, which is no source.
     pub(super) fn output(&self) -> Option<&Path> {
         match self {
-            Self::Custom { file, .. } if !has_extension(file, "toml") => Some(file),
+            Self::Custom { file, .. } if !has_extension(file, "toml") && !is_dockerfile(file) => {
+                Some(file)
+            }
             _ => None,
         }
     }
 
-    /// Returns the directory of a source that `--file` names. It may be outside the current
-    /// directory, or in one that is otherwise ignored.
-    pub(super) fn directory(&self) -> Option<&Path> {
+    /// Returns the Engine that a temporary cluster needs.
+    pub(super) fn docker(&self) -> Docker {
         match self {
-            Self::Unbuilt { file } if file.is_dir() => Some(file),
-            Self::Unbuilt { file } | Self::Spin { manifest: file } => file
-                .parent()
-                .filter(|parent| !parent.as_os_str().is_empty()),
-            Self::Custom { .. } | Self::Cargo { .. } => None,
+            Self::Container { .. } => Docker::Auto,
+            Self::Custom { file, .. } if is_dockerfile(file) => Docker::Auto,
+            _ => Docker::Off,
         }
     }
 
-    pub(super) fn wasm_files(&self) -> WasmFiles {
-        let has_no_build = |manifest: &Path| {
-            coracle_spin::build_commands(manifest).is_ok_and(|commands| commands.is_empty())
-        };
+    /// Returns what to watch, according to the project's manifests as they are now.
+    pub(super) async fn scope(&self) -> Vec<Root> {
         match self {
-            Self::Spin { manifest } if has_no_build(manifest) => WasmFiles::AreSources,
-            Self::Unbuilt { .. } => WasmFiles::AreSources,
-            _ => WasmFiles::AreOutputs,
+            Self::Custom { file, .. } if has_extension(file, "toml") => {
+                scope::of_custom_spin_build(file)
+            }
+            Self::Custom { .. } => vec![Root::new(".", Role::Source)],
+            Self::Spin { manifest } => scope::of_spin(manifest),
+            Self::Container { file, context } => scope::of_dockerfile(file, context),
+            Self::Cargo { .. } => scope::of_cargo(Path::new(".")).await,
+            Self::Unbuilt { file } => vec![Root::new(file, Role::Asset)],
         }
     }
 
@@ -103,7 +115,7 @@ impl Project {
                 Ok(manifest)
             }
             Self::Cargo { file } => choose(cargo().await?, file.as_deref()),
-            Self::Unbuilt { file } => Ok(file.clone()),
+            Self::Container { file, .. } | Self::Unbuilt { file } => Ok(file.clone()),
         }
     }
 }
@@ -216,19 +228,5 @@ mod tests {
         assert_eq!(choose(vec![debug.clone()], Some(&debug)).unwrap(), debug);
         let error = choose(vec![debug], Some(&release)).unwrap_err().to_string();
         assert!(error.ends_with("debug.wasm"), "{error}");
-    }
-
-    #[test]
-    fn the_components_of_a_spin_application_without_a_build_are_sources() {
-        let directory = tempfile::tempdir().unwrap();
-        let manifest = directory.path().join("spin.toml");
-        let project = Project::Spin {
-            manifest: manifest.clone(),
-        };
-        let component = "[component.web]\nsource = 'web.wasm'\n";
-        std::fs::write(&manifest, component).unwrap();
-        assert_eq!(project.wasm_files(), WasmFiles::AreSources);
-        std::fs::write(&manifest, format!("{component}build.command = 'make'")).unwrap();
-        assert_eq!(project.wasm_files(), WasmFiles::AreOutputs);
     }
 }

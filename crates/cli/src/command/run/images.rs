@@ -7,12 +7,15 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use coracle::api::json::items;
+use coracle_routes::types::ImageRecord;
 use tokio::time::Instant;
 
 use super::name_of;
 use crate::args::WorkloadOptions;
 use crate::command::image;
 use crate::connection::Connection;
+use crate::docker::{self, Build, LocalImage};
+use crate::manifest::fingerprint;
 use crate::terminal::{note, print_line};
 
 /// The collections whose objects may refer to an image.
@@ -31,42 +34,100 @@ const WORKLOADS: [&str; 9] = [
 const DELETION_WAIT: Duration = Duration::from_secs(40);
 const DELETION_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A file or directory that is ready to import.
+/// A file, a directory or a locally built image that is ready to import.
 pub(crate) struct Program {
     /// The default name of its objects.
     pub(crate) name: String,
-    pub(super) file: PathBuf,
-    pub(super) bytes: Bytes,
-    /// Whether it is a Spin application, which is also how static files are served.
-    is_application: bool,
+    /// What the user has named.
+    file: PathBuf,
+    contents: Contents,
+}
+
+enum Contents {
+    Wasm(Bytes),
+    /// A Spin application, which is also how static files are served.
+    Application(Bytes),
+    Container(LocalImage),
 }
 
 impl Program {
-    /// Reads or packs a program, and notes the parts of an application that have no effect.
+    /// Reads, packs or builds a program, and notes the parts of an application that have no effect.
     pub(crate) async fn read(file: &Path) -> Result<Self> {
+        let program = |name: &str, contents| Self {
+            name: name_of(name),
+            file: file.to_owned(),
+            contents,
+        };
+        if let Some(build) = Build::at(file) {
+            let directory = build.context.canonicalize()?;
+            let contents = Contents::Container(build.run().await?);
+            return Ok(program(&directory.to_string_lossy(), contents));
+        }
         let Some(packed) = image::packed(file).await? else {
-            return Ok(Self {
-                name: name_of(&file.to_string_lossy()),
-                file: file.to_owned(),
-                bytes: image::read(file).await?.into(),
-                is_application: false,
-            });
+            let contents = Contents::Wasm(image::read(file).await?.into());
+            return Ok(program(&file.to_string_lossy(), contents));
         };
         for sentence in &packed.ignored {
             note(sentence);
         }
-        Ok(Self {
-            name: name_of(&packed.name),
-            file: file.to_owned(),
-            bytes: packed.archive.into(),
-            is_application: true,
-        })
+        let contents = Contents::Application(packed.archive.into());
+        Ok(program(&packed.name, contents))
+    }
+
+    pub(super) fn of_image(name: &str, image: LocalImage) -> Self {
+        Self {
+            name: name_of(name),
+            file: name.into(),
+            contents: Contents::Container(image),
+        }
+    }
+
+    pub(super) fn container(&self) -> Option<&LocalImage> {
+        match &self.contents {
+            Contents::Container(image) => Some(image),
+            Contents::Wasm(_) | Contents::Application(_) => None,
+        }
+    }
+
+    fn is_application(&self) -> bool {
+        matches!(self.contents, Contents::Application(_))
+    }
+
+    /// Names the program's image. The tag is a content hash, so a changed program triggers a
+    /// rollout and an unchanged one does not.
+    pub(super) async fn pin(&self, repository: &str) -> Result<String> {
+        match &self.contents {
+            Contents::Container(image) => image.pin(repository).await,
+            Contents::Wasm(bytes) | Contents::Application(bytes) => {
+                Ok(format!("{repository}:{}", fingerprint(bytes)))
+            }
+        }
+    }
+
+    /// Imports the program under its pinned name. Returns `None` if the cluster needs no upload.
+    pub(super) async fn import(
+        &self,
+        connection: &Connection,
+        name: &str,
+    ) -> Result<Option<ImageRecord>> {
+        let bytes = match &self.contents {
+            Contents::Wasm(bytes) | Contents::Application(bytes) => bytes.clone(),
+            // A member that uses this machine's Engine lists the image already. A user who may not
+            // list images may not import any, and has to rely on such a member.
+            Contents::Container(_) if is_stored(connection, name).await.unwrap_or(true) => {
+                return Ok(None);
+            }
+            Contents::Container(_) => docker::save(name).await?.into(),
+        };
+        image::upload(connection, name, &self.file, &bytes)
+            .await
+            .map(Some)
     }
 
     /// Fails if the program cannot run as a Job.
     pub(super) fn check_can_exit(&self) -> Result<()> {
         ensure!(
-            !self.is_application,
+            !self.is_application(),
             "{} runs as a server, which never exits; remove --job",
             self.file.display()
         );
@@ -76,7 +137,7 @@ impl Program {
     /// Fails if the options mount files that the program cannot see. The node would refuse them
     /// too, but only after the claim has been created.
     pub(crate) fn check_mounts(&self, options: &WorkloadOptions) -> Result<()> {
-        if !self.is_application {
+        if !self.is_application() {
             return Ok(());
         }
         let file = self.file.display();
@@ -98,11 +159,21 @@ pub(super) async fn import_if_missing(
     name: &str,
     program: &Program,
 ) -> Result<()> {
-    let stored = image::stored(connection).await?;
-    if stored.iter().all(|image| image.name != name) {
-        image::upload(connection, name, &program.file, &program.bytes).await?;
+    if !is_stored(connection, name).await? {
+        program.import(connection, name).await?;
     }
     Ok(())
+}
+
+async fn is_stored(connection: &Connection, name: &str) -> Result<bool> {
+    Ok(find(connection, name).await?.is_some())
+}
+
+/// Returns the cluster's record of an image.
+pub(super) async fn find(connection: &Connection, name: &str) -> Result<Option<ImageRecord>> {
+    let name = name.trim_end_matches(":latest");
+    let mut stored = image::stored(connection).await?.into_iter();
+    Ok(stored.find(|image| image.name.trim_end_matches(":latest") == name))
 }
 
 /// Removes the image of a rejected program. It stays if the server has accepted the Deployment.
@@ -176,7 +247,13 @@ async fn remove_if_unused(connection: &Connection, images: Vec<String>) -> Resul
         unused.retain(|image| !objects.contains(image));
     }
     for image in &unused {
+        let record = find(connection, image).await.ok().flatten();
         image::remove_if_present(connection, image).await?;
+        // The cluster leaves an image on the Engine that built it. One that no node holds may
+        // belong to another cluster on that Engine.
+        if record.is_some_and(|record| record.runtime == "docker" && !record.nodes.is_empty()) {
+            docker::untag(image).await;
+        }
     }
     Ok(unused)
 }

@@ -29,7 +29,7 @@ pub(super) async fn run(
     workload.check_is_ours(&objects, &existing)?;
     objects.retain(|object| object["kind"] != CLAIM || existing.get(CLAIM).is_null());
     if let Some(program) = program {
-        image::upload(connection, image, &program.file, &program.bytes).await?;
+        program.import(connection, image).await?;
         if let Some(warning) = image::missing_imports(connection, image).await {
             note(&warning);
         }

@@ -41,9 +41,14 @@ impl Workload<'_> {
         let mut pod = self.pod_spec(image);
         if !options.no_service {
             let container = &mut pod["containers"][0];
-            container["ports"] = json!([{"name": "main", "containerPort": options.port}]);
+            container["ports"] = json!([{"name": "main", "containerPort": self.port}]);
             container["readinessProbe"] =
-                json!({"tcpSocket": {"port": options.port}, "periodSeconds": 2});
+                json!({"tcpSocket": {"port": self.port}, "periodSeconds": 2});
+            if self.is_built_container {
+                // The node cannot see whether a container waits for connections, so give one that
+                // crashes just after `bind` the time to do so.
+                container["readinessProbe"]["initialDelaySeconds"] = 1.into();
+            }
         }
         // Leaving the field out would reset it to 1, because this command owns it.
         let current = existing.get("Deployment")["spec"]["replicas"].as_u64();
@@ -57,7 +62,10 @@ impl Workload<'_> {
             json!({"type": "RollingUpdate", "rollingUpdate": {"maxSurge": "25%", "maxUnavailable": 0}})
         };
         let labels = self.labels();
-        let template = json!({"metadata": {"labels": labels}, "spec": pod});
+        let mut template = json!({"metadata": {"labels": labels}, "spec": pod});
+        if let Some(digest) = &self.digest {
+            template["metadata"]["annotations"] = json!({"checksum/image": digest});
+        }
         let mut spec = json!({"replicas": replicas, "selector": {"matchLabels": labels}, "strategy": strategy, "template": template});
         if is_in(&self.repository(), image) {
             spec["revisionHistoryLimit"] = match self.manager {
@@ -70,16 +78,23 @@ impl Workload<'_> {
 
     fn service(&self) -> Value {
         // Target the port by name, so that old pods keep serving while a new port rolls out.
-        let mut port = json!({"port": self.options.port, "targetPort": "main"});
-        if let Some(node_port) = self.node_port {
+        let mut port = json!({"port": self.port, "targetPort": "main"});
+        if let Some(node_port) = self.node_port
+            && !self.options.internal
+        {
             port["nodePort"] = node_port.into();
         }
-        let spec = json!({"type": "NodePort", "selector": self.labels(), "ports": [port]});
+        let kind = if self.options.internal {
+            "ClusterIP"
+        } else {
+            "NodePort"
+        };
+        let spec = json!({"type": kind, "selector": self.labels(), "ports": [port]});
         self.object("v1", "Service", spec)
     }
 
     fn ingress(&self, host: &str) -> Value {
-        let service = json!({"name": self.name, "port": {"number": self.options.port}});
+        let service = json!({"name": self.name, "port": {"number": self.port}});
         let path = json!({"path": "/", "pathType": "Prefix", "backend": {"service": service}});
         let spec = json!({"rules": [{"host": host, "http": {"paths": [path]}}]});
         self.object("networking.k8s.io/v1", "Ingress", spec)

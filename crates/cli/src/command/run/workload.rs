@@ -17,7 +17,8 @@ use crate::args::WorkloadOptions;
 use crate::command::object::{Object, collection};
 use crate::command::{image, status, up, why};
 use crate::connection::{Connection, encode};
-use crate::manifest::{self, fingerprint};
+use crate::docker::LocalImage;
+use crate::manifest;
 use crate::terminal::{note, print_line};
 
 /// The label that names the [`Manager`] of an object.
@@ -25,6 +26,8 @@ pub(super) const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
 pub(super) const CLAIM: &str = "PersistentVolumeClaim";
 /// The kinds of a program's objects, apart from its claim, which no command deletes unasked.
 const KINDS: [&str; 3] = ["Deployment", "Service", "Ingress"];
+/// The port of a program whose image exposes none.
+const PORT: u16 = 8080;
 /// How often a starting workload is polled.
 pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 /// How long a state must last before it is reported to the user.
@@ -166,13 +169,18 @@ impl Identity<'_> {
 }
 
 /// A program as the command line describes it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Workload<'a> {
     pub(super) options: &'a WorkloadOptions,
     pub(super) manager: Manager,
     pub(crate) name: String,
     /// The Service's node port. With `None`, the cluster chooses one.
     pub(crate) node_port: Option<u16>,
+    /// The port that the program listens on.
+    pub(super) port: u16,
+    pub(super) is_built_container: bool,
+    /// The digest of an imported image, whose name stays the same when it is imported again.
+    pub(super) digest: Option<String>,
 }
 
 impl<'a> Workload<'a> {
@@ -192,6 +200,9 @@ impl<'a> Workload<'a> {
             manager,
             name,
             node_port: None,
+            port: options.port.unwrap_or(PORT),
+            is_built_container: false,
+            digest: None,
         })
     }
 
@@ -207,10 +218,25 @@ impl<'a> Workload<'a> {
         self.manager.repository(&self.name)
     }
 
-    /// The tag is a content hash, so a changed file triggers a rollout and an unchanged one does
-    /// not.
-    pub(crate) fn image_of(&self, program: &Program) -> String {
-        format!("{}:{}", self.repository(), fingerprint(&program.bytes))
+    /// Adapts the workload to a program, and returns the name of its image.
+    pub(crate) async fn prepare(&mut self, program: &Program) -> Result<String> {
+        if let Some(image) = program.container() {
+            self.is_built_container = true;
+            self.take_port_of(image)?;
+        }
+        program.pin(&self.repository()).await
+    }
+
+    /// Whether the workload needs a port, and the user has named none.
+    pub(super) fn lacks_port(&self) -> bool {
+        self.options.port.is_none() && !self.options.no_service
+    }
+
+    pub(super) fn take_port_of(&mut self, image: &LocalImage) -> Result<()> {
+        if self.lacks_port() {
+            self.port = main_port(&image.exposed_ports())?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn existing(&self, connection: &Connection) -> Result<Existing> {
@@ -246,8 +272,9 @@ impl<'a> Workload<'a> {
         let mut unwanted = existing.kinds_of(self.manager);
         unwanted.retain(|kind| objects.iter().all(|object| object["kind"] != *kind));
         let objects = Manifest::from_objects(objects)?;
-        if let Some(program) = program {
-            let record = image::upload(connection, image, &program.file, &program.bytes).await?;
+        if let Some(program) = program
+            && let Some(record) = program.import(connection, image).await?
+        {
             image::print_imported(&record);
         }
         if let Err(error) = up::apply(connection, &objects).await {
@@ -299,6 +326,12 @@ impl<'a> Workload<'a> {
         }
         let service = Object::new("Service", &self.options.namespace, &self.name)?;
         up::print_addresses(connection, host, &connection.get(service.path()).await?).await?;
+        if self.options.internal {
+            print_line(&format!(
+                "Service {0}: {0}.{1}:{2}, only inside the cluster",
+                self.name, self.options.namespace, self.port
+            ));
+        }
         if let Some(name) = &self.options.host {
             print_line(&format!(
                 "Ingress {}: http://{name}, where that name leads to a member; add the Ingress's port unless it is 80",
@@ -306,6 +339,17 @@ impl<'a> Workload<'a> {
             ));
         }
         Ok(())
+    }
+}
+
+/// Chooses among an image's ports. A guess could publish one that is meant for administrators.
+fn main_port(exposed: &[u16]) -> Result<u16> {
+    match exposed {
+        [] => Ok(PORT),
+        [only] => Ok(*only),
+        _ if exposed.contains(&80) => Ok(80),
+        _ if exposed.contains(&PORT) => Ok(PORT),
+        _ => bail!("the image exposes the ports {exposed:?}; choose one with --port"),
     }
 }
 

@@ -5,13 +5,12 @@ use std::ffi::OsStr;
 use std::path::{PathBuf, absolute};
 
 use anyhow::{Context as _, Result, anyhow, bail};
-use clap::parser::ValueSource;
-use clap::{Args as _, FromArgMatches as _, ValueHint};
+use clap::{Args as _, FromArgMatches as _};
 use serde::{Deserialize, Serialize};
 
 use super::Manager;
 use crate::args::Up;
-use crate::{connection, kubeconfig};
+use crate::{connection, kubeconfig, member_options};
 
 /// The environment variables that a service inherits. They affect logging and where a member finds
 /// its keys, Docker Engine and registry credentials.
@@ -102,19 +101,14 @@ impl Unit {
         // Copy only the options that the user passed, so that defaults are not frozen into the
         // unit.
         for argument in command.get_arguments() {
-            let id = argument.get_id().as_str();
-            let name = argument.get_long().unwrap_or_default();
-            if matches!(name, "data-dir" | "kubeconfig" | "unattended")
-                || matches.value_source(id) != Some(ValueSource::CommandLine)
-            {
+            if matches!(
+                argument.get_long(),
+                Some("data-dir" | "kubeconfig" | "unattended")
+            ) {
                 continue;
             }
-            for value in matches.get_raw(id).into_iter().flatten() {
-                words.push(match argument.get_value_hint() {
-                    _ if !argument.get_action().takes_values() => format!("--{name}"),
-                    ValueHint::AnyPath => option(name, absolute(value)?.as_os_str())?,
-                    _ => option(name, value)?,
-                });
+            for given in member_options::words_of(argument, &matches)? {
+                words.push(word(given.as_ref())?);
             }
         }
         let own = VARIABLES
