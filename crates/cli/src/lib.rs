@@ -13,6 +13,7 @@ mod caller;
 mod command;
 mod connection;
 mod descriptions;
+mod docker;
 mod failure;
 mod full_disk;
 mod help;
