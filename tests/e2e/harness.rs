@@ -39,7 +39,7 @@ pub(crate) use engine::Engine;
 pub(crate) use guest::{Guest, sockets_program, test_guest, wasi3_service};
 pub(crate) use hosts::Hosts;
 pub(crate) use http::{Http, Token, http_get};
-pub(crate) use kubectl::{CommandOutput, finish};
+pub(crate) use kubectl::{CommandOutput, finish, finish_within};
 pub(crate) use load::{Client, Connections, Load, Responses, count_responses};
 pub(crate) use mask::Mask;
 pub(crate) use names::unique;

@@ -18,6 +18,7 @@ mod behaviors;
 mod bridges;
 mod cli;
 mod commands;
+mod compose;
 mod container_abuse;
 mod containers;
 mod dashboard;
@@ -111,6 +112,7 @@ fn main() -> ExitCode {
         bridges::TESTS,
         cli::TESTS,
         commands::TESTS,
+        compose::TESTS,
         container_abuse::TESTS,
         containers::TESTS,
         dashboard::TESTS,

@@ -4,24 +4,33 @@
 use std::cell::Cell;
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::harness::{Cluster, CommandOutput, Hosts, eventually, finish, program};
+use crate::harness::{
+    Cluster, CommandOutput, Engine, Hosts, eventually, eventually_within, finish, finish_within,
+    program,
+};
 use crate::tests;
 
 tests! {
     the_guide_to_three_laptops_holds: [Namespaces, Program("curl"), WasmTargets, Members(3)],
     the_guide_from_source_to_a_service_holds: [Namespaces, Program("curl"), WasmTargets, Members(3)],
     the_guide_to_yaml_over_http_holds: [Namespaces, Program("curl")],
+    the_guide_to_compose_holds: [
+        Namespaces, Docker, OwnDocker, Fuse, Members(3), Busy, Program("curl"), Compose,
+        Program("nginx"), Program("pg_ctlcluster"), Program("redis-server")
+    ],
 }
 
 /// The machine names in the prompts. An empty prompt and all files belong to the first.
 const NAMES: [&str; 3] = ["desk", "laptop", "kitchen"];
 /// A reader repeats these commands until the cluster has done its work.
-const REPEATED: [&str; 9] = [
+const REPEATED: [&str; 10] = [
     DEV,
+    "coracle image ls",
     "coracle logs",
     "coracle members",
     "coracle volume list",
@@ -43,8 +52,12 @@ const INTERRUPT: &str = "Press Ctrl-C in the first terminal";
 const SHOW_DEV: &str =
     r#"[ -e ~/dev.pid ] || { "$0" dev >~/dev.out 2>&1 & echo $! >~/dev.pid; }; cat ~/dev.out"#;
 const STOP_DEV: &str = "kill -INT $(cat ~/dev.pid) && rm ~/dev.pid";
+/// How long a step may take if it builds, copies and starts several container images.
+const CONTAINER_STEP: Duration = Duration::from_mins(6);
 
 struct Machines {
+    /// One for each machine, or none.
+    engines: Vec<Engine>,
     hosts: Hosts,
     homes: [Cluster; 3],
     suspended: Cell<Option<Suspended>>,
@@ -59,12 +72,23 @@ struct Suspended {
 impl Machines {
     fn new() -> Self {
         let machines = Self {
+            engines: Vec::new(),
             hosts: Hosts::new(NAMES.len()),
             homes: NAMES.map(|_| Cluster::not_started()),
             suspended: Cell::new(None),
         };
         for host in 0..NAMES.len() {
             machines.hosts.move_to(host, &format!("192.168.1.1{host}"));
+        }
+        machines
+    }
+
+    fn with_docker() -> Self {
+        let mut machines = Self::new();
+        for host in 0..NAMES.len() {
+            machines
+                .engines
+                .push(Engine::new(Some(machines.hosts.name(host))));
         }
         machines
     }
@@ -85,8 +109,17 @@ impl Machines {
         }
         let home = self.homes[host].directory();
         let mut shell = Command::new("unshare");
+        shell.arg("--uts");
+        let engine = self.engines.get(host);
+        if engine.is_some() {
+            // `Hosts::on` would hide the member's FUSE mounts from the Engine.
+            shell.args([
+                "nsenter",
+                &format!("--net=/run/netns/{}", self.hosts.name(host)),
+            ]);
+        }
         shell
-            .args(["--uts", "bash", "-c", SHELL])
+            .args(["bash", "-c", SHELL])
             .arg(program(home).get_program())
             .args([NAMES[host], line]);
         shell
@@ -102,6 +135,10 @@ impl Machines {
             "XDG_DATA_HOME",
         ] {
             shell.env_remove(name);
+        }
+        if let Some(engine) = engine {
+            shell.env("DOCKER_HOST", engine.host());
+            return finish_within(CONTAINER_STEP, shell);
         }
         finish(self.hosts.on(host, &shell))
     }
@@ -154,6 +191,15 @@ fn follow(guide: &str, files: &[(&str, &[u8])]) {
     for (name, bytes) in files {
         fs::write(machines.homes[0].path(name), bytes).expect("a file is written");
     }
+    follow_on(&machines, guide);
+}
+
+fn follow_on(machines: &Machines, guide: &str) {
+    let timeout = if machines.engines.is_empty() {
+        Duration::from_mins(1)
+    } else {
+        CONTAINER_STEP
+    };
     let mut token = String::new();
     for [prose, block] in guide.split("```").collect::<Vec<_>>().as_chunks().0 {
         if prose.contains(INTERRUPT) {
@@ -182,17 +228,18 @@ fn follow(guide: &str, files: &[(&str, &[u8])]) {
                 continue;
             }
             let line = if command == DEV { SHOW_DEV } else { command };
-            let ran = eventually(&format!("`{command}` prints\n{expected}"), || {
-                let ran = machines.run(host, &line.replace(" TOKEN", &format!(" {token}")));
-                if shows(&ran, &expected) {
-                    return Ok(ran);
-                }
-                assert!(
-                    REPEATED.iter().any(|start| command.starts_with(start)),
-                    "{ran:?}\nthe guide:\n{expected}"
-                );
-                Err(ran)
-            });
+            let ran =
+                eventually_within(timeout, &format!("`{command}` prints\n{expected}"), || {
+                    let ran = machines.run(host, &line.replace(" TOKEN", &format!(" {token}")));
+                    if shows(&ran, &expected) {
+                        return Ok(ran);
+                    }
+                    assert!(
+                        REPEATED.iter().any(|start| command.starts_with(start)),
+                        "{ran:?}\nthe guide:\n{expected}"
+                    );
+                    Err(ran)
+                });
             token = ran
                 .stdout
                 .split_whitespace()
@@ -239,4 +286,12 @@ fn the_guide_to_yaml_over_http_holds() {
         include_str!("../../docs/guides/yaml-over-http.md"),
         &program,
     );
+}
+
+fn the_guide_to_compose_holds() {
+    let machines = Machines::with_docker();
+    machines.engines[0].build_stand_ins();
+    let example = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/notes");
+    machines.run(0, &format!("cp -r '{example}' .")).ok();
+    follow_on(&machines, include_str!("../../docs/guides/compose.md"));
 }

@@ -67,7 +67,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "coracle-cli",
         &[
-            "coracle", "disk", "os", "outbound", "routes", "spin", "testing", "volume",
+            "base", "coracle", "disk", "os", "outbound", "routes", "spin", "testing", "volume",
         ],
     ),
     (

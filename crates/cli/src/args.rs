@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
 pub(crate) use everyday::{Background, Call, Output, Service, Shell, Status, Why};
-pub(crate) use manifests::{Apply, Credentials, Delete, Files};
+pub(crate) use manifests::{Apply, ComposeOptions, Credentials, Delete, Files};
 pub(crate) use volume::{Claim, Volume};
 pub(crate) use workload::{Dev, List, Run, WorkloadOptions};
 
@@ -58,7 +58,7 @@ pub(crate) enum Command {
     /// List the workloads, with their ready pods and addresses
     #[command(alias = "ls")]
     List(List),
-    /// Validate manifests and apply them to a running cluster
+    /// Validate manifests or a Compose file, and apply them to a running cluster
     Apply(Apply),
     /// Delete a program, an object, or the objects listed in manifests
     Delete(Delete),
@@ -164,8 +164,8 @@ pub(crate) struct ClusterSelector {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Up {
-    /// Apply this manifest, or a directory of *.yaml, *.yml and *.json files, once the cluster is
-    /// up
+    /// Apply this manifest, Compose file, or directory of *.yaml, *.yml and *.json files, once the
+    /// cluster is up
     #[arg(short = 'f', long = "filename", value_name = "PATH")]
     pub(crate) manifests: Vec<PathBuf>,
     /// The address to listen on for API clients and other members. Defaults to the previous

@@ -12,6 +12,7 @@ mod apply;
 mod call;
 mod claims;
 mod completion;
+mod compose;
 mod credentials;
 pub(crate) mod dashboard;
 mod delete;
@@ -54,7 +55,7 @@ pub(crate) async fn run(args: Args) -> Result<()> {
             };
             member(up.background, owner, Stdio::null(), Box::pin(up::run(up))).await
         }
-        Command::Apply(options) => apply::apply(options).await,
+        Command::Apply(options) => Box::pin(apply::apply(options)).await,
         Command::Delete(options) => delete::run(options).await,
         Command::Dev(options) => Box::pin(dev::run(options)).await,
         Command::Credentials(options) => credentials::run(options).await,

@@ -98,9 +98,18 @@ impl LocalImage {
         let contents = json!([image["Architecture"], image["RootFS"], image["Config"]]);
         let hash = fingerprint(contents.to_string().as_bytes());
         let reference = format!("{repository}:{hash}");
-        let id = image["Id"].as_str().context("the image has no ID")?;
-        output(&["tag", id, &reference]).await?;
+        self.tag(&reference).await?;
         Ok(reference)
+    }
+
+    pub(crate) async fn tag(&self, name: &str) -> Result<()> {
+        let id = self.0["Id"].as_str().context("the image has no ID")?;
+        output(&["tag", "--", id, name]).await.map(drop)
+    }
+
+    /// Returns the image's `HEALTHCHECK`, or null.
+    pub(crate) fn health_check(&self) -> &Value {
+        &self.0["Config"]["Healthcheck"]
     }
 }
 
@@ -112,7 +121,7 @@ fn docker(arguments: &[&str]) -> Command {
 }
 
 /// Runs `docker`, and returns its stdout.
-async fn output(arguments: &[&str]) -> Result<Vec<u8>> {
+pub(crate) async fn output(arguments: &[&str]) -> Result<Vec<u8>> {
     let output = docker(arguments).output().await.context(NO_COMMAND)?;
     ensure!(
         output.status.success(),

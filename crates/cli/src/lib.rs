@@ -11,6 +11,7 @@ mod args;
 mod background;
 mod caller;
 mod command;
+mod compose;
 mod connection;
 mod descriptions;
 mod docker;

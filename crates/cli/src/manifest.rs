@@ -3,12 +3,14 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use coracle::cli::{self, Report, Verb};
 use coracle::{Applied, ApplyOptions, Manifest};
 use coracle_routes::table::{Apply, Delete};
 use sha2::{Digest as _, Sha256};
 
+use crate::args::ComposeOptions;
+use crate::compose::project::{Project, is_compose};
 use crate::connection::{self, Connection};
 use crate::terminal::print_line;
 
@@ -18,6 +20,7 @@ pub(crate) struct Manifests {
     pub(crate) objects: Manifest,
     /// Names and files of images to import first.
     pub(crate) images: Vec<(String, PathBuf)>,
+    pub(crate) compose: Option<Project>,
 }
 
 impl Manifests {
@@ -51,6 +54,25 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<Manifests> {
     Ok(manifests)
 }
 
+/// Like [`read`], but merges the Compose files among the paths into a project.
+pub(crate) async fn read_with_compose(
+    paths: &[PathBuf],
+    options: &ComposeOptions,
+) -> Result<Manifests> {
+    let (compose, plain): (Vec<_>, Vec<_>) =
+        paths.iter().cloned().partition(|path| is_compose(path));
+    let mut manifests = read(&plain)?;
+    if compose.is_empty() {
+        ensure!(
+            options.profile.is_empty() && options.env_file.is_empty(),
+            "--profile and --env-file need a Compose file"
+        );
+    } else {
+        manifests.compose = Some(Project::load(&compose, options).await?);
+    }
+    Ok(manifests)
+}
+
 fn read_images(directory: &Path, path: &Path, manifests: &mut Manifests) -> Result<()> {
     let text =
         fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -77,6 +99,21 @@ pub(crate) async fn send(
     manifest: &Manifest,
     options: &ApplyOptions,
 ) -> Result<Vec<Applied>> {
+    let report = request(connection, verb, manifest, options).await?;
+    report.lines().for_each(|line| print_line(&line));
+    if report.code != 200 {
+        bail!(report.message);
+    }
+    Ok(report.objects)
+}
+
+/// Like [`send`], but returns the report, which may be that of a failure.
+pub(crate) async fn request(
+    connection: &Connection,
+    verb: Verb,
+    manifest: &Manifest,
+    options: &ApplyOptions,
+) -> Result<Report> {
     let (parameters, body) = cli::request(manifest, options);
     let response = match verb {
         Verb::Apply => connection.call_unchecked(Apply, &parameters, &body).await?,
@@ -98,11 +135,8 @@ pub(crate) async fn send(
         );
     }
     cli::relocate(&mut report, manifest);
-    report.lines().for_each(|line| print_line(&line));
-    if code != 200 {
-        bail!(report.message);
-    }
-    Ok(report.objects)
+    report.code = code.as_u16();
+    Ok(report)
 }
 
 /// Returns a hash of 12 hex digits for use in names.

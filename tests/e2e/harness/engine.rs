@@ -2,10 +2,11 @@
 //! tests.
 
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
-use super::docker::HOST;
+use super::docker::{HOST, busybox};
 use super::eventually;
-use super::kubectl::finish;
+use super::kubectl::{finish, finish_within};
 
 /// A private Docker Engine that shares nothing with the machine's. It is stopped on drop.
 pub(crate) struct Engine {
@@ -41,6 +42,18 @@ impl Engine {
     /// Returns the Engine's address, in the form that `docker -H` takes.
     pub(crate) fn host(&self) -> String {
         format!("unix://{}", self.path("docker.sock"))
+    }
+
+    /// Builds stand-ins for the images that `examples/notes` takes from Docker Hub.
+    #[track_caller]
+    pub(crate) fn build_stand_ins(&self) {
+        let directory = tempfile::tempdir().expect("a temporary directory can be created");
+        let mut script = command("sh", &["-ec", include_str!("stand_ins.sh"), "sh"]);
+        script
+            .args(busybox())
+            .current_dir(&directory)
+            .env("DOCKER_HOST", self.host());
+        finish_within(Duration::from_mins(5), script).ok();
     }
 
     fn answers(&self) -> bool {

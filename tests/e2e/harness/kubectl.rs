@@ -53,7 +53,16 @@ pub(crate) fn finish(command: Command) -> CommandOutput {
 }
 
 /// Runs a command until it exits or times out.
-pub(crate) fn run(mut command: Command, input: Option<&str>) -> CommandOutput {
+pub(crate) fn run(command: Command, input: Option<&str>) -> CommandOutput {
+    run_within(LIMIT, command, input)
+}
+
+/// Like [`finish`], but with a custom timeout.
+pub(crate) fn finish_within(limit: Duration, command: Command) -> CommandOutput {
+    run_within(limit, command, None)
+}
+
+fn run_within(limit: Duration, mut command: Command, input: Option<&str>) -> CommandOutput {
     let program = command.get_program().to_string_lossy().into_owned();
     let arguments = command
         .get_args()
@@ -78,7 +87,7 @@ pub(crate) fn run(mut command: Command, input: Option<&str>) -> CommandOutput {
     }
     let stdout = reader(child.stdout.take().expect("it is piped"));
     let stderr = reader(child.stderr.take().expect("it is piped"));
-    let code = end(&mut child);
+    let code = end(&mut child, limit);
     let text_of =
         |reader: std::thread::JoinHandle<String>| reader.join().expect("a reader does not panic");
     CommandOutput {
@@ -97,8 +106,8 @@ fn reader(mut pipe: impl std::io::Read + Send + 'static) -> std::thread::JoinHan
     })
 }
 
-fn end(child: &mut Child) -> Option<i32> {
-    let deadline = Instant::now() + LIMIT;
+fn end(child: &mut Child, limit: Duration) -> Option<i32> {
+    let deadline = Instant::now() + limit;
     loop {
         if let Some(status) = child.try_wait().expect("a child can be waited for") {
             return status.code();

@@ -26,6 +26,8 @@ pub(crate) enum Need {
     Docker,
     /// Private Docker Engines alongside the machine's, which need `dockerd` and root.
     OwnDocker,
+    /// Docker Compose 2 or later, as `docker-compose`. A plugin may be hidden by a test's `HOME`.
+    Compose,
     /// Root privileges.
     Root,
     /// FUSE mounts that every user can access.
@@ -94,6 +96,14 @@ impl Need {
                         "dockerd is not installed",
                     )
                 })
+            }
+            Self::Compose => {
+                // Version 1 calls itself `docker-compose`.
+                let version = Command::new("docker-compose").arg("version").output();
+                missing(
+                    version.is_ok_and(|version| version.stdout.starts_with(b"Docker Compose ")),
+                    "docker-compose 2 or later is not installed",
+                )
             }
             Self::Root => missing(is_root(), "the tests do not run as root"),
             #[cfg(target_os = "linux")]

@@ -4,15 +4,16 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{ClusterSelector, seconds};
+use super::{ClusterSelector, Output, seconds};
 
 #[derive(Debug, Args)]
 pub(crate) struct Files {
-    /// A manifest, a directory of *.yaml, *.yml and *.json files, or - for stdin. Can be repeated
+    /// A manifest, a Compose file, a directory of *.yaml, *.yml and *.json files, or - for stdin.
+    /// Can be repeated
     #[arg(short = 'f', long = "filename", value_name = "PATH", required = true)]
     pub(crate) paths: Vec<PathBuf>,
-    /// The namespace for objects that do not specify one, instead of `default`. Objects in other
-    /// namespaces are rejected
+    /// The namespace for objects that do not specify one, instead of `default` or the name of the
+    /// Compose project. Objects in other namespaces are rejected
     #[arg(short, long)]
     pub(crate) namespace: Option<String>,
     /// Validate the objects on the server without changing anything
@@ -23,7 +24,19 @@ pub(crate) struct Files {
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "5m", value_parser = seconds, conflicts_with = "dry_run")]
     pub(crate) wait: Option<u64>,
     #[command(flatten)]
+    pub(crate) compose: ComposeOptions,
+    #[command(flatten)]
     pub(crate) selector: ClusterSelector,
+}
+
+#[derive(Debug, Default, Args)]
+pub(crate) struct ComposeOptions {
+    /// Also run the services of this Compose profile. Can be repeated
+    #[arg(long, value_name = "NAME")]
+    pub(crate) profile: Vec<String>,
+    /// Read the variables of a Compose file from this file instead of .env. Can be repeated
+    #[arg(long, value_name = "FILE")]
+    pub(crate) env_file: Vec<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -53,6 +66,9 @@ pub(crate) struct Apply {
     /// -n
     #[arg(long, value_name = "PARENT", requires = "prune")]
     pub(crate) applyset: Option<String>,
+    /// Print the objects instead of applying them, such as those of a Compose file
+    #[arg(short, long, value_name = "FORMAT", conflicts_with_all = ["wait", "prune"])]
+    pub(crate) output: Option<Output>,
     #[command(flatten)]
     pub(crate) files: Files,
 }

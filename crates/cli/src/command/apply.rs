@@ -2,32 +2,80 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use coracle::ApplyOptions;
 use coracle::cli::Verb;
 
-use crate::args::{Apply, Files};
-use crate::{connection, manifest};
+use super::compose::{self, Stack};
+use crate::args::{Apply, Files, Output};
+use crate::connection;
+use crate::manifest::{self, Manifests};
+use crate::terminal::{note, print_documents};
 
 pub(crate) async fn apply(apply: Apply) -> Result<()> {
+    let files = &apply.files;
+    let manifests = manifest::read_with_compose(&files.paths, &files.compose).await?;
+    if let Some(output) = apply.output {
+        return print(output, files, &manifests).await;
+    }
     let mut options = ApplyOptions::new()
         .field_manager(apply.field_manager)
         .force(apply.force_conflicts);
     if let Some(parent) = apply.applyset.filter(|_| apply.prune) {
+        ensure!(
+            manifests.compose.is_none(),
+            "remove --prune; a service that is no longer in a Compose file is deleted without it"
+        );
         options = options.prune(parent);
     }
-    send(Verb::Apply, &apply.files, options).await
+    send(Verb::Apply, files, &manifests, options).await
 }
 
 pub(super) async fn delete(files: &Files) -> Result<()> {
-    send(Verb::Delete, files, ApplyOptions::new()).await
+    let manifests = manifest::read_with_compose(&files.paths, &files.compose).await?;
+    send(Verb::Delete, files, &manifests, ApplyOptions::new()).await
 }
 
-async fn send(verb: Verb, files: &Files, options: ApplyOptions) -> Result<()> {
-    let manifests = manifest::read(&files.paths)?;
+async fn print(output: Output, files: &Files, manifests: &Manifests) -> Result<()> {
+    let mut objects = match &manifests.compose {
+        Some(project) => compose::manifests(project, files.namespace.as_deref()).await?,
+        None => Vec::new(),
+    };
+    for entry in &manifests.objects.entries {
+        objects.push(serde_json::from_slice(&entry.json)?);
+    }
+    print_documents(output, &objects);
+    // In kubectl, the same option applies the objects too.
+    note("Nothing was applied.");
+    Ok(())
+}
+
+async fn send(
+    verb: Verb,
+    files: &Files,
+    manifests: &Manifests,
+    options: ApplyOptions,
+) -> Result<()> {
     let connection = connection::connect(&files.selector).await?;
     if verb == Verb::Apply && !files.dry_run {
-        super::up::import(&connection, &manifests).await?;
+        super::up::import(&connection, manifests).await?;
+    }
+    if let Some(project) = &manifests.compose {
+        let stack = Stack {
+            connection: &connection,
+            project,
+            namespace: files.namespace.clone().unwrap_or_else(|| project.name()),
+            options: options.clone(),
+            is_dry_run: files.dry_run,
+            wait: files.wait.map(Duration::from_secs),
+        };
+        match verb {
+            Verb::Apply => Box::pin(stack.apply()).await?,
+            Verb::Delete => Box::pin(stack.delete()).await?,
+        }
+        if manifests.objects.is_empty() {
+            return Ok(());
+        }
     }
     let options = with_shared_options(options, files);
     manifest::send(&connection, verb, &manifests.objects, &options)

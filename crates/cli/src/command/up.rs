@@ -12,7 +12,7 @@ use coracle_routes::table::{CreateToken, ListPorts, MeetMember};
 use coracle_routes::types::{AddressParameters, TokenRequest};
 use serde_json::Value;
 
-use crate::args::{Audit, Docker, HostNetwork, Network, Up};
+use crate::args::{Audit, ComposeOptions, Docker, HostNetwork, Network, Up};
 use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry, Owner, Written};
 use crate::manifest::{self, Manifests};
@@ -77,7 +77,10 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
         );
     }
     // Read the manifests first, so that a broken file fails before anything starts.
-    let manifests = manifest::read(&up.manifests)?;
+    let manifests = manifest::read_with_compose(&up.manifests, &ComposeOptions::default()).await?;
+    if let Some(project) = &manifests.compose {
+        super::compose::check(project)?;
+    }
     let data_dir = match (&up.selector.data_dir, up.memory) {
         (_, true) => None,
         (Some(directory), _) => Some(directory.clone()),
@@ -163,6 +166,7 @@ async fn apply_to_running(connection: &Connection, manifests: &Manifests) -> Res
         connection.server()
     ));
     import(connection, manifests).await?;
+    super::compose::start(connection, manifests.compose.as_ref()).await?;
     let applied = apply(connection, &manifests.objects).await?;
     progress::until_ready(connection, &applied, std::future::pending()).await?;
     print_access_hints(connection, connection.server(), None).await
@@ -546,6 +550,7 @@ async fn serve(
     let work = async {
         let applied = async {
             import(&connection, manifests).await?;
+            super::compose::start(&connection, manifests.compose.as_ref()).await?;
             apply(&connection, &manifests.objects).await
         };
         let applied = match data_dir {
@@ -829,7 +834,7 @@ pub(super) async fn apply(connection: &Connection, objects: &Manifest) -> Result
 
 /// Returns whether the cluster has opened a node port on this machine. It retries, because the port
 /// opens shortly after the Service is created.
-async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
+pub(super) async fn is_open(connection: &Connection, port: u16) -> Result<bool> {
     for _ in 0..PORT_TRIES {
         let open = connection.call(ListPorts, &(), &()).await?;
         if open.tcp.contains(&port) {

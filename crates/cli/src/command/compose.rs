@@ -1,0 +1,453 @@
+//! Applies and deletes the objects of a Compose project, for `apply`, `delete`, `up` and `dev`.
+//!
+//! As with `docker compose up`, it is the command that follows `depends_on`: it applies a workload
+//! once its dependencies meet their conditions. Later restarts have no order.
+
+mod existing;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use coracle::api::json::{items, text};
+use coracle::cli::Verb;
+use coracle::{ApplyOptions, Manifest};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use self::existing::{CLAIM, Existing, is_workload, name_of, service_of};
+use super::object::collection;
+use super::run::images::remove_unused;
+use super::{image, status, up};
+use crate::compose::plan::{Plan, Service, State, Target};
+use crate::compose::project::Project;
+use crate::compose::{MANAGER, MANAGER_LABEL, PROJECT_LABEL, REVISION_LABEL, images};
+use crate::connection::{Connection, encode};
+use crate::manifest;
+use crate::terminal::{note, print_line};
+
+/// How long each service may take, unless `--wait` says otherwise.
+pub(super) const WAIT: Duration = Duration::from_mins(5);
+/// The longest wait that the server accepts.
+const WAIT_MAX: Duration = Duration::from_hours(1);
+/// How often pods are listed.
+const INTERVAL: Duration = Duration::from_millis(200);
+/// How often the reason for a wait is looked up.
+const EXPLANATION_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The context of a failed wait. The cluster keeps trying.
+#[derive(Debug, thiserror::Error)]
+#[error("the service {0} is not ready")]
+struct NotReady(String);
+
+/// Translates a project without a cluster and without looking at its images.
+pub(super) fn check(project: &Project) -> Result<Plan> {
+    Ok(Plan::new(project, &offline_target(project.name()))?)
+}
+
+/// Returns the objects for `--output`. It needs no cluster, and builds nothing.
+pub(super) async fn manifests(project: &Project, namespace: Option<&str>) -> Result<Vec<Value>> {
+    let target = offline_target(namespace.map_or_else(|| project.name(), str::to_owned));
+    let plan = translate(project, target).await?;
+    if plan.builds().next().is_some() {
+        note(
+            "Nothing was built. These objects use the images of the last apply, or of `docker compose build`.",
+        );
+    }
+    if plan
+        .services
+        .iter()
+        .any(|service| !service.dependencies.is_empty())
+    {
+        note("A manifest cannot express `depends_on`, so these workloads would all start at once.");
+    }
+    Ok(plan
+        .permanent
+        .iter()
+        .chain(plan.objects())
+        .cloned()
+        .collect())
+}
+
+fn offline_target(namespace: String) -> Target {
+    let node = Some(coracle_os::machine::names().host.to_lowercase());
+    Target {
+        namespace,
+        node,
+        ..Target::default()
+    }
+}
+
+/// Translates a project with the images that this machine has, and prints the notes.
+async fn translate(project: &Project, mut target: Target) -> Result<Plan> {
+    target.images = images::inspect(&Plan::new(project, &target)?, &target.namespace).await?;
+    let plan = Plan::new(project, &target)?;
+    for line in &plan.notes {
+        note(line);
+    }
+    Ok(plan)
+}
+
+/// Applies the project of `up -f`, if there is one. A failing service does not stop the member.
+pub(super) async fn start(connection: &Connection, project: Option<&Project>) -> Result<()> {
+    let Some(project) = project else {
+        return Ok(());
+    };
+    match Box::pin(Stack::new(connection, project).apply()).await {
+        Err(error) if error.is::<NotReady>() => {
+            print_line(&format!("Not everything is running: {error:#}"));
+            Ok(())
+        }
+        outcome => outcome,
+    }
+}
+
+/// A project in a namespace of a cluster.
+pub(super) struct Stack<'a> {
+    pub(super) connection: &'a Connection,
+    pub(super) project: &'a Project,
+    pub(super) namespace: String,
+    /// The field manager, and whether to force conflicts.
+    pub(super) options: ApplyOptions,
+    pub(super) is_dry_run: bool,
+    /// With `None`, the command waits only for dependencies.
+    pub(super) wait: Option<Duration>,
+}
+
+impl<'a> Stack<'a> {
+    pub(super) fn new(connection: &'a Connection, project: &'a Project) -> Self {
+        Self {
+            connection,
+            project,
+            namespace: project.name(),
+            options: ApplyOptions::new().force(true),
+            is_dry_run: false,
+            wait: Some(WAIT),
+        }
+    }
+
+    pub(super) async fn apply(&self) -> Result<()> {
+        let plan = self.prepare().await?;
+        self.roll_out(&plan).await
+    }
+
+    /// Builds the images, and translates the project.
+    pub(super) async fn prepare(&self) -> Result<Plan> {
+        let target = Target {
+            namespace: self.namespace.clone(),
+            node: existing::node_on_this_machine(self.connection).await,
+            host_paths: Existing::read(self).await?.host_paths(),
+            ..Target::default()
+        };
+        if !self.is_dry_run {
+            let plan = Plan::new(self.project, &target)?;
+            // Only administrators may list images. Without the list, a needless pull fails.
+            let stored = image::stored(self.connection).await.unwrap_or_default();
+            let wasm = stored.into_iter().filter(|image| image.runtime == "wasm");
+            images::fetch(&plan, &wasm.map(|image| image.name).collect()).await?;
+        }
+        translate(self.project, target).await
+    }
+
+    /// Makes the cluster match a plan.
+    pub(super) async fn roll_out(&self, plan: &Plan) -> Result<()> {
+        let existing = Existing::read(self).await?;
+        existing.check(plan)?;
+        existing::check_ports_are_free(self, plan).await?;
+        let missing = || plan.permanent.iter().filter(|object| !existing.has(object));
+        let obsolete = existing.obsolete(plan);
+        // The server would compare these with the objects that they replace.
+        let is_comparable = |object: &&Value| !existing.must_replace(object);
+        let checked = missing().chain(plan.objects().filter(is_comparable));
+        if self.is_dry_run {
+            self.remove(&obsolete).await?;
+            return self.send(Verb::Apply, checked).await;
+        }
+        self.apply_quietly(checked, self.options.clone().dry_run(true))
+            .await?;
+
+        // A renamed service must release its volumes before its successor starts.
+        self.remove(&obsolete).await?;
+        self.until_stopped(&obsolete).await?;
+        let supporting = plan.services.iter().flat_map(|service| &service.supporting);
+        self.send(Verb::Apply, missing().chain(supporting)).await?;
+        for service in &plan.services {
+            self.await_dependencies(plan, service).await?;
+            self.send(Verb::Apply, [&service.workload]).await?;
+        }
+        if self.wait.is_some() {
+            for service in &plan.services {
+                self.await_state(service, service.settled).await?;
+            }
+        }
+        self.remove_leftovers(&existing).await?;
+        self.print_addresses(plan).await
+    }
+
+    /// Deletes the project's objects, except for its claims and its namespace.
+    pub(super) async fn delete(&self) -> Result<()> {
+        let existing = Existing::read(self).await?;
+        let (claims, objects): (Vec<_>, Vec<_>) =
+            existing.own().partition(|object| object["kind"] == CLAIM);
+        if objects.is_empty() {
+            print_line(&format!(
+                "The project has no services in the namespace {}.",
+                self.namespace
+            ));
+        }
+        self.remove(&objects).await?;
+        if !self.is_dry_run {
+            self.until_stopped(&objects).await?;
+            self.remove_images(&existing).await;
+        }
+        for claim in claims {
+            self.note_claim(claim);
+        }
+        Ok(())
+    }
+
+    /// Returns the path that lists the project's objects of a kind.
+    pub(super) fn list_of(&self, kind: &str) -> Result<String> {
+        let selector = format!(
+            "{MANAGER_LABEL}={MANAGER},{PROJECT_LABEL}={}",
+            self.project.name()
+        );
+        let path = collection(kind, &self.namespace)?;
+        Ok(format!("{path}?labelSelector={}", encode(&selector)))
+    }
+
+    async fn send(&self, verb: Verb, objects: impl IntoIterator<Item = &Value>) -> Result<()> {
+        let objects = Manifest::from_objects(objects)?;
+        let options = match verb {
+            Verb::Apply => self.options.clone(),
+            Verb::Delete => ApplyOptions::new(),
+        };
+        if !objects.is_empty() {
+            manifest::send(
+                self.connection,
+                verb,
+                &objects,
+                &options.dry_run(self.is_dry_run),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// Prints nothing. An error has the lines of the objects that have caused it.
+    async fn apply_quietly(
+        &self,
+        objects: impl IntoIterator<Item = &Value>,
+        options: ApplyOptions,
+    ) -> Result<()> {
+        let objects = Manifest::from_objects(objects)?;
+        let mut report =
+            manifest::request(self.connection, Verb::Apply, &objects, &options).await?;
+        if report.code == 200 {
+            return Ok(());
+        }
+        if report.objects.iter().any(|object| object.status.is_some()) {
+            report.objects.retain(|object| object.status.is_some());
+        }
+        let lines: Vec<String> = report.lines().collect();
+        bail!("{}\n{}", report.message, lines.join("\n"))
+    }
+
+    async fn remove(&self, objects: &[&Value]) -> Result<()> {
+        let reference = |object: &&Value| {
+            let metadata = json!({"name": name_of(object), "namespace": self.namespace});
+            json!({"apiVersion": object["apiVersion"], "kind": object["kind"], "metadata": metadata})
+        };
+        let references: Vec<Value> = objects.iter().map(reference).collect();
+        self.send(Verb::Delete, &references).await
+    }
+
+    /// Waits until the pods of the deleted workloads among `objects` are gone.
+    async fn until_stopped(&self, objects: &[&Value]) -> Result<()> {
+        let workloads = objects.iter().filter(|object| is_workload(object));
+        for service in workloads.map(|workload| service_of(workload)) {
+            let are_gone = |pods: &[Value]| pods.iter().all(|pod| service_of(pod) != service);
+            let stopped = self.until_pods(self.wait.unwrap_or(WAIT), are_gone).await;
+            stopped.with_context(|| format!("the pods of {service} are still stopping"))?;
+        }
+        Ok(())
+    }
+
+    async fn until_pods(
+        &self,
+        timeout: Duration,
+        condition: impl Fn(&[Value]) -> bool,
+    ) -> Result<()> {
+        let deadline = Instant::now() + timeout;
+        let path = self.list_of("Pod")?;
+        while !condition(items(&self.connection.get(&path).await?, "items")) {
+            ensure!(Instant::now() < deadline, "timed out after {timeout:?}");
+            tokio::time::sleep(INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    async fn await_dependencies(&self, plan: &Plan, service: &Service) -> Result<()> {
+        let name = &service.name;
+        for dependency in &service.dependencies {
+            match self
+                .await_state(&plan.services[dependency.service], dependency.state)
+                .await
+            {
+                Ok(()) => {}
+                Err(error) if dependency.is_required => {
+                    return Err(
+                        error.context(format!("{name} and the services after it were not applied"))
+                    );
+                }
+                Err(error) => note(&format!(
+                    "{name} starts without an optional dependency: {error:#}"
+                )),
+            }
+        }
+        Ok(())
+    }
+
+    async fn await_state(&self, service: &Service, state: State) -> Result<()> {
+        let start_period = Duration::from_secs(service.start_seconds);
+        let timeout = (self.wait.unwrap_or(WAIT) + start_period).min(WAIT_MAX);
+        let has_started = |pod: &Value| {
+            pod["metadata"]["labels"][REVISION_LABEL] == service.revision
+                && matches!(
+                    text(&pod["status"], "phase"),
+                    "Running" | "Succeeded" | "Failed"
+                )
+        };
+        let waiting = async {
+            match state {
+                State::Started => {
+                    self.until_pods(timeout, |pods| pods.iter().any(has_started))
+                        .await
+                }
+                // This changes nothing, and leaves the meaning of "ready" to the server.
+                State::Ready => {
+                    self.apply_quietly([&service.workload], self.options.clone().wait(timeout))
+                        .await
+                }
+            }
+        };
+        tokio::select! {
+            outcome = waiting => outcome.context(NotReady(service.name.clone())),
+            never = self.explain_wait(service) => match never {},
+        }
+    }
+
+    /// Prints why a service is not ready, and again whenever that changes.
+    async fn explain_wait(&self, service: &Service) -> std::convert::Infallible {
+        let kind = text(&service.workload, "kind");
+        let mut last = String::new();
+        loop {
+            tokio::time::sleep(EXPLANATION_INTERVAL).await;
+            if let Ok(explanation) = self
+                .connection
+                .why(kind, &self.namespace, name_of(&service.workload))
+                .await
+                && explanation.cause != last
+            {
+                last = explanation.cause;
+                note(&format!("Waiting for {}: {last}", service.name));
+            }
+        }
+    }
+
+    /// Deletes the files and images that no revision uses any more.
+    async fn remove_leftovers(&self, existing: &Existing<'_>) -> Result<()> {
+        let mut users = String::new();
+        for kind in [
+            "Deployment",
+            "ReplicaSet",
+            "DaemonSet",
+            "ControllerRevision",
+            "Job",
+            "Pod",
+        ] {
+            users += &self.connection.get(&self.list_of(kind)?).await?.to_string();
+        }
+        // Each kind nests its volumes differently, so search the JSON text.
+        let unused = |kind: &str, field: &str| -> Vec<&Value> {
+            let is_used = |object| users.contains(&format!(r#""{field}":"{}""#, name_of(object)));
+            existing
+                .own()
+                .filter(|object| object["kind"] == kind && !is_used(object))
+                .collect()
+        };
+        self.remove(&unused("Secret", "secretName")).await?;
+        for claim in unused(CLAIM, "claimName") {
+            self.note_claim(claim);
+        }
+        self.remove_images(existing).await;
+        Ok(())
+    }
+
+    async fn remove_images(&self, existing: &Existing<'_>) {
+        let repository_of = |workload: &Value| {
+            let repository = images::repository(&self.namespace, service_of(workload));
+            let image = text(
+                &workload["spec"]["template"]["spec"]["containers"][0],
+                "image",
+            );
+            image.starts_with(&repository).then_some(repository)
+        };
+        for repository in existing
+            .own()
+            .filter_map(repository_of)
+            .collect::<BTreeSet<_>>()
+        {
+            if let Err(error) = remove_unused(self.connection, &repository).await {
+                note(&format!("Earlier images in {repository} stay: {error:#}"));
+            }
+        }
+    }
+
+    fn note_claim(&self, claim: &Value) {
+        note(&format!(
+            "The claim {0} keeps its files. Delete them with: coracle delete pvc/{0}{1}",
+            name_of(claim),
+            status::scope(Some(&self.namespace))
+        ));
+    }
+
+    async fn print_addresses(&self, plan: &Plan) -> Result<()> {
+        let scope = status::scope(Some(&self.namespace));
+        for service in plan
+            .objects()
+            .filter(|object| object["spec"]["type"] == "LoadBalancer")
+        {
+            let name = service_of(service);
+            let spec = &service["spec"];
+            let clients = if spec["loadBalancerSourceRanges"].is_null() {
+                ""
+            } else {
+                ", for clients on 127.0.0.1"
+            };
+            for port in items(spec, "ports") {
+                let protocol = text(port, "protocol");
+                let number: u16 = serde_json::from_value(port["port"].clone())?;
+                // Not every user may ask for the open ports.
+                if protocol == "TCP"
+                    && matches!(up::is_open(self.connection, number).await, Ok(false))
+                {
+                    print_line(&format!(
+                        "Service {name}: port {number} is not open here; `kubectl describe service {}{scope}` says why.",
+                        name_of(service)
+                    ));
+                } else {
+                    print_line(&format!(
+                        "Service {name}: {protocol} port {number} of every node{clients}"
+                    ));
+                }
+            }
+        }
+        let services = self.connection.get(&self.list_of("Service")?).await?;
+        for service in items(&services, "items") {
+            up::print_addresses(self.connection, self.connection.host(), service).await?;
+        }
+        print_line(&format!("List the services with: coracle list{scope}"));
+        Ok(())
+    }
+}

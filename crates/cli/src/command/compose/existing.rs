@@ -1,0 +1,223 @@
+//! Compares a Compose project's plan with what the cluster already has.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Result, bail, ensure};
+use coracle::api::json::{condition, items, items_mut, text};
+use serde_json::Value;
+
+use super::Stack;
+use crate::command::object::{Object, collection};
+use crate::compose::plan::Plan;
+use crate::compose::project::Project;
+use crate::compose::{MANAGER, MANAGER_LABEL, NODE_LABEL, PROJECT_LABEL, SERVICE_LABEL};
+use crate::connection::Connection;
+
+pub(super) const CLAIM: &str = "PersistentVolumeClaim";
+const WORKLOADS: [&str; 3] = ["Deployment", "DaemonSet", "Job"];
+const OTHER_KINDS: [&str; 4] = [CLAIM, "Secret", "Service", "NetworkPolicy"];
+
+/// The objects in a project's namespace, whoever has created them.
+pub(super) struct Existing<'a> {
+    project: &'a Project,
+    objects: Vec<Value>,
+}
+
+impl<'a> Existing<'a> {
+    pub(super) async fn read(stack: &Stack<'a>) -> Result<Self> {
+        let namespace = Object::new("Namespace", "", &stack.namespace)?;
+        let mut objects = Vec::from_iter(namespace.find(stack.connection).await?);
+        for kind in OTHER_KINDS.into_iter().chain(WORKLOADS) {
+            let mut list = stack
+                .connection
+                .get(&collection(kind, &stack.namespace)?)
+                .await?;
+            let version = list["apiVersion"].take();
+            for item in items_mut(&mut list, "items") {
+                item["apiVersion"] = version.clone();
+                item["kind"] = kind.into();
+                objects.push(item.take());
+            }
+        }
+        Ok(Self {
+            project: stack.project,
+            objects,
+        })
+    }
+
+    pub(super) fn own(&self) -> impl Iterator<Item = &Value> {
+        self.objects
+            .iter()
+            .filter(|object| belongs_to(object, self.project))
+    }
+
+    fn find(&self, planned: &Value) -> Option<&Value> {
+        self.objects.iter().find(|object| is_same(object, planned))
+    }
+
+    pub(super) fn has(&self, planned: &Value) -> bool {
+        self.find(planned).is_some()
+    }
+
+    pub(super) fn host_paths(&self) -> BTreeSet<String> {
+        self.own().flat_map(host_paths).map(str::to_owned).collect()
+    }
+
+    /// Fails if the plan would take over others' objects, or separate a service from its data.
+    pub(super) fn check(&self, plan: &Plan) -> Result<()> {
+        // A claim that belongs to no project was prepared for this one.
+        let claims = plan
+            .permanent
+            .iter()
+            .filter_map(|planned| self.find(planned));
+        let claims = claims.filter(|claim| claim["metadata"]["labels"][MANAGER_LABEL] == MANAGER);
+        for found in plan
+            .objects()
+            .filter_map(|planned| self.find(planned))
+            .chain(claims)
+        {
+            ensure!(
+                belongs_to(found, self.project),
+                "{} exists, and is not part of this Compose project; choose another namespace with -n",
+                title(found)
+            );
+        }
+        for name in &plan.external_claims {
+            let is_it = |object: &Value| object["kind"] == CLAIM && name_of(object) == name;
+            ensure!(
+                self.objects.iter().any(is_it),
+                "an external volume needs the claim {name} in the project's namespace; create it, or remove `external`"
+            );
+        }
+        for planned in plan.objects() {
+            let node_of = |workload| pod_of(workload)["nodeSelector"][NODE_LABEL].as_str();
+            if let Some(found) = self.find(planned)
+                && let (Some(old), Some(new)) = (node_of(found), node_of(planned))
+                && old != new
+            {
+                bail!(
+                    "{} is pinned to {old}, and would leave its files behind; apply the project there, or delete that workload to move it to {new}",
+                    title(found)
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether an object has to be deleted before it is applied.
+    pub(super) fn must_replace(&self, planned: &Value) -> bool {
+        let is_headless = |service: &Value| service["spec"]["clusterIP"] == "None";
+        self.find(planned)
+            .is_some_and(|found| match text(found, "kind") {
+                "Job" => condition(found, "Failed")["status"] == "True",
+                "Service" => is_headless(found) != is_headless(planned),
+                _ => false,
+            })
+    }
+
+    /// Returns the objects to delete before a plan is applied. Secrets stay for the old pods.
+    pub(super) fn obsolete(&self, plan: &Plan) -> Vec<&Value> {
+        let is_obsolete = |object: &&Value| {
+            if let Some(planned) = plan.objects().find(|planned| is_same(object, planned)) {
+                return self.must_replace(planned);
+            }
+            let name = service_of(object);
+            let is_active = plan.services.iter().any(|service| service.name == name);
+            is_active || !self.project.may_define(name)
+        };
+        let may_go = |object: &&Value| !matches!(text(object, "kind"), CLAIM | "Secret");
+        self.own().filter(may_go).filter(is_obsolete).collect()
+    }
+}
+
+/// Fails if a port is published twice. The nodes would give it to the older Service.
+pub(super) async fn check_ports_are_free(stack: &Stack<'_>, plan: &Plan) -> Result<()> {
+    // A user who may not list all Services learns of a conflict from an Event.
+    let all = stack
+        .connection
+        .get(&collection("Service", "")?)
+        .await
+        .unwrap_or_default();
+    let is_foreign = |service: &&Value| {
+        service["metadata"]["namespace"] != stack.namespace || !belongs_to(service, stack.project)
+    };
+    let mut others: Vec<&Value> = items(&all, "items").iter().filter(is_foreign).collect();
+    for planned in plan.objects() {
+        let ports = published_ports(planned);
+        for other in &others {
+            if let Some(port) = published_ports(other).intersection(&ports).next() {
+                bail!(
+                    "{} cannot publish {port}, which the Service {} in the namespace {} has; nothing was changed",
+                    service_of(planned),
+                    name_of(other),
+                    text(&other["metadata"], "namespace")
+                );
+            }
+        }
+        others.push(planned);
+    }
+    Ok(())
+}
+
+fn published_ports(service: &Value) -> BTreeSet<String> {
+    let spec = &service["spec"];
+    if spec["type"] != "LoadBalancer" || spec["loadBalancerClass"].is_string() {
+        return BTreeSet::new();
+    }
+    let describe = |port: &Value| format!("{} port {}", text(port, "protocol"), port["port"]);
+    items(spec, "ports").iter().map(describe).collect()
+}
+
+/// Returns the `kubernetes.io/hostname` of the node that sees this machine's files.
+pub(super) async fn node_on_this_machine(connection: &Connection) -> Option<String> {
+    let names = coracle_os::machine::names();
+    let nodes = connection.get("/api/v1/nodes").await.ok()?;
+    // Cloned disks share a machine ID, and only Linux has a boot ID.
+    let is_here = |node: &&Value| {
+        let info = &node["status"]["nodeInfo"];
+        text(info, "machineID") == names.machine_id && text(info, "bootID") == names.boot_id
+    };
+    let here = items(&nodes, "items").iter().filter(is_here);
+    let node = here.min_by_key(|node| !name_of(node).eq_ignore_ascii_case(&names.host))?;
+    node["metadata"]["labels"][NODE_LABEL]
+        .as_str()
+        .map(str::to_owned)
+}
+
+fn belongs_to(object: &Value, project: &Project) -> bool {
+    let labels = &object["metadata"]["labels"];
+    labels[MANAGER_LABEL] == MANAGER && labels[PROJECT_LABEL] == project.name()
+}
+
+fn is_same(one: &Value, other: &Value) -> bool {
+    one["kind"] == other["kind"] && name_of(one) == name_of(other)
+}
+
+pub(super) fn is_workload(object: &Value) -> bool {
+    WORKLOADS.contains(&text(object, "kind"))
+}
+
+pub(super) fn name_of(object: &Value) -> &str {
+    text(&object["metadata"], "name")
+}
+
+pub(super) fn service_of(object: &Value) -> &str {
+    text(&object["metadata"]["labels"], SERVICE_LABEL)
+}
+
+fn title(object: &Value) -> String {
+    format!(
+        "{}/{}",
+        text(object, "kind").to_lowercase(),
+        name_of(object)
+    )
+}
+
+fn pod_of(workload: &Value) -> &Value {
+    &workload["spec"]["template"]["spec"]
+}
+
+pub(crate) fn host_paths(workload: &Value) -> impl Iterator<Item = &str> {
+    let volumes = items(pod_of(workload), "volumes").iter();
+    volumes.filter_map(|volume| volume["hostPath"]["path"].as_str())
+}

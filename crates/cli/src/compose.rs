@@ -1,0 +1,40 @@
+//! Translates Compose projects into ordinary objects, which `command/compose.rs` applies.
+//!
+//! Docker Compose itself reads the files, so these modules see only its canonical model.
+//!
+//! | module | holds |
+//! | --- | --- |
+//! | `project` | finding the files, and running `docker compose config` |
+//! | `key` | reading the model, so that no key is dropped in silence |
+//! | `plan` | the translation's input and result, and its steps in order |
+//! | `pod`, `mounts`, `network`, `workload` | the keys of a service |
+//! | `images` | building images, and finding out what only an image knows |
+
+pub(crate) mod images;
+mod key;
+mod mounts;
+mod network;
+pub(crate) mod plan;
+mod pod;
+pub(crate) mod project;
+#[cfg(test)]
+mod tests;
+mod workload;
+
+/// The label that names an object's project.
+pub(crate) const PROJECT_LABEL: &str = "app.kubernetes.io/part-of";
+/// The label that names an object's service.
+pub(crate) const SERVICE_LABEL: &str = "app.kubernetes.io/name";
+/// The label that tells the pods of one version of a service from those of another.
+pub(crate) const REVISION_LABEL: &str = "app.kubernetes.io/version";
+/// The label that has the value [`MANAGER`] on every translated object.
+pub(crate) const MANAGER_LABEL: &str = "app.kubernetes.io/managed-by";
+pub(crate) const MANAGER: &str = "coracle-compose";
+/// The label by which a pinned service selects its node.
+pub(crate) const NODE_LABEL: &str = "kubernetes.io/hostname";
+
+/// Turns a name such as `My_App` into one that an object may have.
+pub(crate) fn object_name(name: &str) -> String {
+    let dashed = name.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
+    dashed.trim_matches('-').to_ascii_lowercase()
+}

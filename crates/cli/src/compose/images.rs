@@ -1,0 +1,184 @@
+//! Builds a project's images, and looks up what Docker would take from an image but a pod must be
+//! told: the number of a user, the health check, and the directories that fill new volumes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+
+use anyhow::{Context as _, Result};
+use serde_json::Value;
+
+use super::plan::Plan;
+use crate::docker::{self, Build, LocalImage};
+use crate::terminal::note;
+
+/// Prints those of its arguments that are directories, if the image has the tools to copy them.
+const FIND_DIRECTORIES: &str = r#"for tool in ls cp rm; do command -v $tool >/dev/null || exit 1; done
+for path; do [ ! -d "$path" ] || echo "$path"; done"#;
+
+/// A service's image, and what the translation needs to know about it.
+#[derive(Debug, Default)]
+pub(super) struct Request {
+    pub(super) name: String,
+    pub(super) build: Option<Build>,
+    /// The text of `dockerfile_inline`.
+    pub(super) dockerfile: Option<String>,
+    pub(super) may_pull: bool,
+    /// Whether the file says that the image is WebAssembly.
+    pub(super) is_wasm: bool,
+    /// A `USER[:GROUP]` that contains a name.
+    pub(super) user: Option<String>,
+    pub(super) needs_health_check: bool,
+    /// The mount points of volumes.
+    pub(super) directories: Vec<String>,
+}
+
+/// The answers to a [`Request`]. The default stands for an image that this machine lacks.
+#[derive(Debug, Default)]
+pub(crate) struct Image {
+    /// For an image that is in no registry, a reference that changes with its contents.
+    pub(super) pinned: Option<String>,
+    pub(super) user: Option<User>,
+    /// The `HEALTHCHECK` in the format of Docker Engine, or null.
+    pub(super) health_check: Value,
+    /// The mount points that exist in the image. `None` if they cannot be copied.
+    pub(super) directories: Option<BTreeSet<String>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct User {
+    pub(super) id: u32,
+    /// With `None`, Docker takes the user's groups from the image.
+    pub(super) group: Option<u32>,
+}
+
+impl User {
+    /// Resolves `USER[:GROUP]` with the contents of `/etc/passwd` and `/etc/group`.
+    pub(super) fn resolve(text: &str, users: &str, groups: &str) -> Option<Self> {
+        let (user, group) = text.split_once(':').unwrap_or((text, ""));
+        let group = if group.is_empty() {
+            None
+        } else {
+            Some(id_of(group, groups)?)
+        };
+        Some(Self {
+            id: id_of(user, users)?,
+            group,
+        })
+    }
+}
+
+fn id_of(name: &str, table: &str) -> Option<u32> {
+    if name.is_empty() || name == "root" {
+        return Some(0);
+    }
+    name.parse().ok().or_else(|| {
+        let row = table
+            .lines()
+            .find(|row| row.split(':').next() == Some(name))?;
+        row.split(':').nth(2)?.parse().ok()
+    })
+}
+
+/// Returns the part of a service's local images that precedes the tag.
+pub(crate) fn repository(namespace: &str, service: &str) -> String {
+    format!("coracle.local/{namespace}/{service}")
+}
+
+/// Builds the images, and pulls those that must be inspected. No registry has the `imported` ones.
+pub(crate) async fn fetch(plan: &Plan, imported: &BTreeSet<String>) -> Result<()> {
+    for service in &plan.services {
+        let built = build(&service.image).await;
+        built.with_context(|| format!("cannot build the image of {}", service.name))?;
+    }
+    for request in plan.services.iter().map(|service| &service.image) {
+        let name = &request.name;
+        let is_needed =
+            request.user.is_some() || request.needs_health_check || !request.directories.is_empty();
+        let can_pull = request.may_pull && !request.is_wasm && !imported.contains(name);
+        if is_needed && can_pull && LocalImage::find(name).await.is_none() {
+            note(&format!("Pulling {name}."));
+            // The nodes may still get it: it could be WebAssembly, or they may have a mirror.
+            if let Err(error) = docker::output(&["pull", "--", name]).await {
+                note(&format!("{name} is left to the nodes: {error:#}"));
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn build(request: &Request) -> Result<()> {
+    let Some(mut build) = request.build.clone() else {
+        return Ok(());
+    };
+    let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
+    if let Some(text) = &request.dockerfile {
+        fs::write(build.file.insert(directory.path().join("Dockerfile")), text)?;
+    }
+    // Other services may use the image under the name that Compose gives it.
+    build.run().await?.tag(&request.name).await
+}
+
+/// Inspects the images that this machine has, and returns the answers by service.
+pub(crate) async fn inspect(plan: &Plan, namespace: &str) -> Result<BTreeMap<String, Image>> {
+    let mut images = BTreeMap::new();
+    for service in &plan.services {
+        let request = &service.image;
+        let image: &mut Image = images.entry(service.name.clone()).or_default();
+        let Some(local) = LocalImage::find(&request.name)
+            .await
+            .filter(|_| !request.is_wasm)
+        else {
+            continue;
+        };
+        if request.build.is_some() || local.is_built_here() {
+            image.pinned = Some(local.pin(&repository(namespace, &service.name)).await?);
+        }
+        if request.needs_health_check {
+            image.health_check = local.health_check().clone();
+        }
+        if let Some(user) = &request.user {
+            image.user = find_user(&request.name, user).await?;
+        }
+        if !request.directories.is_empty() {
+            image.directories = find_directories(request).await;
+        }
+    }
+    Ok(images)
+}
+
+/// Copies the tables out of a container that never starts, so the image needs no tools.
+async fn find_user(image: &str, user: &str) -> Result<Option<User>> {
+    let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
+    let created = docker::output(&["create", "--network=none", "--", image, "none"]).await?;
+    let container = String::from_utf8_lossy(&created).trim().to_owned();
+    let mut tables = Vec::new();
+    for name in ["passwd", "group"] {
+        let copy = directory.path().join(name);
+        let source = format!("{container}:/etc/{name}");
+        // An image may lack either file.
+        let copied = docker::output(&["cp", "-L", &source, &copy.to_string_lossy()]).await;
+        let table = (copied.is_ok() && copy.is_file()).then(|| fs::read_to_string(copy));
+        tables.push(table.and_then(Result::ok).unwrap_or_default());
+    }
+    docker::output(&["rm", "--volumes", &container]).await?;
+    Ok(User::resolve(user, &tables[0], &tables[1]))
+}
+
+async fn find_directories(request: &Request) -> Option<BTreeSet<String>> {
+    let mut arguments = vec![
+        "run",
+        "--rm",
+        "--network=none",
+        "--user=0",
+        "--entrypoint=/bin/sh",
+    ];
+    arguments.extend(["--", &request.name, "-c", FIND_DIRECTORIES, "sh"]);
+    arguments.extend(request.directories.iter().map(String::as_str));
+    let found = docker::output(&arguments).await.ok()?;
+    Some(
+        String::from_utf8_lossy(&found)
+            .lines()
+            .map(str::to_owned)
+            .collect(),
+    )
+}

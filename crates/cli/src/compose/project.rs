@@ -1,0 +1,252 @@
+//! Finds Compose files, and has Docker Compose interpolate, merge and validate them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf, absolute};
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use coracle::api::codec::yaml::{self, Outline};
+use coracle::api::json::{entries, text};
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use super::object_name;
+use crate::args::ComposeOptions;
+use crate::terminal::note;
+
+/// The files that Docker Compose looks for in a directory, in its order of preference.
+const DEFAULT_FILES: [&str; 4] = [
+    "compose.yaml",
+    "compose.yml",
+    "docker-compose.yml",
+    "docker-compose.yaml",
+];
+/// The sections by which a Compose file is recognized.
+const SECTIONS: [&str; 6] = [
+    "services", "include", "volumes", "networks", "secrets", "configs",
+];
+
+/// A project as Docker Compose understands it.
+#[derive(Debug, Default)]
+pub(crate) struct Project {
+    /// The output of `docker compose config`, without its escapes.
+    pub(super) model: Value,
+    /// The values of the variables from which secrets and configs take their contents.
+    pub(super) variables: BTreeMap<String, Option<String>>,
+    /// The object names of the services in all profiles. `None` if an inactive one has an error.
+    all_services: Option<BTreeSet<String>>,
+    pub(super) files: Vec<PathBuf>,
+}
+
+/// Whether a path is a Compose file, or a directory that has one.
+pub(crate) fn is_compose(path: &Path) -> bool {
+    // This also spares a pipe, which can be read only once.
+    if !path.is_file() {
+        return default_file(path).is_some();
+    }
+    let bytes = fs::read(path).unwrap_or_default();
+    let Ok(documents) = yaml::parse_documents(&bytes) else {
+        let name = path.file_name().unwrap_or_default();
+        return name.to_string_lossy().contains("compose");
+    };
+    documents.first().is_some_and(|document| {
+        document["kind"].is_null() && SECTIONS.iter().any(|key| document.get(key).is_some())
+    })
+}
+
+fn default_file(directory: &Path) -> Option<PathBuf> {
+    let mut files = DEFAULT_FILES.iter().map(|name| directory.join(name));
+    files.find(|file| file.is_file())
+}
+
+fn override_of(file: &Path) -> Option<PathBuf> {
+    let files = ["override.yml", "override.yaml"].map(|end| file.with_extension(end));
+    files.into_iter().find(|file| file.is_file())
+}
+
+impl Project {
+    /// Reads files as `docker compose -f` does, or a directory as `docker compose` does there.
+    pub(crate) async fn load(paths: &[PathBuf], options: &ComposeOptions) -> Result<Self> {
+        let mut tool = Tool::find(options).await?;
+        let mut selection: Vec<OsString> = Vec::new();
+        let mut files = Vec::new();
+        for path in paths {
+            if let Some(file) = default_file(path) {
+                ensure!(
+                    paths.len() == 1,
+                    "{} is a whole Compose project; to merge files, name each of them",
+                    path.display()
+                );
+                tool.directory.clone_from(path);
+                files.push(file.clone());
+                files.extend(override_of(&file));
+            } else {
+                selection.extend(["--file".into(), path.into()]);
+                files.push(path.clone());
+            }
+        }
+        if let [file] = files.as_slice()
+            && let Some(unread) = override_of(file)
+        {
+            note(&format!(
+                "As with `docker compose -f`, {} is not read. Name it too, or name the directory.",
+                unread.display()
+            ));
+        }
+
+        let mut project = Self {
+            model: tool.model(&selection).await?,
+            all_services: tool.all_services(&selection).await,
+            variables: BTreeMap::new(),
+            files,
+        };
+        project.variables = project.read_variables(&tool).await?;
+        Ok(project)
+    }
+
+    /// The name in labels, and the default namespace.
+    pub(crate) fn name(&self) -> String {
+        object_name(text(&self.model, "name"))
+    }
+
+    /// Whether the files have a service with this object name, even if its profile is not active.
+    pub(crate) fn may_define(&self, service: &str) -> bool {
+        let all = self.all_services.as_ref();
+        all.is_none_or(|all| all.contains(service))
+    }
+
+    /// The model leaves out these values, which may come from `.env`. Compose does resolve them in
+    /// the environment of a service, so this makes one up.
+    async fn read_variables(&self, tool: &Tool) -> Result<BTreeMap<String, Option<String>>> {
+        let definitions = entries(&self.model, "secrets").chain(entries(&self.model, "configs"));
+        let names: BTreeSet<&str> = definitions
+            .filter_map(|(_, definition)| definition["environment"].as_str())
+            .collect();
+        if names.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let query = json!({"services": {"query": {"image": "none", "environment": names}}});
+        let file = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
+        fs::write(&file, query.to_string()).context("cannot write a temporary file")?;
+        let mut directory = absolute(&self.files[0])?;
+        directory.pop();
+        let selection = [
+            "--project-directory".into(),
+            directory.into(),
+            "--file".into(),
+            file.path().into(),
+        ];
+        let mut model = tool.model(&selection).await?;
+        Ok(serde_json::from_value(
+            model["services"]["query"]["environment"].take(),
+        )?)
+    }
+
+    /// Returns `FILE:LINE` for a path such as `services.db.volumes[0]`. A key that comes from an
+    /// anchor, `extends` or `include` gets the line of its nearest ancestor.
+    pub(super) fn locate(&self, path: &str) -> String {
+        let outlines = self.files.iter().filter_map(|file| {
+            let documents = yaml::documents(&fs::read(file).ok()?).ok()?;
+            Some((file, documents.first()?.source.outline()))
+        });
+        // Among equals, the last file wins, as it does in the merge.
+        match outlines.max_by_key(|(_, outline)| depth(outline, path)) {
+            Some((file, outline)) => {
+                format!("{}:{}", file.display(), outline.find(path).position.line)
+            }
+            None => self.files[0].display().to_string(),
+        }
+    }
+}
+
+/// Returns how many steps of a path a file has.
+fn depth(outline: &Outline, path: &str) -> usize {
+    let ends = path.match_indices(['.', '[']).map(|(end, _)| end);
+    let prefixes = ends.map(|end| &path[..end]).chain(["", path]);
+    let found = prefixes.map(|prefix| std::ptr::from_ref(outline.find(prefix)));
+    found.collect::<BTreeSet<_>>().len()
+}
+
+/// Docker Compose, as a plugin of `docker` or as a program of its own.
+struct Tool {
+    /// The program and its first arguments.
+    words: Vec<OsString>,
+    directory: PathBuf,
+}
+
+impl Tool {
+    async fn find(options: &ComposeOptions) -> Result<Self> {
+        for name in ["docker compose", "docker-compose"] {
+            let mut tool = Self {
+                words: name.split(' ').map(OsString::from).collect(),
+                directory: ".".into(),
+            };
+            let version = tool
+                .command(&[])
+                .args(["version", "--short"])
+                .output()
+                .await;
+            // Version 1 prints no JSON.
+            if !version.is_ok_and(|ran| ran.status.success() && !ran.stdout.starts_with(b"1.")) {
+                continue;
+            }
+            for profile in &options.profile {
+                tool.words.extend(["--profile".into(), profile.into()]);
+            }
+            for file in &options.env_file {
+                tool.words
+                    .extend(["--env-file".into(), absolute(file)?.into()]);
+            }
+            return Ok(tool);
+        }
+        bail!(
+            "reading a Compose file needs Docker Compose 2 or later, as `docker compose` or `docker-compose`; see https://docs.docker.com/compose/install/"
+        )
+    }
+
+    fn command(&self, selection: &[OsString]) -> Command {
+        let mut command = Command::new(&self.words[0]);
+        command.args(&self.words[1..]).args(selection);
+        command.current_dir(&self.directory);
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        command
+    }
+
+    async fn model(&self, selection: &[OsString]) -> Result<Value> {
+        let mut command = self.command(selection);
+        command.args(["config", "--format", "json"]);
+        let ran = command
+            .output()
+            .await
+            .context("cannot run Docker Compose")?;
+        let messages = String::from_utf8_lossy(&ran.stderr);
+        ensure!(
+            ran.status.success(),
+            "Docker Compose rejects the project: {}",
+            messages.trim()
+        );
+        // These are warnings, such as that a variable is not set.
+        messages.lines().for_each(note);
+        // The output is itself a Compose file, so it has every dollar sign doubled.
+        let text = String::from_utf8_lossy(&ran.stdout).replace("$$", "$");
+        serde_json::from_str(&text).context("Docker Compose printed no JSON; upgrade it")
+    }
+
+    async fn all_services(&self, selection: &[OsString]) -> Option<BTreeSet<String>> {
+        let mut command = self.command(selection);
+        command.args(["--profile", "*", "config", "--services"]);
+        let ran = command
+            .output()
+            .await
+            .ok()
+            .filter(|ran| ran.status.success())?;
+        Some(
+            String::from_utf8_lossy(&ran.stdout)
+                .lines()
+                .map(object_name)
+                .collect(),
+        )
+    }
+}

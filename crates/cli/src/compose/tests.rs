@@ -1,0 +1,319 @@
+//! Translates models as `docker compose config` prints them. `tests/e2e/compose.rs` uses the tool.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use coracle::api::codec::yaml;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::NODE_LABEL;
+use super::images::{Image, User};
+use super::plan::{Plan, Refusals, State, Target};
+use super::project::{Project, is_compose};
+
+/// A project's directory, which a model calls `DIR`.
+struct Home {
+    directory: TempDir,
+    target: Target,
+}
+
+impl Home {
+    fn new() -> Self {
+        let target = Target {
+            namespace: "shop".into(),
+            node: Some("desk".into()),
+            ..Target::default()
+        };
+        Self {
+            directory: tempfile::tempdir().unwrap(),
+            target,
+        }
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{}/{name}", self.directory.path().display())
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.path(name), text).unwrap();
+    }
+
+    fn translate(&self, model: &str) -> Result<Plan, Refusals> {
+        let text = model.replace("DIR/", &self.path(""));
+        self.write("compose.yaml", &text);
+        let mut project = Project::default();
+        project.model = yaml::parse(text.as_bytes()).unwrap();
+        project.model["name"] = "shop".into();
+        project.files = vec![self.path("compose.yaml").into()];
+        Plan::new(&project, &self.target)
+    }
+
+    /// Translates a project whose only service, `web`, has these keys.
+    fn web(&self, keys: &str) -> Plan {
+        self.translate(&format!("services: {{web: {{{keys}}}}}"))
+            .unwrap()
+    }
+
+    fn refusals(&self, model: &str) -> String {
+        self.translate(model)
+            .unwrap_err()
+            .0
+            .join("\n")
+            .replace(&self.path(""), "")
+    }
+}
+
+fn spec<'a>(plan: &'a Plan, kind: &str, name: &str) -> &'a Value {
+    let is_it = |object: &&Value| object["kind"] == kind && object["metadata"]["name"] == name;
+    plan.objects()
+        .find(is_it)
+        .map_or(&Value::Null, |object| &object["spec"])
+}
+
+fn pod<'a>(plan: &'a Plan, name: &str) -> &'a Value {
+    &spec(plan, "Deployment", name)["template"]["spec"]
+}
+
+fn container(plan: &Plan) -> &Value {
+    &pod(plan, "web")["containers"][0]
+}
+
+#[test]
+fn a_compose_file_is_recognized_by_its_contents() {
+    let home = Home::new();
+    home.write("stack.yml", "services: {}");
+    home.write("compose-operator.yml", "{kind: Stack, services: {}}");
+    assert!(is_compose(home.path("stack.yml").as_ref()));
+    assert!(!is_compose(home.path("compose-operator.yml").as_ref()));
+    assert!(!is_compose(home.directory.path()));
+}
+
+#[test]
+fn every_unknown_key_is_refused_with_its_line() {
+    let model = "services:
+  logging:
+    healthcheck:
+      test: [CMD, check]
+      invented: 1
+    pids_limit: 5";
+    assert_eq!(
+        Home::new().refusals(model),
+        "compose.yaml:5: services.logging.healthcheck.invented: Kubernetes objects have no equivalent of this setting\n\
+         compose.yaml:6: services.logging.pids_limit: a pod cannot set its own limit on processes"
+    );
+}
+
+#[test]
+fn a_key_that_only_tunes_a_container_causes_a_note() {
+    let plan = Home::new().web("restart: always, ulimits: {nofile: 5}");
+    assert!(plan.notes[0].contains("services.web.ulimits: has no effect"));
+}
+
+#[test]
+fn the_node_expands_no_dollar_sign() {
+    let plan =
+        Home::new().web("entrypoint: [], command: [echo, $(A)], environment: {A: $$, B: null}");
+    assert_eq!(container(&plan)["command"], json!(["echo", "$$(A)"]));
+    assert_eq!(
+        container(&plan)["env"],
+        json!([{"name": "A", "value": "$$$$"}])
+    );
+}
+
+#[test]
+fn a_limit_reserves_nothing() {
+    let plan = Home::new().web("cpus: 0.5, mem_limit: '1024', mem_reservation: '512'");
+    let expected = json!({"limits": {"cpu": "500m", "memory": "1024"}, "requests": {"cpu": "0", "memory": "512"}});
+    assert_eq!(container(&plan)["resources"], expected);
+}
+
+#[test]
+fn a_port_on_the_loopback_address_is_closed_to_other_machines() {
+    let plan = Home::new().web("ports: [{target: 80, published: '8080'}, {target: 81, published: '8081', host_ip: 127.0.0.1}]");
+    let public = spec(&plan, "Service", "web-published");
+    let port = json!({"name": "tcp-8080", "port": 8080, "targetPort": 80, "protocol": "TCP"});
+    assert_eq!(public["ports"], json!([port]));
+    let private = spec(&plan, "Service", "web-loopback");
+    assert_eq!(private["loadBalancerSourceRanges"], json!(["127.0.0.0/8"]));
+    assert_eq!(private["allocateLoadBalancerNodePorts"], false);
+}
+
+#[test]
+fn a_name_that_dns_cannot_serve_is_refused_only_if_it_is_used_as_a_host() {
+    let model =
+        |variable: &str| format!("services: {{my_db: {{}}, web: {{environment: {{{variable}}}}}}}");
+    for variable in [
+        "DB_HOST: my_db",
+        "URL: 'pg://me:pw@my_db/x'",
+        "ADDRESS: 'my_db:1'",
+    ] {
+        assert!(
+            Home::new()
+                .refusals(&model(variable))
+                .contains("let web connect to my-db")
+        );
+    }
+    for variable in ["DB_NAME: my_db", "URL: 'pg://my_db:pw@my-db/my_db'"] {
+        Home::new().translate(&model(variable)).unwrap();
+    }
+}
+
+#[test]
+fn names_that_differ_only_in_punctuation_are_refused() {
+    let home = Home::new();
+    assert!(
+        home.refusals("services: {a_b: {}, a-b: {}}")
+            .contains("also needs the Service a-b")
+    );
+    let volumes =
+        "[{type: volume, source: a_b, target: /1}, {type: volume, source: a-b, target: /2}]";
+    let model = format!("services: {{web: {{volumes: {volumes}}}}}");
+    assert!(home.refusals(&model).contains("would share the claim a-b"));
+}
+
+#[test]
+fn only_services_on_a_common_network_reach_each_other() {
+    let model = "
+networks: {back: {internal: true}}
+services:
+  web: {networks: {front: null}}
+  api: {networks: {front: null, back: null}}
+  db: {networks: {back: null}}";
+    let plan = Home::new().translate(model).unwrap();
+    assert!(spec(&plan, "NetworkPolicy", "api").is_null());
+    let policy = spec(&plan, "NetworkPolicy", "db");
+    let peers = &policy["ingress"][0]["from"];
+    assert_eq!(
+        peers[0]["podSelector"]["matchExpressions"][0]["values"],
+        json!(["api", "db"])
+    );
+    assert_eq!(policy["egress"], json!([{"to": peers}]));
+}
+
+#[test]
+fn a_changed_configuration_file_is_a_new_revision_and_pins_nothing() {
+    let home = Home::new();
+    let [first, second] = ["one", "two"].map(|text| {
+        home.write("web.conf", text);
+        home.web("volumes: [{type: bind, source: 'DIR/web.conf', target: /web.conf}]")
+    });
+    assert_ne!(first.services[0].revision, second.services[0].revision);
+    assert!(pod(&first, "web")["nodeSelector"].is_null());
+}
+
+#[test]
+fn a_file_that_holds_data_is_mounted_instead_of_copied() {
+    let mut home = Home::new();
+    home.target.host_paths.insert(home.path("filled.json"));
+    for (name, text) in [
+        ("empty.json", ""),
+        ("app.db", "SQLite\0"),
+        ("filled.json", "{}"),
+    ] {
+        home.write(name, text);
+        let plan = home.web(&format!(
+            "volumes: [{{type: bind, source: 'DIR/{name}', target: /data}}]"
+        ));
+        assert_eq!(
+            pod(&plan, "web")["volumes"][0]["hostPath"]["path"],
+            home.path(name)
+        );
+    }
+}
+
+#[test]
+fn a_directory_pins_its_service_and_those_that_share_volumes_with_it() {
+    let model = "services:
+  backup: {volumes: [{type: bind, source: 'DIR/', target: /out}, {type: volume, source: data, target: /in}]}
+  db: {volumes: [{type: volume, source: data, target: /data}]}
+  web: {}";
+    let mut home = Home::new();
+    let plan = home.translate(model).unwrap();
+    for name in ["backup", "db"] {
+        assert_eq!(pod(&plan, name)["nodeSelector"][NODE_LABEL], "desk");
+        assert!(
+            plan.notes
+                .concat()
+                .contains(&format!("pins {name} to this machine"))
+        );
+        assert_eq!(
+            spec(&plan, "Deployment", name)["strategy"]["type"],
+            "Recreate"
+        );
+    }
+    assert!(pod(&plan, "web")["nodeSelector"].is_null());
+
+    home.target.node = None;
+    assert!(home.refusals(model).contains("not a node of the cluster"));
+}
+
+#[test]
+fn the_image_supplies_the_user_the_health_check_and_the_files_of_a_volume() {
+    let mut home = Home::new();
+    let image = Image {
+        pinned: None,
+        user: User::resolve("www:staff", "www:x:33:33::/:", "staff:x:50:"),
+        health_check: json!({"Test": ["CMD-SHELL", "check"], "Interval": 7_000_000_000_u64}),
+        directories: Some(BTreeSet::from(["/data".into()])),
+    };
+    home.target.images.insert("web".into(), image);
+    let plan = home.web(
+        "user: 'www:staff', healthcheck: {timeout: 1.5s}, volumes: [{type: volume, target: /data}]",
+    );
+    assert_eq!(
+        container(&plan)["securityContext"],
+        json!({"runAsUser": 33, "runAsGroup": 50})
+    );
+    let exec = json!({"command": ["/bin/sh", "-c", "check"]});
+    let probe =
+        json!({"exec": exec, "periodSeconds": 7, "timeoutSeconds": 2, "failureThreshold": 3});
+    assert_eq!(container(&plan)["readinessProbe"], probe);
+    assert_eq!(
+        pod(&plan, "web")["initContainers"][0]["command"][4],
+        "/data"
+    );
+
+    home.target.images.insert("web".into(), Image::default());
+    assert!(
+        home.refusals("services: {web: {user: www}}")
+            .contains("use numbers")
+    );
+}
+
+#[test]
+fn the_restart_policy_and_the_mode_choose_the_workload() {
+    for (keys, kind) in [
+        ("", "Deployment"),
+        ("restart: 'no'", "Job"),
+        ("restart: 'on-failure:3'", "Job"),
+        ("restart: on-failure, expose: ['80']", "Deployment"),
+        ("deploy: {restart_policy: {condition: none}}", "Job"),
+        ("deploy: {mode: global}", "DaemonSet"),
+    ] {
+        assert_eq!(
+            Home::new().web(keys).services[0].workload["kind"],
+            kind,
+            "{keys}"
+        );
+    }
+}
+
+#[test]
+fn a_service_follows_its_dependencies_and_restarts_with_them_on_request() {
+    let model = "services:
+  api: {depends_on: {migrate: {condition: service_completed_successfully, restart: true}}}
+  cron: {depends_on: {migrate: {condition: service_started}}}
+  migrate: {image: IMAGE}";
+    let [old, new] = ["v1", "v2"].map(|image| {
+        Home::new()
+            .translate(&model.replace("IMAGE", image))
+            .unwrap()
+    });
+    let [migrate, api, cron] = old.services.try_into().unwrap();
+    assert_eq!(migrate.workload["kind"], "Job");
+    assert_eq!(api.dependencies[0].state, State::Ready);
+    assert_eq!(cron.dependencies[0].state, State::Started);
+    assert_ne!(api.revision, new.services[1].revision);
+    assert_eq!(cron.revision, new.services[2].revision);
+}
