@@ -24,6 +24,7 @@ tests! {
     a_machine_with_a_wrong_clock_rejoins_and_the_status_names_it: [Namespaces, Program("faketime"), Members(3)],
     a_machine_that_lost_its_data_joins_again_and_takes_its_old_vote: [Namespaces, Members(3)],
     a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing: [Namespaces, Members(3)],
+    a_log_entry_that_takes_seconds_to_cross_a_slow_link_arrives: [Namespaces, Program("tc"), Members(3)],
     pods_of_a_machine_that_is_lost_are_replaced_and_gone_from_it_before_it_is_ready_again: [Namespaces, Members(3)],
 }
 
@@ -515,6 +516,26 @@ fn a_network_that_loses_packets_slows_the_cluster_down_and_breaks_nothing() {
                 .count();
             if found == 10 { Ok(()) } else { Err(found) }
         });
+    }
+}
+
+fn a_log_entry_that_takes_seconds_to_cross_a_slow_link_arrives() {
+    let machines = Machines::up();
+    let leader = machines.leader(0);
+    machines.hosts.limit_rate("1mbit");
+    let large = json!({"metadata": {"name": "large"}, "data": {"a": "x".repeat(450_000)}});
+    eventually("the write is acknowledged", || {
+        let response = machines.on(leader, |member| {
+            member.request("POST", "configmaps", &large)
+        });
+        if matches!(response.code, 201 | 409) {
+            Ok(())
+        } else {
+            Err(response)
+        }
+    });
+    for host in 0..3 {
+        assert!(machines.has(host, "large"));
     }
 }
 

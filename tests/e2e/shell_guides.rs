@@ -12,7 +12,7 @@ use crate::harness::{Cluster, CommandOutput, Hosts, eventually, finish, program}
 use crate::tests;
 
 tests! {
-    the_guide_to_three_laptops_holds: [Namespaces, Program("curl"), WasmTargets, Members(3)],
+    the_guide_to_three_laptops_holds: [Namespaces, Program("tc"), Program("curl"), WasmTargets, Members(3)],
     the_guide_from_source_to_a_service_holds: [Namespaces, Program("curl"), WasmTargets, Members(3)],
     the_guide_to_yaml_over_http_holds: [Namespaces, Program("curl")],
 }
@@ -149,8 +149,7 @@ fn steps(block: &str) -> Vec<(usize, &str, String)> {
 }
 
 /// Follows a guide. `files` are what its reader has brought along.
-fn follow(guide: &str, files: &[(&str, &[u8])]) {
-    let machines = Machines::new();
+fn follow(machines: &Machines, guide: &str, files: &[(&str, &[u8])]) {
     for (name, bytes) in files {
         fs::write(machines.homes[0].path(name), bytes).expect("a file is written");
     }
@@ -205,7 +204,14 @@ fn follow(guide: &str, files: &[(&str, &[u8])]) {
 fn the_guide_to_three_laptops_holds() {
     let todo = todo_component();
     let program = [("todo.wasm", todo.as_slice())];
-    follow(include_str!("../../docs/guides/laptops.md"), &program);
+    let machines = Machines::new();
+    // A poor wireless network.
+    machines.hosts.limit_rate("10mbit");
+    follow(
+        &machines,
+        include_str!("../../docs/guides/laptops.md"),
+        &program,
+    );
 }
 
 /// Builds `examples/todo` as the guide says. The guide's machines have no access to a registry.
@@ -230,12 +236,17 @@ fn todo_component() -> Vec<u8> {
 }
 
 fn the_guide_from_source_to_a_service_holds() {
-    follow(include_str!("../../docs/guides/develop.md"), &[]);
+    follow(
+        &Machines::new(),
+        include_str!("../../docs/guides/develop.md"),
+        &[],
+    );
 }
 
 fn the_guide_to_yaml_over_http_holds() {
     let program = [("web.wasm", coracle_cli::BUILTIN_IMAGES[0].1)];
     follow(
+        &Machines::new(),
         include_str!("../../docs/guides/yaml-over-http.md"),
         &program,
     );

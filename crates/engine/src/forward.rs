@@ -17,6 +17,9 @@ use crate::{ProposalId, ProposalOutcome};
 pub(crate) const WAITING_MAX: usize = 16_384;
 /// How long a member waits for the leader's receipt, which comes within a round trip or never.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The wait is a second longer for each such amount in flight, up to three times as long. It is half
+/// of what the slowest supported link carries.
+const BYTES_PER_SECOND: usize = 64 << 10;
 /// The number of applied entries whose results are kept for transactions with an unknown log
 /// position. An entry may arrive before the leader's receipt.
 const RECENT_MAX: usize = 1024;
@@ -44,7 +47,7 @@ struct Waiting {
     proposal: ProposalId,
     /// The term of the leader that the transaction was sent to.
     term: u64,
-    since: Instant,
+    receipt_due: Instant,
     /// The entry's index and the position within it, once the receipt has arrived.
     place: Option<(u64, usize)>,
     /// The transaction's size while it may still be in flight, and zero afterward.
@@ -94,12 +97,13 @@ impl Forwards {
             self.next += 1;
             let bytes = transaction.size();
             self.bytes += bytes;
+            let sending = Duration::from_secs((self.bytes / BYTES_PER_SECOND) as u64);
             self.waiting.insert(
                 number,
                 Waiting {
                     proposal,
                     term,
-                    since: now,
+                    receipt_due: now + RECEIPT_TIMEOUT + sending.min(2 * RECEIPT_TIMEOUT),
                     place: None,
                     bytes,
                 },
@@ -210,7 +214,7 @@ impl Forwards {
         let old = self
             .waiting
             .iter()
-            .take_while(|(_, waiting)| now.saturating_since(waiting.since) > RECEIPT_TIMEOUT);
+            .take_while(|(_, waiting)| waiting.receipt_due < now);
         let expired: Vec<u64> = old
             .filter(|(_, waiting)| waiting.place.is_none())
             .map(|(number, _)| *number)

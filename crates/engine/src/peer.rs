@@ -3,6 +3,7 @@
 //! Messages are plain data. The connection identifies the sender, so no message names it.
 
 use coracle_base::wire::{self, WireError};
+use coracle_raft::link::Traffic;
 use coracle_raft::{MemberId, Message};
 use coracle_store::Transaction;
 use serde::{Deserialize, Serialize};
@@ -62,6 +63,19 @@ pub enum PeerMessage {
 }
 
 impl PeerMessage {
+    /// How the message waits for a link.
+    pub fn traffic(&self) -> Traffic {
+        match self {
+            Self::Raft(message) => message.traffic(),
+            Self::Forward { .. } => Traffic::Bulk,
+            Self::Forwarded { .. }
+            | Self::Declined { .. }
+            | Self::Heartbeat { .. }
+            | Self::TransferLead(_)
+            | Self::Removed => Traffic::Urgent,
+        }
+    }
+
     /// Encodes the message for the wire, with a format version.
     pub fn encode(&self) -> Vec<u8> {
         wire::encode(&(FORMAT, self))

@@ -56,6 +56,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many times a snapshot transfer is attempted if its connection breaks.
 const TRIES: u32 = 10;
 const RETRY: Duration = Duration::from_millis(500);
+/// The size of a snapshot's first chunk. It doubles after each chunk that takes less than
+/// [`QUICK_CHUNK`], so that no chunk comes close to [`RESPONSE_TIMEOUT`] on a slow link.
+const FIRST_CHUNK_BYTES: usize = 128 << 10;
+const QUICK_CHUNK: Duration = Duration::from_secs(2);
 /// The body size limit for the peer routes, except for snapshot chunks.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
 /// The largest usage report of a member. 10,000 containers take less than 2 MiB.
@@ -252,12 +256,13 @@ impl Network {
     ) -> io::Result<()> {
         let mut sender = self.bulk(to).await?;
         let mut have = None;
+        let mut chunk_bytes = FIRST_CHUNK_BYTES;
         loop {
             let offset = have.unwrap_or(0);
             let rest = usize::try_from(offset)
                 .unwrap_or(usize::MAX)
                 .min(snapshot.state.len());
-            let end = snapshot.state.len().min(rest + CHUNK_BYTES);
+            let end = snapshot.state.len().min(rest + chunk_bytes);
             // The first request carries no data. It asks how much the receiver has from an earlier
             // attempt.
             let bytes = if have.is_some() {
@@ -274,7 +279,11 @@ impl Network {
                 "coracle-piece",
                 HeaderValue::from_str(&chunk_header).map_err(io::Error::other)?,
             );
+            let began = tokio::time::Instant::now();
             let now: u64 = request_json(&mut sender, put).await?;
+            if have.is_some() && began.elapsed() < QUICK_CHUNK {
+                chunk_bytes = CHUNK_BYTES.min(2 * chunk_bytes);
+            }
             if now >= state.total {
                 break;
             }

@@ -1,12 +1,16 @@
 //! Frames of a control connection: a length, then the bytes. An empty frame is a keepalive.
 
 use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_engine::PEER_MESSAGE_BYTES_MAX;
+use coracle_raft::link::Fragment;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::time::timeout;
+
+use crate::network::{GREETING_WAIT, timed_out};
 
 /// The maximum size of a greeting.
 const GREETING_BYTES_MAX: usize = 16 << 10;
@@ -19,9 +23,16 @@ pub async fn write(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::
     stream.write_all(bytes).await
 }
 
-/// Reads a frame, and checks its length before allocating.
-pub(crate) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
-    read_bounded(stream, PEER_MESSAGE_BYTES_MAX).await
+/// Writes a frame that holds a fragment, without flushing.
+pub async fn write_fragment(
+    stream: &mut (impl AsyncWrite + Unpin),
+    fragment: &Fragment,
+) -> io::Result<()> {
+    let head = fragment.head();
+    let length = (head.len() + fragment.bytes.len()) as u32;
+    stream.write_all(&length.to_be_bytes()).await?;
+    stream.write_all(&head).await?;
+    stream.write_all(&fragment.bytes).await
 }
 
 pub async fn greet(
@@ -35,17 +46,20 @@ pub async fn greet(
 pub(crate) async fn greeting<T: DeserializeOwned>(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<T> {
-    let bytes = read_bounded(stream, GREETING_BYTES_MAX).await?;
+    let bytes = read_bounded(stream, GREETING_BYTES_MAX, GREETING_WAIT).await?;
     serde_json::from_slice(&bytes).map_err(io::Error::from)
 }
 
-/// Reads a frame of at most `limit` bytes.
+/// Reads a frame of at most `limit` bytes. It may take any time, as long as bytes keep arriving.
 pub(super) async fn read_bounded(
     stream: &mut (impl AsyncRead + Unpin),
     limit: usize,
+    silence_max: Duration,
 ) -> io::Result<Bytes> {
     let mut length = [0; 4];
-    stream.read_exact(&mut length).await?;
+    timeout(silence_max, stream.read_exact(&mut length))
+        .await
+        .map_err(|_| timed_out())??;
     let length = u32::from_be_bytes(length) as usize;
     if length > limit {
         return Err(invalid(format!(
@@ -54,9 +68,12 @@ pub(super) async fn read_bounded(
     }
     // The announced bytes may never arrive, so the buffer grows with the data.
     let mut bytes = Vec::with_capacity(length.min(64 << 10));
-    stream.take(length as u64).read_to_end(&mut bytes).await?;
-    if bytes.len() < length {
-        return Err(io::ErrorKind::UnexpectedEof.into());
+    let mut rest = stream.take(length as u64);
+    while bytes.len() < length {
+        let read = timeout(silence_max, rest.read_buf(&mut bytes)).await;
+        if read.map_err(|_| timed_out())?? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
     }
     Ok(bytes.into())
 }
@@ -68,6 +85,10 @@ pub(crate) fn invalid(what: impl Into<String>) -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    async fn read(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
+        read_bounded(stream, 1 << 20, GREETING_WAIT).await
+    }
 
     #[tokio::test]
     async fn frames_are_read_as_they_were_written_and_broken_ones_are_errors() {

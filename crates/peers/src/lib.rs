@@ -19,6 +19,7 @@ pub mod frame;
 mod idle;
 pub mod join;
 mod network;
+mod outbox;
 mod paths;
 mod peer_table;
 pub mod presence;

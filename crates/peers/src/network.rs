@@ -15,6 +15,7 @@ use coracle_engine::membership::{HandshakeResponse, PeerTable, Rejection, Verdic
 use coracle_engine::{Input, PEER_MESSAGE_BYTES_MAX, PeerMessage};
 use coracle_os::watch;
 use coracle_raft::MemberId;
+use coracle_raft::link::{Assembler, Fragment};
 use coracle_replica::metrics::PeerTraffic;
 use coracle_replica::supervisor::watched;
 use parking_lot::Mutex;
@@ -33,6 +34,7 @@ use tokio_util::sync::CancellationToken;
 use super::bulk::PeerHandler;
 use super::credentials::{self, BULK, CONTROL, Credentials, PATH, VOLUMES};
 use super::frame;
+use super::outbox::Outbox;
 use super::paths::{Path, Paths, Transport};
 use super::peer_table::SharedPeerTable;
 use super::revocable::Revocable;
@@ -66,10 +68,11 @@ const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_s
 const SEPARATE_RETRY: Duration = Duration::from_mins(1);
 /// How often a member retries the direct path while it is using another one.
 const DIRECT_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The bytes that the receiver of a control connection sends back: a keepalive, and a request for a
-/// callback.
+/// The bytes that the receiver of a control connection sends back: a keepalive, a request for a
+/// callback, and the acknowledgment of a [`Fragment`].
 const KEEPALIVE: u8 = 0;
 const CALL_BACK: u8 = 1;
+const ACKNOWLEDGMENT: u8 = 2;
 /// The maximum number of a member's addresses accepted from one response.
 const HINTED_MAX: usize = 8;
 /// The maximum number of members to connect to in advance.
@@ -731,12 +734,14 @@ impl Network {
             callbacks = self.paths.add_caller(from);
         }
         let (mut reader, mut writer) = tokio::io::split(stream);
+        let (acknowledge, mut acknowledgments) = mpsc::channel(QUEUE_MAX);
         let alive = async {
             let mut every = tokio::time::interval(KEEPALIVE_INTERVAL);
             loop {
                 let sign = tokio::select! {
                     _ = every.tick() => KEEPALIVE,
                     Some(()) = callbacks.recv() => CALL_BACK,
+                    Some(()) = acknowledgments.recv() => ACKNOWLEDGMENT,
                 };
                 timeout(IDLE_TIMEOUT, async {
                     writer.write_all(&[sign]).await?;
@@ -752,17 +757,23 @@ impl Network {
             let is_in_group = self.peer_table.is_full(from)
                 || self.peer_table.verdict(from, identity) == Verdict::Leaving;
             let bytes_max = if is_in_group {
-                PEER_MESSAGE_BYTES_MAX
+                Fragment::ENCODED_BYTES
             } else {
                 0
             };
+            let mut assembler = Assembler::new(PEER_MESSAGE_BYTES_MAX);
             loop {
-                let bytes = timeout(IDLE_TIMEOUT, frame::read_bounded(&mut reader, bytes_max))
-                    .await
-                    .map_err(|_| timed_out())??;
-                if bytes.is_empty() {
+                let frame = frame::read_bounded(&mut reader, bytes_max, IDLE_TIMEOUT).await?;
+                if frame.is_empty() {
                     continue;
                 }
+                let fragment = Fragment::decode(&frame).map_err(io::Error::other)?;
+                if fragment.wants_acknowledgment {
+                    acknowledge.send(()).await.map_err(io::Error::other)?;
+                }
+                let Some(bytes) = assembler.add(&fragment).map_err(io::Error::other)? else {
+                    continue;
+                };
                 received.inc_by(bytes.len() as u64);
                 let message = PeerMessage::decode(&bytes).map_err(|damage| {
                     tracing::warn!(member = from.0, %damage, "a message of another member cannot be read");
@@ -817,17 +828,22 @@ async fn forward(
     call_back: impl Fn(),
 ) -> io::Error {
     let (mut reader, writer) = tokio::io::split(stream);
+    let (acknowledge, acknowledgments) = mpsc::channel(QUEUE_MAX);
     let result: io::Result<()> = tokio::select! {
-        result = listen(&mut reader, call_back) => result,
-        result = send_all(writer, messages, sent) => result,
+        result = listen(&mut reader, acknowledge, call_back) => result,
+        result = send_all(writer, messages, acknowledgments, sent) => result,
     };
     result
         .err()
         .unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into())
 }
 
-/// Reads the peer's keepalives and its requests for callbacks.
-async fn listen(reader: &mut ReadHalf<Stream>, call_back: impl Fn()) -> io::Result<()> {
+/// Reads the peer's keepalives, its acknowledgments and its requests for callbacks.
+async fn listen(
+    reader: &mut ReadHalf<Stream>,
+    acknowledge: mpsc::Sender<()>,
+    call_back: impl Fn(),
+) -> io::Result<()> {
     let mut signs = [0; 64];
     loop {
         let read = timeout(IDLE_TIMEOUT, reader.read(&mut signs))
@@ -836,35 +852,48 @@ async fn listen(reader: &mut ReadHalf<Stream>, call_back: impl Fn()) -> io::Resu
         if read == 0 {
             return Ok(());
         }
-        signs[..read]
-            .iter()
-            .filter(|sign| **sign == CALL_BACK)
-            .for_each(|_| call_back());
+        for sign in &signs[..read] {
+            match *sign {
+                CALL_BACK => call_back(),
+                ACKNOWLEDGMENT => acknowledge.send(()).await.map_err(io::Error::other)?,
+                _ => {}
+            }
+        }
     }
 }
 
 async fn send_all(
     writer: WriteHalf<Stream>,
     messages: &mut mpsc::Receiver<PeerMessage>,
+    mut acknowledgments: mpsc::Receiver<()>,
     sent: Counter,
 ) -> io::Result<()> {
     let mut writer = BufWriter::with_capacity(64 << 10, writer);
-    let encode = |message: &PeerMessage| {
-        let bytes = message.encode();
-        sent.inc_by(bytes.len() as u64);
-        bytes
+    let mut outbox = Outbox::new();
+    // The cluster is the only group here. Its heartbeats reveal what a full outbox has dropped.
+    let queue = |outbox: &mut Outbox, message: PeerMessage| {
+        outbox.push("", message.traffic(), message.encode().into());
     };
     loop {
-        let bytes = match timeout(KEEPALIVE_INTERVAL, messages.recv()).await {
-            Ok(Some(message)) => encode(&message),
-            Ok(None) => return Ok(()),
-            // There was nothing to send, so send an empty frame as a keepalive.
-            Err(_) => Vec::new(),
-        };
-        frame::write(&mut writer, &bytes).await?;
-        // Batch whatever else is queued into the same flush.
-        while let Ok(message) = messages.try_recv() {
-            frame::write(&mut writer, &encode(&message)).await?;
+        tokio::select! {
+            Some(()) = acknowledgments.recv() => outbox.acknowledge(),
+            message = timeout(KEEPALIVE_INTERVAL, messages.recv()) => match message {
+                Ok(Some(message)) => queue(&mut outbox, message),
+                Ok(None) => return Ok(()),
+                // There was nothing to send, so send an empty frame as a keepalive.
+                Err(_) => frame::write(&mut writer, &[]).await?,
+            },
+        }
+        // Batch whatever else arrives meanwhile into the same flush.
+        loop {
+            while let Ok(message) = messages.try_recv() {
+                queue(&mut outbox, message);
+            }
+            let Some(fragment) = outbox.pop() else {
+                break;
+            };
+            sent.inc_by(fragment.bytes.len() as u64);
+            frame::write_fragment(&mut writer, &fragment).await?;
         }
         writer.flush().await?;
     }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 /// The directory for incomplete snapshots.
 const DIRECTORY: &str = "incoming";
-/// The size of a chunk.
+/// The largest chunk.
 pub const CHUNK_BYTES: usize = 4 << 20;
 /// The maximum snapshot size. Reading a snapshot keeps two copies in memory.
 const STATE_BYTES_MAX: u64 = 4 << 30;

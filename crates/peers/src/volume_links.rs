@@ -7,7 +7,6 @@
 //! A message is dropped if its link is down or its queue is full, which Raft tolerates.
 
 mod connection;
-mod outbox;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -16,15 +15,17 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use coracle_raft::MemberId;
+use coracle_raft::link::Traffic;
+use coracle_volume::copy::MESSAGE_BYTES_MAX;
 use parking_lot::{Mutex, RwLock};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::AbortHandle;
 
-use self::outbox::Outbox;
 use crate::Peers;
 use crate::credentials::VOLUMES;
+use crate::outbox::Outbox;
 use crate::revocable::Revocable;
 
 /// The minimum and maximum delay before dialing a member again.
@@ -39,7 +40,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Io for S {}
 
 /// The member behind a [`VolumeLinks`]. Its methods run on the links' runtime, and must not block.
 pub trait LinkHandler: fmt::Debug + Send + Sync {
-    /// Handles a message. The messages of one volume arrive in the order in which they were sent.
+    /// Handles a message. A volume's messages keep their order within each kind of [`Traffic`].
     fn received(&self, from: MemberId, volume: &str, message: Bytes);
 
     /// Reports that a link has come up or gone down.
@@ -76,7 +77,7 @@ impl Drop for Link {
 struct Shared {
     /// `None` while the link is down.
     outbox: Mutex<Option<Outbox>>,
-    /// Signals that the outbox has a new message.
+    /// Signals that there may be something to send.
     queued: Notify,
 }
 
@@ -113,13 +114,18 @@ impl VolumeLinks {
     }
 
     /// Queues a message without waiting. Returns `false` if it is certainly lost.
-    pub fn send(&self, to: MemberId, volume: &str, message: Bytes) -> bool {
+    pub fn send(&self, to: MemberId, volume: &str, traffic: Traffic, message: Bytes) -> bool {
+        if message.len() > MESSAGE_BYTES_MAX {
+            return false;
+        }
         let links = self.links.read();
         let Some(link) = links.get(&to) else {
             return false;
         };
         let mut outbox = link.shared.outbox.lock();
-        let is_queued = outbox.as_mut().is_some_and(|it| it.push(volume, message));
+        let is_queued = outbox
+            .as_mut()
+            .is_some_and(|it| it.push(volume, traffic, message));
         drop(outbox);
         if is_queued {
             link.shared.queued.notify_one();
@@ -256,7 +262,7 @@ impl LinkTask {
     }
 
     fn set_up(&self) {
-        *self.shared.outbox.lock() = Some(Outbox::default());
+        *self.shared.outbox.lock() = Some(Outbox::new());
         self.notify();
     }
 

@@ -14,6 +14,7 @@ use coracle_api::{Reason, Revision, Status};
 use coracle_base::wire;
 use coracle_credentials::keyring::Keyring;
 use coracle_disk::DataDirectory;
+use coracle_engine::PEER_MESSAGE_BYTES_MAX;
 use coracle_engine::worker::{
     CALL_WAIT, Call, Links, Mirror, RETRY_WAIT, SILENCE_MAX, SavedObjects, VERSION,
 };
@@ -174,7 +175,8 @@ impl Worker {
         let mut stream = timeout(SILENCE_MAX, self.network.feed(member, request)).await??;
         let mut is_first = true;
         loop {
-            let bytes = timeout(SILENCE_MAX, frame::read(&mut stream)).await??;
+            let bytes =
+                frame::read_bounded(&mut stream, PEER_MESSAGE_BYTES_MAX, SILENCE_MAX).await?;
             let item = wire::decode(&bytes).map_err(io::Error::other)?;
             let Some(batch) = mirror.receive(self.replica.now(), item) else {
                 continue;

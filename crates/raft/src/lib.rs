@@ -5,6 +5,7 @@
 //! randomness of its own: the time and a seeded generator are passed in. It does no IO either, and
 //! instead returns the batches to persist, the messages to send and the entries to apply.
 
+pub mod link;
 mod log;
 mod member;
 mod membership;

@@ -28,7 +28,7 @@ use crate::{
 pub use io::{Config, Input, MemberId, Output, ProposalId};
 
 /// The size limit of one append message, and the number of such messages in flight per peer.
-const MESSAGE_BYTES_MAX: u64 = 1 << 20;
+const MESSAGE_BYTES_MAX: u64 = 256 << 10;
 const MESSAGES_IN_FLIGHT_MAX: usize = 64;
 /// The limit on proposed but uncommitted bytes. Further proposals are dropped, so that a leader
 /// without a majority does not run out of memory.
@@ -52,6 +52,8 @@ pub struct Member {
     /// `standing`.
     drawn: usize,
     standing: RoleState,
+    /// How many new terms this member has seen since it last knew a leader.
+    leaderless_terms: u32,
     next_tick: Instant,
     /// The time since this leader last checked that it has a quorum.
     unchecked: Duration,
@@ -126,6 +128,7 @@ impl Member {
             begun: false,
             drawn: low,
             standing: (0, StateRole::Follower, 0),
+            leaderless_terms: 0,
             next_tick,
             unchecked: Duration::ZERO,
             quiescence: Quiescence::awake(now),
@@ -529,7 +532,7 @@ fn settings(config: &Config, applied: u64) -> raft::Config {
         election_tick: low,
         heartbeat_tick: io::TICKS_PER_HEARTBEAT as usize,
         min_election_tick: low,
-        max_election_tick: high,
+        max_election_tick: high << election::DOUBLINGS_MAX,
         applied,
         max_size_per_msg: MESSAGE_BYTES_MAX,
         max_inflight_msgs: MESSAGES_IN_FLIGHT_MAX,

@@ -8,6 +8,7 @@ use coracle_base::wire::{self, WireError};
 use raft::eraftpb::{self, ConfState, Entry, EntryType, MessageType, Snapshot};
 use serde::{Deserialize, Serialize, Serializer};
 
+use crate::link::{Position, Traffic};
 use crate::{EntryKind, LogEntry, MemberId, Membership, SnapshotMark};
 
 const FORMAT: u8 = 2;
@@ -125,6 +126,20 @@ impl Message {
     /// The payload bytes of the entries that this message carries.
     pub fn entry_bytes(&self) -> usize {
         self.0.entries.iter().map(|entry| entry.data.len()).sum()
+    }
+
+    /// How the message waits for a link. An append without entries must not overtake the others,
+    /// or the follower would reject it. A heartbeat may, because it refers only to entries that the
+    /// follower has acknowledged.
+    pub fn traffic(&self) -> Traffic {
+        match self.0.get_msg_type() {
+            MessageType::MsgAppend => Traffic::Entries(Position {
+                to: MemberId(self.0.to),
+                term: self.0.term,
+                after: self.0.index,
+            }),
+            _ => Traffic::Urgent,
+        }
     }
 
     pub(crate) fn is_snapshot(&self) -> bool {

@@ -20,6 +20,7 @@ use coracle_base::{Instant, Rng};
 use coracle_disk::volume::{CopyStore, OpenedCopy};
 use coracle_engine::member_controller::PlacedVolume;
 use coracle_raft::MemberId;
+use coracle_raft::link::Traffic;
 use coracle_replica::clock::Clock;
 use coracle_volume::copy::{
     Input, Limits, Message, Output, Saved, SessionId, StartError, SubmitError, VolumeCopy, WaitId,
@@ -347,7 +348,7 @@ impl RunningCopy {
         state.disk.drop_tasks();
         for member in state.members.values() {
             let links = &self.host.threads.links;
-            links.send(*member, self.name.uid.as_str(), Bytes::new());
+            links.send(*member, self.name.uid.as_str(), Traffic::Bulk, Bytes::new());
         }
         self.rearm.notify_one();
         self.notify_host();
@@ -416,7 +417,8 @@ impl RunningCopy {
         let Some(member) = state.members.get(&node).filter(|id| links.is_up(**id)) else {
             return;
         };
-        if links.send(*member, self.name.uid.as_str(), message.encode().into())
+        let bytes = message.encode().into();
+        if links.send(*member, self.name.uid.as_str(), message.traffic(), bytes)
             || !state.congested.insert(node.clone())
         {
             return;

@@ -135,9 +135,11 @@ async fn a_worker_can_neither_send_a_message_of_the_group_nor_tell_a_member_that
     )
     .await
     .unwrap();
-    frame::write(&mut stream, &PeerMessage::Removed.encode())
-        .await
-        .unwrap();
+    let mut outbox = coracle_raft::link::Outbox::default();
+    let message = PeerMessage::Removed;
+    outbox.push("", message.traffic(), message.encode().into());
+    let fragment = outbox.pop(coracle_base::Instant::ZERO).unwrap();
+    frame::write_fragment(&mut stream, &fragment).await.unwrap();
     stream.flush().await.unwrap();
     let _ = tokio::time::timeout(
         TIMEOUT,

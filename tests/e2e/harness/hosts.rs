@@ -159,6 +159,17 @@ impl Hosts {
         ]);
     }
 
+    /// Limits what each host sends to a rate such as `10mbit`.
+    #[track_caller]
+    pub(crate) fn limit_rate(&self, rate: &str) {
+        let command =
+            format!("tc qdisc add dev eth0 root tbf rate {rate} burst 16kb latency 200ms");
+        let arguments: Vec<&str> = command.split(' ').collect();
+        for host in 0..self.names.len() {
+            self.exec(host, &arguments).ok();
+        }
+    }
+
     /// Makes a host drop a share of its incoming packets.
     #[track_caller]
     pub(crate) fn lose(&self, host: usize, probability: &str) {

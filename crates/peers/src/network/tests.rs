@@ -3,6 +3,7 @@
 use coracle_credentials::tls::{CertificateAuthority, new_key};
 use coracle_disk::DataDirectory;
 use coracle_engine::{MemberRecord, Wants};
+use coracle_raft::link::Traffic;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
@@ -291,13 +292,25 @@ async fn full_members_exchange_the_messages_of_volumes_while_both_want_a_link() 
     dialer.until(true).await;
     acceptor.until(true).await;
     let long = bytes::Bytes::from(vec![7; 1 << 20]);
-    assert!(dialer.links.send(dialer.other, "v", long.clone()));
-    assert!(acceptor.links.send(acceptor.other, "v", "reply".into()));
+    assert!(
+        dialer
+            .links
+            .send(dialer.other, "v", Traffic::Bulk, long.clone())
+    );
+    assert!(
+        acceptor
+            .links
+            .send(acceptor.other, "v", Traffic::Bulk, "reply".into())
+    );
     assert!(acceptor.messages.recv().await.unwrap() == long);
     assert_eq!(dialer.messages.recv().await.unwrap(), "reply");
     acceptor.links.keep(&[].into());
     dialer.until(false).await;
-    assert!(!dialer.links.send(dialer.other, "v", "lost".into()));
+    assert!(
+        !dialer
+            .links
+            .send(dialer.other, "v", Traffic::Bulk, "lost".into())
+    );
 }
 
 #[tokio::test]
@@ -312,5 +325,29 @@ async fn a_worker_gets_no_link_for_volumes() {
     let _waiting = TestLink::open(&full, &worker);
     let mut stream = worker.network.connect(MemberId(2), VOLUMES).await.unwrap();
     // A member that takes the connection begins with a keepalive.
-    frame::read(&mut stream).await.unwrap_err();
+    stream.read_u32().await.unwrap_err();
+}
+
+#[tokio::test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+async fn a_silent_link_for_volumes_stays_up_while_the_control_connection_works() {
+    let ca = CertificateAuthority::generate("coracle-peer-ca").unwrap();
+    let busy = member(1, &ca).await;
+    let other = member(2, &ca).await;
+    for member in [&busy, &other] {
+        let list = vec![busy.record(Wants::Auto), other.record(Wants::Auto)];
+        member.network.peer_table.update(list);
+    }
+    other.network.link(MemberId(1));
+    let link = TestLink::open(&other, &busy);
+    let mut stream = busy.network.connect(MemberId(2), VOLUMES).await.unwrap();
+    frame::write(&mut stream, &[]).await.unwrap();
+    stream.flush().await.unwrap();
+    // These keepalives take longer than the silence that shows an absent member.
+    for _ in 0..5 {
+        assert_eq!(stream.read_u32().await.unwrap(), 0);
+    }
+    assert!(link.links.is_up(link.other));
+    busy.network.shutdown.cancel();
+    link.until(false).await;
 }

@@ -10,6 +10,8 @@ use super::Member;
 /// The minimum time that a leader gets to hear from a majority. It is generous because a leader
 /// change costs a resync, and neither reads nor writes rely on this check.
 pub(super) const QUORUM_WAIT: Duration = Duration::from_millis(600);
+/// How often the election timeout doubles while elections keep failing.
+pub(super) const DOUBLINGS_MAX: u32 = 3;
 
 impl Member {
     /// Whether this member is the whole group.
@@ -137,9 +139,13 @@ impl Member {
         raft.set_randomized_election_timeout(self.drawn);
     }
 
+    /// A vote takes a round trip and two syncs. If a loaded machine needs longer than the timeout
+    /// for those, every election is overtaken by the next. So the timeout grows from the third on,
+    /// while a single split vote costs nothing extra.
     pub(super) fn draw_election_timeout(&mut self) {
         let (low, high) = self.config.election_ticks();
-        self.drawn = low + self.rng.below((high - low) as u64) as usize;
+        let ticks = low + self.rng.below((high - low) as u64) as usize;
+        self.drawn = ticks << self.leaderless_terms.saturating_sub(2).min(DOUBLINGS_MAX);
     }
 
     /// Overwrites the election timeout that the raft crate drew from the thread's generator, so
@@ -149,7 +155,12 @@ impl Member {
         let raft = &self.node.raft;
         let standing = (raft.term, raft.state, raft.leader_id);
         if standing != self.standing {
-            self.standing = standing;
+            let (earlier_term, ..) = std::mem::replace(&mut self.standing, standing);
+            if raft.leader_id != 0 {
+                self.leaderless_terms = 0;
+            } else if earlier_term != 0 && earlier_term != raft.term {
+                self.leaderless_terms = self.leaderless_terms.saturating_add(1);
+            }
             self.draw_election_timeout();
         }
         self.node.raft.set_randomized_election_timeout(self.drawn);

@@ -30,6 +30,9 @@ struct Group {
     /// The member with a hanging disk, and its unconfirmed batches.
     stuck: Option<MemberId>,
     unconfirmed: Option<PersistId>,
+    /// How long every disk takes for a write, and the inputs that wait for one.
+    disk_time: Duration,
+    delayed: VecDeque<(Instant, MemberId, Input)>,
     /// Each member's applied entries by index: in its state, in its last snapshot, and in a
     /// snapshot in transit.
     applied: BTreeMap<MemberId, BTreeMap<u64, String>>,
@@ -65,6 +68,8 @@ impl Group {
             one_way: Vec::new(),
             stuck: None,
             unconfirmed: None,
+            disk_time: Duration::ZERO,
+            delayed: VecDeque::new(),
             applied: BTreeMap::new(),
             saved: BTreeMap::new(),
             incoming: BTreeMap::new(),
@@ -132,7 +137,18 @@ impl Group {
             for output in member.step(self.now, input) {
                 self.trace
                     .push(format!("{:?} {id:?} {output:?}", self.now.mono));
+                let needs_disk = matches!(
+                    output,
+                    Output::Persist(..) | Output::Send { after: Some(_), .. }
+                );
+                let earlier = inbox.len();
                 self.execute(id, output, &mut inbox);
+                if needs_disk && !self.disk_time.is_zero() {
+                    let due = self.now.mono + self.disk_time;
+                    let inputs = inbox.drain(earlier..);
+                    self.delayed
+                        .extend(inputs.map(|(to, input)| (due, to, input)));
+                }
             }
         }
     }
@@ -294,6 +310,10 @@ impl Group {
     fn pass(&mut self, hundredths: u64) {
         for _ in 0..hundredths {
             self.now = self.now.after(Duration::from_millis(10));
+            let now = self.now.mono;
+            while let Some((_, id, input)) = self.delayed.pop_front_if(|(due, ..)| *due <= now) {
+                self.step(id, input);
+            }
             for id in self.members.keys().copied().collect::<Vec<_>>() {
                 self.step(id, Input::Tick);
             }

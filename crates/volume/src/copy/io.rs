@@ -100,7 +100,8 @@ pub enum Output {
     /// works: the copy limits what accumulates, and reports that it is stalled. If a sync fails,
     /// drop the copy and start it again from its files.
     Persist(PersistId, WalBatch),
-    /// Send a message. Loss, duplication and reordering are safe, but see [`Input::Link`].
+    /// Send a message. Loss, duplication and reordering are safe, but see [`Input::Link`]. Use an
+    /// [`Outbox`](coracle_raft::link::Outbox), or a slow link causes elections and fills with retries.
     Send { node: String, message: Message },
     /// Call [`Task::run`] without holding the copy's lock, and report [`Input::Finished`]. Tasks
     /// must run one at a time and in order. They may take long, so they must not delay `Persist`.

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-/// The size at which a batch of changes is proposed without waiting for more.
-const BATCH_BYTES: usize = 1 << 20;
+/// The size at which a batch of changes is proposed without waiting for more. Only a whole batch
+/// counts as progress, so the slowest link must carry several within the blocking time.
+const BATCH_BYTES: usize = 256 << 10;
 /// The limit on a writer's uncommitted changes. It is below Raft's limit on uncommitted entries.
 const PENDING_BYTES_MAX: usize = 32 << 20;
 /// The size of the applied log at which a checkpoint starts.
@@ -11,7 +12,7 @@ const CHECKPOINT_BYTES: usize = 32 << 20;
 /// How many entries stay in the log after a checkpoint, for a copy that lags slightly.
 const TAIL_ENTRIES: u64 = 10_000;
 /// The size of one piece of a snapshot.
-const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 256 << 10;
 /// How long a call blocks without any progress. It outlasts an election and a restart of a node.
 const BLOCKING_TIME_MAX: Duration = Duration::from_secs(30);
 /// How long a volume must be unchanged before it moves its log into a checkpoint.

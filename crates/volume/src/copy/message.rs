@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use coracle_base::wire::{self, WireError};
 use coracle_raft::SnapshotMark;
+use coracle_raft::link::Traffic;
 use serde::{Deserialize, Serialize};
 
 use crate::Block;
@@ -47,6 +48,7 @@ pub(super) enum Body {
         offset: u64,
         bytes: Bytes,
     },
+    /// An empty list says that the sender is still working on the offered snapshot.
     WantBlocks(Vec<Block>),
     Block(Bytes),
     /// The sender no longer needs a snapshot, either because it has it or because it gave up.
@@ -77,6 +79,15 @@ impl Message {
                 Body::WantBlocks(blocks) => size_of_val(blocks.as_slice()),
                 _ => 0,
             }
+    }
+
+    /// How the message waits for a link.
+    pub fn traffic(&self) -> Traffic {
+        match &self.body {
+            Body::Raft(message) => message.traffic(),
+            Body::Chunk { .. } | Body::Block(_) => Traffic::Bulk,
+            _ => Traffic::Urgent,
+        }
     }
 
     /// Encodes the message with a format version.

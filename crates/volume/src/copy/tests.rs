@@ -281,6 +281,31 @@ impl Group {
 }
 
 #[test]
+fn a_large_write_enters_the_log_only_as_its_first_batches_commit() {
+    let (mut group, session) = Group::with_file();
+    group.copies[0].limits = Limits {
+        batch_bytes: 1,
+        ..Limits::default()
+    };
+    for offset in 0..40 {
+        let write = Operation::Write {
+            inode: FILE,
+            offset,
+            bytes: Bytes::from_static(b"x"),
+        };
+        group.copies[0]
+            .submit(group.now, session, write, u64::MAX)
+            .unwrap();
+    }
+    let earlier = group.disks[0].log_writes;
+    group.isolated = Some(0);
+    group.step(0, Input::Tick);
+    assert_eq!(group.disks[0].log_writes - earlier, 16);
+    group.isolated = None;
+    group.call(0, session, Input::Sync).unwrap();
+}
+
+#[test]
 fn a_commit_needs_no_timer_and_one_write_on_each_copy() {
     let (mut group, session) = Group::with_file();
     let writes = |group: &Group| {

@@ -20,8 +20,8 @@ use crate::placement::CopyId;
 
 /// The most blocks in one request, and in flight to one receiver.
 pub(super) const REQUEST_BLOCKS_MAX: usize = 32;
-/// The silence after which an offer or a request is repeated.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The silence after which an offer or a request is repeated. A block takes less on the slowest link.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// The time without progress after which either side gives up.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 

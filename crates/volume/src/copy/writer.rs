@@ -18,6 +18,9 @@ const FLUSH_DELAY: Duration = Duration::from_millis(50);
 /// A batch that is not full waits while this many are uncommitted, so that concurrent syncs share
 /// their round trips.
 const SMALL_BATCHES_MAX: usize = 2;
+/// Further batches are proposed only as these commit. That limits the work of one step and the size
+/// of one write to the log, which on a loaded machine would look like a lost node or a hung disk.
+const PROPOSED_BATCHES_MAX: usize = 16;
 /// The time before a dropped proposal or a request for the leadership is repeated.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -74,7 +77,8 @@ impl Session {
     }
 
     fn has_unproposed(&self) -> bool {
-        self.sealed.iter().any(|batch| batch.proposal.is_none())
+        let mut due = self.sealed.iter().take(PROPOSED_BATCHES_MAX);
+        due.any(|batch| batch.proposal.is_none())
     }
 }
 
@@ -244,7 +248,7 @@ impl VolumeCopy {
                 Command::Attach { epoch }.encode(&[]),
             ));
         } else {
-            self.propose_batches();
+            self.propose_batches(PROPOSED_BATCHES_MAX);
         }
     }
 
@@ -254,10 +258,11 @@ impl VolumeCopy {
         flush.into_iter().chain(retry).min()
     }
 
-    fn propose_batches(&mut self) {
+    /// Makes sure that the first `count` uncommitted batches are proposed.
+    fn propose_batches(&mut self, count: usize) {
         let mut proposals = Vec::new();
         if let Some(session) = &mut self.writer.session {
-            for (sequence, batch) in (session.committed..).zip(&mut session.sealed) {
+            for (sequence, batch) in (session.committed..).zip(&mut session.sealed).take(count) {
                 if batch.proposal.is_none() {
                     self.last_proposal.0 += 1;
                     batch.proposal = Some(self.last_proposal);
@@ -279,7 +284,7 @@ impl VolumeCopy {
             && let Some(session) = &mut self.writer.session
         {
             session.seal();
-            self.propose_batches();
+            self.propose_batches(usize::MAX);
         }
     }
 

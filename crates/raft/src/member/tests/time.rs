@@ -202,3 +202,18 @@ fn a_follower_may_learn_of_its_leaders_exit_just_before_the_longest_timeout() {
     group.step(follower, Input::Gone(leader));
     group.run_until(|group| group.members[&follower].leader().is_none());
 }
+
+#[test]
+fn a_leader_is_replaced_although_a_vote_takes_longer_than_the_election_timeout() {
+    for millis in [700, 1500] {
+        let mut group = Group::new(3);
+        group.run_until(|group| group.leader().is_some());
+        group.down.extend(group.leader());
+        group.disk_time = Duration::from_millis(millis);
+        group.run_until(|group| group.leader().is_some());
+        let leader = group.leader().unwrap();
+        group.propose(1, "a");
+        group.run_until(|group| group.applied(leader) == ["a"]);
+        assert!(group.now.mono < Instant::ZERO + Duration::from_secs(25));
+    }
+}

@@ -99,6 +99,10 @@ impl VolumeCopy {
                     incoming.source = source;
                     incoming.offer.install = offer.install;
                 }
+                // With a slow link or disk, the source would give up between two requests.
+                if incoming.source == source {
+                    self.send(source, Body::WantBlocks(Vec::new()));
+                }
                 return;
             }
             // The leader's offer matters more than one for repair.

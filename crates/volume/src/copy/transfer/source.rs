@@ -20,6 +20,8 @@ pub(super) struct Outgoing {
     /// Raft's message, and the term in which this copy sent it as the leader.
     install: Option<raft::Message>,
     term: u64,
+    /// The highest block that the receiver has asked for.
+    last_wanted: Option<Block>,
     timers: Timers,
 }
 
@@ -53,6 +55,7 @@ impl VolumeCopy {
             encoded: None,
             install,
             term: self.member.term(),
+            last_wanted: None,
             timers: Timers::starting(self.now.mono),
         };
         if self.transfers.outgoing.insert(to, outgoing).is_some() {
@@ -139,9 +142,26 @@ impl VolumeCopy {
     }
 
     pub(in crate::copy) fn blocks_wanted(&mut self, by: CopyId, blocks: Vec<Block>) {
-        if blocks.len() <= REQUEST_BLOCKS_MAX && self.transfers.reads < READS_MAX {
+        if blocks.is_empty() {
+            if let Some(outgoing) = self.transfers.outgoing.get_mut(&by) {
+                outgoing.timers = Timers::starting(self.now.mono);
+            }
+        } else if blocks.len() <= REQUEST_BLOCKS_MAX && self.transfers.reads < READS_MAX {
+            self.note_progress(by, &blocks);
             self.transfers.reads += 1;
             self.start(Work::Read { to: by, blocks });
+        }
+    }
+
+    /// Keeps the writer's calls waiting while a copy catches up, because the majority may need it.
+    /// The receiver asks for blocks in ascending order, and for more only after it has stored some.
+    fn note_progress(&mut self, by: CopyId, wanted: &[Block]) {
+        let last = wanted.last().copied();
+        if let Some(outgoing) = self.transfers.outgoing.get_mut(&by)
+            && outgoing.last_wanted < last
+            && std::mem::replace(&mut outgoing.last_wanted, last).is_some()
+        {
+            self.extend_deadlines();
         }
     }
 

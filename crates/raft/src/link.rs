@@ -1,0 +1,55 @@
+//! The order and the pace at which messages cross a connection, so that a slow link causes no
+//! elections. Several Raft groups can share the connection.
+//!
+//! An entry can take much longer to send than an election timeout. The sender's [`Outbox`] therefore
+//! splits messages into [`Fragment`]s and lets heartbeats overtake them, and the receiver's
+//! [`Assembler`] joins them again.
+//!
+//! Nothing can overtake what is already in the buffers of a socket or a router. So the receiver
+//! acknowledges fragments, and the outbox holds back what the link cannot deliver soon.
+//!
+//! The connection must be reliable and ordered. Each new one needs a new outbox and assembler.
+
+mod fragment;
+mod outbox;
+mod window;
+
+pub use fragment::{Assembler, Fragment, InvalidFragment};
+pub use outbox::Outbox;
+
+use crate::MemberId;
+
+/// How a message is queued. A group's messages of one variant arrive in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Traffic {
+    /// A short message that a timer waits for, such as a heartbeat. It overtakes the others.
+    Urgent,
+    /// A part of the leader's log.
+    Entries(Position),
+    /// Other data. Of two equal messages, one may be dropped.
+    Bulk,
+}
+
+/// Where the entries of a message belong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position {
+    pub(crate) to: MemberId,
+    /// The leader's term.
+    pub(crate) term: u64,
+    /// The index before the first entry.
+    pub(crate) after: u64,
+}
+
+impl Traffic {
+    /// The variant's number on the wire.
+    fn class(self) -> u8 {
+        match self {
+            Self::Urgent => 0,
+            Self::Entries(_) => 1,
+            Self::Bulk => 2,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
