@@ -1,7 +1,11 @@
 //! The guarantees of a multi-member cluster, even when some members are down.
 
+use coracle_api::{Method, Request, UserInfo};
 use coracle_sim::Side::{All, One};
-use coracle_sim::{Class, MemberId, NetworkConditions, Outcome, Role, TestCluster, Wants, Who};
+use coracle_sim::{
+    Class, LinkSpeed, MemberId, NetworkConditions, Outcome, Role, TestCluster, Wants, Who,
+};
+use serde_json::json;
 
 use crate::{ready_pods, secs};
 
@@ -277,6 +281,26 @@ fn lost_duplicated_and_delayed_messages_only_cost_time() {
     c.set_network(NetworkConditions::default());
     c.run_until_members_agree();
     c.history().check_linearizable();
+}
+
+#[test]
+fn a_large_write_on_the_slowest_link_blocks_no_read_and_causes_no_election() {
+    let mut c = TestCluster::members(3).seed(11).build();
+    put(&mut c, "a", 1);
+    let follower = c.who(Who::Follower);
+    let elections = c.totals().of(Class::Elections);
+    c.set_link_speed(LinkSpeed::SLOWEST);
+    let path = "/api/v1/namespaces/default/configmaps";
+    let large = json!({"metadata": {"name": "large"}, "data": {"a": "x".repeat(700_000)}});
+    let request = Request::new(Method::Post, path, UserInfo::admin("client")).json(large);
+    let ticket = c.submit_via(follower, request);
+    while *c.history().outcome(ticket) == Outcome::Pending {
+        let began = c.elapsed();
+        assert_eq!(c.read(follower, "a"), Some(1));
+        assert!(c.elapsed() < began + secs(3));
+    }
+    assert!(matches!(c.wait(ticket), Outcome::Acknowledged(_)));
+    assert_eq!(c.totals().of(Class::Elections), elections);
 }
 
 #[test]

@@ -34,6 +34,7 @@ pub use coracle_base::Rng;
 pub use coracle_engine::Wants;
 pub use coracle_node::fake::Script;
 pub use coracle_raft::{MemberId, Role};
+pub use coracle_volume_swarm::LinkSpeed;
 pub use history::{History, Outcome, Record, Ticket};
 pub use members::{Side, Via, Who};
 pub use mutation::Mutation;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use coracle_api::{Method, Request, UserInfo};
 use coracle_engine::{Input, MemberRecord, ProposalId, Wants};
 use coracle_raft::{MemberId, Role, Status};
+use coracle_volume_swarm::{LinkSpeed, Links};
 use serde_json::json;
 
 use crate::history::{Access, Outcome, Ticket, value_of};
@@ -255,6 +256,13 @@ impl TestCluster {
         let m = self.world.index_of(member);
         let until = self.world.now.mono + time;
         self.world.slow_disk(m, factor, until);
+    }
+
+    /// Limits the bandwidth between members from now on.
+    pub fn set_link_speed(&mut self, speed: LinkSpeed) {
+        let links = &mut self.world.network.links;
+        assert!(links.is_none(), "the speed of the links is set only once");
+        *links = Some(Links::new(speed));
     }
 
     /// Sets the conditions of the network between members.

@@ -1,10 +1,11 @@
-//! The network between members: loss, delay, duplication, reordering and partitions.
+//! The network between members: bandwidth, loss, delay, duplication, reordering and partitions.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_base::Rng;
 use coracle_raft::MemberId;
+use coracle_volume_swarm::Links;
 
 /// The network's conditions. Probabilities are in thousandths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +32,8 @@ impl Default for NetworkConditions {
 #[derive(Debug)]
 pub(crate) struct Network {
     pub(crate) conditions: NetworkConditions,
+    /// Messages cross these before the conditions apply. Without them, the bandwidth has no limit.
+    pub(crate) links: Option<Links>,
     /// The cut links, as sender and receiver.
     cuts: BTreeSet<(MemberId, MemberId)>,
     rng: Rng,
@@ -42,6 +45,7 @@ impl Network {
     pub(crate) fn new(rng: Rng) -> Self {
         Self {
             conditions: NetworkConditions::default(),
+            links: None,
             cuts: BTreeSet::new(),
             rng,
             lost: 0,

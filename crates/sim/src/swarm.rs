@@ -23,7 +23,7 @@ use std::time::Duration;
 
 use coracle_base::Rng;
 
-use crate::{MemberId, NetworkConditions, Script, TestCluster, Ticket, Totals};
+use crate::{LinkSpeed, MemberId, NetworkConditions, Script, TestCluster, Ticket, Totals};
 
 use fault::Fault;
 pub use plan::Plan;
@@ -212,6 +212,12 @@ impl<'a> Run<'a> {
     }
 
     fn under_faults(&mut self) {
+        // The links stay slow, so the checks after the faults also prove progress on them.
+        match self.plan.seed % 16 {
+            0 => self.c.set_link_speed(LinkSpeed::SLOWEST),
+            8 => self.c.set_link_speed(LinkSpeed::WIRELESS),
+            _ => {}
+        }
         self.c.set_network(self.plan.network_conditions);
         let begun = self.c.elapsed();
         let mut change = if self.plan.workloads.is_empty() {

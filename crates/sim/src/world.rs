@@ -98,6 +98,8 @@ pub(crate) enum Event {
         to: usize,
         bytes: Vec<u8>,
     },
+    /// A part of a message has crossed a slow link.
+    Packet(coracle_volume_swarm::Packet),
     /// A snapshot has fully arrived. `boot` identifies the run of the receiver that it was sent to.
     State {
         from: usize,
@@ -190,6 +192,7 @@ impl Event {
             && !matches!(
                 self,
                 Self::Peer { .. }
+                    | Self::Packet(_)
                     | Self::State { .. }
                     | Self::ForwardAgain { .. }
                     | Self::Worker(_)
@@ -260,6 +263,12 @@ impl fmt::Debug for Event {
             Self::Persisted { member, id, .. } => {
                 write!(f, "disk {} persisted {}", member + 1, id.0)
             }
+            Self::Packet(packet) => write!(
+                f,
+                "a packet of the connection from member {} to member {}",
+                packet.route.from + 1,
+                packet.route.to + 1
+            ),
             Self::Peer { from, to, bytes } => match coracle_engine::PeerMessage::decode(bytes) {
                 Ok(coracle_engine::PeerMessage::Raft(message)) => write!(f, "peer {message:?}"),
                 other => write!(f, "peer {} -> {} {other:?}", from + 1, to + 1),
@@ -664,6 +673,7 @@ impl World {
                 transactions,
                 boot,
             } => self.forward_again(from, transactions, boot),
+            Event::Packet(packet) => self.packet_arrived(packet),
             Event::Peer { from, to, bytes } => self.delivered(from, to, &bytes),
             Event::State {
                 from,

@@ -30,6 +30,8 @@ pub enum Violation {
     Start(StartError),
     #[error("a copy halted: {0}")]
     Halted(EntryError),
+    #[error("a call timed out, although the links were only slow")]
+    NoProgress,
     #[error("a copy holds {0} bytes of changes and log in memory")]
     Memory(usize),
     #[error("a copy keeps asking for a tick without letting time pass")]

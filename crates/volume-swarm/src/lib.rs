@@ -6,11 +6,13 @@
 mod disk;
 mod files;
 mod history;
+mod links;
 mod mutation;
 mod totals;
 mod world;
 
 pub use history::Violation;
+pub use links::{LinkSpeed, Links, Packet, Route};
 pub use mutation::Mutation;
 pub use totals::Totals;
 

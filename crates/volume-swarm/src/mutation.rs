@@ -10,11 +10,18 @@ pub enum Mutation {
     NoFencing,
     /// A writer keeps its unacknowledged changes when it returns.
     NoRollback,
+    /// Messages leave in order, so heartbeats wait behind entries on a slow link.
+    QueuedHeartbeats,
 }
 
 impl Mutation {
     /// All mutations.
-    pub const ALL: [Self; 3] = [Self::AckBeforeMajority, Self::NoFencing, Self::NoRollback];
+    pub const ALL: [Self; 4] = [
+        Self::AckBeforeMajority,
+        Self::NoFencing,
+        Self::NoRollback,
+        Self::QueuedHeartbeats,
+    ];
 
     /// Looks up a mutation by the name of its variant.
     pub fn named(name: &str) -> Option<Self> {

@@ -47,6 +47,7 @@ fn a_hundred_seeds_keep_every_promise_and_reach_the_rare_paths() {
         "lost copies",
         "points in time",
         "revivals",
+        "runs on slow links",
     ] {
         assert!(totals.of(name) > 0, "no {name} in {totals}");
     }
@@ -74,4 +75,14 @@ fn a_writer_that_is_not_fenced_is_found() {
 fn changes_that_are_not_rolled_back_are_found() {
     let violation = violation_of(Mutation::NoRollback);
     assert!(matches!(violation, Violation::NotAPrefix(_)), "{violation}");
+}
+
+#[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+fn heartbeats_that_wait_behind_entries_stop_a_volume_on_a_slow_link() {
+    let violation = violation_of(Mutation::QueuedHeartbeats);
+    assert!(
+        matches!(violation, Violation::NoProgress | Violation::NotHealed(_)),
+        "{violation}"
+    );
 }

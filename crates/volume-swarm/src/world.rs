@@ -20,7 +20,7 @@ use self::driver::Node;
 use self::faults::Fault;
 use self::network::Network;
 use crate::history::{History, Violation};
-use crate::{Mutation, Totals};
+use crate::{Mutation, Packet, Totals};
 
 const NODES: [&str; 5] = ["a", "b", "c", "d", "e"];
 /// How often the controller runs, and the nodes look at the placement and at their links.
@@ -34,6 +34,7 @@ type Checked = Result<(), Violation>;
 enum Event {
     Poll,
     Fault,
+    Packet(Packet),
     /// Something happens on a node, unless it is paused.
     Node(usize, NodeEvent),
 }
@@ -115,7 +116,7 @@ impl World {
             faults: Fault::draw_kinds(&mut rng),
             mutation,
         };
-        Self {
+        let mut world = Self {
             trace: vec![format!("{members} members, {plan:?}")],
             plan,
             rng,
@@ -129,7 +130,9 @@ impl World {
             history: History::default(),
             archive: BTreeMap::new(),
             totals: Totals::default(),
-        }
+        };
+        world.choose_links(seed);
+        world
     }
 
     pub(crate) fn run(&mut self) -> Result<Totals, Violation> {
@@ -149,6 +152,7 @@ impl World {
                         Some(_) => self.schedule(POLL_INTERVAL, Event::Poll),
                     }
                 }
+                Event::Packet(packet) => self.packet_arrived(packet),
                 Event::Fault => self.next_fault()?,
                 Event::Node(node, event) if self.is_paused(node) => {
                     let rest = self.nodes[node].paused_until.saturating_since(self.now);

@@ -10,6 +10,7 @@ use coracle_engine::{
 };
 use coracle_raft::{MemberId, PersistId, ReadId};
 use coracle_store::{Store, View};
+use coracle_volume_swarm::{Packet, Route};
 
 use super::controller::Controllers;
 use super::keyring::Keyring;
@@ -568,21 +569,41 @@ impl World {
 
     /// Sends a message through the simulated network.
     fn transmit(&mut self, from: usize, to: MemberId, message: &PeerMessage) {
-        let id = self.members[from].id;
         let Some(target) = self.members.iter().position(|member| member.id == to) else {
             return;
         };
         self.note_forward(from, message);
-        for delay in self.network.send(id, to) {
-            let bytes = message.encode();
-            self.schedule(
-                delay,
-                Event::Peer {
-                    from,
-                    to: target,
-                    bytes,
-                },
-            );
+        let route = Route { from, to: target };
+        let bytes = message.encode();
+        let Some(links) = &mut self.network.links else {
+            return self.apply_conditions(route, &bytes);
+        };
+        links.send(self.now.mono, route, message.traffic(), bytes.into());
+        for packet in links.take_packets() {
+            self.schedule(packet.delay, Event::Packet(packet));
+        }
+    }
+
+    pub(super) fn packet_arrived(&mut self, packet: Packet) {
+        let route = packet.route;
+        let links = self.network.links.as_mut().expect("a link has sent it");
+        let message = links.arrive(self.now.mono, packet);
+        for packet in links.take_packets() {
+            self.schedule(packet.delay, Event::Packet(packet));
+        }
+        if let Some(bytes) = message {
+            self.apply_conditions(route, &bytes);
+        }
+    }
+
+    /// Loses, duplicates or delays a message.
+    fn apply_conditions(&mut self, Route { from, to }: Route, message: &[u8]) {
+        for delay in self
+            .network
+            .send(self.members[from].id, self.members[to].id)
+        {
+            let bytes = message.to_vec();
+            self.schedule(delay, Event::Peer { from, to, bytes });
         }
     }
 
@@ -623,8 +644,10 @@ impl World {
         match (target, bytes) {
             (Some(target), Some(bytes)) if arrives => {
                 let receiver = self.members[target].boot;
+                let links = self.network.links.as_ref();
+                let sending = links.map(|links| links.speed.time_for(bytes.len()));
                 self.schedule(
-                    took,
+                    took + sending.unwrap_or_default(),
                     Event::State {
                         from: m,
                         to: target,

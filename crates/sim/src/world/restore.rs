@@ -42,6 +42,9 @@ impl World {
         // The restored member stands for a new machine, which gets no message sent to the old one.
         self.events
             .retain(|_, event| !matches!(event, Event::Peer { .. } | Event::State { .. }));
+        if let Some(links) = &mut self.network.links {
+            links.disconnect_all();
+        }
 
         let read = || {
             Store::restore(self.settings.store.clone(), &backup.state).expect("a backup is intact")

@@ -239,6 +239,9 @@ impl World {
         result: Result<(), FileError>,
     ) -> Checked {
         let request = self.take_request(node, wait);
+        if result == Err(FileError::NoMajority) && self.network.is_only_slow {
+            return Err(Violation::NoProgress);
+        }
         if result.is_err() {
             self.totals.count("failed calls");
             return Ok(());

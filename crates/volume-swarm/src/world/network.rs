@@ -1,11 +1,21 @@
 //! Carries messages, and tells the copies about their links as a driver must.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use bytes::{Buf as _, Bytes};
 use coracle_base::Instant;
-use coracle_volume::copy::{Input, Message};
+use coracle_raft::link::Traffic;
+use coracle_volume::copy::{Input, Limits, Message};
 
+use super::faults::Fault;
 use super::{Checked, Event, NODES, NodeEvent, World};
+use crate::{LinkSpeed, Links, Mutation, Packet, Route};
+
+/// How many times larger real batches and blocks are than the swarm's.
+const SCALE: usize = 256;
+/// The size up to which a message has no data worth scaling.
+const HEADER_BYTES: usize = 40;
 
 #[derive(Debug, Default)]
 pub(super) struct Network {
@@ -15,15 +25,86 @@ pub(super) struct Network {
     pub(super) unreliable_until: Instant,
     /// The nodes that have yet to learn that their link to another has lost a message.
     lossy: BTreeSet<(usize, usize)>,
+    /// Without these, the bandwidth has no limit.
+    links: Option<Links>,
+    /// Whether slow links are the run's only trouble, so that no call may time out.
+    pub(super) is_only_slow: bool,
+}
+
+/// Encodes a message after its length, and pads its data to the size that it has with real limits.
+fn padded(message: &Message) -> Bytes {
+    let encoded = message.encode();
+    let padding = match message.traffic() {
+        Traffic::Urgent => 0,
+        _ => encoded.len().saturating_sub(HEADER_BYTES) * SCALE,
+    };
+    let padding = vec![0; padding.min(Limits::default().batch_bytes)];
+    let length = (encoded.len() as u32).to_be_bytes();
+    [&length[..], &encoded, &padding].concat().into()
 }
 
 impl World {
+    /// Gives three of ten seeds slow links, and one of those no faults.
+    pub(super) fn choose_links(&mut self, seed: u64) {
+        let speed = match seed % 10 {
+            3 | 9 => LinkSpeed::SLOWEST,
+            6 => LinkSpeed::WIRELESS,
+            _ => return,
+        };
+        self.network.links = Some(Links::new(speed));
+        self.totals.count("runs on slow links");
+        // These times must suit the real sizes.
+        let real = Limits::default();
+        self.plan.limits.heartbeat = real.heartbeat;
+        self.plan.limits.blocking_time = real.blocking_time;
+        if seed % 10 == 3 {
+            self.network.is_only_slow = true;
+            self.plan.faults = vec![Fault::Join];
+            self.plan.faults_end = Instant::ZERO + Duration::from_secs(90);
+        }
+        self.note(format!("{speed:?} changes the plan to {:?}", self.plan));
+    }
+
     fn is_cut(&self, from: usize, to: usize) -> bool {
         let until = self.network.cut_until.get(&(from, to));
         until.is_some_and(|until| self.now < *until)
     }
 
     pub(super) fn send(&mut self, from: usize, to: usize, message: &Message) {
+        let Some(links) = &mut self.network.links else {
+            return self.deliver(from, to, &message.encode());
+        };
+        let route = Route { from, to };
+        if self.plan.mutation == Some(Mutation::QueuedHeartbeats) {
+            links.bypass_outbox(self.now, route, padded(message));
+        } else if !links.send(self.now, route, message.traffic(), padded(message)) {
+            self.network.lossy.insert((from, to));
+        }
+        for packet in links.take_packets() {
+            self.schedule(packet.delay, Event::Packet(packet));
+        }
+    }
+
+    pub(super) fn packet_arrived(&mut self, packet: Packet) {
+        let Route { from, to } = packet.route;
+        let is_broken = self.is_cut(from, to) || self.is_down(from) || self.is_down(to);
+        let links = self.network.links.as_mut().expect("a link has sent it");
+        if is_broken {
+            links.disconnect(packet.route);
+            self.network.lossy.extend([(from, to), (to, from)]);
+            return;
+        }
+        let message = links.arrive(self.now, packet);
+        for packet in links.take_packets() {
+            self.schedule(packet.delay, Event::Packet(packet));
+        }
+        if let Some(mut padded) = message {
+            let length = padded.get_u32() as usize;
+            self.deliver(from, to, &padded[..length]);
+        }
+    }
+
+    fn deliver(&mut self, from: usize, to: usize, message: &[u8]) {
         let is_unreliable = self.now < self.network.unreliable_until;
         if self.is_cut(from, to) || self.is_down(to) || (is_unreliable && self.one_in(5)) {
             self.network.lossy.extend([(from, to), (to, from)]);
@@ -41,7 +122,7 @@ impl World {
                 1
             };
             let delay = self.millis(longest);
-            let bytes = message.encode();
+            let bytes = message.to_vec();
             self.schedule(delay, Event::Node(to, NodeEvent::Message { from, bytes }));
         }
     }
