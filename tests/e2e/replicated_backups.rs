@@ -1,17 +1,18 @@
-//! Replicated claims in backups, and the conversion of local claims.
+//! Replicated claims in backups and exports, and the conversion of local claims.
 
 use std::fs;
 use std::path::PathBuf;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Notes, Options, machines};
+use crate::harness::{Cluster, Notes, Options, eventually, finish, machines};
 use crate::tests;
 
 tests! {
     a_converted_claim_keeps_its_files_and_outlives_its_first_node: [WasmTargets, Members(3)],
     a_claim_whose_conversion_fails_stays_local_and_can_be_converted_later: [WasmTargets],
     a_backup_restores_a_replicated_claim_or_the_whole_cluster: [WasmTargets],
+    a_database_whose_only_copy_is_damaged_is_exported_without_its_cluster: [Python("sqlite3"), Program("tar")],
 }
 
 fn one() -> Cluster {
@@ -100,4 +101,67 @@ fn a_backup_restores_a_replicated_claim_or_the_whole_cluster() {
         .ok();
     new.start(&["--name", "new", "--listen", &format!("{}:0", new.ip())]);
     notes.until_served(&new, &["monday"]);
+}
+
+const DATABASE: &str = r#"
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata: {name: orders, annotations: {coracle.dev/database: "true"}}
+spec: {storageClassName: replicated, accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}
+"#;
+
+/// Unpacks the archive of a database, and returns its items.
+fn exported_items(cluster: &Cluster, archive: &str) -> String {
+    let query = "import sqlite3; \
+        print(sqlite3.connect('files/database.sqlite').execute('SELECT * FROM items').fetchall())";
+    let script = r#"rm -rf files; tar -xf "$0"; python3 -c "$1""#;
+    let mut shell = std::process::Command::new("sh");
+    shell
+        .args(["-ec", script, archive, query])
+        .current_dir(cluster.directory());
+    finish(shell).ok()
+}
+
+fn a_database_whose_only_copy_is_damaged_is_exported_without_its_cluster() {
+    let mut a = one();
+    a.apply(DATABASE);
+    eventually("the database is served", || {
+        let ran = a.coracle(&[
+            "sql",
+            "pvc/orders",
+            "CREATE TABLE IF NOT EXISTS items (name)",
+        ]);
+        (ran.code == Some(0)).then_some(()).ok_or(ran)
+    });
+    a.coracle(&["sql", "pvc/orders", "INSERT INTO items VALUES ('tea')"])
+        .ok();
+    let export = |a: &Cluster, file| a.coracle(&["volume", "export", "orders", "-o", file]);
+    assert!(export(&a, "all.tar").fails().contains("is in use"));
+    assert!(a.signal("INT").success(), "{}", a.output());
+
+    let mut copies = fs::read_dir(a.data_dir().join("replicated")).unwrap();
+    let log = copies.next().unwrap().unwrap().path().join("raft.log");
+    let mut bytes = fs::read(&log).unwrap();
+    // This is in the first record, on which all others depend.
+    bytes[560] ^= 1;
+    fs::write(&log, &bytes).unwrap();
+    a.start(&[]);
+    eventually("`why` names the command", || {
+        let said = a.coracle(&["why", "pvc/orders"]).stdout;
+        said.contains("coracle volume export orders")
+            .then_some(())
+            .ok_or(said)
+    });
+    a.kill();
+
+    export(&a, "all.tar").ok();
+    assert_eq!(exported_items(&a, "all.tar"), "[('tea',)]\n");
+    assert!(export(&a, "all.tar").fails().contains("already exists"));
+    assert!(fs::read(&log).unwrap() == bytes, "the copy has changed");
+
+    let last_written = bytes.iter().rposition(|byte| *byte != 0).unwrap();
+    fs::write(&log, &bytes[..=last_written]).unwrap();
+    let said = export(&a, "part.tar").fails();
+    assert!(said.contains("all later changes"), "{said}");
+    assert_eq!(exported_items(&a, "part.tar"), "[('tea',)]\n");
 }

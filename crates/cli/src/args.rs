@@ -15,7 +15,7 @@ use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
 pub(crate) use everyday::{Background, Call, Output, Service, Shell, Status, Why};
 pub(crate) use manifests::{Apply, Credentials, Delete, Files};
-pub(crate) use volume::{Claim, Volume};
+pub(crate) use volume::{Claim, Volume, VolumeExport};
 pub(crate) use workload::{Dev, List, Run, WorkloadOptions};
 
 /// Kubernetes light enough to embed: a cluster in one binary, with WebAssembly pods.

@@ -167,6 +167,10 @@ const EXAMPLES: &[(&str, &str)] = &[
         "volume restore data --from monday.backup",
         "Restore one claim",
     ),
+    (
+        "volume export data -o data.tar",
+        "Save the files in a damaged copy",
+    ),
     ("volume convert data", "Replicate a local claim"),
 ];
 

@@ -26,6 +26,7 @@ pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
 pub use coracle_node_driver::images::{Image, ImageDirectory};
 #[cfg(feature = "registry")]
 pub use coracle_node_driver::registries::push_image;
+pub use coracle_node_driver::volumes::save_archive;
 pub use coracle_replica::member_file::{last_address, last_members};
 
 /// Sends requests to a running member of this process without a socket, as the user `admin`.

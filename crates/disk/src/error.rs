@@ -156,7 +156,7 @@ impl fmt::Display for Remedy {
                 "run `coracle recover --force-new-cluster` on this data directory, which continues with the newest log of \
                  the other members and deletes no volume",
             ),
-            Self::OtherCopy => f.write_str("the cluster rebuilds this copy of the volume if it has another"),
+            Self::OtherCopy => f.write_str("the cluster rebuilds this copy of the volume if it has another; otherwise `coracle volume export` saves its files"),
             Self::OtherVersion => f.write_str("use the version of Coracle that wrote it"),
             Self::OtherBackup => f.write_str("use another backup"),
             Self::RealBackup => f.write_str("name a file that `coracle snapshot save` has written"),

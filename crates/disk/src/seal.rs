@@ -18,6 +18,10 @@ use sha2::{Digest as _, Sha256};
 use crate::files::{self, Files};
 use crate::{Error, ErrorKind, Remedy, durable};
 
+mod correct;
+
+pub(crate) use correct::open_correcting;
+
 /// The format version of a ciphertext. Newer versions are rejected.
 const FORMAT: u8 = 1;
 pub(crate) const SALT: usize = 16;

@@ -26,9 +26,11 @@ use crate::wal::{self, CommitError, snapshot_file};
 use crate::{DataDirectory, Error, ErrorKind, Life, LogFile};
 
 mod blocks;
+mod salvage;
 mod space;
 
 use blocks::Blocks;
+pub use salvage::{Losses, Salvage};
 
 /// Why an open copy cannot be read or written.
 #[derive(Debug, thiserror::Error)]

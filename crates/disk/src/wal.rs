@@ -27,6 +27,7 @@ mod file;
 mod frame;
 
 pub(crate) use file::CommitError;
+pub(crate) use file::salvage::SalvagedLog;
 use file::{Contents, FORMAT, Head, ReadError};
 pub use file::{LogFile, LogLock};
 
@@ -605,6 +606,11 @@ pub(crate) fn snapshot_file(index: u64) -> String {
 /// Returns a snapshot's file name, zero-padded so that names sort by index.
 fn snapshot_name(index: u64) -> String {
     format!("{index:020}.snapshot")
+}
+
+/// The inverse of [`snapshot_name`].
+pub(crate) fn snapshot_index(name: &str) -> Option<u64> {
+    name.strip_suffix(".snapshot")?.parse().ok()
 }
 
 /// Removes the snapshots that are older than the one that the log references. A newer one may be

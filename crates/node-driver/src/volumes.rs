@@ -32,6 +32,7 @@ use parking_lot::RwLock;
 use serde_json::Value;
 use tempfile::TempDir;
 
+pub use self::replicated::save_archive;
 use crate::claims::{self, VOLUMES};
 
 /// The subdirectory of a data directory in which files are staged before they become a volume.

@@ -49,6 +49,19 @@ impl Block {
             length: u32::try_from(bytes.len()).unwrap_or(u32::MAX),
         }
     }
+
+    /// Returns the names of the prefixes of `bytes` that have these lengths, which must ascend. It
+    /// hashes each byte only once.
+    pub fn of_prefixes(bytes: &[u8], lengths: impl Iterator<Item = u32>) -> Vec<Self> {
+        let mut hasher = blake3::Hasher::new();
+        let prefixes = lengths.map_while(|length| {
+            let hashed = hasher.count() as usize;
+            hasher.update(bytes.get(hashed..length as usize)?);
+            let digest = Digest(hasher.finalize().into());
+            Some(Self { digest, length })
+        });
+        prefixes.collect()
+    }
 }
 
 /// Where a checkpoint finds the old blocks and puts the new ones.

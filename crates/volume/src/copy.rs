@@ -11,6 +11,7 @@ mod links;
 mod membership;
 mod message;
 mod repair;
+mod replay;
 mod state;
 mod task;
 mod transfer;
@@ -45,6 +46,7 @@ pub use io::{
 };
 pub use limits::Limits;
 pub use message::{MESSAGE_BYTES_MAX, Message};
+pub use replay::Replay;
 pub use task::{Storage, Task, TaskOutcome, WriteFailed};
 
 /// The most messages that wait for the disk. Further ones count as lost.

@@ -22,4 +22,4 @@ pub use object::{
     ReplicatedVolume, forget_placement, placement_annotations, release_node_name,
     report_annotations,
 };
-pub use tree::{Checkpoint, FILE_BYTES_MAX, INODES_MAX, Piece, Tree};
+pub use tree::{Checkpoint, DamagedFile, FILE_BYTES_MAX, INODES_MAX, Piece, Tree};

@@ -19,6 +19,7 @@ use crate::{
 mod apply;
 mod checkpoint;
 mod contents;
+mod damage;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ mod tests;
 pub use checkpoint::Checkpoint;
 use contents::Contents;
 pub use contents::Piece;
+pub use damage::DamagedFile;
 
 /// The most inodes in a volume, and the most names. Every copy keeps them in memory and writes
 /// them with each checkpoint.

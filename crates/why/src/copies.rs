@@ -159,6 +159,9 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
             "Claim {name} has {count}, and survives the loss of any one node."
         )),
     };
+    if let Some(damage) = unrepairable(&volume, &observed, claim) {
+        finding = damage;
+    }
     let lags = view.lags.and_then(|lags| lags.get(&volume.handle));
     for copy in &volume.placement.copies {
         let lag = lags.and_then(|lags| lags.get(&copy.id.0));
@@ -166,6 +169,31 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
         let state = describe(&volume, copy, &observed);
         finding = finding.detail(format!("The copy on {} {state}{lag}.", copy.node));
     }
+    Some(finding)
+}
+
+/// Explains a claim whose copies are all damaged, so that none can repair another.
+fn unrepairable(
+    volume: &ReplicatedVolume,
+    observed: &Observed,
+    claim: PersistentVolumeClaim<'_>,
+) -> Option<Finding> {
+    let is_damaged = |copy: &PlacedCopy| {
+        let report = observed.report_of(copy);
+        report.is_some_and(|report| report.damaged || report.state == CopyState::Lost)
+    };
+    let copies = &volume.placement.copies;
+    let node = &copies.first()?.node;
+    if !copies.iter().all(is_damaged) {
+        return None;
+    }
+    let name = claim.metadata().name();
+    let finding = Finding::failing(format!("Claim {name} has no undamaged copy."))
+        .run(
+            format!("Stop the member on {node}, and save the files there. The command says what is missing."),
+            format!("coracle volume export {}{} -o files.tar", shell_safe(name), scope(claim.json())),
+        )
+        .advise("Only then delete the claim, and fill a new one from those files or from a backup.");
     Some(finding)
 }
 
@@ -205,6 +233,27 @@ fn describe(volume: &ReplicatedVolume, copy: &PlacedCopy, observed: &Observed) -
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_export_is_advised_once_no_copy_can_repair_the_others() {
+        let claim = serde_json::json!({"metadata": {"name": "data", "namespace": "shop"}});
+        let command = |volume: &ReplicatedVolume| {
+            let finding = unrepairable(
+                volume,
+                &volume.observe(|_| None),
+                PersistentVolumeClaim(&claim),
+            );
+            finding?.advice.remove(0).command
+        };
+        let mut volume = ReplicatedVolume::example(&["a", "b"]);
+        volume.reports.get_mut("a").unwrap().state = CopyState::Lost;
+        assert_eq!(command(&volume), None);
+        volume.reports.get_mut("b").unwrap().damaged = true;
+        assert_eq!(
+            command(&volume).unwrap(),
+            "coracle volume export data -n shop -o files.tar"
+        );
+    }
 
     #[test]
     fn starting_members_is_advised_only_while_a_majority_has_its_files() {

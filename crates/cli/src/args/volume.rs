@@ -61,6 +61,12 @@ pub(crate) enum Volume {
         #[command(flatten)]
         claim: Claim,
     },
+    /// Save the files in a copy of a replicated claim, even if it is damaged
+    ///
+    /// Run this on the machine that has the copy. It needs neither the cluster nor its keys, and
+    /// does not change the copy. If something cannot be read, it saves the rest, says what is
+    /// missing, and exits with an error.
+    Export(VolumeExport),
     /// Turn a local claim into a replicated one
     ///
     /// The claim's node stops its pods, copies the files into a replicated volume and verifies
@@ -78,6 +84,25 @@ pub(crate) enum Volume {
         #[command(flatten)]
         claim: Claim,
     },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct VolumeExport {
+    /// The name of the PersistentVolumeClaim
+    #[arg(value_name = "CLAIM", required_unless_present = "copy")]
+    pub(crate) name: Option<String>,
+    /// The tar archive to create
+    #[arg(short, long, value_name = "FILE")]
+    pub(crate) output: PathBuf,
+    /// The claim's namespace
+    #[arg(short, long, default_value = "default")]
+    pub(crate) namespace: String,
+    /// The data directory of the member that has the copy
+    #[arg(long, value_name = "DIR")]
+    pub(crate) data_dir: Option<PathBuf>,
+    /// Select the copy by its directory instead of its claim
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["name", "namespace", "data_dir"])]
+    pub(crate) copy: Option<PathBuf>,
 }
 
 /// The arguments that select a claim.

@@ -2,6 +2,7 @@
 //! that performs it.
 
 mod convert;
+mod export;
 pub(super) mod replicated;
 
 use std::io::Read as _;
@@ -81,6 +82,7 @@ pub(crate) async fn run(command: Volume) -> Result<()> {
             force,
             key,
         } => restore(&claim, &from, &key, to, force).await,
+        Volume::Export(arguments) => export::run(&arguments),
         Volume::Convert { claim, force } => {
             convert::run(&claim, convert::Conversion { force }).await
         }

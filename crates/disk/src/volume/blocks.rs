@@ -19,8 +19,10 @@ use super::{StoreError, failed_earlier};
 use crate::files::{Access, File};
 use crate::{DataDirectory, Error, ErrorKind};
 
-const CONTENTS: &str = "blocks";
-const INDEX: &str = "index";
+pub(super) mod salvage;
+
+pub(super) const CONTENTS: &str = "blocks";
+pub(super) const INDEX: &str = "index";
 /// The format version of the index.
 const FORMAT: u8 = 1;
 /// The bytes that one checksum covers. A read of a database's page verifies only this much.
@@ -220,13 +222,7 @@ impl Blocks {
             writer.space.free(units);
             return Err(error.into());
         }
-        let mut extent = Extent {
-            first_unit: units.start,
-            checksums: Default::default(),
-        };
-        for (checksum, section) in extent.checksums.iter_mut().zip(bytes.chunks(SECTION_BYTES)) {
-            *checksum = crc32fast::hash(section);
-        }
+        let extent = Extent::of(units.start, bytes);
         writer.unsaved.insert(units.start);
         writer.is_changed = true;
         let replaced = self.index.write().insert(block, extent);
@@ -323,6 +319,17 @@ impl Writer {
 }
 
 impl Extent {
+    fn of(first_unit: u64, bytes: &[u8]) -> Self {
+        let mut extent = Self {
+            first_unit,
+            checksums: Default::default(),
+        };
+        for (checksum, section) in extent.checksums.iter_mut().zip(bytes.chunks(SECTION_BYTES)) {
+            *checksum = crc32fast::hash(section);
+        }
+        extent
+    }
+
     fn units(&self, block: Block) -> Range<u64> {
         self.first_unit..self.first_unit + units_of(block)
     }

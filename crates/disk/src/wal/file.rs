@@ -23,6 +23,8 @@ use crate::data_directory::Owner;
 use crate::files::{Access, File, Files, Lock, UNFINISHED, directory_of, is_full};
 use crate::seal::Sealer;
 
+pub(super) mod salvage;
+
 /// The first bytes of the file, before its format number.
 const MAGIC: [u8; 7] = *b"coracle";
 /// The format version of the file, whose records are a [`Head`] followed by lists of [`WalBatch`].
@@ -57,6 +59,17 @@ pub(super) struct Head {
     pub(super) snapshot: SnapshotPointer,
     /// The entry that precedes the log's first entry.
     pub(super) base: SnapshotMark,
+}
+
+impl Head {
+    fn empty_log(&self) -> Restored {
+        Restored {
+            hard_state: self.hard_state.unwrap_or_default(),
+            snapshot: self.snapshot.clone(),
+            base: self.base,
+            entries: Vec::new(),
+        }
+    }
 }
 
 /// Why batches were not written.
@@ -121,7 +134,7 @@ pub struct LogLock {
 
 impl LogLock {
     /// Locks the log at `path`, whose directory must exist. Returns `None` if the log is in use.
-    pub(super) fn take(files: &dyn Files, path: &Path) -> io::Result<Option<Self>> {
+    pub(crate) fn take(files: &dyn Files, path: &Path) -> io::Result<Option<Self>> {
         Ok(files.lock(&path.with_extension("lock"))?.map(|file| Self {
             _file: Arc::new(file),
         }))
@@ -205,12 +218,7 @@ impl LogFile {
         let head = open(sealer, &head_purpose(number), &sealed, "its head")?;
         let head: Head = wire::decode(&head)
             .map_err(|cause| damaged(format!("its head cannot be read: {cause}")))?;
-        let mut log = Restored {
-            hard_state: head.hard_state.unwrap_or_default(),
-            snapshot: head.snapshot.clone(),
-            base: head.base,
-            entries: Vec::new(),
-        };
+        let mut log = head.empty_log();
         let mut has_state = head.hard_state.is_some();
         self.positions.clear();
         self.terms = VecDeque::from([(head.base.index, head.base.term)]);
@@ -223,16 +231,9 @@ impl LogFile {
             let batches: Vec<WalBatch> = wire::decode(&plain)
                 .map_err(|cause| damaged(format!("{what} cannot be read: {cause}")))?;
             self.note(offset, &batches);
-            for mut batch in batches {
+            for batch in batches {
                 has_state |= batch.hard_state.is_some();
-                let begins = batch.entries.first().map(|entry| entry.index);
-                if !batch.restart && begins.is_some_and(|first| first <= log.base.index) {
-                    // The record was kept for its later entries. The entries that it overwrote must
-                    // be dropped, even if all of its own have been compacted.
-                    log.entries.clear();
-                    batch.entries.retain(|entry| entry.index > log.base.index);
-                }
-                log.write(batch);
+                restore(&mut log, batch);
             }
             last = Some((offset, sealed));
         }
@@ -600,6 +601,18 @@ impl LogFile {
             .as_mut()
             .ok_or_else(|| io::Error::other("the log is not open"))
     }
+}
+
+/// Adds a batch that was read from the file.
+fn restore(log: &mut Restored, mut batch: WalBatch) {
+    let begins = batch.entries.first().map(|entry| entry.index);
+    if !batch.restart && begins.is_some_and(|first| first <= log.base.index) {
+        // The record was kept for its later entries. The entries that it overwrote must be dropped,
+        // even if all of its own have been compacted.
+        log.entries.clear();
+        batch.entries.retain(|entry| entry.index > log.base.index);
+    }
+    log.write(batch);
 }
 
 /// Returns a length that a batch's encoding rarely exceeds.

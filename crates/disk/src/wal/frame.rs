@@ -69,6 +69,32 @@ pub(super) fn framed(length: usize) -> usize {
     (HEAD + length).div_ceil(BODY) * SECTOR
 }
 
+/// Returns what the record at the start of `sectors` may be. If its header is damaged, either the
+/// length or its complement may be right.
+pub(super) fn candidates(sectors: &[u8]) -> Vec<Vec<u8>> {
+    let ([length, complement, ..], _) = sectors.as_chunks() else {
+        return Vec::new();
+    };
+    let mut lengths = vec![
+        u32::from_le_bytes(*length),
+        !u32::from_le_bytes(*complement),
+    ];
+    lengths.dedup();
+    let unframe = |length: u32| {
+        let length = length as usize;
+        let own = sectors.get(..framed(length))?.chunks(SECTOR);
+        let bodies: Vec<&[u8]> = own.map(|sector| &sector[..BODY]).collect();
+        Some(bodies.concat()[HEAD..][..length].to_vec())
+    };
+    lengths.into_iter().filter_map(unframe).collect()
+}
+
+/// Returns whether these bytes are what follows the last record of a complete log.
+pub(super) fn is_unwritten(rest: &[u8]) -> bool {
+    let (sectors, _) = rest.as_chunks();
+    !sectors.is_empty() && !sectors.iter().any(has_mark)
+}
+
 /// Reads the records of a file in order.
 #[derive(Debug)]
 pub(super) struct Scan {

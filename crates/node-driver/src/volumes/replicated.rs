@@ -113,6 +113,26 @@ pub(crate) fn restored_archive(root: &Path, name: &str) -> PathBuf {
     root.join(RESTORED).join(name)
 }
 
+/// Durably writes a tar archive of a volume, with its files in the directory `files`. If the archive
+/// ends before the last of them, the result says why.
+///
+/// # Errors
+///
+/// Fails if `path` cannot be written.
+pub fn save_archive(volume: &dyn FileSystem, path: &Path) -> io::Result<Option<String>> {
+    let mut file = NewFile::begin(path)?;
+    let summary = write_archive(volume, &mut file)?;
+    file.finish()?;
+    Ok(summary.error)
+}
+
+fn write_archive(volume: &dyn FileSystem, file: &mut NewFile) -> io::Result<archive::Summary> {
+    let mut out = BufWriter::new(file.file());
+    let summary = archive::export(volume, &mut out)?;
+    out.flush()?;
+    Ok(summary)
+}
+
 /// Saves the files that a restore is about to replace, as an archive beside the local volumes.
 fn save_aside(volume: &dyn FileSystem, directory: &Path) -> io::Result<()> {
     let entries = volume.list(InodeId::ROOT).map_err(io::Error::other)?;
@@ -121,10 +141,7 @@ fn save_aside(volume: &dyn FileSystem, directory: &Path) -> io::Result<()> {
     }
     let path = replaced(directory).with_added_extension("tar");
     let mut file = NewFile::begin(&path)?;
-    let mut out = BufWriter::new(file.file());
-    let summary = archive::export(volume, &mut out)?;
-    out.flush()?;
-    drop(out);
+    let summary = write_archive(volume, &mut file)?;
     if let Some(error) = summary.error {
         // Damaged files may be the reason for the restore. Any other failure must stop it.
         if !summary.is_damaged {

@@ -1,0 +1,91 @@
+//! `coracle volume export`: saves the files in a copy's directory, and says what they lack.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use coracle::cli::{LocalVolume, local_volumes, save_archive};
+use coracle_disk::volume::Salvage;
+use coracle_volume::{DamagedFile, Mount};
+
+use crate::args::VolumeExport;
+use crate::command::claims;
+use crate::connection;
+use crate::terminal::print_line;
+
+pub(super) fn run(export: &VolumeExport) -> Result<()> {
+    let output = export.output.display();
+    ensure!(!export.output.exists(), "{output} already exists");
+    let copy = export.copy.clone().map_or_else(|| find_copy(export), Ok)?;
+    let files = Mount::new(Salvage::open(&copy)?);
+    let early_end =
+        save_archive(&files, &export.output).with_context(|| format!("cannot write {output}"))?;
+    let losses = files.backend().losses();
+    print_line(&match losses.last_change {
+        Some(time) => format!("Saved the files to {output}. Their last change was at {time}."),
+        None => format!("Saved {output}, which has no files."),
+    });
+
+    let mut missing = Vec::new();
+    if losses.lacks_end_of_log {
+        missing.push("all later changes, because the rest of the log is unreadable".to_owned());
+    }
+    missing.extend(losses.damaged_files.iter().map(describe));
+    missing.extend(
+        early_end.map(|reason| format!("all files from this one on: {}", reason.escape_debug())),
+    );
+    if claims::warn("This is missing:", &missing) {
+        bail!("the archive is saved, but it is incomplete");
+    }
+    print_line("Everything in this copy was read and verified.");
+    Ok(())
+}
+
+fn describe(file: &DamagedFile) -> String {
+    let ranges = file.ranges.iter();
+    let ranges: Vec<String> = ranges
+        .map(|range| format!("{} to {}", range.start, range.end - 1))
+        .collect();
+    // A pod chose the name, which may have control characters.
+    format!(
+        "the right contents of {:?} in bytes {}",
+        file.path,
+        ranges.join(", ")
+    )
+}
+
+/// Returns the directory of the claim's only copy in the data directory.
+fn find_copy(export: &VolumeExport) -> Result<PathBuf> {
+    let name = export
+        .name
+        .as_ref()
+        .context("name a claim, or pass --copy")?;
+    let claim = format!("{}/{name}", export.namespace);
+    let data_dir = export
+        .data_dir
+        .clone()
+        .map_or_else(connection::default_data_dir, Ok)?;
+    let (copies, local): (Vec<_>, Vec<_>) = local_volumes(&data_dir)?
+        .into_iter()
+        .partition(|volume| volume.is_replicated);
+    let is_wanted = |volume: &&LocalVolume| volume.claim.as_ref() == Some(&claim);
+    let wanted: Vec<&LocalVolume> = copies.iter().filter(is_wanted).collect();
+    match (&wanted[..], local.iter().find(is_wanted)) {
+        ([only], _) => Ok(only.directory.clone()),
+        ([], Some(volume)) => bail!(
+            "the claim {claim} is local, so its files are in {}",
+            volume.directory.display()
+        ),
+        ([], None) => {
+            // The damage may be in the file that names the claim.
+            claims::warn(
+                "To export one of these copies, pass its directory to --copy:",
+                &copies,
+            );
+            bail!("{} has no copy of the claim {claim}", data_dir.display())
+        }
+        _ => {
+            claims::warn("The claim has these copies here:", &wanted);
+            bail!("choose a copy with --copy DIR")
+        }
+    }
+}
