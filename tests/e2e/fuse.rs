@@ -18,6 +18,7 @@ tests! {
     sqlite_in_wal_mode_keeps_its_rows_on_a_replicated_claim_over_a_kill: [Kubectl, Docker, Fuse, Program("sqlite3")],
     random_calls_give_the_same_results_as_in_a_local_directory: [Fuse, Python("mmap")],
     only_what_a_program_has_synced_survives_a_failover: [Fuse],
+    pipes_and_sockets_carry_data_and_keep_their_type_over_a_failover: [Fuse, Python("socket")],
     a_program_sees_a_full_volume_and_a_failed_sync: [Fuse],
     a_pinned_sub_path_cannot_be_replaced_with_a_link: [Fuse],
     the_mount_point_shows_nothing_and_is_gone_with_the_mount: [Fuse],
@@ -76,6 +77,23 @@ fn only_what_a_program_has_synced_survives_a_failover() {
         let fenced = finish(late).fails();
         assert!(fenced.contains("Input/output error"), "{fenced}");
     }
+}
+
+fn pipes_and_sockets_carry_data_and_keep_their_type_over_a_failover() {
+    let volume = empty(1 << 20);
+    let old = mount(&volume);
+    let pipe = "echo piped >pipe & cat pipe";
+    assert_eq!(shell(&old, &format!("mkfifo pipe; {pipe}")).ok(), "piped\n");
+    let socket = "python3 -c \"from socket import *; \
+        server = socket(AF_UNIX); server.bind('socket'); server.listen(); \
+        client = socket(AF_UNIX); client.connect('socket'); client.send(b'sent'); \
+        print(server.accept()[0].recv(4).decode())\"";
+    assert_eq!(shell(&old, &format!("{socket}; sync .")).ok(), "sent\n");
+    shell(&old, "mknod null c 1 3").fails();
+
+    let new = mount(&Arc::new(volume.fail_over()));
+    let again = shell(&new, &format!("stat -c %F *; {pipe}; rm socket; {socket}"));
+    assert_eq!(again.ok(), "fifo\nsocket\npiped\nsent\n");
 }
 
 fn a_program_sees_a_full_volume_and_a_failed_sync() {

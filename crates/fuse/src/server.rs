@@ -179,7 +179,7 @@ impl Server {
         let name = name_in(parent, name)?;
         let remove = || match kind {
             FileKind::Directory => files.remove_directory(name),
-            FileKind::File | FileKind::Symlink => files.unlink(name),
+            _ => files.unlink(name),
         };
         self.shared.pins.unless_pinned(files, &[name], remove)
     }
@@ -286,6 +286,8 @@ fn file_type(kind: FileKind) -> FileType {
         FileKind::File => FileType::RegularFile,
         FileKind::Directory => FileType::Directory,
         FileKind::Symlink => FileType::Symlink,
+        FileKind::Pipe => FileType::NamedPipe,
+        FileKind::Socket => FileType::Socket,
     }
 }
 

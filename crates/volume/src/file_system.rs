@@ -23,6 +23,10 @@ pub enum FileKind {
     File,
     Directory,
     Symlink,
+    /// A named pipe. As for a socket, the kernel carries its data, so it has no contents.
+    Pipe,
+    /// A Unix domain socket.
+    Socket,
 }
 
 /// An inode's owner and permissions. A volume stores them, and leaves the checks to its users.
@@ -75,6 +79,8 @@ pub enum NewInode {
     File,
     Directory,
     Symlink { target: Bytes },
+    Pipe,
+    Socket,
 }
 
 /// One entry of a directory.
@@ -189,7 +195,7 @@ pub trait FileSystem: Debug + Send + Sync {
     /// Adds a hard link.
     fn link(&self, inode: InodeId, name: Name<'_>) -> Result<Attributes, FileError>;
 
-    /// Removes a name of a file or a symbolic link.
+    /// Removes a name of anything but a directory.
     fn unlink(&self, name: Name<'_>) -> Result<(), FileError>;
 
     fn remove_directory(&self, name: Name<'_>) -> Result<(), FileError>;

@@ -76,6 +76,8 @@ enum Body {
     File { length: u64 },
     Directory { parent: InodeId },
     Symlink { target: Bytes },
+    Pipe,
+    Socket,
 }
 
 impl Default for Tree {
@@ -165,7 +167,7 @@ impl Tree {
             kind: inode.kind(),
             length: match &inode.body {
                 Body::File { length } => *length,
-                Body::Directory { .. } => 0,
+                Body::Directory { .. } | Body::Pipe | Body::Socket => 0,
                 Body::Symlink { target } => target.len() as u64,
             },
             allocated: inode.allocated,
@@ -283,6 +285,8 @@ impl Inode {
             Body::File { .. } => FileKind::File,
             Body::Directory { .. } => FileKind::Directory,
             Body::Symlink { .. } => FileKind::Symlink,
+            Body::Pipe => FileKind::Pipe,
+            Body::Socket => FileKind::Socket,
         }
     }
 
@@ -301,7 +305,7 @@ impl Inode {
         match self.body {
             Body::File { length } => Ok(length),
             Body::Directory { .. } => Err(FileError::IsDirectory),
-            Body::Symlink { .. } => Err(FileError::Invalid),
+            Body::Symlink { .. } | Body::Pipe | Body::Socket => Err(FileError::Invalid),
         }
     }
 }

@@ -42,7 +42,9 @@ fn resolve<'a>(volume: &MemoryVolume, path: &'a str) -> Result<Name<'a>, FileErr
             let parent = volume.lookup(resolve(volume, parent)?)?;
             match parent.kind {
                 FileKind::Directory => (parent.inode, name),
-                FileKind::File => return Err(FileError::NotDirectory),
+                FileKind::File | FileKind::Pipe | FileKind::Socket => {
+                    return Err(FileError::NotDirectory);
+                }
                 FileKind::Symlink => return Err(FileError::NotFound),
             }
         }

@@ -20,7 +20,7 @@ use fuser::{
     ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyOpen, ReplyStatfs,
     ReplyWrite, Request, TimeOrNow, WriteFlags,
 };
-use nix::libc::{S_IFMT, S_IFREG};
+use nix::libc::{S_IFIFO, S_IFMT, S_IFREG, S_IFSOCK};
 
 use super::{
     BLOCK_BYTES, MOUNT_POINT, Server, errno, file_attr, file_type, inode_of, mount_point_attr,
@@ -141,11 +141,14 @@ impl Filesystem for Server {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        // A volume has no sockets, pipes or devices.
-        if mode & S_IFMT != S_IFREG {
-            return reply.error(Errno::EPERM);
-        }
-        let created = self.create_inode(parent, name, NewInode::File, mode, owner);
+        let inode = match mode & S_IFMT {
+            S_IFREG => NewInode::File,
+            S_IFIFO => NewInode::Pipe,
+            S_IFSOCK => NewInode::Socket,
+            // A device's number would mean something else on the next writer.
+            _ => return reply.error(Errno::EPERM),
+        };
+        let created = self.create_inode(parent, name, inode, mode, owner);
         reply_entry(reply, created);
     }
 

@@ -1,9 +1,9 @@
 //! PersistentVolumeClaims, including the admission steps that assign the default class and restrict
 //! expansion.
 
-use coracle_api::json::{include, restore, set, text};
+use coracle_api::json::{include, items, restore, set, text};
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, STORAGE_CLASSES};
-use coracle_api::storage::{CLAIM_PROTECTION, attribute};
+use coracle_api::storage::{CLAIM_PROTECTION, LOCAL_DRIVER, REPLICATED_DRIVER, attribute};
 use coracle_api::typed::PersistentVolumeClaim;
 use coracle_api::well_known::BETA_STORAGE_CLASS_ANNOTATION;
 use coracle_api::{Attributes, Quantity, Status, storage};
@@ -84,9 +84,10 @@ impl Strategy for ClaimStrategy {
 
     fn prepare_create(
         &self,
-        _context: &mut StrategyContext<'_>,
+        context: &mut StrategyContext<'_>,
         object: &mut Value,
     ) -> Result<(), Status> {
+        warn_about_many_nodes(context, object);
         align_sources(&mut object["spec"]);
         Ok(())
     }
@@ -125,6 +126,29 @@ impl Strategy for ClaimStrategy {
             attribute::VOLUME.into(),
             text(&object["spec"], "volumeName").into(),
         )])
+    }
+}
+
+/// Warns if a claim asks for several nodes, and its class gives it only one at a time.
+fn warn_about_many_nodes(context: &mut StrategyContext<'_>, claim: &Value) {
+    let Some(class) = context.view.typed::<Value>(&storage::class_of(claim)) else {
+        return;
+    };
+    let is_built_in = matches!(
+        text(&class, "provisioner"),
+        LOCAL_DRIVER | REPLICATED_DRIVER
+    );
+    // A volume that the claim names may be a network file system, whatever its class.
+    if !is_built_in || PersistentVolumeClaim(claim).volume_key().is_some() {
+        return;
+    }
+    for (index, mode) in items(&claim["spec"], "accessModes").iter().enumerate() {
+        if let Some(mode @ ("ReadWriteMany" | "ReadOnlyMany")) = mode.as_str() {
+            context.warnings.push(format!(
+                "spec.accessModes[{index}]: with the StorageClass {}, all pods that share a {mode} claim run on one node",
+                text(&class["metadata"], "name")
+            ));
+        }
     }
 }
 
@@ -212,4 +236,32 @@ fn check_change(claim: &Value, old: &Value, _root: &FieldPath, causes: &mut Caus
         &spec["volumeMode"],
         &before["volumeMode"],
     );
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestCluster;
+
+    fn warnings(provisioner: &str, mode: &str) -> Vec<String> {
+        let class = json!({"metadata": {"name": "fast"}, "provisioner": provisioner});
+        let mut cluster = TestCluster::new().with(&STORAGE_CLASSES, class);
+        let spec = json!({"storageClassName": "fast", "accessModes": [mode]});
+        let mut claim = json!({"metadata": {"name": "data"}, "spec": spec});
+        cluster.create(&rules(), &mut claim).unwrap();
+        cluster.warnings
+    }
+
+    #[test]
+    fn a_claim_for_many_nodes_gets_a_warning_if_its_class_serves_one() {
+        assert_eq!(
+            warnings(REPLICATED_DRIVER, "ReadWriteMany"),
+            [
+                "spec.accessModes[0]: with the StorageClass fast, all pods that share a ReadWriteMany claim run on one node"
+            ]
+        );
+        assert_eq!(warnings(LOCAL_DRIVER, "ReadOnlyMany").len(), 1);
+        assert!(warnings(LOCAL_DRIVER, "ReadWriteOnce").is_empty());
+        assert!(warnings("nfs.example.com", "ReadWriteMany").is_empty());
+    }
 }

@@ -123,7 +123,7 @@ fn changes_for_group(found: &Attributes, group: u32) -> Option<SetAttributes> {
     let current = found.permissions;
     let mode = match found.kind {
         FileKind::Directory => current.mode | GROUP_DIRECTORY,
-        FileKind::File => current.mode | GROUP_FILE,
+        FileKind::File | FileKind::Pipe | FileKind::Socket => current.mode | GROUP_FILE,
         FileKind::Symlink => current.mode,
     };
     (current.gid != group || current.mode != mode).then_some(SetAttributes {

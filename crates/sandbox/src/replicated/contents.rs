@@ -297,7 +297,7 @@ impl Contents {
     fn remove_name(&self, name: Name<'_>, kind: FileKind) -> io::Result<()> {
         self.call(|files| match kind {
             FileKind::Directory => files.remove_directory(name),
-            FileKind::File | FileKind::Symlink => files.unlink(name),
+            _ => files.unlink(name),
         })
     }
 

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use coracle_base::Timestamp;
-use coracle_volume::{InodeId, MemoryVolume, Name, SetAttributes};
+use coracle_volume::{InodeId, MemoryVolume, Name, NewInode, SetAttributes};
 
 use super::*;
 use crate::usage::{FileMeter, FileReader, Position};
@@ -232,5 +232,25 @@ fn other_directories_that_end_in_lock_are_left_alone() {
     for directory in ["alone.lock", "text.lock", "db.lock"] {
         let error = next.at(directory).create_dir().unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::AlreadyExists, "{directory}");
+    }
+}
+
+#[test]
+fn a_guest_can_remove_a_containers_pipe_or_socket_but_not_use_it() {
+    for inode in [NewInode::Pipe, NewInode::Socket] {
+        let first = Mounted::new();
+        let name = Name {
+            directory: InodeId::ROOT,
+            name: b"control",
+        };
+        let root = first.volume.attributes(InodeId::ROOT).unwrap();
+        first.volume.create(name, inode, root.permissions).unwrap();
+        first.volume.sync().unwrap();
+
+        let next = first.fail_over();
+        assert!(next.read("control").is_err());
+        assert!(next.at("control").write(b"text").is_err());
+        next.at("control").remove_file().unwrap();
+        assert_eq!(next.volume.list(InodeId::ROOT), Ok(Vec::new()));
     }
 }

@@ -151,6 +151,8 @@ impl Tree {
             NewInode::Directory => Body::Directory {
                 parent: name.directory,
             },
+            NewInode::Pipe => Body::Pipe,
+            NewInode::Socket => Body::Socket,
             NewInode::Symlink { target } => {
                 check_target(target)?;
                 allocated = allocation(target.len());

@@ -76,7 +76,7 @@ impl Snapshot {
         for (id, inode) in &mut self.inodes {
             let has_valid_body = match &inode.body {
                 Body::File { length } => *length <= FILE_BYTES_MAX,
-                Body::Directory { .. } => true,
+                Body::Directory { .. } | Body::Pipe | Body::Socket => true,
                 Body::Symlink { target } => {
                     inode.allocated = allocation(target.len());
                     check_target(target).is_ok()

@@ -255,7 +255,7 @@ fn any_operation(rng: &mut Rng, tree: &Tree) -> Operation {
         inode,
         permissions: PERMISSIONS,
     };
-    match rng.below(12) {
+    match rng.below(14) {
         0 => create(NewInode::File),
         1 | 2 => create(NewInode::Directory),
         3 => create(NewInode::Symlink { target: "t".into() }),
@@ -265,6 +265,8 @@ fn any_operation(rng: &mut Rng, tree: &Tree) -> Operation {
         7 => Operation::Release { inode },
         8 => write(inode, rng.next_u64() >> rng.below(64), "data"),
         9 => resize(inode, rng.next_u64() >> rng.below(64)),
+        10 => create(NewInode::Pipe),
+        11 => create(NewInode::Socket),
         _ => Operation::Rename {
             from: name,
             to: any_name(rng),

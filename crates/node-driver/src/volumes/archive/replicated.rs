@@ -73,7 +73,7 @@ impl Files<'_> {
             };
             match entry.kind {
                 FileKind::Directory => self.0.remove_directory(name)?,
-                FileKind::File | FileKind::Symlink => self.0.unlink(name)?,
+                _ => self.0.unlink(name)?,
             }
         }
         Ok(())
@@ -198,11 +198,12 @@ impl Source for Files<'_> {
         let found = self.find(path)?;
         let nanos = u64::try_from(found.modified.as_nanos()).unwrap_or_default();
         Ok(Facts {
-            kind: Some(match found.kind {
-                FileKind::File => EntryType::Regular,
-                FileKind::Directory => EntryType::Directory,
-                FileKind::Symlink => EntryType::Symlink,
-            }),
+            kind: match found.kind {
+                FileKind::File => Some(EntryType::Regular),
+                FileKind::Directory => Some(EntryType::Directory),
+                FileKind::Symlink => Some(EntryType::Symlink),
+                FileKind::Pipe | FileKind::Socket => None,
+            },
             length: found.length,
             modified: SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos),
             mode: found.permissions.mode,

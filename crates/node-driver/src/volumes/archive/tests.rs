@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
-use coracle_volume::{FileError, FileSystem as _, InodeId, MemoryVolume};
+use coracle_volume::{FileError, FileSystem as _, InodeId, MemoryVolume, Name, NewInode};
 
 use super::*;
 
@@ -234,4 +234,21 @@ fn an_import_fails_unless_a_majority_has_its_files() {
     let volume = MemoryVolume::with_capacity(1 << 20);
     volume.set_sync_error(Some(FileError::NoMajority));
     assert!(import(packed(original.path()).as_slice(), &volume).is_err());
+}
+
+#[test]
+fn an_export_leaves_out_pipes_and_sockets_and_an_import_removes_them() {
+    for inode in [NewInode::Pipe, NewInode::Socket] {
+        let volume = MemoryVolume::with_capacity(1 << 20);
+        let name = Name {
+            directory: InodeId::ROOT,
+            name: b"control",
+        };
+        let root = volume.attributes(InodeId::ROOT).unwrap();
+        volume.create(name, inode, root.permissions).unwrap();
+        let mut archive = Vec::new();
+        export(&volume, &mut archive).unwrap();
+        import(archive.as_slice(), &volume).unwrap();
+        assert_eq!(volume.list(InodeId::ROOT), Ok(Vec::new()));
+    }
 }

@@ -100,7 +100,9 @@ impl Builder<'_> {
             _ if self.linked.contains(&inode) => {
                 self.links.hard_link(&first_link, &self.current, name)?;
             }
-            FileKind::File => {
+            // Opening a real pipe would block a thread of the node forever. An empty file lets
+            // guests rename and remove the name, and the volume refuses to read or write it.
+            FileKind::File | FileKind::Pipe | FileKind::Socket => {
                 let mut options = OpenOptions::new();
                 options.write(true).create_new(true);
                 let file = self.current.open_with(name, &options)?.into_std();
