@@ -36,15 +36,20 @@ int main(int argc, char **argv) {
 const PYTHON: &str = r#"
 import os
 import sys
+import file_positions
 from wit_world import exports
 
 
 class Run(exports.Run):
     def run(self):
+        if "POSITIONS" in os.environ:
+            return file_positions.show()
         print("Python says", os.environ["WORD"], "to", sys.argv[1])
         for line in open("/etc/settings/greeting"):
             print(line.strip())
 "#;
+
+const FILE_POSITIONS: &str = include_str!("../guests/programs/file_positions.py");
 
 /// A program whose stack trace is longer than the log excerpt that `why` shows, and contains names
 /// that look like errors.
@@ -205,6 +210,7 @@ fn a_program_in_c_is_a_pod() {
 fn a_program_in_python_is_a_pod() {
     let cluster = cluster();
     cluster.write("app.py", PYTHON);
+    cluster.write("file_positions.py", FILE_POSITIONS);
     let interfaces = interfaces();
     let main = "import sys; from componentize_py import script; sys.exit(script())";
     let world = [
@@ -216,7 +222,7 @@ fn a_program_in_python_is_a_pod() {
     let rest = ["componentize", "app", "-o", "python.wasm"];
     let arguments = [&["-c", main][..], &world, &rest].concat();
     // The path of the interfaces names their version.
-    let inputs = format!("{arguments:?}{PYTHON}");
+    let inputs = format!("{arguments:?}{PYTHON}{FILE_POSITIONS}");
     python_component("job", &inputs, &cluster.path("python.wasm"), || {
         build(cluster.directory(), &arguments);
     });
@@ -230,6 +236,32 @@ fn a_program_in_python_is_a_pod() {
         "KeyError: 'WORD'",
         "KeyError: 'WORD'",
     );
+    check_python_still_loses_file_positions(&cluster);
+}
+
+/// If a new componentize-py fails this check, update "File positions" in the guests' reference, and
+/// Python's page. It is no test of its own, because that would compile another interpreter.
+fn check_python_still_loses_file_positions(cluster: &User) {
+    let env = json!([{"name": "POSITIONS", "value": "1"}]);
+    let container = json!({"name": "main", "image": "test/python:v1", "env": env});
+    let spec = json!({"restartPolicy": "Never", "containers": [container]});
+    let pod =
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "files"}, "spec": spec});
+    cluster.apply(&pod.to_string());
+    cluster.wait("it ends", &format!("{PODS}/files"), |pod| {
+        matches!(
+            pod["status"]["phase"].as_str(),
+            Some("Succeeded" | "Failed")
+        )
+    });
+    assert_eq!(
+        cluster.logs("files"),
+        "1122cc 1122cc ''\ncache_spill=ON: damaged\ncache_spill=OFF: intact\n"
+    );
+    let events = "/api/v1/events?fieldSelector=reason=MisplacedWrite";
+    cluster.wait("the node warns", events, |events| {
+        events["items"][0]["involvedObject"]["name"] == "files"
+    });
 }
 
 fn a_program_in_go_starts_in_a_writable_root() {

@@ -6,7 +6,7 @@ use std::any::{Any, TypeId};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use coracle_sandbox::replicated::LockHolder;
 use tokio::sync::oneshot;
@@ -29,6 +29,7 @@ use crate::observe::Observer;
 use crate::observe::profile::Interrupted;
 use crate::wasi::environment::WasiEnvironment;
 use crate::wasi::filesystem::changes::Metered;
+use crate::wasi::filesystem::positions::SharedPosition;
 use crate::wasi::filesystem::wasi1::descriptors::ModuleFiles;
 use crate::wasi::sockets::wasi1::Descriptors;
 use crate::wasi::sockets::{GuestNetwork, Sockets};
@@ -130,6 +131,8 @@ pub struct PodGuest {
     pub(crate) module_files: ModuleFiles,
     /// The meters of a component's descriptors, keyed by table index.
     pub(crate) meters: BTreeMap<u32, Metered>,
+    /// The position of the last WASI 0.2 stream of each descriptor, with the same keys.
+    pub(crate) positions: BTreeMap<u32, Weak<SharedPosition>>,
     /// Stands for this instance in replicated volumes. `None` if it mounts none.
     pub(crate) lock_holder: Option<Arc<LockHolder>>,
     pub(crate) memory: Limiter,

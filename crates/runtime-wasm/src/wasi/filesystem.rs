@@ -8,6 +8,7 @@
 
 pub(crate) mod changes;
 mod forwarded;
+pub(crate) mod positions;
 mod reads;
 mod streams;
 mod sync;
@@ -28,6 +29,7 @@ use wasmtime_wasi::{FsPerms, WasiView as _, p2, p3};
 
 pub(crate) use self::changes::file_of;
 use self::changes::{Dated, GuestPath, Metered, NameChange, OpenRequest, Writer};
+use self::positions::SharedPosition;
 use self::streams::{Wasi2Stream, write_wasi3_stream};
 use crate::container::guest::Guest;
 use crate::container::platform::Platform;
@@ -413,14 +415,23 @@ fn writer(guest: &mut Guest, file: &Handle) -> wasmtime::Result<Writer> {
     Ok(metered.writer(descriptor)?)
 }
 
+fn shared_position(guest: &mut Guest, file: &Handle, offset: u64) -> Arc<SharedPosition> {
+    SharedPosition::for_stream(guest.positions.entry(file.rep()).or_default(), offset)
+}
+
 fn wasi2_stream(
     guest: &mut Guest,
     file: &Handle,
     position: Position,
 ) -> wasmtime::Result<Resource<DynOutputStream>> {
     let cursor = writer(guest, file)?.cursor(position);
+    let shared = match position {
+        Position::At(offset) => Some(shared_position(guest, file, offset)),
+        Position::End => None,
+    };
     let stream: DynOutputStream = Box::new(Wasi2Stream {
         cursor,
+        shared,
         platform: Arc::clone(&guest.network.platform),
     });
     Ok(guest.ctx().table.push(stream)?)

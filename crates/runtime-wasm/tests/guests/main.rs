@@ -5,6 +5,7 @@ mod commands;
 #[cfg(feature = "diagnostics")]
 mod diagnostics;
 mod disk_usage;
+mod file_positions;
 mod hostile;
 mod http2;
 mod image_files;

@@ -66,6 +66,24 @@ fn one(words: &[&str], held: &mut Vec<fs::File>) -> io::Result<String> {
             }
             return Ok(digest(&bytes));
         }
+        ["read-held", _] => return io::read_to_string(held.last().unwrap()),
+        [step @ ("alternate" | "alternate-with-seek"), path] => {
+            fs::write(path, "aabbcc")?;
+            let mut file = fs::OpenOptions::new().read(true).write(true).open(path)?;
+            file.write_all(b"11")?;
+            file.read_exact(&mut [0; 2])?;
+            if step == "alternate-with-seek" {
+                file.seek(io::SeekFrom::Start(4))?;
+            }
+            file.write_all(b"22")?;
+            return fs::read_to_string(path);
+        }
+        ["read-journal", path] => {
+            let mut file = fs::OpenOptions::new().read(true).append(true).open(path)?;
+            let mut text = String::new();
+            file.read_to_string(&mut text)?;
+            return Ok(text);
+        }
         ["peek", offset, path] => {
             let file = fs::File::open(path)?;
             let mut byte = [0];

@@ -156,6 +156,7 @@ impl Environment {
             descriptors: Descriptors::default(),
             module_files,
             meters: BTreeMap::new(),
+            positions: BTreeMap::new(),
             lock_holder,
             memory: Limiter {
                 instance: InstanceMemory::new(Arc::clone(&account.memory)),

@@ -145,6 +145,12 @@ pub(crate) struct Cursor {
     position: Position,
 }
 
+impl Cursor {
+    pub(super) fn position(&self) -> Position {
+        self.position
+    }
+}
+
 impl io::Write for Cursor {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let end = self.writer.write_at(self.position, bytes)?;

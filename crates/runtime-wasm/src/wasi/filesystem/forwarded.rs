@@ -122,6 +122,7 @@ fn add_resource<T: 'static>(
         store.data_mut().ctx().table.delete(handle)?;
         // A meter keeps a removed file in its replicated volume.
         store.data_mut().meters.remove(&index);
+        store.data_mut().positions.remove(&index);
         Ok(())
     })
 }

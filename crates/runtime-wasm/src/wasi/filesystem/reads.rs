@@ -1,7 +1,8 @@
 //! The calls through which components read files.
 //!
-//! wasmtime reads the files of the host. The node reads those of replicated volumes, whose
-//! descriptors have no data. Each read blocks its thread, like a component's other file calls.
+//! wasmtime reads the files of the host, except through a stream of WASI 0.2. The node reads those
+//! of replicated volumes, whose descriptors have no data. Each read blocks its thread, like a
+//! component's other file calls.
 
 use std::io::{self, Read as _};
 use std::pin::Pin;
@@ -22,8 +23,9 @@ use wasmtime_wasi::p2::{self, DynInputStream, InputStream, Pollable, StreamError
 use wasmtime_wasi::p3;
 
 use super::forwarded::for_guest;
+use super::positions::SharedPosition;
 use super::streams::result_of;
-use super::{Handle, metered, run_operation, wasi2_code};
+use super::{Handle, metered, run_operation, shared_position, wasi2_code};
 use crate::container::guest::Guest;
 use crate::wasi::host_function::Define as _;
 
@@ -56,11 +58,7 @@ pub(super) fn add_wasi2(types: &mut LinkerInstance<'_, Guest>) -> wasmtime::Resu
     types.define(
         "[method]descriptor.read-via-stream",
         |mut store, (file, offset): (Handle, u64)| {
-            let guest = store.data_mut();
-            if !is_replicated(guest, &file)? {
-                return for_guest(guest.filesystem().read_via_stream(file, offset));
-            }
-            run_operation(guest, wasi2_code, |guest| {
+            run_operation(store.data_mut(), wasi2_code, |guest| {
                 wasi2_stream(guest, &file, offset)
             })
         },
@@ -114,26 +112,36 @@ fn read_some(reader: &mut FileReader, length: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Returns a WASI 0.2 input stream that is always ready, and reads on the guest's own thread.
-pub(super) fn wasi2_stream(
+fn wasi2_stream(
     guest: &mut Guest,
     file: &Handle,
     offset: u64,
 ) -> wasmtime::Result<Resource<DynInputStream>> {
-    let stream: DynInputStream = Box::new(Wasi2Stream(reader(guest, file, offset)?));
+    let stream: DynInputStream = Box::new(Wasi2Stream {
+        reader: reader(guest, file, offset)?,
+        shared: shared_position(guest, file, offset),
+    });
     Ok(guest.ctx().table.push(stream)?)
 }
 
-/// It stays open after a failed read, because a guest takes a closed stream for the file's end.
-struct Wasi2Stream(FileReader);
+/// Unlike wasmtime's stream, it can be read again after the end of the file or an error. wasi-libc
+/// keeps one stream per descriptor, so otherwise a program would never see what is appended later.
+struct Wasi2Stream {
+    reader: FileReader,
+    shared: Arc<SharedPosition>,
+}
 
 impl InputStream for Wasi2Stream {
     fn read(&mut self, size: usize) -> p2::StreamResult<Bytes> {
         if size == 0 {
             return Ok(Bytes::new());
         }
-        match read_some(&mut self.0, size) {
+        match read_some(&mut self.reader, size) {
             Ok(bytes) if bytes.is_empty() => Err(StreamError::Closed),
-            Ok(bytes) => Ok(bytes.into()),
+            Ok(bytes) => {
+                self.shared.advance(bytes.len());
+                Ok(bytes.into())
+            }
             Err(error) => Err(StreamError::LastOperationFailed(error.into())),
         }
     }

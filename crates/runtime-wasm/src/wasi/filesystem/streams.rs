@@ -15,6 +15,7 @@ use wasmtime_wasi::p2::{self, OutputStream, Pollable, StreamError};
 use wasmtime_wasi::p3::bindings::filesystem::types::ErrorCode;
 
 use super::changes::Cursor;
+use super::positions::SharedPosition;
 use super::{Handle, wasi3_code, writer};
 use crate::container::guest::Guest;
 use crate::container::platform::Platform;
@@ -29,16 +30,26 @@ const WRITE_BYTES_MAX: usize = 1 << 20;
 /// freeing space.
 pub(super) struct Wasi2Stream {
     pub(super) cursor: Cursor,
+    /// `None` if the stream appends.
+    pub(super) shared: Option<Arc<SharedPosition>>,
     pub(super) platform: Arc<Platform>,
 }
 
 impl OutputStream for Wasi2Stream {
     fn write(&mut self, bytes: Bytes) -> p2::StreamResult<()> {
+        let position = self.cursor.position();
         self.cursor.write_all(&bytes).map_err(|error| {
             // Log the cause now, because many guests never ask for a stream error's code.
             self.platform.report_file_error(&error);
             StreamError::LastOperationFailed(error.into())
-        })
+        })?;
+        if let (Position::At(offset), Some(shared)) = (position, &self.shared) {
+            let expected = shared.advance(bytes.len());
+            if offset != expected && !bytes.is_empty() {
+                self.platform.report_misplaced_write(offset, expected);
+            }
+        }
+        Ok(())
     }
 
     fn flush(&mut self) -> p2::StreamResult<()> {

@@ -1,7 +1,7 @@
 //! The functions of `wasi:filesystem/types` that differ under virtual time.
 //!
-//! wasmtime's would reveal the machine's file times and inode numbers, and its streams for WASI 0.2
-//! read on another thread. These use [`FileAttributes`], and finish before they return.
+//! wasmtime's would reveal the machine's file times and inode numbers. These use
+//! [`FileAttributes`], and finish before they return.
 
 use std::io;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi::{WasiView as _, p2, p3};
 
 use super::changes::GuestPath;
-use super::{Handle, file_of, path_at, reads, run_operation, wasi2_code, wasi3_code};
+use super::{Handle, file_of, path_at, run_operation, wasi2_code, wasi3_code};
 use crate::container::guest::Guest;
 use crate::volume::{Access, Mounts};
 use crate::wasi::host_function::Define as _;
@@ -203,14 +203,7 @@ pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
         };
     }
     attribute_calls!(link);
-    types.define(
-        "[method]descriptor.read-via-stream",
-        |mut store, (file, offset): (Handle, u64)| {
-            run_operation(store.data_mut(), wasi2_code, |guest| {
-                reads::wasi2_stream(guest, &file, offset)
-            })
-        },
-    )
+    Ok(())
 }
 
 /// Replaces functions of WASI 0.3. The linker must allow shadowing.
