@@ -513,7 +513,10 @@ impl Cluster {
     /// Stops the nodes and the API server, and waits until everything is written. With a data
     /// directory, the next start resumes from the complete state.
     ///
-    /// A node removes its containers first. If that takes more than 75 seconds, the shutdown logs a
+    /// With a data directory, the pods that have a claim are terminated first, so that they can
+    /// save their data. Each gets its grace period, up to 30 seconds.
+    ///
+    /// A node then removes its containers. If that takes more than 75 seconds, the shutdown logs a
     /// warning and continues.
     ///
     /// ```

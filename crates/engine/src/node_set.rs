@@ -243,6 +243,12 @@ impl NodeSet {
         self.out.drain(..)
     }
 
+    /// [`NodeAgent::has_stopped_pods`] of a node. An unknown node has no pods.
+    pub fn has_stopped_pods(&self, node: &str) -> bool {
+        let node = self.nodes.get(node);
+        node.is_none_or(|node| node.agent.has_stopped_pods())
+    }
+
     /// [`NodeAgent::final_checkpoint`] of a node.
     pub fn final_checkpoint(&self, now: Now, node: &str) -> Option<Checkpoint> {
         self.nodes.get(node)?.agent.final_checkpoint(now)

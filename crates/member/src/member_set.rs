@@ -298,8 +298,8 @@ impl MemberSet {
         self.process.failure.get().map(String::as_str)
     }
 
-    /// Stops all members, and waits until their logs are written and their containers removed.
-    pub async fn shutdown(&self) {
+    /// Lets the pods save their data, and other machines take over.
+    async fn prepare_shutdown(&self) {
         let single = self
             .running
             .read()
@@ -311,7 +311,15 @@ impl MemberSet {
         if let Some(server) = single.filter(|it| self.process.is_single() && !is_paused(it)) {
             server.api.hand_over().await;
         } else {
-            self.process.nodes.replicated.flush().await;
+            self.process.nodes.save_claims().await;
+        }
+    }
+
+    /// Stops all members, and waits until their logs are written and their containers removed.
+    pub async fn shutdown(&self) {
+        // A cluster in memory has no other machines, and its claims end with it.
+        if self.process.directory.is_some() {
+            self.prepare_shutdown().await;
         }
         self.process.shutdown.cancel();
         let members = std::mem::take(&mut *self.running.write());

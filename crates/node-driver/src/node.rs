@@ -6,13 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use coracle_api::{Request, Response, Uid};
 use coracle_base::Rng;
 use coracle_credentials::keyring::Keyring;
 use coracle_engine::{NodeSet, NodeSetInput, NodeSetOutput, has_state};
 use coracle_node::fake::Script;
-use coracle_node::{Input, NodeAgent};
+use coracle_node::{Input, NodeAgent, SHUTDOWN_GRACE_MAX};
 use coracle_os::watch;
 use coracle_raft::MemberId;
 use coracle_replica::lost_containers::{LostContainer, LostContainers};
@@ -20,9 +21,9 @@ use coracle_replica::metrics::Metrics;
 use coracle_replica::replica::Replica;
 use coracle_runtime::{ContainerId, ImageError, Runtime, RuntimeCommand, RuntimeEvent};
 use coracle_volume_driver::VolumeHosts;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use parking_lot::RwLock;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::image_copies::{ImageNodes, ImageReplicator};
@@ -49,10 +50,15 @@ pub use runtimes::Runtimes;
 #[cfg(feature = "docker")]
 pub use runtimes::SharedState;
 
+/// How long a shutdown waits for pods beyond their grace period, in case a runtime hangs.
+const KILL_WAIT: Duration = Duration::from_secs(5);
+
 /// Lets other parts of the process look up each node's runtime by node name.
 #[derive(Debug, Default)]
 pub struct Nodes {
     runtimes: RwLock<BTreeMap<String, Arc<dyn Runtime>>>,
+    /// The queue of each real node's loop.
+    loops: RwLock<BTreeMap<String, mpsc::UnboundedSender<NodeMessage>>>,
     routes: RwLock<BTreeMap<std::net::IpAddr, (String, Uid)>>,
     /// The containers that the nodes found missing when they started.
     pub lost: watch::Sender<LostContainers>,
@@ -92,9 +98,33 @@ impl Nodes {
             .map(|(address, _)| *address)
     }
 
+    /// Terminates a node's pods that have a claim, and waits for them to exit. Call it before the
+    /// node's volumes stop, because many programs save their data only now.
+    pub async fn stop_pods(&self, node: &str) {
+        let Some(queue) = self.loops.read().get(node).cloned() else {
+            return;
+        };
+        let (waiter, stopped) = oneshot::channel();
+        // A loop that has ended drops the message, which ends the wait too.
+        let _ = queue.send(NodeMessage::StopPods(waiter));
+        let waiting = tokio::time::timeout(SHUTDOWN_GRACE_MAX + KILL_WAIT, stopped);
+        if waiting.await.is_err() {
+            tracing::warn!(node, "some pods with claims have not exited in time");
+        }
+    }
+
+    /// Prepares an orderly stop of all members of this process: the pods save their data, and then
+    /// the replicated volumes make it durable.
+    pub async fn save_claims(&self) {
+        let nodes: Vec<String> = self.loops.read().keys().cloned().collect();
+        join_all(nodes.iter().map(|node| self.stop_pods(node))).await;
+        self.replicated.flush().await;
+    }
+
     /// Removes a node and its routes.
     fn forget(&self, node: &str, addresses: &BTreeSet<IpAddr>) {
         self.runtimes.write().remove(node);
+        self.loops.write().remove(node);
         self.lost.send_if_modified(|lost| lost.forget_node(node));
         self.usage.forget(node);
         self.images.forget(node);
@@ -121,7 +151,13 @@ impl Nodes {
             .send_modify(|lost| lost.finish_restore(node, by_pod.collect()));
     }
 
-    fn add(&self, node: &str, runtime: Arc<dyn Runtime>) {
+    fn add(
+        &self,
+        node: &str,
+        runtime: Arc<dyn Runtime>,
+        queue: mpsc::UnboundedSender<NodeMessage>,
+    ) {
+        self.loops.write().insert(node.to_owned(), queue);
         self.runtimes.write().insert(node.to_owned(), runtime);
     }
 
@@ -142,6 +178,8 @@ pub enum NodeMessage {
     Join(Box<NewNode>),
     /// An input for the set.
     Input(NodeSetInput),
+    /// Begins the shutdown of the real nodes. The channel closes when their pods have exited.
+    StopPods(oneshot::Sender<()>),
 }
 
 impl NodeMessage {
@@ -178,6 +216,8 @@ pub struct NodeLoop {
     /// The real nodes that are waiting for a current view. Until then, each runs the pods from its
     /// checkpoint.
     unlisted: Vec<Arc<str>>,
+    /// The senders of [`NodeMessage::StopPods`] that are still waiting.
+    stop_waiters: Vec<oneshot::Sender<()>>,
     effects: Effects,
 }
 
@@ -244,6 +284,7 @@ impl NodeLoop {
                 messages,
                 address,
                 unlisted: Vec::new(),
+                stop_waiters: Vec::new(),
                 effects,
             },
             sender,
@@ -253,6 +294,9 @@ impl NodeLoop {
     /// Runs until the member stops.
     pub async fn run(mut self) {
         self.work().await;
+        // Nobody must wait for an answer during the cleanup.
+        drop(self.messages);
+        drop(self.stop_waiters);
         let now = self.effects.api.replica().now();
         for (
             name,
@@ -300,12 +344,19 @@ impl NodeLoop {
             if self.set.wants_view() {
                 self.follow();
             }
+            if !self.stop_waiters.is_empty() && self.has_stopped_pods() {
+                self.stop_waiters.clear();
+            }
             tokio::select! {
                 biased;
                 () = replica.shutdown.cancelled() => return None,
                 messages = self.messages.recv() => match messages? {
                     NodeMessage::Join(joining) => self.join(*joining),
                     NodeMessage::Input(input) => self.step(input),
+                    NodeMessage::StopPods(waiter) => {
+                        self.stop_waiters.push(waiter);
+                        self.notify_real_nodes(|| Input::Shutdown);
+                    }
                 },
                 changed = leads.changed() => changed.ok().map(|()| self.follow())?,
                 changed = address.changed() => changed.ok().map(|()| self.move_to(*address.borrow_and_update()))?,
@@ -320,6 +371,11 @@ impl NodeLoop {
                 () = replica.clock.wake_at(self.set.next_wakeup()) => self.step(NodeSetInput::Tick),
             }
         }
+    }
+
+    fn has_stopped_pods(&self) -> bool {
+        let mut nodes = self.effects.real.keys();
+        nodes.all(|node| self.set.has_stopped_pods(node))
     }
 
     /// Feeds the set the state that the control loop has published.
@@ -352,7 +408,9 @@ impl NodeLoop {
         }: NewNode,
     ) {
         let name: Arc<str> = agent.config().name.as_str().into();
-        self.effects.api.nodes().add(&name, Arc::clone(&runtime));
+        let queue = self.effects.messages.clone();
+        let nodes = self.effects.api.nodes();
+        nodes.add(&name, Arc::clone(&runtime), queue);
         self.effects.real.insert(
             Arc::clone(&name),
             RealNode {

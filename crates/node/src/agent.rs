@@ -163,13 +163,18 @@ impl NodeAgent {
         .min()
     }
 
+    /// Returns whether the pods that [`Input::Shutdown`] terminates have exited. Those that take
+    /// longer than [`crate::SHUTDOWN_GRACE_MAX`] are killed.
+    pub fn has_stopped_pods(&self) -> bool {
+        self.pods.have_shut_down()
+    }
+
     /// Returns the checkpoint for a graceful shutdown, once the agent has adopted its pods. The
     /// driver must save it after any earlier checkpoint, and must not call `step` again.
     pub fn final_checkpoint(&self, now: Now) -> Option<Checkpoint> {
         let mut checkpoint = (self.shared.config.checkpoints && self.pods.has_begun())
             .then(|| self.pods.checkpoint(now, &self.shared.objects))?;
-        // These containers never started. If the checkpoint listed them, the next agent would
-        // consider them lost and fail any pod that must not restart.
+        // These containers never started.
         for id in self
             .shared
             .unsaved
@@ -181,13 +186,8 @@ impl NodeAgent {
                 .iter_mut()
                 .filter(|pod| pod.uid == id.pod)
                 .flat_map(|pod| &mut pod.containers);
-            for saved in containers.filter(|saved| {
-                saved.name == id.container
-                    && saved.instance == Some(0)
-                    && saved.terminated.is_none()
-            }) {
-                saved.instance = None;
-                saved.runtime_id = None;
+            for saved in containers.filter(|saved| saved.name == id.container) {
+                saved.forget_first_start();
             }
         }
         Some(checkpoint)
@@ -302,6 +302,7 @@ impl NodeAgent {
             }
             Input::CheckpointSaved(result) => self.checkpoint_saved(now, &result, out),
             Input::Response(id, response) => self.handle_response(now, id, &response, out),
+            Input::Shutdown => self.pods.shut_down(&mut context),
             Input::Tick => {}
         }
     }

@@ -76,6 +76,15 @@ impl ContainerCheckpoint {
         }
     }
 
+    /// Forgets a first instance that was created but will never start. The next agent would
+    /// otherwise consider it lost, and fail a pod that must not restart.
+    pub(crate) fn forget_first_start(&mut self) {
+        if self.instance == Some(0) && self.terminated.is_none() {
+            self.instance = None;
+            self.runtime_id = None;
+        }
+    }
+
     /// Merges two checkpoints of one container. Either may be slightly out of date for the same
     /// instance, so the one that has progressed further wins.
     pub(crate) fn newer(self, other: Self) -> Self {

@@ -58,6 +58,10 @@ pub enum Input {
     /// A measurement of the machine, expected at least every two seconds. A node that receives none
     /// is never under pressure.
     Measured(Measurements),
+    /// The node is about to stop. The agent terminates the pods that have a claim, so that they can
+    /// save their data, and admits no more pods. Keep stepping it, and keep the volumes available,
+    /// until [`crate::NodeAgent::has_stopped_pods`].
+    Shutdown,
     /// Time has passed. Send this at [`crate::NodeAgent::next_wakeup`], and once right after
     /// creating the agent.
     Tick,

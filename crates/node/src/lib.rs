@@ -39,6 +39,7 @@ pub use eviction::pressure::{
 };
 pub use input::{Input, RequestId};
 pub use output::{Heartbeat, Output};
+pub use pod_worker::shutdown::SHUTDOWN_GRACE_MAX;
 pub use pod_worker::tokens::TokenCheckpoint;
 pub use reasons::exit_reason;
 pub use restart::Termination;

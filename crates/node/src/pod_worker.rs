@@ -8,6 +8,7 @@ mod report;
 mod resize;
 mod restart_all;
 mod setup;
+pub(crate) mod shutdown;
 pub(crate) mod tokens;
 
 use std::collections::BTreeMap;
@@ -109,6 +110,8 @@ pub(crate) struct PodWorker {
     deleting: bool,
     /// Whether the pod no longer exists in the API.
     gone: bool,
+    /// The pod as it was before the node's shutdown terminated it.
+    before_shutdown: Option<Box<PodCheckpoint>>,
     report: Report,
 }
 
@@ -159,6 +162,7 @@ impl PodWorker {
             verdict: None,
             deleting: false,
             gone: false,
+            before_shutdown: None,
             report: Report::new(status),
             pod: Arc::clone(&pod),
         };
@@ -319,6 +323,9 @@ impl PodWorker {
 
     /// Returns the pod's checkpoint, or `None` if it no longer needs one.
     pub(crate) fn checkpoint(&self, now: coracle_base::Now) -> Option<PodCheckpoint> {
+        if let Some(before) = self.before_shutdown.as_deref().filter(|_| !self.gone) {
+            return Some(before.clone());
+        }
         // Until the API server has the final phase, only the checkpoint keeps the next agent from
         // running the pod again.
         let must_stay =
@@ -378,7 +385,8 @@ impl PodWorker {
             .flatten()
             .min()
             .filter(|_| begins);
-        let report = self.report.next_wakeup().filter(|_| !self.gone);
+        let reports = !self.gone && self.before_shutdown.is_none();
+        let report = self.report.next_wakeup().filter(|_| reports);
         [containers, stopping, setup, report]
             .into_iter()
             .flatten()
@@ -476,6 +484,10 @@ impl PodWorker {
         }
         if matches!(self.step, Step::Stopping { .. }) {
             self.advance_stopping(context);
+        }
+        // The pod has not ended: it runs again, with its files, when the node is back.
+        if self.before_shutdown.is_some() {
+            return;
         }
         if self.step == Step::Terminated {
             self.clean_up(context);

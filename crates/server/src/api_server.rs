@@ -138,9 +138,10 @@ impl ApiServer {
         Box::pin(list_volumes(view, &self.nodes.replicated, &self.peers))
     }
 
-    /// Prepares an orderly stop while the other members keep running: they take over this member's
-    /// volumes, and then its leadership.
+    /// Prepares an orderly stop while the other members keep running. This member's pods save their
+    /// data, and then the others take over its volumes and its leadership.
     pub async fn hand_over(&self) {
+        self.nodes.stop_pods(&self.data_plane.node).await;
         if let Some(host) = self.volume_host() {
             host.hand_over().await;
         }

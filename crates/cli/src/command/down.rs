@@ -18,8 +18,8 @@ use crate::{full_disk, server_file};
 use resolve::Target;
 pub(super) use resolve::command;
 
-/// How long the member may take to close its API.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the member may take to close its API. That includes its pods' grace period.
+const STOP_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(crate) async fn run(down: Down) -> Result<()> {
     let path = kubeconfig::path(down.selector.kubeconfig.as_deref())?;

@@ -59,6 +59,8 @@ pub(super) struct Pods {
     seen_objects: BTreeSet<ObjectKey>,
     /// Leftover pods that must be removed before the node becomes Ready.
     leftovers: BTreeSet<Uid>,
+    /// The pods that the node's shutdown waits for, once it has begun.
+    shutdown: Option<Vec<Uid>>,
 }
 
 /// The pods that read each object, so that a change to one visits no other pod.
@@ -136,6 +138,7 @@ impl Pods {
             seen: BTreeSet::new(),
             seen_objects: BTreeSet::new(),
             leftovers: BTreeSet::new(),
+            shutdown: None,
         }
     }
 
@@ -178,6 +181,28 @@ impl Pods {
         };
         self.workers.values().any(|worker| worker.is_deleting())
             && self.workers.values().all(|worker| is_safe(worker))
+    }
+
+    /// Terminates the pods that have a claim. The others have nowhere to save anything, and serve
+    /// until the node stops.
+    pub(super) fn shut_down(&mut self, context: &mut Context<'_>) {
+        let mut awaited = Vec::new();
+        for (uid, worker) in &mut self.workers {
+            if worker.has_claim() {
+                worker.shut_down(context);
+                self.touched.insert(uid.clone());
+                awaited.push(uid.clone());
+            }
+        }
+        self.shutdown = Some(awaited);
+    }
+
+    /// Returns whether a shutdown has begun, and the pods that it terminates have exited.
+    pub(super) fn have_shut_down(&self) -> bool {
+        self.shutdown.as_ref().is_some_and(|awaited| {
+            let mut workers = awaited.iter().filter_map(|uid| self.workers.get(uid));
+            !workers.any(|worker| worker.has_running_container())
+        })
     }
 
     /// Marks every pod to be advanced.
@@ -235,8 +260,8 @@ impl Pods {
 
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
         let backlog = (!self.touched.waiting.is_empty()).then_some(self.now);
-        let offline =
-            (!self.saved.is_empty() && self.existing.is_some()).then_some(self.offline_at);
+        let may_admit = self.existing.is_some() && self.shutdown.is_none();
+        let offline = (may_admit && !self.saved.is_empty()).then_some(self.offline_at);
         let started = self.is_starting().then_some(self.offline_at);
         [self.timers.next(), backlog, offline, started]
             .into_iter()
@@ -392,6 +417,9 @@ impl Pods {
         let Some(existing) = &self.existing else {
             return;
         };
+        if self.shutdown.is_some() {
+            return;
+        }
         if !self.synced && self.offline_at > context.now.mono {
             return;
         }

@@ -168,11 +168,13 @@ async fn change_member(
 pub(super) fn stop_soon(server: &Arc<HttpServer>) {
     let server = Arc::clone(server);
     coracle_network::task::spawn(async move {
-        if server.supervisor.is_single {
+        if server.origin.data_dir.is_none() {
+            // The cluster is in memory, so nothing that its pods save would remain.
+        } else if server.supervisor.is_single {
             server.api.hand_over().await;
         } else {
             // All members stop, so no other node can take over a volume.
-            server.api.nodes.replicated.flush().await;
+            server.api.nodes.save_claims().await;
             server.replica.hand_over().await;
         }
         server.supervisor.stop_process();

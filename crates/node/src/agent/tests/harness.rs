@@ -420,6 +420,10 @@ impl Harness {
         self.resync();
     }
 
+    pub(super) fn has_stopped_pods(&self) -> bool {
+        self.agent.has_stopped_pods()
+    }
+
     pub(super) fn stop_and_restart(&mut self) {
         self.checkpoint = self
             .agent

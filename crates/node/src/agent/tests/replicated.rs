@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::harness::{Harness, pod, secs};
 use crate::fake::Script;
-use crate::{NodeConfig, RuntimeFeature};
+use crate::{Input, NodeConfig, RuntimeFeature, SHUTDOWN_GRACE_MAX};
 
 fn written_by(node: &str, epoch: u64) -> ReplicatedVolume {
     let mut volume = ReplicatedVolume::example(&[node]);
@@ -87,4 +87,47 @@ fn a_runtime_without_the_feature_refuses_the_volume() {
             +0s Warning FailedMount MountVolume.SetUp failed for volume "d" : this node cannot give the pod a replicated volume: Linux containers need FUSE for that, and workers hold no copies
         "#]],
     );
+}
+
+#[test]
+fn a_shutdown_waits_for_a_pod_with_a_claim_which_runs_again_afterward() {
+    for policy in ["Always", "OnFailure"] {
+        let mut h = node(&[RuntimeFeature::ReplicatedVolumes]);
+        let saves_slowly = Script {
+            stop_after: Some(secs(10)),
+            ..Script::runs()
+        };
+        h.script("img", saves_slowly);
+        start(&mut h, &written_by("node-1", 1), policy);
+
+        h.step(Input::Shutdown);
+        h.advance(secs(9));
+        assert!(!h.has_stopped_pods());
+        h.advance(secs(2));
+        assert!(h.has_stopped_pods());
+        assert_eq!(h.status("web")["phase"], "Running");
+
+        h.stop_and_restart();
+        h.advance(secs(5));
+        assert_eq!(h.running(), 1);
+    }
+}
+
+#[test]
+fn a_shutdown_kills_a_pod_that_ignores_the_signal_and_starts_no_other() {
+    let mut h = node(&[RuntimeFeature::ReplicatedVolumes]);
+    h.script("img", Script::default());
+    h.replicated_claim(&written_by("node-1", 1));
+    let mut stubborn = pod("web");
+    stubborn["spec"]["terminationGracePeriodSeconds"] = 3600.into();
+    stubborn["spec"]["volumes"] =
+        json!([{"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]);
+    h.apply(stubborn);
+    h.advance(secs(5));
+
+    h.step(Input::Shutdown);
+    h.apply(pod("late"));
+    h.advance(SHUTDOWN_GRACE_MAX + secs(1));
+    assert!(h.has_stopped_pods());
+    assert_eq!(h.starts(), 1);
 }
