@@ -5,6 +5,7 @@ use std::time::Duration;
 use coracle::api::json::items;
 use coracle::api::typed::PersistentVolume;
 use coracle::api::{Method, Request, UserInfo};
+use coracle::function::Context;
 use coracle::{Cluster, ClusterBuilder, ClusterClock, Condition};
 use coracle_test_targets::needs_wasm_targets;
 use coracle_volume::placement::NodeState;
@@ -248,6 +249,48 @@ async fn the_size_is_enforced_and_grows_and_a_new_claim_of_the_same_name_is_empt
     }
     until_served(&cluster, "", TIMEOUT).await;
     cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_function_saves_to_a_claim_of_either_class_when_all_members_shut_down() {
+    /// Saves only when it is told to stop.
+    async fn saver(context: Context) -> std::io::Result<()> {
+        let saved = context.read_to_string("/data/state").await;
+        context.log(format_args!("found {:?}", saved.unwrap_or_default()));
+        context.termination().await;
+        context.write("/data/state", "saved").await
+    }
+
+    for class in ["local", "replicated"] {
+        let directory = tempfile::tempdir().unwrap();
+        let mut claim = claim("4Mi");
+        claim["spec"]["storageClassName"] = class.into();
+        let mut set = workload("StatefulSet", 1, "1");
+        set["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] = 30.into();
+
+        for expected in ["", "saved"] {
+            let builder = Cluster::builder().members(3).function(IMAGE, saver);
+            let cluster = builder
+                .data_dir(directory.path().join("data"))
+                .start()
+                .await
+                .unwrap();
+            for object in [&claim, &set] {
+                cluster.apply(object).await.unwrap();
+            }
+            eventually(
+                &format!("the pod finds {expected:?} on {class}"),
+                TIMEOUT,
+                async || {
+                    let log = cluster.logs("pod/notes-0").read().await.ok()?;
+                    let found = format!("found {expected:?}");
+                    log.iter().any(|line| line.text == found).then_some(())
+                },
+            )
+            .await;
+            cluster.shutdown().await;
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

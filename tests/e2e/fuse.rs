@@ -14,6 +14,7 @@ use crate::harness::{Cluster, CommandOutput, Docker, Options, eventually, finish
 use crate::tests;
 
 tests! {
+    redis_with_its_defaults_keeps_its_keys_on_a_replicated_claim_over_a_shutdown: [Kubectl, Docker, Fuse, Program("redis-server")],
     postgresql_keeps_its_rows_on_a_replicated_claim_over_a_kill_and_a_restart: [Kubectl, Docker, Fuse, Program("pg_ctlcluster")],
     sqlite_in_wal_mode_keeps_its_rows_on_a_replicated_claim_over_a_kill: [Kubectl, Docker, Fuse, Program("sqlite3")],
     random_calls_give_the_same_results_as_in_a_local_directory: [Fuse, Python("mmap")],
@@ -138,7 +139,9 @@ impl<'a> Database<'a> {
             arguments: &Self::arguments(docker),
             ..Options::default()
         });
-        spec["terminationGracePeriodSeconds"] = json!(1);
+        if spec["terminationGracePeriodSeconds"].is_null() {
+            spec["terminationGracePeriodSeconds"] = json!(1);
+        }
         spec["volumes"] = json!([{"name": "data", "persistentVolumeClaim": {"claimName": "data"}}]);
         let labels = json!({"app": "db"});
         let template = json!({"metadata": {"labels": labels}, "spec": spec});
@@ -181,6 +184,30 @@ impl<'a> Database<'a> {
         self.cluster.signal(signal);
         self.cluster.start(&Self::arguments(self.docker));
     }
+}
+
+fn redis_with_its_defaults_keeps_its_keys_on_a_replicated_claim_over_a_shutdown() {
+    const IMAGE: &str = "coracle.test/redis-on-a-claim:1";
+    let docker = Docker::new();
+    docker.tool(IMAGE, "/usr/bin/redis-server");
+    let spec = json!({
+        "terminationGracePeriodSeconds": 30,
+        "containers": [{
+            "name": "main",
+            "image": IMAGE,
+            "command": ["redis-server", "--dir", "/data"],
+            "volumeMounts": [{"name": "data", "mountPath": "/data"}],
+        }],
+    });
+    let client = [
+        "sh",
+        "-c",
+        r#"printf '%s\nQUIT\n' "$0" | busybox nc 127.0.0.1 6379 | busybox grep ^:"#,
+    ];
+    let mut database = Database::start(&docker, spec, &client);
+    assert_eq!(database.query("INCR starts"), ":1");
+    database.restart_node("TERM");
+    assert_eq!(database.query("INCR starts"), ":2");
 }
 
 fn postgresql_keeps_its_rows_on_a_replicated_claim_over_a_kill_and_a_restart() {

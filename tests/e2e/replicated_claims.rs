@@ -6,6 +6,7 @@ use crate::harness::{Cluster, Notes, Options, eventually, eventually_within, mac
 use crate::tests;
 
 tests! {
+    a_pod_saves_before_its_claim_moves_in_a_shutdown_a_drain_and_a_removal: [Kubectl, WasmTargets, Members(3)],
     status_and_why_show_the_copies_and_name_a_claim_that_has_only_one: [WasmTargets, Members(3)],
     a_member_that_stops_hands_over_its_claim_and_its_copy_is_rebuilt_after_its_removal: [WasmTargets, Members(4)],
     one_of_two_machines_gives_up_its_copy_before_it_is_removed: [WasmTargets, Members(2)],
@@ -47,6 +48,24 @@ fn until_printed(cluster: &Cluster, arguments: &[&str], text: &str) {
             Err(ran)
         }
     });
+}
+
+fn a_pod_saves_before_its_claim_moves_in_a_shutdown_a_drain_and_a_removal() {
+    let [a, _b, mut c] = three();
+    let notes = Notes::start_with_hook(&a, "notes", "c", "saved");
+    a.run(&["cordon", "a"]).ok();
+
+    assert!(c.signal("TERM").success(), "{}", c.output());
+    notes.until_served(&a, &["saved"]);
+
+    c.start(&["--name", "c"]);
+    until_printed(&a, &["why", "pvc/notes"], "has 3 of 3 copies available");
+    a.run(&["drain", "b"]).ok();
+    notes.until_served(&a, &["saved"; 2]);
+
+    a.run(&["uncordon", "a"]).ok();
+    a.coracle(&["members", "remove", "c"]).ok();
+    notes.until_served(&a, &["saved"; 3]);
 }
 
 fn status_and_why_show_the_copies_and_name_a_claim_that_has_only_one() {

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::guest::notes_program;
 use super::{User, eventually};
@@ -25,6 +25,29 @@ impl Notes {
     /// Like [`Self::start`], with a claim of this StorageClass.
     #[track_caller]
     pub(crate) fn start_in(class: &str, cluster: &User, name: &'static str, node: &str) -> Self {
+        Self::create(class, cluster, name, node, &Value::Null)
+    }
+
+    /// Like [`Self::start`], with a replicated claim and a pod that adds a word whenever it stops.
+    #[track_caller]
+    pub(crate) fn start_with_hook(
+        cluster: &User,
+        name: &'static str,
+        node: &str,
+        word: &str,
+    ) -> Self {
+        let hook = json!({"httpGet": {"port": 8080, "path": format!("/add/{word}")}});
+        Self::create("replicated", cluster, name, node, &json!({"preStop": hook}))
+    }
+
+    #[track_caller]
+    fn create(
+        class: &str,
+        cluster: &User,
+        name: &'static str,
+        node: &str,
+        lifecycle: &Value,
+    ) -> Self {
         cluster.until_ready(&format!("node/{node}"));
         fs::write(cluster.path("notes.wasm"), notes_program()).expect("it is written");
         cluster
@@ -36,8 +59,8 @@ impl Notes {
         });
         cluster.create(&format!("pvc/{name}"), claim);
         let pod = json!({
-            "terminationGracePeriodSeconds": 1,
-            "containers": [{"name": "main", "image": IMAGE, "volumeMounts": [{"name": "data", "mountPath": "/data"}]}],
+            "terminationGracePeriodSeconds": if lifecycle.is_null() { 1 } else { 30 },
+            "containers": [{"name": "main", "image": IMAGE, "lifecycle": lifecycle, "volumeMounts": [{"name": "data", "mountPath": "/data"}]}],
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
         });
         let labels = json!({"app": name});

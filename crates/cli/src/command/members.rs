@@ -1,5 +1,7 @@
 //! `coracle members`: lists the members with their status, and changes their roles.
 
+mod drain;
+
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
@@ -313,6 +315,11 @@ async fn remove(id: u64, selector: &ClusterSelector, yes: bool) -> Result<()> {
         let must_ask = loses_copies || (has_warnings && std::io::stdin().is_terminal());
         if must_ask && !yes && !terminal::confirm(&format!("Remove member {id} permanently?")) {
             bail!("nothing was done; pass --yes to remove the member without confirmation");
+        }
+        if let Err(error) = drain::drain(&connection, &member.name, &copies.movable).await {
+            note(&format!(
+                "The member's pods may lose what they have not saved: {error:#}"
+            ));
         }
         copies.release(&connection, &member.name).await?;
     }
