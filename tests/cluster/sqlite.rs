@@ -100,6 +100,39 @@ async fn a_workload_gets_its_own_database_on_demand_which_outlives_its_pods() {
 
 #[needs_wasm_targets]
 #[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_database_serves_until_the_last_pod_that_may_open_it_is_gone() {
+    let cluster = builder().start().await.unwrap();
+    deploy(&cluster, "todo", json!({})).await;
+    deploy(&cluster, "other", json!({})).await;
+    // The claim of the second label is named by a digest.
+    let databases = ["todo", "todo/Odd.Label"];
+    for database in databases {
+        let create = "CREATE TABLE t (a);\nINSERT INTO t VALUES (35)";
+        assert_eq!(sql(&cluster, database, create).await, "");
+    }
+
+    let delete = |path: &str| Request::new(Method::Delete, path, UserInfo::default());
+    assert!(cluster.request(delete(CLAIMS)).await.is_success());
+    eventually("Events say why both claims stay", TIMEOUT, async || {
+        for database in databases {
+            assert_eq!(sql(&cluster, database, "SELECT a FROM t").await, "35");
+        }
+        let events = get(&cluster, "/api/v1/namespaces/default/events").await;
+        (events.to_string().matches("DatabaseInUse").count() == 2).then_some(())
+    })
+    .await;
+
+    let workload = "/apis/apps/v1/namespaces/default/deployments/todo";
+    assert!(cluster.request(delete(workload)).await.is_success());
+    eventually("the claims are gone", TIMEOUT, async || {
+        (get(&cluster, CLAIMS).await["items"] == json!([])).then_some(())
+    })
+    .await;
+    cluster.shutdown().await;
+}
+
+#[needs_wasm_targets]
+#[tokio::test(flavor = "multi_thread")]
 async fn a_quota_and_a_denied_capability_withhold_a_database() {
     let cluster = builder().start().await.unwrap();
     let quota = json!({

@@ -113,7 +113,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "coracle-key-value",
-        &["api", "apiserver", "engine", "runtime", "store"],
+        &[
+            "api",
+            "apiserver",
+            "controllers",
+            "engine",
+            "runtime",
+            "store",
+        ],
     ),
     ("coracle-kinds", &["api", "base", "cel", "store"]),
     (

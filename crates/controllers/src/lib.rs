@@ -44,6 +44,7 @@ pub use manager::{Manager, Work, WorkId};
 pub use pod_index::PodIndex;
 pub use queue::{Queue, QueueStatistics};
 pub use refusals::{Failure, Refusals};
+pub use storage::scope;
 
 /// Returns the controllers whose work is done by kube-apiserver and etcd in Kubernetes.
 pub fn of_api_server() -> Vec<Box<dyn Controller>> {

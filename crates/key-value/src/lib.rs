@@ -10,7 +10,6 @@
 //! A member checks the limits when it prepares a write. It cannot see other members' in-flight
 //! writes, so an account may exceed the limits by the size of those writes.
 
-mod scope;
 mod write;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,11 +21,12 @@ use coracle_api::resources::{KEY_VALUES, NAMESPACES, PODS, SERVICE_ACCOUNTS};
 use coracle_api::{Attributes, Object, ObjectKey, Uid, canonical_json};
 use coracle_apiserver::ServerOptions;
 use coracle_apiserver::store_quota::{self, Priority};
+use coracle_controllers::scope::{self, is_plain_char};
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_store::{DeferredOp, Precondition, Transaction, View, Write};
 use serde_json::json;
 
-pub use scope::{Owner, scope_of};
+pub use coracle_controllers::scope::{DATABASE_ORIGIN, DATABASE_PREFIX, Owner, scope_of};
 pub use write::{WriteKeys, Writer};
 
 /// The maximum length of a key, in bytes.
@@ -508,10 +508,6 @@ pub fn overflow(key: &str) -> KeyValueError {
 
 fn is_plain(name: &str, chars_max: usize) -> bool {
     name.len() <= chars_max && name.chars().all(is_plain_char)
-}
-
-fn is_plain_char(c: char) -> bool {
-    c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')
 }
 
 /// Returns the rows in a namespace whose names start with `prefix`.

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS};
-use coracle_api::selector::{is_dns_label, is_dns_subdomain};
-use coracle_api::storage::{DATABASE, REPLICATED_CLASS};
+use coracle_api::storage::{CLAIM_PROTECTION, DATABASE, REPLICATED_CLASS};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Method, Object, ObjectKey, Request, Revision, Uid, UserInfo};
-use coracle_key_value::{Bucket, Owner};
+use coracle_key_value::{Bucket, DATABASE_ORIGIN, DATABASE_PREFIX, Owner};
 use coracle_runtime::{DatabaseError, KeyValueError};
 use coracle_store::View;
 use coracle_volume::ReplicatedVolume;
@@ -23,8 +22,6 @@ const DEFAULT_SIZE: &str = "1Gi";
 const OWNER_CLAIMS_MAX: usize = 16;
 /// The label that identifies the ServiceAccount and the scope of such a claim.
 const OWNER_LABEL: &str = "coracle.dev/database-owner";
-/// The annotation that has their names and the database's label, for people to read.
-const ORIGIN: &str = "coracle.dev/database-origin";
 
 /// The PersistentVolumeClaim of a database.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,7 +158,8 @@ impl Claim {
 
     fn writer(&self, view: &View) -> Result<Writer, NoWriter> {
         let object = view.object(&self.key).ok_or(NoWriter::Missing)?;
-        if object.is_terminating() {
+        // A deleted claim stays, and keeps working, for as long as a pod may open it.
+        if object.is_terminating() && !object.metadata().has_finalizer(CLAIM_PROTECTION) {
             return Err(NoWriter::Terminating);
         }
         let value = object.value(None);
@@ -210,7 +208,7 @@ impl Claim {
             "metadata": {
                 "name": self.name(),
                 "labels": {OWNER_LABEL: owner_id},
-                "annotations": {DATABASE: "true", ORIGIN: origin.to_string()},
+                "annotations": {DATABASE: "true", DATABASE_ORIGIN: origin.to_string()},
             },
             "spec": {
                 "storageClassName": REPLICATED_CLASS,
@@ -229,17 +227,10 @@ impl Origin {
     fn claim_name(&self) -> String {
         let Owner { account, scope } = &self.owner;
         let label = &self.label;
-        let readable = if scope.is_empty() {
-            format!("sqlite.{account}.{label}")
-        } else {
-            format!("sqlite.{account}.{scope}.{label}")
-        };
-        // Only the scope may have dots, or two databases could get the same name.
-        if is_dns_label(account) && is_dns_label(label) && is_dns_subdomain(&readable) {
-            readable
-        } else {
-            format!("sqlite-{}", digest(&format!("{account}/{scope}/{label}")))
-        }
+        self.owner.readable_claim_name(label).unwrap_or_else(|| {
+            let digest = digest(&format!("{account}/{scope}/{label}"));
+            format!("{DATABASE_PREFIX}-{digest}")
+        })
     }
 }
 
@@ -250,6 +241,8 @@ fn digest(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+
+    use coracle_api::selector::is_dns_subdomain;
 
     use super::*;
 

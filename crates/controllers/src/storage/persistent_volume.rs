@@ -20,6 +20,7 @@ use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 
+use super::scope::DATABASE_PREFIX;
 use crate::object::{read, warning};
 use crate::{Action, Context, Controller, Failure, Outcome, Verb, Watch};
 
@@ -54,7 +55,10 @@ impl Controller for PersistentVolumeController {
                 woken
             }),
             Watch::of(STORAGE_CLASSES, |view, _| claims_naming(view, "")),
-            Watch::of_latest(PODS, |_, pod| storage::claims_of(pod).collect()),
+            Watch::of_latest(PODS, |view, pod| {
+                let databases = deleted_databases(view, &pod.key().namespace);
+                storage::claims_of(pod).chain(databases).collect()
+            }),
             Watch::of(NODES, |view, node| {
                 let volumes = view.indexed(&PERSISTENT_VOLUMES, attribute::NODE, &node.key().name);
                 keys(volumes).chain(claims_naming(view, "")).collect()
@@ -107,6 +111,20 @@ fn keys<'a>(objects: impl Iterator<Item = &'a Arc<Object>>) -> impl Iterator<Ite
 /// Returns the claims with this `spec.volumeName`. An empty name selects the unbound ones.
 fn claims_naming(view: &View, volume: &str) -> Vec<ObjectKey> {
     keys(view.indexed(&PERSISTENT_VOLUME_CLAIMS, attribute::VOLUME, volume)).collect()
+}
+
+/// Returns the terminating claims that a pod may hold without naming them.
+fn deleted_databases(view: &View, namespace: &str) -> impl Iterator<Item = ObjectKey> {
+    // This runs for each change to a pod, so it skips the claims with other names.
+    let claims = view
+        .list_after(
+            &PERSISTENT_VOLUME_CLAIMS,
+            Some(namespace),
+            namespace,
+            DATABASE_PREFIX,
+        )
+        .take_while(|claim| claim.key().name.starts_with(DATABASE_PREFIX));
+    keys(claims.filter(|claim| claim.is_terminating()))
 }
 
 pub(super) fn uses(pod: &Object, claim: &ObjectKey) -> bool {

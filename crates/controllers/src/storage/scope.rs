@@ -1,15 +1,23 @@
-//! Scopes, which determine the pods of a ServiceAccount that share keys.
+//! Scopes, which determine the pods of a ServiceAccount that share keys and databases.
 
 use coracle_api::annotations::outgoing::KEY_VALUE_SCOPE;
+use coracle_api::selector::{is_dns_label, is_dns_subdomain};
 use coracle_api::well_known::POD_TEMPLATE_HASH_LABEL;
 use coracle_api::{Object, OwnerReference};
 use coracle_store::View;
 use serde_json::Value;
 
-use crate::is_plain_char;
-
 /// The maximum length of a scope, which is the same as for an object name.
-pub(crate) const CHARS_MAX: usize = 253;
+pub const CHARS_MAX: usize = 253;
+/// How the name of every claim begins that a pod can open as a database.
+pub const DATABASE_PREFIX: &str = "sqlite";
+/// The annotation of a database's claim that has its `serviceAccount`, `scope` and `label` as JSON.
+pub const DATABASE_ORIGIN: &str = "coracle.dev/database-origin";
+
+/// Returns whether a scope or the name of a bucket may contain the character.
+pub fn is_plain_char(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.')
+}
 
 /// Returns the scope of a pod's keys. The empty scope covers the whole ServiceAccount.
 ///
@@ -61,6 +69,38 @@ impl Owner {
             template,
             Some(scope),
         ))
+    }
+
+    /// Returns the name of a database's claim, `sqlite.ACCOUNT.SCOPE.LABEL`. If that would be
+    /// invalid or ambiguous, returns `None`, and the name is `sqlite-` with a digest.
+    pub fn readable_claim_name(&self, label: &str) -> Option<String> {
+        let Self { account, scope } = self;
+        let name = if scope.is_empty() {
+            format!("{DATABASE_PREFIX}.{account}.{label}")
+        } else {
+            format!("{DATABASE_PREFIX}.{account}.{scope}.{label}")
+        };
+        // Only the scope may have dots, or two databases could get the same name.
+        (is_dns_label(account) && is_dns_label(label) && is_dns_subdomain(&name)).then_some(name)
+    }
+
+    /// Returns whether some label may lead this owner's pods to a database's claim.
+    pub(super) fn may_open(&self, claim: &Object) -> bool {
+        let name = &*claim.key().name;
+        if let Some((_, label)) = name.rsplit_once('.') {
+            return self.readable_claim_name(label).as_deref() == Some(name);
+        }
+        let digest = name
+            .strip_prefix(DATABASE_PREFIX)
+            .and_then(|rest| rest.strip_prefix('-'));
+        if !digest.is_some_and(|digest| digest.chars().all(|c| c.is_ascii_hexdigit())) {
+            return false;
+        }
+        let claim = claim.value(None);
+        let origin = claim["metadata"]["annotations"][DATABASE_ORIGIN].as_str();
+        let origin = origin.and_then(|text| serde_json::from_str::<Value>(text).ok());
+        // A digest cannot be reversed, so without its origin the claim may be anyone's.
+        origin.is_none_or(|it| it["serviceAccount"] == self.account && it["scope"] == self.scope)
     }
 
     /// `pod` is a pod or a template, and `workload` is the scope of its workload.
