@@ -15,6 +15,7 @@ use bank::a_bank_loses_no_acknowledged_transfer_to_kills_power_cuts_freezes_and_
 
 tests! {
     a_spin_application_has_its_database_and_the_cli_migrates_queries_and_exports_it: [WasmTargets, Python("sqlite3")],
+    the_migrations_of_another_tool_are_neither_undone_nor_repeated: [],
     a_role_grants_one_database_and_one_verb: [],
     a_pod_on_a_worker_has_its_own_database_on_a_full_member: [WasmTargets, Members(2)],
     a_bank_loses_no_acknowledged_transfer_to_kills_power_cuts_freezes_and_partitions:
@@ -126,6 +127,23 @@ metadata: {name: reader}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: reader}
 subjects: [{kind: ServiceAccount, name: default, namespace: default}]
 "#;
+
+fn the_migrations_of_another_tool_are_neither_undone_nor_repeated() {
+    let cluster = Cluster::up();
+    cluster.apply(READER);
+    let sql = |statements: &str| cluster.coracle(&["sql", "pvc/orders", statements]);
+    let migrate = || cluster.coracle(&["sql", "pvc/orders", "--migrations", "goose"]);
+    fs::create_dir(cluster.path("goose")).unwrap();
+    cluster.write(
+        "goose/1_count.sql",
+        "-- +goose Up\nUPDATE t SET a = a + 1;\n-- +goose Down\nDROP TABLE t;",
+    );
+    sql("CREATE TABLE t AS SELECT 0 AS a; CREATE TABLE goose_db_version (id)").ok();
+    assert!(migrate().fails().contains("another tool may have applied"));
+    sql("DROP TABLE goose_db_version").ok();
+    migrate().ok();
+    assert_eq!(sql("SELECT a FROM t").ok().trim(), "a\n1");
+}
 
 fn a_role_grants_one_database_and_one_verb() {
     let cluster = Cluster::up();

@@ -14,6 +14,12 @@ const CREATE: &str = "CREATE TABLE IF NOT EXISTS coracle_migrations (
 const FIND: &str = "SELECT name, sha256 FROM coracle_migrations WHERE position = ?";
 const RECORD: &str = "INSERT INTO coracle_migrations (position, name, sha256) VALUES (?, ?, ?)";
 const VIOLATIONS: &str = "SELECT \"table\" FROM pragma_foreign_key_check LIMIT 1";
+/// Finds a table in which another tool records the migrations that it has applied.
+const OTHER_HISTORY: &str = "SELECT name FROM sqlite_schema WHERE type = 'table' AND name IN (
+    '__drizzle_migrations', '_sqlx_migrations', '_yoyo_migration', 'atlas_schema_revisions',
+    'd1_migrations', 'flyway_schema_history', 'goose_db_version', 'gorp_migrations',
+    'refinery_schema_history', 'schema_migrations', 'schemaversion'
+)";
 
 /// A script that changes a database once.
 #[derive(Clone, Debug)]
@@ -40,6 +46,10 @@ enum Cause {
     Changed,
     #[error("it would leave rows in {0} that violate a foreign key")]
     ForeignKey(String),
+    #[error(
+        "another tool may have applied it, because the database has the table {0}; remove the migrations that it lists from the directory, and rename the table"
+    )]
+    OtherHistory(String),
 }
 
 impl MigrationError {
@@ -100,6 +110,13 @@ async fn apply(
         }
         connection.execute("ROLLBACK".into(), Vec::new()).await?;
         return Ok(false);
+    }
+    // A database that was brought along would otherwise get all of its migrations a second time.
+    if position == SqlValue::Integer(1) {
+        let tables = connection.execute(OTHER_HISTORY.into(), Vec::new()).await?;
+        if let Some(table) = tables.rows.first().and_then(|row| row.first()) {
+            return Err(Cause::OtherHistory(quoted(table)));
+        }
     }
     connection.script(migration.sql).await?;
     let violations = connection.execute(VIOLATIONS.into(), Vec::new()).await?;

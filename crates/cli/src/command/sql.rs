@@ -1,5 +1,7 @@
 //! `coracle sql`: runs statements and migrations in a SQLite database, or exports it.
 
+mod migrations;
+
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
@@ -7,9 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use clap::{ArgGroup, Args};
 use coracle_disk::NewFile;
 use coracle_routes::table::{ExportDatabase, MigrateDatabase, RunSql};
-use coracle_routes::types::{
-    DatabaseParameters, MigrationRequest, MigrationScript, SqlRequest, SqlResults,
-};
+use coracle_routes::types::{DatabaseParameters, MigrationRequest, SqlRequest, SqlResults};
 use serde_json::{Value, json};
 
 use super::object::Object;
@@ -28,7 +28,7 @@ pub(crate) struct Sql {
     /// Run the statements in a file, or from stdin with -
     #[arg(short, long, group = "action")]
     file: Option<PathBuf>,
-    /// Apply the .sql files of a directory that the database lacks, ordered by their leading number
+    /// Apply the .sql files of a directory that the database lacks, in the order of their versions
     #[arg(long, group = "action", value_name = "DIRECTORY")]
     migrations: Option<PathBuf>,
     /// Write a consistent copy of the database to a new file
@@ -100,7 +100,7 @@ async fn migrate(
     output: Option<Output>,
 ) -> Result<()> {
     let request = MigrationRequest {
-        migrations: read_migrations(directory)?,
+        migrations: migrations::read(directory)?,
     };
     let response = connection.call(MigrateDatabase, target, &request).await?;
     if let Some(output) = output {
@@ -113,34 +113,6 @@ async fn migrate(
         }
     }
     Ok(())
-}
-
-fn read_migrations(directory: &Path) -> Result<Vec<MigrationScript>> {
-    let what = || format!("cannot read {}", directory.display());
-    let mut migrations = Vec::new();
-    for entry in std::fs::read_dir(directory).with_context(what)? {
-        let entry = entry.with_context(what)?;
-        let path = entry.path();
-        let name = entry.file_name().to_string_lossy().into_owned();
-        // Other tools keep the script that undoes a migration beside it, as NAME.down.sql.
-        let is_undo = path.with_extension("").extension() == Some("down".as_ref());
-        if path.extension() != Some("sql".as_ref()) || is_undo {
-            note(&format!("Skipping {name}, which is not a migration."));
-            continue;
-        }
-        let sql = read(&path)?;
-        migrations.push(MigrationScript { name, sql });
-    }
-    if migrations.is_empty() {
-        bail!("{} has no .sql files", directory.display());
-    }
-    migrations.sort_by_cached_key(|script| (leading_number(&script.name), script.name.clone()));
-    Ok(migrations)
-}
-
-fn leading_number(name: &str) -> Option<u128> {
-    let digits = name.split(|c: char| !c.is_ascii_digit()).next()?;
-    digits.parse().ok()
 }
 
 fn read(file: &Path) -> Result<String> {
@@ -187,21 +159,5 @@ fn escaped(text: &str) -> String {
         format!("{text:?}")
     } else {
         text.to_owned()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn migrations_are_ordered_by_number_and_scripts_that_undo_them_are_left_out() {
-        let directory = tempfile::tempdir().unwrap();
-        for name in ["10_b.sql", "9_a.up.sql", "9_a.down.sql", "README.md"] {
-            std::fs::write(directory.path().join(name), "").unwrap();
-        }
-        let migrations = read_migrations(directory.path()).unwrap();
-        let names: Vec<&str> = migrations.iter().map(|script| &*script.name).collect();
-        assert_eq!(names, ["9_a.up.sql", "10_b.sql"]);
     }
 }
