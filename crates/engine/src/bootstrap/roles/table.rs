@@ -368,6 +368,8 @@ const EDIT: &[Rule] = &[
     ),
     // Kubernetes has no such rule. Whoever deploys to a namespace may upload the programs too.
     On("delete list update", "coracle.dev", "images"),
+    // They could also run a pod that opens any of its databases.
+    On("get update", "coracle.dev", "databases"),
 ];
 
 const VIEW: &[Rule] = &[
