@@ -16,6 +16,8 @@ use bank::a_bank_loses_no_acknowledged_transfer_to_kills_power_cuts_freezes_and_
 tests! {
     a_spin_application_has_its_database_and_the_cli_migrates_queries_and_exports_it: [WasmTargets, Python("sqlite3")],
     the_migrations_of_another_tool_are_neither_undone_nor_repeated: [],
+    a_large_export_imports_unchanged_and_a_refused_file_changes_nothing: [],
+    the_roles_admin_and_edit_may_use_their_databases_and_view_may_not: [],
     a_role_grants_one_database_and_one_verb: [],
     a_pod_on_a_worker_has_its_own_database_on_a_full_member: [WasmTargets, Members(2)],
     a_bank_loses_no_acknowledged_transfer_to_kills_power_cuts_freezes_and_partitions:
@@ -103,6 +105,15 @@ fn a_spin_application_has_its_database_and_the_cli_migrates_queries_and_exports_
     python.args(["-c", check]).arg(cluster.path("copy.db"));
     assert!(python.status().unwrap().success());
 
+    sql(&["DROP TABLE items"]).ok();
+    sql(&["--import", "copy.db"]).ok();
+    let titles = post(
+        &cluster,
+        "services/todo:8080/proxy/",
+        "SELECT title FROM items",
+    );
+    assert!(titles.contains("milk"), "{titles}");
+
     let seed = "INSERT INTO items (title) VALUES ('tea'), ('rice'); DELETE FROM items WHERE title = 'milk'";
     assert_eq!(
         sql(&[seed]).ok().trim(),
@@ -145,17 +156,86 @@ fn the_migrations_of_another_tool_are_neither_undone_nor_repeated() {
     assert_eq!(sql("SELECT a FROM t").ok().trim(), "a\n1");
 }
 
+fn a_large_export_imports_unchanged_and_a_refused_file_changes_nothing() {
+    let cluster = Cluster::up();
+    cluster.apply(READER);
+    cluster.apply(&READER.replace("orders", "source").replace("16Mi", "1Gi"));
+    let fill = "CREATE TABLE t AS SELECT randomblob(9000000); \
+        CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ('buy milk')";
+    cluster.coracle(&["sql", "pvc/source", fill]).ok();
+    cluster
+        .coracle(&["sql", "pvc/source", "--export", "first.db"])
+        .ok();
+    let import = |file: &str| cluster.coracle(&["sql", "pvc/orders", "--import", file]);
+    import("first.db").ok();
+
+    assert!(import("first.db").fails().contains("raise the size"));
+    cluster.write("first.db-wal", "the latest commits");
+    assert!(import("first.db").fails().contains("first.db-wal"));
+    cluster.write("dump.sql", fill);
+    assert!(import("dump.sql").fails().contains("not a database"));
+    cluster.write("empty.db", "");
+    assert!(import("empty.db").fails().contains("empty or incomplete"));
+
+    cluster
+        .coracle(&["sql", "pvc/orders", "--export", "second.db"])
+        .ok();
+    let read = |file: &str| fs::read(cluster.path(file)).unwrap();
+    assert!(read("first.db") == read("second.db"));
+    let search = ["sql", "pvc/orders", "SELECT a FROM f('milk')"];
+    assert_eq!(cluster.coracle(&search).ok().trim(), "a\nbuy milk");
+}
+
+/// Returns a client with a token of the ServiceAccount `default`.
+fn default_account(cluster: &Cluster) -> crate::harness::Http {
+    let tokens = "/api/v1/namespaces/default/serviceaccounts/default/token";
+    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest"});
+    let token = cluster.http().json("POST", tokens, &request).ok().json();
+    let token = crate::harness::Token::Other(token["status"]["token"].as_str().unwrap());
+    crate::harness::Http::new(&cluster.kubeconfig(), token)
+}
+
+fn the_roles_admin_and_edit_may_use_their_databases_and_view_may_not() {
+    let cluster = Cluster::up();
+    let account = default_account(&cluster);
+    // A 404 for the missing claim shows that the request was authorized.
+    for (role, code) in [("admin", 404), ("edit", 404), ("view", 403)] {
+        cluster.apply(&format!(
+            "
+apiVersion: v1
+kind: Namespace
+metadata: {{name: {role}}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{name: team, namespace: {role}}}
+roleRef: {{apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: {role}}}
+subjects: [{{kind: ServiceAccount, name: default, namespace: default}}]"
+        ));
+        eventually("the role has its aggregated rules", || {
+            let pods = account.get(&format!("/api/v1/namespaces/{role}/pods"));
+            (pods.code == 200).then_some(()).ok_or(pods.text)
+        });
+        let claim = format!("/coracle/v1/namespaces/{role}/pvc/orders");
+        let file = format!("{claim}/database");
+        let body = json!({"sql": "SELECT 1"});
+        for response in [
+            account.json("POST", &format!("{claim}/sql"), &body),
+            account.json("PUT", &file, &body),
+            account.get(&file),
+        ] {
+            assert_eq!(response.code, code, "{role}: {}", response.text);
+        }
+    }
+}
+
 fn a_role_grants_one_database_and_one_verb() {
     let cluster = Cluster::up();
     cluster.apply(READER);
     cluster
         .coracle(&["sql", "pvc/orders", "CREATE TABLE t (a)"])
         .ok();
-    let tokens = "/api/v1/namespaces/default/serviceaccounts/default/token";
-    let request = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "TokenRequest"});
-    let token = cluster.http().json("POST", tokens, &request).ok().json();
-    let token = crate::harness::Token::Other(token["status"]["token"].as_str().unwrap());
-    let reader = crate::harness::Http::new(&cluster.kubeconfig(), token);
+    let reader = default_account(&cluster);
 
     let claims = "/coracle/v1/namespaces/default/pvc";
     let export = reader.get(&format!("{claims}/orders/database")).ok();
@@ -168,6 +248,8 @@ fn a_role_grants_one_database_and_one_verb() {
         403
     );
     let statement = json!({"sql": "DROP TABLE t"});
+    let import = reader.json("PUT", &format!("{claims}/orders/database"), &statement);
+    assert_eq!(import.code, 403);
     assert_eq!(
         reader
             .json("POST", &format!("{claims}/orders/sql"), &statement)
@@ -186,6 +268,7 @@ fn a_pod_on_a_worker_has_its_own_database_on_a_full_member() {
     for name in ["till", "stranger"] {
         let mut pod = pod_on("shed");
         pod["metadata"] = json!({"annotations": {"coracle.dev/key-value-scope": name}});
+        pod["spec"]["containers"][0]["resources"] = json!({"limits": {"ephemeral-storage": "4Mi"}});
         cluster.create(&format!("pod/{name}"), pod);
     }
     let statements = "BEGIN;\nCREATE TABLE t (a);\nINSERT INTO t VALUES (7);\nCOMMIT";
@@ -200,6 +283,14 @@ fn a_pod_on_a_worker_has_its_own_database_on_a_full_member() {
             .trim(),
         "a\n7"
     );
+
+    // The pod's disk limit applies to its temporary files on the other node.
+    let spill = |bytes: u32| {
+        let statement = format!("CREATE TEMP TABLE large AS SELECT zeroblob({bytes})");
+        post(&cluster, "pods/till:8080/proxy/", &statement)
+    };
+    assert_eq!(spill(3_000_000), "");
+    assert!(spill(9_000_000).contains("may hold at most 4194304 bytes"));
 }
 
 /// Returns a pod that runs the guest `sqlite` on a node.

@@ -70,7 +70,7 @@ pub(crate) enum Command {
     Call(Call),
     /// List, read, write and clear the keys of WebAssembly guests
     Kv(crate::command::kv::Kv),
-    /// Run SQL statements or migrations in a workload's SQLite database, or export it
+    /// Run SQL statements or migrations in a workload's SQLite database, or import or export it
     Sql(crate::command::sql::Sql),
     /// Show members, nodes, unhealthy pods, addresses, disk usage and certificates
     Status(Status),

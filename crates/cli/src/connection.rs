@@ -4,6 +4,7 @@
 #[cfg(test)]
 pub(crate) mod testing;
 mod transport;
+mod upload;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use coracle_outbound::{Alpn, CaCertificates, TlsClient, Trust};
 use coracle_routes::table::Explain;
 use coracle_routes::types::ExplainParameters;
 use coracle_routes::{Operation, Payload};
-use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, request};
 use http_body_util::BodyExt as _;
 use serde_json::Value;
@@ -28,9 +29,10 @@ use crate::args::ClusterSelector;
 use crate::kubeconfig::{self, Entry, UserContext};
 use crate::terminal::note;
 use crate::{caller, server_file};
-use transport::{Body, HttpClient, SendError, Transport};
+use transport::{Body, Content, HttpClient, SendError, Transport};
 
 pub(crate) use transport::Endpoint;
+pub(crate) use upload::Upload;
 
 /// macOS uses different data directories, even for root.
 const MACOS: bool = cfg!(target_os = "macos");
@@ -343,9 +345,24 @@ impl Connection {
             .await
     }
 
+    /// Like [`Self::call`], but streams the request's body from a file.
+    pub(crate) async fn upload<O: Operation<Request: Payload<Value = Bytes>>>(
+        &self,
+        operation: O,
+        parameters: &O::Parameters,
+        file: Upload,
+    ) -> Result<ResponseOf<O>> {
+        let mut request = request_for(operation, parameters, &Bytes::new())?;
+        request
+            .headers_mut()
+            .insert(CONTENT_LENGTH, file.length.into());
+        *request.body_mut() = Content::File(file);
+        decode::<O>(collect(self.dispatch(request).await?).await?)
+    }
+
     /// Sends a request to the member that responded last. Tries another member only if connecting
     /// fails, because then nothing was sent.
-    async fn dispatch(&self, request: Request<Bytes>) -> Result<Response<Body>> {
+    async fn dispatch(&self, request: Request<Content>) -> Result<Response<Body>> {
         let first = self.last.load(Ordering::Relaxed);
         let mut failed = None;
         for offset in 0..self.transports.len() {
@@ -459,7 +476,7 @@ impl Connection {
 
     async fn receive(
         &self,
-        request: Request<Bytes>,
+        request: Request<Content>,
         mut take: impl FnMut(&[u8]) -> Result<bool>,
     ) -> Result<()> {
         let response = self.dispatch(request).await?;
@@ -522,15 +539,16 @@ fn head(method: Method, target: &str) -> request::Builder {
         .header(USER_AGENT, AGENT)
 }
 
-fn finish(head: request::Builder, body: Bytes) -> Result<Request<Bytes>> {
-    head.body(body).context("cannot build the request")
+fn finish(head: request::Builder, body: Bytes) -> Result<Request<Content>> {
+    head.body(Content::Bytes(body))
+        .context("cannot build the request")
 }
 
 fn request_for<O: Operation>(
     operation: O,
     parameters: &O::Parameters,
     body: &RequestOf<O>,
-) -> Result<Request<Bytes>> {
+) -> Result<Request<Content>> {
     let target = operation.target(parameters);
     let mut head = head(O::ROUTE.method.clone(), &target).header(ACCEPT, "application/json");
     if let Some(content) = O::Request::content() {

@@ -271,8 +271,9 @@ mod tests {
     }
 
     #[test]
-    fn only_the_image_upload_takes_a_body_without_a_limit_in_the_table() {
-        for route in ROUTES.iter().filter(|it| it.id != RouteId::ImportImage) {
+    fn only_streamed_uploads_take_a_body_without_a_limit_in_the_table() {
+        let streamed = [RouteId::ImportImage, RouteId::ImportDatabase];
+        for route in ROUTES.iter().filter(|it| !streamed.contains(&it.id)) {
             assert_eq!(
                 (route.request)().is_some(),
                 route.rules.body_bytes_max.is_some(),

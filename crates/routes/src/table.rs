@@ -186,6 +186,15 @@ routes! {
         permission: Permission::Databases { verb: "get" },
         slot: Slot::Stream,
     }
+    /// Replaces a database with a plain SQLite file, in one step.
+    ///
+    /// The request must have a `Content-Length`, and the file must fit in the claim beside the
+    /// current database.
+    ImportDatabase: PUT "/namespaces/{namespace}/{resource}/{name}/database"
+        (DatabaseParameters, Binary) -> Json<Empty> {
+        permission: Permission::Databases { verb: "update" },
+        slot: Slot::Stream,
+    }
 
     // Diagnostics
 

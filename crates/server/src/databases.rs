@@ -1,9 +1,11 @@
 //! Connects `coracle-sqlite` to a member, and serves the routes of `coracle sql`. A build without
 //! the feature `sqlite` has `databases/absent.rs` instead.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use axum::body::Body;
+use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::{ObjectKey, Reason, Request, Response, Status, UserInfo};
 use coracle_node_driver::node::Nodes;
@@ -18,6 +20,7 @@ pub(crate) use coracle_sqlite::Claim;
 use coracle_sqlite::{Connection, Gateway, Member, Migration, Peer, Volumes};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderValue, header};
 use serde_json::{Value, json};
@@ -117,6 +120,22 @@ impl Databases {
             .headers_mut()
             .insert(header::CONTENT_TYPE, media_type);
         Ok(response)
+    }
+
+    pub(crate) async fn import(
+        &self,
+        claim: Claim,
+        user: &UserInfo,
+        length: u64,
+        mut file: BoxStream<'static, Result<Bytes, Status>>,
+    ) -> Result<(), Status> {
+        let failed = |error: DatabaseError| status(&error, &error);
+        let mut connection = self.connect(claim, user).await?;
+        connection.begin_import(length).await.map_err(failed)?;
+        while let Some(part) = file.next().await {
+            connection.import_part(part?).await.map_err(failed)?;
+        }
+        connection.commit_import().await.map_err(failed)
     }
 
     async fn connect(&self, claim: Claim, user: &UserInfo) -> Result<Connection, Status> {
@@ -220,6 +239,10 @@ impl Member for ApiServer {
     fn volumes_of(&self, node: &str) -> Option<Arc<dyn Volumes>> {
         let host = self.nodes.replicated.of(node)?;
         Some(host)
+    }
+
+    fn temporary_directory(&self, node: &str) -> Option<PathBuf> {
+        Some(self.nodes.replicated.of(node)?.directory())
     }
 
     fn dial(&self, node: &str) -> BoxFuture<'static, Result<ByteStream, OpenError>> {

@@ -7,10 +7,12 @@ mod context;
 mod counters;
 mod database;
 mod files;
+mod import;
 mod memory;
 mod pending;
 mod policy;
 mod session;
+mod temporary;
 #[cfg(test)]
 mod tests;
 mod vfs;
@@ -18,7 +20,7 @@ mod vfs;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
-use coracle_runtime::DatabaseError;
+use coracle_runtime::{DatabaseError, Footprint};
 use coracle_volume::FileSystem;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -26,6 +28,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) use self::database::Database;
 use self::memory::Budget;
 pub(crate) use self::session::{STATEMENT_TIMEOUT, Session};
+pub(crate) use self::temporary::TemporaryStorage;
 
 /// The maximum number of requests that run at a time in one process, each on a blocking thread.
 /// It leaves half of tokio's blocking threads for other work.
@@ -59,6 +62,7 @@ pub struct OpenDatabases {
 #[derive(Debug)]
 pub(crate) struct Client {
     budget: Arc<Budget>,
+    temporary_files: Arc<Mutex<Footprint>>,
     sessions: Arc<Semaphore>,
     reserved_threads: Quota,
     shared_threads: Quota,
@@ -99,11 +103,13 @@ impl Default for OpenDatabases {
 
 impl OpenDatabases {
     /// Returns the database on a mounted volume. All sessions of one mount must get the same one,
-    /// because it holds SQLite's locks.
+    /// because it holds SQLite's locks. Only an import makes way for another.
     pub(crate) fn database(&self, mounted: &Arc<dyn FileSystem>) -> Arc<Database> {
         let key = Arc::as_ptr(mounted).cast::<()>().addr();
         let mut databases = self.databases.lock();
-        if let Some(database) = databases.get(&key).and_then(Weak::upgrade) {
+        if let Some(database) = databases.get(&key).and_then(Weak::upgrade)
+            && !database.files.is_known_replaced()
+        {
             return database;
         }
         databases.retain(|_, database| database.strong_count() > 0);
@@ -119,6 +125,7 @@ impl OpenDatabases {
         let client = client.unwrap_or_else(|| {
             let client = Arc::new(Client {
                 budget: Arc::default(),
+                temporary_files: Arc::default(),
                 sessions: Arc::new(Semaphore::new(CLIENT_SESSIONS_MAX)),
                 reserved_threads: Quota::new(1, &self.reserved_threads),
                 shared_threads: Quota::new(CLIENT_RUNNING_MAX - 1, &self.shared_threads),

@@ -4,12 +4,14 @@
 //! knows no claims, so a full member checks its requests and relays them.
 
 mod connection;
+mod limits;
 mod link;
 mod pool;
 mod serve;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use coracle_api::{Request, Response, Status, Uid};
@@ -52,6 +54,9 @@ pub trait Member: Debug + Send + Sync {
 
     /// Returns the volumes of a node in this process.
     fn volumes_of(&self, node: &str) -> Option<Arc<dyn Volumes>>;
+
+    /// Returns a directory for temporary files, on the disk that has those volumes.
+    fn temporary_directory(&self, node: &str) -> Option<PathBuf>;
 
     /// Opens a stream to the [`Gateway::serve`] of a member on another machine.
     fn dial(&self, node: &str) -> BoxFuture<'static, Result<ByteStream, OpenError>>;

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `claim` | the claim behind a label, and the node that writes to it |
 //! | `protocol` | the messages of a session, and their frames |
+//! | `tracker` | the pure decision whether a statement may be sent again |
 //! | `gateway` | both ends of a session: finding the writer, reconnecting, and serving streams |
 //! | `engine` | SQLite itself: the VFS, the limits, the queue of writers |
 //! | `migration` | ordered migrations, for `coracle sql` |
@@ -16,6 +17,7 @@ mod engine;
 mod gateway;
 mod migration;
 mod protocol;
+mod tracker;
 
 pub use claim::Claim;
 pub use coracle_volume::Volumes;

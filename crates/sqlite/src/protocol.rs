@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
 
 /// The version of the messages.
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 /// The maximum size in bytes of a request that opens a session.
 pub(crate) const OPEN_BYTES_MAX: usize = 4 << 10;
 /// The maximum size in bytes of any other request: the SQL with its parameters.
@@ -47,6 +47,20 @@ pub(crate) enum Request {
     /// Hands a reusable session to another connection of the same client. It has no reply, and is
     /// sent along with that connection's first request.
     Renew,
+    /// Takes one step of an import. To the client, the steps are a transaction.
+    Import(ImportStep),
+}
+
+/// A step that fails ends the import, and leaves the database as it was.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum ImportStep {
+    /// Announces a database file of this many bytes.
+    Begin {
+        length: u64,
+    },
+    Part(Bytes),
+    /// Replaces the database with the file, which ends all of its sessions.
+    Commit,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -54,6 +68,9 @@ pub(crate) struct Open {
     pub(crate) target: Target,
     /// The bytes that SQLite may hold for the client.
     pub(crate) memory_limit: u64,
+    /// The bytes that a pod's temporary files may hold. `None` for a user, whose limit follows from
+    /// the size of the claim.
+    pub(crate) disk_limit: Option<u64>,
     /// What the client set in its previous session.
     pub(crate) settings: Settings,
 }
@@ -109,6 +126,13 @@ pub(crate) enum Reply {
     Ended(String),
     /// The session is over. The request may have taken effect.
     Lost(String),
+}
+
+impl Reply {
+    /// Returns whether the session takes another request after this reply to a statement.
+    pub(crate) fn continues_session(&self) -> bool {
+        matches!(self, Self::Ran(_) | Self::Chunk(_) | Self::Refused(_))
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]

@@ -87,7 +87,7 @@ struct StoredCopy {
 /// The copies on one node's disk. Calls about one volume must not overlap.
 #[derive(Debug)]
 pub(crate) struct CopyFiles {
-    directory: PathBuf,
+    pub(crate) directory: PathBuf,
     /// `None` until the directory has been read.
     stored: Mutex<Option<Vec<StoredCopy>>>,
 }

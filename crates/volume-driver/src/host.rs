@@ -163,6 +163,11 @@ impl VolumeHost {
         self.all().iter().filter_map(|copy| copy.status()).collect()
     }
 
+    /// Returns the directory of the copies, which exists once the node has one.
+    pub fn directory(&self) -> PathBuf {
+        self.files.directory.clone()
+    }
+
     /// Fails all calls on the file systems. It does not block.
     pub(crate) fn end(&self) {
         for copy in self.all() {

@@ -1,20 +1,21 @@
-//! `coracle sql`: runs statements and migrations in a SQLite database, or exports it.
+//! `coracle sql`: runs statements and migrations in a SQLite database, or imports or exports it.
 
 mod migrations;
 
-use std::io::Write as _;
+use std::fs::File;
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use clap::{ArgGroup, Args};
 use coracle_disk::NewFile;
-use coracle_routes::table::{ExportDatabase, MigrateDatabase, RunSql};
+use coracle_routes::table::{ExportDatabase, ImportDatabase, MigrateDatabase, RunSql};
 use coracle_routes::types::{DatabaseParameters, MigrationRequest, SqlRequest, SqlResults};
 use serde_json::{Value, json};
 
 use super::object::Object;
 use crate::args::{ClusterSelector, Output};
-use crate::connection::{self, Connection};
+use crate::connection::{self, Connection, Upload};
 use crate::terminal::{note, print_documents, print_line, table};
 
 #[derive(Debug, Args)]
@@ -34,11 +35,14 @@ pub(crate) struct Sql {
     /// Write a consistent copy of the database to a new file
     #[arg(long, group = "action", value_name = "FILE")]
     export: Option<PathBuf>,
+    /// Replace the whole database with a SQLite file
+    #[arg(long, group = "action", value_name = "FILE")]
+    import: Option<PathBuf>,
     /// The label that the workload opens. Defaults to `default`
     #[arg(short, long, value_name = "LABEL")]
     database: Option<String>,
     /// Print the result as JSON or YAML
-    #[arg(short, long, value_name = "FORMAT", conflicts_with = "export")]
+    #[arg(short, long, value_name = "FORMAT", conflicts_with_all = ["export", "import"])]
     output: Option<Output>,
     /// The namespace
     #[arg(short, long, default_value = "default")]
@@ -58,6 +62,10 @@ pub(crate) async fn run(sql: Sql) -> Result<()> {
     };
     if let Some(file) = &sql.export {
         return export(&connection, &target, file).await;
+    }
+    if let Some(file) = &sql.import {
+        let imported = import(&connection, &target, file).await;
+        return imported.with_context(|| format!("cannot import {}", file.display()));
     }
     if let Some(directory) = &sql.migrations {
         return migrate(&connection, &target, directory, sql.output).await;
@@ -90,6 +98,38 @@ async fn export(connection: &Connection, target: &DatabaseParameters, file: &Pat
         .await?;
     new.finish().with_context(what)?;
     print_line(&format!("Exported {bytes} bytes to {}.", file.display()));
+    Ok(())
+}
+
+async fn import(connection: &Connection, target: &DatabaseParameters, file: &Path) -> Result<()> {
+    let upload = Upload::new(File::open(file)?)?;
+    check_is_self_contained(file)?;
+    let bytes = upload.length;
+    connection.upload(ImportDatabase, target, upload).await?;
+    print_line(&format!("Imported {bytes} bytes from {}.", file.display()));
+    Ok(())
+}
+
+/// Fails if a database has a WAL or a journal in use. Its file alone may then lack the latest
+/// commits or have half a transaction, and still look sound.
+fn check_is_self_contained(file: &Path) -> Result<()> {
+    for suffix in ["-wal", "-journal"] {
+        let mut path = file.canonicalize()?.into_os_string();
+        path.push(suffix);
+        // One that is not in use is missing, is empty, or has a header of zeros.
+        let mut first = [0];
+        match File::open(&path).and_then(|mut log| log.read(&mut first)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(error).with_context(|| format!("cannot read {}", path.display()));
+            }
+            _ if first == [0] => {}
+            _ => bail!(
+                "a part of the database is in {}; import a copy from `sqlite3 {} '.backup copy.db'`",
+                path.display(),
+                file.display()
+            ),
+        }
+    }
     Ok(())
 }
 

@@ -14,7 +14,7 @@ use http::header::HOST;
 use http::uri::{Authority, Scheme};
 use http::{HeaderMap, Request, Response, Uri};
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::{BodyExt as _, Either, Full};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
@@ -22,11 +22,21 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tower::ServiceExt as _;
 
+use super::upload::{Upload, UploadBody};
+
 /// How long the TCP and TLS handshakes may take together, before the next member is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 type BoxError = Box<dyn Error + Send + Sync>;
-type Sender = SendRequest<Full<Bytes>>;
+type Outgoing = Either<Full<Bytes>, UploadBody>;
+type Sender = SendRequest<Outgoing>;
+
+/// The body of a request.
+#[derive(Clone, Debug)]
+pub(super) enum Content {
+    Bytes(Bytes),
+    File(Upload),
+}
 
 /// The unread body of a response.
 pub(super) type Body = UnsyncBoxBody<Bytes, BoxError>;
@@ -40,6 +50,19 @@ pub(super) enum SendError {
     /// The member may have received the request.
     #[error("the cluster cannot be reached: {}", root_cause(.0))]
     Exchange(hyper::Error),
+    /// The request is incomplete, because its file cannot be read.
+    #[error("{}", root_cause(&**.0))]
+    File(BoxError),
+}
+
+impl From<hyper::Error> for SendError {
+    fn from(error: hyper::Error) -> Self {
+        if error.is_user() {
+            Self::File(error.into())
+        } else {
+            Self::Exchange(error)
+        }
+    }
 }
 
 /// The innermost error, because the outer ones only name layers of the client.
@@ -58,10 +81,19 @@ pub(super) enum Transport {
 
 impl Transport {
     /// Sends a request whose URI is a path with an optional query.
-    pub(super) async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, SendError> {
+    pub(super) async fn send(
+        &self,
+        request: Request<Content>,
+    ) -> Result<Response<Body>, SendError> {
         match self {
             Self::InProcess(client) => {
-                let response = client.send(request).await;
+                let (head, content) = request.into_parts();
+                let bytes = match content {
+                    Content::Bytes(bytes) => Ok(bytes),
+                    Content::File(file) => file.read(file.length),
+                };
+                let bytes = bytes.map_err(|error| SendError::File(error.into()))?;
+                let response = client.send(Request::from_parts(head, bytes)).await;
                 Ok(response.map(|body| body.map_err(Into::into).boxed_unsync()))
             }
             Self::Network(client) => client.send(request).await,
@@ -109,7 +141,7 @@ impl HttpClient {
         })
     }
 
-    async fn send(&self, request: Request<Bytes>) -> Result<Response<Body>, SendError> {
+    async fn send(&self, request: Request<Content>) -> Result<Response<Body>, SendError> {
         let mut request = self.address(request).map_err(SendError::Connect)?;
         // The last connection is not ready if it is closed, or still carries a response.
         if let Some(mut sender) = self.replace_idle(None).filter(Sender::is_ready) {
@@ -118,7 +150,7 @@ impl HttpClient {
                 Err(mut error) => match error.take_message() {
                     // The server closed the connection before hyper wrote anything.
                     Some(unsent) => request = unsent,
-                    None => return Err(SendError::Exchange(error.into_error())),
+                    None => return Err(error.into_error().into()),
                 },
             }
         }
@@ -126,16 +158,17 @@ impl HttpClient {
             .await
             .unwrap_or_else(|elapsed| Err(elapsed.into()))
             .map_err(SendError::Connect)?;
-        let response = sender
-            .send_request(request)
-            .await
-            .map_err(SendError::Exchange)?;
+        let response = sender.send_request(request).await?;
         Ok(self.finish(sender, response))
     }
 
     /// Adds the server's host, the path of its URL and the credentials to a request.
-    fn address(&self, request: Request<Bytes>) -> Result<Request<Full<Bytes>>, BoxError> {
-        let mut request = request.map(Full::new);
+    fn address(&self, request: Request<Content>) -> Result<Request<Outgoing>, BoxError> {
+        let (head, content) = request.into_parts();
+        let mut request = match content {
+            Content::Bytes(bytes) => Request::from_parts(head, Either::Left(Full::new(bytes))),
+            Content::File(file) => file.request(head).map(Either::Right),
+        };
         let base = self.url.path().trim_end_matches('/');
         *request.uri_mut() = format!("{base}{}", request.uri()).parse()?;
         let headers = request.headers_mut();
@@ -199,7 +232,7 @@ mod tests {
 
     async fn get(client: Arc<HttpClient>) -> Result<Response<Body>, SendError> {
         let request = Request::get("/version?a=b").body(Bytes::new()).unwrap();
-        client.send(request).await
+        client.send(request.map(Content::Bytes)).await
     }
 
     async fn read_head(stream: &mut BufReader<TcpStream>) -> String {

@@ -10,6 +10,7 @@
 use std::sync::{Arc, Weak};
 
 use axum::body::Body;
+use bytes::Bytes;
 use coracle_api::{Status, UserInfo};
 use coracle_node_driver::node::Nodes;
 use coracle_replica::clock::Clock;
@@ -18,6 +19,7 @@ use coracle_routes::types::{
 };
 use coracle_runtime::{ByteStream, DatabaseError, DatabaseHost};
 use coracle_store::View;
+use futures_util::stream::BoxStream;
 
 use crate::api_server::ApiServer;
 
@@ -62,6 +64,16 @@ impl Databases {
         _: &UserInfo,
         _: MigrationRequest,
     ) -> Result<AppliedMigrations, Status> {
+        match claim {}
+    }
+
+    pub(crate) async fn import(
+        &self,
+        claim: Claim,
+        _: &UserInfo,
+        _: u64,
+        _: BoxStream<'static, Result<Bytes, Status>>,
+    ) -> Result<(), Status> {
         match claim {}
     }
 

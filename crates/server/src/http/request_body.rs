@@ -5,6 +5,7 @@ use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
 use coracle_api::{Reason, Status};
 use coracle_routes::table::MANIFEST_BYTES_MAX;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
 use http_body_util::BodyExt as _;
 use tokio::time::{Instant, timeout_at};
 
@@ -16,6 +17,8 @@ pub(super) const WINDOW_BYTES: u32 = 256 << 10;
 /// The memory charged to a request in addition to its body. This limits the number of requests
 /// whose bodies never arrive.
 const OVERHEAD_BYTES: usize = 16 << 10;
+/// The size from which a part of a streamed body is passed on.
+const PART_BYTES: usize = 256 << 10;
 
 /// A request's body. Its bytes are charged to the client's flow until this value is dropped.
 #[expect(missing_debug_implementations, reason = "the body may be a Secret")]
@@ -68,6 +71,34 @@ impl RequestBody {
             .map_or(Ok(()), |share| share.grow_to(OVERHEAD_BYTES + bytes))
     }
 
+    /// Takes the body as a stream of parts, for a caller that holds one at a time. The stream fails
+    /// with 408 if a part takes too long.
+    ///
+    /// # Errors
+    ///
+    /// Fails with 429 if the flow has no room for a part.
+    pub(crate) fn parts(
+        &mut self,
+        server: &HttpServer,
+    ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+        self.count(WINDOW_BYTES as usize + PART_BYTES)?;
+        let stall = server.access.requests.limits().stall;
+        let chunks = self.take().into_data_stream().fuse();
+        let parts = stream::try_unfold(chunks, move |mut chunks| async move {
+            let deadline = Instant::now() + stall;
+            let mut part = Vec::new();
+            while part.len() < PART_BYTES {
+                let next = timeout_at(deadline, chunks.next()).await;
+                let Some(chunk) = next.map_err(|_| timed_out())? else {
+                    break;
+                };
+                part.extend_from_slice(&chunk.map_err(|error| unreadable(&error))?);
+            }
+            Ok((!part.is_empty()).then(|| (Bytes::from(part), chunks)))
+        });
+        Ok(Box::pin(parts))
+    }
+
     /// Reads the whole body.
     ///
     /// # Errors
@@ -118,6 +149,13 @@ impl RequestBody {
         }
         Ok(bytes.into())
     }
+}
+
+/// Returns the announced length of a request's body, or a 411 if it has none.
+pub(super) fn content_length(parts: &http::request::Parts) -> Result<u64, Status> {
+    let header = parts.headers.get(http::header::CONTENT_LENGTH);
+    let length = header.and_then(|value| value.to_str().ok()?.parse().ok());
+    length.ok_or_else(|| Status::failure(411, None, "the request must have a Content-Length"))
 }
 
 /// The error for a body that stalls.

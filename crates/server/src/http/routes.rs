@@ -31,7 +31,7 @@ use http::request::Parts;
 #[cfg(feature = "diagnostics")]
 use super::diagnostics::{self, Wanted};
 use super::fair::{Flow, Turn};
-use super::request_body::RequestBody;
+use super::request_body::{RequestBody, content_length};
 use super::{
     HttpServer, RemoteClient, accept, admin, body, caller, check_head, dashboard, explain, faults,
     images, method, passed_headers, query, requests, wait_for_turn,
@@ -358,6 +358,13 @@ impl<'a> Incoming<'a> {
                 self.refuse_parameters_except("an export", &["database"])?;
                 let file = server.api.databases.export(self.database()?, user);
                 Box::pin(file).await?
+            }
+            RouteId::ImportDatabase => {
+                let claim = self.database()?;
+                let length = content_length(parts)?;
+                let file = body.parts(server)?;
+                Box::pin(server.api.databases.import(claim, user, length, file)).await?;
+                reply(ImportDatabase, &Empty {})
             }
             #[cfg(feature = "diagnostics")]
             RouteId::RecordProfile => {

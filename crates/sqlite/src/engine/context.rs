@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::files::Files;
 use super::memory::Budget;
+use super::temporary::TemporaryFiles;
 
 thread_local! {
     static CURRENT: RefCell<Option<Context>> = const { RefCell::new(None) };
@@ -15,11 +16,12 @@ thread_local! {
     static STACK_START: Cell<usize> = const { Cell::new(0) };
 }
 
-/// The database and the memory of one session.
+/// The database, the memory and the temporary files of one session.
 #[derive(Clone, Debug)]
 pub(super) struct Context {
     pub(super) files: Arc<Files>,
     pub(super) budget: Arc<Budget>,
+    pub(super) temporary: Arc<TemporaryFiles>,
 }
 
 /// Restores the previous context when it is dropped.

@@ -12,6 +12,7 @@ use rusqlite::{Connection, OpenFlags};
 use tokio::sync::Semaphore;
 
 use super::files::{Files, Role};
+use super::session::Failure;
 use super::vfs;
 
 /// The maximum length of a string, a blob or a row, in bytes.
@@ -27,6 +28,14 @@ const BUSY_TIMEOUT: Duration = Duration::from_millis(250);
 /// The length in bytes at which the WAL is truncated. SQLite alone would let it grow as long as
 /// readers overlap, and would never shrink it.
 const WAL_BYTES_MAX: u64 = 16 << 20;
+/// The bytes of a database's header that say whether it has a WAL, and their values.
+pub(super) const FORMAT_VERSIONS: std::ops::Range<usize> = 18..20;
+pub(super) const FORMAT_WITHOUT_WAL: [u8; 2] = [1, 1];
+pub(super) const FORMAT_WITH_WAL: [u8; 2] = [2, 2];
+/// Why the sessions of a database end when an import commits.
+pub(super) const REPLACED: &str = "an import has replaced the database";
+/// SQLite's default size of a cache, in bytes.
+const CACHE_BYTES_DEFAULT: usize = 2000 << 10;
 
 #[derive(Debug)]
 pub(crate) struct Database {
@@ -34,6 +43,8 @@ pub(crate) struct Database {
     /// Has one permit, which a session holds along with SQLite's write lock. Unlike that lock, it
     /// is granted in the order of arrival.
     pub(super) writers: Arc<Semaphore>,
+    /// Has one permit, because all imports use the same file.
+    pub(super) importers: Arc<Semaphore>,
     /// Held while a connection checks or sets the journal mode.
     setup: Mutex<()>,
     /// The length of the WAL when readers last prevented its truncation, or zero.
@@ -45,17 +56,34 @@ impl Database {
         Self {
             files: Arc::new(Files::new(volume)),
             writers: Arc::new(Semaphore::new(1)),
+            importers: Arc::new(Semaphore::new(1)),
             setup: Mutex::default(),
             wal_stuck_at: AtomicU64::new(0),
         }
     }
 
+    /// Returns why no session can use this database any more, if that is so.
+    pub(crate) fn end_reason(&self) -> Option<String> {
+        if self.files.is_replaced() {
+            return Some(REPLACED.into());
+        }
+        // A volume that has a new writer fails every call.
+        self.files
+            .volume
+            .usage()
+            .err()
+            .map(|error| error.to_string())
+    }
+
     /// Opens a connection. The thread must have entered a context with this database's files.
-    pub(super) fn connect(&self) -> rusqlite::Result<Connection> {
+    pub(super) fn connect(&self, memory_limit: usize) -> Result<Connection, Failure> {
         let setup = self.setup.lock();
         let needs_setup = self.files.allows_file_lock();
         // The first connection must be the only one until the database is in WAL mode.
         let _setup = needs_setup.then_some(setup);
+        if needs_setup {
+            self.files.recover_import()?;
+        }
 
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE
             | OpenFlags::SQLITE_OPEN_CREATE
@@ -66,18 +94,18 @@ impl Database {
         // The WAL and its index outlive the connection.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         connection.busy_timeout(BUSY_TIMEOUT)?;
-        // This puts temporary tables, sorts and statement journals under the memory limit.
-        connection.execute_batch("PRAGMA temp_store = MEMORY")?;
+        connection.execute_batch("PRAGMA temp_store = FILE")?;
         if needs_setup {
             enter_wal_mode(&connection)?;
             self.files.is_shared.store(true, Ordering::Release);
         }
-        connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
-        connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
-        connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, STATEMENT_BYTES_MAX)?;
-        connection.set_limit(Limit::SQLITE_LIMIT_EXPR_DEPTH, EXPRESSION_DEPTH_MAX)?;
-        connection.set_limit(Limit::SQLITE_LIMIT_TRIGGER_DEPTH, TRIGGER_DEPTH_MAX)?;
-        connection.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, PATTERN_BYTES_MAX)?;
+        restrict(&connection)?;
+        // A sort or a `VACUUM` fills a second cache of this size before it uses a file.
+        let cache_bytes = memory_limit / 8;
+        if cache_bytes < CACHE_BYTES_DEFAULT {
+            connection
+                .execute_batch(&format!("PRAGMA main.cache_size = -{}", cache_bytes >> 10))?;
+        }
         // A commit reaches the volume only when SQLite syncs it, and the default depends on the
         // build.
         connection.execute_batch("PRAGMA main.synchronous = FULL")?;
@@ -103,6 +131,17 @@ impl Database {
     }
 }
 
+/// Prepares a connection for untrusted statements and schemas.
+pub(super) fn restrict(connection: &Connection) -> rusqlite::Result<()> {
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, STATEMENT_BYTES_MAX)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_EXPR_DEPTH, EXPRESSION_DEPTH_MAX)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_TRIGGER_DEPTH, TRIGGER_DEPTH_MAX)?;
+    connection.set_limit(Limit::SQLITE_LIMIT_LIKE_PATTERN_LENGTH, PATTERN_BYTES_MAX)?;
+    Ok(())
+}
+
 /// Copies the whole WAL into the database, and empties it. Returns `false` if a reader still needs
 /// the WAL.
 pub(super) fn truncate_wal(connection: &Connection) -> rusqlite::Result<bool> {
@@ -112,9 +151,13 @@ pub(super) fn truncate_wal(connection: &Connection) -> rusqlite::Result<bool> {
 }
 
 /// Keeps an eighth of the claim for the WAL, so that a full database can still delete rows.
+pub(super) fn length_max(capacity: u64) -> u64 {
+    capacity - capacity / 8
+}
+
 pub(super) fn limit_pages(connection: &Connection, capacity: u64) -> rusqlite::Result<()> {
     let page_bytes: u32 = connection.query_row("PRAGMA main.page_size", [], |row| row.get(0))?;
-    let pages = (capacity - capacity / 8) / u64::from(page_bytes);
+    let pages = length_max(capacity) / u64::from(page_bytes);
     connection.execute_batch(&format!("PRAGMA main.max_page_count = {}", pages.max(1)))
 }
 

@@ -1,4 +1,4 @@
-//! The two files of a database on its volume, and the WAL index that its connections share.
+//! The files of a database on its volume, and the WAL index that its connections share.
 //!
 //! This is the safe part of the VFS. The WAL index is only in memory, because all connections are
 //! in this process. SQLite rebuilds it from the WAL after a failover.
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use coracle_volume::{FileError, FileSystem, InodeId, Name, NewInode, Permissions};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::pending::Pending;
 
@@ -22,6 +22,10 @@ const WRITE_LOCK: usize = 0;
 pub(super) enum Role {
     Database,
     Wal,
+    /// The file of an import that has not been committed.
+    Upload,
+    /// The file of a committed import. While it exists, the database and its WAL are obsolete.
+    Replacement,
 }
 
 impl Role {
@@ -29,6 +33,8 @@ impl Role {
         match self {
             Self::Database => "database.sqlite",
             Self::Wal => "database.sqlite-wal",
+            Self::Upload => "upload.sqlite",
+            Self::Replacement => "replacement.sqlite",
         }
     }
 
@@ -70,6 +76,9 @@ pub(super) struct Files {
     locks: Mutex<[Holders; WAL_LOCKS]>,
     /// How often the write lock has been released, which identifies the current write transaction.
     transaction: AtomicU64,
+    /// Set once an import has replaced the files. Their names then belong to another `Files`, with
+    /// locks of its own, so every use of a name holds a read lock on this.
+    is_replaced: RwLock<bool>,
 }
 
 impl Files {
@@ -80,11 +89,13 @@ impl Files {
             regions: Mutex::default(),
             locks: Mutex::default(),
             transaction: AtomicU64::new(0),
+            is_replaced: RwLock::new(false),
         }
     }
 
     /// Returns a file's length in bytes, or `None` if it does not exist.
     pub(super) fn length(&self, role: Role) -> Result<Option<u64>, FileError> {
+        let _names = self.names()?;
         match self.volume.lookup(role.name()) {
             Ok(attributes) => Ok(Some(attributes.length)),
             Err(FileError::NotFound) => Ok(None),
@@ -94,6 +105,7 @@ impl Files {
 
     /// Opens a file, and creates it if needed.
     pub(super) fn open(self: &Arc<Self>, role: Role) -> Result<File, FileError> {
+        let _names = self.names()?;
         let permissions = Permissions {
             mode: 0o600,
             uid: 0,
@@ -115,8 +127,69 @@ impl Files {
         })
     }
 
+    /// Deletes a file, if it exists.
     pub(super) fn delete(&self, role: Role) -> Result<(), FileError> {
-        self.volume.unlink(role.name())
+        let _names = self.names()?;
+        self.unlink(role)
+    }
+
+    fn unlink(&self, role: Role) -> Result<(), FileError> {
+        // Unlike a change, a lookup never waits for the other copies.
+        match self.volume.lookup(role.name()) {
+            Err(FileError::NotFound) => Ok(()),
+            _ => self.volume.unlink(role.name()),
+        }
+    }
+
+    /// Keeps the files from being replaced, or fails if they have been.
+    fn names(&self) -> Result<RwLockReadGuard<'_, bool>, FileError> {
+        let is_replaced = self.is_replaced.read();
+        if *is_replaced {
+            return Err(FileError::Fenced);
+        }
+        Ok(is_replaced)
+    }
+
+    /// This waits for a replacement that is in progress.
+    pub(super) fn is_replaced(&self) -> bool {
+        *self.is_replaced.read()
+    }
+
+    /// Like [`Self::is_replaced`], but returns `false` instead of waiting.
+    pub(super) fn is_known_replaced(&self) -> bool {
+        self.is_replaced
+            .try_read()
+            .is_some_and(|is_replaced| *is_replaced)
+    }
+
+    /// Makes the upload the database. After an error, nothing has changed.
+    ///
+    /// It need not wait for other connections. They have the old inodes, which a volume never
+    /// reuses, so they can neither see nor damage the new database.
+    pub(super) fn replace(&self) -> Result<(), FileError> {
+        let mut is_replaced = self.is_replaced.write();
+        // This rename is the commit. Without it, a crash between the next two changes would leave
+        // the old database without its WAL, or the new one with the old WAL.
+        self.volume
+            .rename(Role::Upload.name(), Role::Replacement.name())?;
+        *is_replaced = true;
+        // If this fails, the next connection repeats it.
+        let _ = self.install_replacement();
+        Ok(())
+    }
+
+    fn install_replacement(&self) -> Result<(), FileError> {
+        self.unlink(Role::Wal)?;
+        self.volume
+            .rename(Role::Replacement.name(), Role::Database.name())
+    }
+
+    /// Finishes or discards an interrupted import. Call this before the first connection opens.
+    pub(super) fn recover_import(&self) -> Result<(), FileError> {
+        if self.length(Role::Replacement)?.is_some() {
+            self.install_replacement()?;
+        }
+        self.delete(Role::Upload)
     }
 
     /// Returns the address of an existing region of the WAL index. It is valid as long as `self`.
@@ -162,7 +235,7 @@ impl File {
 
     /// A write to the WAL may stay pending until [`Self::flush`].
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
-        if self.role == Role::Database {
+        if self.role != Role::Wal {
             return self.files.volume.write(self.inode, offset, bytes);
         }
         self.discard_rolled_back();

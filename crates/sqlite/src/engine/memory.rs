@@ -204,6 +204,7 @@ mod tests {
 
     use super::*;
     use crate::engine::files::Files;
+    use crate::engine::temporary::{TemporaryFiles, TemporaryStorage};
 
     /// Returns whether an allocation succeeds below this many frames of at least 4 KiB.
     fn allocates_below(frames: usize) -> bool {
@@ -225,9 +226,14 @@ mod tests {
     #[test]
     fn a_session_that_is_deep_in_its_stack_gets_no_memory() {
         let volume = Arc::new(MemoryVolume::with_capacity(1 << 20));
+        let storage = TemporaryStorage {
+            directory: std::env::temp_dir(),
+            limit: 0,
+        };
         let context = Context {
             files: Arc::new(Files::new(volume)),
             budget: Arc::default(),
+            temporary: Arc::new(TemporaryFiles::new(storage, Arc::default())),
         };
         context.budget.set_limit(1 << 20);
         let too_deep = STACK_BYTES_MAX / 4096 + 1;

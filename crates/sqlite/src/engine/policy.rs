@@ -94,7 +94,7 @@ pub(super) enum Refusal {
 
 pub(super) fn decide<'a>(action: &AuthAction<'a>) -> Verdict<'a> {
     match *action {
-        // The empty name is a new database in memory. `VACUUM` attaches one.
+        // The empty name is a new temporary database. `VACUUM` attaches one.
         AuthAction::Attach { filename: "" } => Verdict::Allow,
         // The action is unknown to rusqlite if the name is an expression.
         AuthAction::Attach { .. }

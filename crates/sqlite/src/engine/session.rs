@@ -21,35 +21,38 @@ use tokio_util::sync::CancellationToken;
 
 use super::context::Context;
 use super::counters::Counters;
-use super::database::{Database, limit_pages, truncate_wal};
+use super::database::{
+    Database, FORMAT_VERSIONS, FORMAT_WITHOUT_WAL, REPLACED, limit_pages, truncate_wal,
+};
 use super::files::{File, Role};
+use super::import::{Import, ImportError};
 use super::memory::{Reservation, STACK_BYTES_MAX};
 use super::policy::{self, Refusal, Verdict};
+use super::temporary::{TemporaryFiles, TemporaryStorage};
 use super::{Client, acquire, initialize};
-use crate::protocol::{RESULT_BYTES_MAX, Ran, Reply, Request, Settings};
+use crate::protocol::{ImportStep, RESULT_BYTES_MAX, Ran, Reply, Request, Settings};
 
 /// How long one request may run.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long a statement waits for the writers before it.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of SQLite's instructions between two checks for cancellation.
-const INSTRUCTIONS_PER_CHECK: i32 = 1000;
+pub(super) const INSTRUCTIONS_PER_CHECK: i32 = 1000;
 /// The maximum number of virtual tables. One can keep another open, and SQLite closes such a chain
 /// by recursion, without an allocation that could fail.
-const VIRTUAL_TABLES_MAX: usize = 256;
+pub(super) const VIRTUAL_TABLES_MAX: usize = 256;
 /// The bytes in each part of an export.
 const EXPORT_CHUNK_BYTES: usize = 1 << 20;
-/// The bytes of a database's header that say whether it has a WAL, and their value if it has none.
-const FORMAT_VERSIONS: std::ops::Range<usize> = 18..20;
-const FORMAT_WITHOUT_WAL: u8 = 1;
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+pub(super) enum Failure {
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
     #[error(transparent)]
     Volume(#[from] FileError),
+    #[error(transparent)]
+    Import(#[from] ImportError),
     #[error("database is locked: other transactions held it for {} seconds", WRITER_TIMEOUT.as_secs())]
     Locked,
     #[error("database is locked: a long transaction prevents the export; try again")]
@@ -153,6 +156,8 @@ pub(crate) struct Session {
     /// This is the first field, so that it releases SQLite's locks before `turn` admits the next
     /// writer.
     connection: Connection,
+    /// This precedes `turn`, so that its file is gone before the database can be opened anew.
+    import: Option<Import>,
     turn: Turn,
     context: Context,
     supervision: Arc<Mutex<Supervision>>,
@@ -176,20 +181,23 @@ impl Session {
     pub(crate) fn open(
         database: Arc<Database>,
         client: &Arc<Client>,
+        storage: TemporaryStorage,
         settings: &Settings,
         cancel: CancellationToken,
     ) -> Result<Self, DatabaseError> {
         initialize()?;
         let slot = client.admit_session()?;
+        let temporary = TemporaryFiles::new(storage, Arc::clone(&client.temporary_files));
         let context = Context {
             files: Arc::clone(&database.files),
             budget: Arc::clone(&client.budget),
+            temporary: Arc::new(temporary),
         };
         let _entered = context.enter();
         let supervision = Arc::<Mutex<Supervision>>::default();
         let counters = Arc::<Counters>::default();
-        let connect = || -> rusqlite::Result<Connection> {
-            let mut connection = database.connect()?;
+        let connect = || -> Result<Connection, Failure> {
+            let mut connection = database.connect(client.budget.limit())?;
             counters.install(&connection)?;
             supervise(&mut connection, &supervision, cancel.clone())?;
             for (name, value) in settings {
@@ -197,9 +205,10 @@ impl Session {
             }
             Ok(connection)
         };
-        let connection = connect().map_err(|error| describe(&error.into(), &context))?;
+        let connection = connect().map_err(|failure| describe(&failure, &context))?;
         Ok(Self {
             connection,
+            import: None,
             turn: Turn {
                 database,
                 runtime: Handle::current(),
@@ -221,7 +230,7 @@ impl Session {
     }
 
     pub(crate) fn in_transaction(&self) -> bool {
-        !self.connection.is_autocommit()
+        !self.connection.is_autocommit() || self.import.is_some()
     }
 
     /// Returns whether other writers have to wait for this session.
@@ -229,8 +238,8 @@ impl Session {
         self.turn.permit.is_some()
     }
 
-    pub(crate) fn is_exporting(&self) -> bool {
-        self.export.is_some()
+    pub(crate) fn is_transferring(&self) -> bool {
+        self.export.is_some() || self.import.is_some()
     }
 
     /// Makes the session look new to its next request. Returns `false` if that is not possible.
@@ -239,8 +248,8 @@ impl Session {
         self.is_renewed
     }
 
-    fn can_look_new(&self) -> bool {
-        !self.may_have_state && !self.in_transaction() && !self.is_exporting()
+    pub(crate) fn can_look_new(&self) -> bool {
+        !self.may_have_state && !self.in_transaction() && !self.is_transferring()
     }
 
     /// Removes what an earlier connection's ordinary statements have left.
@@ -259,10 +268,11 @@ impl Session {
     pub(crate) fn handle(&mut self, request: Request) -> Reply {
         self.release_result();
         let _entered = self.context.enter();
-        // A volume that has a new writer fails every call, so the client can safely try there.
-        if let Err(error) = self.context.files.volume.usage() {
-            return Reply::Ended(error.to_string());
+        // Nothing has run yet, so the client can safely try in another session.
+        if let Some(reason) = self.turn.database.end_reason() {
+            return Reply::Ended(reason);
         }
+        *self.context.temporary.error.lock() = None;
         if std::mem::take(&mut self.is_renewed)
             && let Err(error) = self.reset()
         {
@@ -282,6 +292,7 @@ impl Session {
                 None => Err(Failure::Parameters),
             },
             Request::Script(sql) => self.script(sql),
+            Request::Import(step) => self.import(step).map(|()| Vec::new()),
             Request::Export => {
                 let chunk = self.export();
                 self.turn.release(&self.connection);
@@ -298,6 +309,14 @@ impl Session {
             last_insert_rowid: self.connection.last_insert_rowid(),
             cpu_nanos: cpu_nanos().saturating_sub(began),
         };
+        // An import has deleted the files under the request. Once that is durable, nothing that the
+        // request did remains, so the client may send it again.
+        if result.is_err() && self.context.files.is_replaced() {
+            return match self.context.files.volume.confirm() {
+                Ok(()) => Reply::Ended(REPLACED.into()),
+                Err(error) => Reply::Lost(error.to_string()),
+            };
+        }
         // A transaction sees only its snapshot and its own writes, and its end is confirmed anyway.
         // So it holds its locks for one round trip at most, and for none if it only writes.
         let reveals_data = is_script || !result.as_ref().is_ok_and(Vec::is_empty);
@@ -382,6 +401,24 @@ impl Session {
         Ok(results.all)
     }
 
+    fn import(&mut self, step: ImportStep) -> Result<(), Failure> {
+        match (step, self.import.take()) {
+            (ImportStep::Begin { length }, None) if !self.in_transaction() => {
+                self.may_have_state = true;
+                self.import = Some(Import::begin(&self.turn.database, length)?);
+            }
+            (ImportStep::Part(part), Some(mut import)) => {
+                import.append(&part)?;
+                self.import = Some(import);
+            }
+            (ImportStep::Commit, Some(import)) => {
+                import.commit(should_stop(&self.supervision, self.turn.cancel.clone()))?;
+            }
+            _ => return Err(Failure::Unexpected),
+        }
+        Ok(())
+    }
+
     /// Returns the next part of the database's file.
     fn export(&mut self) -> Result<Bytes, Failure> {
         let export = match self.export.take() {
@@ -396,7 +433,7 @@ impl Session {
         if export.offset == 0
             && let Some(versions) = chunk.get_mut(FORMAT_VERSIONS)
         {
-            versions.fill(FORMAT_WITHOUT_WAL);
+            versions.copy_from_slice(&FORMAT_WITHOUT_WAL);
         }
         export.offset += length as u64;
         Ok(chunk.into())
@@ -540,12 +577,20 @@ fn supervise(
     let shared = Arc::clone(supervision);
     let authorize = move |context: AuthContext<'_>| shared.lock().authorize(&context);
     connection.authorizer(Some(authorize))?;
+    let should_stop = should_stop(supervision, cancel);
+    connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_stop))
+}
+
+/// Returns a progress handler that interrupts a canceled or overdue request.
+fn should_stop(
+    supervision: &Arc<Mutex<Supervision>>,
+    cancel: CancellationToken,
+) -> impl FnMut() -> bool + use<> {
     let shared = Arc::clone(supervision);
-    let should_stop = move || {
+    move || {
         let deadline = shared.lock().deadline;
         cancel.is_cancelled() || deadline.is_some_and(|deadline| Instant::now() > deadline)
-    };
-    connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_stop))
+    }
 }
 
 /// Fails if the statement that was just compiled would create one virtual table too many.
@@ -557,6 +602,13 @@ fn limit_virtual_tables(
         supervision.lock().new_virtual_table = NewVirtualTable::No;
         return Ok(());
     }
+    if count_virtual_tables(connection)? >= VIRTUAL_TABLES_MAX {
+        return Err(Failure::VirtualTables);
+    }
+    Ok(())
+}
+
+pub(super) fn count_virtual_tables(connection: &Connection) -> rusqlite::Result<usize> {
     let mut statement = connection.prepare("PRAGMA table_list")?;
     let mut tables = statement.query([])?;
     let mut count = 0;
@@ -564,10 +616,7 @@ fn limit_virtual_tables(
         let kind: String = table.get("type")?;
         count += usize::from(kind == "virtual");
     }
-    if count >= VIRTUAL_TABLES_MAX {
-        return Err(Failure::VirtualTables);
-    }
-    Ok(())
+    Ok(count)
 }
 
 /// Appends a NUL. Without one, SQLite copies the rest of a script for each of its statements.
@@ -585,7 +634,10 @@ fn describe(failure: &Failure, context: &Context) -> DatabaseError {
         return DatabaseError::Statement(failure.to_string());
     };
     let message = match (error, error.sqlite_error_code()) {
-        (_, Some(ErrorCode::DiskFull)) => return DatabaseError::Full,
+        (_, Some(ErrorCode::DiskFull)) => match context.temporary.error.lock().take() {
+            Some(cause) => cause.to_string(),
+            None => return DatabaseError::Full,
+        },
         (_, Some(ErrorCode::OutOfMemory)) => format!(
             "out of memory: the pod's connections may use {} bytes, and a statement {STACK_BYTES_MAX} bytes of stack",
             context.budget.limit()

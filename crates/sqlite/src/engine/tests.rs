@@ -1,5 +1,9 @@
 //! Sessions on a volume in memory.
 
+mod import;
+mod seeds;
+mod temporary;
+
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
@@ -9,7 +13,7 @@ use futures_util::FutureExt as _;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::{CLIENT_RUNNING_MAX, OpenDatabases, RUNNING_MAX, Session};
+use super::{CLIENT_RUNNING_MAX, OpenDatabases, RUNNING_MAX, Session, TemporaryStorage};
 use crate::protocol::{Parameters, Reply, Request, Settings};
 
 const MIB: u64 = 1 << 20;
@@ -21,6 +25,8 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 struct Node {
     databases: OpenDatabases,
     volume: Arc<dyn FileSystem>,
+    memory_limit: u64,
+    storage: TemporaryStorage,
 }
 
 impl Node {
@@ -32,6 +38,11 @@ impl Node {
         Self {
             databases: OpenDatabases::default(),
             volume,
+            memory_limit: 16 * MIB,
+            storage: TemporaryStorage {
+                directory: std::env::temp_dir(),
+                limit: 64 * MIB,
+            },
         }
     }
 
@@ -42,10 +53,11 @@ impl Node {
         cancel: CancellationToken,
     ) -> Result<Session, DatabaseError> {
         let _runtime = RUNTIME.enter();
-        let client = self.databases.client(client, 16 * MIB);
+        let client = self.databases.client(client, self.memory_limit);
         Session::open(
             self.databases.database(&self.volume),
             &client,
+            self.storage.clone(),
             settings,
             cancel,
         )
@@ -163,8 +175,11 @@ fn a_statement_reaches_no_other_file_and_cannot_change_the_setup() {
         assert!(outcome.contains(reason), "{sql}: {outcome}");
     }
     assert_eq!(
-        run(&mut session, "PRAGMA temp_store = FILE; PRAGMA temp_store"),
-        "2"
+        run(
+            &mut session,
+            "PRAGMA temp_store = MEMORY; PRAGMA temp_store"
+        ),
+        "1"
     );
 }
 
@@ -184,7 +199,8 @@ fn a_client_that_exceeds_its_memory_gets_an_error_and_others_do_not() {
     let node = Node::new();
     let mut greedy = node.open();
     let rows = |count: u32| format!("{ENDLESS} SELECT i, randomblob(100000) FROM n LIMIT {count}");
-    let fill = |count| format!("CREATE TEMP TABLE t{count} AS {}", rows(count));
+    let in_memory = "PRAGMA temp.cache_size = 100000";
+    let fill = |count| format!("{in_memory}; CREATE TEMP TABLE t{count} AS {}", rows(count));
     assert!(run(&mut greedy, &rows(1000)).contains("the result is larger than 4194304 bytes"));
     assert_eq!(run(&mut greedy, &fill(100)), "");
     assert!(run(&mut greedy, &fill(101)).contains("out of memory"));

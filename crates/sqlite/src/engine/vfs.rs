@@ -1,4 +1,5 @@
-//! The C side of the VFS. Each function converts SQLite's pointers, and calls [`files`](super::files).
+//! The C side of the VFS. Each function converts SQLite's pointers, and calls [`files`](super::files)
+//! or [`temporary`](super::temporary).
 //!
 //! SQLite's contract (<https://sqlite.org/c3ref/vfs.html>) makes every function here sound: it
 //! passes a file only between a successful `open` and `close`, and only on one thread at a time.
@@ -16,38 +17,118 @@ use rusqlite::ffi;
 
 use super::context::Context;
 use super::files::{File, Files, Hold, Role};
+use super::temporary::{TemporaryError, TemporaryFile, TemporaryFiles};
 
 pub(super) const NAME: &CStr = c"coracle-volume";
 
 /// The memory that SQLite provides for an open file.
 #[repr(C)]
-struct Handle {
+struct Handle<F> {
     base: ffi::sqlite3_file,
-    file: *mut File,
+    file: *mut F,
 }
 
-static METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
-    // Version 2 adds the WAL index.
-    iVersion: 2,
-    xClose: Some(close),
-    xRead: Some(read),
-    xWrite: Some(write),
-    xTruncate: Some(truncate),
-    xSync: Some(sync),
-    xFileSize: Some(file_size),
-    xLock: Some(lock),
-    xUnlock: Some(unlock),
-    xCheckReservedLock: Some(check_reserved_lock),
-    xFileControl: Some(file_control),
-    xSectorSize: Some(sector_size),
-    xDeviceCharacteristics: Some(device_characteristics),
-    xShmMap: Some(map_index),
-    xShmLock: Some(lock_index),
-    xShmBarrier: Some(barrier),
-    xShmUnmap: Some(unmap_index),
-    xFetch: None,
-    xUnfetch: None,
-};
+/// What SQLite does with every kind of file.
+trait Contents {
+    /// The functions that SQLite calls on a [`Handle`] of this type.
+    const METHODS: &'static ffi::sqlite3_io_methods;
+
+    fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<usize, FileError>;
+    fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), FileError>;
+    fn truncate(&mut self, length: u64) -> Result<(), FileError>;
+    fn length(&mut self) -> Result<u64, FileError>;
+}
+
+/// Returns the methods of a file that only one connection uses, and that need not be durable.
+const fn private_methods<F: Contents>() -> ffi::sqlite3_io_methods {
+    ffi::sqlite3_io_methods {
+        iVersion: 1,
+        xClose: Some(close::<F>),
+        xRead: Some(read::<F>),
+        xWrite: Some(write::<F>),
+        xTruncate: Some(truncate::<F>),
+        xSync: Some(succeed),
+        xFileSize: Some(file_size::<F>),
+        xLock: Some(succeed),
+        xUnlock: Some(succeed),
+        xCheckReservedLock: Some(check_reserved_lock),
+        xFileControl: Some(file_control),
+        xSectorSize: Some(sector_size),
+        xDeviceCharacteristics: Some(device_characteristics),
+        xShmMap: None,
+        xShmLock: None,
+        xShmBarrier: None,
+        xShmUnmap: None,
+        xFetch: None,
+        xUnfetch: None,
+    }
+}
+
+impl Contents for File {
+    const METHODS: &'static ffi::sqlite3_io_methods = &ffi::sqlite3_io_methods {
+        // Version 2 adds the WAL index.
+        iVersion: 2,
+        xSync: Some(sync),
+        xLock: Some(lock),
+        xShmMap: Some(map_index),
+        xShmLock: Some(lock_index),
+        xShmBarrier: Some(barrier),
+        xShmUnmap: Some(unmap_index),
+        ..private_methods::<Self>()
+    };
+
+    fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<usize, FileError> {
+        File::read(self, offset, buffer)
+    }
+
+    fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
+        File::write(self, offset, bytes)
+    }
+
+    fn truncate(&mut self, length: u64) -> Result<(), FileError> {
+        self.flush()?;
+        let changes = SetAttributes {
+            length: Some(length),
+            ..SetAttributes::default()
+        };
+        self.files.volume.set_attributes(self.inode, changes)?;
+        Ok(())
+    }
+
+    fn length(&mut self) -> Result<u64, FileError> {
+        self.flush()?;
+        Ok(self.files.volume.attributes(self.inode)?.length)
+    }
+}
+
+impl Contents for TemporaryFile {
+    const METHODS: &'static ffi::sqlite3_io_methods = &private_methods::<Self>();
+
+    fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<usize, FileError> {
+        reported(self.read_at(offset, buffer), &self.owner)
+    }
+
+    fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
+        reported(self.write_at(offset, bytes), &self.owner)
+    }
+
+    fn truncate(&mut self, length: u64) -> Result<(), FileError> {
+        reported(self.set_length(length), &self.owner)
+    }
+
+    fn length(&mut self) -> Result<u64, FileError> {
+        reported(self.measure(), &self.owner)
+    }
+}
+
+/// Keeps the error of a temporary file for the session's reply, and tells SQLite that the disk is
+/// full. An I/O error would end the session, and leave the statement's outcome unknown.
+fn reported<T>(result: Result<T, TemporaryError>, files: &TemporaryFiles) -> Result<T, FileError> {
+    result.map_err(|error| {
+        *files.error.lock() = Some(error);
+        FileError::Full
+    })
+}
 
 /// Initializes SQLite and registers the VFS. Returns `false` if that fails.
 pub(super) fn register() -> bool {
@@ -57,7 +138,7 @@ pub(super) fn register() -> bool {
     };
     let vfs = ffi::sqlite3_vfs {
         iVersion: 2,
-        szOsFile: size_of::<Handle>() as c_int,
+        szOsFile: size_of::<Handle<File>>() as c_int,
         mxPathname: system.mxPathname,
         pNext: ptr::null_mut(),
         zName: NAME.as_ptr(),
@@ -102,7 +183,7 @@ unsafe fn resolve(path: *const c_char) -> Option<Named> {
     }
     // SAFETY: the caller passes a C string.
     let path = unsafe { CStr::from_ptr(path) }.to_bytes();
-    let role = [Role::Database, Role::Wal]
+    let role = [Role::Database, Role::Wal, Role::Upload]
         .into_iter()
         .find(|role| role.file_name().as_bytes() == path)?;
     let files = Context::with_current(|context| Arc::clone(&context.files))?;
@@ -111,10 +192,10 @@ unsafe fn resolve(path: *const c_char) -> Option<Named> {
 
 /// # Safety
 ///
-/// `handle` must be open, and the result must not outlive the call that SQLite made.
-unsafe fn file_of<'a>(handle: *mut ffi::sqlite3_file) -> &'a mut File {
+/// `handle` must be an open `F`, and the result must not outlive the call that SQLite made.
+unsafe fn file_of<'a, F>(handle: *mut ffi::sqlite3_file) -> &'a mut F {
     // SAFETY: `open` stored a boxed file there, which only this call is using.
-    unsafe { &mut *(*handle.cast::<Handle>()).file }
+    unsafe { &mut *(*handle.cast::<Handle<F>>()).file }
 }
 
 fn code_of(result: Result<(), FileError>, failure: c_int) -> c_int {
@@ -134,24 +215,40 @@ unsafe extern "C" fn open(
 ) -> c_int {
     // SAFETY: the handle is writable. Without methods, SQLite does not close it after a failure.
     unsafe { (*handle).pMethods = ptr::null() };
+    if !granted.is_null() {
+        // SAFETY: the pointer is writable.
+        unsafe { granted.write(flags) };
+    }
+    // A temporary file has no name.
+    if path.is_null()
+        && let Some(files) = Context::with_current(|context| Arc::clone(&context.temporary))
+    {
+        // SAFETY: the handle has `szOsFile` bytes.
+        return unsafe { store(handle, reported(files.create(), &files)) };
+    }
     // SAFETY: the path is null or a C string.
     let Some(Named { files, role }) = (unsafe { resolve(path) }) else {
         return ffi::SQLITE_CANTOPEN;
     };
-    let opened = files.open(role).map(|file| {
+    // SAFETY: the handle has `szOsFile` bytes.
+    unsafe { store(handle, files.open(role)) }
+}
+
+/// Puts a new file in a handle, along with the methods for its type.
+///
+/// # Safety
+///
+/// `handle` must have room for a [`Handle`], whose size does not depend on `F`.
+unsafe fn store<F: Contents>(handle: *mut ffi::sqlite3_file, file: Result<F, FileError>) -> c_int {
+    let opened = file.map(|file| {
         let opened = Handle {
             base: ffi::sqlite3_file {
-                pMethods: &raw const METHODS,
+                pMethods: F::METHODS,
             },
             file: Box::into_raw(Box::new(file)),
         };
-        // SAFETY: the handle has `szOsFile` bytes, and `granted` is null or writable.
-        unsafe {
-            handle.cast::<Handle>().write(opened);
-            if !granted.is_null() {
-                granted.write(flags);
-            }
-        }
+        // SAFETY: the caller provides the room.
+        unsafe { handle.cast::<Handle<F>>().write(opened) };
     });
     code_of(opened, ffi::SQLITE_IOERR)
 }
@@ -203,20 +300,20 @@ extern "C" fn open_library(_: *mut ffi::sqlite3_vfs, _: *const c_char) -> *mut c
 /// Keeps the message that SQLite has already put in the buffer.
 extern "C" fn library_error(_: *mut ffi::sqlite3_vfs, _: c_int, _: *mut c_char) {}
 
-unsafe extern "C" fn close(handle: *mut ffi::sqlite3_file) -> c_int {
+unsafe extern "C" fn close<F>(handle: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: `open` boxed the file, and SQLite closes it once.
-    drop(unsafe { Box::from_raw((*handle.cast::<Handle>()).file) });
+    drop(unsafe { Box::from_raw((*handle.cast::<Handle<F>>()).file) });
     ffi::SQLITE_OK
 }
 
-unsafe extern "C" fn read(
+unsafe extern "C" fn read<F: Contents>(
     handle: *mut ffi::sqlite3_file,
     output: *mut c_void,
     length: c_int,
     offset: i64,
 ) -> c_int {
     // SAFETY: the file is open.
-    let file = unsafe { file_of(handle) };
+    let file = unsafe { file_of::<F>(handle) };
     // SAFETY: the output has `length` bytes. Zeroing initializes them, and is also what SQLite
     // requires of the bytes after the end of the file.
     let buffer = unsafe {
@@ -230,30 +327,23 @@ unsafe extern "C" fn read(
     }
 }
 
-unsafe extern "C" fn write(
+unsafe extern "C" fn write<F: Contents>(
     handle: *mut ffi::sqlite3_file,
     input: *const c_void,
     length: c_int,
     offset: i64,
 ) -> c_int {
     // SAFETY: the file is open.
-    let file = unsafe { file_of(handle) };
+    let file = unsafe { file_of::<F>(handle) };
     // SAFETY: the input has `length` bytes.
     let bytes = unsafe { slice::from_raw_parts(input.cast::<u8>(), length as usize) };
     code_of(file.write(offset as u64, bytes), ffi::SQLITE_IOERR_WRITE)
 }
 
-unsafe extern "C" fn truncate(handle: *mut ffi::sqlite3_file, length: i64) -> c_int {
+unsafe extern "C" fn truncate<F: Contents>(handle: *mut ffi::sqlite3_file, length: i64) -> c_int {
     // SAFETY: the file is open.
-    let file = unsafe { file_of(handle) };
-    let changes = SetAttributes {
-        length: Some(length as u64),
-        ..SetAttributes::default()
-    };
-    let truncated = file
-        .flush()
-        .and_then(|()| file.files.volume.set_attributes(file.inode, changes));
-    code_of(truncated.map(drop), ffi::SQLITE_IOERR_TRUNCATE)
+    let file = unsafe { file_of::<F>(handle) };
+    code_of(file.truncate(length as u64), ffi::SQLITE_IOERR_TRUNCATE)
 }
 
 /// SQLite syncs to order its writes and to make a commit durable. A volume already makes changes
@@ -261,25 +351,26 @@ unsafe extern "C" fn truncate(handle: *mut ffi::sqlite3_file, length: i64) -> c_
 /// So this only flushes, which SQLite asks for before it shows a commit to other connections.
 unsafe extern "C" fn sync(handle: *mut ffi::sqlite3_file, _: c_int) -> c_int {
     // SAFETY: the file is open.
-    let file = unsafe { file_of(handle) };
+    let file = unsafe { file_of::<File>(handle) };
     code_of(file.flush(), ffi::SQLITE_IOERR_FSYNC)
 }
 
-unsafe extern "C" fn file_size(handle: *mut ffi::sqlite3_file, length: *mut i64) -> c_int {
+unsafe extern "C" fn file_size<F: Contents>(
+    handle: *mut ffi::sqlite3_file,
+    length: *mut i64,
+) -> c_int {
     // SAFETY: the file is open.
-    let file = unsafe { file_of(handle) };
-    let attributes = file
-        .flush()
-        .and_then(|()| file.files.volume.attributes(file.inode));
+    let file = unsafe { file_of::<F>(handle) };
+    let measured = file.length();
     // SAFETY: the pointer is writable.
-    let reported = attributes.map(|attributes| unsafe { length.write(attributes.length as i64) });
+    let reported = measured.map(|bytes| unsafe { length.write(bytes as i64) });
     code_of(reported, ffi::SQLITE_IOERR_FSTAT)
 }
 
 /// In WAL mode, every connection holds a shared lock, and the WAL index has the locks that matter.
 unsafe extern "C" fn lock(handle: *mut ffi::sqlite3_file, level: c_int) -> c_int {
     // SAFETY: the file is open.
-    let file = unsafe { file_of(handle) };
+    let file = unsafe { file_of::<File>(handle) };
     if level <= ffi::SQLITE_LOCK_SHARED || file.files.allows_file_lock() {
         ffi::SQLITE_OK
     } else {
@@ -287,7 +378,7 @@ unsafe extern "C" fn lock(handle: *mut ffi::sqlite3_file, level: c_int) -> c_int
     }
 }
 
-extern "C" fn unlock(_: *mut ffi::sqlite3_file, _: c_int) -> c_int {
+extern "C" fn succeed(_: *mut ffi::sqlite3_file, _: c_int) -> c_int {
     ffi::SQLITE_OK
 }
 
@@ -318,7 +409,7 @@ unsafe extern "C" fn map_index(
     address: *mut *mut c_void,
 ) -> c_int {
     // SAFETY: the file is open.
-    let files = &unsafe { file_of(handle) }.files;
+    let files = &unsafe { file_of::<File>(handle) }.files;
     if extends != 0 {
         files.extend_index(index as usize, region_bytes as usize);
     }
@@ -343,7 +434,7 @@ unsafe extern "C" fn lock_index(
         Hold::Exclusive
     };
     // SAFETY: the file is open.
-    let file = unsafe { file_of(handle) };
+    let file = unsafe { file_of::<File>(handle) };
     if file.lock(first as usize..(first + count) as usize, wanted) {
         ffi::SQLITE_OK
     } else {

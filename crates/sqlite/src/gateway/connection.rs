@@ -1,8 +1,6 @@
 //! A client's connection, which outlives its sessions.
 //!
-//! Outside a transaction, a statement that certainly did not run is sent to the next writer. Inside
-//! one, a lost session fails every statement until the client ends the transaction. Otherwise the
-//! rest of the transaction would be committed statement by statement.
+//! It only sends and waits. Its [`Tracker`] decides what a reply, or the lack of one, means.
 
 use std::sync::Arc;
 
@@ -13,8 +11,9 @@ use coracle_runtime::{
 use tokio::time::{Instant, sleep};
 
 use super::Gateway;
-use super::link::{Link, OPEN_TIMEOUT, Profile, RETRY, Source, unexpected_reply};
-use crate::protocol::{Frame, Parameters, REQUEST_BYTES_MAX, Reply, Request, Settings};
+use super::link::{Link, Profile, Source};
+use crate::protocol::{Frame, ImportStep, Parameters, REQUEST_BYTES_MAX, Reply, Request, Settings};
+use crate::tracker::{Control, OPEN_TIMEOUT, Output, RETRY, Step, Tracker, unexpected_reply};
 
 /// A connection to a database. Dropping it rolls back its open transaction.
 #[derive(Debug)]
@@ -23,52 +22,8 @@ pub struct Connection {
     profile: Profile,
     /// `None` during a request, so that dropping the request closes the stream.
     link: Option<Link>,
-    state: State,
+    tracker: Tracker,
     counters: SqlCounters,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum State {
-    Autocommit,
-    InTransaction,
-    /// The client believes that a transaction is open. This has the reason why it is not.
-    RolledBack(String),
-}
-
-/// What a statement does to a transaction, as far as its first words tell.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Control {
-    Begin,
-    Commit,
-    Rollback,
-    /// `RELEASE`, or a statement that begins with a comment.
-    MayCommit,
-    None,
-}
-
-impl Control {
-    fn of(sql: &str) -> Self {
-        let sql = sql.trim_start();
-        if !sql.starts_with(|c: char| c.is_ascii_alphabetic()) {
-            return Self::MayCommit;
-        }
-        let mut words = sql.split(|c: char| !c.is_ascii_alphabetic());
-        let first = words.next().unwrap_or_default().to_ascii_uppercase();
-        match first.as_str() {
-            "BEGIN" => Self::Begin,
-            "COMMIT" | "END" => Self::Commit,
-            "RELEASE" => Self::MayCommit,
-            // `ROLLBACK TO` keeps the transaction open.
-            "ROLLBACK" if !words.any(|word| word.eq_ignore_ascii_case("to")) => Self::Rollback,
-            _ => Self::None,
-        }
-    }
-}
-
-/// A successful response.
-enum Output {
-    Rows(Vec<SqlRows>),
-    Chunk(Bytes),
 }
 
 impl Connection {
@@ -87,14 +42,14 @@ impl Connection {
             gateway,
             profile,
             link: Some(link),
-            state: State::Autocommit,
+            tracker: Tracker::default(),
             counters: SqlCounters::default(),
         })
     }
 
     /// Returns whether the client has begun a transaction, and has not ended it.
     pub fn in_transaction(&self) -> bool {
-        self.state != State::Autocommit
+        self.tracker.in_transaction()
     }
 
     /// Runs statements until one fails, and returns the result of each one that has columns. Inside
@@ -114,6 +69,25 @@ impl Connection {
         })
     }
 
+    /// Begins to import a database file of `length` bytes. Dropping the connection abandons that.
+    pub fn begin_import(&mut self, length: u64) -> DatabaseFuture<'_, ()> {
+        self.import(ImportStep::Begin { length }, Control::Begin)
+    }
+
+    /// Sends the next part of the file.
+    pub fn import_part(&mut self, part: Bytes) -> DatabaseFuture<'_, ()> {
+        self.import(ImportStep::Part(part), Control::None)
+    }
+
+    /// Checks the file, and replaces the database with it in one step.
+    pub fn commit_import(&mut self) -> DatabaseFuture<'_, ()> {
+        self.import(ImportStep::Commit, Control::Commit)
+    }
+
+    fn import(&mut self, step: ImportStep, control: Control) -> DatabaseFuture<'_, ()> {
+        Box::pin(async move { self.query(Request::Import(step), control).await.map(drop) })
+    }
+
     async fn query(
         &mut self,
         request: Request,
@@ -127,12 +101,6 @@ impl Connection {
 
     async fn send(&mut self, request: Request, control: Control) -> Result<Output, DatabaseError> {
         self.counters.cpu_nanos = 0;
-        if let State::RolledBack(reason) = self.state.clone() {
-            if control != Control::Begin {
-                return self.rolled_back(reason, control);
-            }
-            self.state = State::Autocommit;
-        }
         let frame = Frame::new(&request);
         drop(request);
         if frame.size() > REQUEST_BYTES_MAX {
@@ -140,74 +108,27 @@ impl Connection {
                 "a statement and its parameters may have at most {REQUEST_BYTES_MAX} bytes"
             )));
         }
-        let before = self.state.clone();
-        let in_transaction = before == State::InTransaction;
-        let deadline = Instant::now() + OPEN_TIMEOUT;
+        let call = match self.tracker.begin(control) {
+            Step::Send(call) => call,
+            Step::Return(result) => return result,
+        };
+        let began = Instant::now();
         loop {
             let mut link = match self.link.take() {
                 Some(link) => link,
-                None => Link::open(&self.gateway, &self.profile, deadline).await?,
+                None => Link::open(&self.gateway, &self.profile, began + OPEN_TIMEOUT).await?,
             };
-            // This state remains if the caller drops the future.
-            if in_transaction {
-                self.state = match control {
-                    Control::Commit | Control::Rollback => State::Autocommit,
-                    _ => State::RolledBack("one of its statements did not finish".into()),
-                };
+            self.tracker.sending(call);
+            let mut reply = link.exchange(&frame).await;
+            self.link = reply.continues_session().then_some(link);
+            if let Reply::Ran(ran) = &mut reply {
+                self.counters = ran.counters;
+                self.profile.settings.append(&mut ran.settings);
             }
-            let reason = match link.exchange(&frame).await {
-                Reply::Ran(ran) => {
-                    self.link = Some(link);
-                    self.counters = ran.counters;
-                    self.profile.settings.extend(ran.settings);
-                    self.state = if ran.in_transaction {
-                        State::InTransaction
-                    } else {
-                        State::Autocommit
-                    };
-                    return ran.result.map(Output::Rows);
-                }
-                Reply::Chunk(bytes) => {
-                    self.link = Some(link);
-                    // Another session would begin another copy.
-                    self.state = State::InTransaction;
-                    return Ok(Output::Chunk(bytes));
-                }
-                Reply::Refused(error) => {
-                    self.link = Some(link);
-                    self.state = before;
-                    return Err(error);
-                }
-                Reply::Done => return Err(unexpected_reply()),
-                Reply::Ended(reason) => reason,
-                Reply::Lost(reason) => match control {
-                    Control::Begin | Control::Rollback => reason,
-                    Control::None if in_transaction => reason,
-                    _ => return Err(DatabaseError::OutcomeUnknown(reason)),
-                },
-            };
-            // The request has left nothing behind.
-            if in_transaction {
-                return self.rolled_back(reason, control);
+            match self.tracker.replied(call, reply, began.elapsed()) {
+                Step::Send(_) => sleep(RETRY).await,
+                Step::Return(result) => return result,
             }
-            drop(link);
-            sleep(RETRY).await;
-            if Instant::now() >= deadline {
-                return Err(DatabaseError::Unavailable(reason));
-            }
-        }
-    }
-
-    /// Answers a statement of a transaction that has been rolled back.
-    fn rolled_back(&mut self, reason: String, control: Control) -> Result<Output, DatabaseError> {
-        self.state = match control {
-            Control::Commit | Control::Rollback => State::Autocommit,
-            _ => State::RolledBack(reason.clone()),
-        };
-        if control == Control::Rollback {
-            Ok(Output::Rows(Vec::new()))
-        } else {
-            Err(DatabaseError::RolledBack(reason))
         }
     }
 }
@@ -232,28 +153,6 @@ impl Drop for Connection {
     fn drop(&mut self) {
         if let Some(link) = self.link.take() {
             link.close();
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_statement_that_can_commit_is_taken_for_one_that_cannot() {
-        for (sql, control) in [
-            (" begin immediate", Control::Begin),
-            ("COMMIT;", Control::Commit),
-            ("end transaction", Control::Commit),
-            ("RELEASE outer", Control::MayCommit),
-            ("/* done */ COMMIT", Control::MayCommit),
-            ("; COMMIT", Control::MayCommit),
-            ("ROLLBACK", Control::Rollback),
-            ("ROLLBACK TRANSACTION TO inner", Control::None),
-            ("UPDATE t SET word = 'commit'", Control::None),
-        ] {
-            assert_eq!(Control::of(sql), control, "{sql}");
         }
     }
 }

@@ -10,16 +10,14 @@ use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
+use super::limits::granted_disk;
 use super::pool::{Reusable, Stream};
 use super::{Gateway, Member, Peer};
 use crate::claim::{Claim, NoWriter};
 use crate::engine::STATEMENT_TIMEOUT;
 use crate::protocol::{Channel, Frame, Open, REPLY_BYTES_MAX, Reply, Request, Settings, Target};
+use crate::tracker::{RETRY, unexpected_reply};
 
-/// How long a client waits for a writer. A failover takes less than 20 seconds.
-pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause between two attempts to reach a writer.
-pub(super) const RETRY: Duration = Duration::from_millis(50);
 /// How often a waiting client checks that its writer is still the current one. A machine that is
 /// asleep closes no connections.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -165,9 +163,14 @@ impl Link {
             }
             link.expect_done(Request::Close).await?;
         }
+        let disk_limit = match &profile.source {
+            Source::Pod { pod, .. } => Some(granted_disk(&member.state(), pod)),
+            Source::User { .. } => None,
+        };
         let request = Request::Open(Open {
             target: link.route.target.clone(),
             memory_limit: profile.memory_limit,
+            disk_limit,
             settings: profile.settings.clone(),
         });
         link.expect_done(request).await?;
@@ -267,10 +270,6 @@ impl Link {
         let Gateway { pool, runtime, .. } = &*self.gateway;
         pool.put(runtime, self.route.node, self.route.target, stream);
     }
-}
-
-pub(super) fn unexpected_reply() -> DatabaseError {
-    DatabaseError::OutcomeUnknown("the database's node sent an unexpected reply".into())
 }
 
 async fn until_obstacle(gateway: &Gateway, route: &mut Route) -> String {

@@ -4,28 +4,28 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::typed::{Pod, ResourceRequirements};
-use coracle_api::{Fields, Uid};
+use coracle_api::Uid;
 use coracle_engine::worker::is_own_pod;
 use coracle_runtime::{ByteStream, DatabaseError};
-use coracle_store::View;
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::link::{Link, OPEN_TIMEOUT, Profile, Source};
+use super::Gateway;
+use super::limits::{granted_memory, user_disk};
+use super::link::{Link, Profile, Source};
 use super::pool::UNUSED_TIMEOUT;
-use super::{Gateway, MEMORY_DEFAULT};
-use crate::engine::{Client, Database, Session};
+use crate::engine::{Client, Database, Session, TemporaryStorage};
 use crate::protocol::{
     Channel, Frame, OPEN_BYTES_MAX, Open, REQUEST_BYTES_MAX, Reply, Request, Target, Writer,
 };
+use crate::tracker::OPEN_TIMEOUT;
 
 /// How long a client may take between two statements of a transaction. It is shorter than the time
 /// for which other writers wait.
 const TRANSACTION_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a client may take to read a reply, or to ask for the next part of an export.
+/// How long a client may take to read a reply, or between two parts of an export or an import.
 const TRANSFER_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a session may be idle otherwise. Its client reconnects when it has another statement.
 const SESSION_IDLE_TIMEOUT: Duration = Duration::from_mins(10);
@@ -148,7 +148,7 @@ impl Backend {
             Self::Relay(_) => None,
         };
         match session {
-            Some(session) if session.is_exporting() => TRANSFER_TIMEOUT,
+            Some(session) if session.is_transferring() => TRANSFER_TIMEOUT,
             Some(session) if session.in_transaction() => TRANSACTION_IDLE_TIMEOUT,
             _ => SESSION_IDLE_TIMEOUT,
         }
@@ -207,8 +207,11 @@ impl Local {
             volume,
             epoch,
         } = writer;
-        let volumes = gateway.member().map_err(ended)?.volumes_of(&node);
-        let volumes = volumes.ok_or_else(|| ended(format!("node {node:?} is not running")))?;
+        let member = gateway.member().map_err(ended)?;
+        let not_running = || ended(format!("node {node:?} is not running"));
+        let volumes = member.volumes_of(&node).ok_or_else(not_running)?;
+        let directory = member.temporary_directory(&node).ok_or_else(not_running)?;
+        drop(member);
         let databases = Arc::clone(&gateway.databases);
         let client = databases.client(client, open.memory_limit);
         let runtime = gateway.runtime.clone();
@@ -220,18 +223,21 @@ impl Local {
                 let mounted = volumes.mount(&volume, epoch);
                 let mounted = mounted.map_err(|error| ended(format!("node {node:?}: {error}")))?;
                 let database = databases.database(&mounted);
+                let capacity = mounted.usage().map_err(ended)?.capacity;
+                let limit = open.disk_limit.unwrap_or(user_disk(capacity));
                 let cancel = CancellationToken::new();
                 let session = Session::open(
                     Arc::clone(&database),
                     &client,
+                    TemporaryStorage { directory, limit },
                     &open.settings,
                     cancel.clone(),
                 );
-                // If the volume has just been fenced, the client should try the next writer.
+                // After a failover or an import, the client should try again.
                 let session = session.map_err(|error| {
-                    mounted
-                        .usage()
-                        .map_or_else(ended, |_| Reply::Refused(error))
+                    database
+                        .end_reason()
+                        .map_or(Reply::Refused(error), Reply::Ended)
                 })?;
                 Ok(Self {
                     session: Some(session),
@@ -271,8 +277,12 @@ impl Local {
 
 impl Drop for Local {
     fn drop(&mut self) {
-        // A rollback reads from the volume, which may block.
-        if let Some(session) = self.session.take().filter(Session::in_transaction) {
+        // Rolling back, abandoning an import and deleting temporary tables may all block.
+        if let Some(session) = self
+            .session
+            .take()
+            .filter(|session| !session.can_look_new())
+        {
             self.runtime.spawn_blocking(move || drop(session));
         }
     }
@@ -343,45 +353,5 @@ impl Relay {
             ran.is_reusable = false;
         }
         reply
-    }
-}
-
-/// Bounds the memory limit that a worker states for a pod. Returns `None` if the pod is not the
-/// worker's.
-fn granted_memory(view: &View, node: &str, pod: &Uid, stated: u64) -> Option<u64> {
-    let object = view.by_uid(pod).filter(|_| is_own_pod(view, node, pod))?;
-    let fields = object.fields(Fields::Only(&[("spec", Fields::All)]));
-    Some(stated.min(highest_memory_limit(Pod(&fields))))
-}
-
-/// Returns the most memory that any container of a pod is entitled to in SQLite.
-fn highest_memory_limit(pod: Pod<'_>) -> u64 {
-    let limit = |resources: ResourceRequirements<'_>| {
-        let bytes = resources.limits().get("memory")?.units();
-        u64::try_from(bytes).ok().filter(|bytes| *bytes > 0)
-    };
-    if let Some(of_pod) = limit(pod.spec().resources()) {
-        return of_pod;
-    }
-    let containers = pod.spec().init_and_main_containers();
-    let limits = containers.map(|container| limit(container.resources()).unwrap_or(MEMORY_DEFAULT));
-    limits.max().unwrap_or(MEMORY_DEFAULT)
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn a_workers_pod_gets_no_more_memory_than_its_spec_allows() {
-        let limited = |memory: &str| json!({"resources": {"limits": {"memory": memory}}});
-        let mut pod = json!({"spec": {"containers": [limited("8Mi"), limited("16Mi")]}});
-        assert_eq!(highest_memory_limit(Pod(&pod)), 16 << 20);
-        pod["spec"]["containers"][0] = json!({});
-        assert_eq!(highest_memory_limit(Pod(&pod)), MEMORY_DEFAULT);
-        pod["spec"]["resources"] = json!({"limits": {"memory": "32Mi"}});
-        assert_eq!(highest_memory_limit(Pod(&pod)), 32 << 20);
     }
 }

@@ -1,0 +1,100 @@
+//! A request body that is read from a file while it is sent.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use http::header::EXPECT;
+use http::{HeaderValue, Request, StatusCode, request};
+use hyper::body::{Body, Frame};
+use tokio::sync::Notify;
+
+const CHUNK_BYTES: u64 = 64 << 10;
+/// How long the body waits for `100 Continue`, which a proxy may not pass on.
+const CONTINUE_WAIT: Duration = Duration::from_secs(10);
+
+/// A file to send. Its clones share their position, so only one of them may be read.
+#[derive(Clone, Debug)]
+pub(crate) struct Upload {
+    file: Arc<File>,
+    pub(crate) length: u64,
+    modified: SystemTime,
+}
+
+impl Upload {
+    pub(crate) fn new(file: File) -> io::Result<Self> {
+        let metadata = file.metadata()?;
+        if !metadata.is_file() {
+            return Err(io::Error::other("it is not a regular file"));
+        }
+        Ok(Self {
+            file: Arc::new(file),
+            length: metadata.len(),
+            modified: metadata.modified()?,
+        })
+    }
+
+    /// Reads the next bytes. Fails if they may not belong with the earlier ones.
+    pub(super) fn read(&self, count: u64) -> io::Result<Bytes> {
+        let mut bytes = vec![0; count as usize];
+        (&*self.file).read_exact(&mut bytes)?;
+        if self.file.metadata()?.modified()? != self.modified {
+            return Err(io::Error::other("the file changed while it was being sent"));
+        }
+        Ok(bytes.into())
+    }
+
+    /// Returns a request whose body waits until the server asks for it. A server that refuses a
+    /// request closes the connection, and a client that is still writing would miss the reason.
+    pub(super) fn request(self, mut head: request::Parts) -> Request<UploadBody> {
+        head.headers
+            .insert(EXPECT, HeaderValue::from_static("100-continue"));
+        let asked = Arc::new(Notify::new());
+        let waiter = Arc::clone(&asked);
+        let body = UploadBody {
+            remaining: self.length,
+            upload: self,
+            waiting: Some(Box::pin(async move {
+                let _ = tokio::time::timeout(CONTINUE_WAIT, waiter.notified()).await;
+            })),
+        };
+        let mut request = Request::from_parts(head, body);
+        hyper::ext::on_informational(&mut request, move |response| {
+            if response.status() == StatusCode::CONTINUE {
+                asked.notify_one();
+            }
+        });
+        request
+    }
+}
+
+pub(super) struct UploadBody {
+    upload: Upload,
+    remaining: u64,
+    waiting: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
+}
+
+impl Body for UploadBody {
+    type Data = Bytes;
+    type Error = io::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
+        if self.remaining == 0 {
+            return Poll::Ready(None);
+        }
+        if let Some(waiting) = &mut self.waiting {
+            ready!(waiting.as_mut().poll(context));
+            self.waiting = None;
+        }
+        let count = self.remaining.min(CHUNK_BYTES);
+        self.remaining -= count;
+        Poll::Ready(Some(self.upload.read(count).map(Frame::data)))
+    }
+}
