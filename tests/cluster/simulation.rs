@@ -116,7 +116,7 @@ fn time_zero_is_the_start_of_the_jobs_container() {
 
 #[test]
 fn an_injected_crash_is_no_finding() {
-    let simulation = with_job("passes").check_crashes().seeds(2);
+    let simulation = with_job("passes").seeds(2);
     let summary = simulation.faults([FaultKind::Crash]).run().unwrap();
     assert_eq!(summary.progress().passed_seeds, 2);
     assert!(summary.progress().faults >= 2, "{summary}");

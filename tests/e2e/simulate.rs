@@ -9,6 +9,7 @@ use crate::tests;
 tests! {
     seeds_that_pass_exit_with_0_and_a_plan_replays_to_the_same_bytes: [],
     a_check_that_fails_exits_with_1_and_its_replay_prints_the_same_report: [],
+    a_crash_fails_a_seed_whose_job_passes_unless_crashes_are_allowed: [],
     a_simulation_that_cannot_run_exits_with_2_and_reports_no_bug: [],
     an_interrupt_ends_a_simulation_with_130: [],
 }
@@ -67,9 +68,8 @@ fn seeds_that_pass_exit_with_0_and_a_plan_replays_to_the_same_bytes() {
     let summary = output.ok();
     assert!(summary.starts_with("3 seeds pass, with "), "{summary}");
 
-    // With only the Job as a check, the run would end with that Job, before the fault is healed.
     let plan = "--plan 'pause db at 0.5s for 1s'";
-    let planned = format!("{SIMULATE} --check crash --seed 7 --logs {plan}");
+    let planned = format!("{SIMULATE} --seed 7 --logs {plan}");
     let printed = run(&user, &planned).ok();
     let start = "seed 7 passes, with 1 fault\n  plan of seed 7: pause db at 500ms for 1s\n";
     assert!(printed.starts_with(start), "{printed}");
@@ -95,6 +95,18 @@ fn a_check_that_fails_exits_with_1_and_its_replay_prints_the_same_report() {
     assert_eq!(replayed.stdout, output.stdout);
 }
 
+fn a_crash_fails_a_seed_whose_job_passes_unless_crashes_are_allowed() {
+    let user = application();
+    user.write("crashes.wat", &Guest::new().sleep(5_000).exit(3).wat());
+    user.write("passes.wat", &Guest::new().sleep(10_000).wat());
+    let line = format!("{SIMULATE} --image db=crashes.wat --nodes 1 --seed 0 --timeout 20s");
+    let output = run(&user, &line);
+    assert_eq!(output.code, Some(1), "{output:?}");
+    let start = "seed 0 fails: the container main of db exited with 3";
+    assert!(output.stdout.starts_with(start), "{output:?}");
+    run(&user, &format!("{line} --allow-crashes")).ok();
+}
+
 fn a_simulation_that_cannot_run_exits_with_2_and_reports_no_bug() {
     let user = application();
     let variant = |file: &str, old: &str, new: &str| {
@@ -117,6 +129,11 @@ fn a_simulation_that_cannot_run_exits_with_2_and_reports_no_bug() {
         ("-f app.yaml --image db", "expected NAME=FILE"),
         ("-f app.yaml --check job/verfy", "has default/job/verify"),
         ("-f app.yaml --check verify", "expected job/NAME"),
+        ("-f app.yaml --allow-crashes", "there is no other check"),
+        (
+            "-f app.yaml --allow-crashes --check crash",
+            "cannot be used with",
+        ),
         ("-f app.yaml --faults fire", "the kinds are partition"),
         ("-f app.yaml --plan 'pause db at 1s'", "needs a duration"),
         ("-f app.yaml --nodes 2", "1, 3, 5 or 7"),

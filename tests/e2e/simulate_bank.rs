@@ -97,7 +97,7 @@ fn check_is_found(bug: &str, kind: &str) {
 
 fn the_correct_bank_survives_every_kind_of_fault() {
     let user = user_with(&["app.yaml", "images.txt"]);
-    let options = "-f app.yaml --check job/verify --check crash --seeds 12";
+    let options = "-f app.yaml --check job/verify --seeds 12";
     let report = simulate(&user, options).ok();
     assert!(report.starts_with("12 seeds pass, with "), "{report}");
 }

@@ -166,12 +166,12 @@ impl Topology {
         self.checks.iter().any(|pod| pod.is_covered_by(target))
     }
 
-    /// Returns whether a target is this pod or its node. A pod that was created after time zero
-    /// may be on any node.
-    pub(crate) fn may_cover(&self, target: &FaultTarget, pod: &FaultTarget) -> bool {
+    /// Returns whether a disk fault or a pause of a target can affect this pod. Both spare
+    /// functions. A pod that was created after time zero may be on any node.
+    pub(crate) fn may_affect(&self, target: &FaultTarget, pod: &FaultTarget) -> bool {
         let mut known = self.pods.iter().chain(&self.checks);
         match known.find(|known| known.target == *pod) {
-            Some(placed) => placed.is_covered_by(target),
+            Some(placed) => !placed.is_function && placed.is_covered_by(target),
             None => matches!(target, FaultTarget::Node(_)),
         }
     }

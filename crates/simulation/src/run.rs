@@ -450,7 +450,7 @@ fn with_crashes(verdict: Verdict, outcome: &mut Outcome) -> Verdict {
         None if timeline.trace.dropped > 0 && matches!(verdict, Verdict::Passed) => {
             Verdict::Invalid(SimulationError::invalid(
                 "the containers print more than the trace can hold, so a crash could go \
-                 unnoticed; shorten the run, or print less",
+                 unnoticed; shorten the run, print less, or allow crashes",
             ))
         }
         _ => verdict,

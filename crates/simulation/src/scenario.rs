@@ -72,7 +72,7 @@ impl Default for Options {
         Self {
             manifest: Manifest::default(),
             jobs: Vec::new(),
-            checks_crashes: false,
+            checks_crashes: true,
             during: Vec::new(),
             after: Vec::new(),
             seeds: 1..=100,
@@ -111,8 +111,12 @@ impl Scenario {
                 jobs.push(CheckJob::take(name, &mut options.manifest)?);
             }
         }
-        if jobs.is_empty() && options.during.is_empty() && options.after.is_empty() {
-            options.checks_crashes = true;
+        let has_own_checks =
+            !jobs.is_empty() || !options.during.is_empty() || !options.after.is_empty();
+        if !options.checks_crashes && !has_own_checks {
+            return Err(SimulationError::tests_nothing(
+                "crashes are allowed, and there is no other check",
+            ));
         }
         if options.threads == 0 {
             options.threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -130,9 +134,22 @@ impl Scenario {
     pub(crate) fn window(&self, checks_took: Duration) -> Duration {
         match self.options.duration {
             Some(duration) => duration,
-            None if self.jobs.is_empty() && self.options.during.is_empty() => DURATION,
+            None if !self.checks_during() => DURATION,
             None => checks_took,
         }
+    }
+
+    /// Returns whether a Job or a closure runs during the faults.
+    fn checks_during(&self) -> bool {
+        !self.jobs.is_empty() || !self.options.during.is_empty()
+    }
+
+    /// Returns whether the user's checks can notice a fault of this plan. `checks_took` is how long
+    /// the Jobs and the closures ran under it.
+    pub(crate) fn checks_face(&self, plan: &Plan, checks_took: Duration) -> bool {
+        let may_end_early = self.checks_during() && self.options.after.is_empty();
+        let first = plan.faults().first();
+        first.is_some_and(|first| !may_end_early || first.at <= checks_took)
     }
 
     /// Returns whether a run goes on after the Jobs and the closures that face the faults.

@@ -112,12 +112,16 @@ impl Search<'_> {
             },
         });
         let mut last = None;
+        let mut has_faced_faults = false;
         let found = self.pool.find(&mut tasks, &mut |outcome, progress| {
             if !matches!(outcome.verdict, Verdict::Passed) {
                 return true;
             }
             progress.passed_seeds += 1;
             progress.faults += outcome.timeline.injected_faults();
+            has_faced_faults |= self
+                .scenario
+                .checks_face(&outcome.plan, outcome.checks_took);
             if outcome.seed == *options.seeds.end() {
                 last = Some(std::mem::take(outcome));
             }
@@ -129,7 +133,7 @@ impl Search<'_> {
         let last = last.filter(|_| !self.pool.is_interrupted);
         let last = last.ok_or(SimulationError::Interrupted)?;
         let expects_faults = self.draws_faults() || !last.plan.faults().is_empty();
-        if expects_faults && self.pool.progress.faults == 0 {
+        if expects_faults && !has_faced_faults {
             return Err(SimulationError::tests_nothing(
                 "the checks are over before the first fault",
             ));

@@ -15,7 +15,8 @@ use crate::report::Detail;
 /// The number of lines that an excerpt shows after each fault or healing, and at the end.
 const LINES_AFTER_FAULT: usize = 4;
 const LINES_AT_END: usize = 30;
-/// How long after a disk fault an exit may still be the program's response to it.
+/// How long after a disk fault an exit may still be the program's response to it. The time
+/// in which the program is paused does not count.
 const DISK_FAULT_GRACE: Duration = Duration::from_secs(5);
 /// The exit code of a guest that has trapped: 128 plus `SIGABRT`.
 const TRAPPED: i32 = 134;
@@ -66,8 +67,33 @@ fn own_failure(entry: &TraceEntry) -> Option<i32> {
         coracle_runtime::Exit::KILLED,
         coracle_runtime::Exit::TERMINATED,
     ];
-    let is_over_limit = matches!(reason.as_str(), "OOMKilled" | "FuelExhausted");
-    (*code != 0 && (is_over_limit || !signals.contains(code))).then_some(*code)
+    (*code != 0 && (is_over_limit(reason) || !signals.contains(code))).then_some(*code)
+}
+
+fn is_over_limit(reason: &str) -> bool {
+    matches!(reason, "OOMKilled" | "FuelExhausted")
+}
+
+/// Returns whether the program chose to exit, as opposed to a trap or a limit.
+fn is_deliberate(entry: &TraceEntry) -> bool {
+    matches!(&entry.kind, TraceKind::Exited { code, reason } if *code != TRAPPED && !is_over_limit(reason))
+}
+
+/// Returns when a pod has run for [`DISK_FAULT_GRACE`] since `healed`. Both count from time zero.
+fn end_of_grace(healed: Duration, pod: &FaultTarget, plan: &Plan, topology: &Topology) -> Duration {
+    let pauses = plan.faults().iter().filter(|planned| {
+        matches!(&planned.fault, WorkloadFault::Pause(target) if topology.may_affect(target, pod))
+    });
+    let mut end = healed + DISK_FAULT_GRACE;
+    // Pauses may overlap each other and the disk fault.
+    let mut counted_until = healed;
+    for pause in pauses {
+        if pause.at <= end {
+            end += pause.end().saturating_sub(pause.at.max(counted_until));
+            counted_until = counted_until.max(pause.end());
+        }
+    }
+    end
 }
 
 impl Timeline {
@@ -91,7 +117,9 @@ impl Timeline {
         let mut entries = self.trace.entries.iter().enumerate();
         let (index, code) = entries.find_map(|(index, entry)| {
             let code = own_failure(entry)?;
-            (!self.has_disk_fault(entry, plan, topology)).then_some((index, code))
+            // Exiting is a correct response to a disk that fails.
+            let is_excused = is_deliberate(entry) && self.has_disk_fault(entry, plan, topology);
+            (!is_excused).then_some((index, code))
         })?;
         self.trace.entries.truncate(index + 1);
         let entry = &self.trace.entries[index];
@@ -104,16 +132,17 @@ impl Timeline {
         })
     }
 
-    /// Exiting is a correct response to a disk that fails.
     fn has_disk_fault(&self, entry: &TraceEntry, plan: &Plan, topology: &Topology) -> bool {
+        let pod = pod_of(entry);
         plan.faults().iter().any(|planned| {
             let (WorkloadFault::DiskErrors { target, .. } | WorkloadFault::DiskFull(target)) =
                 &planned.fault
             else {
                 return false;
             };
-            let period = self.origin + planned.at..=self.origin + planned.end() + DISK_FAULT_GRACE;
-            period.contains(&entry.time) && topology.may_cover(target, &pod_of(entry))
+            let end = end_of_grace(planned.end(), &pod, plan, topology);
+            let period = self.origin + planned.at..=self.origin + end;
+            period.contains(&entry.time) && topology.may_affect(target, &pod)
         })
     }
 
@@ -347,5 +376,35 @@ pub(crate) mod tests {
         );
         let text = timeline.text(Detail::Everything);
         assert!(text.ends_with("> exited with 3 (Error)"), "{text}");
+    }
+
+    #[test]
+    fn a_disk_fault_excuses_neither_a_trap_nor_an_exceeded_limit() {
+        let plan = "fill the disk of db-0 at 1s for 1s";
+        let over_limit = TraceKind::Exited {
+            code: 137,
+            reason: "OOMKilled".to_owned(),
+        };
+        assert!(crash(plan, vec![exited(2_500, "db-0", TRAPPED)]).is_some());
+        assert!(crash(plan, vec![entry(2_500, "db-0", over_limit)]).is_some());
+    }
+
+    #[test]
+    fn the_grace_period_of_a_disk_fault_stands_still_while_the_pod_is_paused() {
+        for (pauses, last_excused) in [
+            ("pause db-1 at 1.5s for 20s", 27_500),
+            ("pause node/b at 4s for 20s", 28_000),
+            (
+                "pause db-1 at 4s for 20s; pause node/b at 14s for 20s",
+                38_000,
+            ),
+            ("pause db-1 at 0s for 1s; pause db-1 at 8s for 20s", 8_000),
+            ("pause db-2 at 4s for 20s", 8_000),
+        ] {
+            let plan = format!("fill the disk of db-1 at 1s for 1s; {pauses}");
+            let is_crash = |millis| crash(&plan, vec![exited(millis, "db-1", 1)]).is_some();
+            assert!(!is_crash(last_excused), "{pauses}");
+            assert!(is_crash(last_excused + 1), "{pauses}");
+        }
     }
 }

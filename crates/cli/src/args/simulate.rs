@@ -19,9 +19,12 @@ pub(crate) struct Simulate {
     #[arg(long = "image", value_name = "NAME=FILE", value_parser = image)]
     pub(crate) images: Vec<ImageFile>,
     /// What makes a seed fail: `job/NAME` if that Job exits with an error, or `crash` if any
-    /// container fails by itself. Defaults to `crash`. Can be repeated
+    /// container fails by itself. `crash` is on unless --allow-crashes is given. Can be repeated
     #[arg(long = "check", value_name = "CHECK", value_parser = check)]
     pub(crate) checks: Vec<Check>,
+    /// Let a seed pass although a container fails by itself, or a pod does not become ready again
+    #[arg(long)]
+    pub(crate) allow_crashes: bool,
     /// Run the seeds from 1 to N
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     pub(crate) seeds: u64,

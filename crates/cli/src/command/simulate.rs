@@ -100,9 +100,15 @@ fn prepare(args: &Simulate) -> Result<Simulation> {
     let mut simulation = Simulation::new(cluster, manifests.objects);
     for check in &args.checks {
         simulation = match check {
-            Check::Crash => simulation.check_crashes(),
+            Check::Crash if args.allow_crashes => {
+                anyhow::bail!("--check crash cannot be used with --allow-crashes");
+            }
+            Check::Crash => simulation,
             Check::Job(job) => simulation.check_job(job),
         };
+    }
+    if args.allow_crashes {
+        simulation = simulation.allow_crashes();
     }
     simulation = match args.seed {
         Some(seed) => simulation.seed(seed),
@@ -277,6 +283,9 @@ fn replay_command(args: &Simulate, seed: u64) -> String {
     if let Some(timeout) = args.timeout {
         add("--timeout", &format!("{}s", timeout.as_secs()));
     }
+    if args.allow_crashes {
+        words.push("--allow-crashes".to_owned());
+    }
     format!("{} --seed {seed} --logs", words.join(" "))
 }
 
@@ -304,6 +313,7 @@ mod tests {
         );
         for (options, expected) in [
             ("--faults none --nodes 5", "--faults none --nodes 5"),
+            ("--allow-crashes", "--allow-crashes"),
             ("--faults crash,pause", "--faults 'crash,pause'"),
             ("--duration 2m --timeout 9s", "--duration 120s --timeout 9s"),
             ("--plan 'crash a at 1s'", "--plan 'crash a at 1s'"),

@@ -57,8 +57,8 @@ pub struct Simulation {
 }
 
 impl Simulation {
-    /// Creates a simulation of seeds 1 to 100 with all kinds of faults. If no check is added, it
-    /// [checks for crashes](Self::check_crashes).
+    /// Creates a simulation of seeds 1 to 100 with all kinds of faults. Besides any checks that are
+    /// added, it [checks for crashes](Self::allow_crashes).
     ///
     /// The builder supplies the images. Each run sets its seed, virtual time, a trace and shuffled
     /// guests. Unless the builder says otherwise, there are three members, each with a node.
@@ -84,10 +84,13 @@ impl Simulation {
         self
     }
 
-    /// Checks that no container fails by itself, and that all pods are ready again after the
-    /// faults. An exit does not count if an injected crash, a disk fault or the node has caused it.
-    pub fn check_crashes(mut self) -> Self {
-        self.options.checks_crashes = true;
+    /// Turns off the check that no container fails by itself, and that all pods are ready again
+    /// after the faults. The simulation then needs another check.
+    ///
+    /// This is for programs that exit on purpose. Even without it, an exit does not count if an
+    /// injected crash or the node has caused it, or if it is an error exit during a disk fault.
+    pub fn allow_crashes(mut self) -> Self {
+        self.options.checks_crashes = false;
         self
     }
 
