@@ -17,6 +17,7 @@ tests! {
     the_token_of_a_secret_ends_with_its_secret_its_account_or_the_keys: [Kubectl],
     a_removal_revokes_the_members_token_and_join_tokens_and_no_others: [Kubectl, Members(3)],
     a_revoked_user_loses_open_connections_and_can_be_added_again: [Kubectl],
+    a_user_is_told_that_the_certificate_expires_soon_or_has_expired: [Kubectl],
     a_member_that_starts_without_a_majority_does_not_trust_a_revoked_certificate: [Members(2)],
     nothing_on_the_disk_of_a_removed_machine_opens_the_cluster_with_new_keys: [Kubectl, Members(3)],
     pods_members_and_backups_keep_working_with_new_keys: [Kubectl, Members(3)],
@@ -525,4 +526,38 @@ fn the_token_of_a_secret_ends_with_its_secret_its_account_or_the_keys() {
     cluster.kubectl("delete serviceaccount robot");
     check_unauthorized(whoami(&third));
     cluster.kubectl("wait --for=delete secret/robot --timeout=60s");
+}
+
+fn a_user_is_told_that_the_certificate_expires_soon_or_has_expired() {
+    let cluster = Cluster::with(&Options::default());
+    let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
+    for (user, days, warnings) in [("jane", 13, 1), ("joe", 15, 0)] {
+        coracle(&format!(
+            "user add {user} --group system:masters --days {days}"
+        ))
+        .ok();
+        let file = format!("{user}.kubeconfig");
+        let kubectl = kubectl_at(&cluster, &cluster.path(&file), &["get", "nodes"]);
+        for output in [
+            crate::harness::finish(kubectl),
+            coracle(&format!("image ls --kubeconfig {file}")),
+        ] {
+            let printed = output.stderr.matches("your client certificate expires at");
+            assert_eq!(printed.count(), warnings, "{output:?}");
+            output.ok();
+        }
+    }
+
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+    let mut params = rcgen::CertificateParams::default();
+    params.not_after = rcgen::date_time_ymd(2020, 1, 1);
+    cluster.write("old.crt", &params.self_signed(&key).unwrap().pem());
+    cluster.write("old.key", &key.serialize_pem());
+    cluster.kubectl("config set-credentials old --kubeconfig joe.kubeconfig --client-certificate old.crt --client-key old.key");
+    cluster.kubectl("config set-context coracle --kubeconfig joe.kubeconfig --user old");
+    let error = coracle("image ls --kubeconfig joe.kubeconfig").fails();
+    assert!(
+        error.contains("your client certificate expired at 2020-01-01"),
+        "{error}"
+    );
 }

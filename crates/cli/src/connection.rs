@@ -6,15 +6,15 @@ pub(crate) mod testing;
 mod transport;
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::Bytes;
 use coracle::Cluster;
 use coracle::api::LabelSelector;
-use coracle::cli::InProcessClient;
+use coracle::cli::{Clock, Expiry, InProcessClient};
 use coracle_outbound::{Alpn, CaCertificates, TlsClient, Trust};
 use coracle_routes::table::Explain;
 use coracle_routes::types::ExplainParameters;
@@ -144,6 +144,7 @@ pub(crate) async fn select_known(selector: &ClusterSelector) -> Result<Option<Se
     // A user's kubeconfig never falls back to the data directory, which has the administrator's
     // token.
     if let Some(user) = user_context(selector)? {
+        check_expiry(&user.endpoint)?;
         let at = |server: &String| Endpoint {
             url: server.clone(),
             ..user.endpoint.clone()
@@ -157,6 +158,21 @@ pub(crate) async fn select_known(selector: &ClusterSelector) -> Result<Option<Se
     };
     let connection = Connection::to(&entry)?;
     Ok(Some(Selected { entry, connection }))
+}
+
+/// Warns if the user's certificate expires soon, and fails if it has expired. A member would only
+/// close the connection, which looks like a problem of the network.
+fn check_expiry(endpoint: &Endpoint) -> Result<()> {
+    // Some commands connect several times.
+    static WARNING: Once = Once::new();
+    let identity = endpoint.tls.identity.as_ref();
+    let certificate = identity.and_then(|identity| identity.cert.first());
+    match certificate.and_then(|der| Expiry::of(der, Clock::system().now().wall)) {
+        Some(expiry @ Expiry::Past(_)) => bail!("{expiry}"),
+        Some(expiry) => WARNING.call_once(|| note(&format!("warning: {expiry}"))),
+        None => {}
+    }
+    Ok(())
 }
 
 fn user_context(selector: &ClusterSelector) -> Result<Option<UserContext>> {

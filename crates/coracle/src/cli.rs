@@ -11,7 +11,7 @@ use coracle_routes::types::ApplyParameters;
 use serde_json::Value;
 
 use crate::{ApplyOptions, Cluster, ClusterBuilder, Error, ErrorKind, Manifest};
-pub use coracle_credentials::tls::CertificateRequest;
+pub use coracle_credentials::tls::{CertificateRequest, Expiry};
 use coracle_manifest::condition::{self, Progress};
 pub use coracle_manifest::report::Report;
 pub use coracle_manifest::run::Verb;
@@ -26,6 +26,7 @@ pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
 pub use coracle_node_driver::images::{Image, ImageDirectory};
 #[cfg(feature = "registry")]
 pub use coracle_node_driver::registries::push_image;
+pub use coracle_replica::clock::Clock;
 pub use coracle_replica::member_file::{last_address, last_members};
 
 /// Sends requests to a running member of this process without a socket, as the user `admin`.

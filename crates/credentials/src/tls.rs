@@ -3,6 +3,7 @@
 //! Keys come from the operating system's randomness, except for those of a cluster under virtual
 //! time, which has no socket and no disk.
 
+use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,8 +69,8 @@ pub struct CertificateAuthority {
     pub(crate) links: Vec<String>,
 }
 
-impl std::fmt::Debug for CertificateAuthority {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for CertificateAuthority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Authority").finish_non_exhaustive()
     }
 }
@@ -375,6 +376,44 @@ pub fn end_of(der: &[u8]) -> Option<Timestamp> {
     ))
 }
 
+/// What a user must be told about the end of a client certificate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Expiry {
+    /// The certificate expires soon, at this time.
+    Soon(Timestamp),
+    /// The certificate expired at this time.
+    Past(Timestamp),
+}
+
+impl Expiry {
+    /// How long before the end the user is warned.
+    const NOTICE: Duration = Duration::from_hours(14 * 24);
+
+    /// Returns `None` if the end is not near, or if the certificate cannot be parsed.
+    pub fn of(der: &[u8], now: Timestamp) -> Option<Self> {
+        let end = end_of(der)?;
+        if end < now {
+            return Some(Self::Past(end));
+        }
+        let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
+        let start = certificate.validity().not_before.timestamp();
+        let lifetime = Duration::from_secs(end.as_secs().abs_diff(start));
+        // A short-lived certificate is usually renewed by a program, before its last tenth.
+        let notice = Self::NOTICE.min(lifetime / 10);
+        (end.saturating_since(now) <= notice).then_some(Self::Soon(end))
+    }
+}
+
+impl fmt::Display for Expiry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Soon(end) => write!(f, "your client certificate expires at {end}")?,
+            Self::Past(end) => write!(f, "your client certificate expired at {end}")?,
+        }
+        f.write_str("; an administrator can issue a new one with `coracle user add`")
+    }
+}
+
 /// Returns whether a certificate issued for [`CERTIFICATE_DAYS`] needs renewal. This uses the wall
 /// clock, the only clock that advances while a machine is suspended.
 pub fn is_due(certificate: &CertifiedKey, now: Timestamp) -> bool {
@@ -479,8 +518,8 @@ pub struct CertificateRequest {
     pub text: String,
 }
 
-impl std::fmt::Debug for CertificateRequest {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Debug for CertificateRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CertificateRequest")
             .field("text", &self.text)
             .finish_non_exhaustive()
@@ -727,6 +766,23 @@ mod tests {
         assert_eq!(
             [29, 31].map(|days| certificate.is_due(after(days))),
             [false, true]
+        );
+    }
+
+    #[test]
+    fn a_certificate_for_ten_days_gets_a_warning_only_on_its_last_day() {
+        let mut params = CertificateParams::default();
+        params.not_before = OffsetDateTime::UNIX_EPOCH;
+        params.not_after = params.not_before + time::Duration::days(10);
+        let certificate = params.self_signed(&new_key().unwrap()).unwrap();
+        let day = |day: i64| Timestamp::from_secs(day * 86_400);
+        assert_eq!(
+            [8, 9, 11].map(|now| Expiry::of(certificate.der(), day(now))),
+            [
+                None,
+                Some(Expiry::Soon(day(10))),
+                Some(Expiry::Past(day(10)))
+            ]
         );
     }
 }

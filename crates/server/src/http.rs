@@ -12,6 +12,7 @@ use coracle_api::{Method, Registry, Request, Status, UserInfo};
 use coracle_apiserver::rbac::check_request;
 use coracle_apiserver::{RequestLabels, TunnelSpec};
 use coracle_credentials::keyring::Credential;
+use coracle_credentials::tls::Expiry;
 use coracle_engine::{Published as _, Reply, unavailable};
 use coracle_http::body::WakeOnEnd;
 use coracle_manifest::caller::Caller;
@@ -129,6 +130,12 @@ async fn handle(
     };
     if let Ok(id) = HeaderValue::from_str(&id) {
         response.headers_mut().insert("audit-id", id);
+    }
+    // kubectl prints this header.
+    if let Some(expiry) = parts.extensions.get::<Expiry>()
+        && let Ok(warning) = HeaderValue::from_str(&format!("299 - \"{expiry}\""))
+    {
+        response.headers_mut().append("warning", warning);
     }
     let code = response.status().as_u16();
     let took = started.elapsed();

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use coracle_credentials::keyring::{Credential, Holder};
+use coracle_credentials::tls::Expiry;
 use coracle_credentials::tls::{CertificateAuthority, ServerCertificate};
 use coracle_network::discard_unread;
 use coracle_peers::credentials::{CONTROL, is_peer};
@@ -190,6 +191,7 @@ async fn connection(
             Credential::new(&*identity, holder),
         ))
     });
+    let expiry = certificate.and_then(|der| Expiry::of(der, server.replica.now().wall));
     let stall_tracker = Arc::new(StallTracker::default());
     let stall = server.access.requests.limits().stall;
     let outside = RemoteClient {
@@ -200,6 +202,9 @@ async fn connection(
     let service =
         hyper::service::service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
             request.extensions_mut().insert(outside.clone());
+            if let Some(expiry) = expiry {
+                request.extensions_mut().insert(expiry);
+            }
             if let Some((user, credential)) = &user {
                 request.extensions_mut().insert(credential.clone());
                 request.extensions_mut().insert(user.clone());
