@@ -1,7 +1,7 @@
 //! The resource usage of this process's nodes: the last two readings of each, and the rates between
 //! them. This module only measures, and makes no decisions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use coracle_apiserver::{ContainerRates, NodeUsage, Rates};
@@ -12,6 +12,12 @@ use coracle_runtime::Usage;
 use parking_lot::Mutex;
 
 pub mod pages;
+
+/// The limits on a report from another machine. They are far beyond any real node, and far below
+/// what overflows in a client.
+const WINDOW_MAX: Duration = Duration::from_hours(24);
+const CPUS_MAX: u64 = 65_536;
+const MEMORY_BYTES_MAX: u64 = 1 << 48;
 
 /// The readings of all nodes.
 #[derive(Debug, Default)]
@@ -121,6 +127,30 @@ impl UsageStore {
             .filter_map(|readings| readings.rates.clone())
             .collect()
     }
+}
+
+/// Drops the reports that no node can have measured, and all but the first one of each node.
+/// kubectl rejects a whole list if it cannot decode one item, and a worker can report anything.
+pub fn retain_plausible(reports: &mut Vec<NodeUsage>) {
+    let mut nodes = BTreeSet::new();
+    reports.retain(|report| nodes.insert(report.node.clone()));
+    reports.retain(|report| {
+        let is_plausible = is_plausible(report);
+        if !is_plausible {
+            tracing::warn!(node = report.node, "ignoring an impossible usage report");
+        }
+        is_plausible
+    });
+}
+
+fn is_plausible(report: &NodeUsage) -> bool {
+    let is_possible = |rates: Rates| {
+        rates.cpu_nanos <= CPUS_MAX * 1_000_000_000 && rates.memory_bytes <= MEMORY_BYTES_MAX
+    };
+    let mut containers = report.containers.iter();
+    report.window <= WINDOW_MAX
+        && is_possible(report.rates)
+        && containers.all(|container| is_possible(container.rates))
 }
 
 fn rates(node: &str, last: &Reading, now: &Reading) -> Option<NodeUsage> {
@@ -273,5 +303,41 @@ mod tests {
         );
         book.forget("n");
         assert!(book.all().is_empty());
+    }
+
+    #[test]
+    fn an_absurd_or_repeated_report_is_dropped_and_those_of_other_nodes_stay() {
+        const ABSURD: Rates = Rates {
+            cpu_nanos: u64::MAX,
+            memory_bytes: 0,
+        };
+        let report = |node: &str| NodeUsage {
+            node: node.into(),
+            at: Timestamp::EPOCH,
+            window: Duration::from_secs(10),
+            rates: Rates {
+                cpu_nanos: 512_000_000_000,
+                memory_bytes: 32 << 40,
+            },
+            containers: Vec::new(),
+        };
+        let changes: [fn(&mut NodeUsage); 4] = [
+            |report| report.window = Duration::MAX,
+            |report| report.rates = ABSURD,
+            |report| report.rates.memory_bytes = u64::MAX,
+            |report| {
+                report.containers.push(ContainerRates {
+                    pod: "u".into(),
+                    name: "web".into(),
+                    rates: ABSURD,
+                });
+            },
+        ];
+        for change in changes {
+            let mut reports = vec![report("worker"), report("large"), report("large")];
+            change(&mut reports[0]);
+            retain_plausible(&mut reports);
+            assert_eq!(reports, [report("large")]);
+        }
     }
 }

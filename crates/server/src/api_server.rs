@@ -239,7 +239,8 @@ impl ApiServer {
     /// Returns the resource usage of the cluster's nodes, starting with those in this process.
     async fn usage(&self) -> serde_json::Value {
         let mut usages = self.nodes.usage.all();
-        let others = self.peers.usage().await;
+        let mut others = self.peers.usage().await;
+        coracle_node_driver::usage::retain_plausible(&mut others);
         let view = self.replica.view();
         for mut usage in others {
             // A worker must not be able to influence autoscaling by reporting on other nodes' pods.
