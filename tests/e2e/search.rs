@@ -12,6 +12,7 @@ tests! {
     a_search_finds_the_bug_of_a_program_and_the_replay_passes_after_the_fix: [Program("python3"), Busy],
     an_interrupted_search_leaves_no_process_and_no_file: [Program("python3")],
     a_program_that_cannot_start_fails_the_search_with_its_output: [],
+    a_program_that_starts_too_slowly_fails_the_search_with_the_option_to_raise: [],
 }
 
 const INSTALL: &str = "
@@ -133,4 +134,13 @@ fn a_program_that_cannot_start_fails_the_search_with_its_output() {
         assert_eq!(failed.code, Some(2), "{failed:?}");
         assert!(failed.stderr.contains(expected), "{failed:?}");
     }
+}
+
+fn a_program_that_starts_too_slowly_fails_the_search_with_the_option_to_raise() {
+    let user = project();
+    let arguments = "search -f install.yaml --scenario steps --start-timeout 1s -- sleep 600";
+    let failed = finish(coracle(&user, arguments));
+    assert_eq!(failed.code, Some(2), "{failed:?}");
+    let advice = "within 1s; if it needs longer, raise --start-timeout";
+    assert!(failed.stderr.contains(advice), "{failed:?}");
 }

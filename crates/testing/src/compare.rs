@@ -15,6 +15,8 @@ use super::noise::{Revisions, Stored, differing_beyond_order};
 
 /// The maximum number of characters of a value that a difference shows.
 const VALUE_SHOWN: usize = 60;
+/// How many characters it shows before the first one that differs, if the start is left out.
+const CONTEXT_SHOWN: usize = 20;
 
 /// Follows a cluster's changes, except those to Events and Leases.
 pub(super) struct Changes(Revision);
@@ -392,7 +394,7 @@ impl Comparison {
                 _ => {
                     for (usual, flat) in usual.iter().zip(group) {
                         for path in found.differing_from(expected, flat, usual) {
-                            let [usual, value] = [usual, flat].map(|flat| shown(flat, path));
+                            let [usual, value] = shown([usual, flat], path);
                             fields.push(problem(
                                 key,
                                 &format!(
@@ -430,11 +432,8 @@ impl Comparison {
             let old = self.flatten(view, &placeholders, old);
             let new = self.flatten(view, &placeholders, new);
             for path in after.differing_from(before, &new, &old) {
-                let words = format!(
-                    "changes after the restart: {path} is {}, but was {}",
-                    shown(&new, path),
-                    shown(&old, path)
-                );
+                let [is, was] = shown([&new, &old], path);
+                let words = format!("changes after the restart: {path} is {is}, but was {was}");
                 problems.push(Problem::of(view, key, &words));
             }
         }
@@ -457,13 +456,46 @@ fn holding(flat: &Flat) -> Option<&String> {
         .filter(|_| flat.contains_key("metadata.deletionTimestamp"))
 }
 
-/// Returns the value at a path, shortened for a report.
-fn shown(flat: &Flat, path: &str) -> String {
-    let Some(value) = flat.get(path) else {
-        return "absent".into();
+/// Returns the values of two objects at a path, shortened to a part in which they differ.
+fn shown(objects: [&Flat; 2], path: &str) -> [String; 2] {
+    let values = objects.map(|flat| flat.get(path).map_or("absent", String::as_str));
+    let pairs = values[0].chars().zip(values[1].chars());
+    let common = pairs.take_while(|(one, other)| one == other).count();
+    let fits = values
+        .iter()
+        .all(|value| value.chars().count() <= VALUE_SHOWN);
+    let skipped = if fits || common + CONTEXT_SHOWN <= VALUE_SHOWN {
+        0
+    } else {
+        common - CONTEXT_SHOWN
     };
-    match value.char_indices().nth(VALUE_SHOWN) {
-        Some((end, _)) => format!("{}...", &value[..end]),
-        None => value.clone(),
+    values.map(|value| {
+        let mut rest = value.chars().skip(skipped);
+        let part: String = rest.by_ref().take(VALUE_SHOWN).collect();
+        let before = if skipped > 0 { "..." } else { "" };
+        let after = if rest.next().is_some() { "..." } else { "" };
+        format!("{before}{part}{after}")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_values_are_shown_where_they_differ() {
+        for length in 0..3 * VALUE_SHOWN {
+            let same = "é".repeat(length);
+            let flat = |word| Flat::from([("data".to_owned(), format!("{same}{word}{same}"))]);
+            let [one, other] = shown([&flat("shop"), &flat("blog")], "data");
+            assert!(
+                one.contains("shop") && other.contains("blog"),
+                "{one} {other}"
+            );
+            assert!(
+                one.trim_matches('.').chars().count() <= VALUE_SHOWN,
+                "{one}"
+            );
+        }
     }
 }

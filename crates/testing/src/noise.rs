@@ -16,21 +16,147 @@ use super::fields::{Flat, describe, differing};
 const REVISIONS_MAX: usize = 10_000;
 
 /// What separates the items of a list inside a string, from the strongest separator to the weakest.
+const SEPARATORS: [&str; 4] = [LINE_BREAK, ",", ";", " "];
 /// A [`Flat`] escapes its line breaks.
-const SEPARATORS: [&str; 4] = ["\\n", ",", ";", " "];
+const LINE_BREAK: &str = "\\n";
 
 /// Returns the paths at which two objects differ in more than the order of items.
 pub(crate) fn differing_beyond_order<'a>(one: &'a Flat, other: &'a Flat) -> Vec<&'a String> {
     let mut paths: Vec<_> = differing(one, other).into_iter().collect();
-    if !paths.is_empty() {
-        let one = unordered(one);
-        let other = unordered(other);
-        paths.retain(|path| {
-            let path = without_positions(path);
-            one.get(&path) != other.get(&path)
-        });
+    if paths.is_empty() {
+        return paths;
     }
+    let one_values = unordered(one);
+    let other_values = unordered(other);
+    let has_same_values = |path: &str| {
+        let field = without_positions(path);
+        one_values.get(&field) == other_values.get(&field)
+    };
+    // The same values may still be in other items. The fields that differ anyway are left out of
+    // this comparison, or one random field would make all fields of its list look random.
+    let [one_lists, other_lists] = [one, other].map(|flat| {
+        let fields = flat.iter().filter(|(path, _)| has_same_values(path));
+        whole_items(
+            fields
+                .map(|(path, value)| (path.as_str(), value.as_str()))
+                .collect(),
+        )
+    });
+    paths.retain(|path| {
+        let list = ItemPath::of(path).map_or(path.as_str(), |item| item.list);
+        !has_same_values(path) || one_lists.get(list) != other_lists.get(list)
+    });
     paths
+}
+
+/// A path that is split at its first list position, as in `spec.rules`, `0` and `.host`.
+struct ItemPath<'a> {
+    list: &'a str,
+    position: usize,
+    field: &'a str,
+}
+
+impl<'a> ItemPath<'a> {
+    fn of(path: &'a str) -> Option<Self> {
+        path.match_indices('[').find_map(|(start, _)| {
+            let (position, field) = path[start + 1..].split_once(']')?;
+            Some(Self {
+                list: &path[..start],
+                position: position.parse().ok()?,
+                field,
+            })
+        })
+    }
+}
+
+/// A value in a form that does not depend on the order of its items, at any depth.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Sorted<'a> {
+    Text(String),
+    List(Vec<BTreeMap<&'a str, Self>>),
+}
+
+/// Puts the fields of each list item back together, and sorts the items.
+fn whole_items<'a>(fields: BTreeMap<&'a str, &'a str>) -> BTreeMap<&'a str, Sorted<'a>> {
+    let mut sorted = BTreeMap::new();
+    let mut lists = BTreeMap::<&str, BTreeMap<usize, BTreeMap<&str, &str>>>::new();
+    for (path, value) in fields {
+        if let Some(ItemPath {
+            list,
+            position,
+            field,
+        }) = ItemPath::of(path)
+        {
+            let items = lists.entry(list).or_default();
+            items.entry(position).or_default().insert(field, value);
+        } else {
+            sorted.insert(path, Sorted::Text(sorted_text(value)));
+        }
+    }
+    for (path, items) in lists {
+        let mut items: Vec<_> = items.into_values().map(whole_items).collect();
+        items.sort();
+        sorted.insert(path, Sorted::List(items));
+    }
+    sorted
+}
+
+/// Sorts the items of a string without moving any out of its indented block or its brackets.
+fn sorted_text(value: &str) -> String {
+    match strongest_separator(value) {
+        None => value.to_owned(),
+        Some(LINE_BREAK) => {
+            let text = value.trim_matches('"').replace("\\t", " ");
+            let mut lines: Vec<_> = text.split(LINE_BREAK).collect();
+            lines.retain(|line| !bare(line).is_empty());
+            sorted_blocks(&lines)
+        }
+        Some(separator) => sorted_brackets(value, separator),
+    }
+}
+
+/// A block is a line and the lines after it that are indented further.
+fn sorted_blocks(mut lines: &[&str]) -> String {
+    let indent = |line: &str| line.len() - line.trim_start().len();
+    let mut blocks = Vec::new();
+    while let Some((head, rest)) = lines.split_first() {
+        let deeper = rest.iter().take_while(|line| indent(line) > indent(head));
+        let (body, after) = rest.split_at(deeper.count());
+        blocks.push(bare(head).to_owned() + &sorted_blocks(body));
+        lines = after;
+    }
+    sorted_group(blocks)
+}
+
+fn sorted_brackets(value: &str, separator: &str) -> String {
+    const OPENING: [char; 2] = ['[', '{'];
+    const CLOSING: [char; 2] = [']', '}'];
+    let is_bracket = |letter| OPENING.contains(&letter) || CLOSING.contains(&letter);
+    let mut items = Vec::new();
+    // For each open bracket, the number of items before it. The last of them, such as a key in
+    // JSON, gets the contents of the bracket.
+    let mut open = Vec::new();
+    for piece in value
+        .split(separator)
+        .flat_map(|item| item.split_inclusive(is_bracket))
+    {
+        items.push(bare(piece).to_owned());
+        if piece.ends_with(OPENING) {
+            open.push(items.len());
+        } else if piece.ends_with(CLOSING)
+            && let Some(start) = open.pop()
+        {
+            let contents = sorted_group(items.split_off(start));
+            items[start - 1].push_str(&contents);
+        }
+    }
+    sorted_group(items)
+}
+
+fn sorted_group(mut items: Vec<String>) -> String {
+    items.retain(|item| !item.is_empty());
+    items.sort();
+    format!("[{}]", items.join("\n"))
 }
 
 /// Groups the values whose paths differ only in list positions, and sorts them and their items.
@@ -48,28 +174,29 @@ fn unordered(flat: &Flat) -> BTreeMap<String, Vec<Vec<&str>>> {
 
 /// Turns `rules[0].verbs[2]` into `rules[].verbs[]`.
 fn without_positions(path: &str) -> String {
-    let mut parts = path.split('[');
-    let mut general = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let rest = part.trim_start_matches(|letter: char| letter.is_ascii_digit());
-        general.push('[');
-        general.push_str(if rest.starts_with(']') { rest } else { part });
+    match ItemPath::of(path) {
+        Some(item) => format!("{}[]{}", item.list, without_positions(item.field)),
+        None => path.to_owned(),
     }
-    general
 }
 
 /// Splits a value at only its strongest separator, so that `a: 1` on a line of its own stays whole.
 fn sorted_items(value: &str) -> Vec<&str> {
-    let Some(separator) = SEPARATORS.into_iter().find(|one| value.contains(one)) else {
+    let Some(separator) = strongest_separator(value) else {
         return vec![value];
     };
-    // Quotes and brackets around the whole list would stick to its first and last items.
-    let mut items: Vec<_> = value
-        .split(separator)
-        .map(|item| item.trim_matches(['"', '\\', '[', ']', '{', '}', ',', ' ']))
-        .collect();
+    let mut items: Vec<_> = value.split(separator).map(bare).collect();
     items.sort_unstable();
     items
+}
+
+fn strongest_separator(value: &str) -> Option<&'static str> {
+    SEPARATORS.into_iter().find(|one| value.contains(one))
+}
+
+/// Quotes and brackets around a whole list would stick to its first and last items.
+fn bare(item: &str) -> &str {
+    item.trim_matches(['"', '\\', '[', ']', '{', '}', ',', ' '])
 }
 
 /// The objects that each revision of a run has written.
@@ -179,5 +306,55 @@ mod tests {
             ["a@101", "a@102", "a@103", "b@101"].map(is_noise),
             [true, false, false, false]
         );
+    }
+
+    /// Returns the fields of an Ingress whose rules are written as `host backend backend`.
+    fn ingress(rules: [&str; 2]) -> Flat {
+        let mut flat = Flat::new();
+        for (rule, words) in rules.iter().enumerate() {
+            let (host, backends) = words.split_once(' ').unwrap();
+            flat.insert(format!("rules[{rule}].host"), host.into());
+            for (path, backend) in backends.split(' ').enumerate() {
+                flat.insert(
+                    format!("rules[{rule}].paths[{path}].backend"),
+                    backend.into(),
+                );
+            }
+        }
+        flat
+    }
+
+    #[test]
+    fn items_that_swap_a_field_differ_but_items_that_swap_places_do_not() {
+        let usual = ingress(["shop a b", "blog c"]);
+        assert!(differing_beyond_order(&usual, &ingress(["blog c", "shop b a"])).is_empty());
+        assert_eq!(
+            differing_beyond_order(&usual, &ingress(["shop a c", "blog b"])),
+            ["rules[0].paths[1].backend", "rules[1].paths[0].backend"]
+        );
+    }
+
+    #[test]
+    fn a_random_field_does_not_make_the_rest_of_a_reordered_list_differ() {
+        assert_eq!(
+            differing_beyond_order(&ingress(["q7 a", "x2 b"]), &ingress(["k9 b", "z4 a"])),
+            ["rules[0].host", "rules[1].host"]
+        );
+    }
+
+    #[test]
+    fn items_inside_a_string_are_compared_whole_too() {
+        for (form, separator) in [
+            ("- host: HOST\n  to: BACKEND\n", ""),
+            ("server {\n\tname HOST;\n\tpass BACKEND;\n}", "\n\n"),
+            (r#"{"host":"HOST","to":["BACKEND"]}"#, ","),
+        ] {
+            let item = |host, backend| form.replace("HOST", host).replace("BACKEND", backend);
+            let usual = [item("shop", "a"), item("blog", "b")].join(separator);
+            let reordered = [item("blog", "b"), item("shop", "a")].join(separator);
+            let swapped = [item("shop", "b"), item("blog", "a")].join(separator);
+            assert!(!differ(&[&usual], &[&reordered]), "{reordered}");
+            assert!(differ(&[&usual], &[&swapped]), "{swapped}");
+        }
     }
 }

@@ -31,8 +31,6 @@ use super::run::{Scenario, StartCluster};
 const KUBECONFIG: &str = "{kubeconfig}";
 const PORT: &str = "{port}";
 
-/// How long a search waits for a new process to begin its work.
-const START_WAIT: Duration = Duration::from_mins(1);
 /// How long the last lines of a process may take to arrive.
 const OUTPUT_WAIT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -47,6 +45,8 @@ const TOKEN_SECONDS: u32 = 86_400;
 pub struct Program {
     pub path: String,
     pub arguments: Vec<String>,
+    /// How long a search waits for a new process to begin its work.
+    pub start_timeout: Duration,
     /// Gets each line as soon as the program prints it.
     pub echo: Option<fn(&str)>,
 }
@@ -70,9 +70,13 @@ impl Program {
             };
             coracle_member::start::start(config).boxed_local()
         });
+        // The cluster is not quiet while a process starts, and a step can have three starts: the
+        // first one, and one after each of two faults.
+        let mut pace = Pace::REAL;
+        pace.quiet_wait = pace.quiet_wait.max(self.start_timeout.saturating_mul(3));
         let program = Arc::new(self);
         let start: Start = Arc::new(move |instance| Arc::clone(&program).run(instance).boxed());
-        Scenario::new(Pace::REAL, start_cluster, start)
+        Scenario::new(pace, start_cluster, start)
     }
 
     async fn run(self: Arc<Self>, instance: Instance) -> ClusterResult<String> {
@@ -85,11 +89,11 @@ impl Program {
         let Process { mut group, reader } = self
             .spawn(&kubeconfig, &link.injector)
             .map_err(|source| failure(&format!("cannot start {}", self.path), &source))?;
-        let serving = futures_util::future::join(listener.serving, startup(&instance, place));
         let status = tokio::select! {
             biased;
             status = exit_of(&mut group) => status,
-            _ = serving => return Err(Error::new(ErrorKind::Stopped, "the cluster has stopped")),
+            Err(error) = self.await_start(&instance, place) => return Err(error),
+            () = listener.serving => return Err(Error::new(ErrorKind::Stopped, "the cluster has stopped")),
         };
         let status = status.map_err(|source| failure("cannot wait for the program", &source))?;
         // The output ends only once the program's children are gone too.
@@ -105,12 +109,32 @@ impl Program {
             None => format!("is terminated ({status})"),
         };
         // No fault can have happened yet, so the program would fail in the same way again.
-        let (journal, _) = link.injector.journal(0);
-        if journal.iter().all(|record| record.exchange().is_none()) {
+        if !has_any_request(&link.injector) {
             let message = format!("{} {words} before its first request", self.path);
             return Err(Error::new(ErrorKind::Failed, message));
         }
         Ok(words)
+    }
+
+    /// Keeps the cluster from counting as quiet until a new process has begun its work. `place` is
+    /// the position in the journal at which it started.
+    async fn await_start(&self, instance: &Instance, place: usize) -> ClusterResult<()> {
+        let injector = &instance.link.injector;
+        tokio::select! {
+            biased;
+            () = first_request(instance, place) => return Ok(()),
+            () = injector.wait(self.start_timeout) => {}
+        }
+        let message = format!(
+            "{} has not begun its work within {:?}; if it needs longer, raise --start-timeout",
+            self.path, self.start_timeout
+        );
+        if !has_any_request(injector) {
+            return Err(Error::new(ErrorKind::Timeout, message));
+        }
+        // A fault may be the reason, so the comparison decides whether this is a bug.
+        injector.note(message);
+        Ok(())
     }
 
     fn spawn(&self, kubeconfig: &Path, injector: &Arc<Injector>) -> io::Result<Process> {
@@ -204,31 +228,28 @@ fn expand(arguments: &[String], kubeconfig: &Path) -> io::Result<Vec<String>> {
     Ok(expanded)
 }
 
-/// Keeps the cluster from counting as quiet until a new process has begun its work. `place` is the
-/// position in the journal at which it started.
-async fn startup(instance: &Instance, mut place: usize) {
+fn has_any_request(injector: &Injector) -> bool {
+    let (journal, _) = injector.journal(0);
+    journal.iter().any(|record| record.exchange().is_some())
+}
+
+/// Waits until the journal, from `place` on, shows that an instance has begun its work.
+async fn first_request(instance: &Instance, mut place: usize) {
     let injector = &instance.link.injector;
     // A restarted leader first waits for its own Lease to expire. Among several replicas, however,
     // one may never do anything else.
     let is_one_of_several = instance.replica.is_some();
-    let first_request = async move {
-        loop {
-            let (records, end) = injector.journal(place);
-            place = end;
-            let has_begun = records.iter().filter_map(Record::exchange).any(|exchange| {
-                exchange.replica == instance.replica
-                    && (is_one_of_several || !is_bookkeeping(&exchange.subject))
-            });
-            if has_begun {
-                return;
-            }
-            sleep(POLL_INTERVAL).await;
+    loop {
+        let (records, end) = injector.journal(place);
+        place = end;
+        let has_begun = records.iter().filter_map(Record::exchange).any(|exchange| {
+            exchange.replica == instance.replica
+                && (is_one_of_several || !is_bookkeeping(&exchange.subject))
+        });
+        if has_begun {
+            return;
         }
-    };
-    tokio::select! {
-        biased;
-        () = injector.wait(START_WAIT) => {}
-        () = first_request => {}
+        sleep(POLL_INTERVAL).await;
     }
 }
 

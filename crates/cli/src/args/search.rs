@@ -38,6 +38,9 @@ pub(crate) struct Search {
     /// delay. Defaults to 90s
     #[arg(long, value_name = "TIME", value_parser = seconds)]
     pub(crate) patience: Option<u64>,
+    /// How long the program may take from each start to its first request, up to 1h
+    #[arg(long, value_name = "TIME", value_parser = seconds, default_value = "1m")]
+    pub(crate) start_timeout: u64,
     /// Print the program's output as it comes
     #[arg(long)]
     pub(crate) logs: bool,

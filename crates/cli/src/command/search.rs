@@ -20,6 +20,8 @@ use crate::manifest;
 use crate::terminal::{interrupted, note, print_line};
 
 const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+/// The limit on `--start-timeout`. A search starts the program hundreds of times.
+const START_TIMEOUT_MAX: Duration = Duration::from_hours(1);
 
 pub(crate) async fn run(options: Options) -> Result<()> {
     let cannot_run = || WithExitCode {
@@ -77,9 +79,14 @@ fn prepare(options: Options) -> Result<Search> {
 
 fn scenario(options: &Options) -> Result<Scenario> {
     let (path, arguments) = options.command.split_first().context("name a program")?;
+    let start_timeout = Duration::from_secs(options.start_timeout);
+    if start_timeout.is_zero() || start_timeout > START_TIMEOUT_MAX {
+        bail!("--start-timeout must be from 1s to 1h");
+    }
     let program = Program {
         path: path.clone(),
         arguments: arguments.to_vec(),
+        start_timeout,
         echo: options.logs.then_some(note as fn(&str)),
     };
     let mut scenario = program.into_scenario(options.fake_nodes);
