@@ -2,14 +2,18 @@
 //! is not allowed to pull at first.
 
 use coracle::Registries;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::harness::{Embedded, Guest, PASSWORD, Registry, USER, User, eventually};
+use crate::harness::{
+    Cluster, Docker, Embedded, Guest, IMAGE, Options, PASSWORD, Registry, USER, User, eventually,
+};
 use crate::tests;
 
 tests! {
     a_private_version_rolls_out_once_its_secret_is_there: [Registry],
     a_service_accounts_secret_opens_a_registry_and_a_missing_one_is_named: [Registry],
+    a_private_guest_runs_only_for_pods_with_its_password: [Registry],
+    a_private_container_runs_only_for_pods_with_its_password: [Registry, Docker],
     mirrors_of_the_registries_file_are_asked_first: [Registry],
     a_missing_image_is_not_found: [Registry],
 }
@@ -198,4 +202,65 @@ fn a_missing_image_is_not_found() {
         message.contains(&format!("{}/tool:2: not found", open.host)),
         "{message}"
     );
+}
+
+/// Waits until a pod runs or is refused its image, and returns whether it runs.
+#[track_caller]
+fn gets_its_image(cluster: &User, pod: &str) -> bool {
+    let state = |pod: &Value| pod["status"]["containerStatuses"][0]["state"].clone();
+    let path = format!("/api/v1/namespaces/default/pods/{pod}");
+    let pod = cluster.wait("the pod runs or is refused", &path, |pod| {
+        let state = state(pod);
+        let reason = state["waiting"]["reason"].as_str().unwrap_or_default();
+        state["running"].is_object() || reason.contains("Image")
+    });
+    state(&pod)["running"].is_object()
+}
+
+fn create_sleeper(cluster: &User, name: &str, image: &str, policy: &str, secrets: &Value) {
+    let main = json!({"name": "main", "image": image, "imagePullPolicy": policy,
+        "command": ["/bin/sh", "-c", "sleep 3600"]});
+    let spec = json!({"terminationGracePeriodSeconds": 0, "imagePullSecrets": secrets, "containers": [main]});
+    cluster.create(&format!("pod/{name}"), json!({"spec": spec}));
+}
+
+fn check_stays_private(cluster: &User, registry: &Registry) {
+    let image = format!("{}/secret:1", registry.host);
+    let runs = |name: &str, policy: &str, secrets: &Value| {
+        create_sleeper(cluster, name, &image, policy, secrets);
+        gets_its_image(cluster, name)
+    };
+    create_pull_secret(cluster, &registry.host);
+    let password = json!([{"name": "registry"}]);
+    assert!(runs("owner", "IfNotPresent", &password));
+    for policy in ["IfNotPresent", "Never", "Always"] {
+        assert!(
+            !runs(&policy.to_lowercase(), policy, &json!([])),
+            "{policy}"
+        );
+    }
+    assert!(runs("without-a-pull", "Never", &password));
+}
+
+fn a_private_guest_runs_only_for_pods_with_its_password() {
+    let registry = Registry::private();
+    registry.push("secret:1", &version("v1")).ok();
+    check_stays_private(&Cluster::with(&Options::default()), &registry);
+}
+
+fn a_private_container_runs_only_for_pods_with_its_password() {
+    let docker = Docker::new();
+    let registry = Registry::private();
+    registry.push_container(&docker, "secret:1", IMAGE);
+    let cluster = Cluster::with(&Options {
+        arguments: &["--name", &docker.node, "--docker", docker.socket()],
+        ..Options::default()
+    });
+    check_stays_private(&cluster, &registry);
+
+    let id = docker.inspect(IMAGE, "{{.Id}}");
+    create_sleeper(&cluster, "by-id", &id, "Never", &json!([]));
+    assert!(!gets_its_image(&cluster, "by-id"));
+    create_sleeper(&cluster, "by-local-name", IMAGE, "Never", &json!([]));
+    assert!(gets_its_image(&cluster, "by-local-name"));
 }

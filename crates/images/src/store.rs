@@ -13,7 +13,7 @@ use std::{fmt, fs};
 use bytes::Bytes;
 use coracle_api::cluster::images::IMAGES_MAX;
 use coracle_base::Timestamp;
-use coracle_runtime::{canonical_image_name, image_id};
+use coracle_runtime::{ImageAccess, Login, canonical_image_name, image_id};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tempfile::{NamedTempFile, TempDir};
@@ -50,6 +50,9 @@ pub struct Image {
     /// The digest of the manifest that was pulled, or `None` for an imported or built-in image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub manifest: Option<String>,
+    /// Who may use a pulled image. See [`Self::admits`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub access: ImageAccess,
     /// The command and environment of an image with a file system.
     #[serde(default, skip_serializing_if = "is_default")]
     pub config: ImageConfig,
@@ -62,11 +65,17 @@ pub struct Image {
     pub archive: Option<String>,
 }
 
-fn is_default(config: &ImageConfig) -> bool {
-    *config == ImageConfig::default()
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 impl Image {
+    /// Returns whether a pod with these logins may use the image under its name, without asking a
+    /// registry. The API server decides who may name an imported image.
+    pub fn admits(&self, logins: &[Login]) -> bool {
+        self.manifest.is_none() || self.access.admits(logins)
+    }
+
     /// Returns the total size of the program and the files, in bytes.
     pub fn stored_size(&self) -> u64 {
         self.size + self.files.as_ref().map_or(0, |files| files.size)
@@ -235,6 +244,7 @@ impl ImageStore {
             size: binary.len() as u64,
             created: now(),
             manifest: None,
+            access: ImageAccess::default(),
             config,
             files: None,
             archive,
@@ -298,6 +308,7 @@ impl ImageStore {
     ) -> Result<Image, Error> {
         let Fetched {
             manifest,
+            access: shown,
             config,
             contents,
             files,
@@ -322,6 +333,15 @@ impl ImageStore {
             }
         };
         let manifest = Some(manifest);
+        // If the tag has moved, the earlier pulls say nothing about the new contents.
+        let same = inner
+            .index
+            .get(canonical)
+            .filter(|earlier| earlier.manifest == manifest);
+        let mut access = same
+            .map(|earlier| earlier.access.clone())
+            .unwrap_or_default();
+        access.add(shown);
         let files = files
             .map(|files| self.take_files(&mut inner, files))
             .transpose()?;
@@ -331,6 +351,7 @@ impl ImageStore {
             size,
             created: now(),
             manifest,
+            access,
             config,
             files,
             archive: None,
@@ -458,15 +479,24 @@ impl ImageStore {
             .collect()
     }
 
-    /// Finds an intact image that was pulled with this manifest, under any name.
-    pub(crate) fn of_manifest(&self, manifest: &str) -> Option<Image> {
+    /// Finds an intact image, under any name, whose contents a pull with this access may reuse.
+    ///
+    /// Any registry can name any digest, so that alone shows nothing. Imported images are never
+    /// reused, because they may belong to a namespace.
+    pub(crate) fn reusable(
+        &self,
+        access: &ImageAccess,
+        is_wanted: impl Fn(&Image) -> bool,
+    ) -> Option<Image> {
         // The lock must be released before `verify`, which takes it again.
         let found = self
             .inner
             .lock()
             .index
             .values()
-            .find(|image| image.manifest.as_deref() == Some(manifest))
+            .find(|image| {
+                is_wanted(image) && image.manifest.is_some() && image.access.includes(access)
+            })
             .cloned();
         found.filter(|image| self.verify(image).is_ok())
     }
@@ -475,13 +505,6 @@ impl ImageStore {
     pub fn has(&self, digest: &str) -> bool {
         let inner = self.inner.lock();
         inner.index.has_program(digest) || inner.index.has_chosen(digest)
-    }
-
-    /// Returns whether `digest` is the intact main program of some image, so that other images can
-    /// share it.
-    pub(crate) fn has_own(&self, digest: &str) -> bool {
-        let is_stored = self.inner.lock().index.has_program(digest);
-        is_stored && self.verify_blob(digest).is_ok()
     }
 
     /// Like [`Self::has`], but also considers the built-in images that have been requested.
@@ -543,6 +566,7 @@ impl ImageStore {
             size: binary.len() as u64,
             created: Timestamp::EPOCH,
             manifest: None,
+            access: ImageAccess::default(),
             config: ImageConfig::default(),
             files: None,
             archive: None,
@@ -770,6 +794,7 @@ mod tests {
         std::io::Write::write_all(file.as_file_mut(), binary).unwrap();
         Fetched {
             manifest: manifest.to_owned(),
+            access: ImageAccess::PUBLIC,
             config: ImageConfig::default(),
             contents: Contents::File(file),
             files: None,

@@ -25,7 +25,7 @@ use coracle_runtime::{
 };
 
 use crate::admission::Rejection;
-use crate::container::{Container, Spec, Step as ContainerStep, StopReason, from_status};
+use crate::container::{Container, Step as ContainerStep, StopReason, from_status};
 use crate::context::Context;
 use crate::eviction::storage;
 use crate::spec::pod_spec::{PodView, Role, value_of};
@@ -433,7 +433,7 @@ impl PodWorker {
         }
         let Some(address) = self.address else {
             for ((_, spec), container) in pod.containers().zip(&mut self.containers) {
-                container.spec = Spec::new(spec);
+                container.replace_spec(spec);
             }
             return self.note_deletion(context);
         };

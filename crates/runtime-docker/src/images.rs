@@ -9,7 +9,7 @@ use bollard::models::ImageInspect;
 use bollard::query_parameters::{CreateImageOptions, ImportImageOptions, ListImagesOptions};
 use bytes::Bytes;
 use coracle_runtime::{
-    ImageError, ImageInfo, Login, LoginsFuture, PullPolicy, RuntimeKind, repository_of,
+    ImageAccess, ImageError, ImageInfo, Login, LoginsFuture, PullPolicy, RuntimeKind, repository_of,
 };
 use futures_util::StreamExt as _;
 
@@ -43,10 +43,33 @@ pub struct DockerImage {
     pub created: i64,
 }
 
-/// Returns the image with this name if Docker has it and the policy requires no pull.
-pub(crate) async fn present(docker: &Docker, name: &str, policy: PullPolicy) -> Option<ImageInfo> {
+/// Returns the image with this name if Docker has it, a pod with these logins may use it, and the
+/// policy requires no pull.
+pub(crate) async fn present(
+    docker: &Docker,
+    known: &Fetched,
+    name: &str,
+    policy: PullPolicy,
+    logins: &[Login],
+) -> Option<ImageInfo> {
     let found = inspect(docker, name).await.ok()??;
-    satisfies_policy(docker, name, &found, policy).then(|| info(name, &found, None))
+    let is_usable = admits(docker, known, name, &found, logins)
+        && satisfies_policy(docker, name, &found, policy);
+    is_usable.then(|| info(name, &found, None))
+}
+
+/// Returns whether a pod with these logins may use the local image. A name that was built, loaded
+/// or tagged on this machine is open to all pods, even if the same image was also pulled.
+fn admits(
+    docker: &Docker,
+    known: &Fetched,
+    name: &str,
+    found: &ImageInspect,
+    logins: &[Login],
+) -> bool {
+    let is_local = origin::is_named(name, found)
+        && origin::of(name, found, &docker.client_version()) == Origin::Machine;
+    is_local || known.admits(name, found, logins)
 }
 
 /// Looks up an image by name. The tag is made explicit, because Docker would also treat a bare word
@@ -67,28 +90,45 @@ fn satisfies_policy(docker: &Docker, name: &str, found: &ImageInspect, policy: P
 }
 
 /// Looks up an image, and pulls it if the policy requires. Each login is tried in turn, and
-/// anonymous access last. `fetching` is called before the pull and returns additional logins.
+/// anonymous access last. `fetching` is called before the pull and returns the node's logins.
+///
+/// An image that was pulled only with other logins counts as missing.
 pub(crate) async fn pull(
     docker: &Docker,
     known: &Fetched,
     image: &str,
     policy: PullPolicy,
-    mut logins: Vec<Login>,
+    logins: Vec<Login>,
     fetching: impl FnOnce() -> LoginsFuture,
 ) -> Result<ImageInfo, ImageError> {
     let failed = |error: &Error| ImageError::Pull(describe(error));
-    let there = match inspect(docker, image).await {
-        Ok(Some(found)) if satisfies_policy(docker, image, &found, policy) => {
-            return Ok(info(image, &found, None));
+    let there = inspect(docker, image)
+        .await
+        .map_err(|error| failed(&error))?;
+    let there = there.filter(|found| admits(docker, known, image, found, &logins));
+    match &there {
+        Some(found) if satisfies_policy(docker, image, found, policy) => {
+            return Ok(info(image, found, None));
         }
-        Ok(None) if policy == PullPolicy::Never => return Err(ImageError::NeverPull),
-        Ok(there) => there,
-        Err(error) => return Err(failed(&error)),
-    };
-    logins.extend(fetching().await);
+        None if policy == PullPolicy::Never => return Err(ImageError::NeverPull),
+        _ => {}
+    }
+    let public = there
+        .as_ref()
+        .filter(|found| admits(docker, known, image, found, &[]));
+    let public_id = public.and_then(|found| found.id.clone());
+    let node_logins = fetching().await;
+    forget_removed(docker, known)
+        .await
+        .map_err(|error| failed(&error))?;
+    let pull = known
+        .begin(image, public_id, &logins)
+        .map_err(|error| ImageError::Pull(error.to_string()))?;
     let began = Instant::now();
     let mut fetched = Ok(());
-    for login in logins.iter().map(Some).chain([None]) {
+    let mut last_login = None;
+    for login in logins.iter().chain(&node_logins).map(Some).chain([None]) {
+        last_login = login;
         fetched = fetch(docker, image, login).await;
         // Another login can only help if access was denied.
         if !fetched
@@ -99,6 +139,7 @@ pub(crate) async fn pull(
         }
     }
     if let Err(error) = fetched {
+        known.fail(&pull);
         let error = error.to_string();
         // If the Engine does not know the image's origin, infer it: an image that the registry does
         // not know and this node never pulled was built here.
@@ -122,13 +163,28 @@ pub(crate) async fn pull(
         .inspect_image(&tagged(image))
         .await
         .map_err(|error| failed(&error))?;
-    if origin::of(image, &found, &docker.client_version()) == Origin::Unknown
-        && let Some(id) = &found.id
-    {
-        known.add(id);
+    if let Some(id) = &found.id {
+        known.finish(&pull, id, ImageAccess::of_pull(last_login, &logins));
     }
     let took = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     Ok(info(image, &found, Some(took)))
+}
+
+/// Once the records are full, drops those of the images that have been removed from the Engine.
+async fn forget_removed(docker: &Docker, known: &Fetched) -> Result<(), Error> {
+    // The IDs are read first, so that an image that arrives during the listing is not among them.
+    let Some(mut removed) = known.ids_if_full() else {
+        return Ok(());
+    };
+    let options = ListImagesOptions {
+        all: true,
+        ..ListImagesOptions::default()
+    };
+    for image in docker.list_images(Some(options)).await? {
+        removed.remove(&image.id);
+    }
+    known.forget(&removed);
+    Ok(())
 }
 
 async fn fetch(docker: &Docker, image: &str, login: Option<&Login>) -> Result<(), DockerError> {

@@ -17,8 +17,9 @@ use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_runtime::{
     ClaimsUsage, Connecting, ContainerId, Destination, DiskUsage, ExistingContainer, ImageError,
-    OpenError, Opening, ProbeAction, ProbeResult, PullId, PullPolicy, Runtime, RuntimeCommand,
-    RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec, StorageUsage, StreamSpec,
+    Login, OpenError, Opening, ProbeAction, ProbeResult, PullId, PullPolicy, Runtime,
+    RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind, SessionSpec,
+    StorageUsage, StreamSpec,
 };
 use coracle_sandbox::absent::absent;
 use futures_util::future::{BoxFuture, join_all};
@@ -128,12 +129,14 @@ impl DockerRuntime {
         pull: PullId,
         name: &'a str,
         policy: PullPolicy,
+        logins: &'a [Login],
     ) -> BoxFuture<'a, bool> {
         Box::pin(async move {
             let Ok(docker) = self.shared.engine.client() else {
                 return false;
             };
-            let Some(found) = images::present(&docker, name, policy).await else {
+            let known = &self.shared.fetched;
+            let Some(found) = images::present(&docker, known, name, policy, logins).await else {
                 return false;
             };
             self.shared.emit(RuntimeEvent::ImageReady {

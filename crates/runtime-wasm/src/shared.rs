@@ -94,8 +94,10 @@ impl Shared {
         let found = {
             let shared = Arc::clone(self);
             let image = image.clone();
+            let logins = logins.clone();
             // This may block, because a built-in image is translated and hashed on first use.
-            let looked = spawn_blocking(move || look_up(&shared.images, &image, policy)).await;
+            let looked =
+                spawn_blocking(move || look_up(&shared.images, &image, policy, &logins)).await;
             looked.unwrap_or_else(|error| {
                 Err(ImageError::Pull(format!("the runtime failed: {error}")))
             })
@@ -130,10 +132,9 @@ impl Shared {
                 self.host.event(RuntimeEvent::ImagePulling { pull });
                 let canonical = canonical_image_name(&image)
                     .map_err(|reason| ImageError::InvalidName(reason.to_string()))?;
-                let mut logins = logins;
-                logins.extend(self.host.logins(&image).await);
+                let node_logins = self.host.logins(&image).await;
                 let fetched = fetcher
-                    .fetch(&self.images, &image, &canonical, &logins)
+                    .fetch(&self.images, &image, &canonical, &logins, &node_logins)
                     .await?;
                 self.report_imports_of(canonical);
                 fetched
@@ -300,12 +301,19 @@ struct Stored {
     damage: Option<String>,
 }
 
-/// Looks up and verifies an image in the node's store, without pulling it.
-fn look_up(images: &ImageStore, image: &str, policy: PullPolicy) -> Result<Stored, ImageError> {
+/// Looks up and verifies an image in the node's store, without pulling it. An image that was
+/// pulled only with other logins counts as missing.
+fn look_up(
+    images: &ImageStore,
+    image: &str,
+    policy: PullPolicy,
+    logins: &[Login],
+) -> Result<Stored, ImageError> {
     let canonical = canonical_image_name(image)
         .map_err(|reason| ImageError::InvalidName(reason.to_string()))?;
     let found = images
         .find(&canonical)
+        .filter(|found| found.admits(logins))
         .ok_or_else(|| ImageError::not_stored(image, policy))?;
     let info = ImageInfo::present(found.id(&canonical), found.stored_size());
     let damage = images

@@ -19,6 +19,7 @@ mod error;
 mod fault;
 mod http_usage;
 mod image;
+mod image_access;
 mod image_name;
 mod key_value;
 mod open_error;
@@ -36,6 +37,7 @@ pub use error::RuntimeError;
 pub use fault::{FaultId, FaultTarget, InvalidFault, Link, ParseFaultError, WorkloadFault};
 pub use http_usage::HttpUsage;
 pub use image::{DiskUsage, ImageError, ImageInfo, Login, PullId, PullPolicy, StoredImage};
+pub use image_access::ImageAccess;
 pub use image_name::{ImageNameError, canonical_image_name, image_id, repository_of};
 pub use key_value::{KeyValueCall, KeyValueError, KeyValueFuture, KeyValueResponse};
 pub use open_error::{OpenError, OpenErrorKind};
@@ -132,7 +134,8 @@ pub enum RuntimeCommand {
         pull: PullId,
         /// The image as the pod names it.
         image: String,
-        /// Decides whether the node's own copy is sufficient.
+        /// Decides whether the node's own copy is sufficient. A copy whose [`ImageAccess`] does not
+        /// admit `logins` counts as missing.
         policy: PullPolicy,
         /// The logins to try in order. The runtime then tries those of [`RuntimeHost::logins`], and
         /// finally pulls anonymously.

@@ -27,7 +27,8 @@ impl Fetcher {
         _store: &'a Arc<ImageStore>,
         name: &'a str,
         _canonical: &'a str,
-        _logins: &'a [Login],
+        _pod_logins: &'a [Login],
+        _node_logins: &'a [Login],
     ) -> BoxFuture<'a, Result<(Image, ImageInfo), ImageError>> {
         ready(Err(needs_feature(name))).boxed()
     }

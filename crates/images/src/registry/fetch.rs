@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use coracle_runtime::{ImageError, ImageInfo, Login, canonical_image_name};
+use coracle_runtime::{ImageAccess, ImageError, ImageInfo, Login, canonical_image_name};
 use futures_util::future::BoxFuture;
 use http::header::ACCEPT;
 use http::{HeaderValue, Method};
@@ -67,7 +67,7 @@ impl Fetcher {
     }
 
     /// Resolves the image name at the registry and pulls the image into the store. Each login is
-    /// tried in turn, and anonymous access last.
+    /// tried in turn, and anonymous access last. The store remembers which one was accepted.
     ///
     /// # Errors
     ///
@@ -78,7 +78,8 @@ impl Fetcher {
         store: &'a Arc<ImageStore>,
         name: &'a str,
         canonical: &'a str,
-        logins: &'a [Login],
+        pod_logins: &'a [Login],
+        node_logins: &'a [Login],
     ) -> BoxFuture<'a, Result<(Image, ImageInfo), ImageError>> {
         Box::pin(async move {
             let requested = Instant::now();
@@ -89,7 +90,9 @@ impl Fetcher {
                 .await
                 .map_err(|error| failed(error.to_string()))?;
             let began = Instant::now();
-            let found = self.resolve(name, canonical, logins).await?;
+            let logins = [pod_logins, node_logins].concat();
+            let found = self.resolve(name, canonical, &logins).await?;
+            let access = ImageAccess::of_pull(found.session.login.as_ref(), pod_logins);
             let refused = |refusal: Refusal| match refusal.kind {
                 Some(kind) => ImageError::OtherKind(
                     kind,
@@ -97,7 +100,7 @@ impl Fetcher {
                 ),
                 None => ImageError::Pull(format!("cannot run image {name:?}: {}", refusal.reason)),
             };
-            let image = match self.contents(store, &found).await {
+            let image = match self.contents(store, &found, &access).await {
                 Ok(fetched) => {
                     let store = Arc::clone(store);
                     let name = name.to_owned();
@@ -262,15 +265,22 @@ impl Fetcher {
         Err(refused.unwrap_or_else(|| Failure::Broken("there is no login to try".into())))
     }
 
-    async fn contents(&self, store: &ImageStore, found: &Found) -> Result<Fetched, FetchError> {
+    async fn contents(
+        &self,
+        store: &ImageStore,
+        found: &Found,
+        access: &ImageAccess,
+    ) -> Result<Fetched, FetchError> {
         let fetched = |config, contents, files| Fetched {
             manifest: found.digest.clone(),
+            access: access.clone(),
             config,
             contents,
             files,
         };
         // The store already has this manifest, possibly under another name.
-        if let Some(image) = store.of_manifest(&found.digest) {
+        let has_manifest = |image: &Image| image.manifest.as_ref() == Some(&found.digest);
+        if let Some(image) = store.reusable(access, has_manifest) {
             let files = image.files.map(|files| Unpacked { files, tree: None });
             return Ok(fetched(image.config, Contents::Known(image.digest), files));
         }
@@ -281,7 +291,8 @@ impl Fetcher {
             Plan::Layer(layer) => {
                 let config = config(found, &manifest.config).await?;
                 artifact::check_artifact(&config)?;
-                if store.has_own(&layer.digest) {
+                let has_program = |image: &Image| image.digest == layer.digest;
+                if store.reusable(access, has_program).is_some() {
                     return Ok(fetched(
                         ImageConfig::default(),
                         Contents::Known(layer.digest),

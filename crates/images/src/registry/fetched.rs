@@ -1,5 +1,6 @@
 //! The result of a pull, as the store takes it.
 
+use coracle_runtime::ImageAccess;
 use tempfile::NamedTempFile;
 
 use crate::files::{ImageConfig, Unpacked};
@@ -9,6 +10,8 @@ use crate::files::{ImageConfig, Unpacked};
 pub struct Fetched {
     /// The digest of the manifest that the name resolved to.
     pub manifest: String,
+    /// Who the registry has given the image to.
+    pub access: ImageAccess,
     /// The program's command and environment.
     pub config: ImageConfig,
     /// The WebAssembly binary.

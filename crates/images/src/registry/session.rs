@@ -31,7 +31,7 @@ pub(super) struct Session {
     purpose: Purpose,
     reach: AddressScope,
     /// `None` for an anonymous user.
-    login: Option<Login>,
+    pub(super) login: Option<Login>,
     /// The `Authorization` header for the last challenge, which is sent with later requests.
     authorization: Mutex<Option<HeaderValue>>,
 }

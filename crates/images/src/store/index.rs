@@ -256,6 +256,7 @@ fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, Error> {
 #[cfg(test)]
 mod tests {
     use coracle_base::Timestamp;
+    use coracle_runtime::ImageAccess;
 
     use super::*;
     use crate::files::ImageConfig;
@@ -267,6 +268,7 @@ mod tests {
             size: 8,
             created: Timestamp::EPOCH,
             manifest: None,
+            access: ImageAccess::default(),
             config: ImageConfig::default(),
             files: None,
             archive: None,

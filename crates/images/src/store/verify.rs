@@ -44,7 +44,7 @@ impl ImageStore {
         check_tree(&top, files).inspect_err(|_| self.forget_checks())
     }
 
-    pub(super) fn verify_blob(&self, digest: &str) -> Result<(), Error> {
+    fn verify_blob(&self, digest: &str) -> Result<(), Error> {
         let is_in_memory = self.inner.lock().blobs.contains_key(digest);
         match self.blob_path(digest) {
             Some(path) if !is_in_memory => self.verify_once(digest, || check_file(&path, digest)),

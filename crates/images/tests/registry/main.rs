@@ -2,6 +2,7 @@
 //! image.
 
 mod hostile;
+mod private;
 mod server;
 
 use std::sync::Arc;
@@ -58,7 +59,7 @@ impl Node {
     ) -> Result<(Image, ImageInfo), ImageError> {
         let canonical = canonical_image_name(image).unwrap();
         self.fetcher
-            .fetch(&self.store, image, &canonical, logins)
+            .fetch(&self.store, image, &canonical, logins, &[])
             .await
     }
 }

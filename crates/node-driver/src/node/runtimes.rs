@@ -15,9 +15,9 @@ use coracle_base::Timestamp;
 use coracle_runtime::{
     ByteStream, Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError,
     DatabaseHost, Destination, FaultChange, FaultTarget, ImageError, KeyValueCall, KeyValueFuture,
-    LogStream, LoginsFuture, OpenPort, Opening, PullId, PullPolicy, Resolving, Responder, Runtime,
-    RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind, Serving, SessionSpec,
-    StreamSpec, Usage,
+    LogStream, Login, LoginsFuture, OpenPort, Opening, PullId, PullPolicy, Resolving, Responder,
+    Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost, RuntimeKind, Serving,
+    SessionSpec, StreamSpec, Usage,
 };
 use coracle_runtime_docker::DockerRuntime;
 use coracle_runtime_wasm::WasmRuntime;
@@ -239,7 +239,14 @@ impl Runtimes {
 
     /// Pulls an image whose runtime is unknown. Checks both stores first, and then asks each
     /// runtime in turn.
-    fn pull(&self, pull: PullId, image: String, policy: PullPolicy, command: RuntimeCommand) {
+    fn pull(
+        &self,
+        pull: PullId,
+        image: String,
+        policy: PullPolicy,
+        logins: Vec<Login>,
+        command: RuntimeCommand,
+    ) {
         let wasm = Arc::clone(&self.wasm);
         let docker = Arc::clone(&self.docker);
         let known = Arc::clone(&self.known);
@@ -255,7 +262,10 @@ impl Runtimes {
             if is_wasm {
                 return wasm.command(command);
             }
-            if docker.report_if_present(pull, &image, policy).await {
+            if docker
+                .report_if_present(pull, &image, policy, &logins)
+                .await
+            {
                 return;
             }
             known.either.lock().insert(pull, command.clone());
@@ -278,10 +288,16 @@ impl Runtime for Runtimes {
                 pull,
                 image,
                 policy,
+                logins,
                 runtime: None,
-                ..
             } => {
-                return self.pull(*pull, image.clone(), *policy, command.clone());
+                return self.pull(
+                    *pull,
+                    image.clone(),
+                    *policy,
+                    logins.clone(),
+                    command.clone(),
+                );
             }
             // Image garbage collection only covers the node's own store, because Docker's has other
             // users.

@@ -543,22 +543,32 @@ impl Container {
         address: IpAddr,
         context: &mut Context<'_>,
     ) {
+        self.replace_spec(spec);
+        if self.is_alive() {
+            let message = format!(
+                "Container {} definition changed, will be restarted",
+                self.name()
+            );
+            self.stop(
+                pod,
+                address,
+                StopReason::Changed,
+                pod.grace(),
+                message,
+                context,
+            );
+        }
+    }
+
+    /// Replaces the spec without stopping anything. A new image always gets a pull of its own,
+    /// because that is where the runtime checks whether the pod may use it.
+    pub(crate) fn replace_spec(&mut self, spec: typed::Container<'_>) {
+        let is_same_image = spec.image() == self.image();
         self.spec = Spec::new(spec);
+        if is_same_image {
+            return;
+        }
         match self.step {
-            Step::Starting | Step::Running => {
-                let message = format!(
-                    "Container {} definition changed, will be restarted",
-                    self.name()
-                );
-                self.stop(
-                    pod,
-                    address,
-                    StopReason::Changed,
-                    pod.grace(),
-                    message,
-                    context,
-                );
-            }
             Step::Pulling { .. }
             | Step::PullBackOff { .. }
             | Step::CreateBackOff { .. }
@@ -569,11 +579,12 @@ impl Container {
                 self.waiting = None;
                 self.step = Step::Idle;
             }
-            Step::Pulled => self.step = Step::Idle,
+            Step::Pulled | Step::ConfigError => self.step = Step::Idle,
             Step::Idle
-            | Step::ConfigError
             | Step::Creating { .. }
             | Step::Created
+            | Step::Starting
+            | Step::Running
             | Step::Terminated => {}
         }
     }

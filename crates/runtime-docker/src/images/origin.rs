@@ -3,7 +3,7 @@
 
 use bollard::ClientVersion;
 use bollard::models::ImageInspect;
-use coracle_runtime::{canonical_image_name, repository_of};
+use coracle_runtime::{canonical_image_name, image_id, repository_of};
 
 /// The first API version in which the containerd image store reports an image's origin.
 const IDENTITY_API: (usize, usize) = (1, 53);
@@ -64,8 +64,29 @@ fn is_in_containerd(found: &ImageInspect) -> bool {
 }
 
 /// Returns the canonical repository of a name, such as `docker.io/library/web`.
-fn repository(name: &str) -> Option<String> {
+pub(super) fn repository(name: &str) -> Option<String> {
     Some(repository_of(&canonical_image_name(name).ok()?).to_owned())
+}
+
+/// Returns a canonical name with either a tag or a digest, because Docker ignores the tag if a name
+/// has both. An invalid name stays as it is.
+pub(super) fn reference(name: &str) -> String {
+    let canonical = canonical_image_name(name).unwrap_or_else(|_| name.to_owned());
+    match canonical.split_once('@') {
+        Some((_, digest)) => image_id(&canonical, digest),
+        None => canonical,
+    }
+}
+
+/// Returns each name of an image as a [`reference()`].
+pub(super) fn references(found: &ImageInspect) -> Vec<String> {
+    let names = found.repo_tags.iter().chain(&found.repo_digests).flatten();
+    names.map(|name| reference(name)).collect()
+}
+
+/// Returns whether this is one of the image's names. Docker also finds an image by its ID.
+pub(super) fn is_named(name: &str, found: &ImageInspect) -> bool {
+    references(found).contains(&reference(name))
 }
 
 /// Normalizes a repository as the containerd image store records it. The registry loses its port,

@@ -102,7 +102,8 @@ async fn an_image_of_unknown_origin_counts_as_local_if_the_registry_lacks_it() {
 async fn an_image_that_was_fetched_for_one_pod_is_not_given_to_another_that_the_registry_refuses() {
     let directory = tempfile::tempdir().unwrap();
     let known = Fetched::read(directory.path());
-    known.add("sha256:ab");
+    let pulled = known.begin("web", None, &[]).unwrap();
+    known.finish(&pulled, "sha256:ab", ImageAccess::PUBLIC);
     let (found, _) = wanted_by(&known, "web", PullPolicy::Always, r#""web@sha256:ab""#).await;
     assert!(matches!(found, Err(ImageError::Pull(_))), "{found:?}");
 }

@@ -90,3 +90,37 @@ fn pods_with_different_passwords_do_not_share_a_pull() {
     assert_eq!(h.status("web")["phase"], "Running");
     assert_eq!(h.status("other")["phase"], "Pending");
 }
+
+/// Changes the image of a pod whose container is not created yet to one that it may not pull.
+#[track_caller]
+fn check_new_image_is_pulled(mut h: Harness, mut pod: Value) {
+    h.script("private", Script::private("jane"));
+    h.apply(pod.clone());
+    h.run_until_idle();
+    pod["metadata"]["generation"] = json!(2);
+    pod["spec"]["containers"][0]["image"] = json!("private");
+    h.apply(pod);
+    h.config_map("settings", json!({}));
+    h.advance(secs(15));
+    assert_eq!(h.starts(), 0);
+    let status = h.status("web").to_string();
+    assert!(status.contains("pull access denied"), "{status}");
+}
+
+#[test]
+fn an_image_that_is_set_while_a_config_map_is_missing_gets_its_own_pull() {
+    let mut pod = pod("web");
+    pod["spec"]["containers"][0]["envFrom"] = json!([{"configMapRef": {"name": "settings"}}]);
+    check_new_image_is_pulled(Harness::new(), pod);
+}
+
+#[test]
+fn an_image_that_is_set_during_the_pull_that_chooses_the_runtime_gets_its_own_pull() {
+    let mut h = Harness::with_containers();
+    let slow = Script {
+        pull_takes: Some(secs(10)),
+        ..Script::default()
+    };
+    h.script("img", slow);
+    check_new_image_is_pulled(h, pod("web"));
+}
