@@ -9,6 +9,7 @@ tests! {
     status_and_why_show_the_copies_and_name_a_claim_that_has_only_one: [WasmTargets, Members(3)],
     a_member_that_stops_hands_over_its_claim_and_its_copy_is_rebuilt_after_its_removal: [WasmTargets, Members(4)],
     one_of_two_machines_gives_up_its_copy_before_it_is_removed: [WasmTargets, Members(2)],
+    the_first_of_two_machines_takes_over_a_claim_and_goes_on_without_the_second: [WasmTargets, Members(2)],
     a_claim_without_a_majority_is_revived_from_its_last_copy: [WasmTargets, Members(2)],
 }
 
@@ -109,13 +110,29 @@ fn one_of_two_machines_gives_up_its_copy_before_it_is_removed() {
     notes.add(&a, "tuesday");
 }
 
-fn a_claim_without_a_majority_is_revived_from_its_last_copy() {
+fn the_first_of_two_machines_takes_over_a_claim_and_goes_on_without_the_second() {
     let [a, mut b] = two();
-    let notes = notes_on(&a, "a");
+    let notes = notes_on(&a, "b");
+    assert!(b.signal("INT").success(), "{}", b.output());
+    notes.until_served(&a, &["monday"]);
+    notes.add(&a, "tuesday");
+    b.start(&[]);
+    until_printed(&a, &["volume", "list"], "b (standby, lag 0)");
+    until_printed(&a, &["status"], "One voting copy: default/notes.");
     b.kill();
+    notes.add(&a, "wednesday");
+    notes.until_served(&a, &["monday", "tuesday", "wednesday"]);
+}
+
+fn a_claim_without_a_majority_is_revived_from_its_last_copy() {
+    let [mut a, _b] = two();
+    let notes = notes_on(&a, "b");
+    a.kill();
+    std::fs::remove_dir_all(a.data_dir().join("replicated")).unwrap();
+    a.start(&[]);
     until_printed(&a, &["why", "pvc/notes"], "coracle volume revive notes");
-    // The commands below go by the Node, which takes most of a minute to change.
-    eventually_within(Duration::from_mins(2), "the claim has no majority", || {
+    until_printed(&a, &["volume", "list"], "cannot commit: only 1 of 2");
+    eventually("the claim has no majority", || {
         let events = a.events("reason=NoMajority");
         if events.is_empty() {
             Err(events)
@@ -132,7 +149,7 @@ fn a_claim_without_a_majority_is_revived_from_its_last_copy() {
     );
 
     a.coracle(&["volume", "revive", "notes", "--yes"]).ok();
-    until_printed(&a, &["why", "pvc/notes"], "The copy on a is the writer");
+    until_printed(&a, &["why", "pvc/notes"], "The copy on b is the writer");
     a.wait(
         "the pod has restarted",
         "/api/v1/namespaces/default/pods/notes-0",
@@ -143,7 +160,6 @@ fn a_claim_without_a_majority_is_revived_from_its_last_copy() {
     );
     notes.until_served(&a, &["monday"]);
     notes.add(&a, "tuesday");
-    b.start(&[]);
     until_printed(&a, &["why", "pvc/notes"], "has 2 of 2 copies available");
     notes.until_served(&a, &["monday", "tuesday"]);
 }

@@ -363,6 +363,8 @@ pub(crate) fn errno(error: FileError) -> Errno {
         FileError::TooLarge => Errno::EFBIG,
         FileError::Full => Errno::ENOSPC,
         FileError::ReadOnly => Errno::EROFS,
-        FileError::NoMajority | FileError::Fenced | FileError::Damaged => Errno::EIO,
+        FileError::NoMajority | FileError::DiskHangs | FileError::Fenced | FileError::Damaged => {
+            Errno::EIO
+        }
     }
 }

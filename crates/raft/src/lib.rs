@@ -13,7 +13,7 @@ mod read;
 mod status;
 mod wal;
 
-pub use member::{Config, Input, Member, MemberId, Output, ProposalId};
+pub use member::{Config, Input, LogMismatch, Member, MemberId, Output, ProposalId};
 pub use membership::{ChangeRefused, MemberKind, Membership, MembershipChange};
 pub use message::Message;
 pub use read::ReadId;

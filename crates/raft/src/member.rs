@@ -4,6 +4,7 @@ mod election;
 mod guard;
 mod hanging;
 mod io;
+mod mismatch;
 mod quiescence;
 mod ready;
 
@@ -26,6 +27,7 @@ use crate::{
 };
 
 pub use io::{Config, Input, MemberId, Output, ProposalId};
+pub use mismatch::LogMismatch;
 
 /// The size limit of one append message, and the number of such messages in flight per peer.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
@@ -255,6 +257,7 @@ impl Member {
             }
             Input::HandOver => self.hand_over_lead(),
             Input::GiveUpLead => self.give_up_lead(),
+            Input::SkipTerms => self.skip_terms(),
             Input::ReadIndex(id) => {
                 if !self.reads.push(id, now.mono) {
                     self.out.push(Output::Unreadable(id));

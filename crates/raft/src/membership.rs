@@ -82,7 +82,7 @@ impl Membership {
     }
 
     /// Whether this member alone is a majority.
-    pub(crate) fn is_decided_by(&self, member: MemberId) -> bool {
+    pub fn is_decided_by(&self, member: MemberId) -> bool {
         self.voters == [member] && self.outgoing.iter().all(|outgoing| *outgoing == member)
     }
 

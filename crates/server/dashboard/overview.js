@@ -74,9 +74,10 @@ function copies(volumes) {
       const role = votes({ state }) ? (node === volume.writer ? 'writer' : 'follower') : state.toLowerCase();
       return `${node} (${role}${lag == null ? '' : `, lag ${lag}`})`;
     };
+    const outage = volume.outage ? `; cannot commit: ${volume.outage}` : '';
     return h('li.moment', { 'data-key': volume.name },
-      dot(volume.copies.every(votes) ? 'good' : 'wait'),
-      h('div', {}, h('span.item', {}, volume.claim || volume.name), quiet(volume.copies.map(describe).join(', '))));
+      dot(!volume.outage && volume.copies.every((copy) => votes(copy) || copy.state === 'Standby') ? 'good' : 'wait'),
+      h('div', {}, h('span.item', {}, volume.claim || volume.name), quiet(volume.copies.map(describe).join(', ') + outage)));
   };
   return limited(volumes, (shown) => h('ul.card', {}, shown.map(line)), VOLUMES_MAX);
 }

@@ -35,6 +35,8 @@ const PLACEMENT_WAIT: Duration = Duration::from_secs(2);
 /// How long a stopping node waits for its last changes, and then for other nodes to take over.
 const FLUSH_WAIT: Duration = Duration::from_secs(5);
 const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
+/// How long it waits for primaries to take over its votes. Their volumes stop if they have not.
+const DEMOTION_WAIT: Duration = Duration::from_secs(10);
 /// How often it looks whether they have.
 const STOP_POLL: Duration = Duration::from_millis(5);
 /// The time between two attempts to read the directory of copies.
@@ -156,6 +158,13 @@ impl VolumeHost {
             copies.iter().all(|copy| copy.has_handed_over())
         })
         .await;
+        let is_needed =
+            |copy: &Arc<RunningCopy>| copy.is_needed_by_primary() && copy.reaches_another();
+        if !until(DEMOTION_WAIT, || !copies.iter().any(is_needed)).await {
+            tracing::warn!(
+                "a replicated volume still needs this node's vote, and waits for its return"
+            );
+        }
     }
 
     /// Returns the state of each running copy, in the order of the volumes' names.

@@ -289,8 +289,20 @@ impl RunningCopy {
     pub(crate) fn has_handed_over(&self) -> bool {
         let state = self.state.lock();
         state.machine.as_ref().is_none_or(|machine| {
-            !machine.progress().is_leader && state.published == Some(CopyState::Stopping)
+            let has_successor = state.report.roster.voters.len() > 1;
+            let must_resign = has_successor && machine.progress().is_leader;
+            !must_resign && state.published == Some(CopyState::Stopping)
         })
+    }
+
+    /// Returns whether this copy still votes beside a primary, which could not go on without it.
+    pub(crate) fn is_needed_by_primary(&self) -> bool {
+        let state = self.state.lock();
+        let own = self.name.identity.copy;
+        let primary = state.placement.primary;
+        state.machine.is_some()
+            && primary.is_some_and(|primary| primary != own)
+            && state.report.roster.voters.contains(&own)
     }
 
     /// Returns `None` if the copy has ended.
@@ -404,6 +416,13 @@ impl RunningCopy {
                 tracing::info!(volume, session = session.0, "this node no longer writes");
             }
             Output::Restart => self.end_locked(state),
+            Output::Lost => {
+                let volume = &self.host.volume;
+                tracing::error!(
+                    volume,
+                    "this node's copy of a volume is given up, because it or another copy was put back to an earlier state"
+                );
+            }
             Output::Halted(error) => {
                 let volume = &self.host.volume;
                 tracing::error!(volume, %error, "this node's copy of a volume has halted");

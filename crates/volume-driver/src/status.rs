@@ -11,7 +11,7 @@ use coracle_routes::types::{CopyRecord, CopyState, VolumeList, VolumeRecord};
 use coracle_store::View;
 use coracle_volume::ReplicatedVolume;
 use coracle_volume::copy::Lag;
-use coracle_volume::placement::{CopyState as Reported, PlacedCopy};
+use coracle_volume::placement::{CopyState as Reported, NodeState, PlacedCopy};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -111,9 +111,15 @@ fn volume_record(
     let newest = running.max_by_key(|status| (status.incarnation, status.applied));
     let record_of = |copy: &PlacedCopy| {
         let status = status_of(copy);
+        let reported = last_reported(volume, copy);
         let state = match status {
+            Some(_) if reported == Some(Reported::Lost) => CopyState::Lost,
+            Some(_) if reported == Some(Reported::Stalled) => CopyState::Stalled,
             Some(status) if status.is_leader => CopyState::Leader,
             Some(status) if status.is_voter => CopyState::Follower,
+            Some(_) if reported == Some(Reported::Current) && !placement.should_vote(copy.id) => {
+                CopyState::Standby
+            }
             Some(_) => CopyState::Learner,
             None => state_if_not_running(volume, copy, responses),
         };
@@ -134,7 +140,19 @@ fn volume_record(
         capacity: u64::try_from(capacity).unwrap_or(0),
         used: newest.map(|status| status.used),
         copies,
+        outage: outage(volume, responses),
     }
+}
+
+/// A node counts as ready if it has responded, because its Node lags by most of a minute.
+fn outage(volume: &ReplicatedVolume, responses: &Responses) -> Option<String> {
+    let observed = volume.observe(|node| {
+        Some(NodeState {
+            ready: responses.contains_key(node),
+            ..NodeState::default()
+        })
+    });
+    Some(volume.placement.outage(&observed)?.to_string())
 }
 
 fn state_if_not_running(
@@ -153,6 +171,19 @@ fn state_if_not_running(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_blocked_writer_is_an_outage_although_all_nodes_respond() {
+        let nodes = ["a", "b", "c"];
+        let mut volume = ReplicatedVolume::example(&nodes);
+        let responses = Responses::from(nodes.map(|node| (node.to_owned(), Vec::new())));
+        assert_eq!(outage(&volume, &responses), None);
+        volume.reports.get_mut("a").unwrap().blocked = true;
+        assert_eq!(
+            outage(&volume, &responses).unwrap(),
+            "its writer on a makes no progress"
+        );
+    }
 
     #[test]
     fn the_last_report_says_why_a_copy_is_not_running() {

@@ -8,7 +8,7 @@ use coracle_raft::{Restored, SnapshotMark};
 use coracle_volume::Block;
 use coracle_volume::copy::{Saved, Storage, WriteFailed};
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Disk {
     pub(crate) log: Restored,
     pub(crate) blocks: BTreeMap<Block, Bytes>,

@@ -30,6 +30,12 @@ pub enum Violation {
     Start(StartError),
     #[error("a copy halted: {0}")]
     Halted(EntryError),
+    #[error("a copy gave up although its files were never put back")]
+    GaveUp,
+    #[error("a disk that was never full was reported as full")]
+    NotFull,
+    #[error("a sync timed out, but the writer does not report that it is blocked")]
+    SilentOutage,
     #[error("a copy holds {0} bytes of changes and log in memory")]
     Memory(usize),
     #[error("a copy keeps asking for a tick without letting time pass")]

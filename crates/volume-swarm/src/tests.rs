@@ -39,12 +39,14 @@ fn a_hundred_seeds_keep_every_promise_and_reach_the_rare_paths() {
     let totals = check(1..=100);
     for name in [
         "blocked writes",
+        "copies that gave up",
         "damaged blocks",
         "departures",
         "failed calls",
         "fenced sessions",
         "installed snapshots",
         "lost copies",
+        "outages",
         "points in time",
         "revivals",
     ] {

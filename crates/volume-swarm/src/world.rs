@@ -1,5 +1,6 @@
 //! The simulated cluster, and the course of a run: faults, healing, and rest.
 
+mod backups;
 mod client;
 mod control;
 mod driver;

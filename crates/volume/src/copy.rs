@@ -4,6 +4,7 @@
 //! [`VolumeCopy::step`] and does the IO that the [`Output`]s ask for. The outputs of one step must
 //! be queued before the next step runs. `docs/design/volumes.md` explains the protocol.
 
+mod blockage;
 mod checkpoints;
 mod io;
 mod limits;
@@ -11,6 +12,7 @@ mod links;
 mod membership;
 mod message;
 mod repair;
+mod rollback;
 mod state;
 mod task;
 mod transfer;
@@ -27,6 +29,7 @@ use coracle_raft::{
     ProposalId, Restored, SnapshotMark, SnapshotPointer, WalBatch,
 };
 
+use self::blockage::Blockage;
 use self::checkpoints::Checkpoints;
 use self::links::Links;
 use self::membership::Reconfiguration;
@@ -37,8 +40,8 @@ use self::task::{Outcome, Snapshot, Work};
 use self::transfer::Transfers;
 use self::waits::{Goal, Wait};
 use self::writer::Writer;
-use crate::Tree;
 use crate::placement::{CopyId, CopyState, Identity, Placement, Report};
+use crate::{FileError, Tree};
 
 pub use io::{
     EntryError, Input, Lag, Output, Progress, Saved, SessionId, StartError, SubmitError, WaitId,
@@ -69,13 +72,18 @@ pub struct VolumeCopy {
     /// The committed state, and the last entry in it.
     state: State,
     applied: SnapshotMark,
+    /// The version of the last roster that the log held at the start, committed or not.
+    logged_roster: u64,
     /// The size of each batch that is not durable yet.
     persisting: VecDeque<(PersistId, usize)>,
     /// The messages that wait for those batches.
     held: VecDeque<Held>,
+    /// Whether the disk had no room for the first of those batches.
+    is_log_full: bool,
     last_proposal: ProposalId,
     writer: Writer,
     waits: BTreeMap<WaitId, Wait>,
+    blockage: Blockage,
     links: Links,
     reconfiguration: Reconfiguration,
     checkpoints: Checkpoints,
@@ -95,6 +103,8 @@ enum Stage {
     Superseded,
     /// The copy has met an entry that it cannot apply.
     Halted,
+    /// The copy's log does not match the group's. It keeps its files and talks to nobody.
+    Lost,
 }
 
 #[derive(Debug)]
@@ -127,6 +137,8 @@ impl VolumeCopy {
         limits: Limits,
         mut rng: Rng,
     ) -> Result<Self, StartError> {
+        // Raft is safe only if a member remembers its votes and entries. Any other files than the
+        // recorded ones could vote twice in a term under this ID.
         let planned_in = placement
             .copy(identity.copy)
             .filter(|copy| copy.store == Some(identity.store) && copy.id.0 != 0)
@@ -134,18 +146,24 @@ impl VolumeCopy {
             .incarnation;
         let Saved { mut log, snapshot } = saved;
         log.check()?;
+        let logged_roster = rollback::last_roster_version(&log.entries);
         let mark = log.snapshot.mark;
         let state = match snapshot {
             _ if mark.index == 0 => State::default(),
             Some(bytes) => State::decode(&bytes)?,
             None => return Err(StartError::NoSnapshot),
         };
+        // A copy stays in the incarnation that planned it, unless it has saved a revival. Taking
+        // the placement's would let the logs of the old group into the revived one.
         let mut incarnation = planned_in.max(state.header.incarnation);
         let is_founder = placement.founder == Some(identity.copy);
         let id = MemberId::from(identity.copy);
 
         let mut stage = Stage::Running;
         let mut inherited = Vec::new();
+        // The volume is being revived from this copy. The batch changes the log only in memory for
+        // now, and goes to disk after the checkpoint that it names. A crash before that finds the
+        // old log, and revives it again.
         if is_founder && placement.incarnation > incarnation {
             incarnation = placement.incarnation;
             let batch = revival(&log, id).ok_or(StartError::NoSnapshot)?;
@@ -155,6 +173,7 @@ impl VolumeCopy {
         }
         let config = raft::Config {
             id,
+            // The others learn the members from the log, so empty copies cannot form a group.
             voters: if is_founder { vec![id] } else { Vec::new() },
             heartbeat: limits.heartbeat,
             election: (limits.heartbeat * 6, limits.heartbeat * 12),
@@ -177,11 +196,14 @@ impl VolumeCopy {
             member: Member::new(now, config, restored, rng.fork()),
             state,
             applied,
+            logged_roster,
             persisting: VecDeque::new(),
             held: VecDeque::new(),
+            is_log_full: false,
             last_proposal: ProposalId(0),
             writer: Writer::default(),
             waits: BTreeMap::new(),
+            blockage: Blockage::default(),
             links: Links::default(),
             reconfiguration: Reconfiguration::default(),
             checkpoints: Checkpoints::new(now, stable),
@@ -197,9 +219,14 @@ impl VolumeCopy {
                 copy.apply_to_state(entry.index, &entry.data);
             }
         }
+        // No session of the old incarnation continues in the new one.
         if copy.stage != Stage::Running {
             copy.state.header.session = 0;
         }
+        // Raft's first step applies the committed entries, which say who votes. An only voter
+        // elects itself at its first tick, so the check has to come between the two.
+        copy.raft(raft::Input::SkipTerms);
+        copy.check_sole_vote();
         copy.raft(raft::Input::Tick);
         copy.placement_changed();
         Ok(copy)
@@ -212,11 +239,13 @@ impl VolumeCopy {
             Input::Tick => self.raft(raft::Input::Tick),
             Input::Placement(placement) => {
                 self.placement = placement;
+                self.check_sole_vote();
                 self.placement_changed();
             }
             Input::Message { node, message } => self.receive(&node, message),
             Input::Link { node, reachable } => self.link_changed(node, reachable),
             Input::Persisted(id) => self.persisted(id),
+            Input::DiskFull => self.is_log_full = true,
             Input::Finished(TaskOutcome(outcome)) => self.finished(*outcome),
             Input::Mount { wait, epoch } => self.wait_for(wait, Goal::Mount { epoch }),
             Input::Sync(wait, session) => self.sync(wait, session),
@@ -244,6 +273,7 @@ impl VolumeCopy {
         }
         self.drive_checkpoints();
         self.finish_waits();
+        self.watch_blockage();
         let report = self.report();
         if self.reported.as_ref() != Some(&report) {
             self.reported = Some(report.clone());
@@ -258,7 +288,11 @@ impl VolumeCopy {
         if self.reported.is_none() {
             return Some(Instant::ZERO);
         }
-        let always = [self.waits_wakeup(), self.checkpoints_wakeup()];
+        let always = [
+            self.waits_wakeup(),
+            self.blockage_wakeup(),
+            self.checkpoints_wakeup(),
+        ];
         let running = (self.stage == Stage::Running).then(|| {
             [
                 self.member.next_wakeup(),
@@ -300,14 +334,22 @@ impl VolumeCopy {
         }
     }
 
+    fn kind(&self) -> MemberKind {
+        self.member.membership().kind_of(self.identity.copy.into())
+    }
+
     fn report(&self) -> Report {
-        let is_voter =
-            self.member.membership().kind_of(self.identity.copy.into()) == MemberKind::Voter;
+        if self.stage == Stage::Lost {
+            return Report::new(self.identity, CopyState::Lost);
+        }
+        // A copy knows that it is a learner only once it has applied the entry that added it.
+        let has_joined = self.kind() == MemberKind::Voter
+            || (self.kind() == MemberKind::Learner && self.placement.primary.is_some());
         let state = if self.is_stopping {
             CopyState::Stopping
         } else if self.is_stalled() {
             CopyState::Stalled
-        } else if self.stage == Stage::Running && is_voter && !self.transfers.is_catching_up() {
+        } else if self.stage == Stage::Running && has_joined && !self.transfers.is_catching_up() {
             CopyState::Current
         } else {
             CopyState::CatchingUp
@@ -320,6 +362,8 @@ impl VolumeCopy {
             unreachable: self.unreachable_copies(),
             damaged: self.repair.is_failing(),
             leaderless: self.is_leaderless(),
+            blocked: self.is_blocked(),
+            full: self.disk_error() == Some(FileError::Full),
         }
     }
 
@@ -328,9 +372,17 @@ impl VolumeCopy {
     }
 
     fn is_stalled(&self) -> bool {
-        self.stage == Stage::Halted
-            || self.is_due(self.stalls_from())
-            || self.checkpoints.has_failed_recently(self.now)
+        self.stage == Stage::Halted || self.disk_error().is_some()
+    }
+
+    /// Why this copy's disk takes no writes, if it does not.
+    fn disk_error(&self) -> Option<FileError> {
+        let is_log_stuck = self.is_due(self.stalls_from());
+        if is_log_stuck && !self.is_log_full {
+            return Some(FileError::DiskHangs);
+        }
+        // The driver closes a copy whose write fails for any other reason than a lack of space.
+        (is_log_stuck || self.checkpoints.has_failed_recently(self.now)).then_some(FileError::Full)
     }
 
     fn is_due(&self, time: Option<Instant>) -> bool {
@@ -343,6 +395,7 @@ impl VolumeCopy {
     }
 
     fn placement_changed(&mut self) {
+        // After a revival, the old group must stop, because whatever it commits is discarded.
         if self.placement.incarnation > self.incarnation && self.stage != Stage::Halted {
             self.stage = Stage::Superseded;
             self.end_session();
@@ -366,6 +419,8 @@ impl VolumeCopy {
             to,
             body,
         } = message;
+        // Only the node is authenticated, so it may speak only for its own copy. A message for an
+        // earlier copy on this node, or from another incarnation, is about a different log.
         let sender = self.placement.copy(from);
         if self.stage != Stage::Running
             || incarnation != self.incarnation
@@ -378,7 +433,7 @@ impl VolumeCopy {
         match body {
             // The leader sends the entries again, and the others form the majority until then.
             Body::Raft(message) if message.entry_bytes() > 0 && self.is_overloaded() => {}
-            Body::Raft(message) => self.raft(raft::Input::Message(from.into(), *message)),
+            Body::Raft(message) => self.receive_raft(from, *message),
             Body::Wake => self.raft(raft::Input::LinksChanged),
             Body::WantLead { epoch } => self.lead_wanted(from, epoch),
             Body::WantSnapshot { after } => self.snapshot_wanted(from, after),
@@ -445,11 +500,12 @@ impl VolumeCopy {
     }
 
     fn persisted(&mut self, id: PersistId) {
+        self.is_log_full = false;
         self.persisting.retain(|(batch, _)| *batch > id);
         self.checkpoints.persisted(id);
         if matches!(self.stage, Stage::Reviving(_)) {
             self.stage = Stage::Running;
-            return;
+            return self.raft(raft::Input::SkipTerms);
         }
         while let Some(held) = self.held.pop_front_if(|held| held.after <= id) {
             self.send(held.to, Body::Raft(Box::new(held.message)));
@@ -523,6 +579,8 @@ impl VolumeCopy {
         }
     }
 
+    /// Holds a vote or an acknowledgment back until what it promises is durable. Otherwise a power
+    /// cut could take a synced write from the majority that the leader has counted.
     fn send_after(&mut self, after: Option<PersistId>, to: CopyId, message: raft::Message) {
         let oldest = self.persisting.front().map(|(id, _)| *id);
         match after.filter(|after| oldest.is_some_and(|oldest| oldest <= *after)) {

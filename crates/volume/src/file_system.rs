@@ -135,6 +135,9 @@ pub enum FileError {
     /// `EIO`. The changes that were waiting may still become durable later.
     #[error("a majority of the volume's copies is unavailable")]
     NoMajority,
+    /// `EIO`. The changes that were waiting may still become durable later.
+    #[error("this node's disk does not respond")]
+    DiskHangs,
     /// `EIO`. Every later call on this mount fails in the same way.
     #[error("this node no longer writes to the volume")]
     Fenced,

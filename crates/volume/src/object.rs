@@ -34,6 +34,7 @@ const NODE: Fields = Fields::Only(&[
                 "annotations",
                 Fields::Only(&[(RELEASE_COPIES, Fields::All)]),
             ),
+            ("creationTimestamp", Fields::All),
             ("labels", Fields::All),
         ]),
     ),
@@ -138,6 +139,7 @@ impl NodeState {
                 && !conditions.of_type("DiskPressure").is_true(),
             leaving: node.metadata().annotations().get(RELEASE_COPIES) == Some("true"),
             copies: 0,
+            joined: node.metadata().creation_timestamp(),
         })
     }
 

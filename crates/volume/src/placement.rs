@@ -11,6 +11,7 @@ mod rules;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// The number of copies that a volume has if there are enough nodes.
@@ -44,7 +45,7 @@ pub struct Identity {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Placement {
-    /// Increases with every change of `copies`. A new copy takes its ID from it.
+    /// Increases with every change of the copies or their votes. A new copy takes its ID from it.
     pub generation: u64,
     /// Increases when the volume is revived. Copies of different incarnations ignore each other.
     pub incarnation: u64,
@@ -56,6 +57,13 @@ pub struct Placement {
     pub epoch: u64,
     /// The copy that writes in `epoch`.
     pub writer: Option<CopyId>,
+    /// With fewer than [`COPIES`] nodes, the one copy that always votes, because two voters fail
+    /// more often than one. `None` if all copies vote.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub primary: Option<CopyId>,
+    /// The latest roster that any node has reported. It outlasts the files of that node.
+    #[serde(default)]
+    pub roster: Roster,
 }
 
 /// One copy in a placement.
@@ -95,6 +103,12 @@ pub struct Report {
     /// Whether the copy has known no leader for several seconds.
     #[serde(default)]
     pub leaderless: bool,
+    /// Whether the copy is the writer, and has been unable to commit for as long as a call may block.
+    #[serde(default)]
+    pub blocked: bool,
+    /// Whether the copy is stalled because its disk is full.
+    #[serde(default)]
+    pub full: bool,
 }
 
 impl Report {
@@ -108,6 +122,8 @@ impl Report {
             unreachable: Vec::new(),
             damaged: false,
             leaderless: false,
+            blocked: false,
+            full: false,
         }
     }
 }
@@ -117,15 +133,16 @@ impl Report {
 pub enum CopyState {
     /// The files exist, and the copy waits for the placement to name them.
     Created,
-    /// The copy does not vote yet, or is receiving a snapshot.
+    /// The copy has not got its place in the group yet, or is receiving a snapshot.
     CatchingUp,
-    /// The copy votes and follows the log.
+    /// The copy follows the log. It votes, unless the volume has a [`Placement::primary`].
     Current,
     /// The copy's disk is full, fails or hangs. Its files may be intact.
     Stalled,
     /// The copy's node is shutting down on purpose, so nobody needs to wait for a timeout.
     Stopping,
-    /// The copy's files are gone, or its log or its checkpoint is damaged.
+    /// The copy's files are gone or were put back to an earlier state, or its log or its checkpoint
+    /// is damaged.
     Lost,
 }
 
@@ -164,12 +181,15 @@ pub struct NodeState {
     pub leaving: bool,
     /// The number of copies of all volumes on the node. New copies go where it is lowest.
     pub copies: usize,
+    /// When the Node was created.
+    pub joined: Option<Timestamp>,
 }
 
 /// Where a writer is needed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Demand {
-    /// No pod uses the volume. The last writer stays, so that it can finish its writes.
+    /// No pod uses the volume. The last writer stays, so that it can finish its writes, unless
+    /// another copy is the primary.
     #[default]
     Nowhere,
     /// Pods on this node use the volume. If the node has no copy, one moves there first.
@@ -200,6 +220,17 @@ impl Availability {
     pub fn survives_a_loss(self) -> bool {
         self.has_leader && self.healthy > self.voters / 2 + 1
     }
+}
+
+/// Why a volume cannot commit.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Outage {
+    #[error("only {healthy} of {voters} voting copies are available")]
+    NoMajority { healthy: usize, voters: usize },
+    #[error("its copies cannot elect a leader")]
+    NoLeader,
+    #[error("its writer on {node} makes no progress")]
+    Blocked { node: String },
 }
 
 /// What a node must do about a volume.
@@ -247,6 +278,17 @@ impl Placement {
     /// The copies that are not leaving.
     pub fn staying(&self) -> impl Iterator<Item = &PlacedCopy> {
         self.copies.iter().filter(|copy| copy.leaving.is_none())
+    }
+
+    /// Whether a staying copy is meant to vote. The writer always is, because it has to lead.
+    pub fn should_vote(&self, id: CopyId) -> bool {
+        self.primary.is_none_or(|primary| primary == id) || self.writer == Some(id)
+    }
+
+    /// The writer, if it votes only because it writes.
+    fn secondary_writer(&self) -> Option<CopyId> {
+        let primary = self.primary?;
+        self.writer.filter(|writer| *writer != primary)
     }
 
     /// Returns what a node must do, given all the files that it has of this volume.

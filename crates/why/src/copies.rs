@@ -6,7 +6,7 @@ use coracle_api::resources::{NODES, PERSISTENT_VOLUMES};
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
 use coracle_api::{Object, storage};
 use coracle_volume::ReplicatedVolume;
-use coracle_volume::placement::{Availability, CopyState, NodeState, Observed, PlacedCopy};
+use coracle_volume::placement::{CopyState, NodeState, Observed, Outage, PlacedCopy, Placement};
 
 use crate::AuthorizedView;
 use crate::finding::Finding;
@@ -23,18 +23,25 @@ pub type Lags = BTreeMap<String, BTreeMap<u64, u64>>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Risk {
     NoMajority,
+    CannotCommit,
     Degraded,
     TwoCopies,
+    OneVoter,
     OneCopy,
 }
 
 impl Risk {
-    fn of_copies(availability: Availability) -> Option<Self> {
+    fn of_copies(placement: &Placement, observed: &Observed) -> Option<Self> {
+        match placement.outage(observed) {
+            Some(Outage::NoMajority { .. }) => return Some(Self::NoMajority),
+            Some(_) => return Some(Self::CannotCommit),
+            None => {}
+        }
+        let availability = placement.availability(observed);
         match availability.voters {
             _ if availability.survives_a_loss() => None,
-            0 => Some(Self::OneCopy),
-            _ if !availability.is_available() => Some(Self::NoMajority),
-            1 => Some(Self::OneCopy),
+            1 if placement.staying().count() > 1 => Some(Self::OneVoter),
+            0 | 1 => Some(Self::OneCopy),
             2 => Some(Self::TwoCopies),
             _ => Some(Self::Degraded),
         }
@@ -43,8 +50,10 @@ impl Risk {
     fn title(self) -> &'static str {
         match self {
             Self::NoMajority => "No majority of copies",
+            Self::CannotCommit => "Cannot commit",
             Self::Degraded => "A copy is missing",
             Self::TwoCopies => "Two copies",
+            Self::OneVoter => "One voting copy",
             Self::OneCopy => "One copy",
         }
     }
@@ -52,9 +61,14 @@ impl Risk {
     fn consequence(self) -> &'static str {
         match self {
             Self::NoMajority => "Writes fail until more copies are back.",
+            Self::CannotCommit => "Writes wait and then fail.",
             Self::Degraded => "Writes stop if another copy fails.",
             Self::TwoCopies => {
                 "Synced writes survive the loss of either machine, but writes stop while one is down. \
+                 Failover takes three machines."
+            }
+            Self::OneVoter => {
+                "The files are unavailable while the voting copy's node is down, and a standby may lack the latest writes. \
                  Failover takes three machines."
             }
             Self::OneCopy => {
@@ -99,7 +113,7 @@ fn risk_of(view: &AuthorizedView<'_>, object: &Object) -> Option<Risk> {
     }
     if let Some(replicated) = ReplicatedVolume::of(volume) {
         let observed = observe(view, &replicated)?;
-        return Risk::of_copies(replicated.placement.availability(&observed));
+        return Risk::of_copies(&replicated.placement, &observed);
     }
     let spec = volume.spec();
     let is_on_one_node =
@@ -132,11 +146,15 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
     let observed = observe(view, &volume)?;
     let availability = volume.placement.availability(&observed);
     let name = claim.metadata().name();
+    let copies = match volume.placement.primary {
+        Some(_) if volume.placement.staying().count() > availability.voters => "voting copies",
+        _ => "copies",
+    };
     let count = format!(
-        "{} of {} copies available",
+        "{} of {} {copies} available",
         availability.healthy, availability.voters
     );
-    let mut finding = match Risk::of_copies(availability) {
+    let mut finding = match Risk::of_copies(&volume.placement, &observed) {
         _ if availability.voters == 0 => {
             Finding::waiting(format!("The copies of claim {name} are starting."))
         }
@@ -152,6 +170,7 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
                 scope(claim.json())
             ),
         ),
+        Some(Risk::CannotCommit) => cannot_commit(claim, &volume.placement.outage(&observed)?),
         Some(risk) => {
             Finding::healthy(format!("Claim {name} has {count}.")).detail(risk.consequence())
         }
@@ -167,6 +186,21 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
         finding = finding.detail(format!("The copy on {} {state}{lag}.", copy.node));
     }
     Some(finding)
+}
+
+/// Explains a claim that cannot commit although a majority of its copies looks healthy.
+fn cannot_commit(claim: PersistentVolumeClaim<'_>, outage: &Outage) -> Finding {
+    let name = claim.metadata().name();
+    let finding = Finding::failing(format!("Claim {name} cannot commit, because {outage}."))
+        .detail(Risk::CannotCommit.consequence())
+        .advise("Check the network between the nodes of its copies, their disks and their load.");
+    if *outage != Outage::NoLeader {
+        return finding;
+    }
+    finding.run(
+        "If a copy was lost while it joined or left, continue from another. It may lack the latest writes.",
+        format!("coracle volume revive {}{}", shell_safe(name), scope(claim.json())),
+    )
 }
 
 /// Says whether starting members can give a volume its majority back.
@@ -189,14 +223,22 @@ fn how_to_regain_majority(volume: &ReplicatedVolume, observed: &Observed) -> &'s
 /// Completes a sentence whose subject is the copy.
 fn describe(volume: &ReplicatedVolume, copy: &PlacedCopy, observed: &Observed) -> &'static str {
     let placement = &volume.placement;
-    match observed.report_of(copy).map(|report| report.state) {
+    let report = observed.report_of(copy);
+    match report.map(|report| report.state) {
         _ if copy.leaving.is_some() => "is being given up",
         None | Some(CopyState::Created) => "is being created",
         Some(CopyState::Lost) => "is lost or damaged",
-        Some(CopyState::Stalled) => "has a full or failing disk",
+        Some(CopyState::Stalled) if report.is_some_and(|it| it.full) => "has a full disk",
+        Some(CopyState::Stalled) => "has a disk that hangs or fails",
         Some(CopyState::Stopping) => "is stopped",
         Some(_) if !placement.is_healthy(copy, observed) => "is unreachable",
         Some(CopyState::CatchingUp) => "is catching up",
+        Some(CopyState::Current) if report.is_some_and(|it| it.leaderless) => {
+            "hears from no leader"
+        }
+        Some(CopyState::Current) if !placement.should_vote(copy.id) => {
+            "is a standby without a vote"
+        }
         Some(CopyState::Current) if placement.writer == Some(copy.id) => "is the writer",
         Some(CopyState::Current) => "is current",
     }
@@ -205,6 +247,18 @@ fn describe(volume: &ReplicatedVolume, copy: &PlacedCopy, observed: &Observed) -
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn three_healthy_copies_are_at_risk_if_their_writer_is_blocked() {
+        let mut volume = ReplicatedVolume::example(&["a", "b", "c"]);
+        volume.reports.get_mut("a").unwrap().blocked = true;
+        let ready = NodeState {
+            ready: true,
+            ..NodeState::default()
+        };
+        let risk = Risk::of_copies(&volume.placement, &volume.observe(|_| Some(ready)));
+        assert_eq!(risk, Some(Risk::CannotCommit));
+    }
 
     #[test]
     fn starting_members_is_advised_only_while_a_majority_has_its_files() {

@@ -20,7 +20,9 @@ use coracle_api::workload::pod::is_terminal;
 use coracle_api::{Object, ObjectKey};
 use coracle_base::{Instant, Now};
 use coracle_store::View;
-use coracle_volume::placement::{COPIES, CopyState, Demand, NodeState, Observed, Placement};
+use coracle_volume::placement::{
+    COPIES, CopyState, Demand, NodeState, Observed, Outage, Placement,
+};
 use coracle_volume::{ReplicatedVolume, placement_annotations, report_annotations};
 use serde_json::{Value, json};
 
@@ -343,13 +345,19 @@ impl Situation<'_> {
     /// Returns the Events for states that no action of the controller can end.
     fn warnings(&self) -> Vec<Action> {
         let mut events = Vec::new();
-        let availability = self.placement.availability(&self.observed);
-        if availability.voters > 0 && !availability.is_available() && !self.has_new_copy() {
-            let message = format!(
-                "Only {} of {} copies are available, so writes wait and then fail",
-                availability.healthy, availability.voters
-            );
-            events.push(warning(self.subject, "NoMajority", message));
+        match self.placement.outage(&self.observed) {
+            None => {}
+            Some(Outage::NoMajority { .. }) if self.has_new_copy() => {}
+            Some(Outage::NoMajority { healthy, voters }) => {
+                let message = format!(
+                    "Only {healthy} of {voters} copies are available, so writes wait and then fail"
+                );
+                events.push(warning(self.subject, "NoMajority", message));
+            }
+            Some(outage) => {
+                let message = format!("The volume cannot commit, because {outage}");
+                events.push(warning(self.subject, "CannotCommit", message));
+            }
         }
         let host = self.host();
         let claim = &self.subject.key().name;

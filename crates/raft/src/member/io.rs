@@ -130,6 +130,10 @@ pub enum Input {
     /// This member's leadership may be stale because it may have slept. It steps down if there are
     /// other voters.
     GiveUpLead,
+    /// Skips a random number of terms, if this member is the only voter and does not lead yet. If
+    /// its log was put back to an earlier state, it would otherwise lead in the same term twice, and
+    /// its learners could not tell the new entries from the forgotten ones.
+    SkipTerms,
     /// Requests a linearizable read, which sees everything that was committed before the request.
     ReadIndex(ReadId),
     /// A snapshot of the state up to this entry is durable, so the log before it can be compacted.

@@ -150,7 +150,8 @@ impl Member {
 
     /// Turns the raft crate's messages into outputs.
     fn send(&mut self, messages: Vec<eraftpb::Message>, after: Option<PersistId>) {
-        for message in messages {
+        for mut message in messages {
+            self.identify_commit(&mut message);
             let to = MemberId(message.to);
             let message = Message(message);
             match message.snapshot_mark() {

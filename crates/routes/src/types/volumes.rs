@@ -25,6 +25,8 @@ pub struct VolumeRecord {
     pub used: Option<u64>,
     /// The copies that the control plane has placed.
     pub copies: Vec<CopyRecord>,
+    /// Why the volume cannot commit, as a clause in lowercase; `None` if it can.
+    pub outage: Option<String>,
 }
 
 /// One copy of a replicated volume.
@@ -51,6 +53,10 @@ pub enum CopyState {
     Follower,
     /// It is being built, and does not count toward the majority yet.
     Learner,
+    /// It follows without a vote, because the volume has fewer than three current copies.
+    Standby,
+    /// It runs, but its disk is full or hangs, or it cannot apply an entry.
+    Stalled,
     /// Its node was shut down, or responds but does not run it: it is starting, or its disk fails.
     Stopped,
     /// Its files are gone or damaged.

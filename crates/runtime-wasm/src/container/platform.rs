@@ -102,8 +102,9 @@ impl Platform {
         let Some(cause) = error.get_ref() else {
             return;
         };
-        if let Some(FileError::NoMajority | FileError::Fenced | FileError::Damaged) =
-            cause.downcast_ref::<FileError>()
+        if let Some(
+            FileError::NoMajority | FileError::DiskHangs | FileError::Fenced | FileError::Damaged,
+        ) = cause.downcast_ref::<FileError>()
             && !self.has_lost_volume.swap(true, Ordering::Relaxed)
         {
             self.log

@@ -432,7 +432,9 @@ pub(super) fn host_error(error: FileError) -> io::Error {
         FileError::TooLarge => io::ErrorKind::FileTooLarge,
         FileError::Full => io::ErrorKind::StorageFull,
         FileError::ReadOnly => io::ErrorKind::ReadOnlyFilesystem,
-        FileError::NoMajority | FileError::Fenced | FileError::Damaged => io::ErrorKind::Other,
+        FileError::NoMajority | FileError::DiskHangs | FileError::Fenced | FileError::Damaged => {
+            io::ErrorKind::Other
+        }
     };
     io::Error::new(kind, error)
 }

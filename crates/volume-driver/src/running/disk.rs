@@ -104,6 +104,7 @@ impl RunningCopy {
             Ok(Err(StoreError::Full)) if state.machine.is_some() => {
                 let later = std::mem::replace(&mut state.disk.batches, batches);
                 state.disk.batches.extend(later);
+                self.step_locked(&mut state, Input::DiskFull);
                 let retry = Arc::clone(&self).commit_later(log);
                 self.host.threads.runtime.spawn(retry);
             }

@@ -239,7 +239,13 @@ impl World {
         result: Result<(), FileError>,
     ) -> Checked {
         let request = self.take_request(node, wait);
-        if result.is_err() {
+        let state = &mut self.nodes[node];
+        if result == Err(FileError::Full) && state.blocks_full_until == Instant::ZERO {
+            return Err(Violation::NotFull);
+        }
+        if let Err(error) = result {
+            state.has_timed_out |=
+                error != FileError::Fenced && matches!(request, Request::Sync { .. });
             self.totals.count("failed calls");
             return Ok(());
         }

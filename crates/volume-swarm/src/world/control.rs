@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coracle_base::Instant;
+use coracle_base::{Instant, Timestamp};
 use coracle_volume::placement::{
     CopyState, Demand, Identity, NodeState, Observed, Placement, Report,
 };
@@ -22,7 +22,7 @@ pub(super) struct Control {
     pub(super) members: BTreeMap<usize, Member>,
     /// The node of the pod.
     pub(super) pod: Option<usize>,
-    /// The copies whose files a fault has destroyed.
+    /// The copies whose files a fault has destroyed or put back.
     pub(super) destroyed: BTreeSet<Identity>,
     /// Whether a fault has exceeded what the volume promises to survive by itself.
     pub(super) may_revive: bool,
@@ -32,6 +32,7 @@ pub(super) struct Control {
 #[derive(Debug, Default)]
 pub(super) struct Member {
     pub(super) is_leaving: bool,
+    pub(super) joined: Timestamp,
     seen_at: Instant,
     /// Every report that the node has published.
     reports: Vec<Option<Report>>,
@@ -86,6 +87,7 @@ impl World {
                 eligible: true,
                 leaving: member.is_leaving,
                 copies: 0,
+                joined: Some(member.joined),
             };
             observed.nodes.insert(NODES[*node].to_owned(), state);
             let mut count = member.reports.len() as u64;

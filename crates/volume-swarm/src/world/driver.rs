@@ -20,9 +20,13 @@ const TICKS_AT_ONCE_MAX: u32 = 100;
 #[derive(Debug, Default)]
 pub(super) struct Node {
     pub(super) disks: BTreeMap<Identity, Disk>,
+    pub(super) backups: BTreeMap<Identity, Disk>,
     pub(super) running: Option<Running>,
     /// The position of the node's view in the sequence of placements.
     pub(super) view: usize,
+    /// The earliest view that a restart can bring back. Old files under an equally old view look
+    /// right to their node.
+    pub(super) view_min: usize,
     pub(super) report: Option<Report>,
     /// How far the node's clock has jumped ahead.
     pub(super) skew: Duration,
@@ -33,6 +37,10 @@ pub(super) struct Node {
     /// Until then, blocks or the log cannot be written.
     pub(super) blocks_full_until: Instant,
     pub(super) log_full_until: Instant,
+    /// Until then, writes to the log neither finish nor fail.
+    pub(super) log_hangs_until: Instant,
+    /// Whether a sync has timed out in the current step.
+    pub(super) has_timed_out: bool,
     /// The changes of the last session here that were not acknowledged.
     pub(super) unacknowledged: Vec<Operation>,
 }
@@ -247,9 +255,13 @@ impl World {
     fn write_log(&mut self, node: usize) -> Checked {
         let state = &mut self.nodes[node];
         let running = state.running.as_mut().expect("the copy runs");
-        if self.now < state.log_full_until {
+        let is_full = self.now < state.log_full_until;
+        if is_full || self.now < state.log_hangs_until {
             let event = Event::Node(node, NodeEvent::Persist(running.number));
             self.schedule(Duration::from_millis(500), event);
+            if is_full {
+                self.step(node, Input::DiskFull)?;
+            }
             return Ok(());
         }
         let disk = state.disks.entry(running.identity).or_default();
@@ -321,7 +333,21 @@ impl World {
                 Output::Done(wait, result) => self.done(node, wait, result)?,
                 Output::Fenced(_) => self.fenced(node),
                 Output::Restart => must_restart = true,
+                Output::Lost => {
+                    let identity = running.identity;
+                    if !self.control.destroyed.contains(&identity) {
+                        return Err(Violation::GaveUp);
+                    }
+                    self.totals.count("copies that gave up");
+                }
                 Output::Halted(error) => return Err(Violation::Halted(error)),
+            }
+        }
+        let state = &mut self.nodes[node];
+        if std::mem::take(&mut state.has_timed_out) {
+            self.totals.count("outages");
+            if !state.report.as_ref().is_some_and(|report| report.blocked) {
+                return Err(Violation::SilentOutage);
             }
         }
         if must_restart {

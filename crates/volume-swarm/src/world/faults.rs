@@ -6,7 +6,6 @@ use coracle_base::{Instant, Rng};
 use coracle_volume::Block;
 use coracle_volume::copy::Input;
 
-use super::control::Member;
 use super::{Checked, Event, NODES, Phase, World, node_named};
 
 #[derive(Clone, Copy, Debug)]
@@ -23,6 +22,9 @@ pub(super) enum Fault {
     UnreliableNetwork,
     StaleView,
     FullDisk,
+    HungDisk,
+    /// The files of a copy are put back to an earlier state.
+    PutBack,
     DamagedBlock,
     LostDisk,
     /// All copies but one are lost.
@@ -37,7 +39,7 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    const ALL: [Self; 19] = [
+    const ALL: [Self; 21] = [
         Self::Kill,
         Self::Shutdown,
         Self::PowerCut,
@@ -49,6 +51,8 @@ impl Fault {
         Self::UnreliableNetwork,
         Self::StaleView,
         Self::FullDisk,
+        Self::HungDisk,
+        Self::PutBack,
         Self::DamagedBlock,
         Self::LostDisk,
         Self::Disaster,
@@ -63,7 +67,10 @@ impl Fault {
     pub(super) fn draw_kinds(rng: &mut Rng) -> Vec<Self> {
         let odds = 2 + rng.below(3);
         let kinds = Self::ALL.into_iter().filter(|_| rng.below(odds) == 0);
-        kinds.chain([Self::Join, Self::PodMove]).collect()
+        let mut kinds: Vec<Self> = kinds.chain([Self::PodMove]).collect();
+        // Some clusters stay at one or two members.
+        kinds.extend((rng.below(3) > 0).then_some(Self::Join));
+        kinds
     }
 }
 
@@ -88,6 +95,7 @@ impl World {
         let until = self.plan.faults_end.min(self.now + duration);
         self.note(format!("{fault:?} of {} for {duration:?}", NODES[node]));
         self.totals.count("faults");
+        self.take_backups();
         self.inject(fault, node, until)
     }
 
@@ -142,9 +150,10 @@ impl World {
                     self.nodes[node].log_full_until = until;
                 }
             }
+            Fault::HungDisk => self.nodes[node].log_hangs_until = until,
             Fault::Join => {
                 if let Some(new) = (0..NODES.len()).find(|new| !self.control.is_member(*new)) {
-                    self.control.members.insert(new, Member::default());
+                    self.control.members.entry(new).or_default().joined = self.clock(new).wall;
                 }
             }
             Fault::PodMove => self.control.pod = Some(node),
@@ -161,7 +170,16 @@ impl World {
     fn destroy(&mut self, fault: Fault, node: usize) {
         let copies = &self.control.placement().copies;
         let holders: Vec<usize> = copies.iter().map(|copy| node_named(&copy.node)).collect();
+        let placement = self.control.placement();
+        let copy = placement.copy_on(NODES[node]);
+        let is_primary = copy.is_some_and(|copy| placement.primary == Some(copy.id));
+        // One of two voters is no minority, but a copy without a vote is never needed.
+        let is_needed = (holders.len() == 2 || placement.primary.is_some())
+            && copy.is_some_and(|copy| placement.should_vote(copy.id));
         match fault {
+            // No other copy is sure to have the primary's data.
+            Fault::DamagedBlock if is_primary => return,
+            Fault::PutBack => self.put_back(node),
             Fault::DamagedBlock => return self.damage_blocks(node),
             Fault::LostDisk => self.lose_disk(node),
             Fault::Removal => {
@@ -181,8 +199,7 @@ impl World {
             }
             _ => return,
         }
-        // One of two copies is no minority.
-        self.control.may_revive |= holders.len() == 2;
+        self.control.may_revive |= is_needed;
     }
 
     fn damage_blocks(&mut self, node: usize) {
@@ -203,7 +220,8 @@ impl World {
         let state = &mut self.nodes[node];
         state.down_until = until;
         if rewinds {
-            state.view = self.rng.below(state.view as u64 + 1) as usize;
+            let view = self.rng.below(state.view as u64 + 1) as usize;
+            state.view = view.max(state.view_min);
             state.stale_until = self.plan.faults_end.min(until + Duration::from_secs(2));
         }
     }
@@ -228,7 +246,7 @@ impl World {
         disks.any(|disk| !disk.damaged.is_empty())
     }
 
-    /// Whether the volume has several intact copies that all vote, and none is about to go.
+    /// Whether the volume has several intact copies in its group, and none is about to go.
     fn is_redundant(&self) -> bool {
         self.control.placement().copies.len() > 1
             && self.control.placement().epoch > 0

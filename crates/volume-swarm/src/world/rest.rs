@@ -61,20 +61,34 @@ impl World {
         Ok(())
     }
 
-    /// Whether every copy knows that the voters are exactly the copies of the placement.
+    /// Whether every copy knows that the group is exactly what the placement asks for.
     pub(super) fn is_group_complete(&self) -> bool {
         let placement = self.control.placement();
-        let wanted: Vec<CopyId> = placement.staying().map(|copy| copy.id).collect();
+        let staying = placement.staying().map(|copy| copy.id);
+        let (voters, learners): (Vec<CopyId>, Vec<CopyId>) =
+            staying.partition(|id| placement.should_vote(*id));
         placement.copies.iter().all(|copy| {
             let report = self.nodes[node_named(&copy.node)].report.as_ref();
             report.is_some_and(|report| {
                 report.identity.copy == copy.id
                     && report.roster.incarnation == placement.incarnation
                     && report.roster.generation == placement.generation
-                    && report.roster.voters == wanted
+                    && report.roster.voters == voters
+                    && report.roster.learners == learners
                     && copy.leaving.is_none()
             })
         })
+    }
+
+    /// Of two members, the younger one votes only while it has the pod.
+    fn expected_voters(&self) -> usize {
+        let members = &self.control.members;
+        if members.len() >= COPIES {
+            return COPIES;
+        }
+        let oldest = members.keys().min_by_key(|node| members[node].joined);
+        let pod = self.control.pod.filter(|_| !self.plan.is_database);
+        1 + usize::from(pod.is_some_and(|pod| Some(&pod) != oldest))
     }
 
     /// Says what keeps the volume from being at rest.
@@ -87,6 +101,9 @@ impl World {
             || !self.is_group_complete()
         {
             return Some("the volume is not fully replicated");
+        }
+        if placement.roster.voters.len() != self.expected_voters() {
+            return Some("too many or too few copies vote");
         }
         if self
             .nodes
@@ -107,7 +124,11 @@ impl World {
             let tree = running.copy.committed_tree();
             let disk = &node.disks[&running.identity];
             let acknowledged = self.history.acknowledged(placement.incarnation);
-            let reason = if report.state != CopyState::Current || !report.unreachable.is_empty() {
+            let reason = if report.state != CopyState::Current
+                || !report.unreachable.is_empty()
+                || report.leaderless
+                || report.blocked
+            {
                 "a copy reports trouble"
             } else if *applied.get_or_insert(progress.applied) != progress.applied {
                 "a copy lags"

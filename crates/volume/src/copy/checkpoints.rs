@@ -136,7 +136,7 @@ impl VolumeCopy {
         let is_urgent = match self.stage {
             Stage::Reviving(_) => true,
             Stage::Running => own.is_requested || own.backlog >= self.limits.checkpoint_bytes,
-            Stage::Superseded | Stage::Halted => return None,
+            Stage::Superseded | Stage::Halted | Stage::Lost => return None,
         };
         if own.is_running || self.applied.index == own.stable.mark.index {
             None
@@ -189,7 +189,7 @@ impl VolumeCopy {
             || own.is_running
             || own.pointer.is_some()
             || self.transfers.forbids_collection()
-            || matches!(self.stage, Stage::Superseded | Stage::Halted)
+            || matches!(self.stage, Stage::Superseded | Stage::Halted | Stage::Lost)
         {
             return;
         }

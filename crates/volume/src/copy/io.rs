@@ -69,6 +69,8 @@ pub enum Input {
     Link { node: String, reachable: bool },
     /// Every batch up to this one is durable.
     Persisted(PersistId),
+    /// The next batch could not be written, because the disk is full.
+    DiskFull,
     /// The result of an [`Output::Task`].
     Finished(TaskOutcome),
     /// Starts a session in this epoch, unless one is open. The response is [`Output::Mounted`].
@@ -96,9 +98,9 @@ pub enum Input {
 #[derive(Debug)]
 pub enum Output {
     /// Append this batch to the log atomically and in order, sync, and report
-    /// [`Input::Persisted`]. Batches may share a sync. If the disk is full, try again until it
-    /// works: the copy limits what accumulates, and reports that it is stalled. If a sync fails,
-    /// drop the copy and start it again from its files.
+    /// [`Input::Persisted`]. Batches may share a sync. If the disk is full, report
+    /// [`Input::DiskFull`] and try again until it works: the copy limits what accumulates, and
+    /// reports that it is stalled. If a sync fails, drop the copy and start it again from its files.
     Persist(PersistId, WalBatch),
     /// Send a message. Loss, duplication and reordering are safe, but see [`Input::Link`].
     Send { node: String, message: Message },
@@ -121,6 +123,9 @@ pub enum Output {
     /// The copy has stopped, because it cannot apply a committed entry and must not skip it. Log
     /// this. The copy reports that it is stalled.
     Halted(EntryError),
+    /// The copy has stopped, because its files or those of the voters were put back to an earlier
+    /// state. Log this. The copy reports that it is lost.
+    Lost,
 }
 
 /// Why a committed entry cannot be applied.

@@ -46,6 +46,8 @@ impl VolumeCopy {
     pub(super) fn drive_membership(&mut self) {
         let recorded = &self.state.header.roster;
         let membership = self.member.membership();
+        // Only a leader that has applied all earlier rosters can tell that its placement is older
+        // than theirs. With an older one, it might add a copy whose files have been deleted.
         if !self.is_established_leader()
             || membership.is_joint()
             || self.reconfiguration.proposal.is_some()
@@ -64,7 +66,9 @@ impl VolumeCopy {
             learners: copies(&membership.learners),
         };
         if roster != *recorded {
-            roster.version = roster.version.saturating_add(1);
+            // The placement knows a later version if the voters were put back to an earlier state.
+            let latest = roster.version.max(self.placement.roster.version);
+            roster.version = latest.saturating_add(1);
             let id = self.begin_reconfiguration();
             return self.raft(raft::Input::Propose(
                 id,
@@ -73,7 +77,10 @@ impl VolumeCopy {
         }
         let staying = self.placement.staying().filter(|copy| copy.store.is_some());
         let wanted: Vec<CopyId> = staying.map(|copy| copy.id).collect();
-        if roster.voters != wanted || !roster.learners.is_empty() {
+        let (voters, learners): (Vec<CopyId>, Vec<CopyId>) = wanted
+            .iter()
+            .partition(|id| self.placement.should_vote(**id));
+        if roster.voters != voters || roster.learners != learners {
             self.approach(&roster, &wanted);
         }
     }
@@ -93,12 +100,13 @@ impl VolumeCopy {
         let change = change_of_learners(roster, wanted)
             .or_else(|| self.change_of_voters(roster, wanted, &status));
         let own = self.identity.copy;
+        let keeps_vote = |id: &CopyId| wanted.contains(id) && self.placement.should_vote(*id);
         if let Some(change) = change {
             let id = self.begin_reconfiguration();
             self.raft(raft::Input::ChangeMembership(id, change));
-        } else if !wanted.contains(&own) && self.placement.writer != Some(own) {
-            // A leader cannot remove itself.
-            let mut successors = roster.voters.iter().filter(|voter| wanted.contains(voter));
+        } else if !keeps_vote(&own) && self.placement.writer != Some(own) {
+            // A leader cannot take away its own vote.
+            let mut successors = roster.voters.iter().filter(|voter| keeps_vote(voter));
             if let Some(successor) = successors.find(|id| self.is_caught_up(**id, &status)) {
                 self.reconfiguration.retry_at = self.now.mono + INTERVAL;
                 self.raft(raft::Input::TransferLead((*successor).into()));
@@ -106,7 +114,7 @@ impl VolumeCopy {
         }
     }
 
-    /// Promotes the learners that have caught up, and removes the voters that they replace.
+    /// Promotes the learners that have caught up, and removes or demotes the surplus voters.
     fn change_of_voters(
         &self,
         roster: &Roster,
@@ -114,19 +122,24 @@ impl VolumeCopy {
         status: &Status,
     ) -> Option<MembershipChange> {
         let is_caught_up = |id: &CopyId| self.is_caught_up(*id, status);
+        let should_vote = |id: &CopyId| self.placement.should_vote(*id);
         let promoted: Vec<CopyId> = roster
             .learners
             .iter()
             .copied()
+            .filter(should_vote)
             .filter(is_caught_up)
             .collect();
         let must_stay = |id: &CopyId| {
-            wanted.contains(id) || *id == self.identity.copy || self.placement.writer == Some(*id)
+            (wanted.contains(id) && should_vote(id))
+                || *id == self.identity.copy
+                || self.placement.writer == Some(*id)
         };
         let mut removed = roster.voters.clone();
         removed.retain(|id| !must_stay(id));
         // A voter that still works stays until its replacement votes.
-        let replacements = self.placement.staying().count();
+        let staying = self.placement.staying().map(|copy| copy.id);
+        let replacements = staying.filter(should_vote).count();
         let surplus = (roster.voters.len() + promoted.len()).saturating_sub(replacements);
         removed.sort_by_key(is_caught_up);
         removed.truncate(surplus);
@@ -136,7 +149,14 @@ impl VolumeCopy {
         // The change could not finish, and would block all writes, without the new majority.
         let has_majority = voters.iter().filter(|id| is_caught_up(id)).count() > voters.len() / 2;
         let promotions = promoted.iter().map(|id| ((*id).into(), MemberKind::Voter));
-        let removals = removed.iter().map(|id| ((*id).into(), MemberKind::Outside));
+        let removals = removed.iter().map(|id| {
+            let kind = if wanted.contains(id) {
+                MemberKind::Learner
+            } else {
+                MemberKind::Outside
+            };
+            ((*id).into(), kind)
+        });
         let changes: BTreeMap<_, _> = promotions.chain(removals).collect();
         (has_majority && !changes.is_empty()).then_some(MembershipChange(changes))
     }

@@ -28,6 +28,11 @@ pub(super) enum Command {
 }
 
 impl Command {
+    /// Reads the start of an entry, which may not be committed yet.
+    pub(super) fn decode(data: &[u8]) -> Result<Self, WireError> {
+        wire::take(&mut wire::strip_version(FORMAT, data)?)
+    }
+
     pub(super) fn encode(&self, changes: &[Change]) -> Bytes {
         let mut bytes = wire::encode(&(FORMAT, self));
         bytes.reserve(changes.iter().map(Change::size).sum());
@@ -83,6 +88,8 @@ impl State {
                 }
             }
             Command::Roster(roster) => header.roster = roster,
+            // This is the fencing. A replaced writer can still get entries into the log, but every
+            // copy ignores them, so they are never acknowledged.
             Command::Attach { .. } | Command::Batch { .. } => {}
         }
         Ok(())

@@ -1,5 +1,7 @@
 //! Tests of three copies whose disks and links take no time. The faults are in `volume-swarm`.
 
+mod outages;
+
 use std::collections::BTreeSet;
 
 use super::state::Command;
@@ -13,6 +15,9 @@ const FILE: InodeId = InodeId(2);
 
 #[derive(Default)]
 struct Disk {
+    log: Restored,
+    /// Whether writes to the log never finish.
+    is_stuck: bool,
     blocks: BTreeMap<Block, Bytes>,
     /// The number of blocks and batches that were written.
     block_writes: usize,
@@ -74,6 +79,7 @@ impl Group {
             copies: (0..3).map(placed).collect(),
             epoch: 1,
             writer: Some(CopyId(1)),
+            ..Placement::default()
         };
         let limits = Limits {
             pending_bytes: 2000,
@@ -142,7 +148,9 @@ impl Group {
         while let Some((node, input)) = inputs.pop_front() {
             for output in self.copies[node].step(self.now, input) {
                 match output {
-                    Output::Persist(id, _) => {
+                    Output::Persist(..) if self.disks[node].is_stuck => {}
+                    Output::Persist(id, batch) => {
+                        self.disks[node].log.write(batch);
                         self.disks[node].log_writes += 1;
                         inputs.push_back((node, Input::Persisted(id)));
                     }

@@ -16,6 +16,7 @@ const OPEN_TIME_MAX: Duration = Duration::from_secs(5);
 pub(super) struct Wait {
     goal: Goal,
     read: Read,
+    started: Instant,
     deadline: Instant,
 }
 
@@ -55,6 +56,7 @@ impl VolumeCopy {
             } else {
                 Read::Done
             },
+            started: self.now.mono,
             deadline: self.now.mono + limit,
         };
         self.waits.insert(id, wait);
@@ -89,6 +91,9 @@ impl VolumeCopy {
     }
 
     pub(super) fn read_succeeded(&mut self, id: ReadId) {
+        if self.writer.session_id().is_some() {
+            self.blockage.confirmed();
+        }
         self.set_read(id, Read::Done);
     }
 
@@ -115,6 +120,7 @@ impl VolumeCopy {
 
     /// Restarts the time limits of the writer's requests, so that a slow network fails none.
     pub(super) fn extend_deadlines(&mut self) {
+        self.blockage.clear();
         for wait in self.waits.values_mut() {
             if matches!(wait.goal, Goal::Commit { .. } | Goal::Room(_)) {
                 wait.deadline = self.now.mono + self.limits.blocking_time;
@@ -137,22 +143,32 @@ impl VolumeCopy {
         self.waits = waits;
     }
 
+    /// Returns a request's response, or `None` if it keeps waiting. The order of the arms matters:
+    /// fencing comes before success, and success before the deadline.
     fn respond(&mut self, id: WaitId, wait: Wait) -> Option<Output> {
         let is_late = wait.deadline <= self.now.mono;
         let is_read = wait.read == Read::Done;
         let session = self.writer.session_id();
         let done = |result| Some(Output::Done(id, result));
         match wait.goal {
+            // An open session may belong to a later epoch, whose files an old pod must not get.
             Goal::Mount { epoch } if !self.is_writer(epoch) => {
                 Some(Output::Mounted(id, Err(OpenError::NotWriter)))
             }
-            Goal::Mount { .. } => (session.is_some() || is_late)
-                .then(|| Output::Mounted(id, session.ok_or_else(|| self.open_error()))),
+            Goal::Mount { .. } if session.is_none() && is_late => {
+                self.blockage.timed_out(wait.started..self.now.mono);
+                Some(Output::Mounted(id, Err(self.open_error())))
+            }
+            Goal::Mount { .. } => session.map(|session| Output::Mounted(id, Ok(session))),
+            // The read index proves that this copy has applied every acknowledged write. It proves
+            // nothing once the volume has been revived from another copy.
             Goal::Pin if is_read && self.stage == Stage::Running => {
                 self.checkpoints.pin(id, self.state.tree.clone());
                 Some(Output::Pinned(id, Ok(self.state.tree.clone())))
             }
             Goal::Pin => is_late.then(|| Output::Pinned(id, Err(self.open_error()))),
+            // Each session counts its batches from zero. Without this arm, a later session's
+            // commits would acknowledge changes that were rolled back.
             Goal::Commit { session: own, .. } | Goal::Room(own) if session != Some(own) => {
                 done(Err(FileError::Fenced))
             }
@@ -160,12 +176,32 @@ impl VolumeCopy {
                 done(Ok(()))
             }
             Goal::Room(_) if self.has_room() => done(Ok(())),
+            // The block has been replaced, or a later checkpoint no longer needs it.
             Goal::Repair(block) if !self.repair.damaged().contains(&block) => done(Ok(())),
+            // Elections, restarts and full disks often pass, and few programs survive an error.
             _ if !is_late => None,
             Goal::Repair(_) => done(Err(FileError::Damaged)),
-            Goal::Room(_) if self.repair.is_failing() => done(Err(FileError::Damaged)),
-            _ if self.is_stalled() => done(Err(FileError::Full)),
-            _ => done(Err(FileError::NoMajority)),
+            Goal::Commit { .. } | Goal::Room(_) => {
+                self.blockage.timed_out(wait.started..self.now.mono);
+                done(Err(self.write_error(wait.goal)))
+            }
+        }
+    }
+
+    /// Why a write or a sync has timed out. A cause on this node comes first, because it would
+    /// block the call even with a majority.
+    fn write_error(&self, goal: Goal) -> FileError {
+        let needs_room = matches!(goal, Goal::Room(_));
+        if needs_room && self.repair.is_failing() {
+            // Only a checkpoint makes room, and it cannot change a block that it cannot read.
+            FileError::Damaged
+        } else if let Some(error) = self.disk_error() {
+            error
+        } else if needs_room && self.checkpoints.is_running() && self.writer.pending_bytes() == 0 {
+            // Everything is committed, so the write waits only for that checkpoint.
+            FileError::DiskHangs
+        } else {
+            FileError::NoMajority
         }
     }
 

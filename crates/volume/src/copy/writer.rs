@@ -199,7 +199,7 @@ impl VolumeCopy {
             && self.placement.epoch == epoch
             && self.placement.incarnation == self.incarnation
             && epoch >= self.state.header.epoch
-            && self.stage != Stage::Halted
+            && !matches!(self.stage, Stage::Halted | Stage::Lost)
             && !self.is_stopping
     }
 
@@ -297,6 +297,8 @@ impl VolumeCopy {
 
     pub(super) fn lead_wanted(&mut self, writer: CopyId, epoch: u64) {
         self.wake_if_quiescent();
+        // A replaced writer that has not learned of it would keep taking the leadership away from
+        // its successor.
         let is_latest = epoch >= self.placement.epoch.max(self.state.header.epoch);
         let is_voter = self.member.membership().kind_of(writer.into()) == MemberKind::Voter;
         if self.member.is_leader() && is_latest && is_voter {
@@ -307,6 +309,8 @@ impl VolumeCopy {
 
     /// Opens a session if the entry that was just applied is this copy's request for one.
     pub(super) fn attach_applied(&mut self, proposal: ProposalId) {
+        // The entry may have committed without effect, behind one of a later epoch. The placement
+        // may also have moved on while it was in flight.
         let header = &self.state.header;
         if self
             .writer
@@ -316,6 +320,7 @@ impl VolumeCopy {
             && header.session == self.applied.index
             && self.is_writer(header.epoch)
         {
+            self.blockage.clear();
             self.writer.session = Some(Session {
                 id: SessionId(header.session),
                 epoch: header.epoch,

@@ -41,6 +41,7 @@ impl ReplicatedVolume {
                 voters: voters.clone(),
                 ..Roster::default()
             };
+            volume.placement.roster.clone_from(&report.roster);
             volume.reports.insert(node.to_owned(), report);
         }
         volume

@@ -1,8 +1,8 @@
 //! The controller's decisions.
 
 use super::{
-    Availability, COPIES, CopyId, CopyState, Demand, NodeState, Observed, PlacedCopy, Placement,
-    Report, ReviveError, Roster,
+    Availability, COPIES, CopyId, CopyState, Demand, NodeState, Observed, Outage, PlacedCopy,
+    Placement, Report, ReviveError, Roster,
 };
 
 /// The limit on generations, incarnations and epochs. Real ones never come close, and a higher one
@@ -28,6 +28,11 @@ impl Observed {
         self.nodes.get(node).is_some_and(|node| node.ready)
     }
 
+    /// Whether too few nodes can hold a copy for a majority to outlive one of them.
+    fn has_few_nodes(&self) -> bool {
+        self.nodes.values().filter(|node| !node.leaving).count() < COPIES
+    }
+
     /// Whether a copy has no future: its files are lost, or its node is removed or about to be.
     fn must_replace(&self, copy: &PlacedCopy) -> bool {
         self.nodes.get(&copy.node).is_none_or(|node| node.leaving)
@@ -51,6 +56,9 @@ impl Placement {
         }
         next.pass_reported_numbers(observed);
         next.record_stores(observed);
+        if let Some(roster) = self.roster(observed) {
+            next.roster.clone_from(roster);
+        }
         if next.epoch == 0 {
             next.start_over_if_stuck(observed);
         }
@@ -59,16 +67,23 @@ impl Placement {
         if next.epoch == 0 || next.availability(observed).is_available() {
             next.retire_copies(observed);
             next.add_copies(observed);
+            next.choose_primary(observed);
         }
         next.release_closed_writer(observed);
+        next.release_secondary_writer(observed);
         next.assign_writer(observed);
+        // Leaders with different views of one generation would undo each other's changes of votes.
+        if next.primary != self.primary || next.secondary_writer() != self.secondary_writer() {
+            next.generation += 1;
+        }
         next
     }
 
     /// The latest roster of this incarnation that any node has reported.
-    pub fn roster<'a>(&self, observed: &'a Observed) -> Option<&'a Roster> {
+    pub fn roster<'a>(&'a self, observed: &'a Observed) -> Option<&'a Roster> {
         let rosters = observed.reports.values().map(|report| &report.roster);
-        rosters
+        std::iter::once(&self.roster)
+            .chain(rosters)
             .filter(|roster| roster.incarnation == self.incarnation && roster.version > 0)
             .max_by_key(|roster| roster.version)
     }
@@ -82,11 +97,44 @@ impl Placement {
             .filter(|copy| self.is_healthy(copy, observed))
             .filter_map(|copy| observed.report_of(copy))
             .collect();
+        let has_leader = healthy.iter().any(|report| !report.leaderless);
+        // A copy beside a primary gives up its vote before it stops. If it stops too soon, the
+        // primary loses the leadership, and the vote counts as missing.
+        let resigning = self.staying().filter(|copy| {
+            has_leader
+                && voters.contains(&copy.id)
+                && !self.should_vote(copy.id)
+                && observed.state_of(copy) == Some(CopyState::Stopping)
+        });
         Availability {
-            voters: voters.len(),
+            voters: voters.len().saturating_sub(resigning.count()),
             healthy: healthy.len(),
-            has_leader: healthy.iter().any(|report| !report.leaderless),
+            has_leader,
         }
+    }
+
+    /// Says why the volume cannot commit. A group that has yet to start has no outage.
+    pub fn outage(&self, observed: &Observed) -> Option<Outage> {
+        let Availability {
+            voters,
+            healthy,
+            has_leader,
+        } = self.availability(observed);
+        if voters == 0 {
+            return None;
+        }
+        if healthy <= voters / 2 {
+            return Some(Outage::NoMajority { healthy, voters });
+        }
+        if !has_leader {
+            return Some(Outage::NoLeader);
+        }
+        let writer = self.copy(self.writer?)?;
+        let node = writer.node.clone();
+        observed
+            .report_of(writer)?
+            .blocked
+            .then_some(Outage::Blocked { node })
     }
 
     /// Whether a copy's node is ready and reachable, and its files are usable.
@@ -101,9 +149,14 @@ impl Placement {
     /// The copies that could become the writer now. Pods should start on their nodes.
     pub fn candidates(&self, observed: &Observed) -> Vec<&PlacedCopy> {
         let voters = self.voters(observed);
+        // A copy beside a primary gets its vote once it is the writer, which takes a working group.
+        let can_promote = self.primary.is_some() && self.availability(observed).is_available();
+        // A copy that hears no leader could not commit the start of its session.
+        let follows = |report: &Report| report.state == CopyState::Current && !report.leaderless;
         self.staying()
-            .filter(|copy| voters.contains(&copy.id) && self.is_healthy(copy, observed))
-            .filter(|copy| observed.state_of(copy) == Some(CopyState::Current))
+            .filter(|copy| can_promote || voters.contains(&copy.id))
+            .filter(|copy| self.is_healthy(copy, observed))
+            .filter(|copy| observed.report_of(copy).is_some_and(follows))
             .collect()
     }
 
@@ -140,6 +193,7 @@ impl Placement {
         next.generation = latest.saturating_add(1);
         next.incarnation = self.incarnation.saturating_add(1);
         next.founder = Some(survivor.id);
+        next.primary = self.primary.and(next.founder);
         next.writer = None;
         for copy in &mut next.copies {
             copy.leaving = (copy.id != survivor.id).then_some(next.generation);
@@ -147,7 +201,7 @@ impl Placement {
         Ok(next)
     }
 
-    fn voters<'a>(&self, observed: &'a Observed) -> &'a [CopyId] {
+    fn voters<'a>(&'a self, observed: &'a Observed) -> &'a [CopyId] {
         self.roster(observed).map_or(&[], |roster| &roster.voters)
     }
 
@@ -205,12 +259,13 @@ impl Placement {
 
     /// Removes the copies that the group can never need again, so that their files are deleted.
     fn forget_copies_that_left(&mut self, observed: &Observed) {
-        let Some(roster) = self.roster(observed) else {
+        let Some(roster) = self.roster(observed).cloned() else {
             return;
         };
         let count = self.copies.len();
         self.copies.retain(|copy| {
             let is_member = roster.voters.contains(&copy.id) || roster.learners.contains(&copy.id);
+            // An earlier roster may lack the copy only because it had not been added yet.
             is_member || copy.leaving.is_none_or(|since| roster.generation < since)
         });
         if self.copies.len() < count {
@@ -266,7 +321,13 @@ impl Placement {
                 .nodes
                 .iter()
                 .filter(|(node, _)| self.has_room_on(node, observed));
-            let Some((node, _)) = free.min_by_key(|(_, state)| state.copies) else {
+            let best = if observed.has_few_nodes() {
+                // The primary comes first, so that a new volume does not wait for the other node.
+                free.min_by_key(|(_, state)| state.joined)
+            } else {
+                free.min_by_key(|(_, state)| state.copies)
+            };
+            let Some((node, _)) = best else {
                 return;
             };
             self.add_copy(node);
@@ -298,6 +359,32 @@ impl Placement {
         });
     }
 
+    /// The primary is on the oldest node. Of two machines, that is the cluster's only voter, so the
+    /// volume needs no machine that the cluster does not need too.
+    fn choose_primary(&mut self, observed: &Observed) {
+        // When a third node joins, the other two copies get their votes together. The volume would
+        // otherwise depend on the second for as long as the third takes to catch up.
+        let is_growing =
+            self.primary.is_some() && self.epoch > 0 && self.candidates(observed).len() < COPIES;
+        let oldest = self.staying().min_by_key(|copy| {
+            let joined = observed.nodes.get(&copy.node).and_then(|node| node.joined);
+            (joined, &copy.node)
+        });
+        let needs_primary = observed.has_few_nodes() || is_growing;
+        self.primary = oldest.map(|copy| copy.id).filter(|_| needs_primary);
+    }
+
+    /// The volume needs both nodes while the copy beside the primary writes, so that ends as soon as
+    /// its pods are gone or its node shuts down.
+    fn release_secondary_writer(&mut self, observed: &Observed) {
+        if let Some(writer) = self.secondary_writer().and_then(|id| self.copy(id))
+            && (observed.demand == Demand::Nowhere
+                || observed.state_of(writer) == Some(CopyState::Stopping))
+        {
+            self.writer = None;
+        }
+    }
+
     /// A copy that its node has closed after a disk failure has lost its session. Pods that stay on
     /// that node mount the volume again only in a new epoch.
     fn release_closed_writer(&mut self, observed: &Observed) {
@@ -308,18 +395,27 @@ impl Placement {
         }
     }
 
+    /// Nothing here waits for the old writer to stop, because its successor's `Attach` entry fences
+    /// it. The invariant is only that no two copies ever get the same epoch.
     fn assign_writer(&mut self, observed: &Observed) {
         let current = self.writer.and_then(|writer| self.copy(writer));
         let is_leaving = current.is_none_or(|copy| copy.leaving.is_some());
         let candidates = self.candidates(observed);
+        let primary = candidates.iter().find(|copy| Some(copy.id) == self.primary);
         let successor = match &observed.demand {
+            // Pods can use only the copy on their own node, so they wait until that one is ready.
             Demand::Node(node) => candidates.iter().find(|copy| copy.node == *node),
+            // On the other copy, a database would depend on both nodes.
+            Demand::Anywhere if primary.is_some() => primary,
+            // A move aborts a database's transactions, so a writer that works stays.
             Demand::Anywhere if is_leaving || self.is_writer_lost(observed) => candidates.first(),
             Demand::Anywhere | Demand::Nowhere => None,
         };
+        // A new epoch for the same writer would restart its pods at every reconcile.
         let successor = successor
             .map(|copy| copy.id)
             .filter(|id| self.writer != Some(*id));
+        // From the first epoch on, the volume may hold data and can no longer start over.
         if successor.is_some() && (self.epoch > 0 || self.has_first_copies(observed)) {
             self.writer = successor;
             self.epoch += 1;
@@ -338,6 +434,7 @@ impl Placement {
         let voters = self.voters(observed);
         self.staying().all(|copy| {
             voters.contains(&copy.id)
+                || !self.should_vote(copy.id)
                 || !observed.is_ready(&copy.node)
                 || observed.state_of(copy) == Some(CopyState::Stalled)
         })

@@ -13,6 +13,7 @@ const READY: NodeState = NodeState {
     eligible: true,
     leaving: false,
     copies: 0,
+    joined: None,
 };
 
 impl Cluster {
@@ -36,12 +37,15 @@ impl Cluster {
         for _ in 0..10 {
             self.reconcile();
             let created = self.placement.staying().filter(|copy| copy.store.is_some());
+            let (voters, learners) = created
+                .map(|copy| copy.id)
+                .partition(|id| self.placement.should_vote(*id));
             let roster = Roster {
                 incarnation: self.placement.incarnation,
                 version: self.placement.generation,
                 generation: self.placement.generation,
-                voters: created.map(|copy| copy.id).collect(),
-                learners: Vec::new(),
+                voters,
+                learners,
             };
             for copy in self.placement.staying() {
                 let identity = Identity {
@@ -62,6 +66,26 @@ impl Cluster {
             .iter()
             .map(|copy| &*copy.node)
             .collect()
+    }
+
+    fn voting_nodes(&self) -> Vec<&str> {
+        let voters = self.placement.roster.voters.iter();
+        voters
+            .map(|id| &*self.placement.copy(*id).unwrap().node)
+            .collect()
+    }
+
+    /// Adds a node that is younger than all others.
+    fn join(&mut self, node: &str) {
+        let joined = Some(Timestamp::from_nanos(self.observed.nodes.len() as i64));
+        self.observed
+            .nodes
+            .insert(node.to_owned(), NodeState { joined, ..READY });
+    }
+
+    fn demand(&mut self, demand: Demand) {
+        self.observed.demand = demand;
+        self.settle();
     }
 
     fn report(&mut self, node: &str) -> &mut Report {
@@ -95,6 +119,73 @@ fn one_copy_grows_to_three_as_members_join() {
             .availability(&cluster.observed)
             .survives_a_loss()
     );
+}
+
+#[test]
+fn the_second_copy_votes_only_while_there_is_a_current_third() {
+    let mut cluster = Cluster::of(&["desk"]);
+    cluster.join("air");
+    cluster.settle();
+    assert_eq!(cluster.nodes(), ["desk", "air"]);
+    assert_eq!(cluster.voting_nodes(), ["desk"]);
+    cluster.join("shed");
+    cluster.reconcile();
+    assert!(cluster.placement.primary.is_some());
+    cluster.settle();
+    assert_eq!(cluster.voting_nodes(), ["desk", "air", "shed"]);
+    cluster.observed.nodes.remove("shed");
+    cluster.settle();
+    cluster.close("air");
+    assert_eq!(cluster.placement.outage(&cluster.observed), None);
+    assert_eq!(cluster.placement.epoch, 1);
+}
+
+#[test]
+fn the_second_copy_votes_while_pods_use_it() {
+    let mut cluster = Cluster::of(&["a", "b"]);
+    cluster.demand(Demand::Node("b".to_owned()));
+    assert_eq!(cluster.voting_nodes(), ["a", "b"]);
+    cluster.demand(Demand::Nowhere);
+    assert_eq!(cluster.voting_nodes(), ["a"]);
+}
+
+#[test]
+fn a_database_on_two_machines_moves_to_the_older_one() {
+    let mut cluster = Cluster::default();
+    for node in ["desk", "air", "shed"] {
+        cluster.join(node);
+    }
+    cluster.demand(Demand::Anywhere);
+    assert_eq!(cluster.placement.writer_node(), Some("air"));
+    cluster.observed.nodes.remove("shed");
+    cluster.settle();
+    assert_eq!(cluster.placement.writer_node(), Some("desk"));
+    assert_eq!(cluster.voting_nodes(), ["desk"]);
+}
+
+#[test]
+fn a_second_copy_that_stops_is_missed_only_if_it_could_not_give_up_its_vote() {
+    let mut cluster = Cluster::of(&["b", "a"]);
+    cluster.report("b").state = CopyState::Stopping;
+    cluster.reconcile();
+    assert_eq!(cluster.placement.writer, None);
+    assert_eq!(cluster.placement.outage(&cluster.observed), None);
+    cluster.report("a").leaderless = true;
+    let outage = Outage::NoMajority {
+        healthy: 1,
+        voters: 2,
+    };
+    assert_eq!(cluster.placement.outage(&cluster.observed), Some(outage));
+}
+
+#[test]
+fn a_copy_that_hears_no_leader_does_not_become_the_writer() {
+    let mut cluster = Cluster::of(&["a", "b", "c"]);
+    cluster.observed.demand = Demand::Anywhere;
+    cluster.report("b").leaderless = true;
+    cluster.close("a");
+    cluster.reconcile();
+    assert_eq!(cluster.placement.writer_node(), Some("c"));
 }
 
 #[test]
@@ -250,8 +341,9 @@ fn a_writer_whose_copy_was_closed_and_opened_again_gets_a_new_epoch() {
 
 #[test]
 fn a_revival_passes_a_generation_that_only_the_copy_remembers() {
-    let mut cluster = Cluster::of(&["a", "b"]);
+    let mut cluster = Cluster::of(&["a", "b", "c"]);
     cluster.close("b");
+    cluster.close("c");
     cluster.report("a").roster.generation = 100;
     let revived = cluster.placement.revive("a", &cluster.observed).unwrap();
     assert_eq!(revived.generation, 101);

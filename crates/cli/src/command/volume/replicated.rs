@@ -109,7 +109,11 @@ pub(crate) fn row(volume: &VolumeRecord) -> [String; 3] {
         None => capacity.to_string(),
     };
     let copies = volume.copies.iter().map(|copy| describe(volume, copy));
-    [title, size, copies.collect::<Vec<_>>().join(", ")]
+    let mut copies = copies.collect::<Vec<_>>().join(", ");
+    if let Some(outage) = &volume.outage {
+        let _ = write!(copies, "; cannot commit: {outage}");
+    }
+    [title, size, copies]
 }
 
 fn describe(volume: &VolumeRecord, copy: &CopyRecord) -> String {
@@ -118,6 +122,8 @@ fn describe(volume: &VolumeRecord, copy: &CopyRecord) -> String {
         CopyState::Stopped => "stopped",
         CopyState::Lost => "lost or damaged",
         CopyState::Learner => "catching up",
+        CopyState::Standby => "standby",
+        CopyState::Stalled => "stalled",
         _ if volume.writer.as_ref() == Some(&copy.node) => "writer",
         CopyState::Leader | CopyState::Follower => "follower",
     }

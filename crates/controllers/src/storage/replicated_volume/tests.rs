@@ -178,6 +178,18 @@ fn copies_whose_first_reports_are_late_cause_no_warning() {
 }
 
 #[test]
+fn a_volume_that_cannot_commit_gets_an_event_although_its_copies_are_healthy() {
+    let mut h = with_replica("");
+    report(&mut h, &["a"], |report| report.blocked = true);
+    check_event(
+        &h,
+        "CannotCommit The volume cannot commit, because its writer on a makes no progress",
+    );
+    report(&mut h, &["a", "b", "c"], |report| report.leaderless = true);
+    check_event(&h, "because its copies cannot elect a leader");
+}
+
+#[test]
 fn nothing_is_deleted_without_a_majority_or_right_after_it_returns() {
     let mut h = with_replica("");
     h.change("node/a Ready=Unknown\nnode/b Ready=Unknown");
