@@ -15,7 +15,7 @@ use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
 pub(crate) use everyday::{Background, Call, Output, Service, Shell, Status, Why};
 pub(crate) use manifests::{Apply, Credentials, Delete, Files};
-pub(crate) use volume::{Claim, Volume};
+pub(crate) use volume::{Claim, Volume, VolumeExport};
 pub(crate) use workload::{Dev, List, Run, WorkloadOptions};
 
 /// Kubernetes light enough to embed: a cluster in one binary, with WebAssembly pods.
@@ -70,7 +70,7 @@ pub(crate) enum Command {
     Call(Call),
     /// List, read, write and clear the keys of WebAssembly guests
     Kv(crate::command::kv::Kv),
-    /// Run SQL statements or migrations in a workload's SQLite database, or export it
+    /// Run SQL statements or migrations in a workload's SQLite database, or import or export it
     Sql(crate::command::sql::Sql),
     /// Show members, nodes, unhealthy pods, addresses, disk usage and certificates
     Status(Status),

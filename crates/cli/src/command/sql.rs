@@ -1,20 +1,21 @@
-//! `coracle sql`: runs statements and migrations in a SQLite database, or exports it.
+//! `coracle sql`: runs statements and migrations in a SQLite database, or imports or exports it.
 
-use std::io::Write as _;
+mod migrations;
+
+use std::fs::File;
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use clap::{ArgGroup, Args};
 use coracle_disk::NewFile;
-use coracle_routes::table::{ExportDatabase, MigrateDatabase, RunSql};
-use coracle_routes::types::{
-    DatabaseParameters, MigrationRequest, MigrationScript, SqlRequest, SqlResults,
-};
+use coracle_routes::table::{ExportDatabase, ImportDatabase, MigrateDatabase, RunSql};
+use coracle_routes::types::{DatabaseParameters, MigrationRequest, SqlRequest, SqlResults};
 use serde_json::{Value, json};
 
 use super::object::Object;
 use crate::args::{ClusterSelector, Output};
-use crate::connection::{self, Connection};
+use crate::connection::{self, Connection, Upload};
 use crate::terminal::{note, print_documents, print_line, table};
 
 #[derive(Debug, Args)]
@@ -28,17 +29,20 @@ pub(crate) struct Sql {
     /// Run the statements in a file, or from stdin with -
     #[arg(short, long, group = "action")]
     file: Option<PathBuf>,
-    /// Apply the .sql files of a directory that the database lacks, ordered by their leading number
+    /// Apply the .sql files of a directory that the database lacks, in the order of their versions
     #[arg(long, group = "action", value_name = "DIRECTORY")]
     migrations: Option<PathBuf>,
     /// Write a consistent copy of the database to a new file
     #[arg(long, group = "action", value_name = "FILE")]
     export: Option<PathBuf>,
+    /// Replace the whole database with a SQLite file
+    #[arg(long, group = "action", value_name = "FILE")]
+    import: Option<PathBuf>,
     /// The label that the workload opens. Defaults to `default`
     #[arg(short, long, value_name = "LABEL")]
     database: Option<String>,
     /// Print the result as JSON or YAML
-    #[arg(short, long, value_name = "FORMAT", conflicts_with = "export")]
+    #[arg(short, long, value_name = "FORMAT", conflicts_with_all = ["export", "import"])]
     output: Option<Output>,
     /// The namespace
     #[arg(short, long, default_value = "default")]
@@ -58,6 +62,10 @@ pub(crate) async fn run(sql: Sql) -> Result<()> {
     };
     if let Some(file) = &sql.export {
         return export(&connection, &target, file).await;
+    }
+    if let Some(file) = &sql.import {
+        let imported = import(&connection, &target, file).await;
+        return imported.with_context(|| format!("cannot import {}", file.display()));
     }
     if let Some(directory) = &sql.migrations {
         return migrate(&connection, &target, directory, sql.output).await;
@@ -93,6 +101,38 @@ async fn export(connection: &Connection, target: &DatabaseParameters, file: &Pat
     Ok(())
 }
 
+async fn import(connection: &Connection, target: &DatabaseParameters, file: &Path) -> Result<()> {
+    let upload = Upload::new(File::open(file)?)?;
+    check_is_self_contained(file)?;
+    let bytes = upload.length;
+    connection.upload(ImportDatabase, target, upload).await?;
+    print_line(&format!("Imported {bytes} bytes from {}.", file.display()));
+    Ok(())
+}
+
+/// Fails if a database has a WAL or a journal in use. Its file alone may then lack the latest
+/// commits or have half a transaction, and still look sound.
+fn check_is_self_contained(file: &Path) -> Result<()> {
+    for suffix in ["-wal", "-journal"] {
+        let mut path = file.canonicalize()?.into_os_string();
+        path.push(suffix);
+        // One that is not in use is missing, is empty, or has a header of zeros.
+        let mut first = [0];
+        match File::open(&path).and_then(|mut log| log.read(&mut first)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                return Err(error).with_context(|| format!("cannot read {}", path.display()));
+            }
+            _ if first == [0] => {}
+            _ => bail!(
+                "a part of the database is in {}; import a copy from `sqlite3 {} '.backup copy.db'`",
+                path.display(),
+                file.display()
+            ),
+        }
+    }
+    Ok(())
+}
+
 async fn migrate(
     connection: &Connection,
     target: &DatabaseParameters,
@@ -100,7 +140,7 @@ async fn migrate(
     output: Option<Output>,
 ) -> Result<()> {
     let request = MigrationRequest {
-        migrations: read_migrations(directory)?,
+        migrations: migrations::read(directory)?,
     };
     let response = connection.call(MigrateDatabase, target, &request).await?;
     if let Some(output) = output {
@@ -113,34 +153,6 @@ async fn migrate(
         }
     }
     Ok(())
-}
-
-fn read_migrations(directory: &Path) -> Result<Vec<MigrationScript>> {
-    let what = || format!("cannot read {}", directory.display());
-    let mut migrations = Vec::new();
-    for entry in std::fs::read_dir(directory).with_context(what)? {
-        let entry = entry.with_context(what)?;
-        let path = entry.path();
-        let name = entry.file_name().to_string_lossy().into_owned();
-        // Other tools keep the script that undoes a migration beside it, as NAME.down.sql.
-        let is_undo = path.with_extension("").extension() == Some("down".as_ref());
-        if path.extension() != Some("sql".as_ref()) || is_undo {
-            note(&format!("Skipping {name}, which is not a migration."));
-            continue;
-        }
-        let sql = read(&path)?;
-        migrations.push(MigrationScript { name, sql });
-    }
-    if migrations.is_empty() {
-        bail!("{} has no .sql files", directory.display());
-    }
-    migrations.sort_by_cached_key(|script| (leading_number(&script.name), script.name.clone()));
-    Ok(migrations)
-}
-
-fn leading_number(name: &str) -> Option<u128> {
-    let digits = name.split(|c: char| !c.is_ascii_digit()).next()?;
-    digits.parse().ok()
 }
 
 fn read(file: &Path) -> Result<String> {
@@ -187,21 +199,5 @@ fn escaped(text: &str) -> String {
         format!("{text:?}")
     } else {
         text.to_owned()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn migrations_are_ordered_by_number_and_scripts_that_undo_them_are_left_out() {
-        let directory = tempfile::tempdir().unwrap();
-        for name in ["10_b.sql", "9_a.up.sql", "9_a.down.sql", "README.md"] {
-            std::fs::write(directory.path().join(name), "").unwrap();
-        }
-        let migrations = read_migrations(directory.path()).unwrap();
-        let names: Vec<&str> = migrations.iter().map(|script| &*script.name).collect();
-        assert_eq!(names, ["9_a.up.sql", "10_b.sql"]);
     }
 }
