@@ -5,7 +5,7 @@ use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
 use coracle_api::{Reason, Status};
 use coracle_routes::table::MANIFEST_BYTES_MAX;
-use futures_util::stream::{self, BoxStream, StreamExt as _};
+use futures_util::stream::{self, BoxStream, StreamExt};
 use http_body_util::BodyExt as _;
 use tokio::time::{Instant, timeout_at};
 
@@ -83,7 +83,7 @@ impl RequestBody {
     ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
         self.count(WINDOW_BYTES as usize + PART_BYTES)?;
         let stall = server.access.requests.limits().stall;
-        let chunks = self.take().into_data_stream().fuse();
+        let chunks = StreamExt::fuse(self.take().into_data_stream());
         let parts = stream::try_unfold(chunks, move |mut chunks| async move {
             let deadline = Instant::now() + stall;
             let mut part = Vec::new();
