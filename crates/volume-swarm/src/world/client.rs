@@ -239,7 +239,16 @@ impl World {
         result: Result<(), FileError>,
     ) -> Checked {
         let request = self.take_request(node, wait);
-        if result.is_err() {
+        if result == Err(FileError::NoMajority) && self.network.is_only_slow {
+            return Err(Violation::NoProgress);
+        }
+        let state = &mut self.nodes[node];
+        if result == Err(FileError::Full) && state.blocks_full_until == Instant::ZERO {
+            return Err(Violation::NotFull);
+        }
+        if let Err(error) = result {
+            state.has_timed_out |=
+                error != FileError::Fenced && matches!(request, Request::Sync { .. });
             self.totals.count("failed calls");
             return Ok(());
         }
