@@ -135,7 +135,9 @@ fn a_database_whose_only_copy_is_damaged_is_exported_without_its_cluster() {
     });
     a.coracle(&["sql", "pvc/orders", "INSERT INTO items VALUES ('tea')"])
         .ok();
-    let export = |a: &Cluster, file| a.coracle(&["volume", "export", "orders", "-o", file]);
+    let data_dir = format!("--data-dir={}", a.data_dir().display());
+    let export =
+        |a: &Cluster, file| a.coracle(&["volume", "export", "orders", &data_dir, "-o", file]);
     assert!(export(&a, "all.tar").fails().contains("is in use"));
     assert!(a.signal("INT").success(), "{}", a.output());
 

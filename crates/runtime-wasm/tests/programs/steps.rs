@@ -66,7 +66,8 @@ fn one(words: &[&str], held: &mut Vec<fs::File>) -> io::Result<String> {
             }
             return Ok(digest(&bytes));
         }
-        ["read-held", _] => return io::read_to_string(held.last().unwrap()),
+        // Without `take`, the library would seek, which opens a new stream on WASI 0.2.
+        ["read-held", _] => return io::read_to_string(held.last().unwrap().take(1024)),
         [step @ ("alternate" | "alternate-with-seek"), path] => {
             fs::write(path, "aabbcc")?;
             let mut file = fs::OpenOptions::new().read(true).write(true).open(path)?;

@@ -10,12 +10,13 @@ use coracle_volume::{DamagedFile, Mount};
 use crate::args::VolumeExport;
 use crate::command::claims;
 use crate::connection;
-use crate::terminal::print_line;
+use crate::terminal::{note, print_line};
 
 pub(super) fn run(export: &VolumeExport) -> Result<()> {
     let output = export.output.display();
     ensure!(!export.output.exists(), "{output} already exists");
     let copy = export.copy.clone().map_or_else(|| find_copy(export), Ok)?;
+    note(&format!("Reading the copy in {}.", copy.display()));
     let files = Mount::new(Salvage::open(&copy)?);
     let early_end =
         save_archive(&files, &export.output).with_context(|| format!("cannot write {output}"))?;
@@ -64,7 +65,8 @@ fn find_copy(export: &VolumeExport) -> Result<PathBuf> {
         .data_dir
         .clone()
         .map_or_else(connection::default_data_dir, Ok)?;
-    let (copies, local): (Vec<_>, Vec<_>) = local_volumes(&data_dir)?
+    let (copies, local): (Vec<_>, Vec<_>) = local_volumes(&data_dir)
+        .context("pass the member's data directory to --data-dir")?
         .into_iter()
         .partition(|volume| volume.is_replicated);
     let is_wanted = |volume: &&LocalVolume| volume.claim.as_ref() == Some(&claim);
