@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::object::Object;
 use crate::args::{ClusterSelector, Output};
 use crate::connection::{self, Connection, Upload};
-use crate::terminal::{note, print_documents, print_line, table};
+use crate::terminal::{print_documents, print_line, table};
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("action").required(true))]
