@@ -67,7 +67,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "coracle-cli",
         &[
-            "coracle", "disk", "os", "outbound", "routes", "spin", "testing", "volume",
+            "base", "coracle", "disk", "os", "outbound", "routes", "spin", "testing", "volume",
         ],
     ),
     (
@@ -113,7 +113,14 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     (
         "coracle-key-value",
-        &["api", "apiserver", "engine", "runtime", "store"],
+        &[
+            "api",
+            "apiserver",
+            "controllers",
+            "engine",
+            "runtime",
+            "store",
+        ],
     ),
     ("coracle-kinds", &["api", "base", "cel", "store"]),
     (

@@ -16,8 +16,8 @@ use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 use crate::member_options::{MemberOptions, REMEMBERED};
 
 pub(crate) use everyday::{Background, Call, Output, Service, Shell, Status, Why};
-pub(crate) use manifests::{Apply, Credentials, Delete, Files};
-pub(crate) use volume::{Claim, Volume};
+pub(crate) use manifests::{Apply, ComposeOptions, Credentials, Delete, Files};
+pub(crate) use volume::{Claim, Volume, VolumeExport};
 pub(crate) use workload::{Dev, List, Run, WorkloadOptions};
 
 /// Kubernetes light enough to embed: a cluster in one binary, with WebAssembly pods.
@@ -61,7 +61,7 @@ pub(crate) enum Command {
     /// List the workloads, with their ready pods and addresses
     #[command(alias = "ls")]
     List(List),
-    /// Validate manifests and apply them to a running cluster
+    /// Validate manifests or a Compose file, and apply them to a running cluster
     Apply(Apply),
     /// Delete a program, an object, or the objects listed in manifests
     Delete(Delete),
@@ -73,7 +73,7 @@ pub(crate) enum Command {
     Call(Call),
     /// List, read, write and clear the keys of WebAssembly guests
     Kv(crate::command::kv::Kv),
-    /// Run SQL statements or migrations in a workload's SQLite database, or export it
+    /// Run SQL statements or migrations in a workload's SQLite database, or import or export it
     Sql(crate::command::sql::Sql),
     /// Show members, nodes, unhealthy pods, addresses, disk usage and certificates
     Status(Status),
@@ -167,8 +167,8 @@ pub(crate) struct ClusterSelector {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Up {
-    /// Apply this manifest, or a directory of *.yaml, *.yml and *.json files, once the cluster is
-    /// up
+    /// Apply this manifest, Compose file, or directory of *.yaml, *.yml and *.json files, once the
+    /// cluster is up
     #[arg(short = 'f', long = "filename", value_name = "PATH")]
     pub(crate) manifests: Vec<PathBuf>,
     /// The address to listen on for API clients and other members. Defaults to the previous

@@ -19,6 +19,7 @@ use crate::{
 mod apply;
 mod checkpoint;
 mod contents;
+mod damage;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -26,6 +27,7 @@ mod tests;
 pub use checkpoint::Checkpoint;
 use contents::Contents;
 pub use contents::Piece;
+pub use damage::DamagedFile;
 
 /// The most inodes in a volume, and the most names. Every copy keeps them in memory and writes
 /// them with each checkpoint.
@@ -74,6 +76,8 @@ enum Body {
     File { length: u64 },
     Directory { parent: InodeId },
     Symlink { target: Bytes },
+    Pipe,
+    Socket,
 }
 
 impl Default for Tree {
@@ -163,7 +167,7 @@ impl Tree {
             kind: inode.kind(),
             length: match &inode.body {
                 Body::File { length } => *length,
-                Body::Directory { .. } => 0,
+                Body::Directory { .. } | Body::Pipe | Body::Socket => 0,
                 Body::Symlink { target } => target.len() as u64,
             },
             allocated: inode.allocated,
@@ -281,6 +285,8 @@ impl Inode {
             Body::File { .. } => FileKind::File,
             Body::Directory { .. } => FileKind::Directory,
             Body::Symlink { .. } => FileKind::Symlink,
+            Body::Pipe => FileKind::Pipe,
+            Body::Socket => FileKind::Socket,
         }
     }
 
@@ -299,7 +305,7 @@ impl Inode {
         match self.body {
             Body::File { length } => Ok(length),
             Body::Directory { .. } => Err(FileError::IsDirectory),
-            Body::Symlink { .. } => Err(FileError::Invalid),
+            Body::Symlink { .. } | Body::Pipe | Body::Socket => Err(FileError::Invalid),
         }
     }
 }
