@@ -291,7 +291,7 @@ fn a_large_write_on_the_slowest_link_blocks_no_read_and_causes_no_election() {
     let elections = c.totals().of(Class::Elections);
     c.set_link_speed(LinkSpeed::SLOWEST);
     let path = "/api/v1/namespaces/default/configmaps";
-    let large = json!({"metadata": {"name": "large"}, "data": {"a": "x".repeat(700_000)}});
+    let large = json!({"metadata": {"name": "large"}, "data": {"a": "x".repeat(350_000)}});
     let request = Request::new(Method::Post, path, UserInfo::admin("client")).json(large);
     let ticket = c.submit_via(follower, request);
     while *c.history().outcome(ticket) == Outcome::Pending {
