@@ -5,6 +5,7 @@
 //! randomness of its own: the time and a seeded generator are passed in. It does no IO either, and
 //! instead returns the batches to persist, the messages to send and the entries to apply.
 
+pub mod link;
 mod log;
 mod member;
 mod membership;
@@ -13,7 +14,7 @@ mod read;
 mod status;
 mod wal;
 
-pub use member::{Config, Input, Member, MemberId, Output, ProposalId};
+pub use member::{Config, Input, LogMismatch, Member, MemberId, Output, ProposalId};
 pub use membership::{ChangeRefused, MemberKind, Membership, MembershipChange};
 pub use message::Message;
 pub use read::ReadId;

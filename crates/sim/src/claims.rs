@@ -20,6 +20,8 @@ use crate::{Class, Mutation, TestCluster, Ticket};
 /// How long a stopping member waits for its last changes, and then for others to take over.
 const FLUSH_WAIT: Duration = Duration::from_secs(5);
 const HAND_OVER_WAIT: Duration = Duration::from_secs(1);
+/// How long it waits for primaries to take over its votes.
+const DEMOTION_WAIT: Duration = Duration::from_secs(10);
 
 impl TestCluster {
     /// Like [`Self::install_machines`], with nodes that hold copies of replicated volumes.
@@ -61,6 +63,7 @@ impl TestCluster {
         self.wait_at_most(FLUSH_WAIT, |world| world.are_copies_flushed(m));
         self.world.hand_over_copies(m);
         self.wait_at_most(HAND_OVER_WAIT, |world| world.have_copies_handed_over(m));
+        self.wait_at_most(DEMOTION_WAIT, |world| !world.is_needed_by_a_primary(m));
     }
 
     fn wait_at_most(&mut self, most: Duration, holds: impl Fn(&World) -> bool) {

@@ -6,12 +6,14 @@
 mod disk;
 mod files;
 mod history;
+mod links;
 mod mutation;
 mod totals;
 mod world;
 
 pub use disk::Disk;
 pub use history::Violation;
+pub use links::{LinkSpeed, Links, Packet, Route};
 pub use mutation::Mutation;
 pub use totals::Totals;
 

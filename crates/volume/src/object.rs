@@ -37,6 +37,7 @@ const NODE: Fields = Fields::Only(&[
                 "annotations",
                 Fields::Only(&[(RELEASE_COPIES, Fields::All)]),
             ),
+            ("creationTimestamp", Fields::All),
             ("labels", Fields::All),
         ]),
     ),
@@ -141,6 +142,7 @@ impl NodeState {
                 && !conditions.of_type("DiskPressure").is_true(),
             leaving: node.metadata().annotations().get(RELEASE_COPIES) == Some("true"),
             copies: 0,
+            joined: node.metadata().creation_timestamp(),
         })
     }
 

@@ -109,7 +109,11 @@ pub(crate) fn row(volume: &VolumeRecord) -> [String; 3] {
         None => capacity.to_string(),
     };
     let copies = volume.copies.iter().map(|copy| describe(volume, copy));
-    [title, size, copies.collect::<Vec<_>>().join(", ")]
+    let mut copies = copies.collect::<Vec<_>>().join(", ");
+    if let Some(outage) = &volume.outage {
+        let _ = write!(copies, "; cannot commit: {outage}");
+    }
+    [title, size, copies]
 }
 
 fn describe(volume: &VolumeRecord, copy: &CopyRecord) -> String {
@@ -118,6 +122,8 @@ fn describe(volume: &VolumeRecord, copy: &CopyRecord) -> String {
         CopyState::Stopped => "stopped",
         CopyState::Lost => "lost or damaged",
         CopyState::Learner => "catching up",
+        CopyState::Standby => "standby",
+        CopyState::Stalled => "stalled",
         _ if volume.writer.as_ref() == Some(&copy.node) => "writer",
         CopyState::Leader | CopyState::Follower => "follower",
     }
@@ -233,6 +239,8 @@ fn only_survivor(volume: &Inspected) -> Result<String> {
 /// What the removal of a member does to the replicated claims that have a copy on its node.
 #[derive(Debug, Default)]
 pub(crate) struct Removal {
+    /// The claims that another node can take over from the running member.
+    pub(crate) movable: Vec<String>,
     /// The claims that have no other copy.
     last_copies: Vec<String>,
     /// The claims that lose their majority, or already have none.
@@ -254,6 +262,9 @@ impl Removal {
             let can_release = member.is_running()
                 && volume.is_available()
                 && candidates.iter().any(|copy| copy.node != node);
+            if can_release {
+                removal.movable.push(volume.title.clone());
+            }
             let is_last = volume.placement.copies.iter().all(|it| it.node == node);
             volume.observed.nodes.remove(node);
             if is_last {

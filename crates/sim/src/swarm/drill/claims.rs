@@ -190,11 +190,10 @@ impl ClaimRun<'_> {
             Some(writer) if self.run.coin() => *writer,
             _ => self.any_member(),
         };
-        let surviving = self.claims_that_survive(member);
         let is_spare = self.is_spare(member);
         self.run.c.shut_down_without_loss(member);
         if is_spare && self.run.coin() {
-            self.wait_for_writes(&surviving);
+            self.wait_for_writes(&self.claims.clone());
         }
         if self.run.coin() {
             for other in self.run.c.running_members() {

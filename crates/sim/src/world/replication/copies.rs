@@ -178,6 +178,7 @@ impl World {
             // Programs learn of it from their next call.
             Output::Fenced(_) => {}
             Output::Restart => self.close_copy(run),
+            Output::Lost => panic!("a copy of {} gives up its intact files", copy.claim()),
             Output::Halted(error) => panic!("a copy of {} has halted: {error}", copy.claim()),
         }
     }
@@ -231,12 +232,28 @@ impl World {
         }
     }
 
+    /// Whether a stopping copy of this member still votes beside a primary.
+    pub(crate) fn is_needed_by_a_primary(&self, m: usize) -> bool {
+        self.replication.runs_on(m).into_iter().any(|run| {
+            let RunningCopy { placed, report, .. } = &self.replication.running[&run];
+            let own = report.identity.copy;
+            report.state == CopyState::Stopping
+                && placed
+                    .placement
+                    .primary
+                    .is_some_and(|primary| primary != own)
+                && report.roster.voters.contains(&own)
+        })
+    }
+
     pub(crate) fn have_copies_handed_over(&self, m: usize) -> bool {
         self.replication.runs_on(m).into_iter().all(|run| {
             let copy = &self.replication.running[&run];
             let published = copy.placed.report.as_ref().map(|report| report.state);
+            let has_successor = copy.report.roster.voters.len() > 1;
+            let must_resign = has_successor && copy.machine.progress().is_leader;
             copy.report.state != CopyState::Stopping
-                || (published == Some(CopyState::Stopping) && !copy.machine.progress().is_leader)
+                || (published == Some(CopyState::Stopping) && !must_resign)
         })
     }
 
