@@ -69,7 +69,9 @@ pub(super) async fn drain(connection: &Connection, node: &str, claims: &[String]
 }
 
 async fn pods_using(connection: &Connection, node: &str, claims: &[String]) -> Result<Vec<Value>> {
-    let selector = encode(&format!("spec.nodeName={node},status.phase=Running"));
+    // A pod that is still reported as pending may already be running.
+    let is_active = "status.phase!=Succeeded,status.phase!=Failed";
+    let selector = encode(&format!("spec.nodeName={node},{is_active}"));
     let list = connection
         .get(&format!("/api/v1/pods?fieldSelector={selector}"))
         .await?;
