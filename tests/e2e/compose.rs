@@ -3,8 +3,10 @@
 use std::fs;
 use std::net::TcpListener;
 
+use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::develop::{Dev, until_contains};
 use crate::harness::{Cluster, Docker, Guest, IMAGE, Options, User, eventually, http_get};
 use crate::tests;
 
@@ -13,6 +15,7 @@ tests! {
     a_refusal_names_the_file_and_the_line_before_a_cluster_starts: [Compose],
     applying_again_changes_only_what_has_changed_and_keeps_volumes: [Compose],
     a_failed_dependency_holds_back_its_dependents_and_runs_again: [Compose],
+    dev_applies_each_change_and_outlasts_a_broken_file: [Compose],
     a_container_gets_its_user_its_files_and_a_filled_volume: [Compose, Docker, Fuse],
 }
 
@@ -188,6 +191,27 @@ fn a_failed_dependency_holds_back_its_dependents_and_runs_again() {
         cluster.field("deployment/web", "/status/readyReplicas"),
         "1"
     );
+}
+
+fn dev_applies_each_change_and_outlasts_a_broken_file() {
+    let cluster = Cluster::up();
+    let (web, address) = published_server(&cluster);
+    let project = format!("services: {{{web}}}");
+    fs::create_dir(cluster.path("project")).unwrap();
+    cluster.write("project/compose.yaml", &project);
+    let dev = Dev::in_project(&cluster, &[]);
+    until_page_has(&address, "/", "Hello");
+
+    cluster.write("project/compose.yaml", "services: [");
+    until_contains("Docker Compose rejects", || dev.output());
+    cluster.write("project/compose.yaml", &project);
+    cluster.write("project/.env", "GREETING=Ahoy");
+    until_page_has(&address, "/", "Ahoy");
+
+    let deployments = "/apis/apps/v1/namespaces/project-dev/deployments";
+    assert_eq!(cluster.names(deployments), ["web"]);
+    dev.leaves_nothing_after(Signal::INT);
+    assert!(cluster.names(deployments).is_empty());
 }
 
 fn a_container_gets_its_user_its_files_and_a_filled_volume() {

@@ -39,7 +39,7 @@ fn web(version: usize) -> &'static [u8] {
 }
 
 #[track_caller]
-fn until_contains(part: &str, mut read: impl FnMut() -> String) -> String {
+pub(crate) fn until_contains(part: &str, mut read: impl FnMut() -> String) -> String {
     eventually(&format!("the text has {part:?}"), || {
         let text = read();
         if text.contains(part) {
@@ -191,7 +191,7 @@ fn a_job_runs_even_if_another_run_removes_its_image() {
 }
 
 /// A running `coracle dev`, which is killed on drop.
-struct Dev<'a> {
+pub(crate) struct Dev<'a> {
     cluster: &'a Cluster,
     process: Child,
 }
@@ -207,12 +207,17 @@ impl<'a> Dev<'a> {
     fn start(cluster: &'a Cluster, arguments: &[&str]) -> Self {
         fs::create_dir(cluster.path("project")).expect("a directory is created");
         fs::write(cluster.path("project/source"), web(1)).expect("it is written");
+        let options: Vec<&str> = WEB.split(' ').collect();
+        Self::in_project(cluster, &[arguments, &options].concat())
+    }
+
+    /// Like [`Self::start`], but the test has filled the directory `project`.
+    pub(crate) fn in_project(cluster: &'a Cluster, arguments: &[&str]) -> Self {
         let output = File::create(cluster.path("output")).expect("a file is created");
         let mut command = program(cluster.directory());
         command
             .arg("dev")
             .args(arguments)
-            .args(WEB.split(' '))
             .env("KUBECONFIG", cluster.kubeconfig())
             .current_dir(cluster.path("project"))
             .stderr(output.try_clone().expect("the file is open"))
@@ -227,7 +232,7 @@ impl<'a> Dev<'a> {
         fs::write(self.cluster.path("project/source"), bytes).expect("it is written");
     }
 
-    fn output(&self) -> String {
+    pub(crate) fn output(&self) -> String {
         fs::read_to_string(self.cluster.path("output")).unwrap_or_default()
     }
 
@@ -240,7 +245,7 @@ impl<'a> Dev<'a> {
         http_get(address, "/").unwrap_or_default()
     }
 
-    fn leaves_nothing_after(mut self, signal: Signal) {
+    pub(crate) fn leaves_nothing_after(mut self, signal: Signal) {
         kill_process(Pid::from_child(&self.process), signal).expect("it is running");
         let status = eventually("the command exits", || {
             self.process.try_wait().ok().flatten().ok_or(())

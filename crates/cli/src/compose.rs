@@ -21,6 +21,9 @@ pub(crate) mod project;
 mod tests;
 mod workload;
 
+use coracle::api::json::items;
+use serde_json::Value;
+
 /// The label that names an object's project.
 pub(crate) const PROJECT_LABEL: &str = "app.kubernetes.io/part-of";
 /// The label that names an object's service.
@@ -37,4 +40,13 @@ pub(crate) const NODE_LABEL: &str = "kubernetes.io/hostname";
 pub(crate) fn object_name(name: &str) -> String {
     let dashed = name.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     dashed.trim_matches('-').to_ascii_lowercase()
+}
+
+pub(crate) fn pod_of(workload: &Value) -> &Value {
+    &workload["spec"]["template"]["spec"]
+}
+
+pub(crate) fn host_paths(workload: &Value) -> impl Iterator<Item = &str> {
+    let volumes = items(pod_of(workload), "volumes").iter();
+    volumes.filter_map(|volume| volume["hostPath"]["path"].as_str())
 }

@@ -29,7 +29,8 @@ pub(crate) struct Dev {
     /// The shell command that builds the program, instead of those of a spin.toml or Cargo
     #[arg(long, value_name = "COMMAND")]
     pub(crate) build: Option<String>,
-    /// What to run: a .wasm or .wat file, a spin.toml, a Dockerfile, or a directory of static files
+    /// What to run: a .wasm or .wat file, a spin.toml, a Compose file, a Dockerfile, or a directory
+    /// of static files
     #[arg(long, value_name = "PATH")]
     pub(crate) file: Option<PathBuf>,
     /// Also watch this directory, such as that of a dependency. Can be repeated
@@ -45,7 +46,7 @@ pub(crate) struct Dev {
 }
 
 /// How `run` and `dev` run a program.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, PartialEq, Args)]
 pub(crate) struct WorkloadOptions {
     /// Arguments to pass to the program
     #[arg(last = true)]
@@ -94,7 +95,7 @@ pub(crate) struct WorkloadOptions {
 }
 
 /// An environment variable.
-#[derive(Clone, Debug, serde::Serialize)]
+#[derive(Clone, Debug, PartialEq, serde::Serialize)]
 pub(crate) struct Variable {
     name: String,
     value: String,

@@ -17,12 +17,13 @@ use tokio::time::Instant;
 
 use self::existing::{CLAIM, Existing, is_workload, name_of, service_of};
 use super::object::collection;
-use super::run::images::remove_unused;
+use super::run::images::{Program, remove_unused};
 use super::{image, status, up};
 use crate::compose::plan::{Plan, Service, State, Target};
 use crate::compose::project::Project;
-use crate::compose::{MANAGER, MANAGER_LABEL, PROJECT_LABEL, REVISION_LABEL, images};
+use crate::compose::{MANAGER, MANAGER_LABEL, PROJECT_LABEL, REVISION_LABEL, images, pod_of};
 use crate::connection::{Connection, encode};
+use crate::docker::LocalImage;
 use crate::manifest;
 use crate::terminal::{note, print_line};
 
@@ -165,6 +166,7 @@ impl<'a> Stack<'a> {
         }
         self.apply_quietly(checked, self.options.clone().dry_run(true))
             .await?;
+        self.import_images(plan).await?;
 
         // A renamed service must release its volumes before its successor starts.
         self.remove(&obsolete).await?;
@@ -384,20 +386,32 @@ impl<'a> Stack<'a> {
         Ok(())
     }
 
+    /// Returns a workload's image if that is in no registry.
+    fn local_image<'w>(&self, workload: &'w Value) -> Option<&'w str> {
+        let repository = images::repository(&self.namespace, service_of(workload));
+        let image = text(&pod_of(workload)["containers"][0], "image");
+        image.starts_with(&repository).then_some(image)
+    }
+
+    /// Uploads the local images, unless a member uses this machine's Engine and so has them.
+    async fn import_images(&self, plan: &Plan) -> Result<()> {
+        for name in plan.objects().filter_map(|object| self.local_image(object)) {
+            let image = LocalImage::find(name)
+                .await
+                .with_context(|| format!("the image {name} is gone"))?;
+            Program::of_image(name, image)
+                .import(self.connection, name)
+                .await?;
+        }
+        Ok(())
+    }
+
     async fn remove_images(&self, existing: &Existing<'_>) {
-        let repository_of = |workload: &Value| {
-            let repository = images::repository(&self.namespace, service_of(workload));
-            let image = text(
-                &workload["spec"]["template"]["spec"]["containers"][0],
-                "image",
-            );
-            image.starts_with(&repository).then_some(repository)
-        };
-        for repository in existing
+        let built = existing
             .own()
-            .filter_map(repository_of)
-            .collect::<BTreeSet<_>>()
-        {
+            .filter(|object| self.local_image(object).is_some());
+        for service in built.map(service_of).collect::<BTreeSet<_>>() {
+            let repository = images::repository(&self.namespace, service);
             if let Err(error) = remove_unused(self.connection, &repository).await {
                 note(&format!("Earlier images in {repository} stay: {error:#}"));
             }

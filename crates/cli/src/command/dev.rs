@@ -6,6 +6,7 @@
 //! command waits for the next change.
 
 mod cluster;
+mod compose;
 mod ignore_file;
 mod logs;
 mod project;
@@ -25,11 +26,14 @@ use self::scope::Role;
 use self::watch::Sources;
 use super::run::images::{self, Program};
 use super::run::workload::{Manager, Workload};
-use crate::args::{Dev, WorkloadOptions};
+use crate::args::{Dev, HostNetwork, WorkloadOptions};
 use crate::failure;
 use crate::terminal::{self, Tone, interrupted, interrupted_or_hung_up, note, paint, print_line};
 
 pub(crate) async fn run(dev: Dev) -> Result<()> {
+    if let Some(path) = compose::find(&dev) {
+        return Box::pin(compose::run(&dev, path)).await;
+    }
     let project = Project::find(&dev)?;
     let mut ignored = dev.ignore.clone();
     ignored.extend(dev.selector.data_dir.clone());
@@ -40,7 +44,7 @@ pub(crate) async fn run(dev: Dev) -> Result<()> {
     let cluster = tokio::select! {
         biased;
         () = interrupt.as_mut() => return Ok(()),
-        cluster = Box::pin(DevCluster::find_or_start(&dev, project.docker())) => cluster?,
+        cluster = Box::pin(DevCluster::find_or_start(&dev, project.docker(), HostNetwork::Off)) => cluster?,
     };
     let mut session = Session {
         cluster: &cluster,

@@ -98,8 +98,10 @@ pub(crate) async fn fetch(plan: &Plan, imported: &BTreeSet<String>) -> Result<()
         if is_needed && can_pull && LocalImage::find(name).await.is_none() {
             note(&format!("Pulling {name}."));
             // The nodes may still get it: it could be WebAssembly, or they may have a mirror.
-            if let Err(error) = docker::output(&["pull", "--", name]).await {
-                note(&format!("{name} is left to the nodes: {error:#}"));
+            if LocalImage::pull(name).await.is_none() {
+                note(&format!(
+                    "Docker cannot pull {name}, so it is left to the nodes."
+                ));
             }
         }
     }

@@ -29,7 +29,7 @@ const SECTIONS: [&str; 6] = [
 ];
 
 /// A project as Docker Compose understands it.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct Project {
     /// The output of `docker compose config`, without its escapes.
     pub(super) model: Value,
@@ -37,7 +37,9 @@ pub(crate) struct Project {
     pub(super) variables: BTreeMap<String, Option<String>>,
     /// The object names of the services in all profiles. `None` if an inactive one has an error.
     all_services: Option<BTreeSet<String>>,
-    pub(super) files: Vec<PathBuf>,
+    pub(crate) files: Vec<PathBuf>,
+    /// Replaces the name in the model.
+    other_name: Option<String>,
 }
 
 /// Whether a path is a Compose file, or a directory that has one.
@@ -101,6 +103,7 @@ impl Project {
             all_services: tool.all_services(&selection).await,
             variables: BTreeMap::new(),
             files,
+            other_name: None,
         };
         project.variables = project.read_variables(&tool).await?;
         Ok(project)
@@ -108,7 +111,22 @@ impl Project {
 
     /// The name in labels, and the default namespace.
     pub(crate) fn name(&self) -> String {
-        object_name(text(&self.model, "name"))
+        object_name(
+            self.other_name
+                .as_deref()
+                .unwrap_or(text(&self.model, "name")),
+        )
+    }
+
+    pub(crate) fn rename(&mut self, name: String) {
+        self.other_name = Some(name);
+    }
+
+    /// The directory of the first file, where Compose looks for `.env`.
+    pub(crate) fn directory(&self) -> Result<PathBuf> {
+        let mut path = absolute(&self.files[0])?;
+        path.pop();
+        Ok(path)
     }
 
     /// Whether the files have a service with this object name, even if its profile is not active.
@@ -130,11 +148,9 @@ impl Project {
         let query = json!({"services": {"query": {"image": "none", "environment": names}}});
         let file = tempfile::NamedTempFile::new().context("cannot create a temporary file")?;
         fs::write(&file, query.to_string()).context("cannot write a temporary file")?;
-        let mut directory = absolute(&self.files[0])?;
-        directory.pop();
         let selection = [
             "--project-directory".into(),
-            directory.into(),
+            self.directory()?.into(),
             "--file".into(),
             file.path().into(),
         ];

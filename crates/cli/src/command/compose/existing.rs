@@ -10,7 +10,9 @@ use super::Stack;
 use crate::command::object::{Object, collection};
 use crate::compose::plan::Plan;
 use crate::compose::project::Project;
-use crate::compose::{MANAGER, MANAGER_LABEL, NODE_LABEL, PROJECT_LABEL, SERVICE_LABEL};
+use crate::compose::{
+    MANAGER, MANAGER_LABEL, NODE_LABEL, PROJECT_LABEL, SERVICE_LABEL, host_paths, pod_of,
+};
 use crate::connection::Connection;
 
 pub(super) const CLAIM: &str = "PersistentVolumeClaim";
@@ -211,13 +213,4 @@ fn title(object: &Value) -> String {
         text(object, "kind").to_lowercase(),
         name_of(object)
     )
-}
-
-fn pod_of(workload: &Value) -> &Value {
-    &workload["spec"]["template"]["spec"]
-}
-
-pub(crate) fn host_paths(workload: &Value) -> impl Iterator<Item = &str> {
-    let volumes = items(pod_of(workload), "volumes").iter();
-    volumes.filter_map(|volume| volume["hostPath"]["path"].as_str())
 }

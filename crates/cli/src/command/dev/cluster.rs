@@ -9,14 +9,14 @@ use coracle::{Cluster, Manifest};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::args::{Args, Command, Dev, Docker, Up};
+use crate::args::{Args, Command, Dev, Docker, HostNetwork, Up};
 use crate::command::up;
 use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry, Owner};
 use crate::terminal::{note, print_line};
 
-/// The temporary cluster leaves the machine's network alone, and takes any free port.
-const UP: &str = "coracle up --memory --listen 0 --host-network off --ingress-https off";
+/// The temporary cluster takes any free port.
+const UP: &str = "coracle up --memory --listen 0 --ingress-https off";
 /// The range of node ports.
 const NODE_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 /// The ports for the temporary cluster's Ingress. The default, 80, needs root.
@@ -34,7 +34,11 @@ struct Temporary {
 }
 
 impl DevCluster {
-    pub(super) async fn find_or_start(dev: &Dev, docker: Docker) -> Result<Self> {
+    pub(super) async fn find_or_start(
+        dev: &Dev,
+        docker: Docker,
+        network: HostNetwork,
+    ) -> Result<Self> {
         let selector = &dev.selector;
         let is_named = selector.data_dir.is_some() || selector.kubeconfig.is_some();
         let selected = if is_named {
@@ -56,12 +60,13 @@ impl DevCluster {
             }
             note(&format!("The cluster at {server} is not responding."));
         }
-        Self::start(dev, docker).await
+        Self::start(dev, docker, network).await
     }
 
-    async fn start(dev: &Dev, docker: Docker) -> Result<Self> {
+    async fn start(dev: &Dev, docker: Docker, network: HostNetwork) -> Result<Self> {
         let mut options = temporary_options(dev)?;
         options.docker = docker;
+        options.network.host = network;
         let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
         let cluster = up::start_in_memory(&options).await?;
         let address = cluster.address().context("the cluster has no address")?;

@@ -59,7 +59,7 @@ impl Project {
             Some(file) => Self::Unbuilt { file },
             None if has_cargo => Self::Cargo { file: None },
             None => bail!(
-                "this directory has no spin.toml, Dockerfile or Cargo.toml; pass --build COMMAND and --file FILE"
+                "this directory has no spin.toml, compose.yaml, Dockerfile or Cargo.toml; pass --build COMMAND and --file FILE"
             ),
         })
     }

@@ -74,7 +74,7 @@ impl Program {
         Ok(program(&packed.name, contents))
     }
 
-    pub(super) fn of_image(name: &str, image: LocalImage) -> Self {
+    pub(crate) fn of_image(name: &str, image: LocalImage) -> Self {
         Self {
             name: name_of(name),
             file: name.into(),
@@ -105,7 +105,7 @@ impl Program {
     }
 
     /// Imports the program under its pinned name. Returns `None` if the cluster needs no upload.
-    pub(super) async fn import(
+    pub(crate) async fn import(
         &self,
         connection: &Connection,
         name: &str,
