@@ -3,6 +3,7 @@
 //! The rule is that of Kubernetes' `KubeletEnsureSecretPulledImages` (KEP-2535).
 
 use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
 
 use crate::image::Login;
 
@@ -68,7 +69,7 @@ fn hash(login: &Login) -> String {
     let Login { username, password } = login;
     // The length tells where the username ends.
     let text = format!("{}:{username}{password}", username.len());
-    coracle_api::openapi::hash(text.as_bytes())
+    format!("{:x}", Sha256::digest(text))
 }
 
 #[cfg(test)]
