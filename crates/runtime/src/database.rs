@@ -8,6 +8,8 @@ use bytes::Bytes;
 use coracle_api::Uid;
 use serde::{Deserialize, Serialize};
 
+use crate::Footprint;
+
 /// A parameter of a statement, or a cell of a row.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum SqlValue {
@@ -102,6 +104,9 @@ pub trait DatabaseHost: Debug + Send + Sync {
         label: &str,
         memory_limit: Option<u64>,
     ) -> DatabaseFuture<'static, Box<dyn DatabaseConnection>>;
+
+    /// Returns what the temporary files of a pod's statements occupy on this machine.
+    fn temporary_files(&self, pod: &Uid) -> Footprint;
 }
 
 /// A connection to a database. Dropping it rolls back its open transaction.

@@ -56,6 +56,8 @@ pub struct StorageUsage {
     pub volumes: BTreeMap<String, u64>,
     /// The bytes that each container has written outside volumes.
     pub containers: BTreeMap<String, u64>,
+    /// The bytes in SQLite's temporary files. The node adds them to what a runtime reports.
+    pub databases: u64,
     /// The inodes of all these files.
     pub inodes: u64,
     /// Whether `inodes` omits the containers' files outside volumes. Docker Engine only reports
@@ -69,12 +71,12 @@ pub struct StorageUsage {
 }
 
 impl StorageUsage {
-    /// Returns the total bytes of all volumes and containers.
+    /// Returns the total bytes of all these files.
     pub fn total(&self) -> u64 {
         self.volumes
             .values()
             .chain(self.containers.values())
-            .fold(0, |all, used| used.saturating_add(all))
+            .fold(self.databases, |all, used| used.saturating_add(all))
     }
 }
 

@@ -118,6 +118,12 @@ impl OpenDatabases {
         database
     }
 
+    /// Returns what a client's temporary files occupy.
+    pub(crate) fn temporary_files(&self, client: &str) -> Footprint {
+        let client = self.clients.lock().get(client).and_then(Weak::upgrade);
+        client.map_or_else(Footprint::default, |client| *client.temporary_files.lock())
+    }
+
     /// Returns a client's limits. The latest memory limit applies to all of its sessions.
     pub(crate) fn client(&self, name: &str, memory_limit: u64) -> Arc<Client> {
         let mut clients = self.clients.lock();

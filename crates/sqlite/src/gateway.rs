@@ -17,7 +17,8 @@ use std::sync::{Arc, Weak};
 use coracle_api::{Request, Response, Status, Uid};
 use coracle_key_value::Owner;
 use coracle_runtime::{
-    ByteStream, DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, OpenError,
+    ByteStream, DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, Footprint,
+    OpenError,
 };
 use coracle_store::View;
 use coracle_volume::Volumes;
@@ -133,6 +134,10 @@ impl Gateway {
 }
 
 impl DatabaseHost for Gateway {
+    fn temporary_files(&self, pod: &Uid) -> Footprint {
+        self.databases.temporary_files(&pod.to_string())
+    }
+
     fn open(
         self: Arc<Self>,
         pod: &Uid,

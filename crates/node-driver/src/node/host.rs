@@ -72,6 +72,13 @@ impl RuntimeHost for Host {
                 self.logs.sandbox_removed(pod);
                 self.key_values.forget(pod);
             }
+            RuntimeEvent::StorageMeasured { pod, used } => {
+                if let Ok(databases) = &self.databases {
+                    let files = databases.temporary_files(pod);
+                    used.databases = files.bytes;
+                    used.inodes = used.inodes.saturating_add(files.inodes);
+                }
+            }
             // The agent expects one report for the whole node, so add the functions' usage.
             RuntimeEvent::Stats(usage) => {
                 usage.extend(

@@ -113,10 +113,7 @@ impl Drop for Import {
 }
 
 /// Opens the uploaded file as <https://sqlite.org/security.html> advises for an untrusted one.
-#[expect(
-    unsafe_code,
-    reason = "rusqlite cannot drop modules"
-)]
+#[expect(unsafe_code, reason = "rusqlite cannot drop modules")]
 fn open_upload() -> rusqlite::Result<Connection> {
     // SQLite looks for no WAL or journal beside an immutable file.
     let uri = format!("file:{}?immutable=1", Role::Upload.file_name());

@@ -43,7 +43,11 @@ fn the_sessions_of_a_client_share_its_disk_limit_until_they_end() {
         "{outcome}"
     );
     let other = node.try_open("other", &Settings::new(), CancellationToken::new());
-    assert_eq!(run(&mut other.unwrap(), &fill), "");
+    let mut other = other.unwrap();
+    assert_eq!(run(&mut other, &fill), "");
+    assert!(node.databases.temporary_files("other").bytes > 3 * MIB);
+    drop(other);
+    assert_eq!(node.databases.temporary_files("other").bytes, 0);
     drop(first);
     assert_eq!(run(&mut second, &fill), "");
 }
