@@ -92,11 +92,12 @@ pub(super) async fn run_as(up: Up, joining: Option<JoinArgs>) -> Result<()> {
     if let Some(directory) = &data_dir
         && let Some((_, connection)) = server_file::running(directory).await?
     {
-        member_options::report_running(&up, directory);
-        return match joining {
+        let outcome = match joining {
             Some(joining) => introduce_peer(&connection, &joining.address).await,
             None => apply_to_running(&connection, &manifests).await,
         };
+        member_options::report_running(&up, directory);
+        return outcome;
     }
     let up = match &data_dir {
         Some(directory) => member_options::restore(up, directory)?,

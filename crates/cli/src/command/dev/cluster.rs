@@ -5,12 +5,14 @@ use std::ops::RangeInclusive;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Parser as _;
+use coracle::api::well_known::DEV_IMAGE_HOST;
 use coracle::{Cluster, Manifest};
 use serde_json::json;
 use tempfile::TempDir;
 
 use crate::args::{Args, Command, Dev, Docker, HostNetwork, Up};
-use crate::command::up;
+use crate::command::run::images::untag_if_held;
+use crate::command::{image, up};
 use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry, Owner};
 use crate::terminal::{note, print_line};
@@ -125,7 +127,14 @@ impl DevCluster {
 
     pub(super) async fn stop(self) {
         if let Some(temporary) = self.temporary {
+            let images = image::stored(&self.connection).await.unwrap_or_default();
             temporary.cluster.shutdown().await;
+            // Docker Engine outlives the cluster, and keeps an image while a container uses it.
+            for image in images {
+                if image.name.starts_with(DEV_IMAGE_HOST) {
+                    untag_if_held(&image).await;
+                }
+            }
             print_line("The temporary cluster is gone.");
         }
     }

@@ -249,13 +249,19 @@ async fn remove_if_unused(connection: &Connection, images: Vec<String>) -> Resul
     for image in &unused {
         let record = find(connection, image).await.ok().flatten();
         image::remove_if_present(connection, image).await?;
-        // The cluster leaves an image on the Engine that built it. One that no node holds may
-        // belong to another cluster on that Engine.
-        if record.is_some_and(|record| record.runtime == "docker" && !record.nodes.is_empty()) {
-            docker::untag(image).await;
+        if let Some(record) = record {
+            untag_if_held(&record).await;
         }
     }
     Ok(unused)
+}
+
+/// Removes a pinned image from the Engine that built it, which the cluster never does. One that no
+/// node held may belong to another cluster on that Engine.
+pub(crate) async fn untag_if_held(image: &ImageRecord) {
+    if image.runtime == "docker" && !image.nodes.is_empty() {
+        docker::untag(&image.name).await;
+    }
 }
 
 #[cfg(test)]
