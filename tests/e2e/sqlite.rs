@@ -14,6 +14,7 @@ mod bank;
 use bank::a_bank_loses_no_acknowledged_transfer_to_kills_power_cuts_freezes_and_partitions;
 
 tests! {
+    a_deleted_database_that_a_pod_may_open_can_be_exported_but_takes_no_import: [Kubectl],
     a_spin_application_has_its_database_and_the_cli_migrates_queries_and_exports_it: [WasmTargets, Python("sqlite3")],
     the_migrations_of_another_tool_are_neither_undone_nor_repeated: [],
     a_large_export_imports_unchanged_and_a_refused_file_changes_nothing: [],
@@ -154,6 +155,33 @@ fn the_migrations_of_another_tool_are_neither_undone_nor_repeated() {
     sql("DROP TABLE goose_db_version").ok();
     migrate().ok();
     assert_eq!(sql("SELECT a FROM t").ok().trim(), "a\n1");
+
+    cluster.write("goose/2_good.sql", "CREATE TABLE u (a)");
+    cluster.write("goose/3_bad.sql", "DROP TABLE missing");
+    assert!(migrate().fails().contains("applied before it: 2_good.sql"));
+}
+
+fn a_deleted_database_that_a_pod_may_open_can_be_exported_but_takes_no_import() {
+    let cluster = Cluster::up();
+    let container = json!({"name": "main", "image": "coracle.dev/examples/web:v1"});
+    let spec = json!({"nodeSelector": {"no": "node"}, "containers": [container]});
+    cluster.create("pod/app", json!({"spec": spec}));
+    cluster
+        .coracle(&["sql", "pod/app", "CREATE TABLE t (a)"])
+        .ok();
+    cluster
+        .run(&["delete", "pvc", "--all", "--wait=false"])
+        .ok();
+
+    let sql = |option: &str, file: &str| cluster.coracle(&["sql", "pod/app", option, file]);
+    sql("--export", "saved.db").ok();
+    assert!(
+        sql("--import", "saved.db")
+            .fails()
+            .contains("is being deleted")
+    );
+    cluster.write("other.db-wal", "the commits of another database");
+    assert!(sql("--export", "other.db").fails().contains("other.db-wal"));
 }
 
 fn a_large_export_imports_unchanged_and_a_refused_file_changes_nothing() {

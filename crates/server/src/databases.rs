@@ -85,6 +85,7 @@ impl Databases {
         user: &UserInfo,
         request: MigrationRequest,
     ) -> Result<AppliedMigrations, Status> {
+        self.refuse_deleted(&claim)?;
         let connection = self.connect(claim, user).await?;
         let migrations = request.migrations.into_iter().map(|script| Migration {
             name: script.name,
@@ -129,6 +130,7 @@ impl Databases {
         length: u64,
         mut file: BoxStream<'static, Result<Bytes, Status>>,
     ) -> Result<(), Status> {
+        self.refuse_deleted(&claim)?;
         let failed = |error: DatabaseError| status(&error, &error);
         let mut connection = self.connect(claim, user).await?;
         connection.begin_import(length).await.map_err(failed)?;
@@ -136,6 +138,22 @@ impl Databases {
             connection.import_part(part?).await.map_err(failed)?;
         }
         connection.commit_import().await.map_err(failed)
+    }
+
+    /// Whoever fills a database after deleting its claim expects a new one, and would lose it all.
+    fn refuse_deleted(&self, claim: &Claim) -> Result<(), Status> {
+        if self
+            .0
+            .as_ref()
+            .is_ok_and(|gateway| gateway.is_terminating(claim))
+        {
+            let message = format!(
+                "the claim {} is being deleted; scale its workload to zero to let that finish",
+                claim.name()
+            );
+            return Err(Status::failure(409, Some(Reason::Conflict), message));
+        }
+        Ok(())
     }
 
     async fn connect(&self, claim: Claim, user: &UserInfo) -> Result<Connection, Status> {

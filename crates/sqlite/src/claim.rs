@@ -156,6 +156,11 @@ impl Claim {
         }
     }
 
+    pub(crate) fn is_terminating(&self, view: &View) -> bool {
+        view.object(&self.key)
+            .is_some_and(|claim| claim.is_terminating())
+    }
+
     fn writer(&self, view: &View) -> Result<Writer, NoWriter> {
         let object = view.object(&self.key).ok_or(NoWriter::Missing)?;
         // A deleted claim stays, and keeps working, for as long as a pod may open it.

@@ -80,6 +80,12 @@ pub struct Gateway {
 }
 
 impl Gateway {
+    /// Returns whether a claim is deleted, and only waits for its pods.
+    pub fn is_terminating(&self, claim: &Claim) -> bool {
+        let member = self.member.upgrade();
+        member.is_some_and(|member| claim.is_terminating(&member.state()))
+    }
+
     /// Creates a gateway. Call this within the member's tokio runtime.
     pub fn new(member: Weak<dyn Member>, databases: Arc<OpenDatabases>) -> Self {
         Self {

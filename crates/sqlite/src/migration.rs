@@ -30,10 +30,19 @@ pub struct Migration {
 
 /// Why a migration was not applied. The ones before it were.
 #[derive(Debug, thiserror::Error)]
-#[error("migration {name}: {cause}")]
+#[error("migration {name}: {cause}{}", mention(.applied))]
 pub struct MigrationError {
     name: String,
     cause: Cause,
+    /// The migrations that the same call has applied.
+    applied: Vec<String>,
+}
+
+fn mention(applied: &[String]) -> String {
+    if applied.is_empty() {
+        return String::new();
+    }
+    format!(" (applied before it: {})", applied.join(", "))
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +87,13 @@ pub async fn migrate(
             Ok(true) => applied.push(name),
             Ok(false) => {}
             // Dropping the connection rolls back.
-            Err(cause) => return Err(MigrationError { name, cause }),
+            Err(cause) => {
+                return Err(MigrationError {
+                    name,
+                    cause,
+                    applied,
+                });
+            }
         }
     }
     Ok(applied)

@@ -212,7 +212,7 @@ fn unrepairable(
             format!("Stop the member on {node}, and save the files there. The command says what is missing."),
             format!("coracle volume export {}{} -o files.tar", shell_safe(name), scope(claim.json())),
         )
-        .advise("Only then delete the claim, and fill a new one from those files or from a backup.");
+        .advise("Only then scale its workload to zero, delete the claim, and fill a new one from those files or from a backup.");
     Some(finding)
 }
 

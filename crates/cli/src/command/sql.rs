@@ -18,6 +18,9 @@ use crate::args::{ClusterSelector, Output};
 use crate::connection::{self, Connection, Upload};
 use crate::terminal::{print_documents, print_line, table};
 
+/// What SQLite appends to the name of a database for its WAL and its journal.
+const LOG_SUFFIXES: [&str; 2] = ["-wal", "-journal"];
+
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("action").required(true))]
 pub(crate) struct Sql {
@@ -87,6 +90,16 @@ async fn export(connection: &Connection, target: &DatabaseParameters, file: &Pat
     if file.exists() {
         bail!("{} already exists", file.display());
     }
+    for suffix in LOG_SUFFIXES {
+        let mut log = file.as_os_str().to_owned();
+        log.push(suffix);
+        if Path::new(&log).exists() {
+            bail!(
+                "{} already exists, and SQLite would apply it to the export",
+                log.display()
+            );
+        }
+    }
     let what = || format!("cannot write {}", file.display());
     let mut new = NewFile::begin(file).with_context(what)?;
     let mut bytes = 0;
@@ -113,7 +126,7 @@ async fn import(connection: &Connection, target: &DatabaseParameters, file: &Pat
 /// Fails if a database has a WAL or a journal in use. Its file alone may then lack the latest
 /// commits or have half a transaction, and still look sound.
 fn check_is_self_contained(file: &Path) -> Result<()> {
-    for suffix in ["-wal", "-journal"] {
+    for suffix in LOG_SUFFIXES {
         let mut path = file.canonicalize()?.into_os_string();
         path.push(suffix);
         // One that is not in use is missing, is empty, or has a header of zeros.

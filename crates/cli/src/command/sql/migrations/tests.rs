@@ -87,6 +87,9 @@ fn one_doubtful_line_refuses_the_whole_directory() {
     for (line, reason) in [
         ("-- Down", "may undo"),
         ("/* Down Migration */", "may undo"),
+        ("-- Down Migration (rollback)", "may undo"),
+        ("-- DOWN: drop the table", "may undo"),
+        ("-- Rollback script for t", "may undo"),
         ("-- //@UNDO", "may undo"),
         ("# --- !Downs", "may undo"),
         ("-- +micrate Down", "may undo"),

@@ -119,7 +119,9 @@ impl<'a> Line<'a> {
             | ["atlas:txmode", "none"]
             | ["no-transaction"] => Err(Refusal::NoTransaction(line.to_owned())),
             _ if is_directive => Err(Refusal::Directive(line.to_owned())),
-            _ if is_undo_heading(&comment) => Ok(Self::UndoHeading),
+            _ if is_undo_heading(&comment) || is_undo_heading(title_of(&comment)) => {
+                Ok(Self::UndoHeading)
+            }
             _ => Ok(Self::Inert),
         }
     }
@@ -134,6 +136,13 @@ fn comment_of(line: &str) -> Option<&str> {
     // Play's evolutions use `#`.
     let comment = line.strip_prefix("--").or(line.strip_prefix('#'))?;
     Some(comment.trim_start_matches('-').trim())
+}
+
+/// Returns a comment without the remark that may follow a heading, as in `Down (drops the table)`.
+fn title_of(comment: &str) -> &str {
+    let remarks = ["(", ":", ",", " - ", " / ", "—", " for "];
+    let start = remarks.iter().filter_map(|start| comment.find(start)).min();
+    &comment[..start.unwrap_or(comment.len())]
 }
 
 /// Recognizes `Down`, `//@UNDO`, `!Downs`, `+tool Down` and the like, but not a sentence.
