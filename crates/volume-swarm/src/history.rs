@@ -32,6 +32,8 @@ pub enum Violation {
     Halted(EntryError),
     #[error("a call timed out, although the links were only slow")]
     NoProgress,
+    #[error("the writer lost its leadership, although the links were only slow")]
+    Deposed,
     #[error("a copy gave up although its files were never put back")]
     GaveUp,
     #[error("a disk that was never full was reported as full")]

@@ -81,10 +81,6 @@ fn changes_that_are_not_rolled_back_are_found() {
 
 #[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
-fn heartbeats_that_wait_behind_entries_stop_a_volume_on_a_slow_link() {
-    let violation = violation_of(Mutation::QueuedHeartbeats);
-    assert!(
-        matches!(violation, Violation::NoProgress | Violation::NotHealed(_)),
-        "{violation}"
-    );
+fn heartbeats_that_wait_behind_entries_depose_the_writer_on_a_slow_link() {
+    assert_eq!(violation_of(Mutation::QueuedHeartbeats), Violation::Deposed);
 }

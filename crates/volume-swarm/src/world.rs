@@ -170,6 +170,7 @@ impl World {
             if self.is_awake(node) {
                 self.follow_placement(node)?;
                 self.watch_links(node)?;
+                self.check_leadership(node)?;
                 self.check_copy(node)?;
             }
         }

@@ -10,7 +10,7 @@ use coracle_volume::copy::{Input, Limits, Message};
 
 use super::faults::Fault;
 use super::{Checked, Event, NODES, NodeEvent, World};
-use crate::{LinkSpeed, Links, Mutation, Packet, Route};
+use crate::{LinkSpeed, Links, Mutation, Packet, Route, Violation};
 
 /// How many times larger real batches and blocks are than the swarm's.
 const SCALE: usize = 256;
@@ -125,6 +125,20 @@ impl World {
             let bytes = message.to_vec();
             self.schedule(delay, Event::Node(to, NodeEvent::Message { from, bytes }));
         }
+    }
+
+    /// A session begins on the leader, and only a fault or a later epoch may depose that.
+    pub(super) fn check_leadership(&self, node: usize) -> Checked {
+        if self.network.is_only_slow
+            && let Some(running) = &self.nodes[node].running
+            && running.client.session().is_some()
+            && self.view(node).epoch == self.control.placement().epoch
+            && self.control.placement().writer == Some(running.identity.copy)
+            && !running.copy.progress().is_leader
+        {
+            return Err(Violation::Deposed);
+        }
+        Ok(())
     }
 
     pub(super) fn watch_links(&mut self, node: usize) -> Checked {
