@@ -57,7 +57,9 @@ impl World {
         let real = Limits::default();
         self.plan.limits.heartbeat = real.heartbeat;
         self.plan.limits.blocking_time = real.blocking_time;
-        if seed % 10 == 3 {
+        // The other mutations are there to test the checks of safety, which need faults.
+        let checks_progress = matches!(self.plan.mutation, None | Some(Mutation::QueuedHeartbeats));
+        if seed % 10 == 3 && checks_progress {
             self.network.is_only_slow = true;
             self.plan.faults = vec![Fault::Join];
             self.plan.faults_end = Instant::ZERO + Duration::from_secs(90);
