@@ -10,7 +10,7 @@ use coracle_volume::copy::{Input, Limits, Message};
 
 use super::faults::Fault;
 use super::{Checked, Event, NODES, NodeEvent, World};
-use crate::{LinkSpeed, Links, Mutation, Packet, Route};
+use crate::{LinkSpeed, Links, Mutation, Packet, Route, Violation};
 
 /// How many times larger real batches and blocks are than the swarm's.
 const SCALE: usize = 256;
@@ -57,7 +57,9 @@ impl World {
         let real = Limits::default();
         self.plan.limits.heartbeat = real.heartbeat;
         self.plan.limits.blocking_time = real.blocking_time;
-        if seed % 10 == 3 {
+        // The other mutations are there to test the checks of safety, which need faults.
+        let checks_progress = matches!(self.plan.mutation, None | Some(Mutation::QueuedHeartbeats));
+        if seed % 10 == 3 && checks_progress {
             self.network.is_only_slow = true;
             self.plan.faults = vec![Fault::Join];
             self.plan.faults_end = Instant::ZERO + Duration::from_secs(90);
@@ -125,6 +127,20 @@ impl World {
             let bytes = message.to_vec();
             self.schedule(delay, Event::Node(to, NodeEvent::Message { from, bytes }));
         }
+    }
+
+    /// A session begins on the leader, and only a fault or a later epoch may depose that.
+    pub(super) fn check_leadership(&self, node: usize) -> Checked {
+        if self.network.is_only_slow
+            && let Some(running) = &self.nodes[node].running
+            && running.client.session().is_some()
+            && self.view(node).epoch == self.control.placement().epoch
+            && self.control.placement().writer == Some(running.identity.copy)
+            && !running.copy.progress().is_leader
+        {
+            return Err(Violation::Deposed);
+        }
+        Ok(())
     }
 
     pub(super) fn watch_links(&mut self, node: usize) -> Checked {
