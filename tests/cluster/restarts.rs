@@ -51,7 +51,8 @@ fn gated_host(gate: watch::Receiver<bool>) -> ClusterBuilder {
         async move {
             context.set_ready(false);
             gate.wait_for(|is_open| *is_open).await.unwrap();
-            let _listener = context.listen(80).unwrap();
+            let mut listener = context.listen(80).unwrap();
+            context.spawn(async move { while listener.accept().await.is_ok() {} });
             context.set_ready(true);
             context.termination().await;
         }
