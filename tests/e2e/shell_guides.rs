@@ -190,7 +190,7 @@ fn follow(machines: &Machines, guide: &str, files: &[(&str, &[u8])]) {
     for (name, bytes) in files {
         fs::write(machines.homes[0].path(name), bytes).expect("a file is written");
     }
-    follow_on(&machines, guide);
+    follow_on(machines, guide);
 }
 
 fn follow_on(machines: &Machines, guide: &str) {

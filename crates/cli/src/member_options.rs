@@ -133,6 +133,13 @@ pub(crate) fn restore(up: Up, data_dir: &Path) -> Result<Up> {
     })
 }
 
+/// Forgets `--members` after a recovery, which leaves one member in the directory.
+pub(crate) fn forget_members(data_dir: &Path) -> Result<()> {
+    let mut options = MemberOptions::read(data_dir)?;
+    options.0.remove("members");
+    options.save(data_dir)
+}
+
 /// Shows the options of a member that is already running, and says if `up` asks for others.
 pub(crate) fn report_running(up: &Up, data_dir: &Path) {
     let current = match MemberOptions::read(data_dir) {

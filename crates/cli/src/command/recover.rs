@@ -66,7 +66,7 @@ pub(crate) fn run(recover: &Recover) -> Result<()> {
             "A claim that was moved after this member's last write has its files in `volumes` on the node that it moved to.",
         );
     }
-    Ok(())
+    crate::member_options::forget_members(&directory)
 }
 
 /// Lists what the recovery will lose, before the user confirms it.
