@@ -3,10 +3,13 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Embedded, User, eventually, python_component, wasi3_service};
+use crate::harness::{
+    Cluster, Embedded, User, eventually, eventually_within, python_component, wasi3_service,
+};
 use crate::tests;
 
 tests! {
@@ -248,11 +251,13 @@ fn check_python_still_loses_file_positions(cluster: &User) {
     let pod =
         json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "files"}, "spec": spec});
     cluster.apply(&pod.to_string());
-    cluster.wait("it ends", &format!("{PODS}/files"), |pod| {
-        matches!(
-            pod["status"]["phase"].as_str(),
-            Some("Succeeded" | "Failed")
-        )
+    // The program makes thousands of file calls, and a guest yields the CPU to the other tests.
+    eventually_within(Duration::from_mins(5), "it ends", || {
+        let pod = cluster.get(&format!("{PODS}/files"));
+        match pod["status"]["phase"].as_str() {
+            Some("Succeeded" | "Failed") => Ok(()),
+            _ => Err(pod["status"].to_string()),
+        }
     });
     assert_eq!(
         cluster.logs("files"),
