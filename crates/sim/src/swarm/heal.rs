@@ -153,13 +153,14 @@ impl Run<'_> {
                 self.c.want(id, Wants::Auto);
             }
         }
-        // A real member that has heard nothing dials the others, and learns of its removal in the
-        // handshake. This network has no handshake, so stop such members here.
+        // A real member whose log is empty dials the others, and learns of its removal in the
+        // handshake. This network has no handshake, so stop such members here. One may have a term
+        // already, from a heartbeat that arrived without any entry.
         for status in self
             .c
             .statuses()
             .iter()
-            .filter(|status| status.term == 0 && self.removed.contains(&status.id))
+            .filter(|status| status.last == 0 && self.removed.contains(&status.id))
         {
             self.c.crash(status.id);
         }
