@@ -7,7 +7,9 @@ use std::process::{Child, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::harness::{Cluster, CommandOutput, Guest, Http, Token, eventually, http_get, program};
+use crate::harness::{
+    Cluster, CommandOutput, Guest, Http, Token, eventually, http_get, program, sockets_program,
+};
 use crate::tests;
 
 tests! {
@@ -17,6 +19,8 @@ tests! {
     a_job_runs_even_if_another_run_removes_its_image: [Kubectl],
     dev_serves_each_build_and_keeps_the_last_one_that_worked: [],
     dev_takes_back_a_crashing_version_even_if_the_next_build_fails: [],
+    a_version_that_panics_after_bind_does_not_replace_the_working_one: [WasmTargets],
+    an_image_that_is_imported_again_rolls_out_and_an_internal_service_has_no_node_port: [],
     dev_cleans_up_when_its_terminal_closes: [],
     dev_watches_a_file_that_is_built_elsewhere: [],
     only_its_own_namespace_uses_lists_or_removes_an_uploaded_image: [],
@@ -35,7 +39,7 @@ fn web(version: usize) -> &'static [u8] {
 }
 
 #[track_caller]
-fn until_contains(part: &str, mut read: impl FnMut() -> String) -> String {
+pub(crate) fn until_contains(part: &str, mut read: impl FnMut() -> String) -> String {
     eventually(&format!("the text has {part:?}"), || {
         let text = read();
         if text.contains(part) {
@@ -75,6 +79,45 @@ fn a_program_keeps_its_replicas_has_one_name_and_is_deleted_with_its_images() {
     assert!(coracle("list").ok().starts_with("No workloads"));
     assert!(!coracle("image ls").ok().contains("coracle.local/web:"));
     assert!(coracle("delete web").fails().contains("web was not found"));
+}
+
+fn a_version_that_panics_after_bind_does_not_replace_the_working_one() {
+    const PODS: &str = "/api/v1/namespaces/default/pods";
+    let cluster = Cluster::up();
+    fs::write(cluster.path("web.wasm"), sockets_program()).expect("a file is written");
+    coracle(&cluster, "run web.wasm -- hold 0.0.0.0:8080").ok();
+    let pods = cluster.get(PODS);
+    let name = pods["items"][0]["metadata"]["name"]
+        .as_str()
+        .expect("a pod runs");
+
+    let broken = coracle(&cluster, "run web.wasm -o yaml -- give-up 0.0.0.0:8080").ok();
+    cluster.write("broken.yaml", &broken);
+    coracle(&cluster, "apply -f broken.yaml").ok();
+    until_contains("exitCode", || cluster.get(PODS).to_string());
+    let working = cluster.get(&format!("{PODS}/{name}"));
+    assert!(
+        working["metadata"]["deletionTimestamp"].is_null(),
+        "{working}"
+    );
+}
+
+fn an_image_that_is_imported_again_rolls_out_and_an_internal_service_has_no_node_port() {
+    const SERVICE: &str = "/api/v1/namespaces/default/services/web";
+    let cluster = Cluster::up();
+    for (version, command) in [(1, "run web"), (2, "run web --internal")] {
+        fs::write(cluster.path("web.wasm"), web(version)).expect("a file is written");
+        coracle(&cluster, "image import web web.wasm").ok();
+        coracle(&cluster, &format!("{command} {WEB}")).ok();
+        until_contains(&format!("express-api v{version}"), || {
+            cluster.http().get(&format!("{SERVICE}:3000/proxy/")).text
+        });
+    }
+    let service = cluster.get(SERVICE);
+    assert!(
+        service["spec"]["ports"][0]["nodePort"].is_null(),
+        "{service}"
+    );
 }
 
 fn a_job_prints_its_output_returns_its_exit_code_and_keeps_its_volume() {
@@ -148,7 +191,7 @@ fn a_job_runs_even_if_another_run_removes_its_image() {
 }
 
 /// A running `coracle dev`, which is killed on drop.
-struct Dev<'a> {
+pub(crate) struct Dev<'a> {
     cluster: &'a Cluster,
     process: Child,
 }
@@ -164,12 +207,17 @@ impl<'a> Dev<'a> {
     fn start(cluster: &'a Cluster, arguments: &[&str]) -> Self {
         fs::create_dir(cluster.path("project")).expect("a directory is created");
         fs::write(cluster.path("project/source"), web(1)).expect("it is written");
+        let options: Vec<&str> = WEB.split(' ').collect();
+        Self::in_project(cluster, &[arguments, &options].concat())
+    }
+
+    /// Like [`Self::start`], but the test has filled the directory `project`.
+    pub(crate) fn in_project(cluster: &'a Cluster, arguments: &[&str]) -> Self {
         let output = File::create(cluster.path("output")).expect("a file is created");
         let mut command = program(cluster.directory());
         command
             .arg("dev")
             .args(arguments)
-            .args(WEB.split(' '))
             .env("KUBECONFIG", cluster.kubeconfig())
             .current_dir(cluster.path("project"))
             .stderr(output.try_clone().expect("the file is open"))
@@ -184,7 +232,7 @@ impl<'a> Dev<'a> {
         fs::write(self.cluster.path("project/source"), bytes).expect("it is written");
     }
 
-    fn output(&self) -> String {
+    pub(crate) fn output(&self) -> String {
         fs::read_to_string(self.cluster.path("output")).unwrap_or_default()
     }
 
@@ -197,7 +245,7 @@ impl<'a> Dev<'a> {
         http_get(address, "/").unwrap_or_default()
     }
 
-    fn leaves_nothing_after(mut self, signal: Signal) {
+    pub(crate) fn leaves_nothing_after(mut self, signal: Signal) {
         kill_process(Pid::from_child(&self.process), signal).expect("it is running");
         let status = eventually("the command exits", || {
             self.process.try_wait().ok().flatten().ok_or(())

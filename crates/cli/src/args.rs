@@ -13,9 +13,11 @@ use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
+use crate::member_options::{MemberOptions, REMEMBERED};
+
 pub(crate) use everyday::{Background, Call, Output, Service, Shell, Status, Why};
-pub(crate) use manifests::{Apply, Credentials, Delete, Files};
-pub(crate) use volume::{Claim, Volume};
+pub(crate) use manifests::{Apply, ComposeOptions, Credentials, Delete, Files};
+pub(crate) use volume::{Claim, Volume, VolumeExport};
 pub(crate) use workload::{Dev, List, Run, WorkloadOptions};
 
 /// Kubernetes light enough to embed: a cluster in one binary, with WebAssembly pods.
@@ -52,13 +54,14 @@ pub(crate) enum Command {
     Run(Run),
     /// Build and run the project in this directory, and again after every change
     ///
-    /// The command knows a Cargo project and a spin.toml; for anything else, pass --build and
-    /// --file. It starts a temporary cluster if none is running. Ctrl-C removes the program.
+    /// The command knows a spin.toml, a Dockerfile and a Cargo project; for anything else, pass
+    /// --build and --file. It starts a temporary cluster if none is running. Ctrl-C removes the
+    /// program.
     Dev(Dev),
     /// List the workloads, with their ready pods and addresses
     #[command(alias = "ls")]
     List(List),
-    /// Validate manifests and apply them to a running cluster
+    /// Validate manifests or a Compose file, and apply them to a running cluster
     Apply(Apply),
     /// Delete a program, an object, or the objects listed in manifests
     Delete(Delete),
@@ -70,7 +73,7 @@ pub(crate) enum Command {
     Call(Call),
     /// List, read, write and clear the keys of WebAssembly guests
     Kv(crate::command::kv::Kv),
-    /// Run SQL statements or migrations in a workload's SQLite database, or export it
+    /// Run SQL statements or migrations in a workload's SQLite database, or import or export it
     Sql(crate::command::sql::Sql),
     /// Show members, nodes, unhealthy pods, addresses, disk usage and certificates
     Status(Status),
@@ -164,8 +167,8 @@ pub(crate) struct ClusterSelector {
 
 #[derive(Debug, ClapArgs)]
 pub(crate) struct Up {
-    /// Apply this manifest, or a directory of *.yaml, *.yml and *.json files, once the cluster is
-    /// up
+    /// Apply this manifest, Compose file, or directory of *.yaml, *.yml and *.json files, once the
+    /// cluster is up
     #[arg(short = 'f', long = "filename", value_name = "PATH")]
     pub(crate) manifests: Vec<PathBuf>,
     /// The address to listen on for API clients and other members. Defaults to the previous
@@ -174,6 +177,12 @@ pub(crate) struct Up {
     pub(crate) listen: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) background: Background,
+    /// Return a remembered option to its default, as in `--reset audit-log`. Can be repeated
+    #[arg(long, value_name = "OPTION", value_delimiter = ',', value_parser = REMEMBERED, hide_possible_values = true)]
+    pub(crate) reset: Vec<String>,
+    /// The options to remember, as text.
+    #[arg(skip)]
+    pub(crate) options: MemberOptions,
     /// The name of this member and its node, which is kept across restarts. Defaults to the host
     /// name
     #[arg(long, value_name = "NAME")]
@@ -443,6 +452,12 @@ pub(crate) struct Join {
     pub(crate) listen: Option<SocketAddr>,
     #[command(flatten)]
     pub(crate) background: Background,
+    /// Return a remembered option to its default, as in `--reset audit-log`. Can be repeated
+    #[arg(long, value_name = "OPTION", value_delimiter = ',', value_parser = REMEMBERED, hide_possible_values = true)]
+    pub(crate) reset: Vec<String>,
+    /// The options to remember, as text.
+    #[arg(skip)]
+    pub(crate) options: MemberOptions,
     /// The name of this member and its node. Defaults to the host name
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,

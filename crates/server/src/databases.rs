@@ -1,9 +1,11 @@
 //! Connects `coracle-sqlite` to a member, and serves the routes of `coracle sql`. A build without
 //! the feature `sqlite` has `databases/absent.rs` instead.
 
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use axum::body::Body;
+use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::{ObjectKey, Reason, Request, Response, Status, UserInfo};
 use coracle_node_driver::node::Nodes;
@@ -18,6 +20,7 @@ pub(crate) use coracle_sqlite::Claim;
 use coracle_sqlite::{Connection, Gateway, Member, Migration, Peer, Volumes};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderValue, header};
 use serde_json::{Value, json};
@@ -82,6 +85,7 @@ impl Databases {
         user: &UserInfo,
         request: MigrationRequest,
     ) -> Result<AppliedMigrations, Status> {
+        self.refuse_deleted(&claim)?;
         let connection = self.connect(claim, user).await?;
         let migrations = request.migrations.into_iter().map(|script| Migration {
             name: script.name,
@@ -117,6 +121,39 @@ impl Databases {
             .headers_mut()
             .insert(header::CONTENT_TYPE, media_type);
         Ok(response)
+    }
+
+    pub(crate) async fn import(
+        &self,
+        claim: Claim,
+        user: &UserInfo,
+        length: u64,
+        mut file: BoxStream<'static, Result<Bytes, Status>>,
+    ) -> Result<(), Status> {
+        self.refuse_deleted(&claim)?;
+        let failed = |error: DatabaseError| status(&error, &error);
+        let mut connection = self.connect(claim, user).await?;
+        connection.begin_import(length).await.map_err(failed)?;
+        while let Some(part) = file.next().await {
+            connection.import_part(part?).await.map_err(failed)?;
+        }
+        connection.commit_import().await.map_err(failed)
+    }
+
+    /// Whoever fills a database after deleting its claim expects a new one, and would lose it all.
+    fn refuse_deleted(&self, claim: &Claim) -> Result<(), Status> {
+        if self
+            .0
+            .as_ref()
+            .is_ok_and(|gateway| gateway.is_terminating(claim))
+        {
+            let message = format!(
+                "the claim {} is being deleted; scale its workload to zero to let that finish",
+                claim.name()
+            );
+            return Err(Status::failure(409, Some(Reason::Conflict), message));
+        }
+        Ok(())
     }
 
     async fn connect(&self, claim: Claim, user: &UserInfo) -> Result<Connection, Status> {
@@ -220,6 +257,10 @@ impl Member for ApiServer {
     fn volumes_of(&self, node: &str) -> Option<Arc<dyn Volumes>> {
         let host = self.nodes.replicated.of(node)?;
         Some(host)
+    }
+
+    fn temporary_directory(&self, node: &str) -> Option<PathBuf> {
+        Some(self.nodes.replicated.of(node)?.directory())
     }
 
     fn dial(&self, node: &str) -> BoxFuture<'static, Result<ByteStream, OpenError>> {

@@ -7,6 +7,7 @@
 //! every event, and a failure prints the seed and the command that replays it.
 
 mod builder;
+mod claims;
 mod cluster;
 mod data_directory;
 mod disk;
@@ -34,6 +35,7 @@ pub use coracle_base::Rng;
 pub use coracle_engine::Wants;
 pub use coracle_node::fake::Script;
 pub use coracle_raft::{MemberId, Role};
+pub use coracle_volume_swarm::LinkSpeed;
 pub use history::{History, Outcome, Record, Ticket};
 pub use members::{Side, Via, Who};
 pub use mutation::Mutation;

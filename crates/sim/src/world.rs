@@ -12,6 +12,7 @@ mod machine;
 mod member;
 mod mutant;
 mod node;
+mod replication;
 mod request;
 mod restore;
 mod storage;
@@ -98,6 +99,8 @@ pub(crate) enum Event {
         to: usize,
         bytes: Vec<u8>,
     },
+    /// A part of a message has crossed a slow link.
+    Packet(coracle_volume_swarm::Packet),
     /// A snapshot has fully arrived. `boot` identifies the run of the receiver that it was sent to.
     State {
         from: usize,
@@ -190,6 +193,7 @@ impl Event {
             && !matches!(
                 self,
                 Self::Peer { .. }
+                    | Self::Packet(_)
                     | Self::State { .. }
                     | Self::ForwardAgain { .. }
                     | Self::Worker(_)
@@ -260,6 +264,12 @@ impl fmt::Debug for Event {
             Self::Persisted { member, id, .. } => {
                 write!(f, "disk {} persisted {}", member + 1, id.0)
             }
+            Self::Packet(packet) => write!(
+                f,
+                "a packet of the connection from member {} to member {}",
+                packet.route.from + 1,
+                packet.route.to + 1
+            ),
             Self::Peer { from, to, bytes } => match coracle_engine::PeerMessage::decode(bytes) {
                 Ok(coracle_engine::PeerMessage::Raft(message)) => write!(f, "peer {message:?}"),
                 other => write!(f, "peer {} -> {} {other:?}", from + 1, to + 1),
@@ -368,6 +378,7 @@ pub(crate) struct World {
     stepped: Option<usize>,
     pub(crate) nodes: BTreeMap<String, SimulatedNode>,
     pub(crate) storage: storage::Storage,
+    pub(crate) replication: replication::Replication,
     pub(crate) scripts: BTreeMap<String, Script>,
     /// How webhooks answer, by name.
     pub(crate) webhooks: BTreeMap<String, crate::WebhookScript>,
@@ -428,6 +439,7 @@ impl World {
             stepped: None,
             nodes: BTreeMap::new(),
             storage: storage::Storage::new(seed),
+            replication: replication::Replication::new(seed),
             scripts: BTreeMap::new(),
             webhooks: BTreeMap::new(),
             history: History::default(),
@@ -462,7 +474,7 @@ impl World {
     }
 
     /// Whether this mutation is active.
-    fn has_mutation(&self, mutation: Mutation) -> bool {
+    pub(crate) fn has_mutation(&self, mutation: Mutation) -> bool {
         self.settings.mutation == Some(mutation)
     }
 
@@ -664,6 +676,7 @@ impl World {
                 transactions,
                 boot,
             } => self.forward_again(from, transactions, boot),
+            Event::Packet(packet) => self.packet_arrived(packet),
             Event::Peer { from, to, bytes } => self.delivered(from, to, &bytes),
             Event::State {
                 from,

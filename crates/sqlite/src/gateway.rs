@@ -4,18 +4,21 @@
 //! knows no claims, so a full member checks its requests and relays them.
 
 mod connection;
+mod limits;
 mod link;
 mod pool;
 mod serve;
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use coracle_api::{Request, Response, Status, Uid};
 use coracle_key_value::Owner;
 use coracle_runtime::{
-    ByteStream, DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, OpenError,
+    ByteStream, DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, Footprint,
+    OpenError,
 };
 use coracle_store::View;
 use coracle_volume::Volumes;
@@ -53,6 +56,9 @@ pub trait Member: Debug + Send + Sync {
     /// Returns the volumes of a node in this process.
     fn volumes_of(&self, node: &str) -> Option<Arc<dyn Volumes>>;
 
+    /// Returns a directory for temporary files, on the disk that has those volumes.
+    fn temporary_directory(&self, node: &str) -> Option<PathBuf>;
+
     /// Opens a stream to the [`Gateway::serve`] of a member on another machine.
     fn dial(&self, node: &str) -> BoxFuture<'static, Result<ByteStream, OpenError>>;
 
@@ -74,6 +80,12 @@ pub struct Gateway {
 }
 
 impl Gateway {
+    /// Returns whether a claim is deleted, and only waits for its pods.
+    pub fn is_terminating(&self, claim: &Claim) -> bool {
+        let member = self.member.upgrade();
+        member.is_some_and(|member| claim.is_terminating(&member.state()))
+    }
+
     /// Creates a gateway. Call this within the member's tokio runtime.
     pub fn new(member: Weak<dyn Member>, databases: Arc<OpenDatabases>) -> Self {
         Self {
@@ -128,6 +140,10 @@ impl Gateway {
 }
 
 impl DatabaseHost for Gateway {
+    fn temporary_files(&self, pod: &Uid) -> Footprint {
+        self.databases.temporary_files(&pod.to_string())
+    }
+
     fn open(
         self: Arc<Self>,
         pod: &Uid,

@@ -19,7 +19,7 @@ pub use file_system::{
 pub use memory::{Memory, MemoryVolume};
 pub use mount::{Backend, Mount};
 pub use object::{
-    ReplicatedVolume, forget_placement, placement_annotations, release_node_name,
-    report_annotations,
+    ReplicatedVolume, await_import, placement_annotations, release_node_name, report_annotations,
+    reset_if_unwritten,
 };
-pub use tree::{Checkpoint, FILE_BYTES_MAX, INODES_MAX, Piece, Tree};
+pub use tree::{Checkpoint, DamagedFile, FILE_BYTES_MAX, INODES_MAX, Piece, Tree};

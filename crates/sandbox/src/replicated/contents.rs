@@ -297,7 +297,7 @@ impl Contents {
     fn remove_name(&self, name: Name<'_>, kind: FileKind) -> io::Result<()> {
         self.call(|files| match kind {
             FileKind::Directory => files.remove_directory(name),
-            FileKind::File | FileKind::Symlink => files.unlink(name),
+            _ => files.unlink(name),
         })
     }
 
@@ -432,7 +432,9 @@ pub(super) fn host_error(error: FileError) -> io::Error {
         FileError::TooLarge => io::ErrorKind::FileTooLarge,
         FileError::Full => io::ErrorKind::StorageFull,
         FileError::ReadOnly => io::ErrorKind::ReadOnlyFilesystem,
-        FileError::NoMajority | FileError::Fenced | FileError::Damaged => io::ErrorKind::Other,
+        FileError::NoMajority | FileError::DiskHangs | FileError::Fenced | FileError::Damaged => {
+            io::ErrorKind::Other
+        }
     };
     io::Error::new(kind, error)
 }

@@ -5,19 +5,20 @@ use std::ops::RangeInclusive;
 
 use anyhow::{Context as _, Result, bail};
 use clap::Parser as _;
+use coracle::api::well_known::DEV_IMAGE_HOST;
 use coracle::{Cluster, Manifest};
 use serde_json::json;
 use tempfile::TempDir;
 
-use crate::args::{Args, Command, Dev, Up};
-use crate::command::up;
+use crate::args::{Args, Command, Dev, Docker, HostNetwork, Up};
+use crate::command::run::images::untag_if_held;
+use crate::command::{image, up};
 use crate::connection::{self, Connection};
 use crate::kubeconfig::{self, Entry, Owner};
 use crate::terminal::{note, print_line};
 
-/// The temporary cluster changes nothing on the machine, and takes any free port.
-const UP: &str =
-    "coracle up --memory --listen 0 --docker off --host-network off --ingress-https off";
+/// The temporary cluster takes any free port.
+const UP: &str = "coracle up --memory --listen 0 --ingress-https off";
 /// The range of node ports.
 const NODE_PORTS: RangeInclusive<u16> = 30_000..=32_767;
 /// The ports for the temporary cluster's Ingress. The default, 80, needs root.
@@ -35,7 +36,11 @@ struct Temporary {
 }
 
 impl DevCluster {
-    pub(super) async fn find_or_start(dev: &Dev) -> Result<Self> {
+    pub(super) async fn find_or_start(
+        dev: &Dev,
+        docker: Docker,
+        network: HostNetwork,
+    ) -> Result<Self> {
         let selector = &dev.selector;
         let is_named = selector.data_dir.is_some() || selector.kubeconfig.is_some();
         let selected = if is_named {
@@ -57,11 +62,13 @@ impl DevCluster {
             }
             note(&format!("The cluster at {server} is not responding."));
         }
-        Self::start(dev).await
+        Self::start(dev, docker, network).await
     }
 
-    async fn start(dev: &Dev) -> Result<Self> {
-        let options = temporary_options(dev)?;
+    async fn start(dev: &Dev, docker: Docker, network: HostNetwork) -> Result<Self> {
+        let mut options = temporary_options(dev)?;
+        options.docker = docker;
+        options.network.host = network;
         let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
         let cluster = up::start_in_memory(&options).await?;
         let address = cluster.address().context("the cluster has no address")?;
@@ -120,7 +127,14 @@ impl DevCluster {
 
     pub(super) async fn stop(self) {
         if let Some(temporary) = self.temporary {
+            let images = image::stored(&self.connection).await.unwrap_or_default();
             temporary.cluster.shutdown().await;
+            // Docker Engine outlives the cluster, and keeps an image while a container uses it.
+            for image in images {
+                if image.name.starts_with(DEV_IMAGE_HOST) {
+                    untag_if_held(&image).await;
+                }
+            }
             print_line("The temporary cluster is gone.");
         }
     }

@@ -1,0 +1,193 @@
+//! Builds and names the images of this machine's Docker Engine.
+//!
+//! It runs the `docker` command, so that contexts, logins, BuildKit and `.dockerignore` work as the
+//! user knows them. Nothing is printed to stdout, which may carry a manifest.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context as _, Result, ensure};
+use coracle::api::json::items;
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use crate::manifest::fingerprint;
+use crate::terminal::note;
+
+const FILE_NAMES: [&str; 2] = ["Dockerfile", "Containerfile"];
+const NO_COMMAND: &str = "cannot run `docker`, which container images need";
+
+/// The inputs of `docker build`. Relative paths start at the current directory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Build {
+    pub(crate) context: PathBuf,
+    /// Defaults to the context's `Dockerfile`.
+    pub(crate) file: Option<PathBuf>,
+    /// The values of `ARG` instructions.
+    pub(crate) args: BTreeMap<String, String>,
+    /// The stage to build. Defaults to the last one.
+    pub(crate) target: Option<String>,
+}
+
+impl Build {
+    /// Returns the build of a Dockerfile, or of a directory that has one and no Spin manifest.
+    pub(crate) fn at(path: &Path) -> Option<Self> {
+        let file = if path.is_dir() && !path.join("spin.toml").exists() {
+            let mut files = FILE_NAMES.iter().map(|name| path.join(name));
+            files.find(|file| file.is_file())?
+        } else if is_dockerfile(path) && path.is_file() {
+            path.to_owned()
+        } else {
+            return None;
+        };
+        let parent = file
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty());
+        Some(Self {
+            context: parent.unwrap_or(Path::new(".")).to_owned(),
+            file: Some(file),
+            ..Self::default()
+        })
+    }
+
+    /// Builds an image, which has no name until it is pinned. Dropping the future kills `docker`.
+    pub(crate) async fn run(&self) -> Result<LocalImage> {
+        let directory = tempfile::tempdir().context("cannot create a temporary directory")?;
+        let id_file = directory.path().join("id");
+        let mut build = docker(&["build", "--force-rm", "--iidfile"]);
+        build.arg(&id_file);
+        if let Some(file) = &self.file {
+            build.arg("--file").arg(file);
+        }
+        for (name, value) in &self.args {
+            build.arg(format!("--build-arg={name}={value}"));
+        }
+        if let Some(target) = &self.target {
+            build.arg(format!("--target={target}"));
+        }
+        build.arg("--").arg(&self.context).stdout(std::io::stderr());
+
+        let context = self.context.display();
+        note(&format!("Building: docker build {context}"));
+        let status = build.status().await.context(NO_COMMAND)?;
+        ensure!(
+            status.success(),
+            "the build failed ({status}); nothing was deployed"
+        );
+        let id = std::fs::read_to_string(id_file).context("the build produced no image")?;
+        LocalImage::inspect(id.trim())
+            .await
+            .context("the builder did not load its image into Docker Engine")
+    }
+}
+
+/// An image in the Engine, as `docker image inspect` describes it.
+#[derive(Clone, Debug)]
+pub(crate) struct LocalImage(Value);
+
+impl LocalImage {
+    /// Returns `None` if the Engine lacks the image, or if this machine has no usable Docker.
+    pub(crate) async fn find(name: &str) -> Option<Self> {
+        // Without a tag, Docker would also take a name such as `db` for the start of an ID.
+        let has_tag = name.rsplit('/').next()?.contains(':');
+        let tag = if has_tag { "" } else { ":latest" };
+        Self::inspect(&format!("{name}{tag}")).await.ok()
+    }
+
+    /// Pulls a container image. Returns `None` after any failure, which a node will report.
+    pub(crate) async fn pull(name: &str) -> Option<Self> {
+        output(&["pull", "--quiet", "--", name]).await.ok()?;
+        let image = Self::find(name).await?;
+        // The containerd store also takes WebAssembly, which a node must not find there.
+        if image.0["Os"] != "linux" {
+            untag(name).await;
+            return None;
+        }
+        Some(image)
+    }
+
+    async fn inspect(reference: &str) -> Result<Self> {
+        let text = output(&["image", "inspect", "--", reference]).await?;
+        let [description]: [Value; 1] = serde_json::from_slice(&text)?;
+        Ok(Self(description))
+    }
+
+    /// Whether the image is known to be in no registry. Any other should keep its name, so that
+    /// each node pulls it for its own architecture.
+    pub(crate) fn is_built_here(&self) -> bool {
+        // The containerd store gives every image a digest, and reports its origin separately.
+        let origin = &self.0["Identity"];
+        let was_built = !items(origin, "Build").is_empty() && items(origin, "Pull").is_empty();
+        was_built || items(&self.0, "RepoDigests").is_empty()
+    }
+
+    /// Returns the TCP ports of the image's `EXPOSE` instructions.
+    pub(crate) fn exposed_ports(&self) -> Vec<u16> {
+        let exposed = self.0["Config"]["ExposedPorts"].as_object();
+        let names = exposed.into_iter().flat_map(serde_json::Map::keys);
+        names
+            .filter_map(|name| name.trim_end_matches("/tcp").parse().ok())
+            .collect()
+    }
+
+    /// Tags the image as `REPOSITORY:HASH`, and returns that reference. It changes with the
+    /// contents, so a rebuilt image rolls out, and a rollback finds the earlier one. No registry
+    /// has it, so pods should use it with `imagePullPolicy: Never`.
+    pub(crate) async fn pin(&self, repository: &str) -> Result<String> {
+        let image = &self.0;
+        // The ID may cover an attestation, which has the time of even a fully cached build.
+        let contents = json!([image["Architecture"], image["RootFS"], image["Config"]]);
+        let hash = fingerprint(contents.to_string().as_bytes());
+        let reference = format!("{repository}:{hash}");
+        self.tag(&reference).await?;
+        Ok(reference)
+    }
+
+    pub(crate) async fn tag(&self, name: &str) -> Result<()> {
+        let id = self.0["Id"].as_str().context("the image has no ID")?;
+        output(&["tag", "--", id, name]).await.map(drop)
+    }
+
+    /// Returns the image's `HEALTHCHECK`, or null.
+    pub(crate) fn health_check(&self) -> &Value {
+        &self.0["Config"]["Healthcheck"]
+    }
+}
+
+/// Whether a file has a name such as `Dockerfile`, `Dockerfile.dev` or `api.Dockerfile`.
+pub(crate) fn is_dockerfile(path: &Path) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.split('.').any(|part| FILE_NAMES.contains(&part))
+}
+
+/// Returns an image as an archive.
+pub(crate) async fn save(reference: &str) -> Result<Vec<u8>> {
+    output(&["save", "--", reference]).await
+}
+
+/// Removes a name, and its image if that has no other. A failure is expected if another machine has
+/// built the image, and otherwise costs only space.
+pub(crate) async fn untag(reference: &str) {
+    // The parents are the classic builder's cache.
+    let _ = output(&["image", "rm", "--no-prune", "--", reference]).await;
+}
+
+fn docker(arguments: &[&str]) -> Command {
+    let mut docker = Command::new("docker");
+    docker.args(arguments);
+    docker.stdin(Stdio::null()).kill_on_drop(true);
+    docker
+}
+
+/// Runs `docker`, and returns its stdout.
+pub(crate) async fn output(arguments: &[&str]) -> Result<Vec<u8>> {
+    let output = docker(arguments).output().await.context(NO_COMMAND)?;
+    ensure!(
+        output.status.success(),
+        "`docker {}` failed: {}",
+        arguments.join(" "),
+        String::from_utf8_lossy(&output.stderr).trim()
+    );
+    Ok(output.stdout)
+}
