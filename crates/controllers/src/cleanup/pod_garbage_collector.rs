@@ -176,7 +176,7 @@ fn pods_of_gone_node(view: &View, node: &Object) -> Vec<ObjectKey> {
 }
 
 /// Deletes a pod immediately, since there is no node agent to stop it gracefully.
-fn force(key: &ObjectKey, uid: Option<Uid>) -> Action {
+pub(crate) fn force(key: &ObjectKey, uid: Option<Uid>) -> Action {
     Action::Delete {
         key: key.clone(),
         uid,

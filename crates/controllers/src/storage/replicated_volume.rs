@@ -190,6 +190,10 @@ fn decide(
         return vec![annotate(object, &report_annotations(node, None))].into();
     }
     let mut outcome = failover::replace_pods(context, &situation, patience);
+    if let Some(claim) = claim_object {
+        let deletions = failover::finish_interrupted(view, claim.key());
+        outcome.actions.extend(deletions);
+    }
     outcome.actions.extend(situation.warnings());
     outcome
 }

@@ -6,14 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::Object;
+use coracle_api::json::items;
+use coracle_api::resources::PODS;
 use coracle_api::typed::{Job, Workload};
+use coracle_api::{Object, ObjectKey};
 use coracle_base::Instant;
 use coracle_store::View;
 use coracle_volume::placement::{CopyState, PlacedCopy, Placement};
 
-use super::{Situation, node_of};
-use crate::cleanup::pod_garbage_collector::fail_and_force;
+use super::{Situation, node_of, uses};
+use crate::cleanup::pod_garbage_collector::{fail_and_force, force};
 use crate::object::{delete, value_of, warning};
 use crate::pod::VOLUME_FAILOVER;
 use crate::{Action, Context, Outcome};
@@ -133,6 +135,21 @@ pub(super) fn replace_pods(
         }
     }
     actions.into()
+}
+
+/// Deletes the pods that a failover has only marked as failed, because the leader changed before its
+/// second write. Their containers would otherwise keep running beside their replacements.
+pub(super) fn finish_interrupted(view: &View, claim: &ObjectKey) -> Vec<Action> {
+    let is_marked = |pod: &Object| {
+        let value = pod.value(None);
+        let conditions = items(&value["status"], "conditions");
+        conditions.iter().any(|it| it["reason"] == VOLUME_FAILOVER)
+    };
+    view.list(&PODS, Some(&claim.namespace))
+        .filter(|pod| pod.attribute("status.phase") == "Failed" && uses(pod, claim))
+        .filter(|pod| pod.metadata().deletion_grace_period_seconds != Some(0) && is_marked(pod))
+        .map(|pod| force(pod.key(), pod.metadata().uid.clone()))
+        .collect()
 }
 
 /// Returns the copy that the pods on a node write to, or are about to.

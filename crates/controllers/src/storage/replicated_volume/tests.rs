@@ -311,3 +311,14 @@ fn the_copy_of_a_removed_node_is_rebuilt_but_that_of_an_absent_one_is_kept() {
     h.change("");
     assert_eq!(copies(&h), ["a", "b", "d"]);
 }
+
+#[test]
+fn a_new_leader_deletes_a_pod_that_an_interrupted_failover_has_marked_as_failed() {
+    let pods_left = |reason: &str| {
+        let condition = json!({"type": "DisruptionTarget", "status": "True", "reason": reason});
+        let h = with_replica(&format!("phase=Failed status.conditions=[{condition}]"));
+        h.world.view().count(&PODS, None)
+    };
+    assert_eq!(pods_left(crate::pod::VOLUME_FAILOVER), 0);
+    assert_eq!(pods_left("TerminationByKubelet"), 1);
+}
