@@ -153,14 +153,13 @@ impl Run<'_> {
                 self.c.want(id, Wants::Auto);
             }
         }
-        // A real member whose log is empty dials the others, and learns of its removal in the
-        // handshake. This network has no handshake, so stop such members here. One may have a term
-        // already, from a heartbeat that arrived without any entry.
+        // A real member that has heard nothing dials the others, and learns of its removal in the
+        // handshake. This network has no handshake, so stop such members here.
         for status in self
             .c
             .statuses()
             .iter()
-            .filter(|status| status.last == 0 && self.removed.contains(&status.id))
+            .filter(|status| status.term == 0 && self.removed.contains(&status.id))
         {
             self.c.crash(status.id);
         }
@@ -173,6 +172,21 @@ impl Run<'_> {
                 self.removed
             );
             self.c.run_for(Duration::from_millis(500));
+            self.refuse_removed_dialers();
+        }
+    }
+
+    /// A member that has received a heartbeat but no entry knows nobody to send a message to. Its
+    /// driver dials the members in its file, and passes their refusal on (`peers/src/network.rs`).
+    /// The member must then exit by itself.
+    fn refuse_removed_dialers(&mut self) {
+        let Some(leader) = self.c.leader_of(Side::All) else {
+            return;
+        };
+        for status in self.c.statuses() {
+            if status.last == 0 && self.c.wanted(status.id) == Some(Wants::Removed) {
+                self.c.world.refuse_as_removed(leader, status.id);
+            }
         }
     }
 

@@ -571,6 +571,11 @@ impl World {
         accepts && !self.network.is_cut(from, to) && !self.network.is_cut(to, from)
     }
 
+    /// Delivers what a removed member learns from a refused handshake.
+    pub(crate) fn refuse_as_removed(&mut self, by: MemberId, dialer: MemberId) {
+        self.transmit(self.index_of(by), dialer, &PeerMessage::Removed);
+    }
+
     /// Sends a message through the simulated network.
     fn transmit(&mut self, from: usize, to: MemberId, message: &PeerMessage) {
         let Some(target) = self.members.iter().position(|member| member.id == to) else {
