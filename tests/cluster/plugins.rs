@@ -5,6 +5,7 @@ mod checks;
 mod endurance;
 mod hosts;
 mod isolation;
+mod pressure;
 mod slices;
 
 use std::sync::Arc;
@@ -90,6 +91,9 @@ impl stock::Host for Caller<'_, Stock> {
     async fn count(&mut self) -> u32 {
         if let Some(barrier) = self.local_context::<Arc<Barrier>>() {
             barrier.wait().await;
+        }
+        if let Some(time) = self.local_context::<Duration>() {
+            tokio::time::sleep(*time).await;
         }
         if let Some(thread) = self.local_context::<ThreadId>() {
             return u32::from(*thread == std::thread::current().id());

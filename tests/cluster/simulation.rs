@@ -1,4 +1,4 @@
-//! `Simulation` with functions as its pods, so that no guest has to be compiled.
+//! `Simulation`, mostly with functions as its pods, so that few guests have to be compiled.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -142,6 +142,25 @@ fn a_job_fails_at_its_first_exit_and_a_container_crashes_by_itself() {
 }
 
 #[test]
+fn a_handler_that_traps_fails_a_seed_although_its_container_keeps_running() {
+    let simulation = || {
+        let cluster = cluster().image("trapping", crate::why::TRAPPING);
+        let manifest = DATABASE.replace("image: db", "image: trapping");
+        let simulation = Simulation::new(cluster, manifest).seed(0);
+        simulation.check_after("one request", async |cluster| {
+            let request = http::Request::get("/api/v1/namespaces/default/pods/db:8080/proxy/");
+            let request = request.body(Vec::new().into())?;
+            cluster.client().send(request).await?;
+            Ok(())
+        })
+    };
+    let problem = finding(simulation()).problem();
+    let start = "a handler in the container main of db trapped: \"wasm trap";
+    assert!(problem.starts_with(start), "{problem}");
+    simulation().allow_crashes().run().unwrap();
+}
+
+#[test]
 fn a_closure_fails_if_it_panics_or_does_not_finish() {
     let simulation = || Simulation::new(cluster(), DATABASE).timeout(Duration::from_secs(20));
     let panics = simulation().check_during("panics", async |_| panic!("on purpose"));
@@ -184,6 +203,34 @@ fn a_simulation_that_would_test_nothing_is_an_error() {
         let error = error(simulation);
         assert!(error.contains(reason), "{reason}: {error}");
     }
+}
+
+#[test]
+fn a_marked_situation_must_occur_under_some_seed() {
+    let simulation = |is_reachable: bool| {
+        let marks = move |context: Context| async move {
+            context.log(&format!("coracle-sometimes: a restart: {is_reachable}"));
+            context.termination().await;
+        };
+        let cluster = Cluster::builder().members(1).function("db", marks);
+        Simulation::new(cluster, DATABASE).faults([])
+    };
+    let summary = simulation(true).first_seed(7).seeds(2).run().unwrap();
+    assert_eq!(
+        summary.to_string(),
+        "seeds 7 to 8 pass, with 0 faults\n  a restart: 2 times under 2 seeds"
+    );
+    let error = error(simulation(false).seeds(2));
+    assert!(error.ends_with("\n  a restart: never"), "{error}");
+    simulation(false).seed(1).run().unwrap();
+}
+
+#[test]
+fn a_time_budget_ends_the_seeds_but_lets_the_first_run() {
+    let simulation = with_job("passes").faults([]).first_seed(7);
+    let summary = simulation.time_budget(Duration::ZERO).run().unwrap();
+    assert_eq!(summary.progress().passed_seeds, 1);
+    assert_eq!(summary.last_seed(), 7);
 }
 
 #[test]

@@ -122,6 +122,16 @@ async fn a_deleted_database_serves_until_the_last_pod_that_may_open_it_is_gone()
     })
     .await;
 
+    let claim = get(&cluster, CLAIMS).await["items"][0]["metadata"]["name"].take();
+    let why = format!("/coracle/v1/why?kind=pvc&name={}", claim.as_str().unwrap());
+    let why = http::Request::get(why).body(Vec::new()).unwrap();
+    let found = cluster.client().request_text(why).await.unwrap();
+    assert!(
+        found.contains("1 pod that may still open its database: todo-"),
+        "{found}"
+    );
+    assert!(!found.contains("kubectl edit"), "{found}");
+
     let workload = "/apis/apps/v1/namespaces/default/deployments/todo";
     assert!(cluster.request(delete(workload)).await.is_success());
     eventually("the claims are gone", TIMEOUT, async || {
@@ -155,6 +165,53 @@ async fn a_quota_and_a_denied_capability_withhold_a_database() {
         "Error::AccessDenied"
     );
     assert_eq!(get(&cluster, CLAIMS).await["items"], json!([]));
+    cluster.shutdown().await;
+}
+
+#[needs_wasm_targets]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_that_exceeds_the_nodes_memory_fails_and_its_pod_goes_on() {
+    let builder = builder().node_capacity(2_000, 32 << 20, 10);
+    let cluster = builder.start().await.unwrap();
+    deploy(&cluster, "todo", json!({})).await;
+    let fill = "PRAGMA temp.cache_size = 100000;\n\
+        CREATE TEMP TABLE t AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) \
+        SELECT zeroblob(1000000) FROM n LIMIT 60";
+    let response = sql(&cluster, "todo", fill).await;
+    assert!(
+        response.contains("spare memory has no room") && response.contains("pod default/todo-"),
+        "{response}"
+    );
+    assert_eq!(sql(&cluster, "todo", "SELECT 1").await, "1");
+    cluster.shutdown().await;
+}
+
+#[needs_wasm_targets]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_ends_with_its_pod() {
+    let cluster = builder().start().await.unwrap();
+    let annotations = json!({"coracle.dev/key-value-scope": "shared"});
+    let template = json!({"metadata": {"annotations": annotations}});
+    deploy(&cluster, "slow", template.clone()).await;
+    deploy(&cluster, "other", template).await;
+    assert_eq!(sql(&cluster, "slow", "CREATE TABLE t (a)").await, "");
+    // The second statement holds the write lock for minutes.
+    let slow = "INSERT INTO t VALUES (1);\n\
+        WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000000000) \
+        INSERT INTO t SELECT count(*) FROM n";
+    let delete_slow_pod = async {
+        eventually("the slow statement is next", TIMEOUT, async || {
+            (sql(&cluster, "other", "SELECT count(*) FROM t").await == "1").then_some(())
+        })
+        .await;
+        let pods = "/api/v1/namespaces/default/pods";
+        let deletion = Request::new(Method::Delete, pods, UserInfo::default())
+            .query("labelSelector", "app=slow")
+            .query("gracePeriodSeconds", "0");
+        assert!(cluster.request(deletion).await.is_success());
+    };
+    tokio::join!(try_sql(&cluster, "slow", slow), delete_slow_pod);
+    assert_eq!(sql(&cluster, "other", "DELETE FROM t").await, "");
     cluster.shutdown().await;
 }
 

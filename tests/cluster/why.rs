@@ -2,6 +2,7 @@
 //! must name the cause.
 
 mod containers;
+mod incidents;
 mod nodes;
 mod permissions;
 mod services;
@@ -32,7 +33,7 @@ const IDLE: &[u8] = br#"(module
     (memory (export "memory") 1) (data (i32.const 16) "\01") (data (i32.const 30) "\01")
     (func (export "_start") (drop (call $poll (i32.const 0) (i32.const 64) (i32.const 1) (i32.const 128)))))"#;
 /// An HTTP handler that traps in every request.
-const TRAPPING: &[u8] = br#"(component
+pub(crate) const TRAPPING: &[u8] = br#"(component
     (import "wasi:http/types@0.2.0" (instance $types
         (export "incoming-request" (type (sub resource)))
         (export "response-outparam" (type (sub resource)))))

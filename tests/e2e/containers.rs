@@ -21,6 +21,7 @@ tests! {
     a_policy_reports_that_it_is_not_enforced_on_a_bridge_without_the_host_network: [Docker],
     containers_run_beside_wasm_and_without_an_engine_wasm_runs_alone: [Docker],
     a_container_is_probed_by_commands_and_over_its_network: [Docker],
+    why_names_a_container_that_listens_only_on_loopback: [Docker],
 }
 
 pub(crate) const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -280,6 +281,15 @@ fn container_exits_are_reported_as_docker_reports_them() {
     );
     create(
         &cluster,
+        &pod(
+            "survivor",
+            "dd if=/dev/zero of=/dev/null bs=64M count=1; exit 7",
+            &never,
+            &json!({"resources": {"limits": {"memory": "16Mi"}}}),
+        ),
+    );
+    create(
+        &cluster,
         &pod("missing", "", &never, &json!({"command": ["/bin/nothing"]})),
     );
     create(
@@ -329,6 +339,12 @@ fn container_exits_are_reported_as_docker_reports_them() {
         "OOMKilled"
     );
     assert_eq!(container(&greedy)["state"]["terminated"]["exitCode"], 137);
+    let survivor = ended("survivor");
+    assert_eq!(
+        container(&survivor)["state"]["terminated"]["reason"],
+        "Error",
+        "only its child has run out of memory"
+    );
     let missing = ended("missing");
     assert_eq!(
         container(&missing)["state"]["terminated"]["reason"],
@@ -716,6 +732,23 @@ fn a_container_is_probed_by_commands_and_over_its_network() {
     });
     event(&cluster, "probed", "Liveness probe failed: no more");
     assert_eq!(cluster.read("pod/probed:8080/proxy/nothing").code, 404);
+}
+
+fn why_names_a_container_that_listens_only_on_loopback() {
+    let docker = Docker::new();
+    let cluster = up(&docker, true);
+    let probe = json!({
+        "ports": [{"name": "web", "containerPort": 8080}],
+        "readinessProbe": {"tcpSocket": {"port": "web"}, "periodSeconds": 1},
+    });
+    let script = "httpd -p 8081 -h /tmp; exec httpd -f -p 127.0.0.1:8080 -h /tmp";
+    create(&cluster, &pod("shy", script, &json!({}), &probe));
+    let why = crate::develop::until_contains("listens only on 127.0.0.1:8080", || {
+        cluster.coracle(&["why", "shy"]).ok()
+    });
+    assert!(!why.contains("wasi-libc"), "{why}");
+    let conditions = cluster.field("pod/shy", "/status/conditions");
+    assert!(conditions.contains("these ports: 8080\""), "{conditions}");
 }
 
 fn a_long_line_of_a_log_keeps_its_characters_and_its_end() {

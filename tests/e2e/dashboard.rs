@@ -11,6 +11,7 @@ use crate::tests;
 tests! {
     a_pod_shows_its_usage_and_returns_after_its_deletion: [Program("chromium"), Alone],
     a_deployment_plots_the_requests_of_its_pods: [Program("chromium"), WasmTargets, Alone],
+    a_deployment_merges_its_logs_shows_its_crashes_and_rolls_back: [Program("chromium"), Alone],
     a_user_signs_in_looks_around_changes_things_and_signs_out: [Kubectl, Program("chromium"), Alone],
     the_pods_of_a_lost_member_do_not_count_as_ready: [Program("chromium"), Alone],
 }
@@ -139,12 +140,14 @@ fn a_pod_shows_its_usage_and_returns_after_its_deletion() {
     let first = pod();
     browser.run(&format!("location.hash = '#/pods/default/{first}'"));
     browser.expect_text(" MiB");
+    browser.expect_text("millicores");
     browser.run("document.querySelector('.title .tools button').click()");
     browser.expect_text("creates a new pod");
     browser.type_keys("\t\r");
     cluster.until_gone(&format!("pod/{first}"));
     cluster.until_ready("deployment/shop");
     browser.expect_text(&pod());
+    browser.expect_text(" MiB");
     assert!(browser.exceptions.is_empty(), "{:?}", browser.exceptions);
 }
 
@@ -206,10 +209,89 @@ fn a_deployment_plots_the_requests_of_its_pods() {
     browser.open(link.trim());
     browser.expect_text("1 pod ready");
     browser.run("location.hash = '#/deployments.apps/default/shop'");
+    // The member has recorded the request from before the page was opened.
+    browser.expect_text("Median latency");
+    assert!(
+        browser
+            .run("document.querySelector('.plot.requests path').getAttribute('d')")
+            .contains("h1")
+    );
+    browser.expect_text("Live");
+    browser.run("document.querySelector('.history [aria-pressed=false]').click()");
     browser.expect_text("1 request and 0 server errors so far.");
     assert_eq!(get("/fail"), 500);
     browser.expect_text("2 requests and 1 server error so far.");
     let line = browser.run("document.querySelector('.plot.errors path').getAttribute('d')");
     assert!(line.contains("h1"), "{line}");
+    a_day_has_its_axes_and_marks(&mut browser);
+
+    // The pod stays ready, but `why` counts three server errors as a failure.
+    assert_eq!([get("/fail"), get("/fail")], [500, 500]);
+    browser.expect_text("1 of 1 ready, failing");
+    browser.run("location.hash = '#/'");
+    browser.expect_text("1 pod is failing.");
+    let list = cluster.coracle(&["list"]).ok();
+    assert!(list.contains("1/1 ready, failing"), "{list}");
+    assert!(cluster.coracle(&["status"]).ok().contains("0 of 1 healthy"));
+    assert!(browser.exceptions.is_empty(), "{:?}", browser.exceptions);
+}
+
+/// No test can wait for a day, so this one draws a made-up response.
+fn a_day_has_its_axes_and_marks(browser: &mut Browser) {
+    let drawn = browser.run(
+        "const intervals = Array.from({ length: 288 }, (_, at) => ({
+            start: 300 * at, millis: 300000, latencies: [], cpuMillis: at, restart: at === 72, rollout: at === 144 }));
+        const history = { now: 86399, intervalSeconds: 300, boundsMicros: [], series: [{ resource: 'pods', intervals }] };
+        const plot = (await import('./history.js')).day(history, () => true)[0].querySelector('.plot.cpu');
+        const all = (selector, read) => [...plot.querySelectorAll(selector)].map(read);
+        [all('.level', (it) => it.textContent), all('.time', () => 't'), all('.mark', (it) => it.getAttribute('x1'))].join(' ')",
+    );
+    assert_eq!(drawn, "0,200,400 t,t,t,t 25.17%,50.17%");
+}
+
+fn a_deployment_merges_its_logs_shows_its_crashes_and_rolls_back() {
+    let cluster = Embedded::up();
+    cluster.import("good:1", &Guest::new().print("serving\n").forever().wat());
+    cluster.import("bad:1", &Guest::new().print(MARKUP).exit(3).wat());
+    cluster.create_deployment("shop", "good:1");
+    cluster.scale("deployment/shop", 2);
+    cluster.until_ready("deployment/shop");
+    let mut browser = Browser::start(cluster.directory());
+    browser.open(cluster.coracle(&["dashboard"]).ok().trim());
+    browser.expect_text("2 pods ready");
+    browser.run("location.hash = '#/deployments.apps/default/shop/logs'");
+    for pod in cluster.names("pods") {
+        browser.expect_text(&format!("{pod} serving"));
+    }
+    let container = cluster.field("deployment/shop", "/spec/template/spec/containers/0/name");
+    cluster.set_image("deployment/shop", &container, "bad:1");
+    browser.expect_text(MARKUP);
+    browser.type_keys("d");
+    browser.expect_text("Restart, eviction or failover");
+
+    browser.type_keys("v");
+    browser.expect_text("Revision 1");
+    browser.run("document.querySelector('li button').click()");
+    browser.expect_text("New pods with good:1");
+    browser.run("document.querySelector('dialog .primary').click()");
+    browser.expect_text("Revision 3");
+    assert_eq!(
+        cluster.names("replicasets").len(),
+        2,
+        "the old template is reused"
+    );
+    browser.type_keys("d");
+    browser.expect_text("Rollout");
+    browser.type_keys("w");
+    browser.expect_text("2 available, 2 up to date");
+    browser.expect_text("exited with code 3.");
+
+    let spec = json!({"type": "NodePort", "selector": {"app": "shop"}, "ports": [{"port": 80}]});
+    cluster.create("service/shop", json!({ "spec": spec }));
+    let port = cluster.field("service/shop", "/spec/ports/0/nodePort");
+    browser.run("location.hash = '#/services/default/shop'");
+    browser.expect_text("Open");
+    let link = browser.run("document.querySelector('.title a.button').href");
+    assert_eq!(link, format!("http://{}:{port}/", cluster.ip()));
     assert!(browser.exceptions.is_empty(), "{:?}", browser.exceptions);
 }

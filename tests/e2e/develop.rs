@@ -1,6 +1,7 @@
 //! From a program to a running workload without kubectl: `run`, `dev`, `list` and `delete`, and the
 //! images that a namespace's deployer uploads.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::process::{Child, Stdio};
 
@@ -74,6 +75,23 @@ fn a_program_keeps_its_replicas_has_one_name_and_is_deleted_with_its_images() {
     let logs = coracle("logs web");
     assert!(logs.stderr.contains("has 3 pods; using web-"), "{logs:?}");
     logs.ok();
+    let logs = coracle("logs web --all-pods --timestamps").ok();
+    let sources: BTreeSet<_> = logs
+        .lines()
+        .filter_map(|line| line.split(' ').next())
+        .collect();
+    assert_eq!(
+        sources
+            .iter()
+            .filter(|it| it.starts_with("[pod/web-"))
+            .count(),
+        3,
+        "{logs}"
+    );
+    assert!(
+        logs.lines().map(|line| line.split(' ').nth(1)).is_sorted(),
+        "{logs}"
+    );
 
     coracle("delete web").ok();
     assert!(coracle("list").ok().starts_with("No workloads"));

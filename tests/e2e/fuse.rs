@@ -7,6 +7,7 @@ use std::process::Command;
 use std::sync::Arc;
 
 use coracle_fuse::{Mount, PinError};
+use coracle_runtime::budget::{Budgets, Owner};
 use coracle_volume::{FileError, FileSystem, MemoryVolume};
 use serde_json::{Value, json};
 
@@ -30,7 +31,8 @@ const CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {na
                      resources: {requests: {storage: 1Gi}}}}";
 
 fn mount(volume: &Arc<MemoryVolume>) -> Mount {
-    Mount::new(Arc::clone(volume) as Arc<dyn FileSystem>).unwrap()
+    let files = Arc::clone(volume) as Arc<dyn FileSystem>;
+    Mount::new(files, &Budgets::default(), Owner::claim("shop", "data")).unwrap()
 }
 
 fn empty(capacity: u64) -> Arc<MemoryVolume> {

@@ -43,7 +43,7 @@ pub(crate) use kubectl::{CommandOutput, finish, finish_within};
 pub(crate) use load::{Client, Connections, Load, Responses, count_responses};
 pub(crate) use mask::Mask;
 pub(crate) use names::unique;
-pub(crate) use needs::{Need, missing, rustc_prints};
+pub(crate) use needs::{Need, missing, raise_open_file_limit, rustc_prints};
 pub(crate) use notes::Notes;
 pub(crate) use panics::of_clusters as panics_of_clusters;
 pub(crate) use python::python_component;

@@ -331,7 +331,6 @@ fn a_removed_member_stops_and_its_pods_are_replaced() {
 
 fn a_cluster_can_shrink_to_one_member() {
     let mut members = three();
-    // The last two voters must both agree to remove one of them.
     for gone in [2, 1] {
         members[0]
             .coracle(&["members", "remove", &(gone + 1).to_string()])

@@ -6,7 +6,7 @@
 //! write one.
 //!
 //! If the first argument is `endure`, the binary runs the hour-long endurance test (`endurance.rs`)
-//! instead.
+//! instead. If it is `small-machine`, it runs `budgets/small_machine.rs`.
 
 use std::process::ExitCode;
 
@@ -16,6 +16,7 @@ mod backup;
 mod bad_input;
 mod behaviors;
 mod bridges;
+mod budgets;
 mod cli;
 mod commands;
 mod compose;
@@ -23,6 +24,7 @@ mod container_abuse;
 mod containers;
 mod dashboard;
 mod develop;
+mod diagnosis;
 mod disasters;
 mod disk;
 mod dns;
@@ -100,8 +102,10 @@ const SMOKE_TESTS: &[&str] = &[
 ];
 
 fn main() -> ExitCode {
-    if std::env::args().nth(1).as_deref() == Some(endurance::COMMAND) {
-        return endurance::run();
+    match std::env::args().nth(1).as_deref() {
+        Some(endurance::COMMAND) => return endurance::run(),
+        Some(budgets::small_machine::COMMAND) => return budgets::small_machine::run(),
+        _ => {}
     }
     let modules = [
         access::TESTS,
@@ -110,6 +114,7 @@ fn main() -> ExitCode {
         bad_input::TESTS,
         behaviors::TESTS,
         bridges::TESTS,
+        budgets::TESTS,
         cli::TESTS,
         commands::TESTS,
         compose::TESTS,
@@ -117,6 +122,7 @@ fn main() -> ExitCode {
         containers::TESTS,
         dashboard::TESTS,
         develop::TESTS,
+        diagnosis::TESTS,
         disasters::TESTS,
         disk::TESTS,
         engines::TESTS,

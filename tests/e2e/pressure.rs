@@ -1,14 +1,19 @@
 //! A machine under resource pressure: pods are terminated, the Node reports why, and the member
 //! survives.
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Guest, MemoryCgroup, Options, eventually, program};
+use crate::harness::{Cluster, Guest, MemoryCgroup, Options, eventually, http_get, program};
 use crate::tests;
 
 tests! {
     a_member_in_a_cgroup_outlives_guests_that_take_all_its_memory: [Cgroups],
     a_member_in_a_cgroup_refuses_an_image_that_it_lacks_the_memory_to_compile: [Cgroups],
+    clients_that_do_not_read_hold_only_the_memory_of_their_site_and_keep_nobody_out: [],
     an_import_does_not_make_the_node_look_at_all_its_other_images: [],
     disk_pressure_evicts_compiled_code_and_the_pod_with_files_and_is_reported: [],
     a_changed_file_that_is_run_again_leaves_only_the_last_revisions: [],
@@ -141,6 +146,52 @@ fn a_member_in_a_cgroup_refuses_an_image_that_it_lacks_the_memory_to_compile() {
     assert_eq!(cluster.has_exited(), None);
 }
 
+fn clients_that_do_not_read_hold_only_the_memory_of_their_site_and_keep_nobody_out() {
+    const CLIENTS: usize = 200;
+    const PORT: u16 = 30977;
+    let cluster = Cluster::up();
+    std::fs::create_dir(cluster.path("site")).expect("a directory is created");
+    cluster.write("site/index.html", "home");
+    cluster.write("site/large.txt", &"0123456789".repeat(1_200_000));
+    cluster.coracle(&["image", "import", "site", "./site"]).ok();
+    let container = json!({
+        "name": "c", "image": "site", "ports": [{"containerPort": 8080}],
+        "resources": {"limits": {"memory": "8Mi"}},
+    });
+    let labels = json!({"app": "site"});
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": "site", "labels": labels},
+        "spec": {"containers": [container]},
+    });
+    let service = json!({
+        "apiVersion": "v1", "kind": "Service", "metadata": {"name": "site"},
+        "spec": {"type": "NodePort", "selector": labels, "ports": [{"port": 8080, "nodePort": PORT}]},
+    });
+    cluster.apply(&format!("{pod}\n---\n{service}"));
+    let address = format!("{}:{PORT}", cluster.ip());
+    eventually("the site is served", || http_get(&address, "/"));
+    let before = cluster.resident_memory();
+
+    let ask = |_| {
+        let mut client = TcpStream::connect(&address).expect("the port accepts");
+        let request = b"GET /large.txt HTTP/1.1\r\nhost: site\r\n\r\n";
+        client.write_all(request).expect("the request is sent");
+        client
+    };
+    let mut clients: Vec<TcpStream> = (0..CLIENTS).map(ask).collect();
+    for client in &mut clients {
+        let timeout = Some(Duration::from_mins(2));
+        client.set_read_timeout(timeout).expect("it is a socket");
+        client.read_exact(&mut [0]).expect("each gets its turn");
+    }
+    eventually("a client that reads is served", || {
+        http_get(&address, "/large.txt")
+    });
+    let growth = cluster.resident_memory().zip(before);
+    let growth = growth.map_or(0, |(after, before)| after.saturating_sub(before));
+    assert!(growth < 48 << 20, "the member grew by {growth} bytes");
+}
+
 /// Regression test: comparing all images on each import kept dozens of threads busy, and each
 /// thread's heap grew with the number of images.
 fn an_import_does_not_make_the_node_look_at_all_its_other_images() {
@@ -204,7 +255,11 @@ fn disk_pressure_evicts_compiled_code_and_the_pod_with_files_and_is_reported() {
     );
     until_running(&cluster, "idle");
 
-    let cause = "Node small reports DiskPressure: kubelet has disk pressure; and PIDPressure";
+    let node = cluster.get(NODE);
+    let disk = items(&node["status"]["conditions"]).find(|one| one["type"] == "DiskPressure");
+    let message = disk.and_then(|disk| disk["message"].as_str()).unwrap();
+    assert!(message.starts_with("kubelet has disk pressure (nodefs.available fell to "));
+    let cause = &format!("Node small reports DiskPressure: {message}; and PIDPressure");
     assert!(cluster.coracle(&["status"]).ok().contains(cause));
     cluster.apply(&pod("new", "idle", &json!({})));
     eventually("the pending pod's cause is the node's pressure", || {

@@ -10,6 +10,7 @@ tests! {
     status_and_why_show_the_copies_and_name_a_claim_that_has_only_one: [WasmTargets, Members(3)],
     a_member_that_stops_hands_over_its_claim_and_its_copy_is_rebuilt_after_its_removal: [WasmTargets, Members(4)],
     one_of_two_machines_gives_up_its_copy_before_it_is_removed: [WasmTargets, Members(2)],
+    the_second_of_two_machines_takes_over_the_vote_and_the_claim_when_the_first_is_removed: [WasmTargets, Members(2)],
     the_first_of_two_machines_takes_over_a_claim_and_goes_on_without_the_second: [WasmTargets, Members(2)],
     a_claim_without_a_majority_is_revived_from_its_last_copy: [WasmTargets, Members(2)],
 }
@@ -108,6 +109,8 @@ fn a_member_that_stops_hands_over_its_claim_and_its_copy_is_rebuilt_after_its_re
     });
     notes.until_served(&a, &["monday"]);
     notes.add(&a, "tuesday");
+    let cause = "The pod failed over: Node c can no longer write to claim notes.";
+    until_printed(&a, &["why", "pvc/notes"], cause);
     until_printed(&a, &["volume", "list"], "c (stopped)");
     until_printed(&a, &["status"], "Node c was shut down.");
     let status = a.coracle(&["status"]).ok();
@@ -127,6 +130,16 @@ fn one_of_two_machines_gives_up_its_copy_before_it_is_removed() {
     a.coracle(&["members", "remove", "b"]).ok();
     notes.until_served(&a, &["monday"]);
     notes.add(&a, "tuesday");
+}
+
+fn the_second_of_two_machines_takes_over_the_vote_and_the_claim_when_the_first_is_removed() {
+    let [mut a, b] = two();
+    let notes = notes_on(&a, "a");
+    until_printed(&b, &["volume", "list"], "b (standby, lag 0)");
+    b.coracle(&["members", "remove", "a"]).ok();
+    a.wait_for_exit();
+    notes.until_served(&b, &["monday"]);
+    notes.add(&b, "tuesday");
 }
 
 fn the_first_of_two_machines_takes_over_a_claim_and_goes_on_without_the_second() {

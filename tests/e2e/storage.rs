@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::{Value, json};
 
-use crate::endurance::machine::Machine;
+use crate::endurance::machine::{Machine, Size};
 use crate::harness::{Cluster, Docker, Options, eventually, machines};
 use crate::tests;
 
@@ -99,7 +99,7 @@ fn a_guest_finds_its_directory_again_until_the_claim_is_deleted() {
 
 fn the_files_of_a_deleted_claim_do_not_return_after_a_power_cut() {
     let mut cluster = Cluster::not_started();
-    let machine = Machine::new(cluster.directory()).unwrap();
+    let machine = Machine::new(cluster.directory(), Size::USUAL).unwrap();
     cluster.start(&["--name", "own", "--listen", &format!("{}:0", cluster.ip())]);
     cluster.wait("the node is ready", "/api/v1/nodes", |list| {
         list.to_string().contains("KubeletReady")

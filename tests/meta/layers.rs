@@ -105,8 +105,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "volume",
         ],
     ),
-    ("coracle-fuse", &["base", "volume"]),
-    ("coracle-http", &[]),
+    ("coracle-fuse", &["base", "runtime", "volume"]),
+    ("coracle-http", &["runtime"]),
     (
         "coracle-images",
         &["api", "base", "disk", "os", "outbound", "runtime"],
@@ -379,12 +379,15 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "coracle-volume-driver",
         &[
-            "api", "base", "disk", "engine", "peers", "raft", "replica", "routes", "store",
-            "volume",
+            "api", "base", "disk", "engine", "peers", "raft", "replica", "routes", "runtime",
+            "store", "volume",
         ],
     ),
     ("coracle-volume-swarm", &["base", "raft", "volume"]),
-    ("coracle-why", &["api", "base", "store", "volume"]),
+    (
+        "coracle-why",
+        &["api", "base", "controllers", "store", "volume"],
+    ),
     ("protobuf-build", &[]),
 ];
 

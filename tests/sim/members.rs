@@ -185,6 +185,75 @@ fn a_removed_member_leaves_and_the_rest_continue() {
     put(&mut c, "a", 1);
 }
 
+/// Starts a cluster whose second and third members have joined as machines do.
+fn three_joined(seed: u64) -> TestCluster {
+    let mut c = TestCluster::members(1).seed(seed).build();
+    c.join(Wants::Auto);
+    c.join(Wants::Auto);
+    c.want(MemberId(1), Wants::Voter);
+    c.run_until(|c| have_voters(c, &[1, 2, 3]));
+    c
+}
+
+/// Whether all running members know that exactly these vote.
+fn have_voters(c: &TestCluster, voters: &[u64]) -> bool {
+    let voters: Vec<MemberId> = voters.iter().copied().map(MemberId).collect();
+    c.statuses()
+        .iter()
+        .all(|status| status.membership.voters == voters && !status.membership.is_joint())
+}
+
+#[test]
+fn three_members_that_become_two_depend_only_on_the_older_one() {
+    for (removed, older, younger) in [(3, 1, 2), (2, 1, 3), (1, 2, 3)] {
+        let mut c = three_joined(removed);
+        c.transfer_lead(MemberId(younger));
+        c.want(MemberId(removed), Wants::Removed);
+        c.run_until(|c| have_voters(c, &[older]));
+
+        c.advance(secs(1));
+        c.crash(MemberId(younger));
+        c.crash(MemberId(older));
+        c.restart(MemberId(older));
+        c.run_until(|c| c.leader_of(All).is_some());
+        put(&mut c, "a", 1);
+    }
+}
+
+#[test]
+fn the_only_voter_gives_its_vote_to_a_learner_when_it_is_removed() {
+    let mut c = TestCluster::members(1).seed(7).build();
+    let second = c.join(Wants::Auto);
+    put(&mut c, "a", 1);
+    c.want(MemberId(1), Wants::Removed);
+    c.run_until(|c| c.running_members() == [second]);
+    assert!(have_voters(&c, &[second.0]));
+    assert_eq!(c.read(second, "a"), Some(1));
+}
+
+#[test]
+fn the_last_voter_may_crash_at_any_moment_while_the_other_is_removed() {
+    let (last, leaving) = (MemberId(1), MemberId(2));
+    // Each run lets the change get one event further.
+    for events in 0.. {
+        let mut c = TestCluster::members(1).seed(7).build();
+        c.join(Wants::Voter);
+        c.run_until(|c| have_voters(c, &[1, 2]));
+        c.request_role(last, leaving, Wants::Removed);
+        c.run_until(|c| !have_voters(c, &[1, 2]));
+        c.advance_events(events);
+        let is_over = !c.running_members().contains(&leaving);
+
+        c.crash(last);
+        c.restart(last);
+        c.run_until(|c| c.running_members() == [last] && c.leader_of(All).is_some());
+        put(&mut c, "a", 1);
+        if is_over {
+            break;
+        }
+    }
+}
+
 #[test]
 fn a_learner_that_is_removed_while_down_finds_out_when_it_returns() {
     let mut c = TestCluster::members(3).seed(7).build();

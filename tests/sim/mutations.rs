@@ -30,7 +30,7 @@ const CAUGHT: [(Mutation, u64); 33] = [
     (Mutation::ReadyAtOnce, 3),
     (Mutation::SourceRemovedEarly, 2),
     (Mutation::PartialCopyAccepted, 2),
-    (Mutation::MovedVolumeNotSynced, 3),
+    (Mutation::MovedVolumeNotSynced, 11),
     (Mutation::ExitReportedEarly, 7),
     (Mutation::ImageNotSynced, 1),
     (Mutation::FetchedImageDropped, 1),

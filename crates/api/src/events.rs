@@ -3,6 +3,8 @@
 //! The recorder only returns the writes to make. It does no IO and reads no clock. The rules follow
 //! client-go's legacy recorder (`k8s.io/client-go/tools/record`).
 
+pub mod incident;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;

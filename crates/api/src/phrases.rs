@@ -4,8 +4,7 @@
 //! to convey the details. Both `why` and the component that writes the message take the phrase from
 //! here. Nodes running older versions also write these phrases, so they must not be reworded.
 //!
-//! Phrases defined by Kubernetes, Docker or a registry are outside our control, and `why` lists
-//! them itself.
+//! Phrases defined by Docker or a registry are outside our control, and `why` lists them itself.
 
 /// The node's only copy of an imported image is damaged.
 pub const IMPORT_AGAIN: &str = "import the image again";
@@ -17,5 +16,55 @@ pub const OTHER_ARCHITECTURE: &str = "another architecture";
 pub const NOT_WEBASSEMBLY: &str = "not WebAssembly";
 /// Begins the message of a container that exceeded its node's memory rather than its own limit.
 pub const NODE_MEMORY: &str = "the node's";
-/// Follows `Pod NAME` when a StatefulSet cannot create that pod until another object is deleted.
-pub const POD_WAITS: &str = "waits:";
+/// The message of a container that ended with its node.
+pub const NODE_RESTARTED: &str = "The container could not be located after the node restarted";
+/// The message of a container that its node stopped in order to give it a new image or size.
+pub const STOPPED_FOR_CHANGE: &str = "The node stopped the container, because its spec changed";
+/// Begins the message of a container that its node stopped, and is followed by the probe or hook.
+pub const STOPPED_FOR_FAILING: &str = "The node stopped the container, because it failed its ";
+
+/// Follows `Pod NAME` in [`pod_waits`].
+const WAITS: &str = "waits:";
+
+/// The message of a StatefulSet that cannot create a pod until another object is deleted.
+pub fn pod_waits(pod: &str, reason: &str) -> String {
+    format!("Pod {pod} {WAITS} {reason}")
+}
+
+/// Returns whether a message is one of [`pod_waits`].
+pub fn is_pod_waiting(message: &str) -> bool {
+    message.starts_with("Pod ") && message.split(' ').nth(2) == Some(WAITS)
+}
+
+/// The scheduler's reasons why a pod does not fit on a node, in Kubernetes' words.
+pub mod scheduling {
+    pub const UNSCHEDULABLE: &str = "node(s) were unschedulable";
+    pub const TAINTS: &str = "node(s) had untolerated taint(s)";
+    pub const NODE_AFFINITY: &str = "node(s) didn't match Pod's node affinity/selector";
+    pub const PORTS: &str = "node(s) didn't have free ports for the requested pod ports";
+    pub const TOO_MANY_PODS: &str = "Too many pods";
+    pub const SPREAD: &str = "node(s) didn't match pod topology spread constraints";
+    pub const AFFINITY: &str = "node(s) didn't match pod affinity rules";
+    pub const ANTI_AFFINITY: &str = "node(s) didn't match pod anti-affinity rules";
+    pub const EXISTING_ANTI_AFFINITY: &str =
+        "node(s) didn't satisfy existing pods anti-affinity rules";
+    pub const NO_NODES: &str = "no nodes available to schedule pods";
+    /// Followed by the name of a resource.
+    pub const INSUFFICIENT: &str = "Insufficient ";
+    pub const INSUFFICIENT_CPU: &str = "Insufficient cpu";
+    pub const INSUFFICIENT_MEMORY: &str = "Insufficient memory";
+    /// Begins the sentence about preemption, which follows the reasons.
+    pub const PREEMPTION: &str = "preemption:";
+
+    /// Returns the sentence with the reasons in a message, without its final period.
+    pub fn reasons_in(message: &str) -> &str {
+        let reasons = message.split(PREEMPTION).next().unwrap_or_default();
+        reasons.trim_end_matches(['.', ' '])
+    }
+
+    /// Returns the first resource that the nodes lack, according to these reasons.
+    pub fn lacking_resource(reasons: &str) -> Option<&str> {
+        let (_, rest) = reasons.split_once(INSUFFICIENT)?;
+        rest.split([',', ' ']).next()
+    }
+}

@@ -909,6 +909,9 @@ pub(crate) struct Logs {
     /// count back from the most recently terminated one
     #[arg(long, value_name = "first|1..5")]
     pub(crate) instance: Option<String>,
+    /// Show all pods of the workload or Service together, each line with its pod and container
+    #[arg(long, conflicts_with = "instance")]
+    pub(crate) all_pods: bool,
     /// Keep printing new lines
     #[arg(short, long)]
     pub(crate) follow: bool,

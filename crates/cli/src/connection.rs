@@ -469,17 +469,6 @@ impl Connection {
         Ok(response.into_parts().0.headers)
     }
 
-    /// Fetches the list of pods that match the `spec.selector` of a workload or a Service.
-    pub(crate) async fn selected_pods(&self, namespace: &str, selector: &Value) -> Result<Value> {
-        let selector = LabelSelector::of_workload(selector)?.to_string();
-        let path = format!(
-            "/api/v1/namespaces/{}/pods?labelSelector={}",
-            encode(namespace),
-            encode(&selector)
-        );
-        self.get(&path).await
-    }
-
     /// Streams a response body to `take` until it ends or `take` returns `false`.
     pub(crate) async fn stream(
         &self,
@@ -510,6 +499,16 @@ impl Connection {
         }
         Ok(())
     }
+}
+
+/// Returns the path that lists the pods that match the `spec.selector` of a workload or a Service.
+pub(crate) fn selected_pods(namespace: &str, selector: &Value) -> Result<String> {
+    let selector = LabelSelector::of_workload(selector)?.to_string();
+    Ok(format!(
+        "/api/v1/namespaces/{}/pods?labelSelector={}",
+        encode(namespace),
+        encode(&selector)
+    ))
 }
 
 /// Returns the host of a server URL. An IPv6 address keeps its brackets.

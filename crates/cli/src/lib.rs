@@ -11,6 +11,7 @@ mod args;
 mod background;
 mod caller;
 mod command;
+mod compiler;
 mod compose;
 mod connection;
 mod descriptions;
@@ -45,6 +46,10 @@ pub fn run() -> ExitCode {
 /// Like [`run`], but acts as a version with the given feature level (see
 /// [`coracle::cli::FEATURE_LEVEL`]). Upgrade tests use this.
 pub fn run_at(feature_level: u32) -> ExitCode {
+    // A pod is waiting for this, so it skips the parser and the async runtime.
+    if compiler::is_requested() {
+        return compiler::run();
+    }
     let mut args = match parse() {
         Ok(args) => args,
         Err(error) => {

@@ -155,7 +155,8 @@ async fn state(connection: &Connection, resource: &Resource, object: &Applied) -
 async fn pods_of(connection: &Connection, owner: &Value) -> Result<Vec<Value>> {
     let namespace = owner["metadata"]["namespace"].as_str().unwrap_or("default");
     let selector = &owner["spec"]["selector"];
-    let list = connection.selected_pods(namespace, selector).await?;
+    let path = crate::connection::selected_pods(namespace, selector)?;
+    let list = connection.get(&path).await?;
     Ok(list["items"].as_array().cloned().unwrap_or_default())
 }
 

@@ -411,7 +411,7 @@ pub trait Controller: fmt::Debug + Send {
     fn forget(&mut self, _key: &ObjectKey) {}
 
     /// Receives the last state of an object that the store has deleted. Only the garbage collector
-    /// uses this.
+    /// and the incident controller use this.
     fn deleted(&mut self, _view: &View, _object: &Object) {}
 
     /// Receives a node's heartbeat. Only the node lifecycle controller uses this.

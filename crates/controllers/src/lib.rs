@@ -26,6 +26,7 @@ mod autoscaling;
 mod batch;
 mod cleanup;
 mod custom_resource_definition;
+mod incident;
 mod networking;
 mod node_lifecycle;
 mod policy;
@@ -98,5 +99,6 @@ pub fn all(root_ca: &str, rng: &mut Rng) -> Vec<Box<dyn Controller>> {
         Box::new(cleanup::expiry::ExpiryController::of_events()),
         Box::new(autoscaling::scale_to_zero::ScaleToZeroController::default()),
         Box::new(storage::replicated_volume::ReplicatedVolumeController::default()),
+        Box::new(incident::IncidentController::default()),
     ]
 }

@@ -266,6 +266,9 @@ impl World {
             "status.phase".into(),
             text(&value["status"]["phase"]).into(),
         );
+        if let Some(subject) = value["involvedObject"]["uid"].as_str() {
+            attributes.insert("involvedObject.uid".into(), subject.into());
+        }
         let volumes = list(&value["spec"]["volumes"]);
         let claims: Vec<String> = volumes
             .iter()

@@ -5,7 +5,7 @@
 //! template costs only one request at a time. The Events for created and deleted pods are emitted
 //! in the next reconcile, when the result is known.
 
-mod history;
+pub(crate) mod history;
 mod hold;
 mod rank;
 pub(crate) mod slotted;

@@ -29,6 +29,8 @@ pub use coracle_node_driver::registries::push_image;
 pub use coracle_node_driver::volumes::save_archive;
 pub use coracle_replica::clock::Clock;
 pub use coracle_replica::member_file::{last_address, last_members};
+#[cfg(feature = "wasm")]
+pub use coracle_runtime_wasm::{CompilerCommand, compile_for_parent};
 
 /// Sends requests to a running member of this process without a socket, as the user `admin`.
 #[derive(Debug)]
@@ -98,6 +100,12 @@ pub trait CliOptions {
     #[must_use]
     fn stand_in(self, settings: StandIn) -> Self;
 
+    /// Compiles each image in a child process, which must do nothing but call
+    /// [`compile_for_parent`].
+    #[cfg(feature = "wasm")]
+    #[must_use]
+    fn compiler(self, command: CompilerCommand) -> Self;
+
     /// Lets a helper configure the host network if this process lacks the privilege. Docker Engine
     /// runs the current binary with these arguments, as root in the host's network namespace. The
     /// binary must then do nothing but call [`help_host_network`]. The helper exits when this
@@ -120,6 +128,12 @@ impl CliOptions for ClusterBuilder {
 
     fn stand_in(mut self, settings: StandIn) -> Self {
         self.config.stand_in = Some(settings);
+        self
+    }
+
+    #[cfg(feature = "wasm")]
+    fn compiler(mut self, command: CompilerCommand) -> Self {
+        self.config.compiler = Some(command);
         self
     }
 

@@ -12,8 +12,8 @@ pub use coracle_runtime::{
 };
 #[cfg(feature = "simulation")]
 pub use coracle_simulation::{
-    CheckResult, Detail, FaultKind, Finding, ParseFaultKindError, Plan, PlanError, PlannedFault,
-    Progress, SimulationError, Summary,
+    CheckResult, Detail, FaultKind, Finding, Occurrences, ParseFaultKindError, Plan, PlanError,
+    PlannedFault, Progress, SimulationError, Summary,
 };
 
 #[cfg(feature = "simulation")]

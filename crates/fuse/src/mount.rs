@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
+use coracle_runtime::budget::{Budgets, Owner, Resource};
 use coracle_volume::FileSystem;
 use fuser::{BackgroundSession, Config, Filesystem, MountOption, Session, SessionACL};
 
@@ -13,6 +14,9 @@ use crate::server::{Server, Shared};
 
 /// The number of threads that serve a mount's requests. Syncs wait on one more.
 const THREADS: usize = 4;
+const LISTINGS: Resource = Resource::bytes("FUSE directory listings");
+/// The memory for the open directories of all mounts. A namespace's share holds a million entries.
+const LISTED_BYTES_MAX: u64 = 96 << 20;
 
 /// A mounted volume. Dropping it unmounts it, and programs that still use it get errors.
 pub struct Mount {
@@ -24,17 +28,19 @@ pub struct Mount {
 }
 
 impl Mount {
-    /// Mounts a volume for all users of the machine who know its [path](Self::path).
+    /// Mounts a volume for all users of the machine who know its [path](Self::path). Its open
+    /// directories are charged to `owner`.
     ///
     /// # Errors
     ///
     /// Fails in the same cases as [`check`].
-    pub fn new(files: Arc<dyn FileSystem>) -> io::Result<Self> {
+    pub fn new(files: Arc<dyn FileSystem>, budgets: &Budgets, owner: Owner) -> io::Result<Self> {
         let point = MountPoint::create()?;
         let name = random_name()?;
         let path = point.path.join(&name);
         let shared = Arc::new(Shared::new(files));
-        let server = Server::start(Arc::clone(&shared), name.into())?;
+        let listings = budgets.of(LISTINGS, LISTED_BYTES_MAX);
+        let server = Server::start(Arc::clone(&shared), name.into(), listings, owner)?;
         let session = Session::new(server, &point.path, &config())?.spawn()?;
         Ok(Self {
             shared,

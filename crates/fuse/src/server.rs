@@ -13,6 +13,7 @@ use std::{io, thread};
 
 use bytes::Bytes;
 use coracle_base::Timestamp;
+use coracle_runtime::budget::{self, Budget, Guard};
 use coracle_volume::{
     Attributes, DirectoryEntry, FileError, FileKind, FileSystem, InodeId, Name, NewInode,
     Permissions,
@@ -29,9 +30,6 @@ type Files = dyn FileSystem;
 const MOUNT_POINT: INodeNo = INodeNo(1);
 /// The block size that `stat` and `statfs` report.
 const BLOCK_BYTES: u32 = 4_096;
-/// The maximum number of entries in the directory listings that a mount keeps for open handles. A
-/// container could otherwise fill the node's memory by opening one large directory many times.
-const LISTED_ENTRIES_MAX: usize = 1_000_000;
 
 /// What a [`crate::Mount`] shares with its threads.
 #[derive(Debug)]
@@ -72,29 +70,31 @@ pub(crate) struct Server {
     /// it, so a file stays usable for as long as any program can refer to it.
     lookups: Mutex<BTreeMap<InodeId, u64>>,
     next_handle: AtomicU64,
-    listings: Mutex<Listings>,
+    /// The open directories, by handle.
+    listings: Mutex<BTreeMap<u64, Listing>>,
+    /// The memory for the listings of all mounts. A container could otherwise fill the node's by
+    /// opening one large directory many times.
+    listing_memory: Budget,
+    owner: budget::Owner,
     /// The queue of the sync thread. A program waits for its reply, so this stays short.
     syncs: mpsc::Sender<ReplyEmpty>,
 }
 
-/// The entries of the open directories. The offset of `readdir` is an index into such a list, so
-/// changes to a directory neither skip nor repeat an entry.
-#[derive(Default)]
-struct Listings {
-    by_handle: BTreeMap<u64, Arc<Vec<DirectoryEntry>>>,
-    entries: usize,
-}
-
-impl Listings {
-    fn remove(&mut self, handle: FileHandle) {
-        let removed = self.by_handle.remove(&handle.0);
-        self.entries -= removed.map_or(0, |listing| listing.len());
-    }
+/// The entries of an open directory. The offset of `readdir` is an index into them, so changes to
+/// the directory neither skip nor repeat an entry.
+struct Listing {
+    entries: Arc<Vec<DirectoryEntry>>,
+    _memory: Guard,
 }
 
 impl Server {
     /// Creates the server and starts its sync thread, which ends with it.
-    pub(crate) fn start(shared: Arc<Shared>, root_name: OsString) -> io::Result<Self> {
+    pub(crate) fn start(
+        shared: Arc<Shared>,
+        root_name: OsString,
+        listing_memory: Budget,
+        owner: budget::Owner,
+    ) -> io::Result<Self> {
         let (syncs, queue) = mpsc::channel();
         let own = Arc::clone(&shared);
         thread::Builder::new()
@@ -106,6 +106,8 @@ impl Server {
             lookups: Mutex::default(),
             next_handle: AtomicU64::new(0),
             listings: Mutex::default(),
+            listing_memory,
+            owner,
             syncs,
         })
     }
@@ -195,19 +197,22 @@ impl Server {
         if number == MOUNT_POINT {
             return Ok(Arc::default());
         }
-        let known = self.listings.lock().by_handle.get(&handle.0).cloned();
-        if let Some(known) = known.filter(|_| offset > 0) {
-            return Ok(known);
-        }
-        let listing = Arc::new(self.with_inode(number, list_with_dots)?);
         let mut listings = self.listings.lock();
-        listings.remove(handle);
-        if listings.entries + listing.len() > LISTED_ENTRIES_MAX {
-            return Err(Errno::ENOMEM);
+        if let Some(known) = listings.get(&handle.0).filter(|_| offset > 0) {
+            return Ok(Arc::clone(&known.entries));
         }
-        listings.entries += listing.len();
-        listings.by_handle.insert(handle.0, Arc::clone(&listing));
-        Ok(listing)
+        listings.remove(&handle.0);
+        drop(listings);
+        let entries = Arc::new(self.with_inode(number, list_with_dots)?);
+        let size = |entry: &DirectoryEntry| (size_of_val(entry) + entry.name.len()) as u64;
+        let bytes = entries.iter().map(size).sum();
+        let memory = self.listing_memory.try_take(&self.owner, bytes);
+        let listing = Listing {
+            entries: Arc::clone(&entries),
+            _memory: memory.map_err(|_| Errno::ENOMEM)?,
+        };
+        self.listings.lock().insert(handle.0, listing);
+        Ok(entries)
     }
 
     fn queue_sync(&self, reply: ReplyEmpty) {

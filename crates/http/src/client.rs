@@ -34,11 +34,22 @@ pub type Http2Builder = http2::Builder<TokioExecutor>;
 /// make progress only while it is polled, so most callers spawn it.
 pub type Connection = BoxFuture<'static, hyper::Result<()>>;
 
+/// The settings of an HTTP/1.1 connection.
+pub type Http1Builder = http1::Builder;
+
 /// Starts HTTP/1.1 on a stream. After a response with status 101, [`hyper::upgrade::on`] returns
 /// the stream.
 pub fn http1(stream: Stream) -> BoxFuture<'static, hyper::Result<(Http1Sender, Connection)>> {
+    http1_with(Http1Builder::new(), stream)
+}
+
+/// Like [`http1()`], with the given settings.
+pub fn http1_with(
+    settings: Http1Builder,
+    stream: Stream,
+) -> BoxFuture<'static, hyper::Result<(Http1Sender, Connection)>> {
     Box::pin(async move {
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+        let (sender, connection) = settings.handshake(TokioIo::new(stream)).await?;
         let connection: Connection = Box::pin(connection.with_upgrades());
         Ok((sender, connection))
     })

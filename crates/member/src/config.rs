@@ -117,6 +117,8 @@ pub struct ClusterConfig {
     #[cfg(feature = "docker")]
     pub host_network_helper: Option<Vec<String>>,
     #[cfg(feature = "wasm")]
+    pub compiler: Option<coracle_runtime_wasm::CompilerCommand>,
+    #[cfg(feature = "wasm")]
     pub registries: coracle_node_driver::registries::Registries,
     #[cfg(feature = "wasm")]
     pub interfaces: Vec<coracle_runtime_wasm::Interface>,

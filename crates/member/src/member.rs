@@ -62,7 +62,7 @@ use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -342,6 +342,7 @@ impl Process {
                 }),
                 balancer: Balancer::default(),
                 addresses: Addresses::default(),
+                buffers: coracle_network::ServiceBuffers::new(self.nodes.budgets.spare_memory()),
                 traffic: Arc::clone(&self.traffic),
                 tracer: self.tracer.clone(),
                 scaler: Scaler::default(),
@@ -393,7 +394,7 @@ impl Process {
                 sessions: http::dashboard::Sessions::default(),
                 is_envtest: self.settings.stand_in.is_some(),
                 requests: PriorityLevels::new(&self.settings.limits),
-                image_uploads: Semaphore::new(http::IMAGE_UPLOADS_MAX),
+                image_uploads: http::upload_slots(&self.nodes.budgets),
                 audit: self.audit.clone(),
                 gate: self.gate(),
             },
@@ -407,6 +408,7 @@ impl Process {
             images: Arc::clone(&self.images),
             logs: Arc::clone(&self.logs),
             metrics,
+            history: tokio::sync::Mutex::default(),
             faults: self.faults.clone(),
             keys_of_workers: coracle_node_driver::key_values::pods::Pods::new(Arc::clone(
                 &api.key_values,
@@ -695,6 +697,10 @@ impl Member {
                 .map_or_else(|| identity.short_name(), |it| it.short_name.clone());
             let searching = search::search(Arc::clone(network), cluster, address, named);
             self.spawn("member discovery", searching);
+        }
+        if !server.replica.is_worker {
+            let history = http::dashboard::history::keep(Arc::clone(&server));
+            self.spawn("the dashboard's history", history);
         }
         self.spawn(
             "the API listener",

@@ -11,7 +11,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, sp
 
 /// The initial and the largest read size.
 const BUFFER_INITIAL: usize = 8 << 10;
-const BUFFER_MAX: usize = 64 << 10;
+pub(crate) const BUFFER_MAX: usize = 64 << 10;
 
 /// How long one side of an upgraded connection may keep sending after the other side has closed.
 const HALF_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);

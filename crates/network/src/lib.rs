@@ -22,6 +22,7 @@
 )]
 
 pub mod accept;
+mod buffers;
 pub mod copy;
 pub mod dialer;
 pub mod dns;
@@ -48,6 +49,7 @@ pub mod traffic;
 pub mod tunnel;
 mod unread;
 
+pub use buffers::ServiceBuffers;
 pub use plane::{Api, CallFailure, DataPlane, ListenPolicy, Pods, ResponseFuture};
 pub use range::Range;
 pub use reporter::Reporter;

@@ -17,6 +17,7 @@ use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use crate::Range;
+use crate::ServiceBuffers;
 use crate::dialer::{Addresses, Balancer, PodPort};
 use crate::faults::NetworkFaults;
 use crate::scale_to_zero::Scaler;
@@ -55,6 +56,8 @@ pub struct DataPlane {
     pub traffic: Arc<Traffic>,
     /// Starts the spans of the Ingress. `None` if tracing is off.
     pub tracer: Option<Arc<dyn Tracer>>,
+    /// The memory of proxied connections and responses.
+    pub buffers: ServiceBuffers,
     /// The held connections, and the Deployments that they start.
     pub scaler: Scaler,
     /// The resolvers for names outside the cluster.

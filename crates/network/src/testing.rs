@@ -153,6 +153,7 @@ pub(crate) fn plane(
         api: Arc::new(Refusing),
         balancer: crate::dialer::Balancer::default(),
         addresses: crate::dialer::Addresses::default(),
+        buffers: crate::ServiceBuffers::default(),
         traffic: Arc::default(),
         tracer: None,
         scaler: crate::scale_to_zero::Scaler::default(),

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use coracle_api::resources::SERVICES;
-use coracle_api::{Object, ObjectKey, Uid};
+use coracle_api::{ObjectKey, Uid};
 use coracle_runtime::{ByteStream, ContainerId, HttpUsage};
 use coracle_store::View;
 use coracle_telemetry::HttpMonitor;
@@ -25,8 +25,6 @@ use tokio::time::Instant;
 const CALLERS_MAX: usize = 32;
 /// How many deleted Services are remembered before a sweep drops them.
 const DELETED_MAX: usize = 256;
-/// The longest chain from a pod to its workload: pod, ReplicaSet, Deployment.
-const OWNERS_MAX: usize = 3;
 
 /// The traffic counters of a process, shared by its members.
 #[derive(Debug, Default)]
@@ -101,7 +99,8 @@ impl Traffic {
         pod: Option<&Uid>,
     ) -> Open {
         let now = Instant::now();
-        let caller = pod.and_then(|pod| workload_of(view, pod));
+        let pod = pod.and_then(|pod| view.by_uid(pod));
+        let caller = pod.map(|pod| view.workload_of(pod).key().clone());
         let mut services = self.connections.lock();
         // Sweep only when enough deleted Services have piled up, to keep connections cheap.
         if !services.contains_key(service)
@@ -184,17 +183,6 @@ impl Traffic {
         });
         counts.collect()
     }
-}
-
-fn workload_of(view: &View, pod: &Uid) -> Option<ObjectKey> {
-    let owner = |object: &&Arc<Object>| {
-        let owner = view.by_uid(&object.metadata().controller()?.uid)?;
-        (owner.key().namespace == object.key().namespace).then_some(owner)
-    };
-    std::iter::successors(view.by_uid(pod), owner)
-        .take(OWNERS_MAX)
-        .last()
-        .map(|object| object.key().clone())
 }
 
 /// One open connection in the counters.

@@ -33,7 +33,7 @@ impl Target {
         let runtime = self.runtime(runtimes)?;
         let profile = runtime.profile(&self.pod, &self.container, duration).await;
         profile.map(Bytes::from).map_err(|error| match error {
-            ProfileError::ContainerBusy | ProfileError::NodeBusy => {
+            ProfileError::ContainerBusy | ProfileError::NoMemory(_) => {
                 Status::failure(409, Some(Reason::Conflict), error.to_string())
             }
             ProfileError::Failed(_) => Status::internal(error.to_string()),

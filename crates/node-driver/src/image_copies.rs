@@ -13,6 +13,7 @@ mod task;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -32,12 +33,13 @@ use coracle_peers::transfer::{self, Chunks, Link};
 use coracle_replica::reconciler::Reconciler;
 use coracle_routes::table::{OfferImage, ReadImage};
 use coracle_routes::types::TransferParameters;
+use coracle_runtime::budget::{Budget, Budgets, Ledger as _, Owner, Resource, limit_with_share};
 use coracle_runtime::canonical_image_name;
 use coracle_store::View;
 use futures_util::future::join_all;
-use futures_util::{StreamExt as _, TryFutureExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, stream};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, OwnedMutexGuard, Semaphore};
+use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::timeout;
 
 pub use self::error::{ImportWarning, ReplicationError};
@@ -45,9 +47,12 @@ use self::notes::FetchNotes;
 pub use self::removal::ImageRemover;
 use self::store::Store;
 
-/// The maximum number of concurrent fetches from other members, per node. A WebAssembly image is
-/// held in memory while it is fetched.
-const FETCHES_MAX: usize = 2;
+/// The maximum number of concurrent fetches from other members, for one namespace and one kind of
+/// image. A WebAssembly image is held in memory while it is fetched.
+const FETCHES_MAX: u64 = 2;
+/// Each kind has its own slots, because a container image can take minutes where a guest takes none.
+const WASM_SLOTS: Resource = Resource::counted("WebAssembly copy slots");
+const CONTAINER_SLOTS: Resource = Resource::counted("container copy slots");
 /// How long a pull waits for other Engines to offer an image, and then again for the list to
 /// update.
 const OFFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -82,10 +87,52 @@ struct Node {
     /// the list, instead of all of the node's images.
     unlisted: Mutex<BTreeSet<String>>,
     has_unlisted: Notify,
-    fetches: Semaphore,
+    wasm_slots: Budget,
+    container_slots: Budget,
+}
+
+/// Whom an image is fetched for.
+pub struct Requester {
+    /// Holds the slot. The transfer stops when it ends.
+    pub owner: Owner,
+    pub report: Box<dyn Fn(Progress) + Send + Sync>,
+}
+
+/// How far a fetch has got.
+#[derive(Debug)]
+pub enum Progress {
+    /// The node lacks the image.
+    Fetching,
+    /// Describes the queue that the fetch has joined, or is `None` when it leaves that.
+    Queued(Option<String>),
+}
+
+impl Requester {
+    /// For a fetch that no pod is waiting for.
+    pub fn silent(canonical: &str) -> Self {
+        Self {
+            owner: Owner::image(canonical),
+            report: Box::new(drop),
+        }
+    }
+}
+
+impl fmt::Debug for Requester {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Requester")
+            .field("owner", &self.owner)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Node {
+    fn slots_for(&self, version: &ImageVersion) -> &Budget {
+        match version.architecture {
+            Some(_) => &self.container_slots,
+            None => &self.wasm_slots,
+        }
+    }
+
     /// The store for images of this kind: containers or WebAssembly.
     fn store_for(&self, version: &ImageVersion) -> Option<&Arc<dyn Store>> {
         self.stores
@@ -109,11 +156,12 @@ impl ImageNodes {
         node: &str,
         stores: Vec<Arc<dyn Store>>,
         directory: Option<&Path>,
+        budgets: &Budgets,
         wake: Box<dyn Fn(String) + Send + Sync>,
     ) {
         let notes = FetchNotes::new(directory);
         let directory = directory.map(Path::to_owned);
-        let fetches = Semaphore::new(FETCHES_MAX);
+        let slots = limit_with_share(FETCHES_MAX);
         let added = Node {
             stores,
             directory,
@@ -121,7 +169,8 @@ impl ImageNodes {
             wake,
             unlisted: Mutex::default(),
             has_unlisted: Notify::new(),
-            fetches,
+            wasm_slots: budgets.of(WASM_SLOTS, slots),
+            container_slots: budgets.of(CONTAINER_SLOTS, slots),
         };
         self.nodes.write().insert(node.to_owned(), Arc::new(added));
     }
@@ -205,7 +254,8 @@ impl ImageReplicator {
         }
         let _lock = self.nodes.lock(&call.name).await;
         let task = self.own_image(&call.name).maintain(&call);
-        self.run_task(&call.name, task).await
+        let requester = Requester::silent(&call.name);
+        self.run_task(&call.name, task, &requester).await
     }
 
     /// Waits until no other import into a namespace holds this lock in this process.
@@ -286,11 +336,11 @@ impl ImageReplicator {
     }
 
     /// Ensures that this member's node has the cluster's imported image of this name, if there is
-    /// one. `fetching` is called before a transfer starts.
+    /// one.
     pub async fn provide(
         &self,
         image: &str,
-        fetching: &(dyn Fn() + Sync),
+        requester: &Requester,
     ) -> Result<(), ReplicationError> {
         let own = &self.link.node;
         let Ok(name) = canonical_image_name(image) else {
@@ -313,7 +363,7 @@ impl ImageReplicator {
         if known.is_none_or(|version| version.architecture.is_some()) {
             self.request_offers(&name).await;
         }
-        let _lock = self.nodes.lock(&name).await;
+        let _lock = self.lock_for(&name, known, requester).await?;
         let local = match timeout(OFFER_TIMEOUT, self.reconcile(&name, Trigger::Pull)).await {
             Ok(Ok(reconciled)) => reconciled,
             // The node's image may be a new build that is not listed yet.
@@ -327,16 +377,38 @@ impl ImageReplicator {
             .as_ref()
             .is_none_or(|local| local.version.checksum != entry.version.checksum)
         {
-            fetching();
-            return self.fetch(&name, &entry, local.as_ref()).await;
+            (requester.report)(Progress::Fetching);
+            return self.fetch(&name, &entry, local.as_ref(), requester).await;
         }
         if self.verify(&name).await.is_err()
-            && let Err(error) = self.fetch(&name, &entry, local.as_ref()).await
+            && let Err(error) = self.fetch(&name, &entry, local.as_ref(), requester).await
         {
             // The runtime will reject the copy next, and report the corruption on the pod.
             tracing::warn!(image = name, %error, "cannot replace a corrupt copy from another node");
         }
         Ok(())
+    }
+
+    /// Takes a name's lock. Its holder may be a fetch in the background that waits for a slot, so a
+    /// queue is reported to the requester.
+    async fn lock_for(
+        &self,
+        name: &str,
+        version: Option<&ImageVersion>,
+        requester: &Requester,
+    ) -> Result<OwnedMutexGuard<()>, ReplicationError> {
+        let mut locking = pin!(self.nodes.lock(name));
+        if let Some(lock) = locking.as_mut().now_or_never() {
+            return Ok(lock);
+        }
+        let node = self.nodes.get(&self.link.node)?;
+        let slots = version.map(|version| node.slots_for(version).report());
+        if let Some(slots) = slots.filter(|slots| slots.waiting > 0) {
+            (requester.report)(Progress::Queued(Some(slots.describe_queue())));
+        }
+        let lock = requester.owner.run(locking).await?;
+        (requester.report)(Progress::Queued(None));
+        Ok(lock)
     }
 
     /// Fails if this member's node has a corrupt copy of an image.
@@ -586,13 +658,14 @@ impl ImageReplicator {
         name: &str,
         entry: &ClusterImage,
         local: Option<&LocalImage>,
+        requester: &Requester,
     ) -> Result<(), ReplicationError> {
         let view = self.link.replica.view();
         let task = self
             .own_image(name)
             .fetch(&view, entry.clone(), local.cloned());
         drop(view);
-        self.run_task(name, task).await
+        self.run_task(name, task, requester).await
     }
 }
 

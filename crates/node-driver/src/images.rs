@@ -517,6 +517,7 @@ mod wasm {
         pub directory: Option<&'a Path>,
         /// The directory for compiled code, if there is no data directory.
         pub code_cache: Option<PathBuf>,
+        pub compiler: Option<coracle_runtime_wasm::CompilerCommand>,
         /// The node's pod capacity.
         pub pods: u32,
         /// The stack size of a guest, in bytes.
@@ -544,6 +545,7 @@ mod wasm {
         let WasmSettings {
             directory,
             code_cache,
+            compiler,
             pods,
             stack,
             placement,
@@ -561,6 +563,7 @@ mod wasm {
         let mut options = WasmOptions::default();
         options.state_dir = directory.map(|directory| directory.join("wasm"));
         options.code_cache = code_cache;
+        options.compiler = compiler;
         // Each pod may need one instance for its container and another for a request, probe or
         // session.
         options.max_instances = options.max_instances.max(pods.saturating_mul(2));

@@ -19,6 +19,7 @@ use coracle_raft::MemberId;
 use coracle_replica::lost_containers::{LostContainer, LostContainers};
 use coracle_replica::metrics::Metrics;
 use coracle_replica::replica::Replica;
+use coracle_runtime::budget::Budgets;
 use coracle_runtime::{ContainerId, ImageError, Runtime, RuntimeCommand, RuntimeEvent};
 use coracle_volume_driver::VolumeHosts;
 use futures_util::future::{BoxFuture, join_all};
@@ -26,7 +27,7 @@ use parking_lot::RwLock;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-use crate::image_copies::{ImageNodes, ImageReplicator};
+use crate::image_copies::{ImageNodes, ImageReplicator, Progress, Requester};
 use crate::images::Images;
 use crate::logs::LogStore;
 use crate::usage::{self, UsageStore};
@@ -64,6 +65,8 @@ pub struct Nodes {
     pub lost: watch::Sender<LostContainers>,
     /// The resource usage of the nodes.
     pub usage: UsageStore,
+    /// What the nodes may hold on behalf of pods, claims and clients.
+    pub budgets: Budgets,
     pub images: Arc<ImageNodes>,
     pub volumes: Arc<VolumeNodes>,
     /// The hosts of the nodes' copies of replicated volumes.
@@ -453,7 +456,10 @@ impl Effects {
         {
             recorder.add_pod(sandbox);
         }
-        let RuntimeCommand::PullImage { pull, image, .. } = &command else {
+        let RuntimeCommand::PullImage {
+            pull, owner, image, ..
+        } = &command
+        else {
             return runtime.command(command);
         };
         let pull = *pull;
@@ -466,16 +472,22 @@ impl Effects {
         let emit = move |event| {
             drop(messages.send(NodeMessage::agent(Arc::clone(&node), Input::Runtime(event))));
         };
+        let emit_progress = emit.clone();
+        let report = move |progress| match progress {
+            Progress::Fetching => emit_progress(RuntimeEvent::ImagePulling { pull }),
+            Progress::Queued(queue) => emit_progress(RuntimeEvent::ImageQueued { pull, queue }),
+        };
+        let requester = Requester {
+            owner: owner.clone(),
+            report: Box::new(report),
+        };
         coracle_network::task::spawn(
             self.api
                 .replica()
                 .shutdown
                 .clone()
                 .run_until_cancelled_owned(async move {
-                    match copies
-                        .provide(&image, &|| emit(RuntimeEvent::ImagePulling { pull }))
-                        .await
-                    {
+                    match copies.provide(&image, &requester).await {
                         Ok(()) => runtime.command(command),
                         Err(error) => emit(RuntimeEvent::ImageReady {
                             pull,
@@ -543,6 +555,10 @@ impl Effects {
             NodeSetOutput::PodExists(pod) => self.logs.pod_exists(&pod),
             NodeSetOutput::PodDeleted(pod) => {
                 self.logs.pod_deleted(&pod);
+                #[cfg(feature = "diagnostics")]
+                if let Some(runtime) = api.nodes().libraries.runtime(&node) {
+                    runtime.remove_core_dumps(&pod);
+                }
                 let lost = &api.nodes().lost;
                 lost.send_if_modified(|lost| lost.forget_pod(&node, &pod));
             }

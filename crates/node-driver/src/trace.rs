@@ -57,6 +57,9 @@ pub enum TraceKind {
     Output(String),
     /// The container started or restarted.
     Started,
+    /// A guest trapped in a request or a call, with this message, and the container keeps running.
+    /// After the first such trap, further ones are recorded at a limited rate.
+    Trapped(String),
     /// The container exited. There is no such entry if its whole node crashed.
     Exited {
         /// The exit code, which is 137 if the container was killed.
@@ -97,7 +100,7 @@ impl fmt::Display for Trace {
 impl TraceEntry {
     fn size(&self) -> usize {
         match &self.kind {
-            TraceKind::Output(line) => ENTRY_BYTES + line.len(),
+            TraceKind::Output(text) | TraceKind::Trapped(text) => ENTRY_BYTES + text.len(),
             TraceKind::Started | TraceKind::Exited { .. } => ENTRY_BYTES,
         }
     }
@@ -114,6 +117,7 @@ impl fmt::Display for TraceEntry {
         match &self.kind {
             TraceKind::Output(line) => write!(f, ": {line}"),
             TraceKind::Started => write!(f, " started"),
+            TraceKind::Trapped(message) => write!(f, " trapped: {message}"),
             TraceKind::Exited { code, reason } => write!(f, " exited with {code} ({reason})"),
         }
     }
@@ -193,7 +197,7 @@ impl Recorder {
             TraceKind::Exited { .. } => {
                 pod.running.remove(&id.container);
             }
-            TraceKind::Output(_) => {}
+            TraceKind::Output(_) | TraceKind::Trapped(_) => {}
         }
         let entry = TraceEntry {
             time: self.origin.elapsed(),

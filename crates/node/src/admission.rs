@@ -7,7 +7,7 @@
 //! The rules and messages come from the kubelet's `predicateAdmitHandler` and its lifecycle
 //! handlers.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use coracle_api::Uid;
 use coracle_api::selector::RequiredNodes;
@@ -178,19 +178,21 @@ pub(crate) fn check(
 
 /// Checks whether a node under these pressure conditions can admit `pod`. Memory pressure alone
 /// excludes only `BestEffort` pods.
-pub(crate) fn check_pressure(pod: &PodView, pressure: &BTreeSet<&str>) -> Result<(), Rejection> {
-    if pressure.is_empty() || pod.is_critical() {
-        return Ok(());
-    }
+pub(crate) fn check_pressure(
+    pod: &PodView,
+    pressure: &BTreeMap<&str, String>,
+) -> Result<(), Rejection> {
     let taint = Taint::no_schedule(MEMORY_PRESSURE);
-    if pressure
-        .iter()
-        .all(|condition| *condition == Signal::Memory.condition())
-        && (pod.qos_class() != "BestEffort" || taint.is_tolerated(&tolerations_of(&pod.object)))
-    {
+    let withstands = |condition: &&str| {
+        pod.is_plugin_immune_to(condition)
+            || (*condition == Signal::Memory.condition()
+                && (pod.qos_class() != "BestEffort"
+                    || taint.is_tolerated(&tolerations_of(&pod.object))))
+    };
+    if pressure.keys().all(withstands) || pod.is_critical() {
         return Ok(());
     }
-    let conditions = pressure.iter().copied().collect::<Vec<_>>().join(" ");
+    let conditions = pressure.keys().copied().collect::<Vec<_>>().join(" ");
     // The list format and the trailing space match the kubelet's message.
     Err(Rejection {
         reason: reasons::EVICTED,

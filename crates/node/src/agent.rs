@@ -6,7 +6,7 @@
 mod eviction;
 mod pods;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::resources::{NODES, PODS};
@@ -72,7 +72,7 @@ impl NodeAgent {
             addresses: config.addresses(),
             node_labels: node_status::labels(&config),
             config,
-            pressure: BTreeSet::new(),
+            pressure: BTreeMap::new(),
             objects,
             quiet: false,
             is_returning: false,

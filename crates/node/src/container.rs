@@ -160,6 +160,8 @@ pub(crate) struct Container {
     /// The credentials used for the last pull.
     logins: Vec<Login>,
     reported_pulling: bool,
+    /// Whether `waiting` names the queue that the pull is in.
+    is_queued: bool,
     /// Whether the image changed during the pull. If so, a failure is retried without backoff.
     is_pull_outdated: bool,
     /// The runtime that the image must be built for, or `None` for any of the node's runtimes.
@@ -179,6 +181,9 @@ pub(crate) struct Container {
     ready_at: Option<Instant>,
     /// Whether the runtime has seen the container listening.
     listens: bool,
+    /// The ports that the latest instance has on the loopback interface alone. They outlast its
+    /// exit, which they may explain.
+    pub(crate) loopback_ports: Vec<u16>,
     /// Whether the guest has reported that it is not ready.
     reports_unready: bool,
     restart_rules: RestartRules,
@@ -228,6 +233,7 @@ impl Container {
             image_id: String::new(),
             logins: Vec::new(),
             reported_pulling: false,
+            is_queued: false,
             is_pull_outdated: false,
             only: None,
             runtime: None,
@@ -236,6 +242,7 @@ impl Container {
             ready: false,
             ready_at: None,
             listens: false,
+            loopback_ports: Vec::new(),
             reports_unready: false,
             restart_rules: RestartRules::of(spec, policy),
             restarts_all: false,
@@ -561,6 +568,7 @@ impl Container {
                 if let Some(end) = self.terminated.take() {
                     self.last = Some(end);
                 }
+                self.loopback_ports.clear();
                 self.create_backoff.reset();
                 self.event(
                     pod,
@@ -754,6 +762,7 @@ impl Container {
             exit.log_tail
                 .filter(|tail| falls_back && exit.code != 0 && !tail.is_empty())
         });
+        let message = message.or_else(|| self.stop_message());
         if let Some(before) = self.terminated.take() {
             self.last = Some(before);
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use coracle_api::events::{EventRecord, EventType};
 use coracle_api::{Request, Uid};
 use coracle_base::Now;
+use coracle_runtime::budget::Owner;
 use coracle_runtime::{
     ContainerId, Login, ProbeAction, ProbeId, PullId, PullPolicy, RuntimeCommand, RuntimeKind,
 };
@@ -30,8 +31,8 @@ pub(crate) struct Shared {
     pub(crate) config: NodeConfig,
     /// The Node's labels. They come from the configuration until the API server reports them.
     pub(crate) node_labels: BTreeMap<String, String>,
-    /// The types of the Node's pressure conditions that are true.
-    pub(crate) pressure: BTreeSet<&'static str>,
+    /// The types of the Node's pressure conditions that are true, each with the amounts that caused it.
+    pub(crate) pressure: BTreeMap<&'static str, String>,
     pub(crate) objects: Objects,
     /// Whether no other input is waiting, so that accumulated status changes can be sent.
     pub(crate) quiet: bool,
@@ -53,9 +54,11 @@ pub(crate) struct Shared {
     pub(crate) next_request: u64,
 }
 
-/// A pending pull. Containers share it if their image, policy, credentials and runtime match.
+/// A pending pull. Containers share it if their namespace, image, policy, credentials and runtime
+/// match. Across namespaces, one would wait in the other's queue.
 #[derive(Clone, Debug)]
 pub(crate) struct Pull {
+    owner: Owner,
     pub(crate) image: String,
     policy: PullPolicy,
     logins: Vec<Login>,
@@ -63,6 +66,8 @@ pub(crate) struct Pull {
     pub(crate) runtime: Option<RuntimeKind>,
     /// Whether the runtime has reported that it is fetching the image.
     pub(crate) fetching: bool,
+    /// Describes the queue that the pull is waiting in.
+    pub(crate) queue: Option<String>,
     /// The pods whose containers are waiting for this pull.
     pub(crate) pods: BTreeSet<Uid>,
 }
@@ -80,48 +85,66 @@ impl Context<'_> {
         self.out.push(Output::Runtime(command));
     }
 
-    /// Requests an image for a pod, or joins an identical pending pull. Also returns whether the
-    /// runtime is already fetching the image.
+    /// Requests an image for a pod, or joins an identical pending pull.
     pub(crate) fn pull(
         &mut self,
-        pod: &Uid,
+        pod: &PodView,
         image: &str,
         policy: PullPolicy,
         logins: &[Login],
         runtime: Option<RuntimeKind>,
-    ) -> (PullId, bool) {
+    ) -> PullId {
         let same = |pull: &Pull| {
             pull.image == image
+                && *pull.owner.name().namespace == *pod.key.namespace
                 && pull.policy == policy
                 && pull.logins == logins
                 && pull.runtime == runtime
         };
         if let Some((id, pull)) = self.shared.pulls.iter_mut().find(|(_, pull)| same(pull)) {
-            pull.pods.insert(pod.clone());
-            return (*id, pull.fetching);
+            pull.pods.insert(pod.uid.clone());
+            return *id;
         }
         let id = PullId(self.shared.next_pull);
         self.shared.next_pull += 1;
         let image = image.to_owned();
         let logins = logins.to_vec();
-        let pods = BTreeSet::from([pod.clone()]);
+        let pods = BTreeSet::from([pod.uid.clone()]);
+        let owner = Owner::pod(&pod.key.namespace, &pod.key.name);
         let pull = Pull {
+            owner: owner.clone(),
             image: image.clone(),
             policy,
             logins: logins.clone(),
             runtime,
             fetching: false,
+            queue: None,
             pods,
         };
         self.shared.pulls.insert(id, pull);
         self.command(RuntimeCommand::PullImage {
             pull: id,
+            owner,
             image,
             policy,
             logins,
             runtime,
         });
-        (id, false)
+        id
+    }
+
+    /// Removes a pod from the pulls that it no longer awaits, and cancels those that nobody does.
+    pub(crate) fn leave_pulls(&mut self, pod: &Uid, awaits: impl Fn(PullId) -> bool) {
+        self.shared.pulls.retain(|id, pull| {
+            if pull.pods.contains(pod) && !awaits(*id) {
+                pull.pods.remove(pod);
+            }
+            let is_wanted = !pull.pods.is_empty();
+            if !is_wanted {
+                pull.owner.end();
+            }
+            is_wanted
+        });
     }
 
     /// Sends a probe or a hook.

@@ -294,6 +294,7 @@ impl FakeRuntime {
                 disk: DiskUsage::default(),
                 images: Vec::new(),
             }),
+            RuntimeCommand::RemoveCoreDumps => Vec::new(),
             RuntimeCommand::RemoveImage(id) => immediately(RuntimeEvent::ImageRemoved {
                 id: id.clone(),
                 result: Ok(0),

@@ -4,7 +4,7 @@
 
 mod followed;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use coracle_api::annotations::interfaces::{self, IMAGE_IMPORTS, ImageImports};
@@ -117,8 +117,8 @@ pub(crate) struct NodeReport {
     /// The Ready value that the API server has, or `None` if it is unknown or the status needs to
     /// be sent again.
     acknowledged: Option<bool>,
-    /// The pressure conditions that are true.
-    pressure: BTreeSet<&'static str>,
+    /// The pressure conditions that are true, each with the amounts that caused it.
+    pressure: BTreeMap<&'static str, String>,
     in_flight: Option<Sent>,
     backoff: Backoff,
     /// The backoff after status writes that succeeded but had no effect.
@@ -175,7 +175,7 @@ impl Default for NodeReport {
         Self {
             registration: Registration::default(),
             acknowledged: None,
-            pressure: BTreeSet::new(),
+            pressure: BTreeMap::new(),
             in_flight: None,
             backoff: Backoff::new(RETRY_INITIAL, RETRY_MAX),
             undone: Backoff::new(RETRY_INITIAL, RETRY_MAX),
@@ -477,7 +477,7 @@ impl NodeReport {
     /// Returns the type, status and strings of each pressure condition.
     fn pressures(&self) -> impl Iterator<Item = (&'static str, &'static str, ConditionText)> {
         PRESSURES.into_iter().map(|(kind, [sufficient, short])| {
-            if self.pressure.contains(kind) {
+            if self.pressure.contains_key(kind) {
                 (kind, "True", short)
             } else {
                 (kind, "False", sufficient)
@@ -788,7 +788,12 @@ fn status(config: &NodeConfig, ready: bool, report: &NodeReport, now: Timestamp)
     };
     let mut conditions: Vec<Value> = report
         .pressures()
-        .map(|(kind, status, [reason, message, _])| condition(kind, status, reason, message))
+        .map(
+            |(kind, status, [reason, message, _])| match report.pressure.get(kind) {
+                Some(cause) => condition(kind, status, reason, &format!("{message} ({cause})")),
+                None => condition(kind, status, reason, message),
+            },
+        )
         .collect();
     if let Some((healthy, message)) = runtime_health(&report.runtimes) {
         let (status, reason) = if healthy {

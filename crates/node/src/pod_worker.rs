@@ -750,15 +750,20 @@ impl PodWorker {
         waits
     }
 
-    /// Reports that the runtime has started fetching an image.
-    pub(crate) fn image_pulling(&mut self, pull: PullId, context: &mut Context<'_>) {
+    pub(crate) fn awaits_image(&self, pull: PullId) -> bool {
+        let mut containers = self.containers.iter();
+        containers.any(|container| container.awaits_image(pull))
+    }
+
+    /// Reports that the runtime has started fetching an image, or that its queue has changed.
+    pub(crate) fn follow_pull(&mut self, pull: PullId, context: &mut Context<'_>) {
         let pod = Arc::clone(&self.pod);
         for container in self
             .containers
             .iter_mut()
             .filter(|container| container.awaits_image(pull))
         {
-            container.report_pulling(&pod, context);
+            container.follow_pull(&pod, context);
         }
     }
 
@@ -870,6 +875,19 @@ impl PodWorker {
     pub(crate) fn is_listening(&mut self, id: &ContainerId) {
         if let Some(container) = self.container(&id.container) {
             container.is_listening(id);
+        }
+    }
+
+    /// Records the ports that listen only on the pod's loopback interface.
+    pub(crate) fn loopback_reported(&mut self, id: &ContainerId, ports: Vec<u16>) {
+        // The ports of such a pod are those of the whole machine.
+        if self.pod.spec().host_network() {
+            return;
+        }
+        if let Some(container) = self.container(&id.container)
+            && container.instance == Some(id.instance)
+        {
+            container.loopback_ports = ports;
         }
     }
 

@@ -43,6 +43,8 @@ pub(crate) const IMAGE_PULL_BACK_OFF: &str = "ImagePullBackOff";
 pub(crate) const INSPECT_FAILED: &str = "InspectFailed";
 pub(crate) const INVALID_IMAGE_NAME: &str = "InvalidImageName";
 pub(crate) const KILLING: &str = "Killing";
+/// Specific to Coracle: a program listens where only its own pod can reach it.
+pub(crate) const LOOPBACK_ONLY: &str = "LoopbackOnly";
 /// Specific to Coracle: a guest's C library has written to the wrong place in a file.
 pub(crate) const MISPLACED_WRITE: &str = "MisplacedWrite";
 /// Specific to Coracle: a guest has imports that the node does not provide.

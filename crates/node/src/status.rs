@@ -3,8 +3,12 @@
 //! The rules come from the kubelet's `getPhase` and `convertToAPIContainerStatuses`, and from
 //! <https://kubernetes.io/docs/concepts/workloads/pods/pod-lifecycle/>.
 
+use std::collections::BTreeSet;
+
 use coracle_api::typed::{PodStatus, READY, VolumeMount};
-use coracle_api::workload::pod::{DISRUPTION_TARGET, LOST_BY_NODE};
+use coracle_api::workload::pod::{
+    DISRUPTION_TARGET, LISTENS_ON_LOOPBACK, LOST_BY_NODE, loopback_message,
+};
 use coracle_base::Timestamp;
 use coracle_runtime::RuntimeKind;
 use serde_json::{Map, Value, json};
@@ -229,6 +233,7 @@ impl StatusParts<'_> {
             || conditions
                 .iter()
                 .any(|condition| condition.kind == ALL_RESTARTING);
+        let loopback = self.loopback_condition(conditions);
         let mut set =
             |kind: &'static str, (reason, message): (&'static str, String), holds: bool| {
                 let before = conditions
@@ -289,6 +294,11 @@ impl StatusParts<'_> {
             let message = "The node lost the pod's containers before they exited";
             set(DISRUPTION_TARGET, (LOST_BY_NODE, message.into()), true);
         }
+        if let Some(message) = loopback {
+            let listens = !message.is_empty();
+            let reason = if listens { reasons::LOOPBACK_ONLY } else { "" };
+            set(LISTENS_ON_LOOPBACK, (reason, message), listens);
+        }
         if restarted {
             let restarts = self.restarting == Some(true) && !self.is_terminated;
             let reason = if restarts {
@@ -298,6 +308,23 @@ impl StatusParts<'_> {
             };
             set(ALL_RESTARTING, (reason, String::new()), restarts);
         }
+    }
+
+    /// Returns the message of [`LISTENS_ON_LOOPBACK`], which is empty if the condition is false.
+    /// Returns `None` for a pod that has never had the condition.
+    fn loopback_condition(&self, conditions: &[Condition]) -> Option<String> {
+        let ports: BTreeSet<u16> = self
+            .containers
+            .iter()
+            .flat_map(|container| container.loopback_ports.iter().copied())
+            .collect();
+        if !ports.is_empty() {
+            return Some(loopback_message(ports.into_iter()));
+        }
+        let mut kinds = conditions.iter().map(|condition| condition.kind);
+        kinds
+            .any(|kind| kind == LISTENS_ON_LOOPBACK)
+            .then(String::new)
     }
 
     /// Returns whether the pod has failed only because the node lost its containers.
@@ -505,7 +532,7 @@ impl Condition {
         let known = kinds
             .into_iter()
             .chain(RESIZE_CONDITIONS)
-            .chain([ALL_RESTARTING])
+            .chain([ALL_RESTARTING, LISTENS_ON_LOOPBACK])
             .filter_map(|kind| {
                 let condition = status.conditions().of_type(kind);
                 let since = condition.last_transition_time()?;

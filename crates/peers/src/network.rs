@@ -48,6 +48,8 @@ const READ_AHEAD: usize = 32 << 10;
 /// The timeouts for connecting to one address, and for the TLS handshake and greeting that follow.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const GREETING_WAIT: Duration = Duration::from_secs(3);
+/// How long a member that has just joined may connect before this member's list has it.
+const NEWCOMER_WAIT: Duration = Duration::from_secs(30);
 /// How long to wait for a refused connection when probing a member that was just lost. This is far
 /// less than an election timeout.
 const GONE_WAIT: Duration = Duration::from_millis(50);
@@ -119,6 +121,8 @@ pub struct Network {
     /// A separate connection limit for each member, so that no worker can lock out a voter. Unknown
     /// peers share one entry.
     inbound: Mutex<BTreeMap<Option<MemberId>, Arc<Semaphore>>>,
+    /// When a peer with an ID beyond the list first connected, and the list's last ID at that time.
+    newcomer: Mutex<Option<(tokio::time::Instant, MemberId)>>,
     /// A guard for each worker's object stream. Dropping it cancels the stream.
     feeds: Mutex<BTreeMap<MemberId, tokio_util::sync::DropGuard>>,
     /// The full member that this worker follows.
@@ -198,6 +202,7 @@ impl Network {
             runtime: Handle::current(),
             control: OnceLock::new(),
             links: Mutex::default(),
+            newcomer: Mutex::default(),
             paths: Paths::default(),
             inbound: Mutex::default(),
             feeds: Mutex::default(),
@@ -623,6 +628,23 @@ impl Network {
         }
     }
 
+    /// Returns whether a refused peer has probably joined so recently that this member has not
+    /// applied its record yet, as when two machines join at once. It retries, and needs no warning.
+    fn is_newcomer(&self, id: MemberId) -> bool {
+        let last = self
+            .peer_table
+            .read(|table| table.records().last().map(|record| record.id));
+        let last = last.unwrap_or(self.me);
+        if id <= last {
+            return false;
+        }
+        let mut newcomer = self.newcomer.lock();
+        newcomer.take_if(|(_, known)| *known != last);
+        let (since, _) = newcomer.get_or_insert((tokio::time::Instant::now(), last));
+        tracing::debug!(member = id.0, "a peer is not in the list of members yet");
+        since.elapsed() < NEWCOMER_WAIT
+    }
+
     /// Serves a connection from another member, whose certificate has been verified against the
     /// peer CA.
     pub async fn accept(self: Arc<Self>, mut stream: Accepted, from: SocketAddr) {
@@ -652,7 +674,7 @@ impl Network {
                 }
             } else if verdict == Verdict::Known {
                 super::bulk::serve(&self, id, identity, stream).await;
-            } else {
+            } else if !self.is_newcomer(id) {
                 tracing::warn!(member = id.0, %from, "refused the certificate of an unknown peer");
             }
             return;
@@ -675,7 +697,9 @@ impl Network {
             return;
         }
         if !verdict.may_connect() {
-            tracing::warn!(member = id.0, %from, refused = ?verdict, "rejected a member");
+            if !self.is_newcomer(id) {
+                tracing::warn!(member = id.0, %from, refused = ?verdict, "rejected a member");
+            }
             let _ = stream.shutdown().await;
             return;
         }

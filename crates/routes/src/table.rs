@@ -5,7 +5,7 @@
 
 use coracle_api::cluster::settings::ClusterSettings;
 use coracle_key_value::VALUE_BYTES_MAX;
-use coracle_why::{Explanation, Overview};
+use coracle_why::{Explanation, Overview, Verdicts};
 
 use crate::payload::{Binary, Fields, Json, Manifest, NoBody, OrDefault, Payload, Pem, Wave};
 use crate::route::{Consistency, Operation, Permission, Route, Rules, Slot};
@@ -107,6 +107,10 @@ routes! {
     }
     /// Explains the state of an object.
     Explain: GET "/why" (ExplainParameters, NoBody) -> Json<Explanation> {
+        permission: Permission::PerObject,
+    }
+    /// Lists the objects that an explanation would not call healthy.
+    ListVerdicts: GET "/verdicts" (StatusParameters, NoBody) -> Json<Verdicts> {
         permission: Permission::PerObject,
     }
     /// Lists the node ports that this member has opened.
@@ -400,6 +404,10 @@ routes! {
     }
     /// Counts the HTTP requests to a namespace's guests, and to its Services through the Ingress.
     ListRequests: GET "/dashboard/requests" (RequestParameters, NoBody) -> Json<RequestList> {
+        permission: Permission::DashboardUser,
+    }
+    /// Returns what this member remembers of the last day of a pod, a workload or a Service.
+    GetHistory: GET "/dashboard/history" (HistoryParameters, NoBody) -> Json<History> {
         permission: Permission::DashboardUser,
     }
 }

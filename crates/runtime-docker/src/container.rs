@@ -1,7 +1,8 @@
-//! Operations on one container: create, exec, attach, resize, logs and statistics.
+//! Operations on one container: create, exec, attach, resize, logs, listeners and statistics.
 
 pub(crate) mod create;
 pub(crate) mod exec;
+pub(crate) mod listeners;
 pub(crate) mod logs;
 pub(crate) mod resize;
 pub(crate) mod session;

@@ -431,8 +431,11 @@ impl PodWorker {
                 // As below, a pod that already has containers keeps the modes that they have set.
                 let is_new = self.shared.of_pod(&self.uid).is_empty();
                 let group = sandbox.fs_group.filter(|_| is_new);
+                let budgets = self.shared.host.budgets();
+                let namespace = sandbox.namespace.clone();
                 let mount = move || -> Result<Replicated, VolumeError> {
-                    let mounted = Replicated::mount(volumes.as_deref(), &handle, epoch)?;
+                    let volumes = volumes.as_deref();
+                    let mounted = Replicated::mount(volumes, &handle, epoch, &budgets, &namespace)?;
                     if let (Some(group), Some(policy)) = (group, policy) {
                         mounted.apply_fs_group(group, policy)?;
                     }

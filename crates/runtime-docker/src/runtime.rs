@@ -29,7 +29,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio_util::compat::TokioAsyncReadCompatExt as _;
 
-use crate::container::{exec, logs, session, stats};
+use crate::container::{exec, listeners, logs, session, stats};
 use crate::error::DockerError;
 use crate::images::{self, DockerImage};
 use crate::options::DockerOptions;
@@ -580,6 +580,7 @@ impl Runtime for DockerRuntime {
             }
             RuntimeCommand::PullImage {
                 pull,
+                owner,
                 image,
                 policy,
                 logins,
@@ -589,12 +590,19 @@ impl Runtime for DockerRuntime {
                     shared.emit(RuntimeEvent::ImagePulling { pull });
                     shared.host.logins(&image)
                 };
-                let result = match shared.engine.wait_for_client().await {
-                    Ok(docker) => {
-                        images::pull(&docker, &shared.fetched, &image, policy, logins, fetching)
-                            .await
-                    }
-                    Err(error) => Err(ImageError::Pull(error.to_string())),
+                // A pull with a pod's logins must finish, or the node could not tell whether the
+                // Engine has got a private image.
+                let is_private = !logins.is_empty();
+                let pulling = async {
+                    let client = shared.engine.wait_for_client().await;
+                    let docker = client.map_err(|error| ImageError::Pull(error.to_string()))?;
+                    images::pull(&docker, &shared.fetched, &image, policy, logins, fetching).await
+                };
+                let result = if is_private {
+                    pulling.await
+                } else {
+                    let pulled = owner.run(pulling).await;
+                    pulled.unwrap_or_else(|ended| Err(ImageError::Pull(ended.to_string())))
                 };
                 shared.emit(RuntimeEvent::ImageReady {
                     pull,
@@ -610,6 +618,7 @@ impl Runtime for DockerRuntime {
                     images: Vec::new(),
                 });
             }
+            RuntimeCommand::RemoveCoreDumps => {}
             RuntimeCommand::RemoveImage(id) => {
                 let result = Err(RuntimeError::new(format!(
                     "image {id:?} is in Docker's store, which is not the node's own"
@@ -641,6 +650,7 @@ impl Runtime for DockerRuntime {
             RuntimeCommand::Stats => self.spawn(async move {
                 let usage = stats::usage(&shared).await;
                 shared.emit(RuntimeEvent::Stats(usage));
+                listeners::report(&shared).await;
             }),
             RuntimeCommand::Probe {
                 id,

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::container::listeners::Listeners;
 use crate::engine::Engine;
 use crate::error::DockerError;
 use crate::images::Fetched;
@@ -102,6 +103,7 @@ pub(crate) struct Shared {
     touched: Mutex<Option<BTreeSet<Uid>>>,
     /// The Docker IDs of probe commands that are still running after their timeout.
     pub(crate) lingering: Mutex<BTreeMap<ContainerId, Vec<String>>>,
+    pub(crate) listeners: tokio::sync::Mutex<Listeners>,
     /// Whether the agent has received the list of existing containers. `saw_existing` says whether
     /// the Engine was available for it.
     pub(crate) reported_existing: AtomicBool,
@@ -139,6 +141,7 @@ impl Shared {
             volumes: Mutex::default(),
             touched: Mutex::default(),
             lingering: Mutex::default(),
+            listeners: tokio::sync::Mutex::default(),
             reported_existing: AtomicBool::new(false),
             saw_existing: AtomicBool::new(false),
             protection_refused: Mutex::default(),

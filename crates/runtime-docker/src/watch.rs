@@ -353,8 +353,11 @@ pub(crate) async fn exit_of(docker: &Docker, id: &str, code: Option<i32>) -> Exi
                 .host_config
                 .and_then(|config| config.memory)
                 .is_some_and(|bytes| bytes > 0);
-            let is_oom_killed = (state.oom_killed == Some(true) && code != 0)
-                || (code == 137 && is_limited && has_oom_event(docker, id).await);
+            // Docker Engine 20.10 also sets its flag if the program has survived the kill of another
+            // process in its container, and exits later for a reason of its own.
+            let is_oom_killed = code == 137
+                && (state.oom_killed == Some(true)
+                    || (is_limited && has_oom_event(docker, id).await));
             exit(code, is_oom_killed.then_some("OOMKilled"))
         }
         Err(_) => code.map_or_else(|| lost(REMOVED), |code| exit(code, None)),

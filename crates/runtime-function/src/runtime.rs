@@ -11,6 +11,7 @@ use std::time::Duration;
 use coracle_api::Uid;
 use coracle_os::names::unique_prefix;
 use coracle_os::task::{spawn_blocking, spawn_blocking_on};
+use coracle_runtime::budget::Owner;
 use coracle_runtime::{
     ByteStream, Connecting, ContainerError, ContainerId, ContainerSpec, Destination, DiskUsage,
     Exit, ImageError, ImageInfo, OpenError, Opening, ProbeAction, ProbeResult, ResetFlag,
@@ -20,6 +21,7 @@ use coracle_runtime::{
 };
 use coracle_sandbox::absent::{absent, absent_exit};
 use coracle_sandbox::invocation::working_dir;
+use coracle_sandbox::open_files::OpenFiles;
 use coracle_sandbox::pod_files::one_component;
 use coracle_sandbox::usage::measure_claims;
 use coracle_sandbox::volume::{NodeFiles, PodDir};
@@ -206,6 +208,7 @@ impl FunctionRuntime {
                 id,
                 result: Err(RuntimeError::new("a function is a part of the host")),
             },
+            (RuntimeCommand::RemoveCoreDumps, _) => return,
             (RuntimeCommand::Stats, _) => RuntimeEvent::Stats(self.usage().collect()),
             (
                 RuntimeCommand::PullImage {
@@ -564,6 +567,7 @@ fn pod_of(command: &RuntimeCommand) -> Option<&Uid> {
         | RuntimeCommand::PullImage { .. }
         | RuntimeCommand::ListImages
         | RuntimeCommand::RemoveImage(_)
+        | RuntimeCommand::RemoveCoreDumps
         | RuntimeCommand::Stats
         | RuntimeCommand::MeasureClaims { .. } => None,
     }
@@ -596,11 +600,13 @@ impl Runtime for FunctionRuntime {
                 .entry(sandbox.pod.clone())
                 .or_insert_with(|| {
                     let ports = Arc::new(Ports::new(sandbox.address));
+                    let mut node_files = NodeFiles::default();
+                    node_files.open = OpenFiles::new(Owner::pod(&sandbox.namespace, &sandbox.name));
                     let sandbox = Arc::new(sandbox.clone());
                     Arc::new(Pod {
                         sandbox,
                         ports,
-                        node_files: Mutex::default(),
+                        node_files: Mutex::new(node_files),
                         containers: Mutex::default(),
                     })
                 });

@@ -1,8 +1,8 @@
 //! Compiles each image once, so that a pod starts quickly and then runs fast.
 //!
 //! An image's cost is the size of its functions. Small and large images have separate queues, and
-//! each queue takes the cheapest image first. Cranelift compiles a small image directly. A large
-//! image is first compiled by Winch ("quick code"), and then by Cranelift at a low priority. New
+//! each queue takes turns between namespaces, and a namespace's cheapest image first. Cranelift
+//! compiles a small image directly. A large image is first compiled by Winch ("quick code"), and then by Cranelift at a low priority. New
 //! instances switch to the optimized code, while a running instance keeps the code that it started
 //! with. Under virtual time, Winch compiles every image that it can, and its code is never
 //! replaced. All such runtimes of a process share their commands and services (`process.rs`).
@@ -15,10 +15,14 @@
 //! A step starts only when the machine has the memory that it is estimated to need. If there is
 //! only enough for Winch, the quick code stays in use.
 //!
+//! The binary compiles in a child process, which is killed when nobody waits for it (`child.rs`).
+//! Without one, a compilation keeps its slot until it has finished.
+//!
 //! The code of an idle library is unloaded, and its next call loads it again (`unload.rs`).
 
 pub(crate) mod binary;
 mod cache;
+pub(crate) mod child;
 pub(crate) mod compiled;
 pub(crate) mod engine;
 pub(crate) mod error;
@@ -30,7 +34,6 @@ pub(crate) mod process;
 pub(crate) mod program;
 mod program_cache;
 pub(crate) mod proposals;
-mod queue;
 mod saved;
 mod store;
 mod unload;
@@ -46,15 +49,18 @@ use coracle_api::cluster::images::is_dev_image;
 use coracle_images::{Image, ImageDetails, ImageStore};
 use coracle_os::task::spawn_blocking;
 use coracle_os::watch;
+use coracle_runtime::budget::{
+    Budget, Budgets, Guard, Ledger as _, Owner, Resource, TakeError, limit_with_share,
+};
 use parking_lot::Mutex;
 
+use self::child::{CancelOnDrop, CompilerCommand, Supervisor};
 use self::compiled::Compiled;
 use self::error::{CompileError, EngineError, MemoryShortage};
 use self::footprint::Footprint;
 use self::job::Job;
 use self::machine_code::MachineCode;
-use self::program_cache::{Delay, Entry, ProgramCache};
-use self::queue::{Permit, Queue};
+use self::program_cache::{Delay, Entry, Namespace, ProgramCache};
 use self::store::{CodeDirectory, CodeStore};
 use self::unload::Unloader;
 use crate::compiler::binary::{code_size, has_gc_heap, has_line_numbers};
@@ -62,7 +68,7 @@ use crate::compiler::engine::{Engines, Flavor, ProgramKey};
 use crate::compiler::program::{Code, Program};
 use crate::cpu::slices::Metering;
 use crate::http::application::{ApplicationFormat, adapted, routes};
-use crate::memory::{InsufficientMemory, NodeMemory, Reservation};
+use crate::memory::{NodeMemory, Reservation};
 use crate::options::{Placement, WasmOptions};
 use crate::wasi::interface::Interfaces;
 use crate::wasi::offers;
@@ -83,14 +89,20 @@ const BACKGROUND: i32 = 10;
 /// How long optimization is delayed so that waiting containers can start on quick code. Even
 /// low-priority threads slow them down, by contending for caches and the process's memory map.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// How long creating a container waits for memory before it fails and the node retries. The wait is
-/// limited because a pod cannot be deleted during it.
+/// How long creating a container waits for memory before it fails and the node retries.
 const MEMORY_WAIT: Duration = Duration::from_secs(30);
+/// How long a container waits for a slot before its status names the queue.
+const QUEUE_REPORTED_AFTER: Duration = Duration::from_secs(2);
 /// After a step that needs at least this many bytes, it is worth returning the freed memory to the
 /// system.
 const TRIM_FROM: u64 = 32 << 20;
 /// How often an optimization that is waiting for memory checks that its program is still in use.
 const UNUSED_CHECK: Duration = Duration::from_mins(10);
+
+const READING_SLOTS: Resource = Resource::counted("reading slots");
+const SMALL_SLOTS: Resource = Resource::counted("compiler slots for small images");
+const LARGE_SLOTS: Resource = Resource::counted("compiler slots for large images");
+const BACKGROUND_SLOTS: Resource = Resource::counted("optimizer slots");
 
 /// Compiles images and caches the resulting programs.
 #[derive(Debug)]
@@ -107,10 +119,12 @@ pub(crate) struct Compiler {
     code_dir: Option<PathBuf>,
     /// A separate queue for reading images and loading stored code, so that neither waits behind a
     /// compilation.
-    reading: Queue,
-    small: Queue,
-    large: Queue,
-    background: Queue,
+    reading: Budget,
+    small: Budget,
+    large: Budget,
+    background: Budget,
+    /// `None` if this process compiles.
+    command: Option<CompilerCommand>,
     program_cache: Mutex<ProgramCache>,
     /// The size in bytes of the last large image, and how long it took to become runnable.
     last_large: Mutex<Option<(u64, Duration)>>,
@@ -119,7 +133,8 @@ pub(crate) struct Compiler {
 /// One step in building a program.
 #[derive(Clone, Copy)]
 struct Step<'a> {
-    queue: &'a Queue,
+    queue: &'a Budget,
+    owner: &'a Owner,
     /// Determines the step's rank in the queue.
     cost: u64,
     /// The memory that the step needs, in bytes.
@@ -128,11 +143,23 @@ struct Step<'a> {
     delay: Option<Delay>,
 }
 
-/// Permission to run a step: a queue permit and a memory reservation.
+/// A request for a program that has to be built.
+struct Build<'a> {
+    image: &'a Image,
+    metering: Metering,
+    owner: &'a Owner,
+    entry: &'a Arc<Entry>,
+    namespace: &'a Arc<Namespace>,
+}
+
+/// Permission to run a step: a slot and a memory reservation.
 struct Admission {
-    _permit: Option<Permit>,
+    _slot: Guard,
     memory: Reservation,
 }
+
+/// Builds a program with one of the compilers.
+type Compile = fn(&Compiler, &Job, &Supervisor) -> Result<Arc<Program>, CompileError>;
 
 /// Chooses the engine of an image's final code.
 type Choice = fn(&Engines, Metering, Calls) -> Result<Arc<Flavor>, EngineError>;
@@ -146,8 +173,10 @@ impl Compiler {
         images: Arc<ImageStore>,
         engines: Arc<Engines>,
         options: &WasmOptions,
+        budgets: &Budgets,
     ) -> Self {
-        let queue = || Queue::new(options.compile_concurrency);
+        let slots = options.compiler_slots();
+        let is_inline = options.placement != Placement::Threads;
         let code_dir = dir.clone().or_else(|| options.code_cache.clone());
         let store = Arc::new(CodeStore::new(dir, options.code_cache.as_deref()));
         Self {
@@ -159,12 +188,13 @@ impl Compiler {
             formats: options.formats.clone(),
             // Winch has tier 1 support in wasmtime, with fuzzing and security releases, on x86-64.
             quick_start: options.quick_start && cfg!(target_arch = "x86_64"),
-            is_inline: options.placement != Placement::Threads,
+            is_inline,
             code_dir,
-            reading: queue(),
-            small: queue(),
-            large: queue(),
-            background: Queue::new(1),
+            reading: Budget::new(READING_SLOTS, slots),
+            small: budgets.of(SMALL_SLOTS, slots),
+            large: budgets.of(LARGE_SLOTS, slots),
+            background: budgets.of(BACKGROUND_SLOTS, limit_with_share(1)),
+            command: options.compiler.clone().filter(|_| !is_inline),
             program_cache: Mutex::default(),
             last_large: Mutex::default(),
         }
@@ -173,20 +203,30 @@ impl Compiler {
     /// Returns an image's program, compiling the image if necessary. The error describes what is
     /// wrong with the image, or reports a lack of memory.
     ///
-    /// Calls `on_delay` when it has to wait for a large image to compile, or for memory.
+    /// Calls `on_delay` when it has to wait for a large image to compile, for a slot, or for
+    /// memory. Fails as soon as `owner` ends.
     pub(crate) async fn program(
         self: &Arc<Self>,
         image: &Image,
         metering: Metering,
+        owner: &Owner,
         on_delay: impl Fn(Delay),
     ) -> Result<Arc<Program>, CompileError> {
         let entry = self.program_cache.lock().entry(&image.digest, metering);
+        let build = Build {
+            image,
+            metering,
+            owner,
+            entry: &entry,
+            namespace: &entry.namespace(&owner.name().namespace, &image.name),
+        };
         // Boxed, because otherwise every pod's task would reserve space for these futures.
-        let program = Box::pin(self.find_or_build(image, metering, &entry));
+        let program = Box::pin(self.find_or_build(&build));
         let shortage = Box::pin(follow_delays(&entry, on_delay));
         let program = tokio::select! {
             biased;
             program = program => program?,
+            ended = owner.ended() => return Err(TakeError::Ended(ended).into()),
             shortage = shortage => return Err(CompileError::MemoryTimeout(shortage)),
         };
         self.program_cache.lock().hold(&entry, &program);
@@ -195,15 +235,26 @@ impl Compiler {
 
     async fn find_or_build(
         self: &Arc<Self>,
-        image: &Image,
-        metering: Metering,
+        build: &Build<'_>,
+    ) -> Result<Arc<Program>, CompileError> {
+        let _turn = build.namespace.turn.lock().await;
+        if let Some(program) = build.entry.program.lock().await.upgrade() {
+            return Ok(program);
+        }
+        self.build(build).await
+    }
+
+    /// Runs the step that yields a program, unless another namespace has built it in the meantime.
+    async fn unless_built(
+        &self,
         entry: &Entry,
+        step: impl Future<Output = Result<Arc<Program>, CompileError>>,
     ) -> Result<Arc<Program>, CompileError> {
         let mut known = entry.program.lock().await;
         if let Some(program) = known.upgrade() {
             return Ok(program);
         }
-        let program = self.build(image, metering, entry).await?;
+        let program = step.await?;
         *known = Arc::downgrade(&program);
         if program.is_library() {
             self.unloader.track(&program);
@@ -211,23 +262,32 @@ impl Compiler {
         Ok(program)
     }
 
-    /// Compiles an image before a container needs it. This skips libraries, because only their pod
-    /// says whether they count fuel, and they often do.
+    /// Compiles an imported image before a container needs it. This skips libraries, because only
+    /// their pod says whether they count fuel, and they often do.
     pub(crate) async fn compile_ahead(self: &Arc<Self>, image: &Image, metering: Metering) {
         if self.program_cache.lock().has(&image.digest) {
             return;
         }
-        let is_library = tokio::time::timeout(MEMORY_WAIT, self.is_library(image)).await;
+        let entry = self.program_cache.lock().entry(&image.digest, metering);
+        let namespace = entry.namespace(&Owner::image(&image.name).name().namespace, &image.name);
+        let owner = &namespace.image;
+        let is_library = tokio::time::timeout(MEMORY_WAIT, self.is_library(image, owner)).await;
         // Any error is reported later, when a container is created from the image.
         if matches!(is_library, Ok(Ok(false))) {
-            let _ = self.program(image, metering, |_| ()).await;
+            let _ = self.program(image, metering, owner, |_| ()).await;
         }
     }
 
-    async fn is_library(self: &Arc<Self>, image: &Image) -> Result<bool, CompileError> {
-        let admission = self.admit_unobserved(self.reading_step(image)).await?;
+    async fn is_library(
+        self: &Arc<Self>,
+        image: &Image,
+        owner: &Owner,
+    ) -> Result<bool, CompileError> {
+        let admission = self
+            .admit_unobserved(self.reading_step(image, owner))
+            .await?;
         let digest = image.digest.clone();
-        let inspect = move |this: &Self| {
+        let inspect = move |this: &Self, _: &Supervisor| {
             let inspection = coracle_images::inspect(&this.contents(&digest)?.0);
             Ok(inspection.is_ok_and(|inspection| binary::is_library(&inspection)))
         };
@@ -273,13 +333,16 @@ impl Compiler {
         program: Arc<Program>,
     ) -> Result<Arc<Code>, CompileError> {
         let step = Step {
-            queue: self.queue_for(&program.job),
+            queue: self.queue_for(program.job.cost),
+            owner: &program.job.owner,
             cost: program.job.cost,
             memory: program.job.footprint.optimized,
             delay: None,
         };
         let admission = self.admit_unobserved(step).await?;
-        let compile = move |this: &Self| this.switch_to_optimized(&program, 0);
+        let compile = move |this: &Self, supervisor: &Supervisor| {
+            this.switch_to_optimized(&program, 0, supervisor)
+        };
         self.run(admission, compile).await
     }
 
@@ -301,6 +364,10 @@ impl Compiler {
                 "Waiting for memory to compile image {name:?}: {}",
                 MemoryShortage { needed, free }
             );
+        }
+        if let Delay::Queued { cost } = delay {
+            let queue = self.queue_for(cost).report().describe_queue();
+            return format!("Image {name:?} is waiting for {queue}");
         }
         let megabytes = |bytes: u64| format!("{:.1} MB", bytes as f64 / 1e6);
         let mut message = format!(
@@ -332,13 +399,13 @@ impl Compiler {
             .collect()
     }
 
-    /// Waits until a step has both its memory and a queue permit. It never holds one while waiting
-    /// for the other.
+    /// Waits until a step has both its memory and a slot. It never holds one while waiting for the
+    /// other.
     async fn admit(
         &self,
         step: Step<'_>,
         delay: &watch::Sender<Option<Delay>>,
-    ) -> Result<Admission, InsufficientMemory> {
+    ) -> Result<Admission, CompileError> {
         let memory = &self.memory.compilations;
         loop {
             let on_wait = |free| {
@@ -351,12 +418,12 @@ impl Compiler {
             };
             memory.wait_for(step.memory, on_wait).await?;
             delay.send_replace(step.delay);
-            let permit = step.queue.enter(step.cost).await.ok();
-            // The memory may have been taken while this step was queued. If so, give up the permit
+            let slot = wait_for_slot(step, delay).await?;
+            // The memory may have been taken while this step was queued. If so, give up the slot
             // and start over.
             if let Some(reservation) = memory.try_reserve(step.memory) {
                 return Ok(Admission {
-                    _permit: permit,
+                    _slot: slot,
                     memory: reservation,
                 });
             }
@@ -364,37 +431,40 @@ impl Compiler {
     }
 
     /// Admits a step whose delays no container reports.
-    async fn admit_unobserved(&self, step: Step<'_>) -> Result<Admission, InsufficientMemory> {
+    async fn admit_unobserved(&self, step: Step<'_>) -> Result<Admission, CompileError> {
         let unobserved = watch::Sender::new(None);
         self.admit(step, &unobserved).await
     }
 
-    fn reading_step(&self, image: &Image) -> Step<'_> {
+    fn reading_step<'a>(&'a self, image: &Image, owner: &'a Owner) -> Step<'a> {
         Step {
             queue: &self.reading,
+            owner,
             cost: image.size,
             memory: image.size,
             delay: None,
         }
     }
 
-    fn queue_for(&self, job: &Job) -> &Queue {
-        if job.cost >= LARGE {
+    fn queue_for(&self, cost: u64) -> &Budget {
+        if cost >= LARGE {
             &self.large
         } else {
             &self.small
         }
     }
 
-    /// Runs an admitted step, which may block.
+    /// Runs an admitted step, which may block. Dropping the future kills its child process.
     async fn run<T: Send + 'static>(
         self: &Arc<Self>,
         admission: Admission,
-        work: impl FnOnce(&Self) -> Result<T, CompileError> + Send + 'static,
+        work: impl FnOnce(&Self, &Supervisor) -> Result<T, CompileError> + Send + 'static,
     ) -> Result<T, CompileError> {
         let compiler = Arc::clone(self);
+        let supervisor = Arc::new(Supervisor::new(admission.memory.with_spare()));
+        let _cancel = CancelOnDrop(Arc::clone(&supervisor));
         let done = spawn_blocking(move || {
-            let result = work(&compiler);
+            let result = work(&compiler, &supervisor);
             if admission.memory.bytes() >= TRIM_FROM {
                 coracle_os::process::trim_heap();
             }
@@ -405,28 +475,35 @@ impl Compiler {
         done.await.map_err(CompileError::Task)?
     }
 
-    async fn build(
-        self: &Arc<Self>,
-        image: &Image,
-        metering: Metering,
-        entry: &Entry,
-    ) -> Result<Arc<Program>, CompileError> {
+    async fn build(self: &Arc<Self>, build: &Build<'_>) -> Result<Arc<Program>, CompileError> {
+        let Build {
+            image,
+            metering,
+            entry,
+            ..
+        } = *build;
         // Clear any delay left by an earlier attempt that gave up while waiting.
         entry.delay.send_replace(None);
         let digest = image.digest.clone();
-        let admission = self.admit(self.reading_step(image), &entry.delay).await?;
+        let reading = self.reading_step(image, build.owner);
+        let admission = self.admit(reading, &entry.delay).await?;
+        let owner = Owner::new("image", &build.owner.name().namespace, &image.name);
         // Under virtual time, building takes one step wherever the code comes from. Otherwise the
         // order of tasks would depend on what is cached.
         if self.is_inline || metering == Metering::Virtual {
-            let build = move |this: &Self| this.shared_program(&digest, metering);
-            return self.run(admission, build).await;
+            let work = move |this: &Self, supervisor: &Supervisor| {
+                this.shared_program(&digest, metering, &owner, supervisor)
+            };
+            return self.unless_built(entry, self.run(admission, work)).await;
         }
-        let read = move |this: &Self| this.read(Engines::flavor, digest, metering);
+        let read =
+            move |this: &Self, _: &Supervisor| this.read(Engines::flavor, digest, metering, owner);
         let (job, stored_code) = self.run(admission, read).await?;
         if let Some(compiled) = stored_code {
-            return Program::new(&job, &job.flavor, &compiled);
+            let link = async { Program::new(&job, &job.flavor, &compiled) };
+            return self.unless_built(entry, link).await;
         }
-        let program = self.compile(job, image, metering, entry).await;
+        let program = self.compile(job, build).await;
         entry.delay.send_replace(None);
         program
     }
@@ -436,6 +513,8 @@ impl Compiler {
         &self,
         digest: &str,
         metering: Metering,
+        owner: &Owner,
+        supervisor: &Supervisor,
     ) -> Result<Arc<Program>, CompileError> {
         let shared = self.engines.shared_program(ProgramKey {
             code: self.contents(digest)?.1,
@@ -447,7 +526,7 @@ impl Compiler {
         if let Some(program) = shared.as_ref() {
             return Ok(Arc::clone(program));
         }
-        let program = self.final_program(digest, metering)?;
+        let program = self.final_program(digest, metering, owner, supervisor)?;
         // A library is not shared, because each runtime unloads its own when it is idle.
         if !program.is_library() {
             *shared = Some(Arc::clone(&program));
@@ -460,12 +539,15 @@ impl Compiler {
         &self,
         digest: &str,
         metering: Metering,
+        owner: &Owner,
+        supervisor: &Supervisor,
     ) -> Result<Arc<Program>, CompileError> {
         let build = |engine: Choice| -> Result<Arc<Program>, CompileError> {
-            let (job, stored_code) = self.read(engine, digest.to_owned(), metering)?;
+            let (job, stored_code) =
+                self.read(engine, digest.to_owned(), metering, owner.clone())?;
             match stored_code {
                 Some(compiled) => Program::new(&job, &job.flavor, &compiled),
-                None => self.optimized_program(&job),
+                None => self.optimized_program(&job, supervisor),
             }
         };
         if metering == Metering::Virtual && self.quick_start {
@@ -483,24 +565,28 @@ impl Compiler {
     async fn compile(
         self: &Arc<Self>,
         job: Job,
-        image: &Image,
-        metering: Metering,
-        entry: &Entry,
+        build: &Build<'_>,
     ) -> Result<Arc<Program>, CompileError> {
+        let Build {
+            image,
+            metering,
+            entry,
+            ..
+        } = *build;
         let size = image.size;
         let is_large = job.cost >= LARGE;
-        let queue = self.queue_for(&job);
         let step = |memory| Step {
-            queue,
+            queue: self.queue_for(job.cost),
+            owner: build.owner,
             cost: job.cost,
             memory,
             delay: is_large.then_some(Delay::Compiling),
         };
-        let timed = |compile: fn(&Self, &Job) -> Result<Arc<Program>, CompileError>| {
+        let timed = |compile: Compile| {
             let job = job.clone();
-            move |this: &Self| {
+            move |this: &Self, supervisor: &Supervisor| {
                 let started = Instant::now();
-                let program = compile(this, &job)?;
+                let program = compile(this, &job, supervisor)?;
                 if is_large {
                     *this.last_large.lock() = Some((size, started.elapsed()));
                 }
@@ -512,13 +598,18 @@ impl Compiler {
         // when they started.
         if self.quick_start && metering == Metering::Off && wants_quick_code {
             let admission = self.admit(step(job.footprint.quick), &entry.delay).await?;
-            match self.run(admission, timed(Self::quick_program)).await {
-                Ok(program) => {
-                    tokio::spawn(
-                        Arc::clone(self).optimize_later(job.clone(), Arc::downgrade(&program)),
-                    );
-                    return Ok(program);
-                }
+            let quick = async {
+                let program = self.run(admission, timed(Self::quick_program)).await?;
+                let later = Arc::clone(self).optimize_later(
+                    Arc::downgrade(&program),
+                    Arc::clone(build.namespace),
+                    job.clone(),
+                );
+                tokio::spawn(later);
+                Ok(program)
+            };
+            match self.unless_built(entry, quick).await {
+                Ok(program) => return Ok(program),
                 // Winch lacks some proposals, such as garbage collection and exceptions, so only
                 // Cranelift may reject an image.
                 Err(error) => tracing::debug!(digest = job.digest, %error, "no quick code"),
@@ -527,15 +618,22 @@ impl Compiler {
         let admission = self
             .admit(step(job.footprint.optimized), &entry.delay)
             .await?;
-        self.run(admission, timed(Self::optimized_program)).await
+        let optimized = self.run(admission, timed(Self::optimized_program));
+        self.unless_built(entry, optimized).await
     }
 
     /// Replaces a program's quick code with optimized code. On failure, the quick code stays in
     /// use.
-    async fn optimize_later(self: Arc<Self>, job: Job, program: Weak<Program>) {
+    async fn optimize_later(
+        self: Arc<Self>,
+        program: Weak<Program>,
+        namespace: Arc<Namespace>,
+        job: Job,
+    ) {
         tokio::time::sleep(HEAD_START).await;
         let digest = job.digest.clone();
-        if let Err(error) = self.replace_code(job, program).await {
+        let owner = &namespace.image;
+        if let Ok(Err(error)) = owner.run(self.replace_code(job, program, owner)).await {
             tracing::warn!(
                 digest,
                 %error,
@@ -548,9 +646,11 @@ impl Compiler {
         self: &Arc<Self>,
         job: Job,
         program: Weak<Program>,
+        owner: &Owner,
     ) -> Result<(), CompileError> {
         let step = Step {
             queue: &self.background,
+            owner,
             cost: job.cost,
             memory: job.footprint.optimized,
             delay: None,
@@ -565,11 +665,12 @@ impl Compiler {
                 break admitted?;
             }
         };
-        let replace = move |this: &Self| {
+        let replace = move |this: &Self, supervisor: &Supervisor| {
             let Some(program) = program.upgrade() else {
                 return Ok(());
             };
-            this.switch_to_optimized(&program, BACKGROUND).map(drop)
+            this.switch_to_optimized(&program, BACKGROUND, supervisor)
+                .map(drop)
         };
         self.run(admission, replace).await
     }
@@ -579,8 +680,9 @@ impl Compiler {
         &self,
         program: &Arc<Program>,
         niceness: i32,
+        supervisor: &Supervisor,
     ) -> Result<Arc<Code>, CompileError> {
-        let compiled = self.optimize(&program.job, niceness)?;
+        let compiled = self.optimize(&program.job, niceness, supervisor)?;
         let code = Code::link(Arc::clone(&program.job.flavor), &compiled)?;
         Ok(self.unloader.replace(program, code))
     }
@@ -592,6 +694,7 @@ impl Compiler {
         engine: Choice,
         digest: String,
         metering: Metering,
+        owner: Owner,
     ) -> Result<(Job, Option<Compiled>), CompileError> {
         let (bytes, key) = self.contents(&digest)?;
         let imports = process::imports_of(&key, &bytes);
@@ -609,6 +712,7 @@ impl Compiler {
         Ok((
             Job {
                 digest,
+                owner,
                 key,
                 flavor,
                 calls,
@@ -644,9 +748,27 @@ impl Compiler {
         Ok((program.into(), key))
     }
 
-    fn quick_program(&self, job: &Job) -> Result<Arc<Program>, CompileError> {
+    fn machine_code(
+        &self,
+        flavor: &Flavor,
+        job: &Job,
+        niceness: i32,
+        supervisor: &Supervisor,
+    ) -> Result<MachineCode, CompileError> {
+        let image = self.binary(&job.digest)?;
+        match &self.command {
+            Some(command) => supervisor.compile(command, flavor.settings, image, niceness),
+            None => MachineCode::compile(flavor.settings, &image, niceness),
+        }
+    }
+
+    fn quick_program(
+        &self,
+        job: &Job,
+        supervisor: &Supervisor,
+    ) -> Result<Arc<Program>, CompileError> {
         let flavor = self.engines.quick(Metering::Off, job.calls)?;
-        let compile = || MachineCode::compile(&flavor, &self.contents(&job.digest)?.0, 0);
+        let compile = || self.machine_code(&flavor, job, 0, supervisor);
         // A state directory stores only optimized code.
         let compiled = match *self.store {
             CodeStore::Cache(_) => self.store.compile(&flavor, &job.key, compile)?,
@@ -655,13 +777,21 @@ impl Compiler {
         Program::new(job, &flavor, &compiled)
     }
 
-    fn optimized_program(&self, job: &Job) -> Result<Arc<Program>, CompileError> {
-        Program::new(job, &job.flavor, &self.optimize(job, 0)?)
+    fn optimized_program(
+        &self,
+        job: &Job,
+        supervisor: &Supervisor,
+    ) -> Result<Arc<Program>, CompileError> {
+        Program::new(job, &job.flavor, &self.optimize(job, 0, supervisor)?)
     }
 
-    fn optimize(&self, job: &Job, niceness: i32) -> Result<Compiled, CompileError> {
-        let compile =
-            || MachineCode::compile(&job.flavor, &self.contents(&job.digest)?.0, niceness);
+    fn optimize(
+        &self,
+        job: &Job,
+        niceness: i32,
+        supervisor: &Supervisor,
+    ) -> Result<Compiled, CompileError> {
+        let compile = || self.machine_code(&job.flavor, job, niceness, supervisor);
         let was_stored = self.images.has(&job.digest);
         let compiled = self.store.compile(&job.flavor, &job.key, compile);
         // If the image was removed during the compilation, do not leave its code behind.
@@ -720,6 +850,28 @@ impl Compiler {
         self.program_cache.lock().forget(digest);
         self.store.remove(digest);
     }
+}
+
+/// Waits for a step's slot, and reports a queue that does not move at once.
+async fn wait_for_slot(
+    step: Step<'_>,
+    delay: &watch::Sender<Option<Delay>>,
+) -> Result<Guard, TakeError> {
+    let mut taking = step.queue.take_by_cost(step.owner, 1, step.cost);
+    if !taking.is_waiting() {
+        return taking.await;
+    }
+    if let Ok(slot) = tokio::time::timeout(QUEUE_REPORTED_AFTER, &mut taking).await {
+        return slot;
+    }
+    // Reading is quick, so only a compiler's queue is worth a message.
+    if step.queue.report().resource == READING_SLOTS {
+        return taking.await;
+    }
+    delay.send_replace(Some(Delay::Queued { cost: step.cost }));
+    let slot = taking.await?;
+    delay.send_replace(Some(Delay::Compiling));
+    Ok(slot)
 }
 
 /// Reports each kind of delay when it begins. Returns only if memory is still short after

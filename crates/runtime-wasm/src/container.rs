@@ -7,6 +7,7 @@ pub(crate) mod platform;
 pub(crate) mod termination;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use coracle_os::task::spawn_blocking;
@@ -17,8 +18,8 @@ use coracle_runtime::{
 use http::Response;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use wasmtime::Store;
 use wasmtime::component::Accessor;
+use wasmtime::{Store, Trap};
 use wasmtime_wasi_http::WasiBody;
 
 use crate::calls::library::{self, Library};
@@ -273,10 +274,14 @@ impl Container {
     /// limited rate.
     pub(crate) fn report_trap(&self, error: &wasmtime::Error) {
         // Use tokio's clock, which follows the cluster's virtual time if it has any.
-        if self
-            .account
-            .count_trap(tokio::time::Instant::now().into_std())
-        {
+        let now = tokio::time::Instant::now().into_std();
+        let is_due = self.account.count_trap(now);
+        let is_trap = error
+            .downcast_ref::<Trap>()
+            .is_some_and(|trap| *trap != Trap::Interrupt);
+        // A recent timeout must not hide a bug from a simulation.
+        let is_first = is_trap && !self.account.has_own_trap.swap(true, Ordering::Relaxed);
+        if is_due || is_first {
             let message = exit::bounded(&error.root_cause().to_string());
             self.environment
                 .platform
@@ -284,6 +289,7 @@ impl Container {
                 .event(RuntimeEvent::HandlerFailed {
                     id: self.id().clone(),
                     message,
+                    is_trap,
                 });
         }
     }

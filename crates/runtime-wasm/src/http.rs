@@ -1,6 +1,7 @@
 //! HTTP for guests: serves `wasi:http` components, and sends their outgoing requests.
 
 pub(crate) mod application;
+pub(crate) mod body_stream;
 pub(crate) mod exchange;
 pub(crate) mod http2;
 pub(crate) mod membership;

@@ -57,6 +57,7 @@ pub use calls::run::{Attempt, Refusal};
 pub use calls::stub::{Stub, StubKey, Stubs};
 pub use calls::usage::{CallUsage, Metered};
 pub use calls::value::{Invocation, Value};
+pub use compiler::child::{CompilerCommand, compile_for_parent};
 pub use container::database::{Database, QueryResult};
 pub use container::guest::Guest;
 pub use container::platform::ContainerHandle;
@@ -65,7 +66,7 @@ pub use error::Error;
 pub use http::application::{Application, ApplicationFormat, ApplicationSource, Component};
 pub use http::router::{Route, Router, SocketUse};
 pub use http::trigger::{InstanceCall, Trigger, TriggerHost};
-pub use memory::NodeMemory;
+pub use memory::{ContainerMemory, Held, HoldError, NodeMemory};
 #[cfg(feature = "diagnostics")]
 pub use observe::profile::ProfileError;
 pub use options::{Placement, WasmOptions};

@@ -1,7 +1,9 @@
 //! Memory accounting for guests, with totals per container, per pod and per node.
 
 mod compilations;
+mod held;
 pub(crate) mod limiter;
+mod loan;
 mod node;
 pub(crate) mod permits;
 
@@ -10,10 +12,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use coracle_api::phrases::NODE_MEMORY;
+use coracle_http::buffers::Buffers;
+use coracle_runtime::budget::Owner;
 use coracle_runtime::{Limits, MemoryLimitError, check_memory_limit};
 use wasmtime::{GcHeapOutOfMemory, ResourceLimiter};
 
 pub(crate) use self::compilations::{InsufficientMemory, Reservation};
+pub use self::held::{ContainerMemory, Held, HoldError};
+pub(crate) use self::loan::NoMemoryForCall;
+use self::loan::{InstanceLoan, Loans};
 pub use self::node::NodeMemory;
 use crate::cpu::meter::Meter;
 
@@ -25,19 +32,30 @@ pub(crate) const MEMORIES_MAX: u32 = 32;
 const TABLES_MAX: usize = 128;
 /// The size of a table element in bytes.
 const TABLE_ELEMENT_BYTES: usize = size_of::<usize>();
+/// The least that the HTTP requests of a container may hold, however low its memory limit is.
+const BUFFER_BYTES_MIN: u64 = 4 << 20;
 /// Stands for no limit, so that a limit fits into an atomic.
 const UNLIMITED: u64 = u64::MAX;
 
-/// The memory that the containers of one pod hold, and its limit. The default has no limit.
+/// The memory that the containers of one pod hold, and its limit. The default has no limit,
+/// and belongs to the runtime itself.
 #[derive(Debug)]
 pub(crate) struct PodMemory {
+    pub(crate) owner: Owner,
     limit: AtomicU64,
     used: AtomicU64,
 }
 
 impl Default for PodMemory {
     fn default() -> Self {
+        Self::new(Owner::new("runtime", "", "wasm"))
+    }
+}
+
+impl PodMemory {
+    pub(crate) fn new(owner: Owner) -> Self {
         Self {
+            owner,
             limit: AtomicU64::new(UNLIMITED),
             used: AtomicU64::new(0),
         }
@@ -49,7 +67,12 @@ impl Default for PodMemory {
 pub(crate) struct MemoryAccount {
     limit: AtomicU64,
     used: AtomicU64,
+    /// The part of `used` that calls have borrowed from the node's spare memory.
+    borrowed: AtomicU64,
     request: AtomicU64,
+    pub(crate) loans: Loans,
+    /// Created on first use.
+    buffers: OnceLock<Arc<Buffers>>,
     pod: Arc<PodMemory>,
     node: Arc<NodeMemory>,
     kill: OnceLock<Kill>,
@@ -149,7 +172,10 @@ impl MemoryAccount {
         Self {
             limit: AtomicU64::new(limit.unwrap_or(UNLIMITED)),
             used: AtomicU64::new(0),
+            borrowed: AtomicU64::new(0),
             request: AtomicU64::new(0),
+            loans: Loans::default(),
+            buffers: OnceLock::new(),
             pod: Arc::default(),
             node,
             kill: OnceLock::new(),
@@ -188,7 +214,29 @@ impl MemoryAccount {
         self.pod
             .limit
             .store(limits.shared.memory.unwrap_or(UNLIMITED), Ordering::Relaxed);
+        if let Some(buffers) = self.buffers.get() {
+            buffers.set_limit(self.buffer_limit());
+        }
         Ok(())
+    }
+
+    /// The memory for the container's HTTP traffic. It comes on top of the guests' own, so that
+    /// clients that do not read cannot get the container killed.
+    pub(crate) fn buffers(&self) -> &Arc<Buffers> {
+        self.buffers.get_or_init(|| {
+            let buffers = Buffers::new(&self.node.spare, self.owner());
+            buffers.set_limit(self.buffer_limit());
+            buffers
+        })
+    }
+
+    fn buffer_limit(&self) -> u64 {
+        self.limit.load(Ordering::Relaxed).max(BUFFER_BYTES_MIN)
+    }
+
+    /// The container's pod, which ends when its sandbox is removed.
+    pub(crate) fn owner(&self) -> &Owner {
+        &self.pod.owner
     }
 
     /// The limit in bytes.
@@ -222,13 +270,19 @@ impl MemoryAccount {
         }
     }
 
-    /// Returns usage minus the request, in bytes.
-    fn excess(&self) -> i128 {
-        i128::from(self.used()) - i128::from(self.request.load(Ordering::Relaxed))
+    /// Returns the bytes that count toward the node's limit for guests.
+    fn charged(&self) -> u64 {
+        let borrowed = self.borrowed.load(Ordering::Relaxed);
+        self.used().saturating_sub(borrowed)
     }
 
-    fn grow(&self, bytes: u64, overdraws: bool) -> Result<(), MemoryExceeded> {
-        // Charge the container, the pod and the node in turn, rolling back if a later one refuses.
+    /// Returns those bytes minus the request.
+    fn excess(&self) -> i128 {
+        i128::from(self.charged()) - i128::from(self.request.load(Ordering::Relaxed))
+    }
+
+    /// Charges the container and its pod, or neither.
+    fn reserve(&self, bytes: u64) -> Result<(), MemoryExceeded> {
         let limit = self.limit.load(Ordering::Relaxed);
         if !reserve(&self.used, limit, bytes) {
             return Err(MemoryExceeded::Container { limit });
@@ -238,10 +292,18 @@ impl MemoryAccount {
             self.used.fetch_sub(bytes, Ordering::Relaxed);
             return Err(MemoryExceeded::Pod { limit });
         }
-        self.node.charge(self, bytes, overdraws).inspect_err(|_| {
-            self.pod.used.fetch_sub(bytes, Ordering::Relaxed);
-            self.used.fetch_sub(bytes, Ordering::Relaxed);
-        })
+        Ok(())
+    }
+
+    fn unreserve(&self, bytes: u64) {
+        self.used.fetch_sub(bytes, Ordering::Relaxed);
+        self.pod.used.fetch_sub(bytes, Ordering::Relaxed);
+    }
+
+    fn grow(&self, bytes: u64, overdraws: bool) -> Result<(), MemoryExceeded> {
+        self.reserve(bytes)?;
+        let charged = self.node.charge(self, bytes, overdraws);
+        charged.inspect_err(|_| self.unreserve(bytes))
     }
 
     /// Charges host memory that is held on behalf of the container's guests, until the returned
@@ -262,22 +324,8 @@ impl MemoryAccount {
     }
 
     fn shrink(&self, bytes: u64) {
-        self.used.fetch_sub(bytes, Ordering::Relaxed);
-        self.pod.used.fetch_sub(bytes, Ordering::Relaxed);
-        self.node.used.fetch_sub(bytes, Ordering::Relaxed);
-    }
-}
-
-/// Host memory that is charged to a container. Dropping it releases the charge.
-#[derive(Debug)]
-pub(crate) struct Held {
-    account: Arc<MemoryAccount>,
-    bytes: u64,
-}
-
-impl Drop for Held {
-    fn drop(&mut self) {
-        self.account.shrink(self.bytes);
+        self.unreserve(bytes);
+        self.node.release(bytes);
     }
 }
 
@@ -294,6 +342,8 @@ pub(crate) struct InstanceMemory {
     limit: u64,
     /// The meter of the call that the instance is handling.
     meter: Option<Arc<Meter>>,
+    /// The part of `held` that is borrowed. `None` unless the instance is a library's.
+    loan: Option<Arc<InstanceLoan>>,
 }
 
 impl InstanceMemory {
@@ -304,11 +354,25 @@ impl InstanceMemory {
             last: 0,
             limit: UNLIMITED,
             meter: None,
+            loan: None,
         }
+    }
+
+    /// Makes the instance borrow whatever exceeds its container's request.
+    pub(crate) fn borrow_for_calls(&mut self) {
+        self.loan = Some(InstanceLoan::new(Arc::clone(&self.account)));
+    }
+
+    /// Returns whether the node or another call needs the memory of this instance.
+    pub(crate) fn is_needed(&self) -> bool {
+        self.loan.as_ref().is_some_and(|loan| loan.is_needed())
     }
 
     /// Reports the instance's size to `meter`, now and whenever it grows.
     pub(crate) fn report_to(&mut self, meter: Option<Arc<Meter>>) {
+        if let Some(loan) = &self.loan {
+            loan.call.lock().clone_from(&meter);
+        }
         self.meter = meter;
         self.report();
     }
@@ -339,9 +403,11 @@ impl InstanceMemory {
         }
         // Return an error rather than `false`, so that the guest is terminated instead of seeing a
         // failed allocation.
-        self.account
-            .grow(bytes, false)
-            .map_err(wasmtime::Error::new)?;
+        let exceeds_request = || self.account.excess() + i128::from(bytes) > 0;
+        match &self.loan {
+            Some(loan) if loan.bytes() > 0 || exceeds_request() => loan.grow(bytes)?,
+            _ => self.account.grow(bytes, false)?,
+        }
         self.held += bytes;
         self.last = bytes;
         self.report();
@@ -365,15 +431,25 @@ impl InstanceMemory {
     }
 
     fn undo(&mut self) {
-        self.account.shrink(self.last);
-        self.held -= self.last;
+        self.release(self.last);
         self.last = 0;
+    }
+
+    /// Releases the bytes that were charged last. An instance borrows only after its other bytes.
+    fn release(&mut self, bytes: u64) {
+        let borrowed = self.loan.as_ref().map_or(0, |loan| {
+            let borrowed = loan.bytes().min(bytes);
+            loan.shrink(borrowed);
+            borrowed
+        });
+        self.account.shrink(bytes - borrowed);
+        self.held -= bytes;
     }
 }
 
 impl Drop for InstanceMemory {
     fn drop(&mut self) {
-        self.account.shrink(self.held);
+        self.release(self.held);
     }
 }
 

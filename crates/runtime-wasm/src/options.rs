@@ -10,6 +10,7 @@ use coracle_sandbox::virtual_disk::NodeDisk;
 use coracle_telemetry::Tracer;
 use coracle_volume::Volumes;
 
+use crate::compiler::child::CompilerCommand;
 use crate::http::application::ApplicationFormat;
 use crate::memory::NodeMemory;
 use crate::wasi::interface::Interface;
@@ -70,9 +71,13 @@ pub struct WasmOptions {
     /// The size of a guest's call stack in bytes, from 256 KiB to 256 MiB. The default is 4 MiB.
     /// Only touched pages take memory.
     pub stack_bytes: u64,
-    /// The maximum number of large images that are compiled at once for waiting pods, at least 1.
-    /// The same number of small images can be compiled alongside them.
+    /// The maximum number of large images that are compiled at once for a namespace's waiting pods,
+    /// at least 1. The same number of small images can be compiled alongside them. A third as many
+    /// slots again, rounded up, stay free for other namespaces.
     pub compile_concurrency: usize,
+    /// The command that compiles an image in a child process, which ends with the pod that is
+    /// waiting for it. If `None`, or under virtual time, this process compiles, and always finishes.
+    pub compiler: Option<CompilerCommand>,
     /// Whether a large image starts on quickly compiled code until its optimized code is ready. The
     /// default is true, and the option applies only on x86-64. Under virtual time, every guest
     /// without a fuel limit uses such code permanently.
@@ -96,6 +101,13 @@ pub struct WasmOptions {
     pub tracer: Option<Arc<dyn Tracer>>,
 }
 
+impl WasmOptions {
+    /// The number of slots in each of the compiler's queues.
+    pub(crate) fn compiler_slots(&self) -> u64 {
+        coracle_runtime::budget::limit_with_share(self.compile_concurrency.max(1) as u64)
+    }
+}
+
 impl Default for WasmOptions {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -113,6 +125,7 @@ impl Default for WasmOptions {
             // One compilation already uses every core. A second keeps them busy during the first
             // one's sequential phases.
             compile_concurrency: 2,
+            compiler: None,
             quick_start: true,
             memory: Arc::new(NodeMemory::new(u64::MAX)),
             registries: Some(Registries::default()),
@@ -139,6 +152,7 @@ impl fmt::Debug for WasmOptions {
             .field("max_instances", &self.max_instances)
             .field("stack_bytes", &self.stack_bytes)
             .field("compile_concurrency", &self.compile_concurrency)
+            .field("compiler", &self.compiler)
             .field("quick_start", &self.quick_start)
             .field("memory", &self.memory)
             .field("registries", &self.registries)

@@ -11,15 +11,17 @@ use coracle_api::annotations::calls::CallSettings;
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_api::annotations::core_dump::CORE_DUMP;
 use coracle_api::well_known::PLUGIN_LABEL;
+use coracle_disk::directories;
 use coracle_images::Image;
 use coracle_os::task::spawn_blocking;
+use coracle_runtime::budget::{Owner, TakeError};
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, Login, PullPolicy, RuntimeCommand, RuntimeError,
     RuntimeEvent, Sandbox, VolumeSource, canonical_image_name,
 };
 use coracle_sandbox::attributes::FileAttributes;
 use coracle_sandbox::pod_files::one_component;
-use coracle_sandbox::usage::PodUsage;
+use coracle_sandbox::usage::{ImageCopy, PodUsage};
 use coracle_sandbox::virtual_disk::NodeDisk;
 
 use self::error::PodError;
@@ -67,6 +69,11 @@ impl PodWorker {
             node_files,
             containers: BTreeMap::new(),
         }
+    }
+
+    /// The owner of the current sandbox's work.
+    pub(crate) fn owner(&self) -> &Owner {
+        self.account.owner()
     }
 
     /// Whether nothing of the pod is left.
@@ -117,6 +124,7 @@ impl PodWorker {
             | RuntimeCommand::MeasureStorage(_)
             | RuntimeCommand::MeasureClaims { .. }
             | RuntimeCommand::RemoveImage(_)
+            | RuntimeCommand::RemoveCoreDumps
             | RuntimeCommand::Probe { .. }
             | RuntimeCommand::Stats => {}
         }
@@ -150,6 +158,10 @@ impl PodWorker {
             Err(error) => Err(error),
         };
         if result.is_ok() {
+            if self.sandbox.is_none() {
+                self.account = PodAccount::new(Owner::pod(&sandbox.namespace, &sandbox.name));
+                self.node_files.open = open_files::OpenFiles::new(self.owner().clone());
+            }
             self.shared
                 .network
                 .add_pod(&sandbox, self.node_files.open.clone());
@@ -177,6 +189,7 @@ impl PodWorker {
     }
 
     async fn remove_sandbox(&mut self) {
+        self.owner().end();
         // Kill all containers before waiting for any, so that they terminate in parallel.
         for container in self.containers.values() {
             container.end(TerminationRequest::Kill);
@@ -215,16 +228,17 @@ impl PodWorker {
                     policy,
                     logins,
                 } => {
-                    // Pull in a separate task: a registry is untrusted input, and the node must get
-                    // a reply even if the pull panics.
-                    let pulling = tokio::spawn(pull_volume(
-                        Arc::clone(&self.shared),
-                        dir,
+                    let volume = ImageVolume {
                         name,
-                        reference,
+                        image: reference,
                         policy,
                         logins,
-                    ));
+                    };
+                    let shared = Arc::clone(&self.shared);
+                    let owner = self.owner().clone();
+                    // Pull in a separate task: a registry is untrusted input, and the node must get
+                    // a reply even if the pull panics.
+                    let pulling = tokio::spawn(pull_volume(shared, owner, dir, usage, volume));
                     pulling
                         .await
                         .unwrap_or_else(|error| Err(PodError::PullTask(error)))
@@ -267,6 +281,7 @@ impl PodWorker {
             .and_then(|name| shared.images.find(&name));
         let image = image.ok_or_else(|| PodError::ImageNotFound(spec.image.clone()))?;
         verify_files(shared, &image).await?;
+        self.charge_copy(&spec, &image)?;
         let mut calls = CallSettings::default();
         for (name, value) in &spec.pod.annotations {
             calls.set(name, value).map_err(|reason| {
@@ -287,6 +302,7 @@ impl PodWorker {
             shared.slicing.metering()
         };
         if image.config.application.is_some() {
+            check_plugin(&spec, None)?;
             let prepared = self.prepare(&spec, None).await?;
             // Boxed, so that ordinary containers do not reserve space for this future.
             let container =
@@ -301,6 +317,7 @@ impl PodWorker {
         let working_dir = spec.working_dir.clone().unwrap_or_else(|| "/".to_owned());
         let image = resolve_program(shared, image, &args[0], &working_dir, &env).await?;
         let program = self.program(&spec, &image, metering, &mut account).await?;
+        check_plugin(&spec, Some(&program))?;
         // A plugin was checked when it was deployed, but its host may offer less since a restart.
         if !program.missing.is_empty() && spec.pod.labels.contains_key(PLUGIN_LABEL) {
             let message = missing::message(&spec.image, &program.missing);
@@ -347,6 +364,15 @@ impl PodWorker {
         Ok(())
     }
 
+    /// Charges the copy of an image's files that a container is about to get.
+    fn charge_copy(&self, spec: &ContainerSpec, image: &Image) -> Result<(), PodError> {
+        let usage = self.node_files.usage.as_ref().ok_or(PodError::NoSandbox)?;
+        let files = image.files.as_ref().filter(|_| !are_files_denied(spec));
+        let bytes = files.map_or(0, |files| files.size);
+        let copy = ImageCopy::Container(spec.id.container.clone());
+        Ok(usage.charge_copy(copy, bytes, &self.shared.image_copies, self.owner())?)
+    }
+
     /// Sets up a container's spans and core dumps.
     fn observer(
         &self,
@@ -367,7 +393,7 @@ impl PodWorker {
         }
         #[cfg(feature = "diagnostics")]
         if let Some(dumps) = &self.shared.core_dumps {
-            observer.core_dumper = Some(CoreDumper::new(Arc::clone(dumps)));
+            observer.core_dumper = Some(CoreDumper::new(Arc::clone(dumps), self.owner().clone()));
             return Ok(observer);
         }
         self.emit(RuntimeEvent::SettingIgnored {
@@ -435,7 +461,9 @@ impl PodWorker {
                 });
             }
         };
-        let program = compiler.program(image, metering, on_delay).await;
+        let program = compiler
+            .program(image, metering, self.owner(), on_delay)
+            .await;
         let program = program.map_err(|cause| PodError::Compile {
             image: spec.image.clone(),
             cause,
@@ -577,6 +605,19 @@ fn image_arguments(spec: &ContainerSpec, image: &Image) -> Result<Vec<String>, P
     Ok(arguments(spec, entrypoint, cmd))
 }
 
+/// The node does not evict a plugin, because it can recall the memory of calls instead. So a pod
+/// that looks like a plugin's must run nothing else. An application has no program.
+fn check_plugin(spec: &ContainerSpec, program: Option<&Program>) -> Result<(), ContainerError> {
+    let is_plugin = spec.pod.labels.contains_key(PLUGIN_LABEL)
+        && spec.pod.annotations.contains_key(DENIED_CAPABILITIES);
+    if is_plugin && !program.is_some_and(Program::is_library) {
+        return Err(ContainerError::Create(format!(
+            "the label {PLUGIN_LABEL} is only for components that export nothing but functions"
+        )));
+    }
+    Ok(())
+}
+
 /// Verifies an image's files, which supply a container's root and programs.
 async fn verify_files(shared: &Shared, image: &Image) -> Result<(), PodError> {
     if image.files.is_none() {
@@ -621,33 +662,47 @@ async fn resolve_program(
     .await
 }
 
+/// A volume with the files of an image.
+struct ImageVolume {
+    name: String,
+    image: String,
+    policy: PullPolicy,
+    logins: Vec<Login>,
+}
+
 /// Unpacks an image into a volume, unless the pod already has it. The node's store keeps only
 /// images that contain a program, so each pod pulls from the registry.
 async fn pull_volume(
     shared: Arc<Shared>,
+    owner: Owner,
     dir: PodDir,
-    volume: String,
-    image: String,
-    policy: PullPolicy,
-    mut logins: Vec<Login>,
+    usage: Arc<PodUsage>,
+    mut volume: ImageVolume,
 ) -> Result<(), PodError> {
-    let fetcher = shared
-        .fetcher
-        .as_ref()
-        .filter(|_| policy != PullPolicy::Never);
+    let fetcher = shared.fetcher.as_ref();
+    let fetcher = fetcher.filter(|_| volume.policy != PullPolicy::Never);
     let fetcher = fetcher.ok_or(PodError::ImageVolumeNeedsRegistry)?;
-    let directory = dir.given().join(one_component(&volume)?);
+    let directory = dir.given().join(one_component(&volume.name)?);
     if tokio::fs::try_exists(&directory).await.unwrap_or(false) {
         return Ok(());
     }
-    logins.extend(shared.host.logins(&image).await);
-    fetcher
-        .unpack(&image, &logins, directory)
-        .await
-        .map_err(|cause| PodError::Pull {
-            image: image.clone(),
-            cause,
-        })
+    let _slot = shared.pull_slots.take(&owner, 1).await?;
+    volume
+        .logins
+        .extend(shared.host.logins(&volume.image).await);
+    let unpacking = fetcher.unpack(&volume.image, &volume.logins, directory.clone());
+    let unpacked = owner.run(unpacking).await.map_err(TakeError::Ended)?;
+    let bytes = unpacked.map_err(|cause| PodError::Pull {
+        image: volume.image,
+        cause,
+    })?;
+    // Only unpacking shows the size.
+    let copy = ImageCopy::Volume(volume.name);
+    let charged = usage.charge_copy(copy, bytes, &shared.image_copies, &owner);
+    if charged.is_err() {
+        blocking(move || directories::remove_dir(&directory).map_err(PodError::Io)).await?;
+    }
+    Ok(charged?)
 }
 
 fn write_counted_volume(

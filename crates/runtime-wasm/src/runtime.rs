@@ -4,8 +4,8 @@ pub(crate) mod check;
 #[cfg(feature = "diagnostics")]
 mod diagnostics;
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use coracle_disk::directories;
 use coracle_images::{Fetcher, Image, ImageDetails, ImageStore};
 use coracle_os::names::unique_prefix;
 use coracle_os::task::InlineGuard;
+use coracle_runtime::budget::{Resource, limit_with_share, share_of};
 use coracle_runtime::{
     ByteStream, Connecting, ContainerId, FaultTarget, HttpUsage, ImageError, OpenError, Opening,
     ResetFlag, Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost,
@@ -41,10 +42,10 @@ use crate::error::Error;
 use crate::exec::session;
 use crate::network::probe::{self, Target};
 #[cfg(feature = "diagnostics")]
-use crate::observe::{core_dump::CoreDumps, profile};
+use crate::observe::core_dump::CoreDumps;
 use crate::options::{Placement, WasmOptions};
 use crate::pod::PodWorker;
-use crate::shared::{Imports, PullRequest, Shared};
+use crate::shared::{Imports, PullRequest, Shared, disk_use};
 use crate::wasi::builtin;
 use crate::wasi::interface::Interfaces;
 use crate::wasi::offers::Calls;
@@ -59,6 +60,13 @@ const MAX_INSTANCES: u32 = 10_000;
 /// The minimum and maximum size of a guest's stack, in bytes.
 const STACK_BYTES_MIN: usize = 256 << 10;
 const STACK_BYTES_MAX: usize = 256 << 20;
+/// The maximum number of concurrent pulls of one namespace.
+const PULLS_MAX: u64 = 4;
+/// The pods' copies of images may take the disk's size divided by this.
+const IMAGE_COPIES_DIVISOR: u64 = 2;
+
+const PULL_SLOTS: Resource = Resource::counted("pull slots");
+const IMAGE_COPIES: Resource = Resource::bytes("unpacked images");
 
 /// The Wasm runtime.
 ///
@@ -115,11 +123,20 @@ impl WasmRuntime {
         };
         directories::create_private_dir(&pods_dir).map_err(Error::io("create", &pods_dir))?;
         let unloaded_dir = empty_dir(state.join("unloaded"))?;
+        let budgets = host.budgets();
+        // The machine's disk must not decide what a node does under virtual time.
+        let disk_bytes = match (&options.placement, disk_use(&pods_dir).capacity) {
+            (Placement::Inline { .. }, _) | (_, 0) => u64::MAX,
+            (Placement::Threads, capacity) => capacity,
+        };
+        let copies_max = disk_bytes / IMAGE_COPIES_DIVISOR;
         let fetcher = match (options.registries.clone(), &options.placement) {
             (Some(registries), Placement::Threads) => {
                 // Downloads in progress must be on the same file system as the images.
                 let downloads = empty_dir(state.join("fetching"))?;
-                Some(Fetcher::new(registries, downloads))
+                // No pod could get a copy of a larger image.
+                let files_max = share_of(copies_max);
+                Some(Fetcher::new(registries, downloads).with_files_max(files_max))
             }
             _ => None,
         };
@@ -163,19 +180,32 @@ impl WasmRuntime {
         };
         #[cfg(feature = "diagnostics")]
         let core_dumps = match &inline {
-            None => Some(CoreDumps::new(empty_dir(state.join("coredumps"))?)),
+            None => {
+                let dir = empty_dir(state.join("coredumps"))?;
+                Some(CoreDumps::new(
+                    dir,
+                    disk_bytes,
+                    &budgets,
+                    Arc::clone(&options.memory),
+                ))
+            }
             Some(_) => None,
         };
+        budgets.add(options.memory.clone());
+        budgets.add(Arc::new(options.memory.spare.clone()));
         let shared = Arc::new(Shared {
             host,
             images: Arc::clone(&images),
             fetcher,
+            pull_slots: budgets.of(PULL_SLOTS, limit_with_share(PULLS_MAX)),
+            image_copies: budgets.of(IMAGE_COPIES, copies_max),
             compiler: Arc::new(Compiler::new(
                 compiled,
                 unloaded_dir,
                 images,
                 Arc::clone(&engines),
                 &options,
+                &budgets,
             )),
             slicing: slicing.clone(),
             inline,
@@ -194,8 +224,6 @@ impl WasmRuntime {
             builtin_names: options.builtin_names,
             imports: Imports::default(),
             tracer: options.tracer,
-            #[cfg(feature = "diagnostics")]
-            profiles: tokio::sync::Semaphore::new(profile::CONCURRENT_MAX),
             #[cfg(feature = "diagnostics")]
             core_dumps: core_dumps.map(Arc::new),
         });
@@ -393,14 +421,40 @@ async fn work(
     mut worker: PodWorker,
     mut queue: mpsc::UnboundedReceiver<Box<RuntimeCommand>>,
 ) {
-    while let Some(command) = queue.recv().await {
+    let mut backlog = VecDeque::new();
+    while let Some(command) = next_command(&mut backlog, &mut queue).await {
+        let owner = worker.owner().clone();
         // Boxed, so that an idle pod does not reserve space for a command's future.
-        Box::pin(worker.execute(*command)).await;
+        let mut executing = Box::pin(worker.execute(*command));
+        // A removal must not wait for the pull or the compilation of an earlier command.
+        loop {
+            tokio::select! {
+                biased;
+                () = &mut executing => break,
+                Some(later) = queue.recv() => {
+                    if matches!(*later, RuntimeCommand::RemoveSandbox(_)) {
+                        owner.end();
+                    }
+                    backlog.push_back(later);
+                }
+            }
+        }
+        drop(executing);
         let mut pods = pods.lock();
-        if worker.is_gone() && queue.is_empty() {
+        if worker.is_gone() && backlog.is_empty() && queue.is_empty() {
             pods.remove(&uid);
             return;
         }
+    }
+}
+
+async fn next_command<T>(
+    backlog: &mut VecDeque<T>,
+    queue: &mut mpsc::UnboundedReceiver<T>,
+) -> Option<T> {
+    match backlog.pop_front() {
+        Some(command) => Some(command),
+        None => queue.recv().await,
     }
 }
 
@@ -473,6 +527,7 @@ impl Runtime for WasmRuntime {
             RuntimeCommand::ListExisting => self.emit(RuntimeEvent::Existing(Vec::new())),
             RuntimeCommand::PullImage {
                 pull,
+                owner,
                 image,
                 policy,
                 logins,
@@ -482,6 +537,7 @@ impl Runtime for WasmRuntime {
                 self.shared.io.spawn(async move {
                     let request = PullRequest {
                         pull,
+                        owner,
                         image: image.clone(),
                         policy,
                         logins,
@@ -514,6 +570,10 @@ impl Runtime for WasmRuntime {
                     let result = shared.remove_image(&id).map_err(RuntimeError::new);
                     shared.host.event(RuntimeEvent::ImageRemoved { id, result });
                 });
+            }
+            RuntimeCommand::RemoveCoreDumps => {
+                #[cfg(feature = "diagnostics")]
+                self.remove_core_dumps_of(None);
             }
             RuntimeCommand::MeasureStorage(pod) => {
                 let used = self

@@ -5,11 +5,13 @@ mod imports;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use coracle_api::Uid;
 use coracle_api::phrases::IMPORT_AGAIN;
 use coracle_images::{Fetcher, Image, ImageStore};
 use coracle_os::task::spawn_blocking;
+use coracle_runtime::budget::{Budget, Owner};
 use coracle_runtime::{
     ContainerId, DiskUsage, ImageError, ImageInfo, Login, PullId, PullPolicy, RuntimeEvent,
     RuntimeHost, StoredImage, Usage, canonical_image_name,
@@ -39,6 +41,9 @@ pub(crate) struct Shared {
     pub(crate) images: Arc<ImageStore>,
     /// `None` if the runtime never pulls images.
     pub(crate) fetcher: Option<Fetcher>,
+    pub(crate) pull_slots: Budget,
+    /// The disk space for the copies of images that containers and image volumes get.
+    pub(crate) image_copies: Budget,
     pub(crate) compiler: Arc<Compiler>,
     pub(crate) slicing: Slicing,
     /// `None` if guests use the machine's clocks and the operating system's randomness.
@@ -71,22 +76,20 @@ pub(crate) struct Shared {
     /// `None` if tracing is off.
     pub(crate) tracer: Option<Arc<dyn Tracer>>,
     pub(crate) symbolizer: Arc<Symbolizer>,
-    /// One permit per profile in progress.
-    #[cfg(feature = "diagnostics")]
-    pub(crate) profiles: tokio::sync::Semaphore,
     /// `None` under virtual time, where a guest's thread must not wait for a real disk.
     #[cfg(feature = "diagnostics")]
     pub(crate) core_dumps: Option<Arc<CoreDumps>>,
 }
 
 impl Shared {
-    /// Looks up or pulls an image, and starts compiling it in the background.
+    /// Looks up or pulls an image.
     pub(crate) async fn pull(
         self: &Arc<Self>,
         request: PullRequest,
     ) -> Result<ImageInfo, ImageError> {
         let PullRequest {
             pull,
+            owner,
             image,
             policy,
             logins,
@@ -126,23 +129,27 @@ impl Shared {
         };
         // Imported and built-in images are always current. A pulled image may be outdated.
         let is_new = |image: &Image| policy != PullPolicy::Always || image.manifest.is_none();
-        let (found, info) = match (found, &self.fetcher) {
-            (Ok(found), Some(_)) if is_new(&found.0) => found,
-            (Ok(_) | Err(ImageError::Pull(_)), Some(fetcher)) => {
-                self.host.event(RuntimeEvent::ImagePulling { pull });
-                let canonical = canonical_image_name(&image)
-                    .map_err(|reason| ImageError::InvalidName(reason.to_string()))?;
-                let node_logins = self.host.logins(&image).await;
-                let fetched = fetcher
-                    .fetch(&self.images, &image, &canonical, &logins, &node_logins)
-                    .await?;
-                self.report_imports_of(canonical);
-                fetched
-            }
-            (found, _) => found?,
+        let fetcher = match (found, &self.fetcher) {
+            (Ok((image, info)), Some(_)) if is_new(&image) => return Ok(info),
+            (Ok(_) | Err(ImageError::Pull(_)), Some(fetcher)) => fetcher,
+            (found, _) => return found.map(|(_, info)| info),
         };
-        self.compile_ahead(found);
-        Ok(info)
+        self.host.event(RuntimeEvent::ImagePulling { pull });
+        let canonical = canonical_image_name(&image)
+            .map_err(|reason| ImageError::InvalidName(reason.to_string()))?;
+        let requested = Instant::now();
+        let on_queue = |queue| self.host.event(RuntimeEvent::ImageQueued { pull, queue });
+        let slot = self.pull_slots.slot(&owner, 0, on_queue).await;
+        let _slot = slot.map_err(|error| ImageError::Pull(error.to_string()))?;
+        let node_logins = self.host.logins(&image).await;
+        let fetching = fetcher.fetch(&self.images, &image, &canonical, &logins, &node_logins);
+        let fetched = owner.run(fetching).await;
+        let (_, info) = fetched.map_err(|ended| ImageError::Pull(ended.to_string()))??;
+        self.report_imports_of(canonical);
+        Ok(ImageInfo {
+            waited_millis: requested.elapsed().as_millis() as u64,
+            ..info
+        })
     }
 
     /// Returns the disk usage and the images that can be removed. It first deletes the compiled
@@ -196,7 +203,7 @@ impl Shared {
         Ok(freed)
     }
 
-    /// Starts compiling an image before the container that needs it is created.
+    /// Starts compiling an imported image before a container needs it.
     pub(crate) fn compile_ahead(self: &Arc<Self>, image: Image) {
         // An inline runtime does nothing else while it compiles, so an early start gains nothing.
         if self.inline.is_some() {
@@ -274,13 +281,14 @@ pub(crate) enum RemoveImageError {
 #[derive(Debug)]
 pub(crate) struct PullRequest {
     pub(crate) pull: PullId,
+    pub(crate) owner: Owner,
     pub(crate) image: String,
     pub(crate) policy: PullPolicy,
     pub(crate) logins: Vec<Login>,
 }
 
 /// Measures the file system that contains `dir`.
-fn disk_use(dir: &Path) -> DiskUsage {
+pub(crate) fn disk_use(dir: &Path) -> DiskUsage {
     match coracle_os::disk::space(dir) {
         Ok(space) => DiskUsage {
             capacity: space.bytes.capacity,

@@ -5,7 +5,7 @@ pub(crate) mod builtin;
 pub(crate) mod connector;
 pub(crate) mod environment;
 pub(crate) mod filesystem;
-mod host_function;
+pub(crate) mod host_function;
 pub(crate) mod interface;
 pub(crate) mod linker;
 pub(crate) mod missing;

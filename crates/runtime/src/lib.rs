@@ -1,9 +1,10 @@
 //! The contract between a node and its container runtimes: the [`Runtime`] trait, its commands and
 //! events, byte streams, and image names.
 //!
-//! Commands and events are plain, serializable data. A runtime has no policy and never sleeps to
-//! wait for something: the agent decides on restarts, backoff, probes, pulls and phases. Streams
-//! (attach, exec and ports) carry bytes that never pass through the agent.
+//! Commands and events are plain data, except for the owner of a pull, which the agent can end. A
+//! runtime has no policy and never sleeps to wait for something: the agent decides on restarts,
+//! backoff, probes, pulls and phases. Streams (attach, exec and ports) carry bytes that never pass
+//! through the agent.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,6 +15,7 @@ use coracle_api::Uid;
 use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
+pub mod budget;
 mod database;
 mod error;
 mod fault;
@@ -123,7 +125,7 @@ pub struct ProbeId(pub u64);
 /// A command from the agent to a runtime. The runtime eventually responds to every command with the
 /// event named in its documentation, even if the command's target does not exist. Commands for the
 /// same pod are executed in order.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RuntimeCommand {
     /// List the containers from before this start: [`RuntimeEvent::Existing`].
     ListExisting,
@@ -132,6 +134,8 @@ pub enum RuntimeCommand {
     /// a minute.
     PullImage {
         pull: PullId,
+        /// The first pod that asked. The agent ends it when no pod waits for the pull anymore.
+        owner: budget::Owner,
         /// The image as the pod names it.
         image: String,
         /// Decides whether the node's own copy is sufficient. A copy whose [`ImageAccess`] does not
@@ -147,9 +151,12 @@ pub enum RuntimeCommand {
     ListImages,
     /// Remove an unused image by its [`ImageInfo::id`]: [`RuntimeEvent::ImageRemoved`].
     RemoveImage(String),
+    /// Delete all core dumps, because the disk is short of space. There is no response.
+    RemoveCoreDumps,
     /// Create the pod's sandbox: [`RuntimeEvent::SandboxCreated`].
     CreateSandbox(Sandbox),
-    /// Remove a sandbox, its containers and its volumes: [`RuntimeEvent::SandboxRemoved`].
+    /// Remove a sandbox, its containers and its volumes: [`RuntimeEvent::SandboxRemoved`]. Earlier
+    /// commands that are waiting for a pull or a compilation may fail.
     RemoveSandbox(Uid),
     /// Create or replace a volume: [`RuntimeEvent::VolumeWritten`].
     WriteVolume {
@@ -265,6 +272,9 @@ impl Exit {
 pub const EXIT_STATUS_UNKNOWN: &str =
     "the program reported a failure without a status: WASI's `exit` knows only success and failure";
 
+/// The most ports in [`RuntimeEvent::LoopbackPorts`]. They become part of the pod's status.
+pub const LOOPBACK_PORTS_MAX: usize = 16;
+
 /// The maximum number of log bytes in a termination message, as in Kubernetes.
 pub const LOG_TAIL_BYTES: usize = 2048;
 /// The maximum number of log lines in a termination message.
@@ -310,6 +320,12 @@ pub enum RuntimeEvent {
     Existing(Vec<ExistingContainer>),
     /// An image is missing or may be outdated, and is being pulled.
     ImagePulling { pull: PullId },
+    /// A pull has joined a queue, or has left it.
+    ImageQueued {
+        pull: PullId,
+        /// Names the queue and who holds it. `None` once the pull goes on.
+        queue: Option<String>,
+    },
     /// The images that can be removed without losing anything, and the free disk space. For an
     /// imported image, only the compiled code is removed.
     Images {
@@ -344,7 +360,7 @@ pub enum RuntimeEvent {
         volume: String,
         result: Result<(), RuntimeError>,
     },
-    /// Creating a container is waiting for a large image to compile.
+    /// Creating a container is waiting for a large image to compile, or for the compiler.
     /// [`RuntimeEvent::ContainerCreated`] follows.
     Compiling {
         id: ContainerId,
@@ -378,6 +394,9 @@ pub enum RuntimeEvent {
         /// The trap or other cause, for an Event. It never quotes the container's log, which
         /// requires a separate permission to read.
         message: String,
+        /// Whether the guest's own code has trapped, as opposed to a timeout or a failure around
+        /// it. A container's first trap is always reported.
+        is_trap: bool,
     },
     /// A guest answers many of its HTTP requests with server errors. Runtimes rate-limit these
     /// reports.
@@ -416,6 +435,10 @@ pub enum RuntimeEvent {
     /// a component. Without a readiness probe, it is ready from now on. A runtime that cannot
     /// detect this never sends the event, and its containers become ready after a second.
     Listening { id: ContainerId },
+    /// The TCP ports that a running container can reach on the pod's loopback interface, but that
+    /// nothing listens on at the pod's address. It replaces the container's earlier report, and has
+    /// at most [`LOOPBACK_PORTS_MAX`] ports.
+    LoopbackPorts { id: ContainerId, ports: Vec<u16> },
     /// A running container's program has reported whether it is ready. The latest report applies in
     /// addition to the probes. Before the first report, the program counts as ready.
     ReadinessReported { id: ContainerId, ready: bool },
@@ -639,6 +662,12 @@ pub type LoginsFuture = Pin<Box<dyn Future<Output = Vec<Login>> + Send>>;
 pub trait RuntimeHost: fmt::Debug + Send + Sync {
     /// Reports an event.
     fn event(&self, event: RuntimeEvent);
+
+    /// Returns the budgets that the runtime shares with the rest of the process. A runtime asks
+    /// once for each budget.
+    fn budgets(&self) -> budget::Budgets {
+        budget::Budgets::default()
+    }
 
     /// Stores a container's output, which need not consist of whole lines.
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]);

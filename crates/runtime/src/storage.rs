@@ -58,7 +58,10 @@ pub struct StorageUsage {
     pub containers: BTreeMap<String, u64>,
     /// The bytes in SQLite's temporary files. The node adds them to what a runtime reports.
     pub databases: u64,
-    /// The inodes of all these files.
+    /// The bytes in the pod's copies of images. As in Kubernetes, no limit of the pod applies to
+    /// them, but evicting it frees them.
+    pub image_copies: u64,
+    /// The inodes of all these files, except those of images.
     pub inodes: u64,
     /// Whether `inodes` omits the containers' files outside volumes. Docker Engine only reports
     /// their size.
@@ -71,7 +74,7 @@ pub struct StorageUsage {
 }
 
 impl StorageUsage {
-    /// Returns the total bytes of all these files.
+    /// Returns the total bytes of the files that the pod's limits apply to.
     pub fn total(&self) -> u64 {
         self.volumes
             .values()

@@ -36,6 +36,7 @@ pub fn absent(command: RuntimeCommand) -> Option<RuntimeEvent> {
         | RuntimeCommand::MeasureStorage(_)
         | RuntimeCommand::MeasureClaims { .. }
         | RuntimeCommand::RemoveImage(_)
+        | RuntimeCommand::RemoveCoreDumps
         | RuntimeCommand::Probe { .. }
         | RuntimeCommand::Stats => return None,
     })

@@ -1,5 +1,5 @@
-//! The guests' budget of this process's file descriptors. It covers open files and directories, and
-//! sockets that may leave the process.
+//! The budget of this process's file descriptors for pods and claims. It covers open files and
+//! directories, sockets that may leave the process, and the copies of replicated volumes.
 //!
 //! The limit applies to the whole process, so all of its runtimes share one budget. The remaining
 //! descriptors are reserved for API connections, the log and Service ports.
@@ -8,9 +8,10 @@ use std::fs::File;
 use std::io;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, LazyLock, Weak};
 use std::task::{Context, Poll};
 
+use coracle_runtime::budget::{Budget, Exhausted, Guard, Ledger, Owner, Report, Resource};
 use coracle_runtime::{ByteStream, Connecting, OpenError, OpenErrorKind};
 use futures_io::{AsyncRead, AsyncWrite};
 use parking_lot::Mutex;
@@ -18,25 +19,63 @@ use parking_lot::Mutex;
 /// The node reserves half of the descriptor limit for itself, up to this many. That covers the
 /// API's 4,096 connections twice over.
 const RESERVED_MAX: usize = 8_192;
-/// The number of descriptors that any pod can get, as long as the budget has some left.
+/// The number of descriptors that any pod can get, as long as its namespace has some left.
 const POD_SHARE_MIN: usize = 16;
 /// The maximum number of descriptors that must remain free for a new pod to be admitted.
 #[cfg(unix)]
 const HEADROOM_MAX: usize = 1_024;
 
-/// The number of descriptors that all guests hold.
-static USED: AtomicUsize = AtomicUsize::new(0);
+const DESCRIPTORS: Resource = Resource::counted("file descriptors");
+
+static BUDGET: LazyLock<Budget> = LazyLock::new(|| Budget::new(DESCRIPTORS, 0));
 /// The files that guests have opened. Streams share a file with its handle, so a file is closed
 /// only when its last reference is dropped.
 static FILES: Mutex<Vec<(Weak<File>, Permit)>> = Mutex::new(Vec::new());
 
 /// Counts the descriptors of one pod.
-#[derive(Clone, Debug, Default)]
-pub struct OpenFiles(Arc<AtomicUsize>);
+#[derive(Clone, Debug)]
+pub struct OpenFiles {
+    owner: Owner,
+    count: Arc<AtomicUsize>,
+}
+
+/// Descriptors that the node opens for no pod in particular.
+impl Default for OpenFiles {
+    fn default() -> Self {
+        Self::new(Owner::new("runtime", "", "files"))
+    }
+}
 
 /// Permission to hold one descriptor, until this is dropped.
 #[derive(Debug)]
-pub struct Permit(OpenFiles);
+pub struct Permit {
+    count: Arc<AtomicUsize>,
+    _guard: Guard,
+}
+
+/// Reports who holds the descriptors.
+#[derive(Debug)]
+pub struct Descriptors;
+
+impl Ledger for Descriptors {
+    fn report(&self) -> Report {
+        forget_closed(&mut FILES.lock());
+        budget().report()
+    }
+}
+
+/// Takes descriptors for something other than a guest, such as the copy of a claim.
+pub fn take(owner: &Owner, count: u64) -> Result<Guard, Exhausted> {
+    forget_closed(&mut FILES.lock());
+    budget().try_take(owner, count)
+}
+
+/// Returns the budget, after adapting it to the process's limit, which may change at any time.
+fn budget() -> &'static Budget {
+    let limit = limit();
+    BUDGET.set_limit((limit - RESERVED_MAX.min(limit / 2)) as u64);
+    &BUDGET
+}
 
 /// A pod has used up its share of the descriptors.
 #[derive(Debug, thiserror::Error)]
@@ -58,25 +97,33 @@ impl From<TooMany> for OpenError {
 }
 
 impl OpenFiles {
+    pub fn new(owner: Owner) -> Self {
+        let count = Arc::default();
+        Self { owner, count }
+    }
+
     /// Acquires a permit for one more descriptor.
     pub fn acquire(&self) -> Result<Permit, TooMany> {
         // Closed files release their permits lazily, so sweep them before giving up.
-        self.try_acquire().or_else(|_| {
+        self.try_acquire(budget()).or_else(|_| {
             forget_closed(&mut FILES.lock());
-            self.try_acquire()
+            self.try_acquire(budget())
         })
     }
 
-    fn try_acquire(&self) -> Result<Permit, TooMany> {
-        let used = USED.fetch_add(1, Ordering::Relaxed);
-        let own = self.0.fetch_add(1, Ordering::Relaxed);
-        // Create the permit before checking, so that dropping it undoes the increments on failure.
-        let permit = Permit(self.clone());
-        if admits(limit(), used, own) {
-            Ok(permit)
-        } else {
-            Err(TooMany(own))
+    /// A large pod must leave as many descriptors to its namespace as it holds, so each greedy pod
+    /// leaves room for the next.
+    fn try_acquire(&self, budget: &Budget) -> Result<Permit, TooMany> {
+        let own = self.count.load(Ordering::Relaxed);
+        if own >= POD_SHARE_MIN && own as u64 >= budget.available(&self.owner) {
+            return Err(TooMany(own));
         }
+        let guard = budget.try_take(&self.owner, 1).map_err(|_| TooMany(own))?;
+        self.count.fetch_add(1, Ordering::Relaxed);
+        Ok(Permit {
+            count: Arc::clone(&self.count),
+            _guard: guard,
+        })
     }
 
     /// Acquires a permit and dials. The returned stream holds the permit.
@@ -119,28 +166,12 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        USED.fetch_sub(1, Ordering::Relaxed);
-        self.0.0.fetch_sub(1, Ordering::Relaxed);
+        self.count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 fn forget_closed(files: &mut Vec<(Weak<File>, Permit)>) {
     files.retain(|(file, _)| file.strong_count() > 0);
-}
-
-/// Returns whether a pod that holds `own` descriptors may have another, when all guests together
-/// hold `used`.
-///
-/// A large pod must leave as many descriptors free as it holds, so each greedy pod leaves room for
-/// the next. The last quarter of the budget is reserved for small pods.
-fn admits(limit: usize, used: usize, own: usize) -> bool {
-    let budget = limit - RESERVED_MAX.min(limit / 2);
-    let free = budget.saturating_sub(used);
-    if own < POD_SHARE_MIN {
-        free > 0
-    } else {
-        own < free.saturating_sub(budget / 4)
-    }
 }
 
 /// Returns how many descriptors the process may have open.
@@ -219,20 +250,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn greedy_pods_get_less_and_less_and_never_more_than_the_budget_together() {
-        let mut used = 0;
-        let mut greedy = |_| {
-            let own = (0..1_024)
-                .find(|own| !admits(1_024, used + own, *own))
-                .unwrap();
-            used += own;
-            own
+    fn greedy_pods_get_less_and_less_and_leave_descriptors_to_other_namespaces() {
+        let budget = Budget::new(DESCRIPTORS, 512);
+        let mut permits = Vec::new();
+        let mut greedy = |namespace| {
+            let pod = OpenFiles::new(Owner::pod(namespace, "greedy"));
+            permits.extend(std::iter::from_fn(|| pod.try_acquire(&budget).ok()));
+            pod.count.load(Ordering::Relaxed)
         };
-        let shares: Vec<usize> = (0..15).map(&mut greedy).collect();
-        assert_eq!(
-            shares,
-            [192, 96, 48, 24, 16, 16, 16, 16, 16, 16, 16, 16, 16, 8, 0]
-        );
-        assert_eq!(used, 512);
+        assert_eq!(["lab"; 7].map(&mut greedy), [192, 96, 48, 24, 16, 8, 0]);
+        assert_eq!(["shop"; 5].map(&mut greedy), [48, 24, 16, 8, 0]);
     }
 }

@@ -104,9 +104,9 @@ fn lacks_resources(cluster: &ClusterView, pod: &PodInfo, node: &Node) -> Option<
     let mut need = |name: &str, amount: i64, all: i64, taken: i64| {
         if amount > 0 && amount > all.saturating_sub(taken) {
             let reason = match name {
-                "cpu" => Cow::Borrowed("Insufficient cpu"),
-                "memory" => Cow::Borrowed("Insufficient memory"),
-                _ => Cow::Owned(format!("Insufficient {name}")),
+                "cpu" => Cow::Borrowed(reasons::INSUFFICIENT_CPU),
+                "memory" => Cow::Borrowed(reasons::INSUFFICIENT_MEMORY),
+                _ => Cow::Owned(format!("{}{name}", reasons::INSUFFICIENT)),
             };
             // Preemption can only help if the request would fit on the empty node.
             refusal = Some(Refusal::after(refusal.take(), reason, amount <= all));

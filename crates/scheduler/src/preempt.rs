@@ -19,6 +19,7 @@ use crate::cluster_view::ClusterView;
 use crate::decision::Victim;
 use crate::filter::refusal;
 use crate::pod_info::PodInfo;
+use crate::reasons::PREEMPTION;
 use crate::reasons::{self, Refusal, summary};
 
 /// The maximum number of nodes to try. Kubernetes tries a tenth of all nodes, but at least this
@@ -45,9 +46,9 @@ pub(crate) fn preempt(
     refusals: &[(Arc<str>, Refusal)],
 ) -> Preemption {
     if !pod.may_preempt {
-        return Preemption::Impossible(
-            "preemption: not eligible due to preemptionPolicy=Never.".into(),
-        );
+        return Preemption::Impossible(format!(
+            "{PREEMPTION} not eligible due to preemptionPolicy=Never."
+        ));
     }
     // Earlier victims may still be terminating. Wait for them instead of evicting more pods.
     let waits = cluster.node(&pod.nominated_node).is_some_and(|node| {
@@ -56,8 +57,9 @@ pub(crate) fn preempt(
             .any(|other| other.is_terminating && other.priority < pod.priority)
     });
     if waits {
-        let message = "preemption: not eligible due to a terminating pod on the nominated node.";
-        return Preemption::Impossible(message.into());
+        let message =
+            format!("{PREEMPTION} not eligible due to a terminating pod on the nominated node.");
+        return Preemption::Impossible(message);
     }
     let mut best: Option<(Cost, Arc<str>, Vec<Arc<PodInfo>>)> = None;
     let mut outcomes = Vec::with_capacity(refusals.len());
@@ -89,7 +91,7 @@ pub(crate) fn preempt(
             Preemption::Candidate { node, victims }
         }
         None => Preemption::Impossible(format!(
-            "preemption: {}",
+            "{PREEMPTION} {}",
             summary(refusals.len(), outcomes.into_iter())
         )),
     }

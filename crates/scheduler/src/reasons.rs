@@ -3,24 +3,20 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-pub(crate) const UNSCHEDULABLE: &str = "node(s) were unschedulable";
+// `coracle why` recognizes these.
+pub(crate) use coracle_api::phrases::scheduling::{
+    AFFINITY, ANTI_AFFINITY, EXISTING_ANTI_AFFINITY, INSUFFICIENT, INSUFFICIENT_CPU,
+    INSUFFICIENT_MEMORY, NO_NODES, NODE_AFFINITY, PORTS, PREEMPTION, SPREAD, TAINTS, TOO_MANY_PODS,
+    UNSCHEDULABLE,
+};
+
 pub(crate) const NODE_NAME: &str = "node(s) didn't match the requested node name";
-pub(crate) const TAINTS: &str = "node(s) had untolerated taint(s)";
-pub(crate) const NODE_AFFINITY: &str = "node(s) didn't match Pod's node affinity/selector";
 pub(crate) const FEATURES: &str = "node(s) didn't match Pod's required features";
 pub(crate) const FUNCTIONS: &str = "node(s) didn't have the function that the pod's image names";
 pub(crate) const FUSE: &str =
     "node(s) didn't have FUSE, which containers need for a replicated claim";
-pub(crate) const PORTS: &str = "node(s) didn't have free ports for the requested pod ports";
-pub(crate) const TOO_MANY_PODS: &str = "Too many pods";
-pub(crate) const SPREAD: &str = "node(s) didn't match pod topology spread constraints";
 pub(crate) const SPREAD_LABEL: &str =
     "node(s) didn't match pod topology spread constraints (missing required label)";
-pub(crate) const AFFINITY: &str = "node(s) didn't match pod affinity rules";
-pub(crate) const ANTI_AFFINITY: &str = "node(s) didn't match pod anti-affinity rules";
-pub(crate) const EXISTING_ANTI_AFFINITY: &str =
-    "node(s) didn't satisfy existing pods anti-affinity rules";
-pub(crate) const NO_NODES: &str = "no nodes available to schedule pods";
 pub(crate) const PANICKED: &str = "the scheduler panicked on this pod because of a bug; it will try again. See the leader's log for details";
 pub(crate) const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 pub(crate) const NO_VICTIMS: &str = "No preemption victims found for incoming pod";

@@ -26,10 +26,10 @@ function endSession(why) {
 }
 
 /** Gives a successful response. Otherwise it throws an error with the `message` and `code` of the Status. */
-export async function request(path, { method = 'GET', query, accept = 'application/json', body, signal } = {}) {
+export async function request(path, { method = 'GET', query, accept = 'application/json', type, body, signal } = {}) {
   const headers = { accept };
   if (session) headers.authorization = `Bearer ${session.token}`;
-  if (body) headers['content-type'] = method === 'PATCH' ? 'application/merge-patch+json' : 'application/json';
+  if (body) headers['content-type'] = type ?? (method === 'PATCH' ? 'application/merge-patch+json' : 'application/json');
   const options = { method, headers, signal, body: JSON.stringify(body), cache: 'no-store', redirect: 'error' };
   const send = () => fetch(query ? `${path}?${new URLSearchParams(query)}` : path, options);
   // Chromium aborts all requests when a network interface changes, as at each start of a container. Each request is safe to repeat.

@@ -41,11 +41,11 @@ export function callMap(scope, namespace, services, pods) {
   ];
 
   const backends = (service) => {
-    const selected = ({ id, rows }, templateOf) => rows
+    const selected = (collection, templateOf) => collection.rows
       .filter(({ object }) => selects(service, object.metadata.namespace, templateOf(object).metadata?.labels))
       .map((row) => {
-        const { tone, text } = health(id, row);
-        return end(href(id, row.object.metadata), row.object.metadata.name, text, tone);
+        const { tone, text } = health(collection, row);
+        return end(href(collection.id, row.object.metadata), row.object.metadata.name, text, tone);
       });
     const owners = workloads.flatMap((collection) => selected(collection, (object) => object.spec.template));
     return owners.length ? owners : selected(pods, (pod) => pod);
@@ -53,15 +53,17 @@ export function callMap(scope, namespace, services, pods) {
 
   const side = (ends, none) => h('div.side', {}, ends.length ? limited(ends, (shown) => shown, ENDS_MAX) : quiet(none));
   const arrow = (ends) => h(ends.length ? 'span.arrow' : 'span.arrow.unused');
-  const line = ({ object: service }) => {
+  const line = (row) => {
+    const service = row.object;
     const { metadata, spec } = service;
     const [from, to] = [callers(service), backends(service)];
+    const state = health(services, row);
     const ports = (spec.ports ?? []).map(({ port, nodePort }) => (nodePort ? `${port}, node port ${nodePort}` : port));
     return h('li.flow', { 'data-key': metadata.uid },
       side(from, calls.isLoaded && 'No calls yet'),
       arrow(from),
       h('a.end.service.item', { href: href('services', metadata) },
-        metadata.name, h('small', {}, [metadata.namespace, ...ports].join(' · '))),
+        h('span', {}, state && dot(state.tone), metadata.name), h('small', {}, [metadata.namespace, ...ports].join(' · '))),
       arrow(to),
       side(to, spec.externalName ?? (spec.selector ? 'No pod matches' : 'No selector')));
   };

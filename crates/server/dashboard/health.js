@@ -1,4 +1,5 @@
-// The health of an object as a tone and a few words.
+// The health of an object as a tone and a few words. The tone is the verdict of `coracle why`. The rules here supply the words,
+// and the tone until the verdict has arrived.
 
 import { dot, h } from './dom.js';
 import { href } from './kinds.js';
@@ -7,6 +8,7 @@ const SCALE_TO_ZERO = 'coracle.dev/scale-to-zero';
 /** The place of the column Status in a table of pods. */
 const POD_STATUS = 2;
 const DOTS_MAX = 120;
+export const TONES = { Healthy: 'good', Waiting: 'wait', Failing: 'bad', Unknown: 'bad' };
 
 const condition = (object, type) => object.status?.conditions?.find((found) => found.type === type)?.status;
 const state = (tone, text) => ({ tone, text });
@@ -61,14 +63,22 @@ const RULES = new Map(Object.entries({
   'jobs.batch': job,
 }));
 
-/** `{ tone, text }` for a row; undefined for a kind without health. */
-export const health = (id, { object, cells }) => RULES.get(id)?.(object, cells);
+/** `{ tone, text, cause }` for a row of a collection; undefined for an object without health. */
+export function health(collection, { object, cells }) {
+  const seen = RULES.get(collection.id)?.(object, cells);
+  const { verdict, cause } = collection.verdictOf(object) ?? {};
+  const tone = TONES[verdict];
+  // A user has stopped an object that is off, so it is not waiting for anything.
+  if (!tone || tone === seen?.tone || (tone === 'wait' && seen?.tone === 'off')) return seen && { ...seen, cause };
+  const text = !seen ? verdict : tone === 'bad' ? `${seen.text}, failing` : seen.text;
+  return { tone, text, cause };
+}
 
-/** A mark for each pod. The marks are no tab stops: the keyboard reaches pods through their lists. */
-export function podDots(rows) {
+/** A mark for some of a collection's pods. The marks are no tab stops: the keyboard reaches pods through their lists. */
+export function podDots(pods, rows) {
   const mark = (row) => {
     const { metadata } = row.object;
-    const { tone, text } = health('pods', row);
+    const { tone, text } = health(pods, row);
     return h('a', { href: href('pods', metadata), title: `${metadata.name}: ${text}`, tabindex: -1 }, dot(tone));
   };
   return h('div.dots', {}, rows.slice(0, DOTS_MAX).map(mark), rows.length > DOTS_MAX && `+${rows.length - DOTS_MAX}`);

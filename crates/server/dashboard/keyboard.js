@@ -8,7 +8,7 @@ const HELP = [
   ['/', 'Filter the list'],
   ['n', 'Choose the namespace'],
   ['d w e y', 'Summary, why, Events, YAML'],
-  ['l t', 'Logs and terminal of a pod'],
+  ['l t v', 'Logs, terminal of a pod, revisions of a workload'],
   ['s r', 'Scale, restart'],
   ['Esc', 'Leave a field, or go to the list'],
 ];

@@ -11,6 +11,9 @@ export const kinds = new Map();
 /** The kinds that keep pods running from a template, and restart as kubectl restarts them. */
 export const WORKLOADS = ['deployments.apps', 'statefulsets.apps', 'daemonsets.apps'];
 
+/** The kinds that get their badges from the verdicts of `coracle why`. */
+export const JUDGED = [...WORKLOADS, 'pods', 'replicasets.apps', 'replicationcontrollers', 'jobs.batch', 'cronjobs.batch', 'services', 'nodes'];
+
 export async function discover() {
   const lists = await Promise.all(['/api', '/apis'].map((path) => json(path, { accept: DISCOVERY })));
   for (const { metadata: { name: group = '' } = {}, versions = [] } of lists.flatMap((list) => list.items)) {
@@ -44,7 +47,7 @@ export function apiPath(id, { namespace, name }) {
   return root + (isNamespaced && namespace ? segments('namespaces', namespace) : '') + segments(resource, name);
 }
 
-/** The page of an object. Every link begins with `#/`, whatever the object contains. */
+/** The page of an object. Every such link begins with `#/`, whatever the object contains. */
 export const href = (id, { namespace, name }, tab) => `#${segments(id, namespace || '-', name, tab)}`;
 
 /** A link for an owner reference, or for the object of an Event. */

@@ -4,6 +4,7 @@ import { age, dot, h, quiet, section } from './dom.js';
 import { health } from './health.js';
 import { href, kinds } from './kinds.js';
 import { pending } from './live.js';
+import { usageColumns } from './usage.js';
 
 /** More rows make the page slow, and the filter finds the others. */
 const ROWS_MAX = 300;
@@ -21,7 +22,8 @@ export const columnsOf = ({ columns }) =>
 export const limited = (items, draw, most = ROWS_MAX) =>
   [draw(items.slice(0, most)), items.length > most && quiet(`And ${items.length - most} more.`)];
 
-export function table(collection, { matches = () => true, showsNamespace = false } = {}) {
+/** `extra` are further columns, each a name and a function of a row. */
+export function table(collection, { matches = () => true, showsNamespace = false, extra = [] } = {}) {
   if (!collection.isLoaded) return pending(collection);
   const rows = collection.rows.filter(({ cells, object }) => matches(object.metadata.namespace, ...cells));
   if (!rows.length) return quiet(collection.rows.length ? 'Nothing matches the filter.' : 'There are none.');
@@ -30,13 +32,14 @@ export function table(collection, { matches = () => true, showsNamespace = false
     ...columnsOf(collection)
       .filter(({ name, priority }) => !priority || name === 'Node')
       .map(({ name, at }) => [name, ({ cells }) => cellText(cells[at])]),
+    ...extra,
     ['Age', ({ object }) => age(object.metadata.creationTimestamp)],
   ].filter(Boolean);
   const line = (row) => {
     const { metadata } = row.object;
-    const tone = health(collection.id, row)?.tone;
+    const { tone, cause } = health(collection, row) ?? {};
     return h('tr', { 'data-key': metadata.uid },
-      h('th', { scope: 'row' }, h('a.item', { href: href(collection.id, metadata) }, tone && dot(tone), metadata.name)),
+      h('th', { scope: 'row' }, h('a.item', { href: href(collection.id, metadata), title: cause }, tone && dot(tone), metadata.name)),
       columns.map(([name, text]) => h('td', { 'data-label': name }, text(row))));
   };
   const head = h('thead', {}, h('tr', {}, h('th', {}, 'Name'), columns.map(([name]) => h('th', {}, name))));
@@ -56,8 +59,9 @@ export function filtered(scope, title, draw) {
 /** The objects of one kind, or of several under their headings. */
 export function listPage(scope, namespace, title, ids) {
   const collections = ids.map((id) => scope.watch(id, namespace));
+  const extra = ids[0] === 'pods' ? usageColumns(scope, namespace) : [];
   return filtered(scope, title, (matches) => {
-    const draw = (one) => table(one, { matches, showsNamespace: !namespace && kinds.get(one.id).isNamespaced });
+    const draw = (one) => table(one, { matches, extra, showsNamespace: !namespace && kinds.get(one.id).isNamespaced });
     const shown = collections.filter(({ rows, error }) => rows.length || error);
     if (ids.length === 1 || !shown.length) return draw(collections[0]);
     return shown.map((one) => section(kinds.get(one.id).plural, draw(one)));

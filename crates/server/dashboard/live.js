@@ -2,12 +2,14 @@
 
 import { json, pieces, request } from './api.js';
 import { problem, quiet, update } from './dom.js';
-import { apiPath, kinds } from './kinds.js';
+import { JUDGED, apiPath, kinds } from './kinds.js';
 
 /** The server computes the columns, so every kind looks as it does in kubectl. */
 const TABLE = 'application/json;as=Table;v=v1;g=meta.k8s.io';
 const RETRY_MS = 2000;
-const POLL_MS = 5000;
+export const POLL_MS = 5000;
+/** After a change of an object, the verdicts are asked for again this soon. */
+const VERDICTS_MS = 1000;
 /** A burst of changes is drawn once. */
 const DRAW_MS = 80;
 
@@ -23,6 +25,8 @@ export class Scope {
   #controller = new AbortController();
   #listeners = [];
   #timer = null;
+  /** The polls of verdicts, by namespace. */
+  #verdicts = new Map();
   signal = this.#controller.signal;
 
   constructor() {
@@ -63,7 +67,13 @@ export class Scope {
     const collection = new Collection(id);
     if (kinds.has(id)) this.#follow(collection, apiPath(id, { namespace }), selectors);
     else collection.isLoaded = true;
+    if (JUDGED.includes(id)) collection.verdicts = this.#verdictsOf(namespace ?? '');
     return collection;
+  }
+
+  #verdictsOf(namespace) {
+    if (!this.#verdicts.has(namespace)) this.#verdicts.set(namespace, this.poll('/coracle/v1/verdicts', { namespace }));
+    return this.#verdicts.get(namespace);
   }
 
   async #follow(collection, path, selectors) {
@@ -85,6 +95,7 @@ export class Scope {
           const lines = (rest + piece).split('\n');
           rest = lines.pop();
           for (const line of lines) collection.apply(JSON.parse(line));
+          if (collection.verdicts) collection.verdicts.isOutdated = true;
           this.changed();
         }
       } catch (error) {
@@ -100,12 +111,18 @@ export class Scope {
     }
   }
 
-  /** Asks again and again while the tab is visible. Gives `{ value, error, isLoaded }`. */
+  /** Asks again and again while the tab is visible. Gives `{ value, error, isLoaded }`. Setting its `isOutdated` shortens the wait. */
   poll(path, query) {
     const source = {};
+    const wait = async () => {
+      let waited = 0;
+      do await pause(VERDICTS_MS);
+      while ((waited += VERDICTS_MS) < POLL_MS && !source.isOutdated);
+    };
     const ask = async () => {
-      for (; !this.signal.aborted; await pause(POLL_MS)) {
+      for (; !this.signal.aborted; await wait()) {
         if (document.hidden && source.isLoaded) continue;
+        source.isOutdated = false;
         await json(path, { query, signal: this.signal }).then(
           (value) => Object.assign(source, { value, error: null, isLoaded: true }),
           (error) => Object.assign(source, { value: null, error, isLoaded: false }),
@@ -125,9 +142,18 @@ class Collection {
   columns = [];
   isLoaded = false;
   error = null;
+  /** The poll of the verdicts, for a kind that has them. */
+  verdicts = null;
 
   constructor(id) {
     this.id = id;
+  }
+
+  /** The `{ verdict, cause }` of `coracle why` for an object that it does not call healthy. */
+  verdictOf({ metadata }) {
+    const list = this.verdicts?.value;
+    if (list) list.byUid ??= new Map(list.items.map((item) => [item.uid, item]));
+    return list?.byUid.get(metadata.uid);
   }
 
   get rows() {

@@ -1,13 +1,17 @@
-// The log of a container. It follows the output, and the container's restarts.
+// The log of a container, and the merged logs of a workload's pods. Both follow the output, and the containers' restarts.
 
 import { pieces, request } from './api.js';
-import { h, select } from './dom.js';
-import { pause } from './live.js';
+import { h, quiet, select } from './dom.js';
+import { apiPath } from './kinds.js';
+import { pause, pending } from './live.js';
 
 const TAIL_LINES = 1000;
 /** The page keeps this much of a log. */
 const CHARACTERS_MAX = 500_000;
 const PIECES_MAX = 5000;
+/** The most logs that are merged, and the lines that each begins with. */
+const MERGED_MAX = 20;
+const MERGED_TAIL_LINES = 200;
 const RETRY_MS = 2000;
 /** Sequences for a terminal, colors mostly. */
 const ESCAPES = /\x1b\[[0-?]*[ -/]*[@-~]/g;
@@ -77,4 +81,80 @@ export function logsTab(scope, subject) {
     follow(query, reading.signal);
   });
   return h('div', {}, h('div.tools', {}, container, instance, h('label', {}, times, 'Times'), state), output);
+}
+
+/** The latest instance of each container of these pods that has a log. */
+const instancesOf = (rows) => rows.flatMap(({ object: pod }) => (pod.status.containerStatuses ?? [])
+  .filter(({ state, lastState }) => !state?.waiting || lastState?.terminated)
+  .map(({ name, restartCount }) => ({
+    key: [pod.metadata.uid, name, restartCount].join(),
+    path: `${apiPath('pods', pod.metadata)}/log`,
+    container: name,
+    source: pod.spec.containers.length > 1 ? `${pod.metadata.name}/${name}` : pod.metadata.name,
+  })));
+
+export function mergedLogsTab(scope, subject, selectors) {
+  if (!selectors) return quiet('It selects no pods.');
+  const pods = scope.watch('pods', subject.object.metadata.namespace, selectors);
+  const output = h('pre.card.log', { tabindex: 0, 'aria-label': 'Log' });
+  const times = h('input', { type: 'checkbox', onchange: () => output.classList.toggle('timed', times.checked) });
+  /** The instances that have been read, each with its `error` if that failed. */
+  const known = new Map();
+  let reading = 0;
+  let size = 0;
+
+  /** Inserts a line by its time. The node writes all nine digits of a fraction, so the texts sort correctly. */
+  function insert({ source }, time, text) {
+    const line = h('div', { 'data-time': time }, h('time.quiet', {}, `${time} `), h('span.key', {}, `${source} `), text.replace(ESCAPES, ''));
+    let earlier = output.lastChild;
+    while (earlier && earlier.dataset.time > time) earlier = earlier.previousSibling;
+    if (earlier) earlier.after(line);
+    else output.prepend(line);
+    size += line.textContent.length;
+    while (size > CHARACTERS_MAX || output.childNodes.length > PIECES_MAX) size -= output.removeChild(output.firstChild).textContent.length;
+  }
+
+  /** Skips the lines up to `instance.time`, which an earlier attempt has shown. */
+  async function read(instance) {
+    const query = { container: instance.container, follow: true, timestamps: true, tailLines: MERGED_TAIL_LINES };
+    const response = await request(instance.path, { query, signal: scope.signal, accept: '*/*' });
+    const shownUntil = instance.time ?? '';
+    const show = (line) => {
+      const [time] = line.split(' ', 1);
+      if (time > shownUntil) insert(instance, (instance.time = time), line.slice(time.length + 1));
+    };
+    instance.error = null;
+    let rest = '';
+    for await (const piece of pieces(response)) {
+      const lines = (rest + piece).split('\n');
+      rest = lines.pop().slice(0, CHARACTERS_MAX / 2);
+      followEnd(output, () => lines.forEach(show));
+    }
+    if (rest) followEnd(output, () => show(rest));
+  }
+
+  async function follow(instance) {
+    reading += 1;
+    for (; !scope.signal.aborted && known.has(instance.key); await pause(RETRY_MS)) {
+      const error = await read(instance).catch((error) => error);
+      instance.error = error;
+      scope.changed();
+      if (!error || error.code < 500) break;
+    }
+    reading -= 1;
+  }
+
+  const state = () => {
+    const current = new Map(instancesOf(pods.rows).map((instance) => [instance.key, instance]));
+    for (const key of known.keys()) if (!current.has(key)) known.delete(key);
+    for (const [key, instance] of current) {
+      if (known.has(key) || reading >= MERGED_MAX) continue;
+      known.set(key, instance);
+      follow(instance);
+    }
+    const failed = [...known.values()].find(({ error }) => error);
+    const shown = known.size < current.size ? `${known.size} of ${current.size}` : known.size;
+    return pending(pods) ?? (failed ? `${failed.source}: ${failed.error.message}` : `Following ${shown} ${current.size === 1 ? 'log' : 'logs'}`);
+  };
+  return h('div', {}, h('div.tools', {}, h('label', {}, times, 'Times'), scope.show(h('div.quiet', { role: 'status' }), state)), output);
 }

@@ -6,23 +6,29 @@ import { callMap } from './calls.js';
 import { age, dot, h, problem, quiet, section, update } from './dom.js';
 import { eventList } from './events.js';
 import { health } from './health.js';
-import { apiPath, href, reference } from './kinds.js';
+import { plots } from './history.js';
+import { WORKLOADS, apiPath, href, reference } from './kinds.js';
 import { cellText, columnsOf, isBlank, table } from './list.js';
 import { pending } from './live.js';
-import { containersOf, logsTab, statusOf } from './logs.js';
-import { requestPlots } from './requests.js';
+import { containersOf, logsTab, mergedLogsTab, statusOf } from './logs.js';
+import { revisionsTab } from './revisions.js';
 import { terminalTab } from './terminal.js';
+import { metricsPath, usage, usageColumns } from './usage.js';
 import { EXPLAINED, whyTab } from './why.js';
 
+/** The kinds that select pods by their labels. */
+const SELECTING = [...WORKLOADS, 'replicasets.apps', 'replicationcontrollers', 'jobs.batch', 'services'];
+const withPods = (draw) => (scope, subject) => draw(scope, subject, podSelectors(subject));
 const TABS = [
   { title: 'Summary', key: 'd', draw: summaryTab },
   { title: 'Why', key: 'w', draw: whyTab, only: EXPLAINED },
   { title: 'Logs', key: 'l', draw: logsTab, only: ['pods'] },
+  { title: 'Logs', key: 'l', draw: withPods(mergedLogsTab), only: SELECTING },
+  { title: 'Revisions', key: 'v', draw: withPods(revisionsTab), only: WORKLOADS },
   { title: 'Terminal', key: 't', draw: terminalTab, only: ['pods'] },
   { title: 'Events', key: 'e', draw: eventsTab },
   { title: 'YAML', key: 'y', draw: yamlTab },
 ];
-const METRICS = '/apis/metrics.k8s.io/v1beta1';
 /** A longer document stays plain text: two elements for each line would make it slow. */
 const COLORED_LINES_MAX = 3000;
 
@@ -42,11 +48,11 @@ export function objectPage(scope, kind, place, tabName) {
   });
   const head = () => {
     const [row] = collection.rows;
-    const state = row ? health(kind.id, row) : subject.object && { tone: 'off', text: 'Deleted' };
+    const state = row ? health(collection, row) : subject.object && { tone: 'off', text: 'Deleted' };
     return [
       h('div', {},
         quiet(h('a', { href: `#/${kind.id}`, 'aria-keyshortcuts': 'Escape' }, kind.plural), place.namespace && ` / ${place.namespace}`),
-        h('div.head', {}, h('h1', {}, place.name), state && h('span.chip', {}, dot(state.tone), state.text))),
+        h('div.head', {}, h('h1', {}, place.name), state && h('span.chip', { title: state.cause }, dot(state.tone), state.text))),
       row && h('div.tools', {}, actions(subject)),
     ];
   };
@@ -61,7 +67,7 @@ export function objectPage(scope, kind, place, tabName) {
 /** The query for an object's pods; null when it selects none. */
 function podSelectors({ kind, object: { metadata, spec } }) {
   if (kind.id === 'nodes') return { fieldSelector: `spec.nodeName=${metadata.name}` };
-  if (!EXPLAINED.includes(kind.id) || kind.id === 'persistentvolumeclaims' || !spec.selector) return null;
+  if (!SELECTING.includes(kind.id) || !spec.selector) return null;
   const { matchLabels = {}, matchExpressions = [] } = kind.group ? spec.selector : { matchLabels: spec.selector };
   const expression = ({ key, operator, values }) =>
     ({ Exists: key, DoesNotExist: `!${key}` })[operator] ?? `${key} ${operator.toLowerCase()} (${values})`;
@@ -75,34 +81,17 @@ function summaryTab(scope, subject) {
   const selectors = podSelectors(subject);
   const pods = selectors && scope.watch('pods', namespace, selectors);
   const calls = subject.kind.id === 'services' && callMap(scope, namespace, subject.collection, pods ?? { rows: [] });
-  const metrics = ['pods', 'nodes'].includes(subject.kind.id) && scope.poll(subject.path.replace('/api/v1', METRICS), {});
-  const requests = namespace && (pods || subject.kind.id === 'pods') && requestSections(scope, subject, pods ?? subject.collection);
+  const metrics = ['pods', 'nodes'].includes(subject.kind.id) && scope.poll(metricsPath(subject.path), {});
+  const extra = pods && usageColumns(scope, namespace, selectors.labelSelector);
+  const history = namespace && (pods || subject.kind.id === 'pods') && plots(scope, subject, pods ?? subject.collection);
   return scope.show(h('div'), () => [
     facts(subject, metrics.value),
-    requests && requests(),
+    history && history(),
     calls && section('Calls', calls()),
-    pods && section('Pods', table(pods, { showsNamespace: !namespace })),
+    pods && section('Pods', table(pods, { showsNamespace: !namespace, extra })),
     subject.kind.id === 'pods' && section('Containers', containers(subject.object)),
     conditions(subject.object.status?.conditions),
   ]);
-}
-
-/** Gives the function that draws the requests to `pods`, and for a Service also those through the Ingress. */
-function requestSections(scope, { kind, object: { metadata } }, pods) {
-  const plotsOf = requestPlots(scope, metadata.namespace);
-  const isOwnPod = ({ resource, name }) => resource === 'pods' && pods.rows.some(({ object }) => object.metadata.name === name);
-  const isOwnService = ({ resource, name }) => resource === 'services' && kind.id === 'services' && name === metadata.name;
-  const sections = [['Requests', plotsOf(isOwnPod)], ['Requests through the Ingress', plotsOf(isOwnService)]];
-  return () => sections.map(([title, draw]) => {
-    const plots = draw();
-    return plots && section(title, plots);
-  });
-}
-
-/** The figures of `kubectl top`. The server writes nanocores and KiB. */
-function usage(metrics) {
-  const sum = (name) => (metrics.containers ?? [metrics]).reduce((total, part) => total + parseInt(part.usage[name], 10), 0);
-  return [['CPU', `${Math.ceil(sum('cpu') / 1e6)}m`], ['Memory', `${(sum('memory') / 1024).toFixed(1)} MiB`]];
 }
 
 function facts({ collection, cells, object: { metadata } }, metrics) {
@@ -110,7 +99,7 @@ function facts({ collection, cells, object: { metadata } }, metrics) {
   const value = (name, cell) => (name === 'Node' ? h('a', { href: href('nodes', { name: cell }) }, cell) : cellText(cell));
   return h('dl.card.facts', {},
     columnsOf(collection).filter(({ at }) => !isBlank(cells[at])).map(({ name, at }) => fact(name, value(name, cells[at]))),
-    metrics && usage(metrics).map((pair) => fact(...pair)),
+    metrics && Object.entries(usage(metrics)).map((pair) => fact(...pair)),
     fact('Age', age(metadata.creationTimestamp)),
     metadata.ownerReferences?.map((owner) => fact('Owner', reference(owner, metadata.namespace))),
     metadata.labels && fact('Labels', pairs(metadata.labels).map((label) => h('span.chip', {}, label)), 'div.labels'));

@@ -3,7 +3,7 @@
 import { callMap } from './calls.js';
 import { age, count, dot, h, quiet, section } from './dom.js';
 import { health, podDots } from './health.js';
-import { href } from './kinds.js';
+import { JUDGED, href, kinds } from './kinds.js';
 import { limited } from './list.js';
 import { pending } from './live.js';
 
@@ -13,7 +13,7 @@ const VOLUMES_MAX = 8;
 /** Every cluster has these Services. */
 const BUILT_IN = ['default/kubernetes', 'kube-system/kube-dns'];
 
-const withTone = ({ id, rows }, tone) => rows.filter((row) => health(id, row).tone === tone);
+const withTone = (collection, tone) => collection.rows.filter((row) => health(collection, row).tone === tone);
 
 export function overviewPage(scope, namespace) {
   const [pods, nodes, services] = ['pods', 'nodes', 'services'].map((id) => scope.watch(id, namespace));
@@ -25,13 +25,15 @@ export function overviewPage(scope, namespace) {
     const unhealthy = [...withTone(pods, 'bad'), ...withTone(pods, 'wait')];
     const replicated = (volumes.value?.volumes ?? []).filter(({ claim }) => !namespace || claim?.startsWith(`${namespace}/`));
     const risks = status.value?.claimRisks ?? [];
+    const failing = status.value?.failing ?? [];
     const totals = [
       pods.isLoaded && `${count(withTone(pods, 'good').length, 'pod')} ready${namespace && ` in ${namespace}`}.`,
       members?.summary,
     ];
     return [
-      h('div.hero', {}, h('h1', {}, headline(pods, nodes, members)), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
-      unhealthy.length > 0 && section('Pods that are not ready', trouble(unhealthy, status.value?.pods?.unwell ?? [])),
+      h('div.hero', {}, h('h1', {}, headline(pods, nodes, members, failing)), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
+      unhealthy.length > 0 && section('Pods that are not healthy', trouble(pods, unhealthy, status.value?.pods?.unwell ?? [])),
+      failing.length > 0 && section('Failing workloads and Services', failures(failing)),
       (members || nodes.rows.length > 0) && section('Members and nodes', machines(members?.items ?? [], nodes, pods)),
       replicated.length + risks.length > 0 && section('Volumes', h('div', {}, risks.map((risk) => h('p', {}, quiet(risk))), replicated.length > 0 && copies(replicated))),
       section('Services and their callers', calls(({ namespace, name }) => !BUILT_IN.includes(`${namespace}/${name}`))),
@@ -39,12 +41,14 @@ export function overviewPage(scope, namespace) {
   });
 }
 
-function headline(pods, nodes, members) {
+function headline(pods, nodes, members, failing) {
   if (members && members.leader == null) return 'The cluster has no leader.';
   const worst = [
     [members?.items.filter(({ role }) => role === 'Away') ?? [], 'member', 'away'],
     [withTone(nodes, 'bad'), 'node', 'not ready'],
     [withTone(pods, 'bad'), 'pod', 'failing'],
+    [failing.filter(({ subject }) => !subject.startsWith('service/')), 'workload', 'failing'],
+    [failing, 'Service', 'failing'],
     [withTone(pods, 'wait'), 'pod', 'not ready yet'],
   ].find(([items]) => items.length);
   if (worst) {
@@ -55,16 +59,26 @@ function headline(pods, nodes, members) {
   return pods.rows.length ? 'All pods are ready.' : 'No pod runs here.';
 }
 
-function trouble(rows, causes) {
+function trouble(pods, rows, causes) {
   const line = (row) => {
     const { metadata } = row.object;
-    const { tone, text } = health('pods', row);
+    const { tone, text, cause } = health(pods, row);
     const known = causes.find(({ subject, namespace }) => subject === `pod/${metadata.name}` && namespace === metadata.namespace);
     return h('li.moment', { 'data-key': metadata.uid },
       dot(tone),
-      h('div', {}, h('a.item', { href: href('pods', metadata, 'why') }, metadata.name), quiet(known?.cause ?? text)));
+      h('div', {}, h('a.item', { href: href('pods', metadata, 'why') }, metadata.name), quiet(known?.cause ?? cause ?? text)));
   };
   return limited(rows, (shown) => h('ul.card', {}, shown.map(line)), TROUBLE_MAX);
+}
+
+function failures(objects) {
+  const line = ({ subject, namespace, cause }) => {
+    const [kind, name] = subject.split('/');
+    const id = JUDGED.find((id) => kinds.get(id)?.name.toLowerCase() === kind);
+    return h('li.moment', { 'data-key': `${namespace}/${subject}` },
+      dot('bad'), h('div', {}, h('a.item', { href: href(id, { namespace, name }, 'why') }, subject), quiet(cause)));
+  };
+  return limited(objects, (shown) => h('ul.card', {}, shown.map(line)), TROUBLE_MAX);
 }
 
 function copies(volumes) {
@@ -92,13 +106,13 @@ function machines(members, nodes, pods) {
     const own = podsByNode.get(name) ?? [];
     const { tone, text } = member?.role === 'Away'
       ? { tone: 'bad', text: member.awaySince ? `Silent for ${age(member.awaySince)}` : 'Silent' }
-      : node ? health('nodes', node) : { tone: 'good' };
+      : node ? health(nodes, node) : { tone: 'good' };
     return h('div.card.machine', { 'data-key': name },
       h('div.head', {},
         h('a.item', { href: node && href('nodes', { name }) }, dot(tone), name),
         member && h('span.chip', {}, member.role)),
       h('small', {}, [text, count(own.length, 'pod'), member?.address].filter(Boolean).join(' · ')),
-      podDots(own));
+      podDots(pods, own));
   };
   const names = [...new Set([...members.map(({ name }) => name), ...nodesByName.keys()])];
   return limited(names, (shown) => h('div.machines', {}, shown.map(card)), MACHINES_MAX);

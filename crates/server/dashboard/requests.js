@@ -1,12 +1,13 @@
-// Plots of HTTP requests. The members keep only counters, so a plot begins when its page opens.
+// The rates and latencies of HTTP requests, and their live course from the members' counters.
 
-import { count, h, quiet } from './dom.js';
+import { count } from './dom.js';
+import { POLL_MS } from './live.js';
+import { plot } from './plots.js';
 
 /** Five minutes of polls. */
 const POINTS_MAX = 60;
-const HEIGHT = 40;
 
-const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
+export const sum = (numbers) => numbers.reduce((total, number) => total + number, 0);
 
 /** The latency in milliseconds below which `share` of the requests lie. Like Prometheus, it interpolates within a bucket. */
 function quantile(share, buckets, boundsMicros) {
@@ -20,6 +21,21 @@ function quantile(share, buckets, boundsMicros) {
   return boundsMicros.at(-1) / 1000;
 }
 
+/** The point for the requests of some milliseconds. */
+export const rates = ({ millis, latencies, serverErrors }, boundsMicros) => ({
+  requests: millis ? (1000 * sum(latencies)) / millis : null,
+  errors: millis ? (1000 * serverErrors) / millis : null,
+  median: quantile(0.5, latencies, boundsMicros),
+  slow: quantile(0.99, latencies, boundsMicros),
+});
+
+export const requestPlots = (range) => [
+  plot(range, 'requests', 'Requests', '/s'),
+  plot(range, 'errors', 'Server errors', '/s'),
+  plot(range, 'median', 'Median latency', 'ms'),
+  plot(range, 'slow', '99th percentile', 'ms'),
+];
+
 /** The rates and latencies between two polls, over the counters that `isShown` selects. */
 function between(before, now, isShown) {
   const earlier = new Map(before.list.items.map((item) => [item.source, item]));
@@ -31,44 +47,29 @@ function between(before, now, isShown) {
   });
   const gained = (read) => sum(gains.map((gain) => gain(read)));
   const { boundsMicros } = now.list;
-  const buckets = [...boundsMicros, Infinity].map((_, at) => gained((item) => item.latencies[at]));
-  const seconds = (now.at - before.at) / 1000;
-  return {
-    requests: gained((item) => item.requests) / seconds,
-    errors: gained((item) => item.serverErrors) / seconds,
-    median: quantile(0.5, buckets, boundsMicros),
-    slow: quantile(0.99, buckets, boundsMicros),
-  };
+  const latencies = [...boundsMicros, Infinity].map((_, at) => gained((item) => item.latencies[at]));
+  return { at: now.at, ...rates({ millis: now.at - before.at, latencies, serverErrors: gained((item) => item.serverErrors) }, boundsMicros) };
 }
 
-function svg(tag, attributes, ...children) {
-  const element = document.createElementNS('http://www.w3.org/2000/svg', tag);
-  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-  element.append(...children);
-  return element;
-}
-
-/** One line, with the newest value at the right. A null value leaves a gap. */
-function plot(title, values, unit, selector = 'div.plot') {
-  const shown = (value) => (value == null ? '–' : `${value.toLocaleString('en', { maximumSignificantDigits: 3 })} ${unit}`);
-  const peak = Math.max(0, ...values);
-  const step = (value, at) => {
-    if (value == null) return '';
-    const x = POINTS_MAX - values.length + at;
-    const y = (HEIGHT * (1 - value / (peak || 1))).toFixed(1);
-    return `${values[at - 1] == null ? 'M' : 'L'}${x} ${y}h1`;
-  };
-  const frame = { viewBox: `0 0 ${POINTS_MAX} ${HEIGHT}`, preserveAspectRatio: 'none', 'aria-hidden': 'true' };
-  return h(selector, {},
-    h('dt', {}, title),
-    h('dd', {}, shown(values.at(-1)), svg('svg', frame, svg('path', { d: values.map(step).join('') })), h('small', {}, `peak ${shown(peak)}`)));
+/** Places points on a time axis that ends now. A point covers the steps since the one before it. */
+function rangeOf(polled) {
+  const step = POLL_MS / 1000;
+  const start = Date.now() / 1000 - POINTS_MAX * step;
+  const points = new Array(POINTS_MAX);
+  let from;
+  for (const point of polled) {
+    const at = Math.min(POINTS_MAX - 1, Math.floor((point.at / 1000 - start) / step));
+    if (at >= 0) points.fill(point, Math.min(from ?? at, at), at + 1);
+    from = Math.max(0, at + 1);
+  }
+  return { start, step, points };
 }
 
 /**
- * Follows the counters of a namespace. Gives a function that takes a filter of counters, and gives in turn the function that draws
- * their plots. That one gives null until a selected counter has a request.
+ * Follows the counters of a namespace. Gives a function that takes a filter of counters, and gives in turn the function that reads
+ * their `{ range, totals }`. That one gives null until a selected counter has a request.
  */
-export function requestPlots(scope, namespace) {
+export function liveRequests(scope, namespace) {
   const counters = scope.poll('/coracle/v1/dashboard/requests', { namespace });
   return (isShown) => {
     let points = [];
@@ -76,23 +77,16 @@ export function requestPlots(scope, namespace) {
     return () => {
       const list = counters.value;
       if (list && list !== last?.list) {
-        const now = { list, at: performance.now() };
+        const now = { list, at: Date.now() };
         if (last) points = [...points, between(last, now, isShown)].slice(-POINTS_MAX);
         last = now;
       }
       const items = last?.list.items.filter(isShown) ?? [];
       if (!items.length) return null;
-      const line = (name) => points.map((point) => point[name]);
       const total = (name) => sum(items.map((item) => item[name]));
-      return [
-        h('dl.card.plots', {},
-          plot('Requests', line('requests'), '/s'),
-          plot('Server errors', line('errors'), '/s', 'div.plot.errors'),
-          plot('Median latency', line('median'), 'ms'),
-          plot('99th percentile', line('slow'), 'ms')),
-        quiet(`${count(total('requests'), 'request')} and ${count(total('serverErrors'), 'server error')} so far.`,
-          !last.list.complete && ' A member is not responding, so its requests are missing.'),
-      ];
+      const missing = last.list.complete ? '' : ' A member is not responding, so its requests are missing.';
+      const totals = `${count(total('requests'), 'request')} and ${count(total('serverErrors'), 'server error')} so far.${missing}`;
+      return { range: rangeOf(points), totals };
     };
   };
 }

@@ -220,7 +220,9 @@ impl ApiServer {
             let waited = match step {
                 Step::Done(answer) => return answer,
                 Step::Wait(wait) => replica.wait(wait).await,
-                Step::Call(Callout::Usage) => Waited::Called(Ok(self.usage().await)),
+                Step::Call(Callout::Usage) => {
+                    Waited::Called(Ok(serde_json::json!(self.node_usage().await)))
+                }
                 Step::Call(Callout::Webhooks(calls)) => {
                     let outcomes = match faults.and_then(|faults| faults.intercept(&calls)) {
                         Some(injected) => Ok(injected),
@@ -238,7 +240,7 @@ impl ApiServer {
     }
 
     /// Returns the resource usage of the cluster's nodes, starting with those in this process.
-    async fn usage(&self) -> serde_json::Value {
+    pub(crate) async fn node_usage(&self) -> Vec<coracle_apiserver::NodeUsage> {
         let mut usages = self.nodes.usage.all();
         let mut others = self.peers.usage().await;
         coracle_node_driver::usage::retain_plausible(&mut others);
@@ -250,7 +252,7 @@ impl ApiServer {
                 .retain(|container| is_own_pod(&view, &usage.node, &container.pod));
             usages.push(usage);
         }
-        serde_json::json!(usages)
+        usages
     }
 
     /// Answers a request that must end in a whole response.

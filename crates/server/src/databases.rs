@@ -13,6 +13,7 @@ use coracle_replica::clock::Clock;
 use coracle_routes::types::{
     AppliedMigrations, DatabaseParameters, MigrationRequest, SqlRequest, SqlResult, SqlResults,
 };
+use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     ByteStream, DatabaseConnection as _, DatabaseError, DatabaseHost, OpenError, SqlRows, SqlValue,
 };
@@ -244,6 +245,10 @@ impl Member for ApiServer {
 
     fn is_worker(&self) -> bool {
         self.replica.is_worker
+    }
+
+    fn budgets(&self) -> Budgets {
+        self.nodes.budgets.clone()
     }
 
     fn upstream(&self) -> BoxFuture<'_, Result<String, OpenError>> {

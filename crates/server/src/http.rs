@@ -57,7 +57,7 @@ pub mod websocket;
 
 pub use server::{Access, HttpServer};
 
-pub use upload::IMAGE_UPLOADS_MAX;
+pub use upload::upload_slots;
 
 /// The headers that the API server may read, in addition to those with a field of their own.
 const PASSED_HEADERS: [&str; 4] = [

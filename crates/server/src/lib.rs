@@ -12,6 +12,7 @@
 //! | `admit`, `peer_routes`, `workers` | the routes for joining machines, for other members and for workers |
 //! | `databases` | the SQLite databases of pods, and the routes of `coracle sql` |
 //! | `member_health` | the facts behind `coracle status` |
+//! | `history` | a day of measurements for the dashboard's plots |
 
 pub mod admit;
 pub mod api_server;
@@ -23,6 +24,7 @@ pub mod databases;
 pub mod databases;
 pub mod extensions;
 pub mod fault;
+pub mod history;
 pub mod http;
 pub mod limits;
 pub mod member_health;

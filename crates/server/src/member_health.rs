@@ -12,11 +12,15 @@ use coracle_engine::settings;
 use coracle_engine::{MemberRecord, Wants, small_members};
 use coracle_peers::MemberReport;
 use coracle_raft::MemberId;
+use coracle_runtime::budget::{Report, Unit};
 use coracle_volume_driver::has_reported_shutdown;
 use coracle_why::{Certificate, Machine, Member, Members, Role};
 
 use crate::api_server::ApiServer;
 use crate::http::HttpServer;
+
+/// How many holders of each budget the status names.
+const HOLDERS_MAX: usize = 3;
 
 /// Facts recorded when a member starts.
 #[derive(Debug)]
@@ -195,6 +199,7 @@ impl HttpServer {
         let data_dir = data_dir
             .as_ref()
             .map(|directory| directory.display().to_string());
+        let budgets = self.api.nodes.budgets.report().into_iter();
         let view = self.replica.view();
         Machine {
             started: started.rfc3339(),
@@ -204,7 +209,24 @@ impl HttpServer {
             store_bytes: view.size(None) as u64,
             store_quota_bytes: Some(store_quota::of(&self.api.options, &view)),
             certificates: certificates.collect(),
+            budgets: budgets.map(budget_facts).collect(),
         }
+    }
+}
+
+fn budget_facts(report: Report) -> coracle_why::Budget {
+    let largest = report.holders.iter().take(HOLDERS_MAX);
+    let holders = largest.map(|holder| coracle_why::Holder {
+        owner: holder.owner.to_string(),
+        amount: holder.amount,
+    });
+    coracle_why::Budget {
+        resource: report.resource.name.to_owned(),
+        in_bytes: report.resource.unit == Unit::Bytes,
+        limit: report.limit,
+        used: report.used,
+        waiting: report.waiting,
+        holders: holders.collect(),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use coracle_api::events::incident::is_incident;
 use coracle_api::resources::{DEPLOYMENTS, EVENTS, PODS, REPLICA_SETS};
 use coracle_api::{Object, ObjectKey};
 use coracle_base::Instant;
@@ -68,6 +69,7 @@ pub(crate) fn states(timeline: &Timeline) -> String {
 pub(crate) fn events(view: &View, key: &ObjectKey) -> String {
     let mut events: Vec<Value> = view
         .list(&EVENTS, None)
+        .filter(|event| !is_incident(event))
         .map(|event| event.value(None))
         .filter(|event| event["involvedObject"]["name"] == *key.name && is_of(view, event, key))
         .collect();

@@ -12,6 +12,7 @@
 //! | `application` | what a run reads from the cluster: readiness, and the targets of faults |
 //! | `plan`, `kind`, `planner` | faults with their times, and the plan of a seed |
 //! | `shrink` | the search for a smaller plan |
+//! | `situation` | the situations that programs mark, and how often each has occurred |
 //! | `problem`, `timeline`, `report` | the ways to fail, and their text |
 
 mod application;
@@ -26,6 +27,7 @@ mod run;
 mod scenario;
 mod search;
 mod shrink;
+mod situation;
 mod timeline;
 
 pub use kind::{FaultKind, ParseFaultKindError};
@@ -33,3 +35,4 @@ pub use plan::{Plan, PlanError, PlannedFault};
 pub use report::{Detail, Finding, Progress, SimulationError, Summary};
 pub use scenario::{CheckResult, Closure, Driver, Options};
 pub use search::simulate;
+pub use situation::Occurrences;

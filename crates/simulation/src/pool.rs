@@ -49,10 +49,14 @@ pub(crate) struct Found {
 
 impl<'a> Pool<'a> {
     pub(crate) fn new(scenario: Arc<Scenario>, observer: Observer<'a>) -> Self {
+        let progress = Progress {
+            seeds_max: scenario.options.seeds_max(),
+            ..Progress::default()
+        };
         Self {
             scenario,
             observer,
-            progress: Progress::default(),
+            progress,
             is_interrupted: false,
         }
     }
@@ -120,6 +124,19 @@ impl<'a> Pool<'a> {
             }
         }
     }
+}
+
+/// Ends the tasks once `budget` of real time has passed. The first task always runs.
+pub(crate) fn within_budget(
+    tasks: impl Iterator<Item = Task>,
+    budget: Option<Duration>,
+) -> impl Iterator<Item = Task> {
+    let began = Instant::now();
+    let has_time = move || budget.is_none_or(|budget| began.elapsed() < budget);
+    tasks
+        .enumerate()
+        .take_while(move |(index, _)| *index == 0 || has_time())
+        .map(|(_, task)| task)
 }
 
 /// The pool's side of a run.

@@ -37,6 +37,14 @@ pub(crate) enum Problem {
     JobFailed { job: String, message: String },
     #[error("the container {} of {} {}", .exit.container, .exit.pod, .exit)]
     Crashed { exit: Exit },
+    /// A guest has trapped in a request or a call, which its container survives.
+    #[error("a handler in the container {container} of {pod} trapped: \"{}\"", line(.cause))]
+    Trapped {
+        pod: FaultTarget,
+        container: String,
+        /// The error that the guest printed, or else the trap's message.
+        cause: String,
+    },
     /// A closure has returned an error, or has panicked.
     #[error("{check}: {}", line(.message))]
     Closure { check: String, message: String },

@@ -1,6 +1,7 @@
 //! The results of a simulation, and their text. The text of a [`Finding`] and of a [`Summary`]
 //! depends only on the options, so that a replay prints the same bytes.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use coracle_why::pluralize;
 
 use crate::plan::Plan;
 use crate::problem::Problem;
+use crate::situation::Occurrences;
 use crate::timeline::Timeline;
 
 /// How much of a timeline a report shows.
@@ -26,6 +28,8 @@ pub enum Detail {
 pub struct Progress {
     /// The number of seeds that have passed.
     pub passed_seeds: u64,
+    /// The number of seeds that run at most, or `None` if only a time budget limits them.
+    pub seeds_max: Option<u64>,
     /// The number of faults that were injected under those seeds.
     pub faults: u64,
     /// The seed whose plan is being shrunk, once a failure has been found.
@@ -41,6 +45,8 @@ pub struct Progress {
 /// The result of a simulation that found no bug.
 pub struct Summary {
     pub(crate) progress: Progress,
+    pub(crate) situations: BTreeMap<String, Occurrences>,
+    pub(crate) first_seed: u64,
     /// The highest seed, with its plan and its timeline.
     pub(crate) seed: u64,
     pub(crate) plan: Plan,
@@ -51,6 +57,17 @@ impl Summary {
     /// Returns the final counts and times.
     pub fn progress(&self) -> &Progress {
         &self.progress
+    }
+
+    /// Returns the highest seed that has run. A later simulation can continue after it.
+    pub fn last_seed(&self) -> u64 {
+        self.seed
+    }
+
+    /// Returns how often each situation has occurred that a program has marked with a line such as
+    /// `coracle-sometimes: the log was torn: true`, by its name.
+    pub fn situations(&self) -> &BTreeMap<String, Occurrences> {
+        &self.situations
     }
 
     /// Returns the plan and the timeline of the highest seed, as indented lines.
@@ -64,14 +81,22 @@ impl Summary {
     }
 }
 
-/// Formats as `500 seeds pass, with 1612 faults`.
+/// Formats as `500 seeds pass, with 1612 faults`, followed by a line for each situation.
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let faults = pluralize(self.progress.faults, "fault");
         match self.progress.passed_seeds {
-            1 => write!(f, "seed {} passes, with {faults}", self.seed),
-            seeds => write!(f, "{seeds} seeds pass, with {faults}"),
+            1 => write!(f, "seed {} passes, with {faults}", self.seed)?,
+            seeds if self.first_seed == 1 => write!(f, "{seeds} seeds pass, with {faults}")?,
+            _ => {
+                let first = self.first_seed;
+                write!(f, "seeds {first} to {} pass, with {faults}", self.seed)?;
+            }
         }
+        for (name, occurrences) in &self.situations {
+            write!(f, "\n  {name}: {occurrences}")?;
+        }
+        Ok(())
     }
 }
 
@@ -155,6 +180,10 @@ pub enum SimulationError {
     /// A check fails.
     #[error("{0}")]
     Bug(Box<Finding>),
+    /// All seeds pass, but a situation that a program marks has occurred under none of them. So
+    /// they have not tested what its author meant them to.
+    #[error("a marked situation never occurred, although {0}")]
+    NeverOccurred(Box<Summary>),
     /// A container needs the image with this name, and the cluster's builder lacks it.
     #[error("the image {0:?} is missing, and a simulation pulls no images")]
     MissingImage(String),

@@ -446,7 +446,8 @@ fn with_crashes(verdict: Verdict, outcome: &mut Outcome) -> Verdict {
     };
     let timeline = &mut outcome.timeline;
     match timeline.cut_at_crash(&outcome.plan, &outcome.topology) {
-        Some(exit) if Some(&exit) != job_exit => Problem::Crashed { exit }.into(),
+        Some(Problem::Crashed { exit }) if Some(&exit) == job_exit => verdict,
+        Some(crash) => crash.into(),
         None if timeline.trace.dropped > 0 && matches!(verdict, Verdict::Passed) => {
             Verdict::Invalid(SimulationError::invalid(
                 "the containers print more than the trace can hold, so a crash could go \

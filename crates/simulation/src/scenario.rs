@@ -19,6 +19,8 @@ use crate::report::SimulationError;
 const TIMEOUT: Duration = Duration::from_mins(5);
 /// The default length of the period with faults, if no check runs during it.
 const DURATION: Duration = Duration::from_secs(30);
+/// The default number of seeds, unless there is a time budget.
+const SEEDS: u64 = 100;
 /// The maximum number of threads, each of which holds a whole cluster.
 const THREADS_MAX: usize = 64;
 
@@ -58,7 +60,9 @@ pub struct Options {
     pub checks_crashes: bool,
     pub during: Vec<Closure>,
     pub after: Vec<Closure>,
-    pub seeds: RangeInclusive<u64>,
+    pub first_seed: u64,
+    pub seed_count: Option<u64>,
+    pub time_budget: Option<Duration>,
     pub kinds: Vec<FaultKind>,
     pub plan: Option<Plan>,
     pub duration: Option<Duration>,
@@ -75,7 +79,9 @@ impl Default for Options {
             checks_crashes: true,
             during: Vec::new(),
             after: Vec::new(),
-            seeds: 1..=100,
+            first_seed: 1,
+            seed_count: None,
+            time_budget: None,
             kinds: FaultKind::ALL.to_vec(),
             plan: None,
             duration: None,
@@ -83,6 +89,19 @@ impl Default for Options {
             threads: 0,
             stall_timeout: None,
         }
+    }
+}
+
+impl Options {
+    /// Returns how many seeds run at most, or `None` if only the time budget limits them.
+    pub(crate) fn seeds_max(&self) -> Option<u64> {
+        let default = self.time_budget.is_none().then_some(SEEDS);
+        self.seed_count.or(default)
+    }
+
+    pub(crate) fn seeds(&self) -> RangeInclusive<u64> {
+        let further = self.seeds_max().unwrap_or(u64::MAX).saturating_sub(1);
+        self.first_seed..=self.first_seed.saturating_add(further)
     }
 }
 
@@ -96,7 +115,7 @@ pub(crate) struct Scenario {
 
 impl Scenario {
     pub(crate) fn new(mut options: Options, driver: Driver) -> Result<Self, SimulationError> {
-        if options.seeds.is_empty() {
+        if options.seed_count == Some(0) {
             return Err(SimulationError::invalid("there is no seed to run"));
         }
         let is_in_range = |time: Duration| !time.is_zero() && time <= TIME_MAX;

@@ -9,12 +9,13 @@ use coracle_base::exact_duration;
 
 use crate::plan::Plan;
 use crate::planner;
-use crate::pool::Pool;
+use crate::pool::{Pool, within_budget};
 use crate::problem::Problem;
 use crate::report::{Detail, Finding, Progress, SimulationError, Summary};
 use crate::run::{Outcome, Task, Verdict};
 use crate::scenario::{Driver, Options, Scenario};
 use crate::shrink::shrink;
+use crate::situation::Situations;
 
 /// The seed of the run without faults. The period with faults is derived from that run, so its seed
 /// must not depend on which seeds were requested. Otherwise a single seed would replay differently.
@@ -74,7 +75,7 @@ impl Search<'_> {
         let options = &self.scenario.options;
         options.plan.is_none()
             && !options.kinds.is_empty()
-            && *options.seeds.end() != FAULT_FREE_SEED
+            && *options.seeds().end() != FAULT_FREE_SEED
     }
 
     fn check_faults_can_happen(&self, fault_free: &Outcome) -> Result<(), SimulationError> {
@@ -103,7 +104,7 @@ impl Search<'_> {
     fn run_seeds(&mut self) -> Result<Summary, SimulationError> {
         let options = &self.scenario.options;
         let window = self.window;
-        let mut tasks = options.seeds.clone().map(|seed| Task {
+        let tasks = options.seeds().map(|seed| Task {
             seed,
             window,
             plan: match &options.plan {
@@ -111,10 +112,16 @@ impl Search<'_> {
                 given => given.clone(),
             },
         });
-        let mut last = None;
+        let mut tasks = within_budget(tasks, options.time_budget);
+        let mut last: Option<Outcome> = None;
+        let mut situations = Situations::default();
         let mut has_faced_faults = false;
         let found = self.pool.find(&mut tasks, &mut |outcome, progress| {
             if !matches!(outcome.verdict, Verdict::Passed) {
+                return true;
+            }
+            if let Err(error) = situations.add_run(&outcome.timeline.trace) {
+                outcome.verdict = Verdict::Invalid(SimulationError::invalid(error.to_string()));
                 return true;
             }
             progress.passed_seeds += 1;
@@ -122,7 +129,7 @@ impl Search<'_> {
             has_faced_faults |= self
                 .scenario
                 .checks_face(&outcome.plan, outcome.checks_took);
-            if outcome.seed == *options.seeds.end() {
+            if last.as_ref().is_none_or(|last| last.seed < outcome.seed) {
                 last = Some(std::mem::take(outcome));
             }
             false
@@ -138,12 +145,20 @@ impl Search<'_> {
                 "the checks are over before the first fault",
             ));
         }
-        Ok(Summary {
+        // One seed is a replay, which cannot be expected to reach every situation.
+        let has_missed_any = situations.has_missed_any() && options.seed_count != Some(1);
+        let summary = Summary {
             progress: self.pool.progress.clone(),
+            situations: situations.0,
+            first_seed: options.first_seed,
             seed: last.seed,
             plan: last.plan,
             timeline: last.timeline,
-        })
+        };
+        if has_missed_any {
+            return Err(SimulationError::NeverOccurred(Box::new(summary)));
+        }
+        Ok(summary)
     }
 
     /// Turns a run that has not passed into an error. A failure is first shrunk and replayed.

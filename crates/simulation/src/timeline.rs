@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use coracle_node_driver::trace::{Trace, TraceEntry, TraceKind};
 use coracle_runtime::{FaultTarget, WorkloadFault};
-use coracle_why::{line, pluralize, words_before_trap};
+use coracle_why::{has_go_panic, last_error, line, pluralize, words_before_trap};
 
 use crate::application::Topology;
 use crate::plan::Plan;
-use crate::problem::Exit;
+use crate::problem::{Exit, Problem};
 use crate::report::Detail;
 
 /// The number of lines that an excerpt shows after each fault or healing, and at the end.
@@ -20,6 +20,8 @@ const LINES_AT_END: usize = 30;
 const DISK_FAULT_GRACE: Duration = Duration::from_secs(5);
 /// The exit code of a guest that has trapped: 128 plus `SIGABRT`.
 const TRAPPED: i32 = 134;
+/// The exit code of a Go program that has panicked.
+const GO_PANICKED: i32 = 2;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Timeline {
@@ -74,11 +76,6 @@ fn is_over_limit(reason: &str) -> bool {
     matches!(reason, "OOMKilled" | "FuelExhausted")
 }
 
-/// Returns whether the program chose to exit, as opposed to a trap or a limit.
-fn is_deliberate(entry: &TraceEntry) -> bool {
-    matches!(&entry.kind, TraceKind::Exited { code, reason } if *code != TRAPPED && !is_over_limit(reason))
-}
-
 /// Returns when a pod has run for [`DISK_FAULT_GRACE`] since `healed`. Both count from time zero.
 fn end_of_grace(healed: Duration, pod: &FaultTarget, plan: &Plan, topology: &Topology) -> Duration {
     let pauses = plan.faults().iter().filter(|planned| {
@@ -113,23 +110,50 @@ impl Timeline {
 
     /// Finds the first container that has failed by itself, and drops all that followed, so that
     /// the timeline ends with the cause.
-    pub(crate) fn cut_at_crash(&mut self, plan: &Plan, topology: &Topology) -> Option<Exit> {
-        let mut entries = self.trace.entries.iter().enumerate();
-        let (index, code) = entries.find_map(|(index, entry)| {
-            let code = own_failure(entry)?;
-            // Exiting is a correct response to a disk that fails.
-            let is_excused = is_deliberate(entry) && self.has_disk_fault(entry, plan, topology);
-            (!is_excused).then_some((index, code))
-        })?;
+    pub(crate) fn cut_at_crash(&mut self, plan: &Plan, topology: &Topology) -> Option<Problem> {
+        let (index, crash) = (0..self.trace.entries.len())
+            .find_map(|index| Some((index, self.crash_at(index, plan, topology)?)))?;
         self.trace.entries.truncate(index + 1);
+        let end = self.trace.entries[index].time;
+        self.changes.retain(|change| change.time <= end);
+        Some(crash)
+    }
+
+    fn crash_at(&self, index: usize, plan: &Plan, topology: &Topology) -> Option<Problem> {
         let entry = &self.trace.entries[index];
-        self.changes.retain(|change| change.time <= entry.time);
-        Some(Exit {
+        if let TraceKind::Trapped(message) = &entry.kind {
+            // Unlike an exit, a trap may come long after an error that the guest has handled.
+            let is_abort = message.contains("`unreachable`");
+            let printed = last_error(&self.output_before(index)).filter(|_| is_abort);
+            return Some(Problem::Trapped {
+                pod: pod_of(entry),
+                container: entry.container.clone(),
+                cause: printed.unwrap_or_else(|| message.clone()),
+            });
+        }
+        let code = own_failure(entry)?;
+        // Exiting is a correct response to a disk that fails.
+        if self.has_disk_fault(entry, plan, topology) && self.is_deliberate(index) {
+            return None;
+        }
+        let exit = Exit {
             pod: pod_of(entry),
             container: entry.container.clone(),
             code,
             last_words: self.last_words(index, code),
-        })
+        };
+        Some(Problem::Crashed { exit })
+    }
+
+    /// Returns whether the program chose the exit at `index`, as opposed to a panic or a limit.
+    fn is_deliberate(&self, index: usize) -> bool {
+        match &self.trace.entries[index].kind {
+            TraceKind::Exited {
+                code: GO_PANICKED, ..
+            } => !has_go_panic(&self.output_before(index)),
+            TraceKind::Exited { code, reason } => *code != TRAPPED && !is_over_limit(reason),
+            _ => false,
+        }
     }
 
     fn has_disk_fault(&self, entry: &TraceEntry, plan: &Plan, topology: &Topology) -> bool {
@@ -158,11 +182,24 @@ impl Timeline {
 
     /// Returns the last line that a container printed before the exit at `index`.
     fn last_words(&self, index: usize, code: i32) -> Option<String> {
-        let exit = &self.trace.entries[index];
+        let log = self.output_before(index);
+        // After a trap or a panic, the last lines are a backtrace.
+        let before_backtrace = match code {
+            TRAPPED => words_before_trap(&log),
+            GO_PANICKED if has_go_panic(&log) => last_error(&log),
+            _ => None,
+        };
+        before_backtrace.or_else(|| log.into_iter().rfind(|text| !text.trim().is_empty()))
+    }
+
+    /// Returns what the container of the entry at `index` has printed since its start or its last
+    /// trap.
+    fn output_before(&self, index: usize) -> Vec<String> {
+        let last = &self.trace.entries[index];
         let is_own = |entry: &&TraceEntry| {
-            entry.container == exit.container
-                && entry.pod == exit.pod
-                && entry.namespace == exit.namespace
+            entry.container == last.container
+                && entry.pod == last.pod
+                && entry.namespace == last.namespace
         };
         let earlier = self.trace.entries[..index].iter().rev().filter(is_own);
         let mut log: Vec<String> = earlier
@@ -172,13 +209,7 @@ impl Timeline {
             })
             .collect();
         log.reverse();
-        // After a trap, the last lines are the node's backtrace.
-        if code == TRAPPED
-            && let Some(words) = words_before_trap(&log)
-        {
-            return Some(words);
-        }
-        log.into_iter().rfind(|text| !text.trim().is_empty())
+        log
     }
 
     /// Returns a heading and one line for each row, all indented, without a final line break.
@@ -256,6 +287,7 @@ fn event_text(row: Row<'_>, detail: Detail) -> String {
         TraceKind::Output(text) if detail == Detail::Excerpt => format!("| {}", line(text)),
         TraceKind::Output(text) => format!("| {}", text.replace(char::is_control, " ")),
         TraceKind::Started => "> started".to_owned(),
+        TraceKind::Trapped(message) => format!("> trapped: {}", line(message)),
         TraceKind::Exited { code, reason } => format!("> exited with {code} ({reason})"),
         other => format!("> {other:?}"),
     }
@@ -310,7 +342,9 @@ pub(crate) mod tests {
     }
 
     fn crash(plan: &str, entries: Vec<TraceEntry>) -> Option<Exit> {
-        timeline(plan, entries).cut_at_crash(&plan.parse().unwrap(), &Topology::example())
+        let mut timeline = timeline(plan, entries);
+        let crash = timeline.cut_at_crash(&plan.parse().unwrap(), &Topology::example())?;
+        crash.exit().cloned()
     }
 
     #[test]
@@ -369,9 +403,9 @@ pub(crate) mod tests {
                 exited(12_000, "db-0", 4),
             ],
         );
-        let exit = timeline.cut_at_crash(&plan.parse().unwrap(), &Topology::example());
+        let crash = timeline.cut_at_crash(&plan.parse().unwrap(), &Topology::example());
         assert_eq!(
-            exit.unwrap().to_string(),
+            crash.unwrap().exit().unwrap().to_string(),
             "exited with 3: \"the file is damaged\""
         );
         let text = timeline.text(Detail::Everything);
@@ -387,6 +421,21 @@ pub(crate) mod tests {
         };
         assert!(crash(plan, vec![exited(2_500, "db-0", TRAPPED)]).is_some());
         assert!(crash(plan, vec![entry(2_500, "db-0", over_limit)]).is_some());
+    }
+
+    #[test]
+    fn a_disk_fault_excuses_an_exit_with_2_unless_it_is_a_go_panic() {
+        let exit_after = |log: &str| {
+            let lines = log.lines().map(|text| output(2_500, "db-0", text));
+            let entries = lines.chain([exited(2_500, "db-0", 2)]).collect();
+            crash("fill the disk of db-0 at 1s for 1s", entries)
+        };
+        assert_eq!(exit_after("fatal error: cannot write the log"), None);
+        let panic = "panic: no space\n\ngoroutine 1 [running]:\nmain.main()\n\t/src/main.go:7 +0x7";
+        assert_eq!(
+            exit_after(panic).unwrap().to_string(),
+            "exited with 2: \"panic: no space\""
+        );
     }
 
     #[test]

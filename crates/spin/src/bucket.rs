@@ -5,16 +5,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
-use coracle_runtime_wasm::{Caller, ContainerHandle, Getter, Guest};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use coracle_runtime_wasm::{Caller, ContainerHandle, Getter, Guest, Held, HoldError};
 use wasmtime::StoreContextMut;
 use wasmtime::component::{
     ComponentNamedList, Lift, LinkerInstance, Lower, Resource, ResourceType,
 };
 
-/// The maximum bytes of keys and values that the host holds for a container's handles and
-/// concurrent calls. A guest may have thousands of each.
-const HELD_BYTES_MAX: usize = 16 << 20;
 /// The maximum number of pages read when listing all keys, since otherwise only the server decides
 /// when the pages end.
 const PAGES_MAX: usize = 10_000;
@@ -23,51 +19,36 @@ const KEY_OVERHEAD_BYTES: usize = 64;
 
 pub(crate) type Outcome<T> = Result<T, KeyValueError>;
 
-/// A container's budget of host memory. The parameter exists because each `Interface` needs its own
+/// A container's state, which is empty. The parameter exists because each `Interface` needs its own
 /// state type.
-pub(crate) struct Budget<const IS_CONCURRENT: bool>(Arc<Semaphore>);
-
-impl<const C: bool> Budget<C> {
-    pub(crate) fn new() -> Self {
-        Self(Arc::new(Semaphore::new(HELD_BYTES_MAX)))
-    }
-}
+pub(crate) struct State<const IS_CONCURRENT: bool>;
 
 /// A bucket of the calling container.
 #[derive(Clone)]
 pub(crate) struct Bucket {
     container: ContainerHandle,
     name: Arc<str>,
-    budget: Arc<Semaphore>,
 }
 
-/// All keys of a bucket, with the budget that they occupy.
+/// All keys of a bucket, with the memory that they occupy.
 pub(crate) struct Keys {
     pub(crate) keys: BTreeSet<String>,
-    _permit: OwnedSemaphorePermit,
+    _held: Held,
 }
 
 impl Bucket {
     /// The bucket may not exist until [`Self::open`] has succeeded.
-    pub(crate) fn new<const C: bool>(caller: &Caller<'_, Budget<C>>, name: String) -> Self {
+    pub(crate) fn new<const C: bool>(caller: &Caller<'_, State<C>>, name: String) -> Self {
         Self {
             container: caller.container.clone(),
             name: name.into(),
-            budget: Arc::clone(&caller.state.0),
         }
     }
 
-    /// Reserves budget for bytes that the host holds, until the returned permit is dropped.
-    pub(crate) fn hold(&self, bytes: usize) -> Outcome<OwnedSemaphorePermit> {
-        let permit = u32::try_from(bytes)
-            .ok()
-            .and_then(|bytes| Arc::clone(&self.budget).try_acquire_many_owned(bytes).ok());
-        let full = || {
-            format!(
-                "a container's open calls and handles may hold at most {HELD_BYTES_MAX} bytes of keys and values"
-            )
-        };
-        permit.ok_or_else(|| KeyValueError::Other(full()))
+    /// Charges the container for bytes that the host holds, until the result is dropped. A guest
+    /// may have thousands of handles and concurrent calls.
+    pub(crate) fn hold(&self, bytes: usize) -> Outcome<Held> {
+        self.container.memory().hold(bytes).map_err(no_memory)
     }
 
     pub(crate) async fn call(&self, call: KeyValueCall) -> Outcome<KeyValueResponse> {
@@ -75,12 +56,12 @@ impl Bucket {
     }
 
     pub(crate) async fn open(self) -> Outcome<Self> {
-        let _permit = self.hold(self.name.len())?;
+        let _held = self.hold(self.name.len())?;
         self.call(KeyValueCall::Open).await?.done().map(|()| self)
     }
 
     pub(crate) async fn get(self, key: String) -> Outcome<Option<Vec<u8>>> {
-        let _permit = self.hold(key.len())?;
+        let _held = self.hold(key.len())?;
         Ok(self
             .call(KeyValueCall::Get(vec![key]))
             .await?
@@ -93,32 +74,30 @@ impl Bucket {
     }
 
     pub(crate) async fn set(self, key: String, value: Vec<u8>) -> Outcome<()> {
-        let _permit = self.hold(key.len() + value.len())?;
+        let _held = self.hold(key.len() + value.len())?;
         self.call(KeyValueCall::Set(vec![(key, value.into())]))
             .await?
             .done()
     }
 
     pub(crate) async fn delete(self, key: String) -> Outcome<()> {
-        let _permit = self.hold(key.len())?;
+        let _held = self.hold(key.len())?;
         self.call(KeyValueCall::Delete(vec![key])).await?.done()
     }
 
     /// Reads all pages. A server may repeat a key, so the result is a set.
     pub(crate) async fn keys(self) -> Outcome<Keys> {
         let mut keys = BTreeSet::new();
-        let mut permit = self.hold(0)?;
+        let mut held = self.hold(0)?;
         let mut after = None;
         for _ in 0..PAGES_MAX {
             let (page, next) = self.call(KeyValueCall::Keys { after }).await?.page()?;
-            permit.merge(self.hold(page.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum())?);
+            let bytes: usize = page.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum();
+            held.grow_to(held.bytes() + bytes).map_err(no_memory)?;
             keys.extend(page);
             after = next;
             if after.is_none() {
-                return Ok(Keys {
-                    keys,
-                    _permit: permit,
-                });
+                return Ok(Keys { keys, _held: held });
             }
         }
         Err(KeyValueError::Other(format!(
@@ -127,11 +106,15 @@ impl Bucket {
     }
 }
 
+fn no_memory(error: HoldError) -> KeyValueError {
+    KeyValueError::Other(format!("no memory is left for keys and values: {error}"))
+}
+
 /// A helper for linking the functions of one key-value WIT interface. `E` is the interface's error
 /// type.
 pub(crate) struct Functions<'a, const C: bool, E> {
     pub(crate) instance: LinkerInstance<'a, Guest>,
-    pub(crate) caller: Getter<Budget<C>>,
+    pub(crate) caller: Getter<State<C>>,
     pub(crate) error: fn(KeyValueError) -> E,
 }
 

@@ -19,6 +19,7 @@ mod hosts;
 mod locked;
 mod manifest;
 mod redis_commands;
+mod redis_responses;
 mod redis_trigger;
 mod router;
 mod settings;
@@ -31,17 +32,17 @@ use coracle_runtime_wasm::{Getter, Guest, Interface};
 use wasmtime::component::Linker;
 
 pub use application::Spin;
-use bucket::Budget;
+use bucket::State;
 pub use build::{BuildCommand, Inputs, build_commands, inputs};
 pub use error::{ComponentizeError, DownloadError, LoadError, PackError, RouteError};
 pub use manifest::{Packed, pack, pack_directory};
 use redis_commands::Limits;
 
 /// The state of the interfaces that any engine supports.
-type Single = Budget<false>;
+type Single = State<false>;
 /// The state of the interfaces with asynchronous functions, which need the engine for concurrent
 /// calls.
-type Concurrent = Budget<true>;
+type Concurrent = State<true>;
 
 /// Returns the following interfaces, which every pod may import:
 ///
@@ -57,17 +58,17 @@ pub fn interfaces() -> [Interface; 4] {
         .chain([sqlite::V1, sqlite::V2])
         .chain(wasi_key_value::NAMES);
     let all = [
-        Interface::new(single, link_single, |_| Single::new()),
+        Interface::new(single, link_single, |_| State::<false>),
         Interface::new(
             [spin_key_value::V3, sqlite::V3, variables::V3],
             link_concurrent,
-            |_| Concurrent::new(),
+            |_| State::<true>,
         ),
-        Interface::new([redis_commands::V2], redis_commands::link::<false>, |_| {
-            Limits::<false>::new()
+        Interface::new([redis_commands::V2], redis_commands::link::<false>, |pod| {
+            Limits::<false>::new(pod.memory().clone())
         }),
-        Interface::new([redis_commands::V3], redis_commands::link::<true>, |_| {
-            Limits::<true>::new()
+        Interface::new([redis_commands::V3], redis_commands::link::<true>, |pod| {
+            Limits::<true>::new(pod.memory().clone())
         }),
     ];
     all.map(Interface::unrestricted)

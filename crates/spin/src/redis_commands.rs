@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use coracle_outbound::redis::{Address, LimitedStream};
 use coracle_runtime::ByteStream;
-use coracle_runtime_wasm::{ConnectError, Connector, Endpoint, Getter, Guest};
+use coracle_runtime_wasm::{
+    ConnectError, Connector, ContainerMemory, Endpoint, Getter, Guest, Held, HoldError,
+};
 use futures_util::future::BoxFuture;
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Cmd, ErrorKind, FromRedisValue, RedisError, Value, cmd};
@@ -18,6 +20,8 @@ use wasmtime::component::{
     ComponentNamedList, ComponentType, Lift, Linker, LinkerInstance, Lower, Resource, ResourceType,
 };
 
+use crate::redis_responses::ChargedResponses;
+
 pub(crate) const V2: &str = "fermyon:spin/redis@2.0.0";
 pub(crate) const V3: &str = "spin:redis/redis@3.0.0";
 
@@ -25,11 +29,6 @@ pub(crate) const V3: &str = "spin:redis/redis@3.0.0";
 const CONNECTIONS_MAX: usize = 64;
 /// The limit on the values in one response or message, in bytes.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
-/// The limit on the commands that the node holds for a container, in bytes.
-const COMMAND_BYTES_MAX: usize = 16 << 20;
-/// The limit on the write buffers of a container's connections, in bytes. Each buffer stays as large
-/// as its connection's largest command.
-const BUFFER_BYTES_MAX: usize = 32 << 20;
 /// The timeout for the wait for a free connection, and for opening it.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -57,6 +56,14 @@ impl From<RedisError> for Error {
         } else {
             Self::Other(error.to_string())
         }
+    }
+}
+
+impl From<HoldError> for Error {
+    fn from(error: HoldError) -> Self {
+        Self::Other(format!(
+            "{error}; a connection keeps the memory of its largest command, so close a connection"
+        ))
     }
 }
 
@@ -100,24 +107,14 @@ type Pending<T> = BoxFuture<'static, Outcome<T>>;
 /// A container's limits. The parameter exists because each `Interface` needs its own state type.
 pub(crate) struct Limits<const IS_CONCURRENT: bool> {
     connections: Arc<Semaphore>,
-    budget: Budget,
-}
-
-/// The bytes that a container's connections share.
-#[derive(Clone)]
-struct Budget {
-    commands: Arc<Semaphore>,
-    buffers: Arc<Semaphore>,
+    memory: ContainerMemory,
 }
 
 impl<const C: bool> Limits<C> {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(memory: ContainerMemory) -> Self {
         Self {
             connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-            budget: Budget {
-                commands: Arc::new(Semaphore::new(COMMAND_BYTES_MAX)),
-                buffers: Arc::new(Semaphore::new(BUFFER_BYTES_MAX)),
-            },
+            memory,
         }
     }
 
@@ -125,7 +122,7 @@ impl<const C: bool> Limits<C> {
     fn open(&self, connector: Connector, url: &str) -> Pending<Connection> {
         let address = Address::parse(url);
         let connections = Arc::clone(&self.connections);
-        let budget = self.budget.clone();
+        let memory = self.memory.clone();
         Box::pin(async move {
             let address = address.ok_or(Error::InvalidAddress)?;
             // Each request opens its own connection, so a burst of requests must wait its turn.
@@ -134,12 +131,13 @@ impl<const C: bool> Limits<C> {
             };
             let opening = async {
                 let stream = connect(&connector, &address).await?;
+                let stream = ChargedResponses::new(stream, memory.hold(0)?);
                 // Commands such as BLPOP wait for as long as the guest asks them to.
                 let config = AsyncConnectionConfig::new().set_response_timeout(None);
                 let (client, driver) =
                     MultiplexedConnection::new_with_config(&address.login, stream, config).await?;
                 let driver = connector.spawn(driver);
-                Outcome::Ok(Connection::new(client, driver, budget, permit))
+                Connection::new(client, driver, memory, permit)
             };
             timeout(CONNECT_TIMEOUT, opening)
                 .await
@@ -172,69 +170,43 @@ struct Open {
     /// Locked for each command, so that the node holds only one response per connection. It is
     /// `None` after a command has been canceled.
     client: tokio::sync::Mutex<Option<Client>>,
-    budget: Budget,
+    memory: ContainerMemory,
     _permit: OwnedSemaphorePermit,
 }
 
 /// The library's connection and its task. Dropping this closes the stream.
 struct Client {
     connection: MultiplexedConnection,
-    /// The share of the budget that covers the write buffer.
-    buffer: Option<OwnedSemaphorePermit>,
+    /// Covers the write buffer, which stays as large as the largest command.
+    buffer: Held,
     _driver: AbortOnDropHandle<()>,
-}
-
-impl Client {
-    /// Makes the buffer's share large enough for a command.
-    fn reserve(&mut self, budget: &Budget, bytes: u32) -> Outcome<()> {
-        let reserved = self
-            .buffer
-            .as_ref()
-            .map_or(0, |share| share.num_permits() as u32);
-        let growth = bytes.saturating_sub(reserved);
-        let Ok(mut share) = Arc::clone(&budget.buffers).try_acquire_many_owned(growth) else {
-            return Err(Error::Other(format!(
-                "the largest commands of a container's connections may have at most \
-                 {BUFFER_BYTES_MAX} bytes together; close a connection"
-            )));
-        };
-        if let Some(earlier) = self.buffer.take() {
-            share.merge(earlier);
-        }
-        self.buffer = Some(share);
-        Ok(())
-    }
 }
 
 impl Connection {
     fn new(
         client: MultiplexedConnection,
         driver: AbortOnDropHandle<()>,
-        budget: Budget,
+        memory: ContainerMemory,
         permit: OwnedSemaphorePermit,
-    ) -> Self {
+    ) -> Outcome<Self> {
         let client = Client {
             connection: client,
-            buffer: None,
+            buffer: memory.hold(0)?,
             _driver: driver,
         };
-        Self(Arc::new(Open {
+        Ok(Self(Arc::new(Open {
             client: tokio::sync::Mutex::new(Some(client)),
-            budget,
+            memory,
             _permit: permit,
-        }))
+        })))
     }
 
     fn send<T: FromRedisValue + Send + 'static>(&self, command: Cmd) -> Pending<T> {
         let open = Arc::clone(&self.0);
-        let bytes = u32::try_from(command.get_packed_command().len()).unwrap_or(u32::MAX);
-        let Ok(held) = Arc::clone(&open.budget.commands).try_acquire_many_owned(bytes) else {
-            let message =
-                format!("a container's open commands may have at most {COMMAND_BYTES_MAX} bytes");
-            return Box::pin(async { Err(Error::Other(message)) });
-        };
+        let bytes = command.get_packed_command().len();
+        let held = open.memory.hold(bytes);
         Box::pin(async move {
-            let _held = held;
+            let _held = held?;
             let mut slot = open.client.lock().await;
             // The call owns the client, so canceling it closes the connection. The library would
             // otherwise keep the command in its queue, where no limit counts its bytes.
@@ -243,7 +215,7 @@ impl Connection {
                 return Err(Error::Other(message.into()));
             };
             let response = async {
-                client.reserve(&open.budget, bytes)?;
+                client.buffer.grow_to(bytes)?;
                 Outcome::Ok(command.query_async::<T>(&mut client.connection).await?)
             };
             let response = response.await;
@@ -476,9 +448,13 @@ mod tests {
 
     use super::*;
 
+    fn limits() -> Limits<true> {
+        Limits::new(ContainerMemory::detached(40 << 20))
+    }
+
     /// Returns a connection, and the server's end of it.
     async fn connected() -> (Connection, DuplexStream) {
-        connected_within(&Limits::new()).await
+        connected_within(&limits()).await
     }
 
     async fn connected_within(limits: &Limits<true>) -> (Connection, DuplexStream) {
@@ -490,8 +466,8 @@ mod tests {
         let (client, driver) = opening.await.unwrap();
         let driver = AbortOnDropHandle::new(tokio::spawn(driver));
         let permit = Arc::clone(&limits.connections).acquire_owned().await;
-        let connection = Connection::new(client, driver, limits.budget.clone(), permit.unwrap());
-        (connection, server)
+        let connection = Connection::new(client, driver, limits.memory.clone(), permit.unwrap());
+        (connection.unwrap(), server)
     }
 
     #[tokio::test(start_paused = true)]
@@ -509,7 +485,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_charged_for_its_largest_command_until_it_closes() {
-        let limits = Limits::new();
+        let limits = limits();
         let large = command("SET", ("key", "x".repeat(12 << 20)));
         let mut connections = Vec::new();
         let mut servers = tokio::task::JoinSet::new();

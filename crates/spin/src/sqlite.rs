@@ -11,7 +11,7 @@ use wasmtime::component::{
     ResourceType, StreamProducer, StreamReader, StreamResult,
 };
 
-use crate::bucket::Budget;
+use crate::bucket::State;
 use crate::{Concurrent, Single};
 
 /// In this version, a connection is a number instead of a resource.
@@ -137,7 +137,7 @@ fn whole(result: QueryResult) -> Rows {
 /// Puts a new connection into the calling instance's table.
 fn store<const C: bool>(
     guest: &mut Guest,
-    caller: Getter<Budget<C>>,
+    caller: Getter<State<C>>,
     opened: Result<Database, DatabaseError>,
 ) -> wasmtime::Result<Result<Resource<Database>, Error>> {
     Ok(match opened {
@@ -148,7 +148,7 @@ fn store<const C: bool>(
 
 fn find<const C: bool>(
     guest: &mut Guest,
-    caller: Getter<Budget<C>>,
+    caller: Getter<State<C>>,
     connection: &Resource<Database>,
 ) -> wasmtime::Result<Database> {
     Ok(caller(guest).table.get(connection)?.clone())
@@ -202,7 +202,7 @@ pub(crate) fn link_single(
 /// Links the resource with the two functions that it has had since version 2.
 fn link_connection<const C: bool>(
     instance: &mut LinkerInstance<'_, Guest>,
-    caller: Getter<Budget<C>>,
+    caller: Getter<State<C>>,
 ) -> wasmtime::Result<()> {
     instance.resource(
         "connection",

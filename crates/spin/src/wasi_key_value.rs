@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
-use coracle_runtime_wasm::{Getter, Guest, WasiKeyValueError as Error};
-use tokio::sync::OwnedSemaphorePermit;
+use coracle_runtime_wasm::{Getter, Guest, Held, WasiKeyValueError as Error};
 use wasmtime::StoreContextMut;
 use wasmtime::component::{ComponentType, Linker, Lower, Resource};
 
@@ -38,18 +37,18 @@ struct Cas {
     bucket: Bucket,
     key: String,
     current: Option<Bytes>,
-    _permit: OwnedSemaphorePermit,
+    _held: Held,
 }
 
 impl Cas {
     fn new(bucket: Bucket, key: String, response: KeyValueResponse) -> Outcome<Self> {
         let current = response.value()?;
-        let permit = bucket.hold(key.len() + current.as_ref().map_or(0, Bytes::len))?;
+        let held = bucket.hold(key.len() + current.as_ref().map_or(0, Bytes::len))?;
         Ok(Self {
             bucket,
             key,
             current,
-            _permit: permit,
+            _held: held,
         })
     }
 

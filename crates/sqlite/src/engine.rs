@@ -7,44 +7,50 @@ mod context;
 mod counters;
 mod database;
 mod files;
+mod functions;
 mod import;
 mod memory;
+mod pace;
 mod pending;
 mod policy;
 mod session;
 mod temporary;
 #[cfg(test)]
 mod tests;
+mod threads;
 mod vfs;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 
+use coracle_runtime::budget::{self, Budgets, Guard, Owner, Resource, TakeError};
 use coracle_runtime::{DatabaseError, Footprint};
 use coracle_volume::FileSystem;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::database::Database;
 use self::memory::Budget;
-pub(crate) use self::session::{STATEMENT_TIMEOUT, Session};
+pub(crate) use self::memory::RECALLED;
+use self::pace::CpuLimit;
+pub(crate) use self::pace::STATEMENT_TIMEOUT;
+pub(crate) use self::session::Session;
 pub(crate) use self::temporary::TemporaryStorage;
+pub(crate) use self::threads::run_statement;
 
-/// The maximum number of requests that run at a time in one process, each on a blocking thread.
-/// It leaves half of tokio's blocking threads for other work.
-const RUNNING_MAX: usize = 256;
-/// How many of those threads are reserved. A client gets only one of them at a time, so a few busy
-/// clients cannot keep the others waiting.
-const RESERVED_THREADS: usize = 128;
-/// The maximum number of requests that run at a time for one client.
-const CLIENT_RUNNING_MAX: usize = 64;
+/// The maximum number of requests that run at a time in one process, and for one client.
+const RUNNING_MAX: u64 = 256;
+const CLIENT_RUNNING_MAX: u64 = 64;
+const THREADS: Resource = Resource::counted("SQL threads").with_owner_max(CLIENT_RUNNING_MAX);
 /// The maximum number of sessions of one client in one process.
 const CLIENT_SESSIONS_MAX: usize = 256;
 /// A session is kept for reuse only while its client has at most this many, and uses at most one
 /// part in `REUSE_MEMORY_DIVISOR` of its memory. That bounds what the unused ones hold.
 const REUSE_SESSIONS_MAX: usize = 64;
 const REUSE_MEMORY_DIVISOR: usize = 8;
-/// The bounds of a client's memory, in bytes. The minimum is enough for a few connections.
+/// The bounds of a client's memory, in bytes. The minimum is enough for a few connections, and a
+/// client gets it even if the node has no spare memory.
 const MEMORY_MIN: u64 = 4 << 20;
 pub(crate) const MEMORY_MAX: u64 = 1 << 30;
 
@@ -54,8 +60,6 @@ pub struct OpenDatabases {
     /// Keyed by the address of the mount, which a database keeps alive.
     databases: Mutex<BTreeMap<usize, Weak<Database>>>,
     clients: Mutex<BTreeMap<String, Weak<Client>>>,
-    reserved_threads: Arc<Semaphore>,
-    shared_threads: Arc<Semaphore>,
 }
 
 /// The limits that the sessions of one pod, or of one user, share.
@@ -64,28 +68,18 @@ pub(crate) struct Client {
     budget: Arc<Budget>,
     temporary_files: Arc<Mutex<Footprint>>,
     sessions: Arc<Semaphore>,
-    reserved_threads: Quota,
-    shared_threads: Quota,
+    cpu: Arc<CpuLimit>,
+    owner: Owner,
+    threads: budget::Budget,
 }
 
-/// How many threads of one of the process's pools a client may use.
-#[derive(Debug)]
-struct Quota {
-    own: Arc<Semaphore>,
-    pool: Arc<Semaphore>,
-}
-
-impl Quota {
-    fn new(threads: usize, pool: &Arc<Semaphore>) -> Self {
-        Self {
-            own: Arc::new(Semaphore::new(threads)),
-            pool: Arc::clone(pool),
-        }
-    }
-
-    async fn thread(&self) -> [OwnedSemaphorePermit; 2] {
-        [acquire(&self.own).await, acquire(&self.pool).await]
-    }
+/// Whom a client's work is charged to, and how much it may use.
+#[derive(Clone, Debug)]
+pub(crate) struct Account {
+    pub(crate) owner: Owner,
+    /// In bytes.
+    pub(crate) memory_limit: u64,
+    pub(crate) cpu_millis: Option<u64>,
 }
 
 impl Default for OpenDatabases {
@@ -95,8 +89,6 @@ impl Default for OpenDatabases {
         Self {
             databases: Mutex::default(),
             clients: Mutex::default(),
-            reserved_threads: Arc::new(Semaphore::new(RESERVED_THREADS)),
-            shared_threads: Arc::new(Semaphore::new(RUNNING_MAX - RESERVED_THREADS)),
         }
     }
 }
@@ -124,36 +116,42 @@ impl OpenDatabases {
         client.map_or_else(Footprint::default, |client| *client.temporary_files.lock())
     }
 
-    /// Returns a client's limits. The latest memory limit applies to all of its sessions.
-    pub(crate) fn client(&self, name: &str, memory_limit: u64) -> Arc<Client> {
+    /// Returns a client's limits. Those of the latest account apply to all of its sessions.
+    pub(crate) fn client(&self, name: &str, account: &Account, budgets: &Budgets) -> Arc<Client> {
         let mut clients = self.clients.lock();
         let client = clients.get(name).and_then(Weak::upgrade);
+        // A client whose memory was recalled is ending, and its next session starts afresh.
+        let client = client.filter(|client| !client.budget.recalled.is_cancelled());
         let client = client.unwrap_or_else(|| {
             let client = Arc::new(Client {
-                budget: Arc::default(),
+                budget: Budget::new(&budgets.spare_memory(), &account.owner),
                 temporary_files: Arc::default(),
                 sessions: Arc::new(Semaphore::new(CLIENT_SESSIONS_MAX)),
-                reserved_threads: Quota::new(1, &self.reserved_threads),
-                shared_threads: Quota::new(CLIENT_RUNNING_MAX - 1, &self.shared_threads),
+                cpu: Arc::default(),
+                owner: account.owner.clone(),
+                threads: budgets.of(THREADS, RUNNING_MAX),
             });
             clients.retain(|_, client| client.strong_count() > 0);
             clients.insert(name.to_owned(), Arc::downgrade(&client));
             client
         });
-        let limit = memory_limit.clamp(MEMORY_MIN, MEMORY_MAX);
+        let limit = account.memory_limit.clamp(MEMORY_MIN, MEMORY_MAX);
         client.budget.set_limit(limit as usize);
+        client.cpu.set(account.cpu_millis);
         client
     }
 }
 
 impl Client {
-    /// Waits until the client may use another blocking thread.
-    pub(crate) async fn thread(&self) -> [OwnedSemaphorePermit; 2] {
-        tokio::select! {
-            biased;
-            permits = self.reserved_threads.thread() => permits,
-            permits = self.shared_threads.thread() => permits,
-        }
+    /// Waits until the client may use another thread.
+    pub(crate) async fn thread(&self) -> Result<Guard, TakeError> {
+        self.threads.take(&self.owner, 1).await
+    }
+
+    /// Returns a token for one session. It is also canceled when the node recalls the client's
+    /// memory.
+    pub(crate) fn cancellation(&self) -> CancellationToken {
+        self.budget.recalled.child_token()
     }
 
     fn can_spare_a_session(&self) -> bool {

@@ -16,6 +16,7 @@ use std::sync::{Arc, Weak};
 
 use coracle_api::{Request, Response, Status, Uid};
 use coracle_key_value::Owner;
+use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     ByteStream, DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, Footprint,
     OpenError,
@@ -36,6 +37,9 @@ use crate::protocol::Writer;
 
 /// The bytes that SQLite may hold for a container without a memory limit.
 const MEMORY_DEFAULT: u64 = 256 << 20;
+/// Begins the name of a client that is a user. The name of any other is a pod's UID, which has no
+/// slash.
+const USER_PREFIX: &str = "user/";
 
 /// What a [`Gateway`] needs from its member.
 pub trait Member: Debug + Send + Sync {
@@ -49,6 +53,9 @@ pub trait Member: Debug + Send + Sync {
     fn request(&self, request: Request) -> BoxFuture<'_, Response>;
 
     fn is_worker(&self) -> bool;
+
+    /// Returns the budgets of this process.
+    fn budgets(&self) -> Budgets;
 
     /// Returns the name of the full member that this worker follows.
     fn upstream(&self) -> BoxFuture<'_, Result<String, OpenError>>;
@@ -110,8 +117,7 @@ impl Gateway {
     ) -> DatabaseFuture<'static, Connection> {
         let source = Source::User {
             claim,
-            // A pod's UID has no slash.
-            client: format!("user/{user}"),
+            client: format!("{USER_PREFIX}{user}"),
         };
         Box::pin(Connection::open(Arc::clone(self), source, MEMORY_MAX))
     }

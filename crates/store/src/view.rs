@@ -116,6 +116,29 @@ impl View {
         self.list_from(resource, namespace, Some((after_namespace, after_name)))
     }
 
+    /// Lists the objects of a namespace whose names continue `prefix`, without visiting the others.
+    pub fn list_prefixed<'a>(
+        &'a self,
+        resource: &GroupResource,
+        namespace: &str,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<Object>> + use<'a> {
+        self.list_after(resource, Some(namespace), namespace, prefix)
+            .take_while(move |object| object.key().name.starts_with(prefix))
+    }
+
+    /// Returns the topmost controller of a pod, or the pod itself if it has none.
+    pub fn workload_of<'a>(&'a self, pod: &'a Object) -> &'a Object {
+        /// The longest chain from a pod to its workload: pod, ReplicaSet, Deployment.
+        const OWNERS_MAX: usize = 3;
+        let owner = |object: &&'a Object| {
+            let owner = self.by_uid(&object.metadata().controller()?.uid)?;
+            (owner.key().namespace == object.key().namespace).then_some(&**owner)
+        };
+        let chain = iter::successors(Some(pod), owner);
+        chain.take(OWNERS_MAX).last().unwrap_or(pod)
+    }
+
     fn list_from<'a>(
         &'a self,
         resource: &GroupResource,

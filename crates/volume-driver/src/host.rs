@@ -17,6 +17,7 @@ use coracle_peers::Peers;
 use coracle_raft::MemberId;
 use coracle_replica::clock::Clock;
 use coracle_replica::reconciler::Reconciler;
+use coracle_runtime::budget::{Exhausted, Guard, Owner, SpareMemory};
 use coracle_volume::copy::{Input, Limits, Output};
 use coracle_volume::{FileSystem, Mount, OpenError, Volumes};
 use futures_util::stream;
@@ -42,6 +43,9 @@ const STOP_POLL: Duration = Duration::from_millis(5);
 /// The time between two attempts to read the directory of copies.
 const LIST_RETRY: Duration = Duration::from_secs(5);
 
+/// Takes file descriptors from the process's budget.
+type TakeDescriptors = fn(&Owner, u64) -> Result<Guard, Exhausted>;
+
 /// What a [`VolumeHost`] needs from its member.
 #[derive(Debug)]
 pub struct HostOptions {
@@ -50,9 +54,11 @@ pub struct HostOptions {
     /// The directory of the copies. It is created with the first one.
     pub directory: PathBuf,
     pub peers: Arc<Peers>,
+    pub spare_memory: SpareMemory,
     /// The system's clock. Replicated volumes do not work under virtual time.
     pub clock: Clock,
     pub limits: Limits,
+    pub take_descriptors: TakeDescriptors,
 }
 
 /// The replicated volumes of one node. It has no thread and no timer until it has a copy.
@@ -61,8 +67,10 @@ pub struct VolumeHost {
     pub(crate) node: String,
     member: MemberId,
     peers: Arc<Peers>,
+    spare_memory: SpareMemory,
     clock: Clock,
     limits: Limits,
+    take_descriptors: TakeDescriptors,
     files: CopyFiles,
     threads: Mutex<Weak<Threads>>,
     /// The open copies, by the name of their volume.
@@ -86,8 +94,10 @@ impl VolumeHost {
             node: options.node,
             member: options.member,
             peers: options.peers,
+            spare_memory: options.spare_memory,
             clock: options.clock,
             limits: options.limits,
+            take_descriptors: options.take_descriptors,
             files: CopyFiles::new(options.directory),
             threads: Mutex::default(),
             copies: Mutex::default(),

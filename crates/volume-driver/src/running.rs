@@ -5,6 +5,7 @@
 //! Nothing waits for the disk or the network while it holds the lock.
 
 mod disk;
+mod queued;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,6 +23,7 @@ use coracle_engine::member_controller::PlacedVolume;
 use coracle_raft::MemberId;
 use coracle_raft::link::Traffic;
 use coracle_replica::clock::Clock;
+use coracle_runtime::budget::{Guard, Loan};
 use coracle_volume::copy::{
     Input, Limits, Message, Output, Saved, SessionId, StartError, SubmitError, VolumeCopy, WaitId,
 };
@@ -47,9 +49,12 @@ pub(crate) struct Surroundings {
     pub(crate) node: String,
     pub(crate) clock: Clock,
     pub(crate) threads: Arc<Threads>,
+    /// The memory of the messages that wait for a link.
+    pub(crate) queued: Arc<Loan>,
     /// Asks the host's controller to look at a volume. It merges repeated keys.
     pub(crate) wanted: mpsc::UnboundedSender<ObjectKey>,
     pub(crate) limits: Limits,
+    pub(crate) _descriptors: Guard,
 }
 
 #[derive(Debug)]
@@ -436,8 +441,9 @@ impl RunningCopy {
         let Some(member) = state.members.get(&node).filter(|id| links.is_up(**id)) else {
             return;
         };
-        let bytes = message.encode().into();
-        if links.send(*member, self.name.uid.as_str(), message.traffic(), bytes)
+        let traffic = message.traffic();
+        let bytes = queued::charge(&self.host.queued, traffic, message.encode());
+        if bytes.is_some_and(|bytes| links.send(*member, self.name.uid.as_str(), traffic, bytes))
             || !state.congested.insert(node.clone())
         {
             return;

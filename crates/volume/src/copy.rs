@@ -366,6 +366,7 @@ impl VolumeCopy {
             leaderless: self.is_leaderless(),
             blocked: self.is_blocked(),
             full: self.disk_error() == Some(FileError::Full),
+            lacks_descriptors: false,
         }
     }
 

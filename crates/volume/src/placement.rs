@@ -109,6 +109,9 @@ pub struct Report {
     /// Whether the copy is stalled because its disk is full.
     #[serde(default)]
     pub full: bool,
+    /// Whether the copy is stalled because its namespace has used up the node's file descriptors.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_descriptors: bool,
 }
 
 impl Report {
@@ -124,6 +127,7 @@ impl Report {
             leaderless: false,
             blocked: false,
             full: false,
+            lacks_descriptors: false,
         }
     }
 }

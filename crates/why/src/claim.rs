@@ -5,8 +5,11 @@ use coracle_api::storage;
 use coracle_api::typed::{Event, Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
 
 use crate::finding::Finding;
-use crate::value::{HasMessage, scope, shell_safe};
+use crate::value::{HasMessage, pluralize, scope, shell_safe};
 use crate::{AuthorizedView, Role, copies};
+
+/// The most pods that the cause of a waiting deletion names.
+const NAMED_MAX: usize = 3;
 
 pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) -> Finding {
     let name = claim.metadata().name();
@@ -30,7 +33,7 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
             ),
         );
     }
-    Finding::of_finalizers(claim.json()).unwrap_or_else(|| match claim.status().phase() {
+    database_in_use(view, claim).or_else(|| Finding::of_finalizers(claim.json())).unwrap_or_else(|| match claim.status().phase() {
         "Bound" => on_lost_node(view, claim)
             .or_else(|| unfinished_restore(view, claim))
             .or_else(|| copies::find(view, claim))
@@ -44,6 +47,33 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
         }
         _ => pending(view, claim),
     })
+}
+
+/// Explains a deleted database that pods may still open. They do not mount its claim.
+fn database_in_use(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) -> Option<Finding> {
+    claim.metadata().deletion_timestamp()?;
+    let users = view.database_users(claim.json());
+    let first = &users.first()?.key().name;
+    let named = users.iter().take(NAMED_MAX).map(|pod| &*pod.key().name);
+    let mut named = named.collect::<Vec<_>>().join(", ");
+    if users.len() > NAMED_MAX {
+        named += " and others";
+    }
+    let finding = Finding::waiting(format!(
+        "The deletion of claim {} is waiting for {} that may still open its database: {named}.",
+        claim.metadata().name(),
+        pluralize(users.len(), "pod")
+    ))
+    .advise("To keep the data, export the database first. It keeps working until it is deleted.")
+    .run(
+        "Then delete the workload of these pods, or scale it to zero.",
+        format!(
+            "kubectl describe pod/{}{}",
+            shell_safe(first),
+            scope(claim.json())
+        ),
+    );
+    Some(finding)
 }
 
 /// Explains a local volume whose node is lost or removed. The advice is ordered from the option

@@ -7,7 +7,7 @@ use coracle_api::json::items;
 use coracle_api::phrases;
 use coracle_api::resources::SERVICE_ACCOUNTS;
 use coracle_api::typed::{
-    Container, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, Event, Pod,
+    Container, ContainerStateTerminated, ContainerStateWaiting, ContainerStatus, Event, Pod, Probe,
     StringMap,
 };
 use coracle_base::Timestamp;
@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::finding::{Finding, Relevance};
 use crate::value::{HasMessage, pluralize, scope, shell_safe, target};
-use crate::{AuthorizedView, Log, crash};
+use crate::{AuthorizedView, Log, crash, loopback};
 
 /// The maximum number of containers to examine in one pod.
 const EXAMINED_MAX: usize = 16;
@@ -151,6 +151,12 @@ struct ContainerCheck<'a> {
 impl ContainerCheck<'_> {
     fn find(&self) -> Finding {
         let state = self.status.state();
+        if self.is_returning() {
+            let name = self.name;
+            return Finding::waiting(format!(
+                "Container {name} is starting again after a restart of its node."
+            ));
+        }
         let finding = if state.terminated().exists() {
             self.terminated(state.terminated())
         } else if matches!(
@@ -181,6 +187,14 @@ impl ContainerCheck<'_> {
             logs: self.logs(),
             ..finding
         }
+    }
+
+    /// Returns whether the container ended with its node, which is about to start it again.
+    fn is_returning(&self) -> bool {
+        let policy = self.spec.restart_policy();
+        self.status.state().terminated().message() == phrases::NODE_RESTARTED
+            && policy.unwrap_or(self.pod.spec().restart_policy()) != "Never"
+            && !self.pod.is_terminal()
     }
 
     fn waiting(&self, waiting: ContainerStateWaiting<'_>) -> Finding {
@@ -409,16 +423,31 @@ impl ContainerCheck<'_> {
                 finding
             };
         };
-        let cause = format!("Container {} fails its {}.", self.name, self.probe(probe));
+        let hidden = self.hidden_from(probe);
+        let cause = match &hidden {
+            Some(cause) => format!("{cause}."),
+            None => format!("Container {} fails its {}.", self.name, self.probe(probe)),
+        };
         // A startup probe is expected to fail for a while.
         let finding = if probe == "startup" {
             Finding::waiting(cause)
         } else {
             Finding::failing(cause)
         };
-        finding
-            .detail(failure)
-            .advise("Check that the probe uses the port and path that the program serves.")
+        let finding = finding.detail(failure);
+        if hidden.is_some() {
+            return loopback::with_remedy(finding, self.pod);
+        }
+        finding.advise("Check that the probe uses the port and path that the program serves.")
+    }
+
+    /// Begins the cause if a probe's port listens only on loopback.
+    fn hidden_from(&self, kind: &str) -> Option<String> {
+        let port = loopback::probed_port(self.pod, self.probe_of(kind))?;
+        Some(format!(
+            "Container {} listens only on 127.0.0.1:{port}, where its {kind} probe cannot reach it",
+            self.name
+        ))
     }
 
     /// Explains a container that is running, and may be ready, but whose guest traps in requests or
@@ -484,13 +513,17 @@ impl ContainerCheck<'_> {
             .map(|message| format!("{message}."))
     }
 
-    /// Describes a probe, as in `readiness probe (GET /healthz on port 80)`.
-    fn probe(&self, kind: &str) -> String {
-        let probe = match kind {
+    fn probe_of(&self, kind: &str) -> Probe<'_> {
+        match kind {
             "startup" => self.spec.startup_probe(),
             "liveness" => self.spec.liveness_probe(),
             _ => self.spec.readiness_probe(),
-        };
+        }
+    }
+
+    /// Describes a probe, as in `readiness probe (GET /healthz on port 80)`.
+    fn probe(&self, kind: &str) -> String {
+        let probe = self.probe_of(kind);
         let action = match (
             probe.http_get().present(),
             probe.tcp_socket().present(),
@@ -572,6 +605,10 @@ impl ContainerCheck<'_> {
             kill.message_or_reason()
                 .contains(&format!("failed {kind} probe"))
         })?;
+        if let Some(cause) = self.hidden_from(kind) {
+            let finding = Finding::failing(format!("{cause}, so the node kills it."));
+            return Some(loopback::with_remedy(finding, self.pod));
+        }
         let finding = Finding::failing(format!(
             "Container {} fails its {}, so the node kills it.",
             self.name,

@@ -257,6 +257,9 @@ fn describe(volume: &ReplicatedVolume, copy: &PlacedCopy, observed: &Observed) -
         None | Some(CopyState::Created) => "is being created",
         Some(CopyState::Lost) => "is lost or damaged",
         Some(CopyState::Stalled) if report.is_some_and(|it| it.full) => "has a full disk",
+        Some(CopyState::Stalled) if report.is_some_and(|it| it.lacks_descriptors) => {
+            "is waiting for file descriptors, which `coracle status` lists"
+        }
         Some(CopyState::Stalled) => "has a disk that hangs or fails",
         Some(CopyState::Stopping) => "is stopped",
         Some(_) if !placement.is_healthy(copy, observed) => "is unreachable",

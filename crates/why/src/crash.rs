@@ -91,6 +91,20 @@ pub fn words_before_trap(log: &[String]) -> Option<String> {
     before_trap(log).map(|quote| quote.text)
 }
 
+/// Returns the last error that a program has recently printed.
+pub fn last_error(log: &[String]) -> Option<String> {
+    let quote = before_exit(log)?;
+    quote.is_error.then_some(quote.text)
+}
+
+/// Returns whether a log has the report of a Go panic, or of a fatal error of Go's runtime. Both
+/// end with an ordinary exit, and are followed by the stack of a goroutine.
+pub fn has_go_panic(log: &[String]) -> bool {
+    let is_start = |line: &str| line.starts_with("panic: ") || line.starts_with("fatal error: ");
+    let mut report = log.iter().skip_while(|line| !is_start(line));
+    report.any(|line| line.starts_with("goroutine ") && line.ends_with("]:"))
+}
+
 /// Selects the log lines that an explanation shows: the last ones, plus those around the quote if a
 /// stack trace has pushed it further up.
 pub(crate) fn excerpt(log: &[String]) -> Vec<String> {

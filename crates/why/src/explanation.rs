@@ -1,15 +1,17 @@
 //! The answer to "why?": the cause that the rules of a kind find, with its history and logs.
 
+use coracle_api::resources::PODS;
 use coracle_api::typed::{
     AnyObject, CronJob, Job, Node, PersistentVolumeClaim, Pod, Service, Workload,
 };
 use coracle_api::{ObjectKey, Status};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::finding::Finding;
+use crate::incidents::Recorded;
 use crate::value::title;
-use crate::{AuthorizedView, claim, crash, history, node, pod, service, workload};
+use crate::{AuthorizedView, Incident, claim, crash, history, node, pod, service, workload};
 
 /// The kinds that [`explain`] supports.
 pub const KINDS: [&str; 11] = [
@@ -63,6 +65,10 @@ pub struct Explanation {
     /// Suggested actions. There are at most two, except for a claim on a lost node, where all
     /// recovery options are listed.
     pub advice: Vec<Advice>,
+    /// The latest crashes, evictions and failovers of the last day, oldest first. They do not affect
+    /// the verdict, and include those of pods that have been replaced.
+    #[serde(default)]
+    pub incidents: Vec<Incident>,
     /// The changes made around the time of the first failure, oldest first.
     pub changes: Vec<TimelineEntry>,
     /// Status changes and Events, oldest first.
@@ -120,12 +126,27 @@ pub struct Log {
 /// # Errors
 ///
 /// Returns a 403 status if the caller may not get the object, and a 404 status if it does not
-/// exist.
+/// exist. A pod that no longer exists is explained for as long as it has incidents.
 pub fn explain(view: &AuthorizedView<'_>, key: &ObjectKey) -> Result<Explanation, Status> {
     let object = view
         .object(key.resource.clone(), &key.namespace, &key.name)
-        .map_err(|_| Status::forbidden(&key.resource, &key.name, "the caller may not get it"))?
-        .ok_or_else(|| Status::not_found(&key.resource, &key.name))?;
+        .map_err(|_| Status::forbidden(&key.resource, &key.name, "the caller may not get it"))?;
+    let exists = object.is_some();
+    let object = object.unwrap_or_else(
+        || json!({"kind": "Pod", "metadata": {"namespace": &*key.namespace, "name": &*key.name}}),
+    );
+    let recorded = Recorded::of(view, &object);
+    let incidents = recorded.incidents();
+    let finding = if exists {
+        find(view, &object)
+    } else if key.resource == PODS && !incidents.is_empty() {
+        Finding {
+            verdict: Verdict::Unknown,
+            ..Finding::failing("The pod no longer exists.")
+        }
+    } else {
+        return Err(Status::not_found(&key.resource, &key.name));
+    };
     let Finding {
         verdict,
         cause,
@@ -133,9 +154,9 @@ pub fn explain(view: &AuthorizedView<'_>, key: &ObjectKey) -> Result<Explanation
         mut advice,
         is_advice_complete,
         mut involved,
-        logs: wanted,
+        logs: mut wanted,
         ..
-    } = find(view, &object);
+    } = finding;
     let subject = title(&object);
     involved.insert(0, object);
     let mut changes = Vec::new();
@@ -161,6 +182,9 @@ pub fn explain(view: &AuthorizedView<'_>, key: &ObjectKey) -> Result<Explanation
     if !is_advice_complete {
         advice.truncate(ADVICE_MAX);
     }
+    if verdict == Verdict::Healthy {
+        wanted.extend(recorded.log(view, &key.namespace));
+    }
     let mut logs: Vec<Log> = Vec::new();
     for log in view.logs.iter().filter(|log| !log.lines.is_empty()) {
         let lines = crash::excerpt(&log.lines);
@@ -183,6 +207,7 @@ pub fn explain(view: &AuthorizedView<'_>, key: &ObjectKey) -> Result<Explanation
         cause,
         details,
         advice,
+        incidents,
         changes,
         timeline,
         logs,

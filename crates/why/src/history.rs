@@ -35,6 +35,8 @@ const SUSPECT_FOR: Duration = Duration::from_hours(1);
 /// A node that becomes ready within this time of its creation is just starting, which does not
 /// count as a change.
 const NODE_START: Duration = Duration::from_secs(10);
+/// The annotation with a ReplicaSet's earlier revision numbers.
+const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
 
 fn entry(at: Timestamp, object: &Value, text: &str, warning: bool) -> TimelineEntry {
     TimelineEntry {
@@ -187,7 +189,10 @@ pub(crate) fn changes(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Changes {
             }
         }
     }
-    if let Some((workload, before, own)) = revisions(view, pod) {
+    // Nothing records when a Deployment returned to an earlier template, and the revision before
+    // that is usually the one that it was meant to undo.
+    let revisions = revisions(view, pod).filter(|(_, _, own)| !is_reused(own));
+    if let Some((workload, before, own)) = revisions {
         let difference = difference(template(&before), template(&own));
         let change = format!(
             "revision {} {}",
@@ -266,6 +271,12 @@ fn revisions(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Option<(Value, Value, V
     all.truncate(all.iter().position(|one| name(one).ends_with(hash))? + 1);
     let own = all.pop()?;
     Some((workload, all.pop()?, own))
+}
+
+/// Returns whether a ReplicaSet has had another revision number before.
+fn is_reused(revision: &Value) -> bool {
+    let annotations = AnyObject(revision).metadata().annotations();
+    annotations.get(REVISION_HISTORY).is_some()
 }
 
 fn revision(object: &Value) -> i64 {

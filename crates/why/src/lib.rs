@@ -13,26 +13,32 @@ mod crash;
 mod explanation;
 mod finding;
 mod history;
+mod incidents;
+mod loopback;
 mod members;
 mod node;
 mod overview;
 mod pod;
 mod service;
 mod value;
+mod verdicts;
 mod view;
 mod workload;
 
 #[doc(hidden)]
 pub use copies::Lags;
 #[doc(hidden)]
-pub use crash::words_before_trap;
+pub use crash::{has_go_panic, last_error, words_before_trap};
 pub use explanation::{Advice, Explanation, KINDS, Log, TimelineEntry, Verdict, explain};
+pub use incidents::Incident;
 pub use members::{Member, Members, Role};
 pub use overview::{
-    Certificate, HealthSummary, Machine, NodePort, Overview, UnhealthyObject, overview,
+    Budget, Certificate, HealthSummary, Holder, Machine, NodePort, Overview, UnhealthyObject,
+    overview,
 };
 pub use value::relative;
 #[doc(hidden)]
 pub use value::{line, pluralize};
+pub use verdicts::{ObjectVerdict, Verdicts, verdicts};
 pub use view::{AuthorizedView, Permission};
 pub use workload::is_rolled_out;

@@ -7,13 +7,15 @@ use coracle_api::typed::{AnyObject, Service};
 use coracle_api::{Fields, Object};
 use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::explanation::find;
 use crate::value::{namespace, title};
+use crate::verdicts::{ABOVE_PODS, Examined, unhealthy};
 use crate::view::to_json;
 use crate::{AuthorizedView, Log, Members, Verdict, copies, pod};
 
-/// The maximum number of unhealthy nodes, and of unhealthy pods, that an overview explains.
+/// The maximum number of unhealthy nodes, of unhealthy pods and of other objects that an overview explains.
 const UNHEALTHY_MAX: usize = 10;
 /// The maximum number of node ports that an overview lists.
 const PORTS_MAX: usize = 100;
@@ -37,6 +39,9 @@ pub struct Overview {
     pub nodes: Option<HealthSummary>,
     /// The health of the pods. A completed pod counts as healthy.
     pub pods: Option<HealthSummary>,
+    /// The first ten workloads and Services that are failing, unless an unhealthy pod is the cause.
+    #[serde(default)]
+    pub failing: Vec<UnhealthyObject>,
     /// One sentence for each way in which claims depend on a single node, the worst first. It is
     /// empty for a cluster with one member, and for a caller who may not read members and volumes.
     #[serde(default, rename = "claimRisks")]
@@ -67,6 +72,36 @@ pub struct Machine {
     pub store_quota_bytes: Option<u64>,
     /// The certificates that clients check.
     pub certificates: Vec<Certificate>,
+    /// What the machine may hold on behalf of pods, claims and clients.
+    #[serde(default)]
+    pub budgets: Vec<Budget>,
+}
+
+/// A machine's budget of one resource.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Budget {
+    /// What it counts, such as `pull slots`.
+    pub resource: String,
+    /// Whether the amounts are bytes. Otherwise they are counts.
+    pub in_bytes: bool,
+    /// What all holders together may have.
+    pub limit: u64,
+    /// What they have now.
+    pub used: u64,
+    /// The number of requests in its queue.
+    pub waiting: usize,
+    /// The largest holders, in descending order.
+    pub holders: Vec<Holder>,
+}
+
+/// A pod, a claim or another owner that holds a part of a budget.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Holder {
+    /// Its kind and its name, such as `pod shop/web-0`.
+    pub owner: String,
+    /// What it holds.
+    pub amount: u64,
 }
 
 /// The expiry of a certificate.
@@ -106,6 +141,16 @@ pub struct UnhealthyObject {
 }
 
 impl UnhealthyObject {
+    fn new(Examined { object, finding }: Examined) -> Self {
+        let namespace = namespace(&object);
+        Self {
+            subject: title(&object),
+            namespace: (!namespace.is_empty()).then(|| namespace.to_owned()),
+            cause: finding.cause,
+            wanted: finding.logs.into_iter().find(|log| log.parameter == "1"),
+        }
+    }
+
     /// Recomputes the cause from an [`AuthorizedView`] that includes the wanted log, so that it can
     /// quote the log.
     pub fn quote(&mut self, view: &AuthorizedView<'_>) {
@@ -172,6 +217,7 @@ pub fn overview(view: &AuthorizedView<'_>, namespace: &str, machine: Option<Mach
             .list(PODS, namespace)
             .ok()
             .map(|pods| summarize(view, pods, |pod| pod::is_healthy(view, pod))),
+        failing: failing(view, namespace),
         services: services
             .iter()
             .flat_map(|service| node_ports(service))
@@ -190,22 +236,48 @@ fn summarize(
     objects.retain(|object| !is_healthy(object));
     let unhealthy = objects.iter().take(UNHEALTHY_MAX).map(|object| {
         let object = to_json(object);
-        let namespace =
-            Some(namespace(&object).to_owned()).filter(|namespace| !namespace.is_empty());
         let finding = find(view, &object);
-        let wanted = finding.logs.into_iter().find(|log| log.parameter == "1");
-        UnhealthyObject {
-            subject: title(&object),
-            namespace,
-            cause: finding.cause,
-            wanted,
-        }
+        UnhealthyObject::new(Examined { object, finding })
     });
     HealthSummary {
         total,
         healthy: total - objects.len(),
         unhealthy: unhealthy.collect(),
     }
+}
+
+/// Returns the failures that the summary of the pods does not show, such as a wrong `targetPort` or
+/// pods that a quota rejects.
+fn failing(view: &AuthorizedView<'_>, namespace: &str) -> Vec<UnhealthyObject> {
+    if !view.may_list(PODS, namespace) {
+        return Vec::new();
+    }
+    let is_shown = |involved: &Value| {
+        AnyObject(involved).kind() == "Pod" && find(view, involved).verdict != Verdict::Healthy
+    };
+    let examined = ABOVE_PODS.into_iter().flat_map(|resource| {
+        // A Deployment speaks for its ReplicaSets, and a CronJob for its Jobs.
+        let is_part = |object: &Object| {
+            let owner = object.metadata().controller();
+            owner.is_some_and(|owner| matches!(&*owner.kind, "Deployment" | "CronJob"))
+        };
+        let objects = view
+            .list(resource, namespace)
+            .unwrap_or_default()
+            .into_iter();
+        unhealthy(
+            view,
+            objects
+                .map(AsRef::as_ref)
+                .filter(move |object| !is_part(object)),
+        )
+    });
+    examined
+        .filter(|examined| examined.finding.verdict != Verdict::Waiting)
+        .filter(|examined| !examined.finding.involved.iter().any(is_shown))
+        .take(UNHEALTHY_MAX)
+        .map(UnhealthyObject::new)
+        .collect()
 }
 
 fn node_ports(service: &Object) -> Vec<NodePort> {

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coracle_api::phrases::scheduling;
 use coracle_api::resources::{NODES, PERSISTENT_VOLUME_CLAIMS, SERVICES};
 use coracle_api::typed::{
     ContainerStatus, Event, Node, PersistentVolumeClaim, Pod, PodSchedulingGate, Service, StringMap,
@@ -14,7 +15,7 @@ use serde_json::Value;
 use crate::finding::{Finding, Relevance};
 use crate::value::{HasMessage, name, pairs, pluralize, scope, shell_safe, target};
 use crate::view::to_json;
-use crate::{AuthorizedView, Verdict, claim, container, node};
+use crate::{AuthorizedView, Verdict, claim, container, loopback, node};
 
 /// The maximum number of unhealthy pods to examine for one workload or Service. Terminating pods
 /// and the others are counted separately.
@@ -22,9 +23,16 @@ const EXAMINED_MAX: usize = 16;
 /// The maximum number of claims to examine for one pod.
 const CLAIMS_MAX: usize = 16;
 
-/// Returns whether a pod needs no explanation. This reads no other objects, so it is cheap enough
-/// to run on every pod in a cluster.
+/// Returns whether [`find`] would call a pod healthy. It examines only the pods that an Event casts
+/// doubt on, so it is cheap enough to run on every pod in a cluster.
 pub(crate) fn is_healthy(view: &AuthorizedView<'_>, object: &Object) -> bool {
+    looks_healthy(view, object)
+        && (!view.has_failed_requests(object)
+            || find(view, Pod(&to_json(object))).verdict == Verdict::Healthy)
+}
+
+/// Returns whether a pod's own status shows no problem.
+pub(crate) fn looks_healthy(view: &AuthorizedView<'_>, object: &Object) -> bool {
     let fields = object.fields(Fields::Only(&[("status", Fields::All)]));
     let pod = Pod(&fields);
     pod.status().phase() == "Succeeded"
@@ -46,7 +54,8 @@ pub(crate) fn worst(view: &AuthorizedView<'_>, pods: &[&Arc<Object>]) -> Option<
             .iter()
             .rev()
             .filter(move |pod| pod.is_terminating() == deleted);
-        pods.filter(|pod| !is_healthy(view, pod)).take(EXAMINED_MAX)
+        pods.filter(|pod| !looks_healthy(view, pod))
+            .take(EXAMINED_MAX)
     };
     let findings = unhealthy(false)
         .chain(unhealthy(true))
@@ -55,21 +64,19 @@ pub(crate) fn worst(view: &AuthorizedView<'_>, pods: &[&Arc<Object>]) -> Option<
 }
 
 /// Returns the finding for one of these pods that traps in its requests, or answers them with server
-/// errors. Such a pod [looks healthy](is_healthy) in its status, and only an Event reveals the
+/// errors. Such a pod [looks healthy](looks_healthy) in its status, and only an Event reveals the
 /// problem.
 pub(crate) fn with_failing_handler(
     view: &AuthorizedView<'_>,
     pods: &[&Arc<Object>],
 ) -> Option<Finding> {
     let namespace = &pods.first()?.key().namespace;
-    let recent: Vec<Value> = view
-        .events_with_reason(namespace, container::HANDLER_FAILED)
-        .chain(view.events_with_reason(namespace, container::SERVER_ERRORS))
-        .filter(|event| container::is_still_relevant(view, Event(event)))
-        .collect();
+    let reports = view.failed_requests(namespace);
     let about = |kind: &'static str| {
-        let events = recent.iter().map(Event);
-        events.filter(move |event| event.involved_object().kind() == kind)
+        let events = reports.iter().map(Event);
+        events.filter(move |event| {
+            event.involved_object().kind() == kind && container::is_still_relevant(view, *event)
+        })
     };
     let names: BTreeSet<&str> = about("Pod")
         .map(|event| event.involved_object().name())
@@ -181,6 +188,9 @@ pub(crate) fn find(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Finding {
     let ready = pod.status().ready();
     if ready.is_true() {
         let finding = Finding::healthy(format!("The pod is ready on node {node}."));
+        let finding = loopback::remark(pod)
+            .into_iter()
+            .fold(finding, Finding::detail);
         let Some(restarted) = pod
             .status()
             .init_and_main_statuses()
@@ -307,65 +317,79 @@ fn missing_ephemeral_claim(name: &str, events: &[Value]) -> Finding {
     .advise("Correct the volumeClaimTemplate, or the object that this message names.")
 }
 
-/// Phrases in the scheduler's message, each with its meaning and remedy. The scheduler runs these
+struct SchedulingFailure {
+    reasons: &'static [&'static str],
+    cause: &'static str,
+    remedy: &'static str,
+}
+
+/// The scheduler's reasons, each with its meaning and remedy. The scheduler runs these
 /// checks from the last row to the first, so the first matching row describes the node that came
 /// closest to fitting.
-const SCHEDULING_FAILURES: [(&str, &str, &str); 8] = [
-    (
-        "affinity rules",
-        "No node meets the pod's affinity to other pods",
-        "Relax spec.affinity, or add a node.",
-    ),
-    (
-        "topology spread",
-        "No node meets the pod's topology spread constraints",
-        "Relax the constraints, or add a node.",
-    ),
-    (
-        "Too many pods",
-        "Every suitable node has reached its pod limit",
-        "Raise --max-pods, or add a node.",
-    ),
-    (
-        "free ports",
-        "The pod's hostPort is taken on every suitable node",
-        "Use a Service, or another hostPort.",
-    ),
-    (
-        "node affinity/selector",
-        "No available node has the labels that the pod selects",
-        "Label a node, or correct nodeSelector and node affinity.",
-    ),
-    (
-        "untolerated taint",
-        "Every available node has a taint that the pod does not tolerate",
-        "Add a toleration, or remove the taint.",
-    ),
-    (
-        "were unschedulable",
-        "Every node is cordoned",
-        "Run `kubectl uncordon` on a node.",
-    ),
-    (
-        "no nodes available",
-        "The cluster has no node",
-        "Start a member without `--nodes 0`.",
-    ),
+static SCHEDULING_FAILURES: [SchedulingFailure; 8] = [
+    SchedulingFailure {
+        reasons: &[
+            scheduling::AFFINITY,
+            scheduling::ANTI_AFFINITY,
+            scheduling::EXISTING_ANTI_AFFINITY,
+        ],
+        cause: "No node meets the pod's affinity to other pods",
+        remedy: "Relax spec.affinity, or add a node.",
+    },
+    SchedulingFailure {
+        reasons: &[scheduling::SPREAD],
+        cause: "No node meets the pod's topology spread constraints",
+        remedy: "Relax the constraints, or add a node.",
+    },
+    SchedulingFailure {
+        reasons: &[scheduling::TOO_MANY_PODS],
+        cause: "Every suitable node has reached its pod limit",
+        remedy: "Raise --max-pods, or add a node.",
+    },
+    SchedulingFailure {
+        reasons: &[scheduling::PORTS],
+        cause: "The pod's hostPort is taken on every suitable node",
+        remedy: "Use a Service, or another hostPort.",
+    },
+    SchedulingFailure {
+        reasons: &[scheduling::NODE_AFFINITY],
+        cause: "No available node has the labels that the pod selects",
+        remedy: "Label a node, or correct nodeSelector and node affinity.",
+    },
+    SchedulingFailure {
+        reasons: &[scheduling::TAINTS],
+        cause: "Every available node has a taint that the pod does not tolerate",
+        remedy: "Add a toleration, or remove the taint.",
+    },
+    SchedulingFailure {
+        reasons: &[scheduling::UNSCHEDULABLE],
+        cause: "Every node is cordoned",
+        remedy: "Run `kubectl uncordon` on a node.",
+    },
+    SchedulingFailure {
+        reasons: &[scheduling::NO_NODES],
+        cause: "The cluster has no node",
+        remedy: "Start a member without `--nodes 0`.",
+    },
 ];
+
+fn closest_failure(message: &str) -> Option<&'static SchedulingFailure> {
+    let mut failures = SCHEDULING_FAILURES.iter();
+    failures.find(|failure| {
+        failure
+            .reasons
+            .iter()
+            .any(|reason| message.contains(reason))
+    })
+}
 
 /// Reports a node's pressure condition if taints are all that keeps the pod off the nodes. A
 /// toleration would be the wrong remedy in that case.
 fn blocked_by_pressure(view: &AuthorizedView<'_>, pod: Pod<'_>) -> Option<Finding> {
     let scheduled = pod.status().conditions().of_type("PodScheduled");
-    let message = scheduled
-        .message_or_reason()
-        .split(". preemption:")
-        .next()
-        .unwrap_or_default();
-    let (part, ..) = SCHEDULING_FAILURES
-        .iter()
-        .find(|(part, ..)| message.contains(part))?;
-    if *part != "untolerated taint" || message.contains("Insufficient ") {
+    let message = scheduling::reasons_in(scheduled.message_or_reason());
+    let closest = closest_failure(message)?;
+    if closest.reasons != [scheduling::TAINTS] || scheduling::lacking_resource(message).is_some() {
         return None;
     }
     let nodes = view.list(NODES, "").ok()?;
@@ -392,18 +416,9 @@ fn unscheduled(pod: Pod<'_>) -> Finding {
             spec.scheduler_name()
         ));
     }
-    let message = scheduled
-        .message_or_reason()
-        .split(". preemption:")
-        .next()
-        .unwrap_or_default();
-    let finding = if let Some((_, rest)) = message.split_once("Insufficient ") {
-        let resource = shell_safe(
-            rest.split([',', ' '])
-                .next()
-                .unwrap_or_default()
-                .trim_end_matches('.'),
-        );
+    let message = scheduling::reasons_in(scheduled.message_or_reason());
+    let finding = if let Some(resource) = scheduling::lacking_resource(message) {
+        let resource = shell_safe(resource);
         let containers = spec.containers();
         let requested: Vec<&str> = containers
             .filter_map(|one| StringMap(one.resources().requests().json()).get(resource))
@@ -420,12 +435,14 @@ fn unscheduled(pod: Pod<'_>) -> Finding {
             "Lower the request, stop other pods, or add a node. A limit alone counts as a request.",
             "kubectl describe nodes",
         )
-    } else if let Some((part, cause, remedy)) = SCHEDULING_FAILURES
-        .iter()
-        .find(|(part, ..)| message.contains(part))
+    } else if let Some(SchedulingFailure {
+        reasons,
+        cause,
+        remedy,
+    }) = closest_failure(message)
     {
         let selector = pairs(spec.node_selector());
-        let selector = if part.ends_with("selector") && !selector.is_empty() {
+        let selector = if *reasons == [scheduling::NODE_AFFINITY] && !selector.is_empty() {
             format!(" ({selector})")
         } else {
             String::new()

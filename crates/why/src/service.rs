@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::finding::Finding;
 use crate::value::{HasMessage, pairs, pluralize, scope, target};
 use crate::view::to_json;
-use crate::{AuthorizedView, pod, workload};
+use crate::{AuthorizedView, loopback, pod, workload};
 
 /// The maximum number of ready pods to sample for the ports behind a Service.
 const SAMPLE_MAX: usize = 16;
@@ -32,13 +32,13 @@ pub(crate) fn find(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
     let Ok(mut pods) = view.list(PODS, service.metadata().namespace()) else {
         return Finding::unknown("you may not list the pods behind the Service");
     };
-    pods.retain(|pod| {
-        selector.matches(&pod.metadata().labels) && pod.attribute("status.phase") != "Succeeded"
-    });
+    pods.retain(|pod| selector.matches(&pod.metadata().labels));
+    let selects_any = !pods.is_empty();
+    pods.retain(|pod| pod.attribute("status.phase") != "Succeeded");
     let ready: Vec<_> = pods
         .iter()
         .copied()
-        .filter(|pod| pod::is_healthy(view, pod))
+        .filter(|pod| pod::looks_healthy(view, pod))
         .collect();
     let worst = pod::worst(view, &pods);
     if ready.is_empty() {
@@ -47,6 +47,7 @@ pub(crate) fn find(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
                 "The Service selects {}, and none is healthy.",
                 pluralize(pods.len(), "pod")
             )),
+            None if selects_any && pods.is_empty() => with_completed_pods(service),
             None => without_pods(view, service),
         };
     }
@@ -55,7 +56,9 @@ pub(crate) fn find(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
         .take(SAMPLE_MAX)
         .map(|pod| to_json(pod))
         .collect();
-    let fault = wrong_port(service, &sample).or_else(|| pod::with_failing_handler(view, &ready));
+    let fault = wrong_port(service, &sample)
+        .or_else(|| loopback::behind_service(service, &sample))
+        .or_else(|| pod::with_failing_handler(view, &ready));
     fault.unwrap_or_else(|| {
         let finding = Finding::healthy(format!(
             "The Service routes to {}.",
@@ -73,6 +76,16 @@ pub(crate) fn find(view: &AuthorizedView<'_>, service: Service<'_>) -> Finding {
             .chain(warning)
             .fold(finding, Finding::detail)
     })
+}
+
+/// A headless Service often only gives a Job's pods their names, so nothing is wrong when they end.
+fn with_completed_pods(service: Service<'_>) -> Finding {
+    let cause = "All pods that the Service selects have completed, so it has no endpoints.";
+    if service.is_headless() {
+        Finding::healthy(cause)
+    } else {
+        Finding::failing(cause)
+    }
 }
 
 /// Explains a Service without pods. Its selector is wrong, unless it matches a Deployment that has

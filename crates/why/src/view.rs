@@ -2,16 +2,20 @@
 //! explanation can bypass a permission check.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 
-use coracle_api::resources::{EVENTS, kind_of};
+use coracle_api::events::incident::{self, is_incident};
+use coracle_api::resources::{EVENTS, PERSISTENT_VOLUME_CLAIMS, PODS, kind_of};
 use coracle_api::typed::{AnyObject, Event};
 use coracle_api::{Fields, GroupResource, Object, ObjectKey, Uid};
 use coracle_base::Timestamp;
+use coracle_controllers::scope;
 use coracle_store::View;
 use serde_json::Value;
 
+use crate::container::{HANDLER_FAILED, SERVER_ERRORS};
 use crate::value::{line, name, namespace};
 use crate::{Lags, Log, Member, Members, Role};
 
@@ -30,10 +34,20 @@ pub struct AuthorizedView<'a> {
     view: &'a View,
     permission: Permission<'a>,
     unread: RefCell<BTreeSet<String>>,
+    /// The namespaces whose Events have been read. An overview examines many objects in each.
+    indexes: RefCell<BTreeMap<String, Rc<EventIndex>>>,
     pub(crate) now: Timestamp,
     pub(crate) members: Option<&'a Members>,
     pub(crate) logs: &'a [Log],
     pub(crate) lags: Option<&'a Lags>,
+}
+
+/// The Events of one namespace, without its incidents.
+#[derive(Debug, Default)]
+struct EventIndex {
+    /// The Events by their object's name.
+    by_name: BTreeMap<String, Vec<Arc<Object>>>,
+    failed_requests: Rc<[Value]>,
 }
 
 impl std::fmt::Debug for AuthorizedView<'_> {
@@ -64,6 +78,7 @@ impl<'a> AuthorizedView<'a> {
             view,
             permission,
             unread: RefCell::default(),
+            indexes: RefCell::default(),
             now,
             members,
             logs,
@@ -153,6 +168,66 @@ impl<'a> AuthorizedView<'a> {
         owned
     }
 
+    /// Returns whether the caller may list a resource in a namespace.
+    pub(crate) fn may_list(&self, resource: GroupResource, namespace: &str) -> bool {
+        self.check(&ObjectKey::new(resource, namespace, "")).is_ok()
+    }
+
+    /// Returns the UID of the workload of a pod that the caller has read.
+    pub(crate) fn workload_of(&self, pod: &Object) -> Option<Uid> {
+        self.view.workload_of(pod).metadata().uid.clone()
+    }
+
+    /// Returns the pods that may open the database of a claim that the caller has read.
+    pub(crate) fn database_users(&self, claim: &Value) -> Vec<&'a Arc<Object>> {
+        let key = ObjectKey::new(PERSISTENT_VOLUME_CLAIMS, namespace(claim), name(claim));
+        match self.view.object(&key) {
+            Some(claim) if self.may_list(PODS, &key.namespace) => {
+                scope::database_users(self.view, claim).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns the incidents of a namespace, or of all namespaces if `namespace` is empty.
+    pub(crate) fn incidents(&self, namespace: &str) -> Vec<&'a Arc<Object>> {
+        let mut events = if namespace.is_empty() {
+            self.list(EVENTS, "").unwrap_or_default()
+        } else if self.may_list(EVENTS, namespace) {
+            let named = self
+                .view
+                .list_prefixed(&EVENTS, namespace, incident::NAME_PREFIX);
+            named.collect()
+        } else {
+            Vec::new()
+        };
+        events.retain(|event| is_incident(event));
+        events
+    }
+
+    fn index(&self, namespace: &str) -> Rc<EventIndex> {
+        if let Some(index) = self.indexes.borrow().get(namespace) {
+            return Rc::clone(index);
+        }
+        let mut by_name = BTreeMap::<String, Vec<_>>::new();
+        let mut failed_requests = Vec::new();
+        let events = self.list(EVENTS, namespace).unwrap_or_default();
+        for event in events.into_iter().filter(|event| !is_incident(event)) {
+            if reports_failed_requests(event) {
+                failed_requests.push(to_json(event));
+            }
+            let name = event.attribute("involvedObject.name").to_owned();
+            by_name.entry(name).or_default().push(Arc::clone(event));
+        }
+        let index = Rc::new(EventIndex {
+            by_name,
+            failed_requests: failed_requests.into(),
+        });
+        let mut indexes = self.indexes.borrow_mut();
+        indexes.insert(namespace.to_owned(), Rc::clone(&index));
+        index
+    }
+
     /// Returns the Events about an object, newest first.
     pub(crate) fn events(&self, object: &Value) -> Vec<Value> {
         // Events about cluster-scoped objects are stored in `default`.
@@ -161,10 +236,11 @@ impl<'a> AuthorizedView<'a> {
             .unwrap_or("default");
         // A kubelet uses its node's name in place of the UID.
         let uids = [AnyObject(object).metadata().uid(), name(object), ""];
-        let mut events = self.list(EVENTS, place).unwrap_or_default();
+        let index = self.index(place);
+        let named = index.by_name.get(name(object));
+        let mut events: Vec<_> = named.into_iter().flatten().collect();
         events.retain(|event| {
-            event.attribute("involvedObject.name") == name(object)
-                && AnyObject(object).kind() == event.attribute("involvedObject.kind")
+            AnyObject(object).kind() == event.attribute("involvedObject.kind")
                 && uids.contains(&event.attribute("involvedObject.uid"))
         });
         events.sort_by_key(|event| event.revision());
@@ -176,17 +252,16 @@ impl<'a> AuthorizedView<'a> {
             .collect()
     }
 
-    /// The Events of a namespace that have this reason.
-    pub(crate) fn events_with_reason(
-        &self,
-        namespace: &str,
-        reason: &str,
-    ) -> impl Iterator<Item = Value> {
-        let events = self.list(EVENTS, namespace).unwrap_or_default();
-        events
-            .into_iter()
-            .filter(move |event| event.attribute("reason") == reason)
-            .map(|event| to_json(event))
+    /// The Events of a namespace that report trapping handlers or server errors.
+    pub(crate) fn failed_requests(&self, namespace: &str) -> Rc<[Value]> {
+        Rc::clone(&self.index(namespace).failed_requests)
+    }
+
+    /// Returns whether one of [`Self::failed_requests`] may be about this object.
+    pub(crate) fn has_failed_requests(&self, object: &Object) -> bool {
+        let index = self.index(&object.key().namespace);
+        let mut events = index.by_name.get(&*object.key().name).into_iter().flatten();
+        events.any(|event| reports_failed_requests(event))
     }
 
     /// The newest warning about an object.
@@ -203,6 +278,10 @@ impl<'a> AuthorizedView<'a> {
             .iter()
             .find(|member| member.role == Role::Unreachable && member.name == node)
     }
+}
+
+fn reports_failed_requests(event: &Object) -> bool {
+    matches!(event.attribute("reason"), HANDLER_FAILED | SERVER_ERRORS)
 }
 
 /// Reads some fields of an object and adds its `kind`.

@@ -2,7 +2,7 @@
 
 use coracle_api::Fields;
 use coracle_api::annotations::scale_to_zero::ANNOTATION;
-use coracle_api::phrases::POD_WAITS;
+use coracle_api::phrases;
 use coracle_api::resources::{JOBS, PODS, REPLICA_SETS};
 use coracle_api::typed::{AnyObject, CronJob, Event, Job, Pod, Workload};
 use serde_json::Value;
@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::finding::{Finding, Relevance};
 use crate::value::{HasMessage, name, pluralize, target};
 use crate::view::to_json;
-use crate::{AuthorizedView, pod};
+use crate::{AuthorizedView, loopback, pod};
 
 /// Returns a workload's desired, current, available and up-to-date pod counts.
 fn counts(kind: &str, workload: Workload<'_>) -> [i64; 4] {
@@ -105,6 +105,7 @@ pub(crate) fn replicated(view: &AuthorizedView<'_>, workload: Workload<'_>) -> F
     } else {
         None
     };
+    let namespace = workload.metadata().namespace();
     let finding = match (pod::worst(view, &pods), rejected) {
         (Some(finding), _) if finding.relevance == Relevance::Failing => finding,
         (worst, _) if is_complete => {
@@ -115,14 +116,20 @@ pub(crate) fn replicated(view: &AuthorizedView<'_>, workload: Workload<'_>) -> F
             let terminating = terminating
                 .map(|finding| format!("An old pod is still terminating: {}", finding.cause));
             let healthy = scaled_to_zero(workload).unwrap_or_else(|| Finding::healthy(summary));
-            return terminating.into_iter().fold(healthy, Finding::detail);
+            let newest = pods.iter().rfind(|pod| !pod.is_terminating());
+            let hidden = newest.and_then(|pod| loopback::remark(Pod(&to_json(pod))));
+            return terminating
+                .into_iter()
+                .chain(hidden)
+                .fold(healthy, Finding::detail);
         }
         (_, Some(finding)) | (Some(finding), None) => finding,
         _ if spec.paused() => Finding::waiting("The rollout is paused.").run(
             "Resume it.",
             format!("kubectl rollout resume {}", target(workload.json())),
         ),
-        _ if !view.unread().is_empty()
+        _ if !view.may_list(PODS, namespace)
+            || (kind == "Deployment" && !view.may_list(REPLICA_SETS, namespace))
             || status.conditions().of_type("Progressing").status() == "False" =>
         {
             Finding::unknown(
@@ -165,7 +172,7 @@ fn rejection(view: &AuthorizedView<'_>, object: &Value) -> Option<Finding> {
         event?.message_or_reason()
     };
     // A StatefulSet uses the same reason when it is only waiting and has not sent a request.
-    if message.starts_with("Pod ") && message.split(' ').nth(2) == Some(POD_WAITS) {
+    if phrases::is_pod_waiting(message) {
         let finding = Finding::waiting(format!("{message}."));
         return Some(finding.advise("The StatefulSet creates the pod when that object is gone."));
     }

@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
+use coracle::api::{Method, Request, UserInfo};
 use coracle::why::{Overview, Role, Verdict};
+use serde_json::json;
 
-use super::{apply_and_settle, assert_fails, builder, fetch_json, pod, why, why_pod, with_guests};
+use super::{
+    apply_and_settle, assert_fails, builder, fetch_json, object, pod, why, why_pod, with_guests,
+};
 
 #[tokio::test(start_paused = true)]
 async fn no_node_and_no_matching_node_are_distinguished() {
@@ -64,4 +68,30 @@ async fn a_lost_member_explains_its_pods_also_without_a_majority() {
             && status.unread[0].contains("last known")
     );
     assert_fails(&why(&cluster, "pod").await, &cause);
+}
+
+/// A real node starts the container within milliseconds, so the test plays the node.
+#[tokio::test(start_paused = true)]
+async fn a_container_that_ended_with_its_node_is_starting_unless_it_never_restarts() {
+    for (policy, verdict) in [("Always", Verdict::Waiting), ("Never", Verdict::Failing)] {
+        let cluster = builder().start().await.unwrap();
+        let node = object("Node", "spec: {}");
+        let pod = pod(
+            "image: a",
+            &format!("nodeName: web, restartPolicy: {policy}"),
+        );
+        cluster.apply(&(node + &pod)).await.unwrap();
+        let end = json!({
+            "exitCode": 137, "reason": "ContainerStatusUnknown",
+            "message": coracle::api::phrases::NODE_RESTARTED,
+        });
+        let status = json!({"containerStatuses": [{"name": "c", "state": {"terminated": end}}]});
+        let path = "/api/v1/namespaces/default/pods/web/status";
+        let report = Request::new(Method::Patch, path, UserInfo::default())
+            .content_type("application/merge-patch+json")
+            .json(json!({ "status": status }));
+        assert!(cluster.request(report).await.is_success());
+        let found = why(&cluster, "pod").await;
+        assert_eq!(found.verdict, verdict, "{found:#?}");
+    }
 }

@@ -1,6 +1,6 @@
 //! An explanation contains only what the caller may read.
 
-use coracle::why::{Explanation, Overview};
+use coracle::why::{Explanation, Overview, Verdicts};
 
 use super::{after_a_wrong_password, fetch_json, object};
 
@@ -50,6 +50,7 @@ async fn each_fact_needs_the_callers_own_permission() {
                 "{fact} with {resources}: {output}"
             );
         }
+        assert_eq!(output.contains("PodCrashed"), resources.contains("events"));
         let own = format!(
             "{:?}",
             fetch_json::<Overview>(&cluster, Some("jane"), "status?namespace=default")
@@ -74,6 +75,11 @@ async fn each_fact_needs_the_callers_own_permission() {
         all.members.is_none() && all.machine.is_none() && all.nodes.is_none() && all.pods.is_none(),
         "{all:?}"
     );
+    for (scope, count) in [("", 0), ("default", 3)] {
+        let path = format!("verdicts?namespace={scope}");
+        let verdicts: Verdicts = fetch_json(&cluster, Some("jane"), &path).await.unwrap();
+        assert_eq!(verdicts.items.len(), count, "{verdicts:?}");
+    }
     let own: Overview = fetch_json(&cluster, Some("jane"), "status?namespace=default")
         .await
         .unwrap();

@@ -2,13 +2,31 @@
 
 use std::time::Duration;
 
-use coracle::why::Verdict;
+use coracle::Cluster;
+use coracle::why::{Overview, Verdict, Verdicts};
 use k8s_openapi::api::core::v1::Event;
 use kube::api::ListParams;
 
 use super::{
-    TRAPPING, apply_and_settle, assert_fails, builder, object, spec, why, with_guests, workload,
+    TRAPPING, apply_and_settle, assert_fails, builder, fetch_json, object, spec, why, with_guests,
+    workload,
 };
+
+/// Returns the causes in the list of verdicts, and those in the status.
+async fn causes_elsewhere(cluster: &Cluster) -> [Vec<String>; 2] {
+    let verdicts: Verdicts = fetch_json(cluster, None, "verdicts").await.unwrap();
+    let status: Overview = fetch_json(cluster, None, "status").await.unwrap();
+    let unhealthy = status
+        .pods
+        .unwrap()
+        .unhealthy
+        .into_iter()
+        .chain(status.failing);
+    [
+        verdicts.items.into_iter().map(|it| it.cause).collect(),
+        unhealthy.map(|it| it.cause).collect(),
+    ]
+}
 
 #[tokio::test(start_paused = true)]
 async fn a_deployment_that_has_scaled_to_zero_and_its_service_are_healthy() {
@@ -84,11 +102,18 @@ async fn a_handler_that_traps_leaves_few_events_and_is_not_healthy_until_it_stop
             .map(|event| event.count)
             .collect();
         assert_eq!(counts, [Some(round)]);
+        let cause =
+            "The handler of container c fails: wasm trap: wasm `unreachable` instruction executed.";
         for kind in ["service", "deployment"] {
-            let cause = "The handler of container c fails: wasm trap: wasm `unreachable` instruction executed.";
             assert_fails(&why(&cluster, kind).await, cause);
         }
+        // The status names only the pod, and not its ReplicaSet, Deployment and Service.
+        assert_eq!(
+            causes_elsewhere(&cluster).await,
+            [vec![cause; 4], vec![cause]]
+        );
         tokio::time::sleep(Duration::from_mins(11)).await;
+        assert!(causes_elsewhere(&cluster).await.concat().is_empty());
         assert_eq!(why(&cluster, "service").await.verdict, Verdict::Healthy);
     }
 }
@@ -140,10 +165,14 @@ async fn the_ingress_reports_the_errors_of_any_backend_until_a_rollout_replaces_
          involvedObject: {kind: Service, namespace: default, name: web}",
     );
     apply_and_settle(&cluster, &report).await;
+    let cause = "Service web fails its requests through the Ingress: many failed.";
     for kind in ["service", "deployment"] {
-        let cause = "Service web fails its requests through the Ingress: many failed.";
         assert_fails(&why(&cluster, kind).await, cause);
     }
+    assert_eq!(
+        causes_elsewhere(&cluster).await,
+        [vec![cause; 3], vec![cause; 2]]
+    );
     apply_and_settle(&cluster, &deployment("image: 'web:2'")).await;
     assert_eq!(why(&cluster, "service").await.verdict, Verdict::Healthy);
 }

@@ -9,10 +9,8 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::harness::MemoryCgroup;
+use crate::harness::{Cluster, Hosts, MemoryCgroup, eventually};
 
-const MEMORY_BYTES: u64 = 1 << 30;
-const DISK_BYTES: u64 = 512 << 20;
 const DESCRIPTORS: &str = "--nofile=1024:1024";
 /// The file that fills the disk.
 const FILLER: &str = "videos";
@@ -22,28 +20,43 @@ const SHUTDOWN: &str = "import fcntl, os, struct, sys; fcntl.ioctl(os.open(sys.a
 /// How long a client's open file may delay the unmount.
 const UNMOUNT: Duration = Duration::from_secs(40);
 
+#[derive(Clone, Copy)]
+pub(crate) struct Size {
+    pub(crate) memory_bytes: u64,
+    pub(crate) disk_bytes: u64,
+}
+
+impl Size {
+    pub(crate) const USUAL: Self = Self {
+        memory_bytes: 1 << 30,
+        disk_bytes: 512 << 20,
+    };
+}
+
 /// A machine. Its file system is the member's home, with the data, the keys and the kubeconfig.
 pub(crate) struct Machine {
     home: PathBuf,
     /// Holds the file system's image and the member's output, which must survive the faults.
     outside: TempDir,
     cgroup: MemoryCgroup,
+    size: Size,
 }
 
 impl Machine {
     /// Mounts a new file system at `home`.
-    pub(crate) fn new(home: &Path) -> Result<Self, String> {
+    pub(crate) fn new(home: &Path, size: Size) -> Result<Self, String> {
         let outside = tempfile::tempdir()
             .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
-        let cgroup = MemoryCgroup::new(MEMORY_BYTES).ok_or("cannot create a memory cgroup")?;
+        let cgroup = MemoryCgroup::new(size.memory_bytes).ok_or("cannot create a memory cgroup")?;
         let machine = Self {
             home: home.to_owned(),
             outside,
             cgroup,
+            size,
         };
         let failed = |error| format!("cannot create the disk: {error}");
         File::create(machine.image())
-            .and_then(|image| image.set_len(DISK_BYTES))
+            .and_then(|image| image.set_len(size.disk_bytes))
             .map_err(failed)?;
         // The member runs as root, which may use reserved blocks.
         run(Command::new("mkfs.ext4")
@@ -58,8 +71,12 @@ impl Machine {
         Ok(machine)
     }
 
+    pub(crate) fn home(&self) -> &Path {
+        &self.home
+    }
+
     /// A command that runs a program on this machine.
-    pub(super) fn command(&self, program: &Path) -> Command {
+    pub(crate) fn command(&self, program: &Path) -> Command {
         let mut command = self.cgroup.around(&Command::new("prlimit"));
         command.arg(DESCRIPTORS).arg(program);
         command
@@ -100,7 +117,7 @@ impl Machine {
             .append(true)
             .open(self.home.join(FILLER));
         let written = filler.and_then(|mut filler| {
-            (0..DISK_BYTES >> 12).try_for_each(|_| filler.write_all(&[0; 1 << 12]))
+            (0..self.size.disk_bytes >> 12).try_for_each(|_| filler.write_all(&[0; 1 << 12]))
         });
         match written {
             Err(error) if error.kind() == std::io::ErrorKind::StorageFull => Ok(()),
@@ -135,6 +152,59 @@ impl Drop for Machine {
     fn drop(&mut self) {
         let _ = run(Command::new("umount").arg("--lazy").arg(&self.home));
     }
+}
+
+/// A member with a machine and a network of its own.
+pub(crate) struct Member {
+    /// This comes first, so that the file system is unmounted before its directory is removed.
+    pub(crate) machine: Machine,
+    pub(crate) cluster: Cluster,
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.cluster.kill();
+    }
+}
+
+/// Starts a voting member called `host-N` on each of three hosts.
+pub(crate) fn three_members(
+    hosts: &Hosts,
+    size: Size,
+    program: impl Fn(&Machine) -> Command,
+) -> Vec<Member> {
+    let mut members: Vec<Member> = Vec::new();
+    for host in 0..3 {
+        let mut cluster = Cluster::not_started();
+        let machine = Machine::new(cluster.directory(), size).unwrap();
+        let output = members.first().map(|first| first.cluster.output());
+        let command = output
+            .as_deref()
+            .map_or("coracle up --listen 0.0.0.0:6443", |output| {
+                let invitation = output
+                    .lines()
+                    .find(|line| line.trim().starts_with("coracle join"));
+                invitation.expect("the first member prints how to join")
+            });
+        let name = format!("host-{host}");
+        let arguments: Vec<&str> = command
+            .split_whitespace()
+            .skip(1)
+            .chain(["--name", &name])
+            .collect();
+        // `ip netns exec` would hide the machine's cgroup from the member.
+        hosts.inside(host, || cluster.run_program(program(&machine), &arguments));
+        members.push(Member { machine, cluster });
+    }
+    eventually("all three vote", || {
+        let table = hosts.run_on(0, &members[0].cluster, &["members"]).stdout;
+        if table.matches("follower").count() == 2 {
+            Ok(())
+        } else {
+            Err(table)
+        }
+    });
+    members
 }
 
 fn run(command: &mut Command) -> Result<(), String> {

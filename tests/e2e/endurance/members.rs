@@ -9,7 +9,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use super::NAMES;
-use super::machine::Machine;
+use super::machine::{Machine, Size};
 use super::stats::Stats;
 use crate::harness::{Cluster, CommandOutput};
 
@@ -34,7 +34,7 @@ impl Members {
         let clusters: Vec<_> = (0..count).map(|_| Cluster::not_started()).collect();
         let machines = clusters
             .iter()
-            .map(|cluster| Machine::new(cluster.directory()))
+            .map(|cluster| Machine::new(cluster.directory(), Size::USUAL))
             .collect::<Result<_, _>>()?;
         let mut members = Self {
             clusters,

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 
 use super::{IMAGE, pod_on, post};
-use crate::endurance::machine::Machine;
+use crate::endurance::machine::{Member, Size, three_members};
 use crate::harness::http::{ask, connect_without_retries};
 use crate::harness::{Cluster, Hosts, eventually, eventually_within, program, test_guest};
 
@@ -45,18 +45,6 @@ const FAULTS: [Fault; 4] = [
     Fault::Freeze,
     Fault::Partition,
 ];
-
-struct Member {
-    /// This comes first, so that the file system is unmounted before its directory is removed.
-    machine: Machine,
-    cluster: Cluster,
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        self.cluster.kill();
-    }
-}
 
 /// What the clients were told.
 #[derive(Default)]
@@ -101,7 +89,7 @@ pub(super) fn a_bank_loses_no_acknowledged_transfer_to_kills_power_cuts_freezes_
         text.parse().expect("a number of seconds")
     });
     let hosts = Hosts::new(MEMBERS);
-    let mut members = start(&hosts);
+    let mut members = three_members(&hosts, Size::USUAL, |machine| program(machine.home()));
     open_accounts(&hosts, &members[0].cluster);
 
     let ledger = Ledger::default();
@@ -137,41 +125,6 @@ pub(super) fn a_bank_loses_no_acknowledged_transfer_to_kills_power_cuts_freezes_
     for (host, member) in members.iter().enumerate() {
         hosts.inside(host, || audit(&member.cluster, host, &ledger));
     }
-}
-
-fn start(hosts: &Hosts) -> Vec<Member> {
-    let mut members: Vec<Member> = Vec::new();
-    for host in 0..MEMBERS {
-        let mut cluster = Cluster::not_started();
-        let machine = Machine::new(cluster.directory()).unwrap();
-        let output = members.first().map(|first| first.cluster.output());
-        let command = output
-            .as_deref()
-            .map_or("coracle up --listen 0.0.0.0:6443", |output| {
-                let invitation = output
-                    .lines()
-                    .find(|line| line.trim().starts_with("coracle join"));
-                invitation.expect("the first member prints how to join")
-            });
-        let name = format!("host-{host}");
-        let arguments: Vec<&str> = command
-            .split_whitespace()
-            .skip(1)
-            .chain(["--name", &name])
-            .collect();
-        let command = hosts.on(host, &program(cluster.directory()));
-        cluster.run_program(command, &arguments);
-        members.push(Member { machine, cluster });
-    }
-    eventually("all three vote", || {
-        let table = hosts.run_on(0, &members[0].cluster, &["members"]).stdout;
-        if table.matches("follower").count() == 2 {
-            Ok(())
-        } else {
-            Err(table)
-        }
-    });
-    members
 }
 
 fn proxy(host: usize) -> String {

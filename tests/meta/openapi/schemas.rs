@@ -261,6 +261,9 @@ impl Schemas {
             let count = items.len();
             return json!({"type": "array", "prefixItems": items, "minItems": count, "maxItems": count});
         }
+        if let Type::Array(array) = of {
+            return json!({"type": "array", "items": self.schema(file, &array.elem)});
+        }
         if let Some(item) = argument_of("Vec", of) {
             return json!({"type": "array", "items": self.schema(file, item)});
         }

@@ -21,6 +21,26 @@ pub const DISRUPTION_TARGET: &str = "DisruptionTarget";
 /// in a restart. It is specific to Coracle.
 pub const LOST_BY_NODE: &str = "LostByNode";
 
+/// The condition of a pod with TCP ports that listen only on its loopback interface. It is specific
+/// to Coracle, and absent from a pod that never had such a port.
+pub const LISTENS_ON_LOOPBACK: &str = "coracle.dev/ListensOnLoopback";
+
+/// Builds the message of [`LISTENS_ON_LOOPBACK`].
+pub fn loopback_message(ports: impl Iterator<Item = u16>) -> String {
+    let ports: Vec<String> = ports.map(|port| port.to_string()).collect();
+    format!(
+        "Only the pod itself can reach these ports: {}",
+        ports.join(", ")
+    )
+}
+
+/// Returns the ports in a [`loopback_message`].
+pub fn loopback_ports(message: &str) -> impl Iterator<Item = u16> {
+    message
+        .split([' ', ','])
+        .filter_map(|word| word.parse().ok())
+}
+
 /// The spec fields that list containers with resources, each paired with the matching status field.
 pub const CONTAINER_LISTS: [(&str, &str); 2] = [
     ("initContainers", "initContainerStatuses"),

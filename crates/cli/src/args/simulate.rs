@@ -25,11 +25,17 @@ pub(crate) struct Simulate {
     /// Let a seed pass although a container fails by itself, or a pod does not become ready again
     #[arg(long)]
     pub(crate) allow_crashes: bool,
-    /// Run the seeds from 1 to N
-    #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
-    pub(crate) seeds: u64,
+    /// Run N seeds. Defaults to 100, or to as many as fit into --time-budget
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) seeds: Option<u64>,
+    /// Begin with this seed instead of 1
+    #[arg(long, value_name = "N")]
+    pub(crate) first_seed: Option<u64>,
+    /// Start no further seed after this much real time
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    pub(crate) time_budget: Option<Duration>,
     /// Run only this seed, to replay it
-    #[arg(long, value_name = "N", conflicts_with = "seeds")]
+    #[arg(long, value_name = "N", conflicts_with_all = ["seeds", "first_seed", "time_budget"])]
     pub(crate) seed: Option<u64>,
     /// Print the whole timeline of faults and logs: of the seed that fails, or else of the last one
     #[arg(long)]

@@ -2,12 +2,16 @@
 
 use anyhow::Result;
 use coracle::api::json::items;
+use coracle::why::{ObjectVerdict, Verdict};
+use coracle_routes::table::ListVerdicts;
+use coracle_routes::types::StatusParameters;
 use serde_json::Value;
 
 use super::object::collection;
+use super::status::scope;
 use crate::args::List;
-use crate::connection;
-use crate::terminal::{print_line, table};
+use crate::connection::{self, Connection};
+use crate::terminal::{note, print_line, table};
 
 /// The kinds of workloads, each with the JSON pointer to its pod or pod template.
 const KINDS: [(&str, &str); 8] = [
@@ -31,6 +35,8 @@ pub(crate) async fn run(list: List) -> Result<()> {
         list.namespace.as_str()
     };
     let services = connection.get(&collection("Service", namespace)?).await?;
+    let verdicts = verdicts(&connection, namespace).await;
+    let mut causes = Vec::new();
     let mut rows = vec![["NAMESPACE", "NAME", "STATUS", "ADDRESS", "IMAGE"].map(str::to_owned)];
     for (kind, template) in KINDS {
         let objects = connection.get(&collection(kind, namespace)?).await?;
@@ -40,38 +46,101 @@ pub(crate) async fn run(list: List) -> Result<()> {
                 continue;
             }
             let pod = object.pointer(template).unwrap_or(&Value::Null);
-            let ports = items(&services, "items")
+            let addresses: Vec<String> = items(&services, "items")
                 .iter()
                 .filter(|service| service["metadata"]["namespace"] == metadata["namespace"])
                 .filter(|service| selects(service, pod))
-                .flat_map(|service| items(&service["spec"], "ports"));
-            let addresses: Vec<String> = ports
-                .filter_map(|port| port["nodePort"].as_u64())
+                .flat_map(outside_ports)
                 .map(|port| format!("{}:{port}", connection.host()))
                 .collect();
             let containers = items(&pod["spec"], "containers").iter();
             let images: Vec<String> = containers.map(|one| text(&one["image"])).collect();
+            let name = format!("{}/{}", kind.to_lowercase(), text(&metadata["name"]));
+            let found = verdicts.iter().find(|found| metadata["uid"] == found.uid);
+            let verdict = match found {
+                None => "",
+                Some(found) if found.verdict == Verdict::Waiting => ", waiting",
+                Some(found) => {
+                    let scope = scope(metadata["namespace"].as_str());
+                    causes.push(format!("{name}{scope}: {}", found.cause));
+                    ", failing"
+                }
+            };
+            let status = match status(kind, object) {
+                // These words already give the verdict.
+                status if matches!(&*status, "failed" | "Failed" | "suspended") => status,
+                status => status + verdict,
+            };
             rows.push([
                 text(&metadata["namespace"]),
-                format!("{}/{}", kind.to_lowercase(), text(&metadata["name"])),
-                status(kind, object),
+                name,
+                status,
                 cell(&addresses),
                 cell(&images),
             ]);
         }
     }
-    if rows.len() == 1 {
+    // A workload can be healthy while its Service does not reach it.
+    for service in items(&services, "items") {
+        let metadata = &service["metadata"];
+        if let Some(found) = verdicts.iter().find(|found| metadata["uid"] == found.uid)
+            && found.verdict != Verdict::Waiting
+            && !causes.iter().any(|cause| cause.ends_with(&found.cause))
+        {
+            let name = text(&metadata["name"]);
+            let scope = scope(metadata["namespace"].as_str());
+            causes.push(format!("service/{name}{scope}: {}", found.cause));
+        }
+    }
+    if rows.len() > 1 {
+        table(&rows);
+    } else if list.all_namespaces {
         print_line("No workloads; `coracle run` and `coracle apply` create them.");
     } else {
-        table(&rows);
+        print_line(&format!(
+            "No workloads in the namespace {namespace}; `coracle run` and `coracle apply` create them, and `-A` lists all namespaces."
+        ));
+    }
+    if !causes.is_empty() {
+        print_line(&format!("\n{}", causes.join("\n")));
     }
     Ok(())
+}
+
+/// Returns the verdicts of `coracle why` that are not `Healthy`, and says if some may be missing.
+async fn verdicts(connection: &Connection, namespace: &str) -> Vec<ObjectVerdict> {
+    let parameters = StatusParameters {
+        namespace: namespace.to_owned(),
+    };
+    match connection.call(ListVerdicts, &parameters, &()).await {
+        Ok(verdicts) => {
+            if !verdicts.complete {
+                note("There are too many objects to check the health of each; use `coracle why`.");
+            }
+            verdicts.items
+        }
+        // An older member lacks the route.
+        Err(error) => {
+            note(&format!("The workloads' health is not shown: {error:#}"));
+            Vec::new()
+        }
+    }
 }
 
 /// Whether an object belongs to a workload that has a line of its own.
 fn is_part_of_workload(metadata: &Value) -> bool {
     let mut owners = items(metadata, "ownerReferences").iter();
     owners.any(|owner| KINDS.iter().any(|(kind, _)| owner["kind"] == *kind))
+}
+
+/// Returns a Service's node ports, or its own ports for a load balancer without any.
+fn outside_ports(service: &Value) -> impl Iterator<Item = u64> {
+    let is_load_balancer = service["spec"]["type"] == "LoadBalancer";
+    let ports = items(&service["spec"], "ports").iter();
+    ports.filter_map(move |port| {
+        let own = port["port"].as_u64().filter(|_| is_load_balancer);
+        port["nodePort"].as_u64().or(own)
+    })
 }
 
 fn selects(service: &Value, pod: &Value) -> bool {

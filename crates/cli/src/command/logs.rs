@@ -1,10 +1,13 @@
 //! `coracle logs`: like `kubectl logs`, but can also show the first failed instance of a container
-//! and the last five that terminated.
+//! and the last five that terminated, and merges the logs of a workload's pods by time.
+
+pub(super) mod together;
 
 use anyhow::{Context as _, Result};
 use coracle::api::json::items;
 use coracle::api::typed::{ContainerStatus, Pod};
 
+use self::together::{Prefixed, Selection};
 use super::object::Object;
 use crate::args::Logs;
 use crate::connection::{self, Connection, encode};
@@ -12,8 +15,48 @@ use crate::terminal::{note, write};
 
 pub(crate) async fn run(logs: Logs) -> Result<()> {
     let connection = connection::connect(&logs.selector).await?;
+    if logs.all_pods {
+        return print_all_pods(connection, logs).await;
+    }
     let path = log_path(&connection, logs).await?;
     connection.stream(&path, write).await
+}
+
+async fn print_all_pods(connection: Connection, logs: Logs) -> Result<()> {
+    let object = Object::named(&connection, &logs.namespace, &logs.pod).await?;
+    let mut selection = Selection {
+        pods: pods_of(&connection, &logs.namespace, &object).await?,
+        container: logs.container,
+        parameters: String::new(),
+        tail: logs.tail,
+    };
+    if logs.follow {
+        // A missing permission is an error, whereas a later failure is retried.
+        connection.get(&selection.pods).await?;
+        selection.parameters = format!("&timestamps={}", logs.timestamps);
+        together::follow(connection, selection, Prefixed::new).await;
+        return Ok(());
+    }
+    for line in together::merged(&connection, &selection).await? {
+        let line = if logs.timestamps {
+            line.with_time()
+        } else {
+            line.plain()
+        };
+        if !write(line.as_bytes()) {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the path that lists the pods of a workload or a Service.
+async fn pods_of(connection: &Connection, namespace: &str, object: &Object) -> Result<String> {
+    let found = connection.get(object.path()).await?;
+    let selector = found["spec"]
+        .get("selector")
+        .with_context(|| format!("{object} selects no pods"))?;
+    connection::selected_pods(namespace, selector)
 }
 
 /// Returns the path and query of the log that the arguments select.
@@ -47,11 +90,8 @@ pub(super) async fn pod_of(
     if object.kind == "Pod" {
         return Ok(object.name);
     }
-    let found = connection.get(object.path()).await?;
-    let selector = found["spec"]
-        .get("selector")
-        .with_context(|| format!("{object} selects no pods"))?;
-    let pods = connection.selected_pods(namespace, selector).await?;
+    let path = pods_of(connection, namespace, &object).await?;
+    let pods = connection.get(&path).await?;
     let pods = items(&pods, "items").iter().map(Pod);
     let is_staying = |pod: &Pod<'_>| pod.metadata().deletion_timestamp().is_none();
     let count = pods.clone().filter(is_staying).count();
@@ -97,6 +137,7 @@ mod tests {
             container: Some("c&follow=true".into()),
             namespace: "n?1".into(),
             instance: Some("+1".into()),
+            all_pods: false,
             follow: false,
             timestamps: false,
             tail: None,

@@ -38,8 +38,7 @@ const INTERRUPTED: WithExitCode = WithExitCode {
 
 pub(crate) async fn run(args: Simulate) -> Result<()> {
     let simulation = prepare(&args).context(CANNOT_RUN)?;
-    let seeds = args.seed.map_or(args.seeds, |_| 1);
-    let Ended { result, progress } = run_until_interrupted(simulation, seeds)
+    let Ended { result, progress } = run_until_interrupted(simulation)
         .await
         .context(CANNOT_RUN)?;
     let detail = if args.logs {
@@ -62,8 +61,13 @@ pub(crate) async fn run(args: Simulate) -> Result<()> {
             // A long timeline pushes the report's first line off the screen.
             bail!("seed {} fails: {}", finding.seed(), finding.problem())
         }
+        Err(SimulationError::NeverOccurred(summary)) => {
+            print_line(&summary.to_string());
+            note(&speed(&progress));
+            bail!("a marked situation never occurred; try more seeds, or other faults")
+        }
         Err(SimulationError::Interrupted) => {
-            let passed = anyhow!("{} of {seeds} seeds had passed", progress.passed_seeds);
+            let passed = anyhow!("{} had passed", passed_seeds(&progress));
             Err(passed.context(INTERRUPTED))
         }
         Err(SimulationError::MissingImage(image)) => {
@@ -110,10 +114,18 @@ fn prepare(args: &Simulate) -> Result<Simulation> {
     if args.allow_crashes {
         simulation = simulation.allow_crashes();
     }
-    simulation = match args.seed {
-        Some(seed) => simulation.seed(seed),
-        None => simulation.seeds(args.seeds),
-    };
+    if let Some(seed) = args.seed {
+        simulation = simulation.seed(seed);
+    }
+    if let Some(count) = args.seeds {
+        simulation = simulation.seeds(count);
+    }
+    if let Some(seed) = args.first_seed {
+        simulation = simulation.first_seed(seed);
+    }
+    if let Some(budget) = args.time_budget {
+        simulation = simulation.time_budget(budget);
+    }
     if let Some(kinds) = &args.faults {
         simulation = simulation.faults(kinds.0.clone());
     }
@@ -156,11 +168,11 @@ struct Ended {
 }
 
 /// After Ctrl-C, this still waits for the runs to stop, so that they remove their temporary files.
-async fn run_until_interrupted(simulation: Simulation, seeds: u64) -> Result<Ended> {
+async fn run_until_interrupted(simulation: Simulation) -> Result<Ended> {
     let is_interrupted = Arc::new(AtomicBool::new(false));
     let must_stop = Arc::clone(&is_interrupted);
     let work = move || {
-        let mut meter = Meter::new(seeds);
+        let mut meter = Meter::new();
         let result = simulation.run_with(|progress| {
             meter.show(progress);
             if must_stop.load(Ordering::Relaxed) {
@@ -186,23 +198,21 @@ async fn run_until_interrupted(simulation: Simulation, seeds: u64) -> Result<End
 
 /// Shows the progress: as a bar on a terminal, and as an occasional line otherwise.
 struct Meter {
-    seeds: u64,
     bar: Option<ProgressBar>,
     last_note: Option<Instant>,
     latest: Progress,
 }
 
 impl Meter {
-    fn new(seeds: u64) -> Self {
+    fn new() -> Self {
         let bar = supports_color().then(|| {
-            let bar = ProgressBar::new(seeds);
+            let bar = ProgressBar::no_length();
             if let Ok(style) = ProgressStyle::with_template("{elapsed:>3} {bar:30} {msg}") {
                 bar.set_style(style);
             }
             bar
         });
         Self {
-            seeds,
             bar,
             last_note: None,
             latest: Progress::default(),
@@ -214,9 +224,12 @@ impl Meter {
         let message = match progress.failing_seed {
             Some(seed) => format!("Shrinking the plan of seed {seed} (run {}).", progress.runs),
             None if progress.runs == 0 => "Running once without faults.".to_owned(),
-            None => format!("{} of {} seeds passed.", progress.passed_seeds, self.seeds),
+            None => format!("{} passed.", passed_seeds(progress)),
         };
         if let Some(bar) = &self.bar {
+            if let Some(seeds) = progress.seeds_max {
+                bar.set_length(seeds);
+            }
             bar.set_position(progress.passed_seeds);
             bar.set_message(message);
         } else if self
@@ -233,6 +246,13 @@ impl Meter {
             bar.finish_and_clear();
         }
         self.latest
+    }
+}
+
+fn passed_seeds(progress: &Progress) -> String {
+    match progress.seeds_max {
+        Some(seeds) => format!("{} of {seeds} seeds", progress.passed_seeds),
+        None => format!("{} seeds", progress.passed_seeds),
     }
 }
 

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use coracle::cli::shell_word;
-use coracle::why::{HealthSummary, Machine, Members, Overview, Role, relative};
+use coracle::why::{
+    Budget, HealthSummary, Machine, Members, Overview, Role, UnhealthyObject, relative,
+};
 use coracle_routes::table::{GetStatus, ListPorts, ListVolumes};
 use coracle_routes::types::StatusParameters;
 use indicatif::HumanBytes;
@@ -50,6 +52,7 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         machine,
         nodes,
         pods,
+        failing,
         claim_risks,
         services,
         unread,
@@ -72,6 +75,8 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     );
     section("Nodes", nodes.iter().flat_map(health_lines));
     section("Pods", pods.iter().flat_map(health_lines));
+    let failures = cause_lines(&failing).map(|line| paint(Tone::Bad, &line));
+    section("Failing", failures);
     section("Volumes", volume_lines(&connection, &claim_risks).await);
     // If the caller lacks permission to list open ports, show all addresses.
     let open = connection.call(ListPorts, &(), &()).await.ok();
@@ -109,6 +114,8 @@ pub(crate) async fn run(status: Status) -> Result<()> {
     if let Some(machine) = &machine {
         section("Data", [disk(machine)]);
         section("Store", store(machine));
+        let budgets: Vec<_> = machine.budgets.iter().map(budget_row).collect();
+        section("Budgets", columns(&budgets));
         let expiries = machine.certificates.iter().map(|certificate| {
             let name = match certificate.name.as_str() {
                 "authority" => "CA",
@@ -126,6 +133,7 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         .into_iter()
         .flatten()
         .find_map(|summary| summary.unhealthy.first())
+        .or(failing.first())
     {
         print_line(&format!(
             "\nMore: coracle why {}{}",
@@ -246,26 +254,31 @@ fn health_lines(summary: &HealthSummary) -> Vec<String> {
         },
         &format!("{healthy} of {total} healthy"),
     )];
-    for alike in
-        unhealthy.chunk_by(|one, next| one.cause == next.cause && one.namespace == next.namespace)
-    {
-        let others = if alike.len() > 1 {
-            format!(" and {} more", alike.len() - 1)
-        } else {
-            String::new()
-        };
-        lines.push(format!(
-            "{}{}{others}: {}",
-            alike[0].subject,
-            scope(alike[0].namespace.as_deref()),
-            alike[0].cause
-        ));
-    }
+    lines.extend(cause_lines(unhealthy));
     let hidden = total
         .saturating_sub(*healthy)
         .saturating_sub(unhealthy.len());
     lines.extend((hidden > 0).then(|| format!("and {hidden} more")));
     lines
+}
+
+/// Returns one line for each run of objects with the same cause.
+fn cause_lines(objects: &[UnhealthyObject]) -> impl Iterator<Item = String> {
+    let runs =
+        objects.chunk_by(|one, next| one.cause == next.cause && one.namespace == next.namespace);
+    runs.map(|alike| {
+        let others = if alike.len() > 1 {
+            format!(" and {} more", alike.len() - 1)
+        } else {
+            String::new()
+        };
+        format!(
+            "{}{}{others}: {}",
+            alike[0].subject,
+            scope(alike[0].namespace.as_deref()),
+            alike[0].cause
+        )
+    })
 }
 
 /// Returns a flag such as ` -n shop`, or an empty string for the default namespace.
@@ -308,6 +321,28 @@ fn store(machine: &Machine) -> Option<String> {
     } else {
         paint(Tone::Bad, &format!("{line}: {remedy}"))
     })
+}
+
+/// Returns a budget's resource, its use, and its largest holders.
+fn budget_row(budget: &Budget) -> [String; 3] {
+    let amount = |amount: u64| {
+        if budget.in_bytes {
+            HumanBytes(amount).to_string()
+        } else {
+            amount.to_string()
+        }
+    };
+    let queue = match budget.waiting {
+        0 => String::new(),
+        waiting => format!(", {waiting} waiting"),
+    };
+    let holders = budget.holders.iter();
+    let holders = holders.map(|holder| format!("{} ({})", holder.owner, amount(holder.amount)));
+    [
+        budget.resource.clone(),
+        format!("{} of {}{queue}", amount(budget.used), amount(budget.limit)),
+        holders.collect::<Vec<_>>().join(", "),
+    ]
 }
 
 /// Prints this binary's version, and the cluster's if it responds.

@@ -306,6 +306,9 @@ async fn start(
     for path in credential_paths(up) {
         builder = builder.protect(path);
     }
+    if let Some(command) = crate::compiler::command() {
+        builder = builder.compiler(command);
+    }
     builder = with_containers(builder, up);
     let on_port = |port| SocketAddr::new(listen.ip(), port);
     if let Some(address) = Network::ingress(&up.network.ingress_http, on_port(80))? {

@@ -1,7 +1,8 @@
 //! `coracle why`: prints a member's explanation of an object's state, starting with the cause.
 
 use anyhow::Result;
-use coracle::why::{Explanation, TimelineEntry, Verdict, relative};
+use coracle::api::events::incident::NODE_RESTARTED;
+use coracle::why::{Explanation, Incident, TimelineEntry, Verdict, relative};
 
 use crate::args::Why;
 use crate::connection;
@@ -27,6 +28,7 @@ pub(super) fn print(explanation: &Explanation) {
         cause,
         details,
         advice,
+        incidents,
         changes,
         timeline,
         logs,
@@ -53,6 +55,11 @@ pub(super) fn print(explanation: &Explanation) {
         );
     }
     section("What to do", &steps);
+    let incidents = incidents.iter().map(|incident| entry_of(incident, now));
+    section(
+        "In the last day",
+        &history(&incidents.collect::<Vec<_>>(), now),
+    );
     section("What changed", &history(changes, now));
     for log in logs {
         section(
@@ -67,6 +74,19 @@ pub(super) fn print(explanation: &Explanation) {
         section("Timeline", &history(timeline, now));
     }
     section("Not read", unread);
+}
+
+fn entry_of(incident: &Incident, now: &str) -> TimelineEntry {
+    let repeats = match incident.count {
+        0 | 1 => String::new(),
+        count => format!(" ({count} times, first {})", relative(&incident.first, now)),
+    };
+    TimelineEntry {
+        time: incident.time.clone(),
+        object: format!("pod/{} on {}", incident.pod, incident.node),
+        text: format!("{}{repeats}", incident.cause),
+        warning: incident.reason != NODE_RESTARTED,
+    }
 }
 
 fn section(title: &str, lines: &[String]) {

@@ -11,7 +11,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use coracle_api::phrases::POD_WAITS;
+use coracle_api::phrases;
 use coracle_api::resources::{
     CONTROLLER_REVISIONS, PERSISTENT_VOLUME_CLAIMS, PODS, STATEFUL_SET, STATEFUL_SETS,
 };
@@ -253,7 +253,7 @@ impl<'a> Ordinals<'a> {
                     return true;
                 };
                 blocker.get_or_insert_with(|| {
-                    format!("Pod {} {POD_WAITS} {reason}", self.pod_key(*ordinal).name)
+                    phrases::pod_waits(&self.pod_key(*ordinal).name, &reason)
                 });
                 false
             });

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use coracle_api::events::incident;
 use coracle_api::resources::{CERTIFICATE_SIGNING_REQUESTS, EVENTS, JOBS};
 use coracle_api::typed::{
     CertificateSigningRequest, Condition, Event, Job, ManagedFieldsEntry, seconds,
@@ -44,22 +45,27 @@ impl ExpiryController {
         }
     }
 
-    /// Deletes an Event an hour after its last write. That time comes from the managed fields,
-    /// which use the server's clock.
+    /// Deletes an Event an hour after its last write, or an incident after a day. That time comes
+    /// from the managed fields, which use the server's clock.
     pub(crate) fn of_events() -> Self {
         const TIMES: Fields = Fields::Only(&[
             ("creationTimestamp", Fields::All),
+            ("labels", Fields::All),
             ("managedFields", Fields::Only(&[("time", Fields::All)])),
         ]);
         let expires = |event: &Value| {
             let metadata = Event(event).metadata();
             let writes = metadata.managed_fields().map(ManagedFieldsEntry::time);
+            let lifetime = match metadata.labels().get(incident::LABEL) {
+                Some(_) => incident::LIFETIME,
+                None => EVENT_TTL,
+            };
             Some(
                 writes
                     .chain([metadata.creation_timestamp()])
                     .flatten()
                     .max()?
-                    + EVENT_TTL,
+                    + lifetime,
             )
         };
         let fields = Fields::Only(&[("metadata", TIMES)]);

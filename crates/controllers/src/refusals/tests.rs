@@ -89,6 +89,7 @@ fn scenarios() -> Vec<(&'static str, String)> {
             service/web"#.into()),
         ("replicated-volume-controller", r#"node/a Ready=True label=node-role.kubernetes.io/control-plane: status.declaredFeatures=["CoracleReplicatedVolumes"]
             pv/v spec.csi={"driver":"replicated.coracle.dev","volumeHandle":"v"}"#.into()),
+        ("incident-controller", "pod/p phase=Failed status.reason=Evicted".into()),
     ]
 }
 
@@ -380,6 +381,8 @@ fn a_refusal_is_reported_and_holds_back_only_the_actions_that_depend_on_it() {
         replicated-volume-controller
           patch PersistentVolume/v: FailedUpdate
             holds back event CopyPlaced
+        incident-controller
+          create Event/incident.uid-1.pod: the log
     "#]].assert_eq(&table);
     assert_eq!(faults, [""; 0]);
 }

@@ -1,8 +1,13 @@
 //! Scopes, which determine the pods of a ServiceAccount that share keys and databases.
 
+use std::sync::Arc;
+
 use coracle_api::annotations::outgoing::KEY_VALUE_SCOPE;
+use coracle_api::resources::PODS;
 use coracle_api::selector::{is_dns_label, is_dns_subdomain};
+use coracle_api::typed::PersistentVolumeClaim;
 use coracle_api::well_known::POD_TEMPLATE_HASH_LABEL;
+use coracle_api::workload::pod::is_terminal;
 use coracle_api::{Object, OwnerReference};
 use coracle_store::View;
 use serde_json::Value;
@@ -26,6 +31,24 @@ pub fn is_plain_char(c: char) -> bool {
 /// owner can change, so the caller caches the result while the pod runs.
 pub fn scope_of(view: &View, pod: &Object) -> String {
     Owner::of_pod(view, pod).scope
+}
+
+/// Returns the pods that may open a claim's database. A pending pod counts too, because nothing
+/// would keep it from starting on a new, empty database.
+pub fn database_users<'a>(
+    view: &'a View,
+    claim: &'a Object,
+) -> impl Iterator<Item = &'a Arc<Object>> {
+    let value = claim.value(None);
+    let fields = PersistentVolumeClaim(&value);
+    // A claim that is not bound has no data, and its pods are waiting for a new one.
+    let has_data = fields.is_database() && fields.status().phase() == "Bound";
+    let pods = has_data.then(|| view.list(&PODS, Some(&claim.key().namespace)));
+    pods.into_iter().flatten().filter(move |pod| {
+        !is_terminal(pod.attribute("status.phase"))
+            && pod.metadata().deletion_grace_period_seconds != Some(0)
+            && Owner::of_pod(view, pod).may_open(claim)
+    })
 }
 
 /// The ServiceAccount and the scope to which a pod's buckets and databases belong.

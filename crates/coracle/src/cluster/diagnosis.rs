@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coracle_api::events::incident::is_incident;
 use coracle_api::resources::{EVENTS, PODS};
 use coracle_api::typed::PodStatus;
 use coracle_api::{Object, ObjectKey};
@@ -89,7 +90,9 @@ fn present(view: &View, object: &Arc<Object>) -> Vec<String> {
     });
     lines.extend(unhealthy.take(LISTED_MAX));
     let concerns = |event: &&Arc<Object>| {
-        event.attribute("type") == "Warning" && uids.contains(event.attribute("involvedObject.uid"))
+        event.attribute("type") == "Warning"
+            && uids.contains(event.attribute("involvedObject.uid"))
+            && !is_incident(event)
     };
     let mut warnings: Vec<_> = view.list(&EVENTS, None).filter(concerns).collect();
     warnings.sort_by_key(|event| event.revision());

@@ -6,8 +6,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_api::resources::{PODS, REPLICA_SETS};
-use coracle_api::typed::{Pod, Workload, seconds};
+use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES, ENFORCEMENT_LABEL};
+use coracle_api::resources::{NODES, PODS, REPLICA_SETS};
+use coracle_api::typed::{Node, Pod, Workload, seconds};
 use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_api::workload::plain_template;
 use coracle_api::{Object, Revision, Uid};
@@ -206,7 +207,7 @@ impl Objects {
     }
 
     /// Describes what keeps a pod of the current version from being created or becoming ready.
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(super) fn problem(&self, view: &View) -> Option<String> {
         if is_being_removed(&self.deployment) {
             return Some("its removal has not finished".to_owned());
         }
@@ -217,15 +218,16 @@ impl Objects {
             return Some(rejection.message().to_owned());
         }
         let mut pods = self.current_pods().into_iter();
-        pods.find_map(|pod| obstacle(Pod(&pod.value(None))))
+        pods.find_map(|pod| obstacle(Pod(&pod.value(None)), view))
     }
 }
 
 /// Describes why a pod is waiting, unless it is only starting.
-fn obstacle(pod: Pod<'_>) -> Option<String> {
+fn obstacle(pod: Pod<'_>, view: &View) -> Option<String> {
     let scheduled = pod.status().conditions().of_type("PodScheduled");
     if scheduled.reason() == "Unschedulable" {
-        return Some(format!("no node can run it: {}", scheduled.message()));
+        let reason = || format!("no node can run it: {}", scheduled.message());
+        return Some(disk_shortage(pod, view).unwrap_or_else(reason));
     }
     let waiting = pod.status().container_statuses().next()?.state().waiting();
     match waiting.reason() {
@@ -233,6 +235,33 @@ fn obstacle(pod: Pod<'_>) -> Option<String> {
         reason if START_ERRORS.contains(&reason) => Some(waiting.message().to_owned()),
         _ => None,
     }
+}
+
+/// Explains that a plugin with a disk finds no node with free space. The scheduler would only say
+/// that the nodes have taints.
+fn disk_shortage(pod: Pod<'_>, view: &View) -> Option<String> {
+    let denied = pod.metadata().annotations().get(DENIED_CAPABILITIES);
+    if Capability::Files.is_denied_by(denied) {
+        return None;
+    }
+    let shortage = |node: &Arc<Object>| {
+        let value = node.value(None);
+        let pressure = Node(&value).status().conditions().of_type("DiskPressure");
+        // The amounts follow the kubelet's own words, in parentheses.
+        let message = pressure.message();
+        let amounts = message.find('(').map_or("", |start| &message[start..]);
+        let name = &node.key().name;
+        pressure.is_true().then(|| {
+            format!(
+                "it has a disk, and the machine of {name} is short of disk space {amounts}; \
+                 a plugin with a disk can start there five minutes after space is freed"
+            )
+        })
+    };
+    let nodes = view.list(&NODES, None);
+    let nodes = nodes.filter(|node| node.metadata().labels.contains_key(ENFORCEMENT_LABEL));
+    let shortages: Option<Vec<String>> = nodes.map(shortage).collect();
+    shortages?.into_iter().next()
 }
 
 /// Describes how a pod that is not ready has last terminated, if it ever has.

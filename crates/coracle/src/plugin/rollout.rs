@@ -109,7 +109,7 @@ impl Rollout {
         last.take_if(|last| last.revisions != revisions);
         let assessment = last.get_or_insert_with(|| Assessment {
             revisions,
-            progress: self.assess(&objects),
+            progress: self.assess(&objects, view),
         });
         let is_complete = matches!(assessment.progress, Progress::Ended(Outcome::Complete));
         if is_complete && caller.predates_restart(view, objects.deployment.key()) {
@@ -118,7 +118,7 @@ impl Rollout {
         assessment.progress.clone()
     }
 
-    fn assess(&self, objects: &Objects) -> Progress {
+    fn assess(&self, objects: &Objects, view: &View) -> Progress {
         if !self.is_latest(objects) {
             return Progress::Ended(Outcome::Superseded);
         }
@@ -135,7 +135,7 @@ impl Rollout {
         match crashed {
             Some(reason) => Progress::Ended(Outcome::Failed(reason)),
             None => objects
-                .problem()
+                .problem(view)
                 .map_or(Progress::Starting, Progress::Stuck),
         }
     }

@@ -136,6 +136,7 @@ impl Settings {
             // A terminating pod lets its calls finish.
             "terminationGracePeriodSeconds": self.timeout.as_secs() + 2,
             "containers": [self.container()],
+            "tolerations": self.tolerations(),
         });
         if self.has_key_value || !self.grants.is_empty() {
             pod["serviceAccountName"] = name.account().into();
@@ -151,6 +152,16 @@ impl Settings {
                 "spec": pod,
             },
         })
+    }
+
+    /// A node's shortage keeps a plugin away only if it is of disk space, and the plugin has a disk.
+    fn tolerations(&self) -> Value {
+        let disk = self.disk.is_none().then_some("disk");
+        let resources = ["memory", "pid"].into_iter().chain(disk);
+        resources
+            .map(|resource| format!("node.kubernetes.io/{resource}-pressure"))
+            .map(|key| json!({"key": key, "operator": "Exists", "effect": "NoSchedule"}))
+            .collect()
     }
 
     fn container(&self) -> Value {

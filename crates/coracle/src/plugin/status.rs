@@ -48,7 +48,7 @@ impl PluginStatus {
             image: image_of(deployment.spec().template().json()).to_owned(),
             replicas: count(deployment.spec().replicas().unwrap_or(1)),
             ready_replicas,
-            problem: objects.problem(),
+            problem: objects.problem(view),
         }
     }
 }

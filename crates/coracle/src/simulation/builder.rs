@@ -118,16 +118,28 @@ impl Simulation {
         self
     }
 
-    /// Runs the seeds from 1 to `count`.
+    /// Runs `count` seeds. The default is 100, or as many as fit into a [`Self::time_budget`].
     pub fn seeds(mut self, count: u64) -> Self {
-        self.options.seeds = 1..=count;
+        self.options.seed_count = Some(count);
+        self
+    }
+
+    /// Begins with this seed instead of 1, so that a nightly run tries new plans.
+    pub fn first_seed(mut self, seed: u64) -> Self {
+        self.options.first_seed = seed;
+        self
+    }
+
+    /// Starts no further seed once the seeds have run for this much real time. At least one runs.
+    /// The run without faults, the seeds in progress and shrinking take additional time.
+    pub fn time_budget(mut self, budget: Duration) -> Self {
+        self.options.time_budget = Some(budget);
         self
     }
 
     /// Runs only this seed, for example to replay a failure. Seed 0 draws no faults.
-    pub fn seed(mut self, seed: u64) -> Self {
-        self.options.seeds = seed..=seed;
-        self
+    pub fn seed(self, seed: u64) -> Self {
+        self.first_seed(seed).seeds(1)
     }
 
     /// Sets the kinds of faults to choose from. Without any, only the order of the guests varies.
@@ -170,9 +182,10 @@ impl Simulation {
     ///
     /// # Errors
     ///
-    /// Returns [`SimulationError::Bug`] for the lowest seed that fails. The other errors mean that
-    /// there is no result: an option or the manifest is invalid, an image is missing, the pods do
-    /// not start even without faults, or no fault could happen.
+    /// Returns [`SimulationError::Bug`] for the lowest seed that fails, and
+    /// [`SimulationError::NeverOccurred`] if none reaches a marked situation. The other errors mean
+    /// that there is no result: an option or the manifest is invalid, an image is missing, the pods
+    /// do not start even without faults, or no fault could happen.
     pub fn run(self) -> Result<Summary, SimulationError> {
         self.run_with(|_| ControlFlow::Continue(()))
     }

@@ -3,8 +3,8 @@
 //!
 //! The policy is pure and returns one step at a time. The second member stays a learner, because
 //! the loss of either of two voters stops both. When the third has caught up, both become voters
-//! together. Further members are spares, which replace voters after a long silence. Every step
-//! leaves a live majority.
+//! together, and when three become two again, the younger gives up its vote. Further members are
+//! spares, which replace voters after a long silence. Every step leaves a live majority.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -44,7 +44,7 @@ impl Default for AutopilotOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Change(MembershipChange),
-    /// This member is leaving, and transfers its leadership first.
+    /// This member must give up its vote, and transfers its leadership first.
     TransferLead(MemberId),
 }
 
@@ -82,6 +82,7 @@ impl Autopilot {
             .or_else(|| group.join())
             .or_else(|| group.promote())
             .or_else(|| group.replace())
+            .or_else(|| group.demote())
     }
 
     fn note(&mut self, now: Instant, status: &Status) {
@@ -161,19 +162,50 @@ impl Group<'_> {
             .members()
             .into_iter()
             .find(|id| self.wants(*id).is_some_and(|wants| !wants.is_full()))?;
-        let rest: Vec<MemberId> = membership
-            .voters
-            .iter()
-            .copied()
-            .filter(|voter| *voter != id)
-            .collect();
-        if membership.voters.contains(&id) && !self.is_safe(&rest) {
+        if !membership.voters.contains(&id) {
+            return Some(Step::Change(MembershipChange::one(id, MemberKind::Outside)));
+        }
+        match membership.voters.len() {
+            // The only voter needs a successor first.
+            1 => {
+                let successor = *self.eligible(true).first()?;
+                let change = MembershipChange::one(successor, MemberKind::Voter);
+                Some(Step::Change(change))
+            }
+            // A member exits as soon as it is outside. But the other voter may not have learned
+            // that yet, or may lose it in a crash, and then cannot be elected without this vote. A
+            // learner still grants votes, so it leaves in a second step, which the other commits
+            // alone.
+            2 => self.take_vote(id, MemberKind::Learner),
+            _ => self.take_vote(id, MemberKind::Outside),
+        }
+    }
+
+    /// Takes the vote from the younger of the last two members, unless it was promoted on request.
+    /// The older one also has the primary copies of replicated volumes, so nothing then depends on
+    /// the younger.
+    fn demote(&self) -> Option<Step> {
+        let [_, younger] = self.membership().voters[..] else {
+            return None;
+        };
+        let has_third = !self.membership().learners.is_empty();
+        if has_third || self.wants(younger) != Some(Wants::Auto) {
+            return None;
+        }
+        self.take_vote(younger, MemberKind::Learner)
+    }
+
+    /// Returns the next step toward giving a voter another kind, if the others can do without it.
+    fn take_vote(&self, id: MemberId, kind: MemberKind) -> Option<Step> {
+        let mut rest = self.membership().voters.clone();
+        rest.retain(|voter| *voter != id);
+        if !self.is_safe(&rest) {
             return None;
         }
         if id == self.status.id {
             return self.successor().map(Step::TransferLead);
         }
-        Some(Step::Change(MembershipChange::one(id, MemberKind::Outside)))
+        Some(Step::Change(MembershipChange::one(id, kind)))
     }
 
     /// The most up-to-date live voter that stays in the group.

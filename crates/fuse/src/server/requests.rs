@@ -345,7 +345,7 @@ impl Filesystem for Server {
         _: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        self.listings.lock().remove(handle);
+        self.listings.lock().remove(&handle.0);
         reply.ok();
     }
 

@@ -21,6 +21,12 @@ impl Fetcher {
         Self(())
     }
 
+    /// Nothing is unpacked, so every limit holds.
+    #[must_use]
+    pub fn with_files_max(self, _bytes: u64) -> Self {
+        self
+    }
+
     /// Always fails with [`ImageError::Pull`].
     pub fn fetch<'a>(
         &'a self,
@@ -39,7 +45,7 @@ impl Fetcher {
         name: &'a str,
         _logins: &'a [Login],
         _directory: PathBuf,
-    ) -> BoxFuture<'a, Result<(), ImageError>> {
+    ) -> BoxFuture<'a, Result<u64, ImageError>> {
         ready(Err(needs_feature(name))).boxed()
     }
 }

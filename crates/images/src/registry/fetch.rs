@@ -1,6 +1,6 @@
 //! Fetches images: classifies an image, streams its missing parts into a file, and verifies them.
 //!
-//! This module has no policy. The caller decides on pulls, retries and credentials.
+//! This module has no policy. The caller decides on pulls, their number, retries and credentials.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -13,7 +13,6 @@ use futures_util::future::BoxFuture;
 use http::header::ACCEPT;
 use http::{HeaderValue, Method};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use super::artifact::{self, Plan, Refusal};
 use super::error::Failure;
@@ -27,8 +26,6 @@ use crate::digest::digest;
 use crate::files::{IMAGE_SIZE_MAX, ImageConfig, Unpacked};
 use crate::store::{Image, ImageStore};
 
-/// The maximum number of concurrent pulls.
-const PULLS_MAX: usize = 4;
 /// The size limit of an image config, in bytes.
 const CONFIG_SIZE_MAX: i64 = 1 << 20;
 /// The supported manifest media types, as an `Accept` header.
@@ -41,9 +38,10 @@ pub struct Fetcher {
     registries: Registries,
     /// The directory for downloads in progress.
     dir: PathBuf,
-    permits: Semaphore,
+    /// The size limit of one image's unpacked files.
+    files_bytes_max: u64,
     /// One lock per content being fetched, so that images with the same content download it only
-    /// once.
+    /// once. Each registry has its own, or a slow one could hold up any content by naming it.
     contents: Mutex<BTreeMap<String, Weak<tokio::sync::Mutex<()>>>>,
 }
 
@@ -61,8 +59,17 @@ impl Fetcher {
         Self {
             registries,
             dir,
-            permits: Semaphore::new(PULLS_MAX),
+            files_bytes_max: u64::MAX,
             contents: Mutex::default(),
+        }
+    }
+
+    /// Stops unpacking an image whose files exceed this size, for a node with a small disk.
+    #[must_use]
+    pub fn with_files_max(self, bytes: u64) -> Self {
+        Self {
+            files_bytes_max: bytes,
+            ..self
         }
     }
 
@@ -82,13 +89,7 @@ impl Fetcher {
         node_logins: &'a [Login],
     ) -> BoxFuture<'a, Result<(Image, ImageInfo), ImageError>> {
         Box::pin(async move {
-            let requested = Instant::now();
             let failed = ImageError::Pull;
-            let _permit = self
-                .permits
-                .acquire()
-                .await
-                .map_err(|error| failed(error.to_string()))?;
             let began = Instant::now();
             let logins = [pod_logins, node_logins].concat();
             let found = self.resolve(name, canonical, &logins).await?;
@@ -119,15 +120,14 @@ impl Fetcher {
             let info = ImageInfo {
                 present: false,
                 pull_millis: millis(began.elapsed()),
-                waited_millis: millis(requested.elapsed()),
                 ..ImageInfo::present(image.id(canonical), image.stored_size())
             };
             Ok((image, info))
         })
     }
 
-    /// Unpacks an image's files into `directory`, for an image volume. The directory appears
-    /// atomically, and the store is not involved.
+    /// Unpacks an image's files into `directory`, for an image volume, and returns their size. The
+    /// directory appears atomically, and the store is not involved.
     ///
     /// # Errors
     ///
@@ -138,15 +138,10 @@ impl Fetcher {
         name: &'a str,
         logins: &'a [Login],
         directory: PathBuf,
-    ) -> BoxFuture<'a, Result<(), ImageError>> {
+    ) -> BoxFuture<'a, Result<u64, ImageError>> {
         Box::pin(async move {
             let canonical = canonical_image_name(name)
                 .map_err(|reason| ImageError::InvalidName(reason.to_string()))?;
-            let _permit = self
-                .permits
-                .acquire()
-                .await
-                .map_err(|error| ImageError::Pull(error.to_string()))?;
             let found = self.resolve(name, &canonical, logins).await?;
             let unpacked = self.unpack_layers(&found, directory).await;
             unpacked.map_err(
@@ -157,10 +152,12 @@ impl Fetcher {
         })
     }
 
-    async fn unpack_layers(&self, found: &Found, directory: PathBuf) -> Result<(), FetchError> {
+    async fn unpack_layers(&self, found: &Found, directory: PathBuf) -> Result<u64, FetchError> {
         let manifest = image_manifest(found, artifact::choose_for_files).await?;
         let tree = self.tree(found, &manifest.layers, false).await?;
-        layer::blocking(move || tree.move_to(&directory).map_err(not_unpacked)).await
+        let bytes = tree.bytes;
+        layer::blocking(move || tree.move_to(&directory).map_err(not_unpacked)).await?;
+        Ok(bytes)
     }
 
     /// Downloads and applies layers, one at a time.
@@ -176,6 +173,7 @@ impl Fetcher {
             Tree::new
         };
         let mut tree = new(&self.dir, layers.len()).map_err(not_unpacked)?;
+        tree.bytes_max = tree.bytes_max.min(self.files_bytes_max);
         for descriptor in layers {
             let file = layer::download(&found.session, descriptor, &self.dir).await?;
             let descriptor = descriptor.clone();
@@ -285,7 +283,7 @@ impl Fetcher {
             return Ok(fetched(image.config, Contents::Known(image.digest), files));
         }
         let manifest = image_manifest(found, artifact::choose).await?;
-        let lock = self.lock(&manifest.config.digest, &manifest.layers);
+        let lock = self.lock(found, &manifest.config.digest, &manifest.layers);
         let _guard = lock.lock().await;
         let (mut image, application) = match artifact::plan(&manifest)? {
             Plan::Layer(layer) => {
@@ -335,16 +333,22 @@ impl Fetcher {
         Ok(fetched(image, Contents::File(program), Some(files)))
     }
 
-    fn lock(&self, config: &str, layers: &[OciDescriptor]) -> Arc<tokio::sync::Mutex<()>> {
-        let key = layers.last().map_or(config, |layer| layer.digest.as_str());
+    fn lock(
+        &self,
+        found: &Found,
+        config: &str,
+        layers: &[OciDescriptor],
+    ) -> Arc<tokio::sync::Mutex<()>> {
+        let content = layers.last().map_or(config, |layer| layer.digest.as_str());
+        let key = format!("{}/{content}", found.session.source.endpoint.host);
         let mut contents = self.contents.lock();
         // Drop the locks of finished pulls, so that the map does not grow forever.
         contents.retain(|_, lock| lock.strong_count() > 0);
-        if let Some(lock) = contents.get(key).and_then(Weak::upgrade) {
+        if let Some(lock) = contents.get(&key).and_then(Weak::upgrade) {
             return lock;
         }
         let lock = Arc::default();
-        contents.insert(key.to_owned(), Arc::downgrade(&lock));
+        contents.insert(key, Arc::downgrade(&lock));
         lock
     }
 }

@@ -49,7 +49,8 @@ pub(super) fn is_plain_file(layer: &OciDescriptor) -> bool {
 /// A temporary directory with the layers applied so far. Dropping it removes the files.
 pub(super) struct Tree {
     top: TempDir,
-    bytes: u64,
+    pub(super) bytes: u64,
+    pub(super) bytes_max: u64,
     /// Whether the tree is a flat directory in which each file is named after its digest.
     is_by_digest: bool,
 }
@@ -73,6 +74,7 @@ impl Tree {
         Ok(Self {
             top: tempfile::tempdir_in(parent)?,
             bytes: 0,
+            bytes_max: BYTES_MAX,
             is_by_digest,
         })
     }
@@ -145,9 +147,10 @@ impl Tree {
             .bytes
             .saturating_add(size)
             .saturating_add(blocks * BLOCK_BYTES);
-        if self.bytes > BYTES_MAX {
+        if self.bytes > self.bytes_max {
             return Err(io::Error::other(format!(
-                "the files of an image may have at most {BYTES_MAX} bytes"
+                "the files of an image may have at most {} bytes",
+                self.bytes_max
             )));
         }
         Ok(())

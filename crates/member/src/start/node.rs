@@ -50,6 +50,7 @@ pub(crate) async fn start(process: &Process, member: &mut Member) -> Result<(), 
             &node,
             process.images.stores(&node),
             directory.as_deref(),
+            &process.nodes.budgets,
             Box::new(wake),
         );
     }

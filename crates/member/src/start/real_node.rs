@@ -26,6 +26,7 @@ use coracle_runtime_wasm::Placement;
 use coracle_runtime_wasm::WASMTIME_VERSION;
 #[cfg(feature = "wasm")]
 use coracle_runtime_wasm::WasmRuntime;
+use coracle_sandbox::open_files::{self, Descriptors};
 use coracle_sandbox::virtual_disk::NodeDisk;
 use coracle_volume::Volumes;
 use coracle_volume::copy::Limits;
@@ -108,7 +109,10 @@ pub(super) async fn join(
                 .eviction
                 .of(coracle_node::Signal::Memory, config.capacity.memory);
             // All members in this process share one memory budget for their guests.
-            let new = || Arc::new(NodeMemory::new(memory_max).with_eviction_threshold(threshold));
+            let new = || {
+                let memory = NodeMemory::new(memory_max).with_eviction_threshold(threshold);
+                Arc::new(memory.with_spare_memory(process.nodes.budgets.spare_memory()))
+            };
             let memory = process.images.guest_memory.get_or_init(new);
             (Placement::Threads, Arc::clone(memory))
         }
@@ -155,6 +159,7 @@ pub(super) async fn join(
         node: config.name.clone(),
         messages: sender.clone(),
         logs: Arc::clone(&process.logs),
+        budgets: process.nodes.budgets.clone(),
         options: Arc::clone(&api.options),
         key_values: Arc::new(Pods::new(Arc::clone(&api.key_values))),
         databases: api.databases.host(),
@@ -178,6 +183,7 @@ pub(super) async fn join(
             #[cfg(feature = "wasm")]
             guests: Arc::clone(&memory),
         };
+        process.nodes.budgets.add(Arc::new(Descriptors));
         member.spawn("the resource monitor", meter.run(sender.clone()));
     }
     #[cfg(feature = "wasm")]
@@ -258,9 +264,11 @@ fn start_volumes(
         node: config.name.clone(),
         member: member.id,
         directory,
+        spare_memory: process.nodes.budgets.spare_memory(),
         peers: Arc::clone(&process.peers),
         clock: process.clock.clone(),
         limits: Limits::default(),
+        take_descriptors: open_files::take,
     });
     // A volume may have its majority although the cluster has none.
     let reconciler = member.reconciler().with_local_views(&member.api.replica);
@@ -408,6 +416,7 @@ impl RuntimeBuilder<'_> {
         let settings = images::WasmSettings {
             directory: self.directory,
             code_cache: options.code_cache.directory(),
+            compiler: options.compiler.clone(),
             pods,
             stack: options.guest_stack,
             placement,

@@ -15,7 +15,7 @@ use super::{
     PodPort, Protocol, Reached, ServicePort, count, reach, runtime_of, service_stream, source,
 };
 use crate::DataPlane;
-use crate::copy::copy_bidirectional;
+use crate::copy::{BUFFER_MAX, copy_bidirectional};
 
 /// The read size for a client that waits for its next endpoint.
 const READ: usize = 8 << 10;
@@ -37,6 +37,8 @@ pub(crate) async fn join_service(
         let unserved = match (reached, offered) {
             (Reached::Taken(serving), _) => serving.await,
             (Reached::Open(stream), Some(client)) => {
+                let charge = plane.buffers.of(&to.service).connect(2 * BUFFER_MAX as u64);
+                let _charge = charge.map_err(|error| OpenError::other(error.to_string()))?;
                 let stream = service_stream(plane, move || to.clone(), stream).compat();
                 return Ok(copy_bidirectional(client.compat(), stream).await);
             }

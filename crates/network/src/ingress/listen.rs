@@ -121,6 +121,7 @@ async fn requests(
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
+        biased;
         result = connection.as_mut() => {
             if let Err(error) = result {
                 tracing::debug!(%error, "a connection to an Ingress ended");
@@ -128,7 +129,11 @@ async fn requests(
             switched.running.close();
             return switched.running.wait().await;
         }
-        () = closed.cancelled() => {}
+        // This token also follows `closed`.
+        () = switched.closed.cancelled() => {}
+    }
+    if !closed.is_cancelled() {
+        return tracing::debug!(%client.address, "a client of an Ingress has stopped reading");
     }
     connection.as_mut().graceful_shutdown();
     let _ = tokio::time::timeout(EXIT_TIMEOUT, connection).await;

@@ -7,7 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coracle_http::client::{Http1Sender, Http2Builder, Http2Sender, http1, http2_with};
+use coracle_api::ObjectKey;
+use coracle_http::buffers::{Disconnect, NoRoom, Transfer};
+use coracle_http::client::{
+    Http1Builder, Http1Sender, Http2Builder, Http2Sender, http1_with, http2_with,
+};
 use coracle_runtime::{ByteStream, HttpBody};
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -31,8 +35,11 @@ const POOLED_MAX: usize = 1024;
 /// The maximum number of concurrent requests on an HTTP/2 connection. Servers should allow at least
 /// this many (RFC 9113, 6.5.2).
 const STREAMS_MAX: usize = 100;
-/// The bytes of an HTTP/2 response that the proxy reads ahead of its client.
+/// The bytes of a response that the proxy reads ahead of its client, and charges to the Service.
 const WINDOW_BYTES: u32 = 256 << 10;
+/// The largest read from an HTTP/1.1 backend, and so the largest head. A response holds about three
+/// such buffers, which fit in the window.
+const READ_BYTES_MAX: usize = 64 << 10;
 /// How long an HTTP/2 connection with a request may be silent before a ping. gRPC servers close a
 /// connection that pings more often.
 const PING_AFTER: Duration = Duration::from_mins(6);
@@ -101,6 +108,16 @@ impl PooledSender {
 }
 
 impl Pool {
+    /// Waits until the node has memory for a response from a Service.
+    pub(super) async fn admit(
+        &self,
+        service: &ObjectKey,
+        client: Disconnect,
+    ) -> Result<Transfer, NoRoom> {
+        let buffers = self.plane.buffers.of(service);
+        buffers.admit(WINDOW_BYTES.into(), client).await
+    }
+
     pub(super) fn new(plane: Arc<DataPlane>) -> Arc<Self> {
         Arc::new(Self {
             plane,
@@ -153,7 +170,9 @@ impl Pool {
     ) -> hyper::Result<PooledSender> {
         let stream = Box::new(stream.compat());
         if !is_http2 {
-            let (sender, driver) = http1(stream).await?;
+            let mut settings = Http1Builder::new();
+            settings.max_buf_size(READ_BYTES_MAX);
+            let (sender, driver) = http1_with(settings, stream).await?;
             tokio::spawn(driver);
             return Ok(PooledSender {
                 sender: Sender::Http1(sender),

@@ -8,6 +8,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_http::body::boxed;
+use coracle_http::buffers::Disconnect;
 use coracle_http::headers::{
     FORWARDED_FOR, accepts_trailers, join_cookies, remove_hop_by_hop, requested_upgrade,
     set_upgrade,
@@ -59,7 +61,7 @@ pub(super) struct Client {
     pub(super) is_https: bool,
 }
 
-/// A client's upgraded connections.
+/// A client's upgraded connections. Canceling `closed` also closes the client's own connection.
 #[derive(Clone, Debug)]
 pub(super) struct Switched {
     pub(super) running: TaskTracker,
@@ -74,6 +76,8 @@ struct Backend {
     to: ServicePort,
     is_http2: bool,
     is_upgrade: bool,
+    /// Closes the client's connection if it leaves the response unread while memory is short.
+    client: Disconnect,
 }
 
 impl Proxy {
@@ -155,6 +159,7 @@ impl Proxy {
             to,
             is_http2,
             is_upgrade: upgrade.is_some(),
+            client: Disconnect(switched.closed.clone()),
         };
         buffer_short(&mut request).await?;
         let (mut response, open) = self
@@ -225,6 +230,7 @@ impl Proxy {
             let upload = Upload::new(body);
             let (pooled, spare) = match taken {
                 Taken::Here(responder) => {
+                    head.extensions.insert(backend.client.clone());
                     let response = responder(Request::from_parts(head, Box::pin(upload.clone())));
                     let response = upload
                         .wait_unless_stalled(RESPONSE_TIMEOUT, response)
@@ -239,6 +245,8 @@ impl Proxy {
                     (pooled.map_err(|error| unavailable(&error))?, None)
                 }
             };
+            let transfer = self.pool.admit(&backend.to.service, backend.client.clone());
+            let transfer = transfer.await.map_err(|_| no_memory())?;
             let request = framed(head, Box::pin(upload.clone()), &pooled)?;
             let response = Box::pin(self.pool.send(pooled, &backend.to, request));
             let error = match upload
@@ -247,8 +255,7 @@ impl Proxy {
                 .ok_or_else(silent)?
             {
                 Ok((response, stream)) => {
-                    let response =
-                        response.map(|body| Box::pin(body.map_err(Into::into)) as HttpBody);
+                    let response = response.map(|body| boxed(transfer.send(body)));
                     return Ok((
                         response,
                         (open, stream, upload.into_guard(RESPONSE_TIMEOUT)),
@@ -318,6 +325,13 @@ fn unavailable(reason: &dyn std::fmt::Display) -> Refusal {
     (
         StatusCode::SERVICE_UNAVAILABLE,
         format!("no backend answers: {reason}"),
+    )
+}
+
+fn no_memory() -> Refusal {
+    (
+        StatusCode::SERVICE_UNAVAILABLE,
+        "the node has no memory for another request to this Service".into(),
     )
 }
 

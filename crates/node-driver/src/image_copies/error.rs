@@ -4,7 +4,7 @@ use coracle_api::Status;
 use coracle_api::phrases::NOT_WEBASSEMBLY;
 use coracle_engine::member_controller::ImageError;
 use coracle_peers::transfer::TransferError;
-use tokio::sync::AcquireError;
+use coracle_runtime::budget::{Ended, TakeError};
 use tokio::task::JoinError;
 
 /// Why an imported image cannot be read, fetched or listed.
@@ -39,7 +39,9 @@ pub enum ReplicationError {
     #[error(transparent)]
     Join(#[from] JoinError),
     #[error(transparent)]
-    Permit(#[from] AcquireError),
+    Slot(#[from] TakeError),
+    #[error(transparent)]
+    Ended(#[from] Ended),
     #[cfg(feature = "wasm")]
     #[error("{}", with_cause(.0))]
     Store(coracle_images::Error),

@@ -8,10 +8,10 @@ use std::sync::{Arc, OnceLock};
 use coracle_api::cluster::images::ImageVersion;
 use coracle_engine::member_controller::{DriverError, ImageSource, ImageTask, Resume};
 use coracle_peers::transfer;
-use tokio::sync::SemaphorePermit;
+use coracle_runtime::budget::Guard;
 
 use super::store::{Store, Work};
-use super::{ImageReplicator, Node, ReplicationError, restored_file};
+use super::{ImageReplicator, Node, Progress, ReplicationError, Requester, restored_file};
 
 /// A fetch in progress.
 struct Fetch<'a> {
@@ -19,7 +19,7 @@ struct Fetch<'a> {
     store: &'a dyn Store,
     /// The archive that a restore left for this version.
     backup: Option<PathBuf>,
-    _permit: SemaphorePermit<'a>,
+    _slot: Guard,
 }
 
 impl ImageReplicator {
@@ -28,6 +28,7 @@ impl ImageReplicator {
         &self,
         name: &str,
         mut task: ImageTask,
+        requester: &Requester,
     ) -> Result<(), ReplicationError> {
         let node = self.nodes.get(&self.link.node)?;
         let fetch = OnceLock::new();
@@ -52,12 +53,14 @@ impl ImageReplicator {
                     self.resume(resume, local)
                 }
                 ImageTask::BeginFetch(version, resume) => {
-                    let new = Fetch::begin(&node, *version).await;
+                    let new = Fetch::begin(&node, *version, requester).await;
                     let has_backup = new.map(|new| fetch.get_or_init(|| new).backup.is_some());
                     self.resume(resume, has_backup)
                 }
                 ImageTask::Receive(source, resume) => {
-                    let received = self.receive(name, begun(), source).await;
+                    // The transfer is the only long step, and has changed nothing when it stops.
+                    let receiving = self.receive(name, begun(), source);
+                    let received = requester.owner.run(receiving).await?;
                     self.resume(resume, received.map(|work| naming = Some(work)))
                 }
                 ImageTask::NoteFetch(resume) => {
@@ -100,9 +103,15 @@ impl ImageReplicator {
 
 impl<'a> Fetch<'a> {
     /// Waits until the node may fetch one more image.
-    async fn begin(node: &'a Node, version: ImageVersion) -> Result<Self, ReplicationError> {
+    async fn begin(
+        node: &'a Node,
+        version: ImageVersion,
+        requester: &Requester,
+    ) -> Result<Self, ReplicationError> {
         let store = node.store_for(&version).ok_or(ReplicationError::NoDocker)?;
-        let permit = node.fetches.acquire().await;
+        let on_queue = |queue| (requester.report)(Progress::Queued(queue));
+        let slots = node.slots_for(&version);
+        let slot = slots.slot(&requester.owner, version.size, on_queue).await?;
         let backup = node
             .directory
             .as_deref()
@@ -112,7 +121,7 @@ impl<'a> Fetch<'a> {
             version,
             store: &**store,
             backup,
-            _permit: permit?,
+            _slot: slot,
         })
     }
 

@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_network::{DataPlane, dialer, guest_http};
+use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError, DatabaseHost,
     Destination, FaultChange, FaultTarget, KeyValueCall, KeyValueError, KeyValueFuture,
@@ -19,6 +20,7 @@ use tokio::sync::mpsc;
 use super::{MachineFaults, NodeMessage};
 use crate::key_values::pods::Pods;
 use crate::logs::LogStore;
+use crate::trace::TraceKind;
 
 /// The host of one node's runtime. It holds the data plane weakly, because the data plane owns the
 /// runtime.
@@ -27,6 +29,7 @@ pub struct Host {
     pub node: String,
     pub messages: mpsc::UnboundedSender<NodeMessage>,
     pub logs: Arc<LogStore>,
+    pub budgets: Budgets,
     pub options: Arc<coracle_apiserver::ServerOptions>,
     pub key_values: Arc<Pods>,
     /// The access to SQLite databases, or the reason why there is none.
@@ -58,6 +61,15 @@ impl RuntimeHost for Host {
                 self.logs.exited(id, exit);
                 if exit.code != 0 {
                     exit.log_tail = self.logs.tail(id, LOG_TAIL_LINES, LOG_TAIL_BYTES);
+                }
+            }
+            RuntimeEvent::HandlerFailed {
+                id,
+                message,
+                is_trap: true,
+            } => {
+                if let Some(recorder) = self.logs.recorder() {
+                    recorder.record(id, TraceKind::Trapped(message.clone()));
                 }
             }
             RuntimeEvent::Existing(existing) => {
@@ -96,6 +108,10 @@ impl RuntimeHost for Host {
             self.node.as_str(),
             coracle_node::Input::Runtime(event),
         ));
+    }
+
+    fn budgets(&self) -> Budgets {
+        self.budgets.clone()
     }
 
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]) {

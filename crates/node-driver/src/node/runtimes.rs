@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use coracle_api::Uid;
 use coracle_base::Timestamp;
+use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     ByteStream, Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError,
     DatabaseHost, Destination, FaultChange, FaultTarget, ImageError, KeyValueCall, KeyValueFuture,
@@ -135,6 +136,10 @@ impl RuntimeHost for Part {
             _ => {}
         }
         self.host.event(event);
+    }
+
+    fn budgets(&self) -> Budgets {
+        self.host.budgets()
     }
 
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]) {
@@ -290,6 +295,7 @@ impl Runtime for Runtimes {
                 policy,
                 logins,
                 runtime: None,
+                ..
             } => {
                 return self.pull(
                     *pull,
@@ -303,6 +309,7 @@ impl Runtime for Runtimes {
             // users.
             RuntimeCommand::ListImages
             | RuntimeCommand::RemoveImage(_)
+            | RuntimeCommand::RemoveCoreDumps
             | RuntimeCommand::MeasureClaims { .. } => &*self.wasm,
             RuntimeCommand::PullImage {
                 runtime: Some(runtime),

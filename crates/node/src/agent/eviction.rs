@@ -16,6 +16,7 @@ use std::time::Duration;
 use coracle_api::Uid;
 use coracle_api::workload::pod;
 use coracle_base::Instant;
+use coracle_runtime::budget::Unit;
 use coracle_runtime::{ClaimsUsage, RuntimeCommand, StorageUsage, Usage};
 
 use self::files::PodFiles;
@@ -44,6 +45,22 @@ struct Shortage {
     signal: Signal,
     threshold: u64,
     available: u64,
+}
+
+impl Shortage {
+    fn describe(self) -> String {
+        let unit = if self.signal.is_counted() {
+            Unit::Count
+        } else {
+            Unit::Bytes
+        };
+        format!(
+            "{} fell to {}, below its threshold of {}",
+            self.signal.name(),
+            unit.format(self.available),
+            unit.format(self.threshold)
+        )
+    }
 }
 
 /// Which of a pod's files a measurement covers.
@@ -135,6 +152,9 @@ impl Eviction {
             if !matches!(round, EvictionRound::Measuring { since, .. } if now < since + SHORTAGE_MIN)
             {
                 self.last_shortage.insert(signal.condition(), now);
+                // Keep the first amounts, or each measurement would write the Node's status.
+                let cause = context.shared.pressure.entry(signal.condition());
+                cause.or_insert_with(|| shortage.describe());
                 round = match round {
                     // Decide once all measurements are in and image cleanup is done, or after the
                     // timeout.
@@ -184,7 +204,8 @@ impl Eviction {
         }
         self.last_shortage
             .retain(|_, last| now < *last + TRANSITION_PERIOD);
-        context.shared.pressure = self.last_shortage.keys().copied().collect();
+        let pressure = &mut context.shared.pressure;
+        pressure.retain(|condition, _| self.last_shortage.contains_key(condition));
     }
 
     /// Records a pod's ephemeral storage usage.
@@ -212,8 +233,8 @@ impl Eviction {
     }
 }
 
-/// Starts a round. It requests the pods' usage, and the removal of unused images if that could free
-/// the scarce resource.
+/// Starts a round. It requests the pods' usage, and the removal of core dumps and unused images if
+/// that could free the scarce resource.
 fn begin(
     signal: Signal,
     pods: &Pods,
@@ -225,6 +246,7 @@ fn begin(
         Signal::Memory | Signal::Pids => context.command(RuntimeCommand::Stats),
         Signal::NodeDisk | Signal::ImageDisk | Signal::Inodes => {
             if signal != Signal::ImageDisk {
+                context.command(RuntimeCommand::RemoveCoreDumps);
                 context.command(images.reclaim());
             }
             for pod in pods.evictable() {
@@ -300,7 +322,8 @@ fn evict(
         let request = pod::requests(pod.spec().json())
             .get(resource)
             .map_or(0, |request| request.units());
-        (!pod.is_critical()).then_some((pod, used, u64::try_from(request).unwrap_or(0)))
+        let is_spared = pod.is_critical() || pod.is_plugin_immune_to(signal.condition());
+        (!is_spared).then_some((pod, used, u64::try_from(request).unwrap_or(0)))
     });
     let first = candidates.min_by_key(|&(pod, used, request)| {
         (
@@ -312,7 +335,7 @@ fn evict(
     let Some((pod, used, request)) = first else {
         return EvictionRound::Pausing { since };
     };
-    let is_counted = matches!(signal, Signal::Inodes | Signal::Pids);
+    let is_counted = signal.is_counted();
     let amount = |amount: u64| {
         if is_counted {
             amount.to_string()

@@ -525,8 +525,17 @@ impl Pods {
                 known.fetching = true;
                 for uid in known.pods.clone() {
                     if let Some(worker) = self.workers.get_mut(&uid) {
-                        worker.image_pulling(pull, context);
+                        worker.follow_pull(pull, context);
                     }
+                }
+            }
+            RuntimeEvent::ImageQueued { pull, queue } => {
+                let Some(known) = context.shared.pulls.get_mut(&pull) else {
+                    return;
+                };
+                known.queue = queue;
+                for uid in known.pods.clone() {
+                    self.with(&uid, |worker| worker.follow_pull(pull, context));
                 }
             }
             RuntimeEvent::ImageReady { pull, result, .. } => {
@@ -576,7 +585,7 @@ impl Pods {
                     worker.inform(&id, reasons::PROGRAM_REPLACED, message, context);
                 });
             }
-            RuntimeEvent::HandlerFailed { id, message } => {
+            RuntimeEvent::HandlerFailed { id, message, .. } => {
                 self.with(&id.pod, |worker| {
                     worker.warn(&id, reasons::HANDLER_FAILED, message, context);
                 });
@@ -612,6 +621,9 @@ impl Pods {
                 self.with(&id.pod, |worker| worker.exited(&id, exit, context));
             }
             RuntimeEvent::Listening { id } => self.with(&id.pod, |worker| worker.is_listening(&id)),
+            RuntimeEvent::LoopbackPorts { id, ports } => {
+                self.with(&id.pod, |worker| worker.loopback_reported(&id, ports));
+            }
             RuntimeEvent::ReadinessReported { id, ready } => {
                 self.with(&id.pod, |worker| worker.readiness_reported(&id, ready));
             }
@@ -701,6 +713,7 @@ impl Pods {
                 continue;
             };
             worker.advance(context);
+            context.leave_pulls(&uid, |pull| worker.awaits_image(pull));
             if worker.is_over() {
                 self.readers.remove(worker);
                 self.workers.remove(&uid);

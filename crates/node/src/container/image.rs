@@ -78,13 +78,38 @@ impl Container {
                 message,
             );
         }
-        let (pull, fetching) = context.pull(&pod.uid, self.image(), policy, &logins, self.only);
+        let pull = context.pull(pod, self.image(), policy, &logins, self.only);
         self.logins = logins;
         self.step = Step::Pulling { pull };
         self.reported_pulling = false;
         self.is_pull_outdated = false;
-        if fetching {
+        self.follow_pull(pod, context);
+    }
+
+    /// Reports how far the container's pull has got.
+    pub(crate) fn follow_pull(&mut self, pod: &PodView, context: &mut Context<'_>) {
+        let Step::Pulling { pull } = self.step else {
+            return;
+        };
+        let Some(pull) = context.shared.pulls.get(&pull) else {
+            return;
+        };
+        let is_fetching = pull.fetching;
+        self.leave_queue();
+        // The cause of an earlier failure says more than the queue does.
+        if let Some(queue) = pull.queue.as_ref().filter(|_| self.waiting.is_none()) {
+            let message = format!("Image {:?} is waiting for {queue}", self.image());
+            self.waiting = Some((reasons::CONTAINER_CREATING, message));
+            self.is_queued = true;
+        }
+        if is_fetching {
             self.report_pulling(pod, context);
+        }
+    }
+
+    fn leave_queue(&mut self) {
+        if std::mem::take(&mut self.is_queued) {
+            self.waiting = None;
         }
     }
 
@@ -113,6 +138,7 @@ impl Container {
         result: &Result<ImageInfo, ImageError>,
         context: &mut Context<'_>,
     ) {
+        self.leave_queue();
         match result {
             Ok(info) => {
                 self.pull_backoff.reset();
@@ -130,7 +156,7 @@ impl Container {
     }
 
     /// Emits the `Pulling` Event, at most once per pull.
-    pub(crate) fn report_pulling(&mut self, pod: &PodView, context: &mut Context<'_>) {
+    fn report_pulling(&mut self, pod: &PodView, context: &mut Context<'_>) {
         if std::mem::replace(&mut self.reported_pulling, true) {
             return;
         }

@@ -1,5 +1,6 @@
 //! The lifecycle of a running container: hooks, probes and stopping.
 
+use coracle_api::phrases;
 use coracle_api::typed::{self, LifecycleHandler, seconds};
 use coracle_runtime::{ProbeAction, RuntimeCommand};
 
@@ -513,6 +514,19 @@ impl Container {
         self.terminated
             .as_ref()
             .is_some_and(|end| end.reason == reasons::RESTARTING_ALL_CONTAINERS)
+    }
+
+    /// Explains the stop in progress, unless the pod's status does. The exit code alone would look
+    /// like a crash, and the Event `Killing` can be dropped.
+    pub(super) fn stop_message(&self) -> Option<String> {
+        let failed = match self.stop?.reason {
+            StopReason::PodTerminating | StopReason::PodRestarts => return None,
+            StopReason::Changed => return Some(phrases::STOPPED_FOR_CHANGE.into()),
+            StopReason::HookFailed => "postStart hook",
+            StopReason::Unhealthy if self.started => "liveness probe",
+            StopReason::Unhealthy => "startup probe",
+        };
+        Some(format!("{}{failed}", phrases::STOPPED_FOR_FAILING))
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

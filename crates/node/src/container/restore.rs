@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use coracle_api::phrases::NODE_RESTARTED;
 use coracle_api::typed::{ContainerState, ContainerStateRunning, ContainerStatus, PodStatus};
 use coracle_base::{Instant, Now, Timestamp};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeKind};
@@ -12,9 +13,6 @@ use crate::restart::RestartPolicy;
 use crate::spec::pod_spec::non_empty;
 use crate::spec::size::Size;
 use crate::{NodeConfig, Termination};
-
-/// The message for a container that was not found after a restart.
-const NOT_FOUND: &str = "The container could not be located after the node restarted";
 
 impl Container {
     pub(crate) fn checkpoint(&self, now: Now) -> ContainerCheckpoint {
@@ -103,7 +101,7 @@ impl Container {
             }
             (_, None) => {
                 // The runtime has no trace of the container, and no exit was recorded.
-                let end = lost(instance, saved.running_since, NOT_FOUND, now.wall);
+                let end = lost(instance, saved.running_since, NODE_RESTARTED, now.wall);
                 let end = Termination {
                     runtime_id: self.runtime_id.clone(),
                     ..end

@@ -44,7 +44,7 @@ impl Signal {
         Self::Pids,
     ];
 
-    fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Memory => "memory.available",
             Self::NodeDisk => "nodefs.available",
@@ -62,6 +62,11 @@ impl Signal {
             Self::Inodes => "inodes",
             Self::Pids => "pids",
         }
+    }
+
+    /// Returns whether the signal counts things rather than bytes.
+    pub(crate) fn is_counted(self) -> bool {
+        matches!(self, Self::Inodes | Self::Pids)
     }
 
     /// Returns the type of the corresponding Node condition.

@@ -97,7 +97,8 @@ impl Member {
         // every entry is written with the current commit index. The entry that ends a membership
         // change implies that the change is committed, and a member that forgot this would use the
         // old membership.
-        if ready.must_sync() && self.hard_state != self.written {
+        let must_write = ready.must_sync() || self.has_unwritten_end_of_change();
+        if must_write && self.hard_state != self.written {
             if self.written.term != self.hard_state.term {
                 self.term_batch = Some(self.next_persist);
             }
@@ -117,6 +118,17 @@ impl Member {
             }
         }
         self.persisting.back().map(|(id, _)| *id)
+    }
+
+    /// Whether a restart would bring back a joint membership that has ended. The member would then
+    /// need votes from machines that it no longer depends on, and no further entry may follow to
+    /// record the commit index.
+    fn has_unwritten_end_of_change(&self) -> bool {
+        let mut latest = self.memberships.iter().rev();
+        let (Some((index, _)), Some((_, before))) = (latest.next(), latest.next()) else {
+            return false;
+        };
+        before.is_joint() && *index > self.written.commit
     }
 
     pub(super) fn hand_over(&mut self, batch: WalBatch) -> PersistId {

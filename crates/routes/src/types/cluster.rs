@@ -38,7 +38,7 @@ impl RawJson for ApplyReport {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StatusParameters {
-    /// Counts only the pods and Services of this namespace. Empty means all namespaces.
+    /// Considers only the pods, workloads and Services of this namespace. Empty means all namespaces.
     pub namespace: String,
 }
 

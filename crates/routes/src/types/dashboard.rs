@@ -1,4 +1,4 @@
-//! The dashboard's sign-in, and the connections and requests that it shows.
+//! The dashboard's sign-in, and the connections, requests and history that it shows.
 
 use serde::{Deserialize, Serialize};
 
@@ -112,4 +112,63 @@ pub struct RequestCount {
     pub server_errors: u64,
     /// The number of requests in each latency bucket, followed by the number of slower ones.
     pub latencies: Vec<u64>,
+}
+
+/// Names the object whose history is wanted.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HistoryParameters {
+    /// The object's namespace. It is required.
+    pub namespace: String,
+    /// The object's `metadata.uid`. It is required.
+    pub uid: String,
+}
+
+/// The last day of an object, as far as one member has seen it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct History {
+    /// The member's time, in seconds since 1970.
+    pub now: i64,
+    /// The length of each interval, in seconds.
+    pub interval_seconds: i64,
+    /// The upper bounds of the latency buckets, in microseconds.
+    pub bounds_micros: Vec<u64>,
+    /// A pod has its own series, and any other object has that of its workload. A Service has those
+    /// of its first four workloads, and one for its requests through the Ingress. An object that
+    /// has not been measured has none, and neither has one beyond the member's limit.
+    pub series: Vec<Series>,
+}
+
+/// The measurements of one pod, or the sums for a workload's pods or a Service's Ingresses.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Series {
+    /// The plural and the group, as in `deployments.apps`.
+    pub resource: String,
+    /// The object's name.
+    pub name: String,
+    /// The intervals in which the member was running, oldest first.
+    pub intervals: Vec<Interval>,
+}
+
+/// What happened in one interval.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Interval {
+    /// The interval's start, in seconds since 1970.
+    pub start: i64,
+    /// For how many milliseconds the requests were counted.
+    pub millis: u32,
+    /// The number of requests in each latency bucket, followed by the number of slower ones.
+    pub latencies: [u32; 15],
+    /// The number of responses with a status of 500 or more.
+    pub server_errors: u32,
+    /// The highest CPU usage that was sampled, in thousandths of a CPU.
+    pub cpu_millis: Option<u32>,
+    /// The highest memory usage that was sampled, in KiB.
+    pub memory_kib: Option<u32>,
+    /// Whether a container restarted, or a pod was evicted or failed over.
+    pub restart: bool,
+    /// Whether the workload's pod template changed.
+    pub rollout: bool,
 }

@@ -4,11 +4,14 @@
 //! to the volume directly.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use coracle_fuse::{Mount, Pinned};
+use coracle_runtime::budget::{Budgets, Guard, Owner};
 use coracle_runtime::{ContainerError, ContainerSpec, FsGroupChangePolicy};
+use coracle_sandbox::open_files;
 use coracle_sandbox::pod_files::relative;
 use coracle_sandbox::replicated::{Frontend, MountError, attach, open};
 use coracle_volume::{
@@ -22,6 +25,8 @@ use crate::error::VolumeError;
 const GROUP_DIRECTORY: u32 = 0o2770;
 /// The bits that it adds to a file's mode.
 const GROUP_FILE: u32 = 0o660;
+/// A mount keeps its connection and its mount point open.
+const MOUNT_DESCRIPTORS: u64 = 2;
 
 /// A pod's share of a mounted volume. The volume is unmounted when the last one is dropped.
 #[derive(Clone, Debug)]
@@ -31,6 +36,7 @@ pub(crate) struct Replicated(Arc<Served>);
 struct Served {
     mount: Mount,
     files: Arc<dyn FileSystem>,
+    _descriptors: Guard,
 }
 
 impl Frontend for Served {
@@ -54,11 +60,16 @@ impl Replicated {
         volumes: Option<&dyn Volumes>,
         volume: &str,
         epoch: u64,
+        budgets: &Budgets,
+        namespace: &str,
     ) -> Result<Self, MountError> {
         let files = open(volumes, volume, epoch)?;
         let serve = || {
+            let owner = Owner::new("volume", namespace, volume);
+            let descriptors = open_files::take(&owner, MOUNT_DESCRIPTORS);
             Ok(Served {
-                mount: Mount::new(Arc::clone(&files))?,
+                _descriptors: descriptors.map_err(io::Error::other)?,
+                mount: Mount::new(Arc::clone(&files), budgets, owner)?,
                 files: Arc::clone(&files),
             })
         };

@@ -24,7 +24,7 @@ pub enum CallErrorKind {
     Timeout,
     /// The call or its container ran out of fuel.
     OutOfFuel,
-    /// The call or its container exceeded its memory limit.
+    /// The call or its container exceeded its memory limit, or the node had no memory for the call.
     OutOfMemory,
     /// The function returned, but its result exceeds the size limit for transferred values.
     ResultTooLarge,

@@ -39,6 +39,8 @@ pub(super) struct LiveInstance {
     pub(super) held_bytes: u64,
     /// Whether the node could afford to keep the code loaded when the instance was created.
     pub(super) may_stay: bool,
+    /// Whether the node or another call needed the instance's memory after its last call.
+    pub(super) is_needed: bool,
     /// An instance asks for its directories only once, but each later call may block on a file.
     has_files: bool,
     _permit: Permit,
@@ -89,6 +91,7 @@ pub(super) async fn enter(start: Start, work: Work) -> wasmtime::Result<Done> {
         Start::New(new) => Box::pin(instantiate(new, scope.clone(), work.fuel)).await?,
     };
     let Some(Job(closure)) = work.job else {
+        live.store.0.try_lock()?.data_mut().set_call(None);
         return Ok(Done {
             instance: Some(live),
             output: Box::new(()),
@@ -127,6 +130,7 @@ pub(super) async fn enter(start: Start, work: Work) -> wasmtime::Result<Done> {
     let _ = charge_fuel(store.as_context_mut());
     store.data_mut().set_call(None);
     live.held_bytes = store.data().memory.instance.held();
+    live.is_needed = store.data().memory.instance.is_needed();
     live.has_files = slices::may_block();
     drop(store);
     Ok(Done {
@@ -151,6 +155,7 @@ async fn instantiate(
     };
     let shared_store = SharedStore(Arc::new(Mutex::new(container.store(&code, &shared)?)));
     let mut store = shared_store.0.try_lock()?;
+    store.data_mut().memory.instance.borrow_for_calls();
     if let Some(limit) = library.settings.memory {
         store.data_mut().memory.instance.limit_to(limit);
         let copy_limit = usize::try_from(limit).unwrap_or(usize::MAX);
@@ -170,6 +175,7 @@ async fn instantiate(
         first_bytes,
         held_bytes: first_bytes,
         may_stay: !shared.compiler.has_too_many_in_use(),
+        is_needed: false,
         has_files: slices::may_block(),
         _permit: permit,
     })

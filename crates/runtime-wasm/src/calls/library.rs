@@ -22,8 +22,9 @@ use crate::calls::run::{self, Killed, TimeLimit, TimedOut};
 use crate::container::termination::TerminationRequest;
 use crate::container::{Container, exit, termination_requested};
 use crate::cpu::account;
-use crate::memory::MemoryExceeded;
+use crate::cpu::meter::Meter;
 use crate::memory::permits::Instances;
+use crate::memory::{MemoryExceeded, NoMemoryForCall};
 use crate::observe::backtrace;
 use crate::observe::dwarf::Symbols;
 use crate::shared::Shared;
@@ -38,6 +39,9 @@ const POOLED_IDLE_MAX: Duration = Duration::from_secs(10);
 /// The minimum time allowed for creating the first instance, so that a short call timeout does not
 /// fail startup on a busy machine.
 const START_MIN: Duration = Duration::from_secs(30);
+
+const SHARED_DROPPED: &str =
+    "the node needs the memory of the shared instance; the next call gets a new one";
 
 /// The state for running calls in one container.
 pub(crate) struct Library {
@@ -116,6 +120,16 @@ impl Library {
         }
     }
 
+    /// Drops the idle instances whenever the node or a call needs their memory.
+    async fn make_room(&self, container: &Container) -> Exit {
+        loop {
+            container.account.memory.loans.shortage.notified().await;
+            if self.pool.drop_idle() && self.settings.reuse == InstanceReuse::Shared {
+                container.environment.platform.log.line(SHARED_DROPPED);
+            }
+        }
+    }
+
     /// Returns whether the next call should get this instance.
     pub(super) fn can_reuse(&self, container: &Container, instance: &LiveInstance) -> bool {
         match self.settings.reuse {
@@ -124,6 +138,7 @@ impl Library {
             InstanceReuse::Pooled => {
                 container.program().is_current(&instance.code)
                     && instance.may_stay
+                    && !instance.is_needed
                     && !self.instances.are_scarce()
                     && !self.has_grown_too_much(container, instance)
             }
@@ -132,6 +147,10 @@ impl Library {
                     "the shared instance has grown to {} bytes; the next call gets a new one",
                     instance.held_bytes
                 ));
+                false
+            }
+            InstanceReuse::Shared if instance.is_needed => {
+                container.environment.platform.log.line(SHARED_DROPPED);
                 false
             }
             InstanceReuse::Shared => true,
@@ -190,10 +209,12 @@ impl Library {
     }
 }
 
-/// Classifies an error that has nothing to do with memory.
+/// Classifies an error that has nothing to do with a memory limit.
 fn kind_of(error: &wasmtime::Error) -> CallErrorKind {
     if error.downcast_ref() == Some(&Trap::OutOfFuel) || error.is::<account::FuelExhausted>() {
         CallErrorKind::OutOfFuel
+    } else if error.is::<NoMemoryForCall>() {
+        CallErrorKind::OutOfMemory
     } else if error.is::<TimedOut>() {
         CallErrorKind::Timeout
     } else if error.is::<Trap>() || error.is::<WasmBacktrace>() || error.is::<Panicked>() {
@@ -240,7 +261,11 @@ pub(crate) async fn serve(
             Ok(first) => library.open(container, first),
             Err(exit) => return exit,
         }
-        library.shrink().await
+        tokio::select! {
+            biased;
+            exit = library.shrink() => exit,
+            exit = library.make_room(container) => exit,
+        }
     };
     let mut fatal = library.fatal.subscribe();
     let mut exit = tokio::select! {
@@ -287,14 +312,15 @@ async fn first_instance(
         permit: library.instances.acquire().await.ok_or(Killed)?,
         code: shared.compiler.load(container.program()).await?,
     };
+    let meter = Arc::<Meter>::default();
     let work = Work {
         job: None,
         fuel: library.settings.fuel,
-        meter: Arc::default(),
+        meter: Arc::clone(&meter),
         context: None,
     };
     let guest = run::guest(shared, container, Start::New(new), work, None);
     let limit = TimeLimit::of_start(library.settings.timeout.max(START_MIN));
-    let done = run::supervise(shared, container, guest, limit).await?;
+    let done = run::supervise(shared, container, guest, &meter, limit).await?;
     Ok(done.instance)
 }

@@ -179,6 +179,15 @@ impl<T> Pool<T> {
         is_sweep_due
     }
 
+    /// Drops all idle instances. Returns whether there were any.
+    pub(super) fn drop_idle(&self) -> bool {
+        let mut state = self.state.lock();
+        state.unused = 0;
+        let idle = std::mem::take(&mut state.idle);
+        drop(state);
+        !idle.is_empty()
+    }
+
     async fn wait_for<R>(&self, mut ready: impl FnMut(&mut State<T>) -> Option<R>) -> R {
         loop {
             // Listen before looking, so that no change goes unnoticed.

@@ -29,6 +29,7 @@ use crate::container::termination::TerminationRequest;
 use crate::container::{Container, termination_requested};
 use crate::cpu::meter::Meter;
 use crate::cpu::slices::{self, Sliced};
+use crate::memory::NoMemoryForCall;
 use crate::shared::Shared;
 use crate::wasi::panics;
 
@@ -244,6 +245,11 @@ async fn queue(
     let pods_limit = TimeLimit::of_pod(library(&container).wait_limit(&container));
     let patience = pods_limit.capped(request.options.timeout).duration;
     let weight = u32::try_from(1 + request.bytes / CALL_BYTES).unwrap_or(u32::MAX);
+    let memory = &container.account.memory;
+    let arguments = shared.memory.spare.loan(memory.owner());
+    if let Err(exhausted) = arguments.try_grow(request.bytes as u64) {
+        return Attempt::Refused(request.job, Refusal::Busy(exhausted.to_string()));
+    }
     let admitted = match timeout(patience, admit(&shared, &container, weight)).await {
         Ok(Ok(admitted)) => admitted,
         Ok(Err(refusal)) => return Attempt::Refused(request.job, refusal),
@@ -326,7 +332,8 @@ impl Admitted {
 
 impl Running {
     async fn continue_with(self, shared: Arc<Shared>, guest: Guest) -> Attempt<Output, Job> {
-        let outcome = supervise(&shared, &self.slot.container, guest, self.limit).await;
+        let container = &self.slot.container;
+        let outcome = supervise(&shared, container, guest, &self.meter, self.limit).await;
         Attempt::Ended(self.finish(&shared, outcome))
     }
 
@@ -375,12 +382,13 @@ fn in_callers_span<F: Future + Send + 'static>(future: F) -> BoxFuture<'static, 
     Box::pin(future.instrument(span).with_current_subscriber())
 }
 
-/// Runs a guest on the runtime's threads until it finishes, its time is up, or its container is
-/// killed.
+/// Runs a guest on the runtime's threads until it finishes, its time is up, its memory is recalled,
+/// or its container is killed.
 pub(super) async fn supervise(
     shared: &Shared,
     container: &Container,
     mut guest: Guest,
+    meter: &Meter,
     limit: TimeLimit,
 ) -> wasmtime::Result<Done> {
     let dropped = guest.on_drop();
@@ -388,7 +396,11 @@ pub(super) async fn supervise(
     let error: wasmtime::Error = tokio::select! {
         biased;
         outcome = &mut task => return outcome.map_err(|_| Killed)?,
-        () = sleep(limit.duration) => limit.error.into(),
+        () = sleep(limit.duration) => match meter.awaited_memory() {
+            Some(exhausted) => NoMemoryForCall::Exhausted(exhausted).into(),
+            None => limit.error.into(),
+        },
+        bytes = meter.memory_recalled() => NoMemoryForCall::Recalled(bytes).into(),
         _ = termination_requested(container, TerminationRequest::Kill) => {
             let cause = container.account.memory.killed();
             cause.map_or_else(|| Killed.into(), Into::into)

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use wasmtime::{
     Collector, Config, Enabled, Engine, InstanceAllocationStrategy, OperatorCost,
     PoolingAllocationConfig, ResourcesRequired, Strategy, VariableOperatorCost,
@@ -62,11 +63,21 @@ const UNPOOLED_INSTANCES_MAX: u32 = 200;
 /// The most frames in a trap's backtrace. A Rust panic takes a dozen, which are not shown.
 const BACKTRACE_FRAMES_MAX: usize = 32;
 
+/// Everything that an engine's machine code depends on. A child process compiles with these.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Settings {
+    metering: Metering,
+    calls: Calls,
+    /// Whether Winch compiles, instead of Cranelift.
+    is_quick: bool,
+    is_virtual: bool,
+    stack_bytes: usize,
+}
+
 /// An engine, with linkers for everything that guests may import.
 pub(crate) struct Flavor {
     pub(crate) engine: Engine,
-    /// The engine's settings without its pool, for an engine that only compiles.
-    pub(crate) compiling: Config,
+    pub(super) settings: Settings,
     pub(crate) modules: wasmtime::Linker<Guest>,
     pub(crate) components: wasmtime::component::Linker<Guest>,
     /// The interfaces that guests may call. The linker may define others too.
@@ -317,23 +328,23 @@ impl Engines {
     }
 }
 
-impl Flavor {
-    fn new(
-        pool: Option<u32>,
-        metering: Metering,
-        calls: Calls,
-        compiler: Strategy,
-        engines: &Engines,
-    ) -> wasmtime::Result<Self> {
-        let Engines {
-            interfaces,
+impl Settings {
+    /// Returns the configuration of an engine without a pool.
+    pub(super) fn config(self) -> Config {
+        let Self {
+            metering,
+            calls,
+            is_quick,
+            is_virtual,
             stack_bytes,
-            ..
-        } = engines;
+        } = self;
         let mut config = proposals::config(calls);
-        config.strategy(compiler);
-        let is_virtual = engines.slicing.is_by_fuel();
-        if is_virtual || compiler == Strategy::Winch {
+        config.strategy(if is_quick {
+            Strategy::Winch
+        } else {
+            Strategy::Cranelift
+        });
+        if is_virtual || is_quick {
             // Favor compile time: tests wait for the compiler, but seldom for their guests. The
             // optimization level matters with Winch too, because Cranelift still compiles the
             // trampolines. Only a native debugger or profiler reads symbols.
@@ -353,7 +364,7 @@ impl Flavor {
         // The address map is written by a single thread while the pod waits for quick code. Without
         // it, a trap still names its functions but has no offsets. `MachineCode::compile` makes an
         // exception for an image with debug information.
-        config.generate_address_map(is_virtual || compiler != Strategy::Winch);
+        config.generate_address_map(is_virtual || !is_quick);
         // wasmtime would parse an image's DWARF again for each frame of each error, even an exit,
         // and on the guest's thread. `observe/symbolizer.rs` looks the lines up instead.
         config
@@ -373,13 +384,34 @@ impl Flavor {
         // A stack takes only address space until a guest recurses deeply. Without zeroing, a pooled
         // stack would keep those pages after the guest exits.
         config
-            .max_wasm_stack(*stack_bytes)
+            .max_wasm_stack(stack_bytes)
             .async_stack_size(stack_bytes + HOST_STACK_BYTES)
             .async_stack_zeroing(true);
         // The default collector depends on the features that an embedder's build enables.
         // `docs/reference/guests/README.md` explains this choice.
         config.collector(Collector::DeferredReferenceCounting);
-        let compiling = config.clone();
+        config
+    }
+}
+
+impl Flavor {
+    fn new(
+        pool: Option<u32>,
+        metering: Metering,
+        calls: Calls,
+        compiler: Strategy,
+        engines: &Engines,
+    ) -> wasmtime::Result<Self> {
+        let interfaces = &engines.interfaces;
+        let is_virtual = engines.slicing.is_by_fuel();
+        let settings = Settings {
+            metering,
+            calls,
+            is_quick: compiler == Strategy::Winch,
+            is_virtual,
+            stack_bytes: engines.stack_bytes,
+        };
+        let mut config = settings.config();
         if let Some(instances) = pool {
             config.allocation_strategy(InstanceAllocationStrategy::Pooling(pooling(instances)));
         }
@@ -392,7 +424,7 @@ impl Flavor {
         let compatibility = compatibility(&engine);
         Ok(Self {
             engine,
-            compiling,
+            settings,
             modules,
             components,
             offered: interfaces.offered(),

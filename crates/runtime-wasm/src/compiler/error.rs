@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use coracle_images::WasmError;
+use coracle_runtime::budget::TakeError;
 use rayon_core::ThreadPoolBuildError;
 use tokio::task::JoinError;
 
@@ -23,6 +24,19 @@ pub(crate) enum CompileError {
     Threads(ThreadPoolBuildError),
     #[error("compiling failed: {0}")]
     Task(JoinError),
+    #[error(transparent)]
+    Slot(#[from] TakeError),
+    #[error("cannot run the compiler's process: {0}")]
+    Spawn(std::io::Error),
+    /// The message of the error in the compiler's process.
+    #[error("{0}")]
+    Refused(String),
+    #[error("the compiler has crashed, or has run out of memory or CPU time ({0})")]
+    Crashed(std::process::ExitStatus),
+    #[error("compiling failed: {0}")]
+    Panicked(String),
+    #[error("compiling it took more than the {} MiB that the node can spare", .0 >> 20)]
+    MemoryLimit(u64),
     #[error("the image is not valid WebAssembly: {0:#}")]
     InvalidWasm(wasmtime::Error),
     #[error(transparent)]

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use coracle_runtime::budget::Owner;
+
 use super::engine::Flavor;
 use super::footprint::Footprint;
 use crate::wasi::offers::Calls;
@@ -10,6 +12,9 @@ use crate::wasi::offers::Calls;
 #[derive(Clone, Debug)]
 pub(super) struct Job {
     pub(super) digest: String,
+    /// Holds the slots for loading the code again, which any of the program's pods may ask for. It
+    /// never ends.
+    pub(super) owner: Owner,
     /// The key of the stored code: the digest, plus a suffix if a format converted the program.
     pub(super) key: String,
     /// The engine for the final code.

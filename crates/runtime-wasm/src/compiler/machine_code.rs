@@ -13,7 +13,7 @@ use wasmtime::{Engine, Module, Precompiled};
 
 use crate::compiler::binary::{has_line_numbers, is_component};
 use crate::compiler::compiled::Compiled;
-use crate::compiler::engine::Flavor;
+use crate::compiler::engine::Settings;
 use crate::compiler::error::CompileError;
 use crate::compiler::nesting;
 use crate::cpu::priority;
@@ -32,14 +32,14 @@ pub(super) struct MachineCode(Vec<u8>);
 impl MachineCode {
     /// Compiles an image on threads with the given niceness.
     pub(super) fn compile(
-        flavor: &Flavor,
+        settings: Settings,
         image: &[u8],
         niceness: i32,
     ) -> Result<Self, CompileError> {
         if nesting::expands_too_far(image) {
             return Err(CompileError::Nesting);
         }
-        let mut config = flavor.compiling.clone();
+        let mut config = settings.config();
         // A backtrace finds its lines through the address map, which quick code lacks otherwise. An
         // engine loads code with or without one, and the image's digest decides which it gets.
         if has_line_numbers(image) {
@@ -77,8 +77,8 @@ impl MachineCode {
         &self.0[self.0.len() - SHA256_OUTPUT_LEN..]
     }
 
-    /// Verifies code that was read from a directory that only this user can write. Returns `None`
-    /// if it is corrupt.
+    /// Verifies code that was read from a child process, or from a directory that only this user
+    /// can write. Returns `None` if it is corrupt.
     pub(super) fn verified(code: Vec<u8>) -> Option<Self> {
         let is_good = has_valid_checksum(code.as_slice(), code.len() as u64).ok()?;
         is_good.then_some(Self(code))
@@ -87,6 +87,10 @@ impl MachineCode {
     /// The code with its checksum, as it is stored.
     pub(super) fn as_bytes(&self) -> &[u8] {
         &self.0
+    }
+
+    pub(super) fn into_bytes(self) -> Vec<u8> {
+        self.0
     }
 
     /// Copies the code into executable memory. Fails if the program exceeds a limit of the engine's
@@ -139,7 +143,7 @@ fn deserialize(engine: &Engine, source: Source<'_>) -> Result<Compiled, CompileE
     };
     let is_component = matches!(kind, Some(Precompiled::Component));
     #[expect(unsafe_code, reason = "wasmtime cannot check machine code")]
-    // SAFETY: the code is wasmtime's own output. It either comes from this process's compiler, or
+    // SAFETY: the code is wasmtime's own output. It either comes from this program's compiler, or
     // was read from a directory that only this user can write and has passed its checksum. Files
     // there are replaced whole and never changed in place. wasmtime checks its own version and
     // settings.

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
 use coracle_os::watch;
+use coracle_runtime::budget::Owner;
 use tokio::sync::Mutex;
 
 use super::program::Program;
@@ -35,17 +36,52 @@ pub(super) struct ProgramCache {
 #[derive(Debug)]
 pub(super) struct Entry {
     metering: Metering,
-    /// Whoever builds the program holds the lock meanwhile.
+    /// Whoever builds the program holds the lock meanwhile, but not while it waits for a slot.
+    /// Otherwise one namespace could keep an image from the others by asking first.
     pub(super) program: Mutex<Weak<Program>>,
+    namespaces: parking_lot::Mutex<BTreeMap<Arc<str>, Weak<Namespace>>>,
     /// Why the image's containers have to wait, if that may take long.
     pub(super) delay: watch::Sender<Option<Delay>>,
+}
+
+/// What the requests of one namespace for one program share.
+#[derive(Debug)]
+pub(super) struct Namespace {
+    /// Lets only one of them wait for a slot.
+    pub(super) turn: Mutex<()>,
+    /// Owns the work that no pod is waiting for. It ends when the image is forgotten.
+    pub(super) image: Owner,
+}
+
+impl Entry {
+    pub(super) fn namespace(&self, namespace: &Arc<str>, image: &str) -> Arc<Namespace> {
+        let mut namespaces = self.namespaces.lock();
+        if let Some(known) = namespaces.get(namespace).and_then(Weak::upgrade) {
+            return known;
+        }
+        let new = Arc::new(Namespace {
+            turn: Mutex::default(),
+            image: Owner::new("image", namespace, image),
+        });
+        namespaces.retain(|_, known| known.strong_count() > 0);
+        namespaces.insert(Arc::clone(namespace), Arc::downgrade(&new));
+        new
+    }
+
+    fn end_unawaited_work(&self) {
+        for namespace in self.namespaces.lock().values().filter_map(Weak::upgrade) {
+            namespace.image.end();
+        }
+    }
 }
 
 /// Why a container waits for its program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delay {
-    /// The image is large, and is queued or being compiled.
+    /// The image is large, or has had to wait for a slot.
     Compiling,
+    /// Other images hold the slots for one with this much code.
+    Queued { cost: u64 },
     /// The machine lacks the memory for the next step. Both amounts are bytes.
     Memory { needed: u64, free: u64 },
 }
@@ -66,6 +102,7 @@ impl ProgramCache {
         let entry = Arc::new(Entry {
             metering,
             program: Mutex::default(),
+            namespaces: parking_lot::Mutex::default(),
             delay: watch::Sender::new(None),
         });
         entries.push(Arc::clone(&entry));
@@ -97,7 +134,10 @@ impl ProgramCache {
 
     /// Forgets an image's programs. Each is dropped with its last container.
     pub(super) fn forget(&mut self, digest: &str) {
-        if self.entries.remove(digest).is_some() {
+        if let Some(entries) = self.entries.remove(digest) {
+            for entry in entries {
+                entry.end_unawaited_work();
+            }
             for held in [&mut self.programs, &mut self.libraries] {
                 held.retain(|program| program.job.digest != digest);
             }

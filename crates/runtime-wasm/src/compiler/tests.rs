@@ -22,7 +22,51 @@ fn compiler(dir: &tempfile::TempDir) -> Arc<Compiler> {
             Interfaces::default(),
         )),
         &options,
+        &Budgets::default(),
     ))
+}
+
+fn owner() -> Owner {
+    Owner::pod("shop", "web")
+}
+
+#[cfg(target_arch = "x86_64")]
+fn namespace() -> Arc<Namespace> {
+    Arc::new(Namespace {
+        turn: tokio::sync::Mutex::default(),
+        image: owner(),
+    })
+}
+
+/// Takes every slot, as several other namespaces together can.
+fn occupy(slots: &Budget) -> Guard {
+    slots.record(&Owner::pod("lab", "slow"), slots.report().limit)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_namespace_in_a_queue_names_it_keeps_no_other_from_the_image_and_can_leave() {
+    let dir = tempfile::tempdir().unwrap();
+    let compiler = compiler(&dir);
+    let _running = compiler.small.record(&Owner::pod("lab", "slow"), 1);
+    let small = image(&compiler, 10, "");
+    let queued = Owner::pod("lab", "next");
+    let (messages, mut message) = tokio::sync::mpsc::unbounded_channel();
+    let on_delay = |delay| drop(messages.send(compiler.waiting_message("next", 10, delay)));
+    let waiting = compiler.program(&small, Metering::Off, &queued, on_delay);
+    let meanwhile = async {
+        assert_eq!(
+            message.recv().await.unwrap(),
+            "Image \"next\" is waiting for the node's compiler slots for small images (2): \
+             namespace lab holds 1"
+        );
+        let other = owner();
+        let program = compiler.program(&small, Metering::Off, &other, |_| ());
+        program.await.unwrap();
+        queued.end();
+    };
+    let (left, ()) = tokio::join!(waiting, meanwhile);
+    assert_eq!(left.unwrap_err().to_string(), "pod lab/next is gone");
+    assert_eq!(compiler.small.report().waiting, 0);
 }
 
 /// Builds an image with `cost` bytes of code that compiles instantly, plus any extra `fields`.
@@ -40,13 +84,15 @@ fn image(compiler: &Compiler, cost: u64, fields: &str) -> Image {
 async fn even_a_tiny_image_from_coracle_dev_starts_on_quick_code() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
-    let _busy = compiler.background.enter(LARGE).await;
+    let _busy = occupy(&compiler.background);
     let text = br#"(module (func (export "_start")))"#;
     let image = compiler
         .images
         .import("dev.coracle.dev/web:1", text)
         .unwrap();
-    let program = compiler.program(&image, Metering::Off, |_| ()).await;
+    let program = compiler
+        .program(&image, Metering::Off, &owner(), |_| ())
+        .await;
     assert!(!is_optimized(&compiler, &program.unwrap()));
 }
 
@@ -64,13 +110,10 @@ fn is_optimized(compiler: &Compiler, program: &Program) -> bool {
 async fn a_small_image_does_not_wait_for_large_ones() {
     let dir = tempfile::tempdir().unwrap();
     let compiler = compiler(&dir);
-    let _taken = (
-        compiler.large.enter(LARGE),
-        compiler.background.enter(LARGE),
-    );
+    let _taken = (occupy(&compiler.large), occupy(&compiler.background));
     let small = image(&compiler, 10, "");
     let program = compiler
-        .program(&small, Metering::Off, |_| panic!("it is small"))
+        .program(&small, Metering::Off, &owner(), |_| panic!("it is small"))
         .await
         .unwrap();
     assert!(is_optimized(&compiler, &program));
@@ -87,7 +130,7 @@ async fn a_large_image_starts_on_quick_code_and_switches_to_optimized_code() {
     let large = image(&compiler, LARGE, table);
     let was_slow = Cell::new(false);
     let program = compiler
-        .program(&large, Metering::Off, |_| was_slow.set(true))
+        .program(&large, Metering::Off, &owner(), |_| was_slow.set(true))
         .await
         .unwrap();
     assert!(was_slow.get() && !is_optimized(&compiler, &program));
@@ -107,7 +150,9 @@ async fn a_large_image_starts_on_quick_code_and_switches_to_optimized_code() {
         .expect("the code is optimised");
     let large = image(&restarted, LARGE, table);
     let program = restarted
-        .program(&large, Metering::Off, |_| panic!("its code is kept"))
+        .program(&large, Metering::Off, &owner(), |_| {
+            panic!("its code is kept")
+        })
         .await
         .unwrap();
     assert!(is_optimized(&restarted, &program));
@@ -120,8 +165,9 @@ async fn containers_of_an_image_time_out_together_waiting_for_memory_and_can_ret
     let small = image(&compiler, 10, "");
     compiler.memory.follow_machine(1 << 30, 0, 0);
     let started = tokio::time::Instant::now();
+    let owner = owner();
     let create = || {
-        compiler.program(&small, Metering::Off, |delay| {
+        compiler.program(&small, Metering::Off, &owner, |delay| {
             assert_ne!(delay, Delay::Compiling);
         })
     };
@@ -146,14 +192,17 @@ async fn a_program_keeps_its_quick_code_on_a_machine_too_small_to_optimize_it() 
             Engines::flavor,
             image(&compiler, LARGE, "").digest,
             Metering::Off,
+            owner(),
         )
         .unwrap();
-    let program = compiler.quick_program(&job).unwrap();
+    let program = compiler
+        .quick_program(&job, &Supervisor::default())
+        .unwrap();
     compiler
         .memory
         .follow_machine(job.footprint.optimized, job.footprint.optimized, 0);
     Arc::clone(&compiler)
-        .optimize_later(job, Arc::downgrade(&program))
+        .optimize_later(Arc::downgrade(&program), namespace(), job)
         .await;
     assert!(!is_optimized(&compiler, &program));
 }
@@ -164,7 +213,7 @@ async fn cranelift_compiles_a_large_image_that_winch_refuses() {
     let compiler = compiler(&dir);
     let large = image(&compiler, LARGE, "(func $again return_call $again)");
     let program = compiler
-        .program(&large, Metering::Off, |_| ())
+        .program(&large, Metering::Off, &owner(), |_| ())
         .await
         .unwrap();
     assert!(is_optimized(&compiler, &program));
@@ -182,7 +231,10 @@ async fn under_virtual_time_winch_compiles_what_it_can_and_a_limit_of_fuel_takes
         (&beyond_winch, Metering::Virtual, Engines::flavor),
         (&plain, Metering::On, Engines::flavor),
     ] {
-        let program = compiler.program(image, metering, |_| ()).await.unwrap();
+        let program = compiler
+            .program(image, metering, &owner(), |_| ())
+            .await
+            .unwrap();
         assert!(Arc::ptr_eq(
             &program.code().flavor,
             &engine(&compiler.engines, metering, Calls::Single).unwrap()
@@ -245,11 +297,12 @@ async fn runtimes_share_a_cache_and_replace_its_damaged_code() {
             Arc::new(ImageStore::open(None, None).unwrap()),
             engines,
             &options,
+            &Budgets::default(),
         ));
         let large = image(&compiler, LARGE, "");
         let was_slow = Cell::new(false);
         compiler
-            .program(&large, Metering::On, |_| was_slow.set(true))
+            .program(&large, Metering::On, &owner(), |_| was_slow.set(true))
             .await
             .unwrap();
         // Other runtimes may still have the image.
@@ -298,13 +351,13 @@ async fn stored_code_is_not_used_by_a_runtime_that_converts_the_program() {
         .push(Arc::new(Breaking));
     assert!(
         plain
-            .program(&image(&plain, 10, ""), Metering::On, |_| ())
+            .program(&image(&plain, 10, ""), Metering::On, &owner(), |_| ())
             .await
             .is_ok()
     );
     assert!(
         converting
-            .program(&image(&converting, 10, ""), Metering::On, |_| ())
+            .program(&image(&converting, 10, ""), Metering::On, &owner(), |_| ())
             .await
             .is_err()
     );
@@ -333,12 +386,15 @@ async fn optimizing_frees_the_quick_code_and_leaves_only_a_mapped_file() {
             Engines::flavor,
             image(&compiler, 10, "").digest,
             Metering::Off,
+            owner(),
         )
         .unwrap();
-    let program = compiler.quick_program(&job).unwrap();
+    let program = compiler
+        .quick_program(&job, &Supervisor::default())
+        .unwrap();
     let quick = Arc::downgrade(&program.code());
     Arc::clone(&compiler)
-        .optimize_later(job, Arc::downgrade(&program))
+        .optimize_later(Arc::downgrade(&program), namespace(), job)
         .await;
     assert!(is_optimized(&compiler, &program) && quick.upgrade().is_none());
     let mapped = std::fs::read_to_string("/proc/self/maps").unwrap();
@@ -362,8 +418,12 @@ fn a_trap_in_quick_code_names_its_functions() {
         .engines
         .quick(Metering::Off, Calls::Single)
         .unwrap();
-    let code =
-        MachineCode::compile(&flavor, &compiler.contents(&traps.digest).unwrap().0, 0).unwrap();
+    let code = MachineCode::compile(
+        flavor.settings,
+        &compiler.contents(&traps.digest).unwrap().0,
+        0,
+    )
+    .unwrap();
     let Ok(Compiled::Module(module)) = code.load(&flavor.engine) else {
         panic!("the module does not load")
     };

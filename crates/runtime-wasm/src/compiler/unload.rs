@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use coracle_runtime::budget::{Budget, Resource};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinError;
@@ -19,7 +20,6 @@ use tokio::time::{Instant, timeout};
 
 use super::error::CompileError;
 use super::program::{Code, Linked, Program};
-use super::queue::Queue;
 use super::saved::SavedCode;
 use super::store::CodeStore;
 use crate::open_files;
@@ -59,7 +59,7 @@ pub(super) struct Unloader {
     /// Whether the last sweep found the libraries with instances beyond `in_use_max`.
     has_too_many_in_use: AtomicBool,
     /// Limits concurrent loads, so that a burst of calls cannot outrun the sweeps.
-    loads: Queue,
+    loads: Budget,
     /// The libraries that were loaded since the last sweep.
     arrivals: Mutex<Vec<Loaded>>,
     has_arrival: Notify,
@@ -95,7 +95,7 @@ impl Unloader {
             idle_loaded_max: IDLE_LOADED_MAX.min(open_files::limit() / DESCRIPTOR_SHARE),
             in_use_max: open_files::limit() / IN_USE_DESCRIPTOR_SHARE,
             has_too_many_in_use: AtomicBool::new(false),
-            loads: Queue::new(options.compile_concurrency),
+            loads: Budget::new(Resource::counted("load slots"), options.compiler_slots()),
             arrivals: Mutex::default(),
             has_arrival: Notify::new(),
         }
@@ -130,10 +130,11 @@ impl Unloader {
         self: &Arc<Self>,
         program: &Arc<Program>,
     ) -> Result<Arc<Code>, CompileError> {
-        let permit = self.loads.enter(program.job.cost).await;
+        let job = &program.job;
+        let slot = self.loads.take_by_cost(&job.owner, 1, job.cost).await?;
         let program = Arc::clone(program);
         let reloaded = self.blocking(move |this| {
-            let _permit = permit;
+            let _slot = slot;
             let saved = program.saved.lock();
             // Optimized code, or the load of a canceled call, may have arrived in the meantime.
             if let Some(code) = program.loaded_code() {

@@ -3,7 +3,7 @@
 //! This module has no lifecycle rules: a guest's report becomes an event for the agent.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_os::watch;
 use coracle_runtime::{
     ContainerId, ContainerSpec, DatabaseError, KeyValueCall, KeyValueError, KeyValueFuture,
-    RuntimeEvent, RuntimeHost, Sandbox,
+    LOOPBACK_PORTS_MAX, RuntimeEvent, RuntimeHost, Sandbox,
 };
 use coracle_sandbox::usage::Full;
 use coracle_telemetry::host_span;
@@ -28,6 +28,7 @@ use crate::container::termination::TerminationRequest;
 use crate::cpu::account::Account;
 use crate::http::membership::Membership;
 use crate::http::outgoing::HttpClient;
+use crate::memory::ContainerMemory;
 use crate::wasi::allowed_hosts::{HostFilter, InvalidAllowedHosts};
 use crate::wasi::stdio::{Log, Outputs};
 
@@ -63,6 +64,8 @@ pub(crate) struct Platform {
     ports: Vec<u16>,
     /// Whether the agent has been told that the container is listening.
     listens: AtomicBool,
+    /// The first ports that its guests have listened on, and whether other pods can reach each.
+    listeners: parking_lot::Mutex<BTreeMap<u16, bool>>,
     /// Whether hitting a disk limit has already been logged.
     has_hit_disk_limit: AtomicBool,
     /// Whether the failure of a replicated volume has already been logged.
@@ -103,6 +106,7 @@ impl Platform {
             unready: parking_lot::Mutex::default(),
             ports: spec.ports.clone(),
             listens: AtomicBool::new(false),
+            listeners: parking_lot::Mutex::default(),
             has_hit_disk_limit: AtomicBool::new(false),
             has_lost_volume: AtomicBool::new(false),
             has_misplaced_write: AtomicBool::new(false),
@@ -145,6 +149,26 @@ impl Platform {
             id: self.container.clone(),
             message,
         });
+    }
+
+    /// Tells the agent if a new listener changes which ports listen only on loopback. A port is
+    /// never forgotten, so a guest cannot cause more than two reports for each.
+    pub(crate) fn report_listener(&self, at: SocketAddr) {
+        let mut listeners = self.listeners.lock();
+        if listeners.len() >= LOOPBACK_PORTS_MAX && !listeners.contains_key(&at.port()) {
+            return;
+        }
+        let hidden = |listeners: &BTreeMap<u16, bool>| -> Vec<u16> {
+            let hidden = listeners.iter().filter(|(_, is_reachable)| !**is_reachable);
+            hidden.map(|(port, _)| *port).collect()
+        };
+        let before = hidden(&listeners);
+        *listeners.entry(at.port()).or_default() |= !at.ip().is_loopback();
+        let ports = hidden(&listeners);
+        if ports != before {
+            let id = self.container.clone();
+            self.host.event(RuntimeEvent::LoopbackPorts { id, ports });
+        }
     }
 
     /// Records that a guest is about to listen on a port, and returns whether the container is now
@@ -214,6 +238,7 @@ struct Handle {
     platform: Arc<Platform>,
     /// It is weak, because a host program may keep a handle after the container has exited.
     account: Weak<Account>,
+    memory: ContainerMemory,
     namespace: String,
     pod: String,
     service_account: String,
@@ -244,6 +269,7 @@ impl ContainerHandle {
         Self(Arc::new(Handle {
             platform: Arc::clone(platform),
             account: Arc::downgrade(account),
+            memory: ContainerMemory(Arc::clone(&account.memory)),
             namespace: sandbox.namespace.clone(),
             pod: sandbox.name.clone(),
             service_account: sandbox.service_account.clone(),
@@ -313,6 +339,12 @@ impl ContainerHandle {
     /// Secrets. A [component](Self::component) has only its own variables.
     pub fn env(&self) -> &[(String, String)] {
         &self.0.env
+    }
+
+    /// The container's memory, for the interfaces that come with Coracle.
+    #[doc(hidden)]
+    pub fn memory(&self) -> &ContainerMemory {
+        &self.0.memory
     }
 
     /// Performs an operation on one of the pod's buckets, with the same permissions and limits as

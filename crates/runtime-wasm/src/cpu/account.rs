@@ -3,17 +3,16 @@
 //! All instances of a container draw on the same account, whether that is a command's single
 //! instance or a service's one per request.
 
-mod bucket;
 mod quota;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use coracle_runtime::budget::{Bucket, Owner};
 use coracle_runtime::{Limits, MemoryLimitError, Usage};
 use parking_lot::Mutex;
 
-use self::bucket::Bucket;
 use self::quota::Quota;
 use crate::cpu::priority;
 use crate::cpu::slices::Slicing;
@@ -42,6 +41,19 @@ const TRAP_REPORT_INTERVAL: Duration = Duration::from_mins(5);
 pub(crate) struct PodAccount {
     cpu: Arc<Quota>,
     memory: Arc<PodMemory>,
+}
+
+impl PodAccount {
+    pub(crate) fn new(owner: Owner) -> Self {
+        Self {
+            cpu: Arc::default(),
+            memory: Arc::new(PodMemory::new(owner)),
+        }
+    }
+
+    pub(crate) fn owner(&self) -> &Owner {
+        &self.memory.owner
+    }
 }
 
 /// The account of one container.
@@ -76,6 +88,8 @@ pub(crate) struct Account {
     traps: AtomicU64,
     /// When the node was last told of a trap.
     trap_reported_at: Mutex<Option<Instant>>,
+    /// Whether a trap in the guest's own code is among those counted.
+    pub(crate) has_own_trap: AtomicBool,
 }
 
 impl Account {
@@ -117,6 +131,7 @@ impl Account {
             requests: AtomicU64::default(),
             traps: AtomicU64::default(),
             trap_reported_at: Mutex::default(),
+            has_own_trap: AtomicBool::new(false),
         };
         account.set_cpu(limits, now);
         account

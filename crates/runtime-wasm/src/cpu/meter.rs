@@ -3,6 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use coracle_runtime::budget::Exhausted;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
 /// The usage of one call so far. It outlives the call's instance, so it can still be read after a
 /// trap or a timeout.
 #[derive(Debug, Default)]
@@ -10,6 +14,11 @@ pub(crate) struct Meter {
     cpu_nanos: AtomicU64,
     fuel: AtomicU64,
     peak_memory: AtomicU64,
+    /// Why the call waits for memory, if it does.
+    awaited_memory: Mutex<Option<Box<Exhausted>>>,
+    /// The bytes that the node wants back, and the signal that it does.
+    recalled_bytes: AtomicU64,
+    recalled: Notify,
 }
 
 impl Meter {
@@ -23,6 +32,26 @@ impl Meter {
 
     pub(crate) fn record_memory(&self, bytes: u64) {
         self.peak_memory.fetch_max(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn await_memory(&self, reason: Option<Exhausted>) {
+        *self.awaited_memory.lock() = reason.map(Box::new);
+    }
+
+    pub(crate) fn awaited_memory(&self) -> Option<Exhausted> {
+        self.awaited_memory.lock().as_deref().cloned()
+    }
+
+    /// Asks the call to fail, because the node needs its memory.
+    pub(crate) fn recall_memory(&self, bytes: u64) {
+        self.recalled_bytes.store(bytes, Ordering::Relaxed);
+        self.recalled.notify_one();
+    }
+
+    /// Waits for [`Self::recall_memory`], and returns its bytes.
+    pub(crate) async fn memory_recalled(&self) -> u64 {
+        self.recalled.notified().await;
+        self.recalled_bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn cpu_time(&self) -> Duration {

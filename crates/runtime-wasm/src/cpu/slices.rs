@@ -852,7 +852,9 @@ where
 }
 
 /// Whether instructions are counted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
+)]
 pub(crate) enum Metering {
     /// Counted to enforce a fuel limit.
     On,

@@ -6,14 +6,17 @@ mod client;
 use std::sync::{Arc, Weak};
 
 use coracle_api::annotations::outgoing::Transport;
+use coracle_http::buffers::UNSENT_BYTES_MAX;
 use coracle_telemetry::outgoing_span;
 use futures_util::FutureExt as _;
+use http::header::CONTENT_LENGTH;
 use http::uri::Scheme;
 use http::{Request, Response};
 use http_body_util::BodyExt;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 
 pub(crate) use self::client::HttpClient;
+use self::client::READ_AHEAD_BYTES;
 use crate::wasi::sockets::GuestNetwork;
 
 /// The maximum length of a request's host, in bytes. This fits the longest DNS name with its
@@ -27,6 +30,11 @@ impl WasiHttpHooks for GuestNetwork {
     /// Inside a cluster, a URL without a scheme means plain HTTP.
     fn default_scheme(&mut self) -> Option<Scheme> {
         Some(Scheme::HTTP)
+    }
+
+    /// The rest of a larger write stays in the guest's own memory until the reader wants it.
+    fn p3_outgoing_body_chunk_size(&mut self) -> usize {
+        UNSENT_BYTES_MAX
     }
 
     fn send_request(
@@ -103,7 +111,10 @@ async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: Reques
     });
     match client.send(request, options, permit).await {
         // The client drives the connection, because it outlives the request.
-        Ok(response) => Ok((response, Box::new(std::future::ready(Ok(()))))),
+        Ok(response) => Ok((
+            charge_read_ahead(&net, response)?,
+            Box::new(std::future::ready(Ok(()))),
+        )),
         Err(failure) => {
             if let Some(reason) = failure.explanation {
                 net.platform.log.line(&format!(
@@ -114,4 +125,24 @@ async fn send(net: GuestNetwork, mut request: Request<WasiBody>, options: Reques
             Err(failure.error)
         }
     }
+}
+
+/// Charges what the node reads ahead of the guest, until the response's body is dropped.
+fn charge_read_ahead(
+    net: &GuestNetwork,
+    response: Response<WasiBody>,
+) -> Result<Response<WasiBody>, Error> {
+    let length = response.headers().get(CONTENT_LENGTH);
+    let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
+    let bytes = u64::from(READ_AHEAD_BYTES).min(length.unwrap_or(u64::MAX));
+    let charge = net.memory.buffers().connect(bytes).map_err(|error| {
+        let line = format!("coracle: there is no memory for a response: {error}");
+        net.platform.log.line(&line);
+        Error::ConnectionLimitReached
+    })?;
+    let keep_charge = move |error| {
+        let _charge = &charge;
+        error
+    };
+    Ok(response.map(|body| body.map_err(keep_charge).boxed_unsync()))
 }

@@ -1,7 +1,7 @@
 //! Wraps a client's stream for the HTTP server. It reads slightly ahead, so that a broken
 //! connection is noticed while a request is in progress.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -12,6 +12,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The size of the read-ahead buffer, in bytes.
 const BUFFER_BYTES: usize = 8 << 10;
+/// The most bytes that are copied to join the parts of a response into one write.
+const JOINED_BYTES_MAX: usize = 64 << 10;
 
 /// Adapts the client's stream for hyper. Only one task uses the lock, so it never blocks.
 pub(crate) struct ReadAhead(Arc<Mutex<Inner>>);
@@ -118,6 +120,32 @@ impl AsyncWrite for ReadAhead {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         self.with_client(|client| client.poll_write(cx, bytes))
+    }
+
+    /// The client's stream takes one slice at a time, and each write is a system call.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if let [first, rest @ ..] = slices
+            && (rest.is_empty() || first.len() >= JOINED_BYTES_MAX)
+        {
+            return self.poll_write(cx, first);
+        }
+        let total: usize = slices.iter().map(|slice| slice.len()).sum();
+        let mut joined = Vec::with_capacity(total.min(JOINED_BYTES_MAX));
+        for slice in slices {
+            let room = JOINED_BYTES_MAX - joined.len();
+            joined.extend_from_slice(&slice[..slice.len().min(room)]);
+        }
+        self.poll_write(cx, &joined)
+    }
+
+    /// Otherwise hyper copies each response into a buffer that is charged to nobody, and that
+    /// never shrinks.
+    fn is_write_vectored(&self) -> bool {
+        true
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

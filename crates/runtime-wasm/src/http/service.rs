@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_http::buffers::{Buffers, Disconnect, NoRoom, UNSENT_BYTES_MAX};
 use coracle_http::headers::join_cookies;
 use coracle_os::task::is_inline;
 use coracle_os::watch;
@@ -54,10 +55,21 @@ use crate::wasi::panics;
 
 /// The port of a service whose container declares none.
 const DEFAULT_PORT: u16 = 8080;
-/// The maximum number of concurrent connections per service. Each holds at most two 64 KiB buffers.
+/// The maximum number of concurrent connections per service.
 const CONNECTIONS_MAX: u32 = 1_024;
 /// The maximum number of concurrent requests per service, across all its HTTP/2 connections.
 const STREAMS_MAX: usize = 1_024;
+
+/// The bytes that a connection is charged for its buffers, and what the pipe of a client in this
+/// process adds.
+const CONNECTION_BYTES: u64 = 32 << 10;
+const PIPE_BYTES: u64 = 64 << 10;
+/// The bytes that a request is charged: the unsent part of its response, the frame that exceeds
+/// that, and what wasmtime has queued.
+const REQUEST_BYTES: u64 = 96 << 10;
+const _: () = assert!(REQUEST_BYTES == 3 * UNSENT_BYTES_MAX as u64);
+/// The maximum size of a request's head in HTTP/1.1.
+const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// The maximum time to wait for a request's headers, including idle time. Other servers use the
 /// same value.
@@ -167,6 +179,7 @@ impl HttpService for Service {
     fn connect(self: Arc<Self>, from: Option<SocketAddr>) -> Option<ByteStream> {
         let counted = self.clients.enter(from)?;
         let permit = Arc::clone(&self.connections).try_acquire_owned().ok()?;
+        let charge = self.buffers().connect(CONNECTION_BYTES + PIPE_BYTES).ok()?;
         let exchanges = Arc::<Exchanges>::default();
         let (theirs, ours) = pipe::pair(&exchanges);
         let left = Arc::clone(&exchanges);
@@ -174,6 +187,7 @@ impl HttpService for Service {
         let connection = Arc::clone(&self).connection(ours, from, left, exchanges);
         self.shared.services.spawn(async move {
             drop(connection.await);
+            drop(charge);
             drop(counted);
             drop(permit);
         });
@@ -191,11 +205,15 @@ impl HttpService for Service {
         let Ok(permit) = Arc::clone(&self.connections).try_acquire_owned() else {
             return Err(client);
         };
+        let Ok(charge) = self.buffers().connect(CONNECTION_BYTES) else {
+            return Err(client);
+        };
         let line = ReadAhead::new(client);
         let broken = line.broken();
         let connection = Arc::clone(&self).connection(line, from, broken, Arc::default());
         let task = self.shared.services.spawn(async move {
             let drained = connection.await;
+            drop(charge);
             drop(counted);
             drop(permit);
             let (line, begun) = drained?;
@@ -217,13 +235,14 @@ impl HttpService for Service {
     /// The request counts as a connection, so a terminating service waits for it.
     fn responder(self: Arc<Self>, from: Option<SocketAddr>) -> Option<Responder> {
         let permit = Arc::clone(&self.connections).try_acquire_owned().ok()?;
-        Some(Box::new(move |request| {
+        Some(Box::new(move |mut request| {
             Box::pin(async move {
+                let client = request.extensions_mut().remove().unwrap_or_default();
                 let is_head = request.method() == http::Method::HEAD;
                 let request =
                     request.map(|body| Arc::<Exchanges>::default().request(Source::Caller(body)));
-                let response =
-                    Admitted::response(self.respond(request, from).await, is_head, Some(permit));
+                let response = self.respond(request, from, client).await;
+                let response = Admitted::response(response, is_head, Some(permit));
                 response.map(|body| Box::pin(body) as HttpBody)
             })
         }))
@@ -235,6 +254,10 @@ impl HttpService for Service {
 }
 
 impl Service {
+    fn buffers(&self) -> &Arc<Buffers> {
+        self.container.account.memory.buffers()
+    }
+
     async fn serve_until_closed(&self) -> Exit {
         let termination = tokio::select! {
             biased;
@@ -301,18 +324,23 @@ impl Service {
     where
         S: http2::Stream + 'static,
     {
+        let client = Disconnect::default();
+        let mut disconnected = PollOnWake::new(client.0.cancelled());
         let service = service_fn(|request: Request<Incoming>| {
             let service = Arc::clone(&self);
+            let client = client.clone();
             let exchange = exchanges.begin(&request);
             let request = request.map(|body| exchanges.request(Source::Connection(body)));
             // Boxed, because only an `Unpin` connection gives its stream back.
             Box::pin(async move {
-                Ok::<_, Infallible>(exchange.response(service.respond(request, from).await))
+                let response = service.respond(request, from, client).await;
+                Ok::<_, Infallible>(exchange.response(response))
             })
         });
         let mut builder = http1::Builder::new();
         builder
             .half_close(true)
+            .max_buf_size(HEAD_BYTES_MAX)
             // hyper takes the date from the machine's clock, which virtual time must not reveal.
             .auto_date_header(!is_inline())
             .timer(TokioTimer::new())
@@ -323,6 +351,7 @@ impl Service {
         let finished = tokio::select! {
             biased;
             () = &mut left => return None,
+            () = &mut disconnected => return None,
             finished = poll_fn(|cx| connection.poll_without_shutdown(cx)) => Some(finished),
             () = PollOnWake::new(self.reached(Phase::Draining)) => None,
         };
@@ -332,6 +361,7 @@ impl Service {
             tokio::select! {
                 biased;
                 () = &mut left => return None,
+                () = &mut disconnected => return None,
                 _ = poll_fn(|cx| connection.poll_without_shutdown(cx)) => {}
                 () = PollOnWake::new(self.reached(Phase::Closed)) => return None,
             }
@@ -347,7 +377,13 @@ impl Service {
             && read_buf.starts_with(http2::PREFACE)
         {
             // Boxed, so that HTTP/1.1 connections do not reserve space for this future.
-            Box::pin(self.http2_connection(read_buf, Box::new(stream), from)).await;
+            let serving =
+                Box::pin(self.http2_connection(read_buf, Box::new(stream), from, &client));
+            tokio::select! {
+                biased;
+                () = disconnected => {}
+                () = serving => {}
+            }
         } else {
             let _ = stream.shutdown().await;
         }
@@ -361,9 +397,11 @@ impl Service {
         read: Bytes,
         stream: Box<dyn http2::Stream>,
         from: Option<SocketAddr>,
+        client: &Disconnect,
     ) {
         let service = service_fn(|mut request: Request<Incoming>| {
             let service = Arc::clone(self);
+            let client = client.clone();
             async move {
                 let is_head = request.method() == http::Method::HEAD;
                 let permit = Arc::clone(&service.streams).try_acquire_owned().ok();
@@ -371,7 +409,7 @@ impl Service {
                 let response = match permit {
                     Some(_) => {
                         service
-                            .respond(request.map(RequestBody::of_stream), from)
+                            .respond(request.map(RequestBody::of_stream), from, client)
                             .await
                     }
                     None => service.refuse_stream(&mut request, from),
@@ -412,6 +450,7 @@ impl Service {
         self: &Arc<Self>,
         mut request: Request<RequestBody>,
         from: Option<SocketAddr>,
+        client: Disconnect,
     ) -> Response<WasiBody> {
         if request.uri().authority().is_none()
             && !request.headers().contains_key(http::header::HOST)
@@ -420,6 +459,15 @@ impl Service {
         }
         self.container.account.count_request();
         let observed = self.container.account.observer.begin(&mut request, from);
+        // A probe does not wait behind clients, or they could get the container restarted.
+        let transfer = if observed.is_some() {
+            match self.buffers().admit(REQUEST_BYTES, client).await {
+                Ok(transfer) => Some(transfer),
+                Err(error) => return self.container.finish_request(observed, self.refuse(&error)),
+            }
+        } else {
+            None
+        };
         let response = if let Some(application) = &self.container.application {
             // Boxed, so that requests to ordinary services do not reserve space for this future.
             Box::pin(self.respond_by_route(application, request, from)).await
@@ -428,7 +476,21 @@ impl Service {
         } else {
             self.respond_unpooled(request, None).await
         };
+        let response = match transfer {
+            Some(transfer) => response.map(|body| transfer.send(body).boxed_unsync()),
+            None => response,
+        };
         self.container.finish_request(observed, response)
+    }
+
+    /// Responds to a request that got no memory. Only the log has the amounts.
+    fn refuse(&self, error: &NoRoom) -> Response<WasiBody> {
+        let line = format!("coracle: a request was refused: {error}");
+        self.container.stderr().line(&line);
+        plain(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the service has no memory for another request\n",
+        )
     }
 
     fn reuses_instances(&self) -> bool {

@@ -116,6 +116,13 @@ impl Reservation {
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
+
+    /// Returns the reserved bytes plus those that nobody has reserved. An estimate may be too low.
+    pub(crate) fn with_spare(&self) -> u64 {
+        let budget = *self.budget.borrow();
+        let spare = budget.free.saturating_sub(budget.reserved);
+        self.bytes.saturating_add(spare)
+    }
 }
 
 impl Drop for Reservation {

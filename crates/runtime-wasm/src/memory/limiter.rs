@@ -1,10 +1,11 @@
 //! An instance's memory limiter. It makes a growing guest wait while a killed guest releases its
-//! memory.
+//! memory, and a call while the node has none to spare.
 
 use std::time::Duration;
 
 use crate::cpu::slices;
-use crate::memory::{InstanceMemory, MemoryExceeded};
+use crate::memory::loan::Waiting;
+use crate::memory::{InstanceMemory, MemoryExceeded, NoMemoryForCall};
 
 use wasmtime::{ResourceLimiter as _, ResourceLimiterAsync};
 
@@ -24,17 +25,33 @@ pub(crate) struct Limiter {
 }
 
 async fn grow_with_retry(
-    mut grow: impl FnMut() -> wasmtime::Result<bool>,
+    instance: &mut InstanceMemory,
+    grow: impl Fn(&mut InstanceMemory) -> wasmtime::Result<bool>,
 ) -> wasmtime::Result<bool> {
     let mut waited = Duration::ZERO;
+    let mut call: Option<Waiting> = None;
     loop {
-        let grown = grow();
-        let cause = grown
-            .as_ref()
-            .err()
-            .and_then(wasmtime::Error::downcast_ref::<MemoryExceeded>);
-        if !matches!(cause, Some(MemoryExceeded::Reclaiming { .. })) || waited >= WAIT_MAX {
-            return grown;
+        let error = match grow(instance) {
+            Ok(grown) => {
+                if let Some(call) = call {
+                    call.succeed();
+                }
+                return Ok(grown);
+            }
+            Err(error) => error,
+        };
+        let may_succeed = if let Some(NoMemoryForCall::Exhausted(exhausted)) = error.downcast_ref()
+            && let Some(loan) = &instance.loan
+        {
+            // The call's own timeout ends this wait.
+            let call = call.get_or_insert_with(|| loan.wait());
+            call.continues(exhausted)
+        } else {
+            let cause = error.downcast_ref();
+            matches!(cause, Some(MemoryExceeded::Reclaiming { .. })) && waited < WAIT_MAX
+        };
+        if !may_succeed {
+            return Err(error);
         }
         tokio::time::sleep(RETRY).await;
         waited += RETRY;
@@ -54,7 +71,8 @@ impl ResourceLimiterAsync for Limiter {
         }
         let growth = desired.saturating_sub(current) as u64;
         slices::leave_caller_if_large(self.instance.held().saturating_add(growth)).await;
-        grow_with_retry(|| self.instance.memory_growing(current, desired, most)).await
+        let grow = |instance: &mut InstanceMemory| instance.memory_growing(current, desired, most);
+        grow_with_retry(&mut self.instance, grow).await
     }
 
     fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
@@ -67,7 +85,8 @@ impl ResourceLimiterAsync for Limiter {
         desired: usize,
         most: Option<usize>,
     ) -> wasmtime::Result<bool> {
-        grow_with_retry(|| self.instance.table_growing(current, desired, most)).await
+        let grow = |instance: &mut InstanceMemory| instance.table_growing(current, desired, most);
+        grow_with_retry(&mut self.instance, grow).await
     }
 
     fn table_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {

@@ -2,16 +2,19 @@
 //! however fast it grows.
 //!
 //! At the limit, this module stands in for the kernel's OOM killer, which would terminate the whole
-//! process.
+//! process. What the guests leave above the eviction threshold is the node's spare memory.
 
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use coracle_runtime::budget::{Ledger, Report, Resource, SpareMemory};
 use parking_lot::Mutex;
 
 use super::compilations::CompileMemory;
 use super::{MemoryAccount, MemoryExceeded, reserve};
+
+const MEMORY: Resource = Resource::bytes("guest memory");
 
 /// The memory that guests must leave free on the machine. On small machines it is capped at a
 /// sixteenth of the total.
@@ -19,6 +22,11 @@ const FREE_BYTES: u64 = 64 << 20;
 /// The memory that the process is assumed to need besides its guests. On small machines it is
 /// capped at an eighth of the total.
 const OWN_BYTES: u64 = 256 << 20;
+/// The spare memory that remains below the eviction threshold, so that small calls and statements
+/// still run. It is capped at an eighth of the limit.
+const SPARE_BYTES_MIN: u64 = 16 << 20;
+/// The spare memory is recomputed when the guests' memory has changed by this many bytes.
+const BALANCE_STEP_BYTES: u64 = 4 << 20;
 
 /// The memory that all guests of a node hold, and its limit. The nodes of one process share it.
 #[derive(Debug)]
@@ -33,35 +41,77 @@ pub struct NodeMemory {
     /// The node evicts pods when fewer than this many bytes are available.
     eviction_threshold: u64,
     pub(crate) compilations: CompileMemory,
+    pub(crate) spare: SpareMemory,
+    /// The guests' bytes and the borrowed bytes when the spare memory was last computed.
+    balanced_at: AtomicU64,
+    lent: AtomicU64,
 }
 
 impl NodeMemory {
     /// Creates an empty account with a limit of `limit` bytes.
     pub fn new(limit: u64) -> Self {
-        Self {
+        let memory = Self {
             most: limit,
             limit: AtomicU64::new(limit),
             used: AtomicU64::new(0),
             killable: Mutex::default(),
             eviction_threshold: 0,
             compilations: CompileMemory::new(),
-        }
+            spare: SpareMemory::default(),
+            balanced_at: AtomicU64::new(0),
+            lent: AtomicU64::new(0),
+        };
+        memory.balanced()
     }
 
-    /// Makes compilations leave this many bytes available, so that they cause no eviction. The
-    /// default is 0.
+    /// Makes compilations and borrowers leave this many bytes available, so that they cause no
+    /// eviction. The default is 0.
     #[must_use]
     pub fn with_eviction_threshold(self, bytes: u64) -> Self {
-        Self {
+        let memory = Self {
             eviction_threshold: bytes,
             ..self
-        }
+        };
+        memory.balanced()
     }
 
-    /// Returns the bytes that are still available to guests.
+    /// Lends what the guests leave through this budget, which other parts of the process share.
+    #[must_use]
+    pub fn with_spare_memory(self, spare: SpareMemory) -> Self {
+        Self { spare, ..self }.balanced()
+    }
+
+    fn balanced(self) -> Self {
+        self.balance(0);
+        self
+    }
+
+    /// Returns the bytes that neither guests nor borrowers hold.
     pub fn available(&self) -> u64 {
-        self.limit()
-            .saturating_sub(self.used.load(Ordering::Relaxed))
+        self.limit().saturating_sub(self.held())
+    }
+
+    fn held(&self) -> u64 {
+        self.used.load(Ordering::Relaxed) + self.spare.lent()
+    }
+
+    /// Sets the spare memory to what guests with `used` bytes leave, and returns that amount.
+    fn balance(&self, used: u64) -> u64 {
+        let limit = self.limit();
+        let unused = limit.saturating_sub(used);
+        let spare = unused.saturating_sub(self.eviction_threshold);
+        let spare = spare.max(SPARE_BYTES_MIN.min(limit / 8).min(unused));
+        self.spare.set_limit(spare);
+        self.balanced_at.store(used, Ordering::Relaxed);
+        self.lent.store(self.spare.lent(), Ordering::Relaxed);
+        spare
+    }
+
+    /// Balances only after a large change, because most requests create and drop an instance.
+    fn follow_guests(&self, used: u64) {
+        if used.abs_diff(self.balanced_at.load(Ordering::Relaxed)) > BALANCE_STEP_BYTES {
+            self.balance(used);
+        }
     }
 
     /// Lowers the limit while this process or other programs leave less room, and kills guests to
@@ -73,7 +123,7 @@ impl NodeMemory {
     pub fn follow_machine(&self, capacity: u64, available: u64, resident: u64) {
         // Guests may not have touched their pages yet, so the difference is only a lower bound of
         // the process's own memory.
-        let at_least = resident.saturating_sub(self.used.load(Ordering::Relaxed));
+        let at_least = resident.saturating_sub(self.held());
         let own_when_idle = resident.min(OWN_BYTES).min(capacity / 8);
         let own = at_least.max(own_when_idle);
         let headroom = FREE_BYTES.min(capacity / 16);
@@ -81,19 +131,31 @@ impl NodeMemory {
             .saturating_add(resident - own)
             .saturating_sub(headroom);
         let usable_when_idle = capacity.saturating_sub(own_when_idle + headroom);
-        let unused = usable.saturating_sub(self.used.load(Ordering::Relaxed));
+        let unused = usable.saturating_sub(self.held());
         self.compilations.measured(
             usable_when_idle.saturating_sub(self.eviction_threshold),
             unused.saturating_sub(self.eviction_threshold),
         );
         self.limit.store(self.most.min(usable), Ordering::Relaxed);
-        if self.used.load(Ordering::Relaxed) > self.limit() {
+        let spare = self.balance(self.used.load(Ordering::Relaxed));
+        if self.held() > self.limit() {
             self.reclaim(None, 0);
+        }
+        // If a guest is further above its request than any borrower, the agent evicts its pod.
+        let overdrawn = self.spare.lent().saturating_sub(spare);
+        if overdrawn > 0 {
+            self.spare.recall(overdrawn, self.largest_excess());
         }
         // A weak reference keeps its account's allocation, and no new container may come to prune.
         self.killable
             .lock()
             .retain(|account| account.strong_count() > 0);
+    }
+
+    fn largest_excess(&self) -> u64 {
+        let accounts = self.killable.lock();
+        let accounts = accounts.iter().filter_map(Weak::upgrade);
+        above_request(accounts.map(|account| account.excess()).max())
     }
 
     pub(super) fn limit(&self) -> u64 {
@@ -121,7 +183,17 @@ impl NodeMemory {
         if account.killed().is_some() {
             return Err(MemoryExceeded::Node { limit });
         }
-        if reserve(&self.used, limit, bytes) {
+        let fits = || {
+            let lent = self.lent.load(Ordering::Relaxed);
+            reserve(&self.used, limit.saturating_sub(lent), bytes)
+        };
+        self.follow_guests(self.used.load(Ordering::Relaxed).saturating_add(bytes));
+        if fits() {
+            return Ok(());
+        }
+        // The borrowers may have released memory since the last balance.
+        self.balance(self.used.load(Ordering::Relaxed));
+        if fits() {
             return Ok(());
         }
         if !self.reclaim(Some(account), bytes) {
@@ -134,20 +206,22 @@ impl NodeMemory {
         Ok(())
     }
 
-    /// Kills the guests that are furthest above their requests until `bytes` more will fit. If
-    /// `growing` itself would be a victim, this kills nobody and returns `false`.
+    pub(super) fn release(&self, bytes: u64) {
+        let before = self.used.fetch_sub(bytes, Ordering::Relaxed);
+        self.follow_guests(before - bytes);
+    }
+
+    /// Recalls loans and kills guests until `bytes` more will fit, beginning with whoever is furthest
+    /// above their request. If `growing` itself would be a victim, this kills nobody and returns
+    /// `false`.
     fn reclaim(&self, growing: Option<&MemoryAccount>, bytes: u64) -> bool {
         let killable = self.killable.lock();
         let limit = self.limit();
-        let mut missing = self
-            .used
-            .load(Ordering::Relaxed)
-            .saturating_add(bytes)
-            .saturating_sub(limit);
+        let mut missing = self.held().saturating_add(bytes).saturating_sub(limit);
         let own_excess = growing.map(MemoryAccount::excess);
         let mut candidates = Vec::new();
         for account in killable.iter().filter_map(Weak::upgrade) {
-            let used = account.used();
+            let used = account.charged();
             let excess = account.excess();
             // A guest that has already been killed is about to release its memory, so count that as
             // freed.
@@ -161,6 +235,11 @@ impl NodeMemory {
             }
         }
         candidates.sort_by_key(|(excess, ..)| Reverse(*excess));
+        let largest_excess = candidates.first().map(|(excess, ..)| *excess);
+        let recalled = self
+            .spare
+            .recall(missing, above_request(largest_excess.max(own_excess)));
+        missing = missing.saturating_sub(recalled);
         let mut victims = Vec::new();
         for (_, used, account) in candidates {
             if missing == 0 {
@@ -169,6 +248,11 @@ impl NodeMemory {
             missing = missing.saturating_sub(used);
             victims.push(account);
         }
+        if missing > 0 {
+            // Smaller borrowers go too. Those that were recalled above count again.
+            let wanted = recalled + missing;
+            missing = wanted.saturating_sub(self.spare.recall(wanted, above_request(own_excess)));
+        }
         if missing > 0 && growing.is_some() {
             return false;
         }
@@ -176,6 +260,23 @@ impl NodeMemory {
             victim.kill(MemoryExceeded::Node { limit });
         }
         true
+    }
+}
+
+fn above_request(excess: Option<i128>) -> u64 {
+    excess.map_or(0, |excess| u64::try_from(excess).unwrap_or(0))
+}
+
+impl Ledger for NodeMemory {
+    fn report(&self) -> Report {
+        let accounts = self.killable.lock();
+        let accounts = accounts.iter().filter_map(Weak::upgrade);
+        let amounts =
+            accounts.map(|account| (Arc::clone(account.owner().name()), account.charged()));
+        Report {
+            used: self.used.load(Ordering::Relaxed),
+            ..Report::new(MEMORY, self.limit(), amounts)
+        }
     }
 }
 

@@ -1,8 +1,8 @@
 //! Core dumps of guests that have trapped.
 //!
 //! A dump outlives its container and its pod's sandbox, because the user asks for it after the
-//! crash. The node keeps the last one of each container, until it expires or newer ones need the
-//! space. Dumps do not survive a restart of the node.
+//! crash. The node keeps the last one of each container, until its pod is deleted, it expires, or
+//! newer ones of its namespace need the space. Dumps do not survive a restart of the node.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -14,28 +14,36 @@ use std::time::{Duration, Instant};
 
 use coracle_api::Uid;
 use coracle_runtime::ContainerId;
+use coracle_runtime::budget::{Budget, Budgets, Exhausted, Guard, Owner, Resource};
 use parking_lot::Mutex;
 use tempfile::{NamedTempFile, TempPath};
 
 use crate::cpu::slices;
+use crate::memory::NodeMemory;
 
 /// The largest instance that is dumped, in bytes of memory. wasmtime builds the dump in the node's
 /// memory, and needs about twice its size for that.
 const MEMORY_BYTES_MAX: u64 = 128 << 20;
 /// The least time between two dumps of a running container. A service may trap in every request.
 const INTERVAL_MIN: Duration = Duration::from_mins(1);
-/// The most dumps that a node keeps.
-const KEPT_MAX: usize = 64;
 /// The most bytes of all of a node's dumps. They count toward no pod's disk limit.
-const KEPT_BYTES_MAX: usize = 1 << 30;
+const KEPT_BYTES_MAX: u64 = 1 << 30;
+/// On a small disk, they may take only its size divided by this.
+const DISK_DIVISOR: u64 = 10;
 /// How long a dump is kept. It holds whatever the guest has read, including Secrets.
 const LIFETIME: Duration = Duration::from_hours(24);
+
+const CORE_DUMPS: Resource = Resource::bytes("core dumps");
 
 /// Why a trap leaves no core dump.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DumpError {
     #[error("the instance has {0} bytes of memory, and the limit is {MEMORY_BYTES_MAX}")]
     TooLarge(u64),
+    #[error("the node cannot spare the {} MiB of memory that writing it takes", .0.div_ceil(1 << 20))]
+    NoMemory(u64),
+    #[error(transparent)]
+    NoSpace(#[from] Exhausted),
     #[error("wasmtime cannot serialize this instance")]
     Serialize,
     #[error("cannot write the file: {0}")]
@@ -47,6 +55,8 @@ pub(crate) enum DumpError {
 pub(crate) struct CoreDumps {
     /// A private directory that holds nothing else.
     dir: PathBuf,
+    space: Budget,
+    memory: Arc<NodeMemory>,
     /// Oldest first.
     kept: Mutex<VecDeque<Kept>>,
     /// Held while a dump is in memory, so that only one is.
@@ -54,12 +64,12 @@ pub(crate) struct CoreDumps {
 }
 
 #[derive(Debug)]
-struct Kept {
+pub(crate) struct Kept {
     pod: Uid,
     container: String,
     /// The file is deleted when this is dropped.
     path: TempPath,
-    bytes: usize,
+    space: Guard,
     written: Instant,
 }
 
@@ -70,9 +80,16 @@ impl Kept {
 }
 
 impl CoreDumps {
-    pub(crate) fn new(dir: PathBuf) -> Self {
+    pub(crate) fn new(
+        dir: PathBuf,
+        disk_bytes: u64,
+        budgets: &Budgets,
+        memory: Arc<NodeMemory>,
+    ) -> Self {
         Self {
             dir,
+            space: budgets.of(CORE_DUMPS, KEPT_BYTES_MAX.min(disk_bytes / DISK_DIVISOR)),
+            memory,
             kept: Mutex::default(),
             writing: Mutex::default(),
         }
@@ -91,34 +108,57 @@ impl CoreDumps {
         kept.retain(|dump| dump.written.elapsed() < LIFETIME);
     }
 
+    /// Removes the dumps of one pod, or of all. Dropping them deletes their files.
+    pub(crate) fn remove(&self, pod: Option<&Uid>) -> VecDeque<Kept> {
+        let mut kept = self.kept.lock();
+        let is_removed = |dump: &Kept| pod.is_none_or(|pod| dump.pod == *pod);
+        let (removed, rest) = kept.drain(..).partition(is_removed);
+        *kept = rest;
+        removed
+    }
+
     fn write(
         &self,
         id: &ContainerId,
+        owner: &Owner,
+        memory_bytes: u64,
         serialize: impl FnOnce() -> Vec<u8>,
     ) -> Result<(), DumpError> {
         let _writing = self.writing.lock();
+        let needed = 2 * memory_bytes;
+        let reserved = self.memory.compilations.try_reserve(needed);
+        let _reserved = reserved.ok_or(DumpError::NoMemory(needed))?;
         // wasmtime panics at a kind of global that the format cannot express.
         let dump = catch_unwind(AssertUnwindSafe(serialize)).map_err(|_| DumpError::Serialize)?;
+        let space = self.make_room(id, owner, dump.len() as u64)?;
         let mut file = NamedTempFile::new_in(&self.dir)?;
         file.write_all(&dump)?;
-        self.add(Kept {
+        self.kept.lock().push_back(Kept {
             pod: id.pod.clone(),
             container: id.container.clone(),
             path: file.into_temp_path(),
-            bytes: dump.len(),
+            space,
             written: Instant::now(),
         });
         Ok(())
     }
 
-    fn add(&self, new: Kept) {
+    /// Deletes the container's last dump, and then the oldest ones of its namespace until a new one
+    /// fits. Nothing is deleted for one that would not fit anyway.
+    fn make_room(&self, id: &ContainerId, owner: &Owner, bytes: u64) -> Result<Guard, Exhausted> {
         let mut kept = self.kept.lock();
-        kept.retain(|dump| !dump.is_of(&new.pod, &new.container));
-        kept.push_back(new);
-        let bytes = |kept: &VecDeque<Kept>| kept.iter().map(|dump| dump.bytes).sum::<usize>();
-        while kept.len() > KEPT_MAX || bytes(&kept) > KEPT_BYTES_MAX {
-            kept.pop_front();
+        let is_own = |dump: &Kept| dump.space.owner().name().namespace == owner.name().namespace;
+        let own = kept.iter().filter(|dump| is_own(dump));
+        let freeable: u64 = own.map(|dump| dump.space.amount()).sum();
+        if bytes <= self.space.available(owner) + freeable {
+            kept.retain(|dump| !dump.is_of(&id.pod, &id.container));
+            while bytes > self.space.available(owner)
+                && let Some(oldest) = kept.iter().position(is_own)
+            {
+                kept.remove(oldest);
+            }
         }
+        self.space.try_take(owner, bytes)
     }
 }
 
@@ -126,13 +166,15 @@ impl CoreDumps {
 #[derive(Debug)]
 pub(crate) struct CoreDumper {
     dumps: Arc<CoreDumps>,
+    owner: Owner,
     attempted: Mutex<Option<Instant>>,
 }
 
 impl CoreDumper {
-    pub(crate) fn new(dumps: Arc<CoreDumps>) -> Self {
+    pub(crate) fn new(dumps: Arc<CoreDumps>, owner: Owner) -> Self {
         Self {
             dumps,
+            owner,
             attempted: Mutex::default(),
         }
     }
@@ -159,7 +201,7 @@ impl CoreDumper {
         }
         // A call may still be running on its caller's task, which must not block.
         slices::has_files().await;
-        tokio::task::block_in_place(|| self.dumps.write(id, serialize))
+        tokio::task::block_in_place(|| self.dumps.write(id, &self.owner, memory_bytes, serialize))
     }
 }
 
@@ -176,17 +218,37 @@ mod tests {
     }
 
     #[test]
-    fn a_node_keeps_the_last_dump_of_its_most_recent_containers() {
+    fn a_node_keeps_the_last_dump_of_each_namespaces_most_recent_containers() {
         let dir = tempfile::tempdir().unwrap();
-        let dumps = CoreDumps::new(dir.path().to_owned());
-        for pod in 0..=KEPT_MAX {
-            dumps.write(&container(pod), || b"first".to_vec()).unwrap();
+        let memory = Arc::new(NodeMemory::new(u64::MAX));
+        let disk_bytes = 100 * DISK_DIVISOR;
+        let dumps = CoreDumps::new(
+            dir.path().to_owned(),
+            disk_bytes,
+            &Budgets::default(),
+            memory,
+        );
+        let write = |namespace, pod, dump: &[u8]| {
+            let owner = Owner::pod(namespace, "crashing");
+            dumps.write(&container(pod), &owner, 0, || dump.to_vec())
+        };
+        let files = || std::fs::read_dir(dir.path()).unwrap().count();
+        let has_dump = |pod| dumps.open(&container(pod).pod, "main").is_some();
+        write("shop", 0, b"first").unwrap();
+        for pod in 1..=10 {
+            write("lab", pod, &[0; 20]).unwrap();
         }
-        dumps.write(&container(1), || b"second".to_vec()).unwrap();
+        assert!(write("lab", 11, &[0; 80]).is_err());
+        assert_eq!([0, 7, 8, 10].map(has_dump), [true, false, true, true]);
 
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), KEPT_MAX);
-        assert!(dumps.open(&container(0).pod, "main").is_none());
-        let file = dumps.open(&container(1).pod, "main").unwrap().unwrap();
+        write("shop", 0, b"second").unwrap();
+        let file = dumps.open(&container(0).pod, "main").unwrap().unwrap();
         assert_eq!(io::read_to_string(file).unwrap(), "second");
+        assert_eq!(files(), 4);
+
+        dumps.remove(Some(&container(0).pod));
+        assert_eq!((has_dump(0), files()), (false, 3));
+        dumps.remove(None);
+        assert_eq!(files(), 0);
     }
 }

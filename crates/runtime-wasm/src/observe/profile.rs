@@ -11,6 +11,7 @@ use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use coracle_runtime::budget::Exhausted;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
@@ -20,8 +21,8 @@ use crate::cpu::slices::Slicing;
 
 /// The longest profile.
 pub(crate) const DURATION_MAX: Duration = Duration::from_mins(1);
-/// The most profiles that a node records at once.
-pub(crate) const CONCURRENT_MAX: usize = 4;
+/// The spare memory that a profile borrows for its samples and its JSON.
+pub(crate) const BORROWED_BYTES: u64 = 32 << 20;
 /// The most time that taking samples may cost, after which the profile ends early. This is the only
 /// available measure of the profiler's memory, which grows with the depth of the guest's stacks.
 const SAMPLING_TIME_MAX: Duration = Duration::from_millis(500);
@@ -40,8 +41,8 @@ pub enum ProfileError {
     VirtualTime,
     #[error("the container is already being profiled")]
     ContainerBusy,
-    #[error("the node is already recording {CONCURRENT_MAX} profiles")]
-    NodeBusy,
+    #[error(transparent)]
+    NoMemory(#[from] Exhausted),
     #[error(
         "the profile has no samples, because the guest was idle; give it work while the profile runs"
     )]

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use coracle_runtime::budget::{Exhausted, TakeError};
 use coracle_runtime::{ContainerError, ContainerId, ImageError, RuntimeError};
 use coracle_sandbox::pod_files::PathError;
 use coracle_sandbox::volume::VolumeError;
@@ -45,6 +46,10 @@ pub(super) enum PodError {
     Pull { image: String, cause: ImageError },
     #[error("the pull failed: {0}")]
     PullTask(JoinError),
+    #[error(transparent)]
+    PullSlot(#[from] TakeError),
+    #[error(transparent)]
+    ImageCopy(#[from] Exhausted),
     #[error("image {0:?} is not in the node's image store")]
     ImageNotFound(String),
     #[error("image {0:?} was removed in the meantime")]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use coracle_images::Image;
 use coracle_os::task::spawn_blocking;
+use coracle_runtime::budget::Owner;
 use coracle_runtime::canonical_image_name;
 use futures_util::future::BoxFuture;
 use wasmtime::component::InstancePre;
@@ -133,7 +134,9 @@ async fn check(
         FuelCounting::Off => shared.slicing.metering(),
     };
     let compiler = &shared.compiler;
-    let program = compiler.program(&image, metering, |_| ()).await;
+    let program = compiler
+        .program(&image, metering, &Owner::image(&image.name), |_| ())
+        .await;
     let program = program.map_err(LibraryError::of_compiling)?;
     if !program.missing.is_empty() {
         return Err(LibraryError::MissingImports(program.missing.clone()));

@@ -9,7 +9,7 @@ use coracle_os::task::spawn_blocking;
 use futures_util::future::BoxFuture;
 
 use super::WasmRuntime;
-use crate::observe::profile::{DURATION_MAX, ProfileError};
+use crate::observe::profile::{BORROWED_BYTES, DURATION_MAX, ProfileError};
 
 impl WasmRuntime {
     /// Samples the stacks of a running container's instances for `duration`, and returns a profile
@@ -28,8 +28,8 @@ impl WasmRuntime {
             let shared = &self.shared;
             let container = shared.running_container(pod, container);
             let container = container.ok_or(ProfileError::NotRunning)?;
-            let permit = shared.profiles.try_acquire();
-            let _permit = permit.map_err(|_| ProfileError::NodeBusy)?;
+            let loan = shared.memory.spare.loan(container.account.memory.owner());
+            loan.try_grow(BORROWED_BYTES)?;
             let recording = container.account.observer.profiler.start(&shared.slicing)?;
             tokio::select! {
                 biased;
@@ -50,5 +50,21 @@ impl WasmRuntime {
     /// Opens the core dump of a container's last dumped trap. Returns `None` if the node has none.
     pub fn core_dump(&self, pod: &Uid, container: &str) -> Option<io::Result<File>> {
         self.shared.core_dumps.as_ref()?.open(pod, container)
+    }
+
+    /// Deletes the core dumps of a pod that has been deleted.
+    pub fn remove_core_dumps(&self, pod: &Uid) {
+        self.remove_core_dumps_of(Some(pod));
+    }
+
+    /// Deletes the core dumps of one pod, or of all. This does not block.
+    pub(super) fn remove_core_dumps_of(&self, pod: Option<&Uid>) {
+        let Some(core_dumps) = &self.shared.core_dumps else {
+            return;
+        };
+        let removed = core_dumps.remove(pod);
+        if !removed.is_empty() {
+            self.shared.io.spawn_blocking(move || drop(removed));
+        }
     }
 }

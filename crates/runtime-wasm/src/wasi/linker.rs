@@ -19,6 +19,7 @@ use wasmtime_wasi_http::{WasiHttp, WasiHttpCtxView, WasiHttpView as _};
 
 use crate::container::exit;
 use crate::container::guest::Guest;
+use crate::http::body_stream;
 use crate::wasi::interface::Interfaces;
 use crate::wasi::offers::Calls;
 use crate::wasi::sockets::wasi1::{MODULE, enter};
@@ -155,7 +156,8 @@ fn add_wasi2(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     filesystem::add_wasi2_to_linker(linker)?;
     sockets::add_wasi2_to_linker(linker)?;
     environment::add_wasi2_to_linker(linker)?;
-    wasmtime_wasi_http::p2::add_only_http_to_linker_async(linker)
+    wasmtime_wasi_http::p2::add_only_http_to_linker_async(linker)?;
+    body_stream::add_to_linker(linker)
 }
 
 fn add_wasi3(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {

@@ -37,7 +37,7 @@ pub(crate) fn core() -> impl Iterator<Item = String> {
 
 /// Whether a guest may handle several calls at once, as WASI 0.3 guests do. Supporting this costs a
 /// fifth of the time of a short call, so other guests run without it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Calls {
     /// One call at a time.
     Single,

@@ -77,6 +77,55 @@ fn a_program_that_cannot_start_within_its_memory_limit_reports_what_it_needs() {
     );
 }
 
+/// Returns a world whose compiler is this shell script, and the directory in which that runs.
+#[cfg(unix)]
+fn with_compiler(script: &str) -> (World, tempfile::TempDir) {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("compiler");
+    std::fs::write(&file, format!("cd \"$(dirname \"$0\")\"; {script}")).unwrap();
+    let mut options = WasmOptions::default();
+    options.compiler = Some(coracle_runtime_wasm::CompilerCommand {
+        program: "sh".into(),
+        argument: file.display().to_string(),
+    });
+    let world = World::with(options);
+    let module = br#"(module (func (export "_start")))"#;
+    world.runtime.import("guest", module).unwrap();
+    (world, directory)
+}
+
+#[cfg(unix)]
+#[test]
+fn removing_a_sandbox_kills_the_compiler_that_it_waits_for() {
+    let (world, directory) = with_compiler("exec sleep 600 3>alive");
+    let alive = directory.path().join("alive");
+    let made = std::process::Command::new("mkfifo").arg(&alive).status();
+    assert!(made.unwrap().success());
+    world.send(RuntimeCommand::CreateContainer(Box::new(spec("guest"))));
+    // A named pipe opens when the compiler has started, and ends when it has exited.
+    let alive = std::fs::File::open(alive).unwrap();
+    world.send(RuntimeCommand::RemoveSandbox(POD.into()));
+    world.host.wait("SandboxRemoved", |event| {
+        matches!(event, RuntimeEvent::SandboxRemoved { .. }).then_some(())
+    });
+    let began = std::time::Instant::now();
+    std::io::read_to_string(alive).unwrap();
+    assert!(began.elapsed().as_secs() < 300);
+}
+
+#[cfg(unix)]
+#[test]
+fn a_compiler_that_crashes_or_returns_no_code_fails_only_the_container() {
+    for (script, message) in [
+        ("kill -9 $$", "the compiler has crashed"),
+        ("echo nothing", "corrupt"),
+    ] {
+        let (world, _directory) = with_compiler(script);
+        let refusal = world.create(spec("guest")).unwrap_err();
+        assert!(refusal.message().contains(message), "{refusal:?}");
+    }
+}
+
 /// wasmtime's documentation says that Winch does not support epochs. It does, and the quick start
 /// depends on that.
 #[test]

@@ -126,10 +126,15 @@ fn each_start_has_the_files_of_the_layers_and_its_command_chooses_the_module() {
     );
     world.send(RuntimeCommand::MeasureStorage(spec("app").id.pod));
     let used = world.host.wait("StorageMeasured", |event| match event {
-        RuntimeEvent::StorageMeasured { used, .. } => Some(used.containers["main"]),
+        RuntimeEvent::StorageMeasured { used, .. } => Some(used.clone()),
         _ => None,
     });
-    assert!(used < 1 << 20, "the image's files do not count: {used}");
+    assert!(
+        used.total() < 1 << 20,
+        "the image's files do not count: {used:?}"
+    );
+    let size = world.runtime.list()[0].files.as_ref().unwrap().size;
+    assert_eq!(used.image_copies, size, "one copy for all restarts");
 }
 
 #[test]

@@ -20,6 +20,7 @@ mod platform;
 mod registry;
 mod replicated;
 mod services;
+mod slow_clients;
 mod socket_behaviours;
 mod sockets;
 mod standard_library;

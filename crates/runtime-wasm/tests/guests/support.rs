@@ -473,6 +473,7 @@ impl World {
         let image = wanted.to_owned();
         self.send(RuntimeCommand::PullImage {
             pull,
+            owner: coracle_runtime::budget::Owner::pod("default", POD),
             image,
             policy: with,
             logins: Vec::new(),

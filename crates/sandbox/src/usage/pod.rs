@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 
 use cap_std::ambient_authority;
 use cap_std::fs::Dir;
+use coracle_runtime::budget::{self, Exhausted, Guard, Owner};
 use coracle_runtime::{ClaimsUsage, ContainerSpec, Footprint, GUEST_ROOT_BYTES_MAX, StorageUsage};
 use parking_lot::Mutex;
 
@@ -36,6 +37,14 @@ struct Meters {
     empty_dirs: BTreeMap<String, Meter>,
     /// Keyed by volume name.
     claims: BTreeMap<String, Claim>,
+    image_copies: BTreeMap<ImageCopy, Guard>,
+}
+
+/// Where a pod has a copy of an image's files.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ImageCopy {
+    Container(String),
+    Volume(String),
 }
 
 #[derive(Debug)]
@@ -133,6 +142,21 @@ impl PodUsage {
         meter
     }
 
+    /// Charges a copy of an image, in place of the previous one there, until the pod is gone.
+    pub fn charge_copy(
+        &self,
+        copy: ImageCopy,
+        bytes: u64,
+        budget: &budget::Budget,
+        owner: &Owner,
+    ) -> Result<(), Exhausted> {
+        let mut meters = self.meters.lock();
+        let guard = meters.image_copies.entry(copy);
+        let guard = guard.or_insert_with(|| budget.record(owner, 0));
+        guard.shrink_to(bytes);
+        guard.try_grow(bytes - guard.amount())
+    }
+
     /// The usage of the files that are removed with the pod.
     pub fn ephemeral(&self) -> StorageUsage {
         let meters = self.meters.lock();
@@ -141,6 +165,7 @@ impl PodUsage {
         StorageUsage {
             volumes: meters.empty_dirs.iter().map(bytes).collect(),
             containers: meters.roots.iter().map(bytes).collect(),
+            image_copies: meters.image_copies.values().map(Guard::amount).sum(),
             inodes: self.total.used().inodes,
             is_enforced: true,
             ..StorageUsage::default()

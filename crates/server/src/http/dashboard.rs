@@ -1,5 +1,5 @@
-//! The server side of the dashboard: its files, its sign-in, and the callers of Services. The page
-//! gets everything else from the API.
+//! The server side of the dashboard: its files, its sign-in, the callers of Services and the
+//! history. The page gets everything else from the API.
 //!
 //! A session is a bearer token, never a cookie. Browsers send cookies automatically and to every
 //! port of a host, including node ports.
@@ -25,6 +25,7 @@ use super::CertificateUser;
 use crate::http::HttpServer;
 
 pub(super) mod files;
+pub mod history;
 pub mod sessions;
 
 pub use sessions::Sessions;

@@ -1,4 +1,4 @@
-//! `/coracle/v1/why` and `/coracle/v1/status`, which are open to every authenticated user.
+//! `/coracle/v1/why`, `/status` and `/verdicts`, which are open to every authenticated user.
 //!
 //! The responses contain only facts that the caller could read with other requests, because the
 //! authorizer is consulted for each object, list and log.
@@ -16,7 +16,7 @@ use coracle_routes::Operation as _;
 use coracle_routes::table::{ListMembers, ListVolumes};
 use coracle_routes::types::{ExplainParameters, StatusParameters};
 use coracle_store::View;
-use coracle_why::{AuthorizedView, Explanation, KINDS, Lags, Log, Members, Overview};
+use coracle_why::{AuthorizedView, Explanation, KINDS, Lags, Log, Members, Overview, Verdicts};
 use tokio::time::timeout;
 use tower::ServiceExt as _;
 
@@ -52,6 +52,18 @@ pub(super) async fn status(
     let mut overview = caller.status(&scope.namespace).await;
     overview.unread.extend(caller.staleness());
     overview
+}
+
+pub(super) async fn verdicts(
+    server: &Arc<HttpServer>,
+    request: &Request,
+    scope: StatusParameters,
+) -> Verdicts {
+    let caller = Caller::new(server, request).await;
+    let members = caller.members().await;
+    caller.with_view(members.as_ref(), &[], |authorized| {
+        coracle_why::verdicts(authorized, &scope.namespace)
+    })
 }
 
 struct Caller<'a> {

@@ -10,6 +10,7 @@ use coracle_api::Status;
 use coracle_credentials::keyring::Credential;
 use coracle_engine::member_controller::listed_image;
 use coracle_engine::unavailable;
+use coracle_node_driver::image_copies::Requester;
 use coracle_node_driver::image_copies::{ImageRemover, ImportWarning};
 use coracle_node_driver::images::{ImageDetails, ImageRecord, with_imported};
 use coracle_routes::types::ImportedImage;
@@ -112,7 +113,7 @@ pub(super) async fn inspect(server: &HttpServer, name: String) -> Result<ImageDe
     let entry = listed_image(&server.replica.view(), &canonical);
     if entry.is_some_and(|entry| entry.version.architecture.is_none()) {
         copies
-            .provide(&name, &|| ())
+            .provide(&name, &Requester::silent(&canonical))
             .await
             .map_err(|error| unavailable(&error.to_string()))?;
     }

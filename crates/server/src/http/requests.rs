@@ -1,7 +1,6 @@
 //! The counts of the HTTP requests to workloads: for the dashboard, for other members, and for
 //! `/metrics`.
 
-use coracle_api::resources::PODS;
 use coracle_api::{ObjectKey, Status, UserInfo};
 use coracle_network::traffic::{CountedAt, Requests};
 use coracle_routes::types::{RequestCount, RequestList};
@@ -10,6 +9,7 @@ use coracle_telemetry::prometheus;
 
 use super::HttpServer;
 use super::dashboard::may_list;
+use crate::history::counted_object;
 
 /// Returns the counts of this process's Ingress and guests.
 pub(crate) fn local(server: &HttpServer) -> Vec<Requests> {
@@ -35,34 +35,24 @@ pub(super) async fn list(
     user: &UserInfo,
     namespace: &str,
 ) -> Result<RequestList, Status> {
-    // The name becomes part of the path that is authorized.
-    if !coracle_api::selector::is_dns_label(namespace) {
-        return Err(Status::bad_request("the query must name a namespace"));
-    }
+    check_namespace(namespace)?;
     let others = server.api.peers.requests().await;
     let complete = others.iter().all(Option::is_some);
     let view = server.replica.view();
     let shows_pods = may_list(server, &view, user, "pods", namespace);
     let shows_services = may_list(server, &view, user, "services", namespace);
-    let item = |counts: Requests| match &counts.counted_at {
-        CountedAt::Container(id) => {
-            let pod = view.by_uid(&id.pod)?;
-            let key = pod.key();
-            // A worker must not speak for the pods of other nodes.
-            let is_shown = shows_pods
-                && key.resource == PODS
-                && *key.namespace == *namespace
-                && pod.attribute("spec.nodeName") == counts.node;
-            is_shown.then(|| count("pods", &key.name, id.to_string(), &counts.usage))
-        }
-        CountedAt::Ingress {
-            namespace: of,
-            service,
-        } => {
-            let source = format!("{}/{service}", counts.node);
-            let is_shown = shows_services && of == namespace;
-            is_shown.then(|| count("services", service, source, &counts.usage))
-        }
+    let item = |counts: Requests| {
+        let key = counted_object(&view, &counts)?.key();
+        let (resource, source, is_shown) = match &counts.counted_at {
+            CountedAt::Container(id) => ("pods", id.to_string(), shows_pods),
+            CountedAt::Ingress { service, .. } => (
+                "services",
+                format!("{}/{service}", counts.node),
+                shows_services,
+            ),
+        };
+        (is_shown && *key.namespace == *namespace)
+            .then(|| count(resource, &key.name, source, &counts.usage))
     };
     let all = others.into_iter().flatten().flatten().chain(local(server));
     Ok(RequestList {
@@ -70,6 +60,14 @@ pub(super) async fn list(
         bounds_micros: HttpUsage::BOUNDS_MICROS.to_vec(),
         complete,
     })
+}
+
+/// Checks the name of a namespace, which becomes part of a path that is authorized.
+pub(super) fn check_namespace(namespace: &str) -> Result<(), Status> {
+    if coracle_api::selector::is_dns_label(namespace) {
+        return Ok(());
+    }
+    Err(Status::bad_request("the query must name a namespace"))
 }
 
 fn count(resource: &str, name: &str, source: String, usage: &HttpUsage) -> RequestCount {

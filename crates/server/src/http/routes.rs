@@ -291,6 +291,11 @@ impl<'a> Incoming<'a> {
                 let explanation = explain::why(server, &self.request, self.parameters(Explain));
                 reply(Explain, &Box::pin(explanation).await?)
             }
+            RouteId::ListVerdicts => {
+                let scope = self.parameters(ListVerdicts);
+                let verdicts = explain::verdicts(server, &self.request, scope);
+                reply(ListVerdicts, &Box::pin(verdicts).await)
+            }
             RouteId::ListPorts => {
                 let tcp = server.open_ports.tcp().into_iter().collect();
                 let address = server.node_port_address.map(|ip| ip.to_string());
@@ -533,6 +538,10 @@ impl<'a> Incoming<'a> {
                 let namespace = self.parameters(ListRequests).namespace;
                 let counts = requests::list(server, user, &namespace).await?;
                 reply(ListRequests, &counts)
+            }
+            RouteId::GetHistory => {
+                let history = dashboard::history::get(server, user, self.parameters(GetHistory));
+                reply(GetHistory, &Box::pin(history).await?)
             }
             RouteId::ListConnections => {
                 reply(ListConnections, &dashboard::calls(server, user).await)

@@ -22,7 +22,7 @@ use coracle_replica::replica::{Replica, stopping};
 use coracle_replica::supervisor::Supervisor;
 use coracle_routes::types::{NewToken, TokenRequest};
 use serde_json::{Value, json};
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 
 use super::dashboard::Sessions;
 use super::fair::{PriorityLevels, Turn};
@@ -49,7 +49,7 @@ pub struct Access {
     pub requests: PriorityLevels,
     /// Limits the number of WebAssembly images in memory, which are too large for
     /// [`crate::limits::Limits::body_bytes`].
-    pub image_uploads: Semaphore,
+    pub image_uploads: coracle_runtime::budget::Budget,
     /// The audit log, if it is enabled.
     pub audit: Option<Arc<AuditLog>>,
     /// Admits other machines, if the cluster can have any.
@@ -70,6 +70,8 @@ pub struct HttpServer {
     pub images: Arc<Images>,
     pub logs: Arc<LogStore>,
     pub metrics: Arc<Metrics>,
+    /// It stays empty unless the member listens, because only the dashboard shows it.
+    pub history: tokio::sync::Mutex<crate::history::History>,
     /// The faults injected for all clients, if administrators are allowed to inject them.
     pub faults: Option<Arc<Injector>>,
     /// Serves the key-value calls of pods on workers.

@@ -11,7 +11,7 @@ use coracle_api::Status;
 use coracle_node_driver::images::{
     ARCHIVE_BYTES_MAX, ARCHIVE_HEAD_BYTES, IMAGE_BYTES_MAX, ImageRecord, is_archive, is_for_docker,
 };
-use coracle_replica::replica::stopping;
+use coracle_runtime::budget::{Budget, Budgets, Owner, Resource, limit_with_share};
 use futures_util::{Stream, StreamExt as _, stream};
 
 use super::request_body::{RequestBody, timed_out, unreadable};
@@ -19,7 +19,12 @@ use crate::http::HttpServer;
 
 /// How many WebAssembly images a member receives concurrently. Each is held entirely in memory, so
 /// further uploads wait.
-pub const IMAGE_UPLOADS_MAX: usize = 2;
+const IMAGE_UPLOADS_MAX: u64 = 2;
+
+pub fn upload_slots(budgets: &Budgets) -> Budget {
+    let limit = limit_with_share(IMAGE_UPLOADS_MAX);
+    budgets.of(Resource::counted("upload slots"), limit)
+}
 
 /// Imports an uploaded image under `name`.
 pub async fn image(server: &HttpServer, name: &str, body: Body) -> Result<ImageRecord, Status> {
@@ -39,13 +44,9 @@ pub async fn image(server: &HttpServer, name: &str, body: Body) -> Result<ImageR
             .load(name, bounded(full_body, stall, ARCHIVE_BYTES_MAX))
             .await;
     }
-    let _permit = server
-        .access
-        .image_uploads
-        .acquire()
-        .await
-        .map_err(|_| stopping())?;
-    // No flow is charged, because the permit above already limits this memory.
+    let slot = server.access.image_uploads.take(&Owner::image(name), 1);
+    let _slot = slot.await.map_err(Status::internal)?;
+    // No flow is charged, because the slot already limits this memory.
     let bytes = RequestBody::admit(None, Body::from_stream(full_body))?
         .read(server, IMAGE_BYTES_MAX)
         .await?;

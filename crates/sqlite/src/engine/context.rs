@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use super::files::Files;
 use super::memory::Budget;
+use super::pace::Pace;
 use super::temporary::TemporaryFiles;
 
 thread_local! {
@@ -16,11 +17,12 @@ thread_local! {
     static STACK_START: Cell<usize> = const { Cell::new(0) };
 }
 
-/// The database, the memory and the temporary files of one session.
+/// The database, the memory, the pace and the temporary files of one session.
 #[derive(Clone, Debug)]
 pub(super) struct Context {
     pub(super) files: Arc<Files>,
     pub(super) budget: Arc<Budget>,
+    pub(super) pace: Arc<Pace>,
     pub(super) temporary: Arc<TemporaryFiles>,
 }
 

@@ -13,10 +13,10 @@ use tokio::sync::Semaphore;
 
 use super::files::{Files, Role};
 use super::session::Failure;
-use super::vfs;
+use super::{functions, vfs};
 
 /// The maximum length of a string, a blob or a row, in bytes.
-const VALUE_BYTES_MAX: i32 = 16 << 20;
+pub(super) const VALUE_BYTES_MAX: i32 = 16 << 20;
 /// The maximum length of one statement, in bytes.
 const STATEMENT_BYTES_MAX: i32 = 1 << 20;
 /// The limits on what SQLite handles by recursion, since a blocking thread has a small stack.
@@ -133,6 +133,7 @@ impl Database {
 
 /// Prepares a connection for untrusted statements and schemas.
 pub(super) fn restrict(connection: &Connection) -> rusqlite::Result<()> {
+    functions::install(connection)?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
     connection.set_limit(Limit::SQLITE_LIMIT_LENGTH, VALUE_BYTES_MAX)?;
     connection.set_limit(Limit::SQLITE_LIMIT_SQL_LENGTH, STATEMENT_BYTES_MAX)?;

@@ -1,4 +1,5 @@
-//! SQLite's allocator, which charges each allocation to the client that causes it.
+//! SQLite's allocator, which charges each allocation to the client that causes it, and borrows it
+//! from the node's spare memory.
 //!
 //! SQLite's own heap limit applies to the whole process, so it cannot tell pods apart. An
 //! allocation that is made outside [`Context::enter`](super::context::Context::enter) is not
@@ -12,8 +13,12 @@ use std::ptr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use coracle_runtime::budget::{Borrower, Exhausted, Loan, Owner, SpareMemory};
+use parking_lot::Mutex;
 use rusqlite::ffi;
+use tokio_util::sync::CancellationToken;
 
+use super::MEMORY_MIN;
 use super::context::{Context, stack_used};
 
 /// The bytes of stack beyond which a session's allocations fail, which ends its statement.
@@ -23,14 +28,64 @@ use super::context::{Context, stack_used};
 /// nothing may need several times the stack of the pass that built the same tree.
 pub(super) const STACK_BYTES_MAX: usize = 384 << 10;
 
+/// An allocation of this many bytes fails once its statement is canceled. A statement without a
+/// loop has no other point at which it could stop.
+const LARGE_BYTES: usize = 64 << 10;
+/// How many times the node holds a result while it sends it: as rows, as a frame, and as what the
+/// receiver has read.
+const RESULT_COPIES: usize = 3;
+/// Why the sessions of a client end when its memory is recalled.
+pub(crate) const RECALLED: &str =
+    "the database's node ran short of memory, and took back what the pod's connections were using";
+
 /// The bytes that SQLite and the unsent results may hold for one client.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Budget {
     limit: AtomicUsize,
     used: AtomicUsize,
+    loan: Loan,
+    /// Set if the last refusal was the node's, and not one of `limit`.
+    shortage: Mutex<Option<Exhausted>>,
+    /// Ends the client's sessions.
+    pub(super) recalled: CancellationToken,
+}
+
+impl Borrower for Budget {
+    fn loan(&self) -> &Loan {
+        &self.loan
+    }
+
+    fn give_back(&self, _bytes: u64) -> u64 {
+        let bytes = self.loan.bytes();
+        if bytes > MEMORY_MIN {
+            self.recalled.cancel();
+        }
+        if self.recalled.is_cancelled() {
+            bytes
+        } else {
+            0
+        }
+    }
 }
 
 impl Budget {
+    pub(super) fn new(spare: &SpareMemory, owner: &Owner) -> Arc<Self> {
+        let budget = Arc::new(Self {
+            limit: AtomicUsize::new(0),
+            used: AtomicUsize::new(0),
+            loan: spare.loan(owner),
+            shortage: Mutex::default(),
+            recalled: CancellationToken::new(),
+        });
+        spare.add(Arc::<Self>::downgrade(&budget));
+        budget
+    }
+
+    /// Returns why the node has refused memory since the last call, if it has.
+    pub(super) fn take_shortage(&self) -> Option<Exhausted> {
+        self.shortage.lock().take()
+    }
+
     pub(super) fn limit(&self) -> usize {
         self.limit.load(Ordering::Relaxed)
     }
@@ -43,19 +98,34 @@ impl Budget {
         self.limit.store(bytes, Ordering::Relaxed);
     }
 
-    fn reserve(&self, bytes: usize) -> bool {
+    /// Counts bytes toward the limit, and borrows them `copies` times.
+    fn reserve(&self, bytes: usize, copies: usize) -> bool {
         let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= self.limit());
-        self.used
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
-            .is_ok()
+        let counted = self
+            .used
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        let Ok(before) = counted else {
+            *self.shortage.lock() = None;
+            return false;
+        };
+        let borrowed = (bytes * copies) as u64;
+        if before as u64 + borrowed <= MEMORY_MIN {
+            self.loan.overdraw(borrowed);
+        } else if let Err(exhausted) = self.loan.try_grow(borrowed) {
+            self.used.fetch_sub(bytes, Ordering::Relaxed);
+            *self.shortage.lock() = Some(exhausted);
+            return false;
+        }
+        true
     }
 
-    fn release(&self, bytes: usize) {
+    fn release(&self, bytes: usize, copies: usize) {
+        self.loan.shrink((bytes * copies) as u64);
         self.used.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
 
-/// Memory outside SQLite that counts toward a budget, until it is released or dropped.
+/// The memory of a result, which counts toward a budget, until it is released or dropped.
 #[derive(Debug)]
 pub(super) struct Reservation {
     budget: Arc<Budget>,
@@ -73,7 +143,7 @@ impl Reservation {
 
     /// Returns `false`, and changes nothing, if the budget has no room.
     pub(super) fn grow(&mut self, bytes: usize) -> bool {
-        let fits = self.budget.reserve(bytes);
+        let fits = self.budget.reserve(bytes, RESULT_COPIES);
         if fits {
             self.bytes += bytes;
         }
@@ -81,7 +151,8 @@ impl Reservation {
     }
 
     pub(super) fn release(&mut self) {
-        self.budget.release(std::mem::take(&mut self.bytes));
+        self.budget
+            .release(std::mem::take(&mut self.bytes), RESULT_COPIES);
     }
 }
 
@@ -128,17 +199,21 @@ extern "C" fn allocate(size: c_int) -> *mut c_void {
     let Some(layout) = layout(size) else {
         return ptr::null_mut();
     };
+    let is_canceled = || Context::with_current(|context| context.pace.cancel.is_cancelled());
+    if size >= LARGE_BYTES && is_canceled() == Some(true) {
+        return ptr::null_mut();
+    }
     let budget = Context::with_current(|context| Arc::clone(&context.budget));
     if budget
         .as_ref()
-        .is_some_and(|budget| stack_used() > STACK_BYTES_MAX || !budget.reserve(layout.size()))
+        .is_some_and(|budget| stack_used() > STACK_BYTES_MAX || !budget.reserve(layout.size(), 1))
     {
         return ptr::null_mut();
     }
     // SAFETY: the layout includes the header, so its size is not zero.
     let Some(start) = ptr::NonNull::new(unsafe { alloc::alloc(layout) }) else {
         if let Some(budget) = budget {
-            budget.release(layout.size());
+            budget.release(layout.size(), 1);
         }
         return ptr::null_mut();
     };
@@ -160,7 +235,7 @@ unsafe extern "C" fn free(memory: *mut c_void) {
     let header = unsafe { start.read() };
     let layout = layout(header.size).expect("the memory was allocated with this layout");
     if let Some(budget) = header.budget {
-        budget.release(layout.size());
+        budget.release(layout.size(), 1);
     }
     // SAFETY: this is the pointer and the layout of `allocate`.
     unsafe { alloc::dealloc(start.cast(), layout) };
@@ -204,6 +279,7 @@ mod tests {
 
     use super::*;
     use crate::engine::files::Files;
+    use crate::engine::pace::Pace;
     use crate::engine::temporary::{TemporaryFiles, TemporaryStorage};
 
     /// Returns whether an allocation succeeds below this many frames of at least 4 KiB.
@@ -232,7 +308,8 @@ mod tests {
         };
         let context = Context {
             files: Arc::new(Files::new(volume)),
-            budget: Arc::default(),
+            budget: Budget::new(&SpareMemory::default(), &Owner::pod("shop", "web")),
+            pace: Arc::new(Pace::new(CancellationToken::new(), Arc::default())),
             temporary: Arc::new(TemporaryFiles::new(storage, Arc::default())),
         };
         context.budget.set_limit(1 << 20);

@@ -4,7 +4,7 @@
 //! reply then waits until the volume confirms them, so concurrent commits share a round trip.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_os::thread::cpu_nanos;
@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use rusqlite::fallible_iterator::FallibleIterator as _;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::types::ValueRef;
-use rusqlite::{Batch, Connection, ErrorCode, Statement, TransactionState, params_from_iter};
+use rusqlite::{
+    Batch, Connection, ErrorCode, InterruptHandle, Statement, TransactionState, params_from_iter,
+};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
@@ -26,14 +28,13 @@ use super::database::{
 };
 use super::files::{File, Role};
 use super::import::{Import, ImportError};
-use super::memory::{Reservation, STACK_BYTES_MAX};
+use super::memory::{RECALLED, Reservation, STACK_BYTES_MAX};
+use super::pace::{Pace, STATEMENT_TIMEOUT};
 use super::policy::{self, Refusal, Verdict};
 use super::temporary::{TemporaryFiles, TemporaryStorage};
 use super::{Client, acquire, initialize};
 use crate::protocol::{ImportStep, RESULT_BYTES_MAX, Ran, Reply, Request, Settings};
 
-/// How long one request may run.
-pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long a statement waits for the writers before it.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of SQLite's instructions between two checks for cancellation.
@@ -94,7 +95,6 @@ struct Supervision {
     is_trusted: bool,
     refuses_transactions: bool,
     new_virtual_table: NewVirtualTable,
-    deadline: Option<Instant>,
     refusal: Option<Refusal>,
     settings: Settings,
     may_leave_state: bool,
@@ -191,6 +191,7 @@ impl Session {
         let context = Context {
             files: Arc::clone(&database.files),
             budget: Arc::clone(&client.budget),
+            pace: Arc::new(Pace::new(cancel.clone(), Arc::clone(&client.cpu))),
             temporary: Arc::new(temporary),
         };
         let _entered = context.enter();
@@ -199,7 +200,7 @@ impl Session {
         let connect = || -> Result<Connection, Failure> {
             let mut connection = database.connect(client.budget.limit())?;
             counters.install(&connection)?;
-            supervise(&mut connection, &supervision, cancel.clone())?;
+            supervise(&mut connection, &supervision, &context.pace)?;
             for (name, value) in settings {
                 connection.pragma_update(None, name, value)?;
             }
@@ -227,6 +228,12 @@ impl Session {
             client: Arc::clone(client),
             _slot: slot,
         })
+    }
+
+    /// Returns a handle that stops the running statement at its next loop, however slow its
+    /// instructions are.
+    pub(crate) fn interrupt_handle(&self) -> InterruptHandle {
+        self.connection.get_interrupt_handle()
     }
 
     pub(crate) fn in_transaction(&self) -> bool {
@@ -282,9 +289,9 @@ impl Session {
         let is_script = matches!(request, Request::Script(_));
         *self.supervision.lock() = Supervision {
             refuses_transactions: is_script && was_in_transaction,
-            deadline: Some(Instant::now() + STATEMENT_TIMEOUT),
             ..Supervision::default()
         };
+        let _paced = self.context.pace.begin();
         let began = cpu_nanos();
         let result = match request {
             Request::Execute { sql, parameters } => match parameters.decode() {
@@ -412,7 +419,7 @@ impl Session {
                 self.import = Some(import);
             }
             (ImportStep::Commit, Some(import)) => {
-                import.commit(should_stop(&self.supervision, self.turn.cancel.clone()))?;
+                import.commit(self.context.pace.handler())?;
             }
             _ => return Err(Failure::Unexpected),
         }
@@ -568,29 +575,16 @@ impl<'a> Results<'a> {
     }
 }
 
-/// Applies the policy, the deadline and cancellation to a connection's statements.
+/// Applies the policy and the pace to a connection's statements.
 fn supervise(
     connection: &mut Connection,
     supervision: &Arc<Mutex<Supervision>>,
-    cancel: CancellationToken,
+    pace: &Arc<Pace>,
 ) -> rusqlite::Result<()> {
     let shared = Arc::clone(supervision);
     let authorize = move |context: AuthContext<'_>| shared.lock().authorize(&context);
     connection.authorizer(Some(authorize))?;
-    let should_stop = should_stop(supervision, cancel);
-    connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_stop))
-}
-
-/// Returns a progress handler that interrupts a canceled or overdue request.
-fn should_stop(
-    supervision: &Arc<Mutex<Supervision>>,
-    cancel: CancellationToken,
-) -> impl FnMut() -> bool + use<> {
-    let shared = Arc::clone(supervision);
-    move || {
-        let deadline = shared.lock().deadline;
-        cancel.is_cancelled() || deadline.is_some_and(|deadline| Instant::now() > deadline)
-    }
+    connection.progress_handler(INSTRUCTIONS_PER_CHECK, Some(pace.handler()))
 }
 
 /// Fails if the statement that was just compiled would create one virtual table too many.
@@ -630,6 +624,23 @@ fn terminated(mut sql: String) -> Result<String, Failure> {
 }
 
 fn describe(failure: &Failure, context: &Context) -> DatabaseError {
+    let shortage = context.budget.take_shortage();
+    if context.budget.recalled.is_cancelled() {
+        return DatabaseError::Statement(format!("out of memory: {RECALLED}"));
+    }
+    if let Some(exhausted) = shortage {
+        match failure {
+            Failure::NoRoomForResult => {
+                return DatabaseError::Statement(format!(
+                    "out of memory: {exhausted}; a statement with RETURNING has still made its changes"
+                ));
+            }
+            Failure::Sqlite(error) if error.sqlite_error_code() == Some(ErrorCode::OutOfMemory) => {
+                return DatabaseError::Statement(format!("out of memory: {exhausted}"));
+            }
+            _ => {}
+        }
+    }
     let Failure::Sqlite(error) = failure else {
         return DatabaseError::Statement(failure.to_string());
     };

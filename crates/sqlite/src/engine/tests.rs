@@ -1,19 +1,23 @@
 //! Sessions on a volume in memory.
 
 mod import;
+mod resources;
 mod seeds;
 mod temporary;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
+use coracle_runtime::budget::{Budgets, Owner};
 use coracle_runtime::{DatabaseError, SqlValue};
 use coracle_volume::{Backend, Block, FileError, FileSystem, MemoryVolume, Mount, Operation, Tree};
 use futures_util::FutureExt as _;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::{CLIENT_RUNNING_MAX, OpenDatabases, RUNNING_MAX, Session, TemporaryStorage};
+use super::{
+    Account, CLIENT_RUNNING_MAX, Client, OpenDatabases, RUNNING_MAX, Session, TemporaryStorage,
+};
 use crate::protocol::{Parameters, Reply, Request, Settings};
 
 const MIB: u64 = 1 << 20;
@@ -25,7 +29,9 @@ static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 struct Node {
     databases: OpenDatabases,
     volume: Arc<dyn FileSystem>,
+    budgets: Budgets,
     memory_limit: u64,
+    cpu_millis: Option<u64>,
     storage: TemporaryStorage,
 }
 
@@ -38,12 +44,24 @@ impl Node {
         Self {
             databases: OpenDatabases::default(),
             volume,
+            budgets: Budgets::default(),
             memory_limit: 16 * MIB,
+            cpu_millis: None,
             storage: TemporaryStorage {
                 directory: std::env::temp_dir(),
                 limit: 64 * MIB,
             },
         }
+    }
+
+    /// Returns the client of a pod that is alone in its namespace.
+    fn client(&self, name: &str) -> Arc<Client> {
+        let account = Account {
+            owner: Owner::pod(name, name),
+            memory_limit: self.memory_limit,
+            cpu_millis: self.cpu_millis,
+        };
+        self.databases.client(name, &account, &self.budgets)
     }
 
     fn try_open(
@@ -53,7 +71,7 @@ impl Node {
         cancel: CancellationToken,
     ) -> Result<Session, DatabaseError> {
         let _runtime = RUNTIME.enter();
-        let client = self.databases.client(client, self.memory_limit);
+        let client = self.client(client);
         Session::open(
             self.databases.database(&self.volume),
             &client,
@@ -224,14 +242,14 @@ fn the_unsent_results_of_a_client_share_its_memory() {
 
 #[test]
 fn busy_clients_leave_a_thread_for_one_that_has_none() {
-    let databases = OpenDatabases::default();
-    let take_all_threads = |number: usize| -> Vec<_> {
-        let client = databases.client(&number.to_string(), 16 * MIB);
+    let node = Node::new();
+    let take_all_threads = |number: u64| -> Vec<_> {
+        let client = node.client(&number.to_string());
         std::iter::from_fn(|| client.thread().now_or_never()).collect()
     };
     let clients = RUNNING_MAX / CLIENT_RUNNING_MAX + 1;
     let threads: Vec<_> = (0..clients).map(take_all_threads).collect();
-    assert_eq!(threads[0].len(), CLIENT_RUNNING_MAX);
+    assert_eq!(threads[0].len() as u64, CLIENT_RUNNING_MAX);
     assert!(threads.iter().all(|taken| !taken.is_empty()));
 }
 

@@ -1,12 +1,48 @@
-//! The memory and the disk space that a client gets on the writer's node.
+//! The memory, the CPU time and the disk space that a client gets on the writer's node.
 
 use coracle_api::typed::{Pod, ResourceRequirements};
 use coracle_api::{Fields, Uid};
 use coracle_engine::worker::is_own_pod;
 use coracle_runtime::GUEST_ROOT_BYTES_MAX;
+use coracle_runtime::budget::Owner;
 use coracle_store::View;
 
-use super::MEMORY_DEFAULT;
+use super::{MEMORY_DEFAULT, USER_PREFIX};
+use crate::engine::Account;
+
+/// Returns the account of a client, or `None` if it is a pod that the view does not have.
+pub(super) fn account_of(view: &View, client: &str, memory_limit: u64) -> Option<Account> {
+    if let Some(user) = client.strip_prefix(USER_PREFIX) {
+        return Some(Account {
+            owner: Owner::new("user", "", user),
+            memory_limit,
+            cpu_millis: None,
+        });
+    }
+    let pod = view.by_uid(&Uid::from(client))?;
+    let fields = pod.fields(Fields::Only(&[("spec", Fields::All)]));
+    Some(Account {
+        owner: Owner::pod(&pod.key().namespace, &pod.key().name),
+        memory_limit,
+        cpu_millis: cpu_limit(Pod(&fields)),
+    })
+}
+
+/// Returns the pod's own CPU limit, or else the highest among its containers. An init container
+/// counts only if it has one.
+fn cpu_limit(pod: Pod<'_>) -> Option<u64> {
+    let millis = |resources: ResourceRequirements<'_>| {
+        let millis = resources.limits().get("cpu")?.millis();
+        u64::try_from(millis).ok().filter(|millis| *millis > 0)
+    };
+    let spec = pod.spec();
+    let all_have_one = spec
+        .containers()
+        .all(|one| millis(one.resources()).is_some());
+    let limits = spec.init_and_main_containers();
+    let highest = limits.filter_map(|one| millis(one.resources())).max();
+    millis(spec.resources()).or(highest.filter(|_| all_have_one))
+}
 
 /// Bounds the memory limit that a worker states for a pod. Returns `None` if the pod is not the
 /// worker's.
@@ -55,6 +91,18 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn statements_have_a_cpu_limit_only_if_all_containers_or_their_pod_have_one() {
+        let limited = |cpu: &str| json!({"resources": {"limits": {"cpu": cpu}}});
+        let containers = [limited("100m"), limited("250m")];
+        let mut pod = json!({"spec": {"initContainers": [{}], "containers": containers}});
+        assert_eq!(cpu_limit(Pod(&pod)), Some(250));
+        pod["spec"]["containers"][0] = json!({});
+        assert_eq!(cpu_limit(Pod(&pod)), None);
+        pod["spec"]["resources"] = json!({"limits": {"cpu": "1"}});
+        assert_eq!(cpu_limit(Pod(&pod)), Some(1_000));
+    }
 
     #[test]
     fn a_workers_pod_gets_no_more_memory_than_its_spec_allows() {

@@ -8,15 +8,16 @@ use coracle_api::Uid;
 use coracle_engine::worker::is_own_pod;
 use coracle_runtime::{ByteStream, DatabaseError};
 use futures_util::future::BoxFuture;
+use rusqlite::InterruptHandle;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
 use super::Gateway;
-use super::limits::{granted_memory, user_disk};
+use super::limits::{account_of, granted_memory, user_disk};
 use super::link::{Link, Profile, Source};
 use super::pool::UNUSED_TIMEOUT;
-use crate::engine::{Client, Database, Session, TemporaryStorage};
+use crate::engine::{Client, Database, RECALLED, Session, TemporaryStorage, run_statement};
 use crate::protocol::{
     Channel, Frame, OPEN_BYTES_MAX, Open, REQUEST_BYTES_MAX, Reply, Request, Target, Writer,
 };
@@ -70,9 +71,14 @@ async fn serve_stream(gateway: Arc<Gateway>, mut channel: Channel, peer: Peer) -
             Err(reply) => return respond(&mut channel, reply).await,
         };
         respond(&mut channel, Reply::Done).await?;
+        let cancel = backend.cancellation();
         loop {
             let patience = backend.patience();
-            let request = timeout(patience, channel.receive::<Request>(REQUEST_BYTES_MAX)).await;
+            let request = timeout(patience, channel.receive::<Request>(REQUEST_BYTES_MAX));
+            let Some(request) = cancel.run_until_cancelled(request).await else {
+                drop(backend);
+                return respond(&mut channel, ended(RECALLED)).await;
+            };
             let reply = match request {
                 Ok(Ok(Request::Close)) => break,
                 Ok(Ok(Request::Renew)) => {
@@ -141,6 +147,14 @@ impl Backend {
         }
     }
 
+    /// Returns a token that is canceled when the node recalls the session's memory.
+    fn cancellation(&self) -> CancellationToken {
+        match self {
+            Self::Local(local) => local.cancel.clone(),
+            Self::Relay(_) => CancellationToken::new(),
+        }
+    }
+
     /// Returns how long the client may take to send its next request.
     fn patience(&self) -> Duration {
         let session = match self {
@@ -191,8 +205,9 @@ struct Local {
     database: Arc<Database>,
     client: Arc<Client>,
     runtime: Handle,
-    /// Interrupts the running request when this is dropped.
-    _cancel: DropGuard,
+    /// These two stop the running request when this is dropped.
+    cancel: CancellationToken,
+    interrupt: InterruptHandle,
 }
 
 impl Local {
@@ -211,21 +226,30 @@ impl Local {
         let not_running = || ended(format!("node {node:?} is not running"));
         let volumes = member.volumes_of(&node).ok_or_else(not_running)?;
         let directory = member.temporary_directory(&node).ok_or_else(not_running)?;
-        drop(member);
+        let find_account = || account_of(&member.state(), client, open.memory_limit);
+        let mut account = find_account();
+        // The pod's own member may be ahead of this one.
+        if account.is_none() {
+            let caught_up = member.catch_up().await;
+            caught_up.map_err(|status| ended(status.message))?;
+            account = find_account();
+        }
+        let account = account.ok_or(Reply::Refused(DatabaseError::AccessDenied))?;
         let databases = Arc::clone(&gateway.databases);
-        let client = databases.client(client, open.memory_limit);
+        let client = databases.client(client, &account, &member.budgets());
+        drop(member);
         let runtime = gateway.runtime.clone();
-        let permits = client.thread().await;
+        let thread = client.thread().await.map_err(ended)?;
         let opening = gateway
             .runtime
             .spawn_blocking(move || -> Result<Self, Reply> {
-                let _permits = permits;
+                let _thread = thread;
                 let mounted = volumes.mount(&volume, epoch);
                 let mounted = mounted.map_err(|error| ended(format!("node {node:?}: {error}")))?;
                 let database = databases.database(&mounted);
                 let capacity = mounted.usage().map_err(ended)?.capacity;
                 let limit = open.disk_limit.unwrap_or(user_disk(capacity));
-                let cancel = CancellationToken::new();
+                let cancel = client.cancellation();
                 let session = Session::open(
                     Arc::clone(&database),
                     &client,
@@ -240,11 +264,12 @@ impl Local {
                         .map_or(Reply::Refused(error), Reply::Ended)
                 })?;
                 Ok(Self {
+                    interrupt: session.interrupt_handle(),
                     session: Some(session),
                     database,
                     client,
                     runtime,
-                    _cancel: cancel.drop_guard(),
+                    cancel,
                 })
             });
         opening.await.map_err(ended)?
@@ -252,16 +277,19 @@ impl Local {
 
     async fn handle(&mut self, request: Request) -> Reply {
         // The requests that have the threads may all be waiting for this writer to finish.
-        let permits = if self.session.as_ref().is_some_and(Session::is_writer) {
+        let thread = if self.session.as_ref().is_some_and(Session::is_writer) {
             None
         } else {
-            Some(self.client.thread().await)
+            match self.client.thread().await {
+                Ok(thread) => Some(thread),
+                Err(error) => return ended(error),
+            }
         };
         let Some(mut session) = self.session.take() else {
             return ended("the previous request did not finish");
         };
-        let running = self.runtime.spawn_blocking(move || {
-            let _permits = permits;
+        let running = run_statement(&self.runtime, move || {
+            let _thread = thread;
             let reply = session.handle(request);
             (session, reply)
         });
@@ -277,6 +305,10 @@ impl Local {
 
 impl Drop for Local {
     fn drop(&mut self) {
+        self.cancel.cancel();
+        if self.session.is_none() {
+            self.interrupt.interrupt();
+        }
         // Rolling back, abandoning an import and deleting temporary tables may all block.
         if let Some(session) = self
             .session

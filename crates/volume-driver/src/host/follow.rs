@@ -9,6 +9,7 @@ use coracle_api::Uid;
 use coracle_base::Rng;
 use coracle_disk::{ErrorKind, volume};
 use coracle_engine::member_controller::{CopyCall, CopyOutcome, PlacedVolume};
+use coracle_runtime::budget::{Exhausted, Owner};
 use coracle_volume::copy::StartError;
 use coracle_volume::placement::{CopyState, Duty, Identity, Report, StoreId};
 
@@ -20,6 +21,8 @@ use crate::threads::Threads;
 /// How long a copy stays closed after its disk has failed. Without a pause, its report would change
 /// as fast as the API takes it.
 const REOPEN_DELAY: Duration = Duration::from_secs(5);
+/// A copy keeps its log, its lock, a writer of blocks and two idle readers open.
+const COPY_DESCRIPTORS: u64 = 5;
 
 /// A copy that is not running although it should.
 #[derive(Clone, Debug)]
@@ -27,6 +30,7 @@ pub(super) struct Failure {
     name: CopyName,
     /// When to open it again, or `None` if it is lost.
     retry_at: Option<Instant>,
+    lacks_descriptors: bool,
 }
 
 impl Failure {
@@ -34,6 +38,7 @@ impl Failure {
         Self {
             name: name.clone(),
             retry_at: Some(Instant::now() + REOPEN_DELAY),
+            lacks_descriptors: false,
         }
     }
 
@@ -46,8 +51,12 @@ impl Failure {
             Some(_) => CopyState::Stalled,
             None => CopyState::Lost,
         };
+        let report = Report {
+            lacks_descriptors: self.lacks_descriptors,
+            ..Report::new(self.name.identity, state)
+        };
         CopyOutcome {
-            report: Some(Report::new(self.name.identity, state)),
+            report: Some(report),
             must_retry: self.retry_at.is_some(),
         }
     }
@@ -61,6 +70,8 @@ enum OpenFailure {
     Start(#[from] StartError),
     #[error("cannot start the threads for volumes: {0}")]
     Threads(#[from] io::Error),
+    #[error(transparent)]
+    Descriptors(#[from] Exhausted),
 }
 
 impl OpenFailure {
@@ -68,7 +79,7 @@ impl OpenFailure {
         match self {
             Self::Files(error) => error.kind() == ErrorKind::Corrupt,
             Self::Start(_) => true,
-            Self::Threads(_) => false,
+            Self::Threads(_) | Self::Descriptors(_) => false,
         }
     }
 }
@@ -187,12 +198,17 @@ impl VolumeHost {
         if open.is_some_and(|copy| copy.has_failed()) {
             return Err(Failure::stalled(name));
         }
+        let lacked_descriptors = earlier.as_ref().is_some_and(|it| it.lacks_descriptors);
         if let Some(failure) = earlier.filter(|failure| failure.holds_for(name)) {
             return Err(failure);
         }
         self.open(volume, name, placed).map_err(|error| {
-            tracing::error!(volume, %error, "cannot open this node's copy of a volume");
             let mut failure = Failure::stalled(name);
+            failure.lacks_descriptors = matches!(error, OpenFailure::Descriptors(_));
+            // A namespace may have hundreds of such copies, and each is tried again and again.
+            if !(failure.lacks_descriptors && lacked_descriptors) {
+                tracing::error!(volume, %error, "cannot open this node's copy of a volume");
+            }
             if error.is_damage() {
                 failure.retry_at = None;
             }
@@ -206,14 +222,21 @@ impl VolumeHost {
         name: &CopyName,
         placed: &PlacedVolume,
     ) -> Result<Arc<RunningCopy>, OpenFailure> {
+        let owner = match placed.claim.split_once('/') {
+            Some((namespace, claim)) => Owner::claim(namespace, claim),
+            None => Owner::new("volume", "", volume),
+        };
+        let descriptors = (self.take_descriptors)(&owner, COPY_DESCRIPTORS)?;
         let opened = volume::open(&self.files.path_of(name), name.identity.copy.into())?;
         let host = Surroundings {
             volume: volume.to_owned(),
             node: self.node.clone(),
             clock: self.clock.clone(),
             threads: self.threads()?,
+            queued: Arc::new(self.spare_memory.loan(&owner)),
             wanted: self.wanted.clone(),
             limits: self.limits,
+            _descriptors: descriptors,
         };
         let rng = Rng::seeded(random());
         let started = RunningCopy::start(host, name.clone(), opened, &placed.placement, rng);

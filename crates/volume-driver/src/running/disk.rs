@@ -70,7 +70,11 @@ impl RunningCopy {
         {
             disk.is_committing = true;
             let copy = Arc::clone(self);
-            runtime.spawn_blocking(move || copy.commit(log));
+            // A new thread inherits the priority of the one that starts it, and this one may run a
+            // guest or a statement at a low priority.
+            runtime.spawn(async move {
+                tokio::task::spawn_blocking(move || copy.commit(log));
+            });
         }
         if !disk.tasks.is_empty() && !disk.is_running_task {
             disk.is_running_task = true;

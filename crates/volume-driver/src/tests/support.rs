@@ -14,6 +14,7 @@ use coracle_engine::member_controller::{CopyCall, HistoryPoint, PlacedVolume};
 use coracle_peers::Peers;
 use coracle_raft::MemberId;
 use coracle_replica::clock::Clock;
+use coracle_runtime::budget::{Budget, Resource};
 use coracle_volume::copy::Limits;
 use coracle_volume::placement::{Demand, NodeState, Observed, Placement};
 use coracle_volume::{FileSystem, InodeId, Name, NewInode, Permissions, Volumes as _};
@@ -70,8 +71,12 @@ impl Cluster {
             node: NODES[node].into(),
             member: member(node),
             directory: self.directory.path().join(NODES[node]),
+            spare_memory: coracle_runtime::budget::SpareMemory::default(),
             peers: Arc::clone(&self.peers),
             clock: Clock::system(),
+            take_descriptors: |owner, count| {
+                Budget::new(Resource::counted("file descriptors"), 100).try_take(owner, count)
+            },
             limits: Limits {
                 checkpoint_bytes: 256 << 10,
                 tail_entries: 0,

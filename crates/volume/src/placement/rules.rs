@@ -394,7 +394,10 @@ impl Placement {
     fn release_closed_writer(&mut self, observed: &Observed) {
         let writer = self.writer.and_then(|writer| self.copy(writer));
         let report = writer.and_then(|copy| observed.report_of(copy));
-        if report.is_some_and(|it| *it == Report::new(it.identity, CopyState::Stalled)) {
+        let is_closed = |it: &Report| {
+            it.lacks_descriptors || *it == Report::new(it.identity, CopyState::Stalled)
+        };
+        if report.is_some_and(is_closed) {
             self.writer = None;
         }
     }

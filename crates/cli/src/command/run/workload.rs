@@ -307,11 +307,17 @@ impl<'a> Workload<'a> {
         let namespace = &self.options.namespace;
         let mut patience = Patience::new(print_line);
         loop {
-            let explanation = connection.why("deployment", namespace, &self.name).await?;
+            let mut explanation = connection.why("deployment", namespace, &self.name).await?;
             if explanation.verdict == Verdict::Healthy {
                 return Ok(true);
             }
             if patience.is_over(&explanation) {
+                if self.manager == Manager::Dev {
+                    // The terminal already shows the log, and the earlier versions' failures.
+                    explanation.logs.clear();
+                    explanation.incidents.clear();
+                    explanation.timeline.clear();
+                }
                 why::print(&explanation);
                 return Ok(false);
             }

@@ -33,6 +33,8 @@ enum Refusal {
     Nested,
     #[error("Flyway would skip it and refinery would run it, and no V file has its version")]
     AmbiguousUndo,
+    #[error("it may undo a migration whose up file is missing; add that file, or rename this one")]
+    UnpairedUndo,
     #[error("Flyway's placeholders are not supported")]
     Placeholder,
     #[error("the directive {0:?} is not supported")]

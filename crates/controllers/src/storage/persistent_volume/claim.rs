@@ -5,7 +5,6 @@ use std::sync::Arc;
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS, STORAGE_CLASSES};
 use coracle_api::storage::{self, BOUND_BY_CONTROLLER, CLAIM_PROTECTION, Decoded, attribute};
 use coracle_api::typed::{PersistentVolume, PersistentVolumeClaim, StorageClass};
-use coracle_api::workload::pod::is_terminal;
 use coracle_api::{Object, ObjectKey};
 use coracle_store::View;
 use serde_json::{Value, json};
@@ -13,7 +12,7 @@ use serde_json::{Value, json};
 use super::{provision, uses};
 use crate::Action;
 use crate::object::{is_held_by, notice, patch, patch_status, read, set_finalizer, warning};
-use crate::storage::scope::Owner;
+use crate::storage::scope::database_users;
 
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 
@@ -31,7 +30,7 @@ pub(super) fn reconcile(
     };
     let mut in_use = None;
     if is_held_by(object, CLAIM_PROTECTION) && !view.list(&PODS, Some(&key.namespace)).any(mounts) {
-        let Some(pod) = database_user(view, object, claim) else {
+        let Some(pod) = database_users(view, object).next() else {
             return vec![set_finalizer(object, CLAIM_PROTECTION, false)];
         };
         // `kubectl describe` lists only the pods that mount a claim.
@@ -47,24 +46,6 @@ pub(super) fn reconcile(
     };
     actions.extend(in_use);
     actions
-}
-
-/// Returns a pod that may open the claim's database. A pending pod counts too, because nothing
-/// would keep it from starting on a new, empty database.
-fn database_user<'a>(
-    view: &'a View,
-    object: &Object,
-    claim: PersistentVolumeClaim<'_>,
-) -> Option<&'a Arc<Object>> {
-    // A claim that is not bound has no data, and its pods are waiting for a new one.
-    if !claim.is_database() || claim.status().phase() != "Bound" {
-        return None;
-    }
-    view.list(&PODS, Some(&object.key().namespace)).find(|pod| {
-        !is_terminal(pod.attribute("status.phase"))
-            && pod.metadata().deletion_grace_period_seconds != Some(0)
-            && Owner::of_pod(view, pod).may_open(object)
-    })
 }
 
 fn find_volume(view: &View, object: &Object, claim: PersistentVolumeClaim<'_>) -> Vec<Action> {

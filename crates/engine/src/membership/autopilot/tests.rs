@@ -208,6 +208,31 @@ fn a_removed_member_leaves_and_a_leader_transfers_leadership_first() {
     assert_eq!(setting.next_step(), "nothing", "one of two would be awake");
     let mut setting = Setting::new(&[1], &[2], &[(1, gone), (2, AUTO)]);
     assert_eq!(setting.next_step(), "nothing", "nobody would vote");
+    assert_eq!(setting.after(secs(5)), "2 Voter");
+}
+
+#[test]
+fn one_of_two_voters_gives_up_its_vote_before_it_leaves() {
+    let records = [(1, AUTO), (2, Wants::Removed)];
+    let mut setting = Setting::new(&[1, 2], &[], &records);
+    assert_eq!(setting.next_step(), "2 Learner");
+    let mut setting = Setting::new(&[1], &[2], &records);
+    assert_eq!(setting.next_step(), "2 Outside");
+}
+
+#[test]
+fn the_younger_of_the_last_two_members_gives_up_its_vote_unless_it_was_promoted() {
+    let gone = Wants::Removed;
+    for (records, expected) in [
+        ([(1, Wants::Voter), (2, AUTO), (3, gone)], "2 Learner"),
+        ([(1, AUTO), (2, AUTO), (3, Wants::Worker)], "2 Learner"),
+        ([(1, AUTO), (2, Wants::Voter), (3, gone)], "nothing"),
+    ] {
+        let mut setting = Setting::new(&[1, 2], &[], &records);
+        assert_eq!(setting.next_step(), expected, "{records:?}");
+    }
+    let mut setting = Setting::new(&[1, 2], &[3], &[(1, AUTO), (2, AUTO), (3, AUTO)]);
+    assert_eq!(setting.next_step(), "nothing", "a third is catching up");
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use coracle_api::Uid;
 use coracle_api::ingress::CONTROLLER;
+use coracle_runtime::budget::SpareMemory;
 use coracle_runtime::{
     Connecting, Opening, Responder, Runtime, RuntimeCommand, SessionSpec, StreamSpec,
 };
@@ -19,9 +20,9 @@ use serde_json::{Value, json};
 use tokio_util::compat::FuturesAsyncReadCompatExt as _;
 
 use super::*;
-use crate::Pods;
 use crate::dialer::PodPort;
 use crate::testing::{duplex, plane, view_of};
+use crate::{Pods, ServiceBuffers};
 
 #[derive(Clone, Debug, Default)]
 struct Pod {
@@ -203,6 +204,42 @@ fn slow(pauses: impl Iterator<Item = u64> + Send + 'static) -> HttpBody {
         Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"x")))
     };
     Box::pin(StreamBody::new(stream::iter(pauses).then(byte)).map_err(Into::into))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_response_that_is_not_read_keeps_its_services_memory_until_its_client_is_disconnected() {
+    let spare = SpareMemory::default();
+    spare.set_limit(0);
+    let mut site = Site::new();
+    site.proxy.pool = Pool::new(Arc::new(DataPlane {
+        buffers: ServiceBuffers::new(spare.clone()),
+        ..Arc::into_inner(plane(view_of(&[]), Pod::default(), None)).unwrap()
+    }));
+    let client = Client {
+        address: [192, 0, 2, 1].into(),
+        port: 80,
+        is_https: false,
+    };
+    // A Service is guaranteed the memory of four requests.
+    for _ in 0..4 {
+        let switched = Switched {
+            running: TaskTracker::new(),
+            closed: CancellationToken::new(),
+        };
+        let request = Request::get("/").header("host", "shop.example");
+        let request = request.body(full_body("")).unwrap();
+        let response = site.proxy.respond(&site.routes, client, &switched, request);
+        let unread = response.await.into_body().frame().await;
+        tokio::spawn(async move {
+            switched.closed.cancelled().await;
+            drop(unread);
+        });
+    }
+    assert!(spare.lent() >= 1 << 20);
+
+    let began = tokio::time::Instant::now();
+    assert!(site.send(Request::get("/")).await.starts_with("200"));
+    assert_eq!(began.elapsed().as_secs(), 2);
 }
 
 #[tokio::test(start_paused = true)]

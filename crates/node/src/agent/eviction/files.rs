@@ -83,7 +83,7 @@ impl PodFiles {
 
     pub(super) fn set_ephemeral(&mut self, pod: &Uid, used: &StorageUsage) {
         let amount = self.amount(Footprint {
-            bytes: used.total(),
+            bytes: used.total().saturating_add(used.image_copies),
             inodes: used.inodes,
         });
         let files = self.pods.entry(pod.clone()).or_default();

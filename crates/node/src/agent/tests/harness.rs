@@ -14,6 +14,7 @@ use coracle_api::{
     Attributes, GroupResource, Object, ObjectKey, Request, Revision, WatchEvent, resources, storage,
 };
 use coracle_base::{Instant, Now, Rng, Timestamp};
+use coracle_runtime::budget::Owner;
 use coracle_runtime::{
     ContainerId, ContainerSpec, Footprint, ProbeResult, RuntimeCommand, RuntimeEvent, RuntimeKind,
     Sandbox, StorageUsage, StoredImage, Usage, VolumeSource,
@@ -103,6 +104,10 @@ pub(super) struct Harness {
     pub(super) added_bytes: BTreeMap<&'static str, u64>,
     /// The images that the runtime can remove.
     pub(super) images: Vec<StoredImage>,
+    /// The size of each pod's copies of images.
+    pub(super) image_copies: BTreeMap<&'static str, u64>,
+    /// The owner of each pull, in order.
+    pub(super) pull_owners: Vec<Owner>,
 }
 
 impl Harness {
@@ -191,6 +196,8 @@ impl Harness {
             claim_bytes: BTreeMap::new(),
             added_bytes: BTreeMap::new(),
             images: Vec::new(),
+            image_copies: BTreeMap::new(),
+            pull_owners: Vec::new(),
         };
         harness.step(Input::Tick);
         harness
@@ -668,7 +675,10 @@ impl Harness {
             RuntimeCommand::KillContainer(id) => {
                 self.note(&format!("{}/{} is killed", id.container, id.instance));
             }
-            RuntimeCommand::PullImage { image, .. } => self.note(&format!("pull {image}")),
+            RuntimeCommand::PullImage { image, owner, .. } => {
+                self.pull_owners.push(owner.clone());
+                self.note(&format!("pull {image}"));
+            }
             RuntimeCommand::CreateContainer(spec) => {
                 self.specs
                     .insert(spec.id.container.clone(), (**spec).clone());
@@ -726,10 +736,9 @@ impl Harness {
                 )
             })),
             RuntimeEvent::StorageMeasured { pod, used } => {
-                let bytes = pod
-                    .as_str()
-                    .strip_prefix("uid-")
-                    .and_then(|pod| self.used.get(pod));
+                let pod = pod.as_str().strip_prefix("uid-").unwrap_or_default();
+                let bytes = self.used.get(pod);
+                used.image_copies = self.image_copies.get(pod).copied().unwrap_or(0);
                 used.containers
                     .extend(bytes.map(|bytes| ("c".to_owned(), *bytes)));
                 used.inodes = small_files(bytes.copied().unwrap_or(0)).inodes;

@@ -2,10 +2,12 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use coracle_runtime::{PullId, RuntimeEvent};
 use expect_test::expect;
 use serde_json::{Value, json};
 
 use super::harness::{Harness, pod, secs};
+use crate::Input;
 use crate::fake::Script;
 
 /// Returns the type and data of a pull Secret for a registry user.
@@ -46,6 +48,46 @@ fn a_private_image_is_pulled_once_its_secret_is_there() {
         +3s Normal Started Container started
     "#]]);
     assert_eq!(h.status("web")["phase"], "Running");
+}
+
+#[test]
+fn a_shared_pull_shows_its_queue_to_each_pod_and_ends_with_the_last_one() {
+    let mut h = Harness::new();
+    let script = Script {
+        pull_takes: Some(secs(600)),
+        ..Script::runs()
+    };
+    h.script("slow", script);
+    let add = |h: &mut Harness, name| {
+        let mut pod = pod(name);
+        pod["spec"]["containers"][0]["image"] = json!("slow");
+        h.apply(pod);
+        h.advance(secs(1));
+    };
+    let report = |h: &mut Harness, queue: Option<&str>| {
+        let pull = PullId(0);
+        let queue = queue.map(str::to_owned);
+        h.step(Input::Runtime(RuntimeEvent::ImageQueued { pull, queue }));
+        h.advance(secs(1));
+    };
+    let message = |h: &Harness, name| {
+        h.status(name)["containerStatuses"][0]["state"]["waiting"]["message"].clone()
+    };
+    add(&mut h, "first");
+    report(&mut h, Some("the slots"));
+    add(&mut h, "second");
+    for name in ["first", "second"] {
+        assert_eq!(message(&h, name), "Image \"slow\" is waiting for the slots");
+    }
+    report(&mut h, None);
+    assert_eq!(message(&h, "second"), Value::Null);
+
+    let [owner] = <[_; 1]>::try_from(h.pull_owners.clone()).unwrap();
+    for (name, has_ended) in [("first", false), ("second", true)] {
+        h.delete(name, 30);
+        h.advance(secs(1));
+        assert_eq!(owner.has_ended(), has_ended);
+    }
 }
 
 #[test]

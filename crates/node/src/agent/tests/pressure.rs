@@ -85,6 +85,28 @@ fn each_signal_sets_its_condition_until_five_minutes_after_the_shortage() {
 }
 
 #[test]
+fn a_plugin_is_admitted_and_kept_under_any_pressure_unless_it_needs_the_disk() {
+    let plugin = |name: &str, denied: &str| {
+        let mut pod = pod(name);
+        pod["metadata"]["labels"] = json!({"coracle.dev/plugin": name});
+        pod["metadata"]["annotations"] = json!({"coracle.dev/denied-capabilities": denied});
+        pod
+    };
+    let mut h = Harness::new();
+    h.used.insert("busy", 500 * MIB);
+    h.apply(plugin("busy", "files"));
+    run(&mut h, "web", 10, None, json!({}));
+    assert_eq!(evicted_by(&mut h, Signal::Memory), ["web"]);
+
+    measure(&mut h, Signal::NodeDisk, 0, 2);
+    h.apply(plugin("new", "files"));
+    h.apply(plugin("with-disk", "listening"));
+    h.run_until_idle();
+    let is_rejected = |name: &str| h.status(name)["reason"] == "Evicted";
+    assert_eq!(["new", "with-disk"].map(is_rejected), [false, true]);
+}
+
+#[test]
 fn a_brief_shortage_changes_nothing() {
     let mut h = Harness::new();
     run(&mut h, "web", 500, None, json!({}));
@@ -230,6 +252,15 @@ fn a_full_disk_spares_a_pod_without_files_but_not_one_that_may_fill_a_host_path(
         evicted_by(&mut h, Signal::NodeDisk),
         ["much", "little", "host"]
     );
+}
+
+#[test]
+fn a_full_disk_evicts_the_pod_with_a_large_copy_of_its_image_first() {
+    let mut h = Harness::new();
+    run(&mut h, "little", 2, None, json!({}));
+    run(&mut h, "unpacked", 0, None, json!({}));
+    h.image_copies.insert("unpacked", 100 * MIB);
+    assert_eq!(evicted_by(&mut h, Signal::NodeDisk), ["unpacked", "little"]);
 }
 
 #[test]

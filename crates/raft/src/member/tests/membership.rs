@@ -195,3 +195,17 @@ fn a_member_that_decided_alone_once_does_not_do_so_again_after_a_restart() {
     group.pass(500);
     assert_eq!(group.leader(), None);
 }
+
+#[test]
+fn the_last_voter_leads_after_a_restart_without_the_member_that_gave_up_its_vote() {
+    let mut group = Group::new(2);
+    group.run_until(|group| group.leader().is_some());
+    let last = group.leader().unwrap();
+    let other = (1..=2).map(MemberId).find(|id| *id != last).unwrap();
+    group.change(1, &[(other.0, MemberKind::Learner)]);
+    group.run_until(|group| group.members[&last].membership().is_decided_by(last));
+
+    group.down = vec![other];
+    group.restart(last, 9);
+    group.run_until(|group| group.leader() == Some(last));
+}

@@ -5,10 +5,13 @@ use std::path::Path;
 
 use coracle_base::Timestamp;
 use coracle_images::{Image, ImageStore};
+use coracle_runtime::budget::{Budgets, Owner};
 use tokio::time::sleep;
 
 use super::*;
 use crate::compiler::Compiler;
+#[cfg(target_arch = "x86_64")]
+use crate::compiler::child::Supervisor;
 use crate::compiler::engine::Engines;
 use crate::cpu::slices::{Metering, Slicing};
 use crate::wasi::interface::Interfaces;
@@ -44,7 +47,14 @@ impl Node {
         let images = Arc::new(ImageStore::open(None, None).unwrap());
         let engines = Engines::new(1, 1 << 20, Slicing::Fuel, Interfaces::default());
         let compiled = options.state_dir.clone();
-        let mut compiler = Compiler::new(compiled, unloaded, images, Arc::new(engines), &options);
+        let mut compiler = Compiler::new(
+            compiled,
+            unloaded,
+            images,
+            Arc::new(engines),
+            &options,
+            &Budgets::default(),
+        );
         let unloader = Arc::get_mut(&mut compiler.unloader).unwrap();
         unloader.idle_loaded_max = 2;
         unloader.in_use_max = 1;
@@ -68,7 +78,10 @@ impl Node {
 
     async fn library(&self, name: &str) -> Arc<Program> {
         let image = self.import(name);
-        let program = self.compiler.program(&image, Metering::Virtual, |_| ());
+        let owner = Owner::pod("shop", "plugin");
+        let program = self
+            .compiler
+            .program(&image, Metering::Virtual, &owner, |_| ());
         program.await.unwrap()
     }
 
@@ -216,9 +229,11 @@ async fn optimized_code_replaces_quick_code_that_was_unloaded() {
     let node = Node::new(IN_MEMORY);
     let compiler = &node.compiler;
     let digest = node.import("idle").digest;
-    let read = compiler.read(Engines::flavor, digest, Metering::Off);
+    let read = compiler.read(Engines::flavor, digest, Metering::Off, Owner::image("idle"));
     let (job, _) = read.unwrap();
-    let program = compiler.quick_program(&job).unwrap();
+    let program = compiler
+        .quick_program(&job, &Supervisor::default())
+        .unwrap();
     compiler.unloader.track(&program);
     sleep(A_WHILE).await;
     assert!(!is_loaded(&program));
@@ -227,7 +242,9 @@ async fn optimized_code_replaces_quick_code_that_was_unloaded() {
     drop(quick);
 
     sleep(A_WHILE).await;
-    compiler.switch_to_optimized(&program, 0).unwrap();
+    compiler
+        .switch_to_optimized(&program, 0, &Supervisor::default())
+        .unwrap();
     sleep(A_WHILE).await;
     assert!(!is_loaded(&program));
     let optimized = compiler.load(&program).await.unwrap();

@@ -4,9 +4,9 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use coracle_runtime::budget::Bucket;
 use parking_lot::Mutex;
 
-use super::bucket::Bucket;
 use super::{NANOS_PER_MILLI, PERIOD};
 
 /// The CPU limit of a container or a pod. The default is no limit, which takes no lock to check.

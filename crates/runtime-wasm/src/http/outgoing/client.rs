@@ -46,7 +46,7 @@ const PING_WAIT: Duration = Duration::from_secs(15);
 /// guest chooses the hosts.
 const CACHED_MAX: usize = 128;
 /// The maximum number of response bytes that the host reads ahead of the guest.
-const READ_AHEAD_BYTES: u32 = 256 << 10;
+pub(super) const READ_AHEAD_BYTES: u32 = 256 << 10;
 /// The window of an HTTP/2 connection. It covers all of a pod's requests, so an unread response
 /// cannot stall the others.
 const CONNECTION_WINDOW_BYTES: u32 = READ_AHEAD_BYTES * 1_024;

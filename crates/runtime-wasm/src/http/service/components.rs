@@ -25,8 +25,8 @@ use crate::http::membership::Components;
 use crate::http::reuse::Pool;
 use crate::http::router::Route;
 
-/// How many bytes of a file are read at a time for one response.
-const CHUNK_BYTES: usize = 128 << 10;
+/// How many bytes of a file are read at a time for one response. The request's charge covers it.
+const CHUNK_BYTES: usize = 64 << 10;
 
 impl Service {
     /// Adds the components of the container's application, if it has one.

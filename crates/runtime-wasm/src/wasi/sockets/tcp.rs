@@ -360,6 +360,7 @@ impl TcpSocket {
         }
         match std::mem::replace(&mut self.state, State::New) {
             State::Bound(mut bound) => {
+                self.net.platform.report_listener(bound.at);
                 // A listener on loopback is unreachable for clients, so it does not make the
                 // container ready.
                 let decides_readiness =

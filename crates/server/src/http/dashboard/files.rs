@@ -26,6 +26,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "dom.js",
     "events.js",
     "health.js",
+    "history.js",
     "icon.svg",
     "index.html",
     "keyboard.js",
@@ -36,10 +37,13 @@ pub(super) const FILES: &[(&str, &str)] = files![
     "main.js",
     "object.js",
     "overview.js",
+    "plots.js",
     "requests.js",
+    "revisions.js",
     "screen.js",
     "style.css",
     "terminal.js",
+    "usage.js",
     "why.js",
 ];
 

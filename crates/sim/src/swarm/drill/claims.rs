@@ -157,10 +157,6 @@ impl ClaimRun<'_> {
         let members = self.run.c.member_ids();
         let mut spare = members.clone();
         spare.retain(|member| self.is_spare(*member));
-        // A replacement can leave two voters, and then both are needed.
-        if spare.is_empty() {
-            return self.under_faults();
-        }
         let victim = self.run.pick(&spare);
         let mut surviving = self.claims_that_survive(victim);
         let other = self.any_member();
@@ -206,10 +202,7 @@ impl ClaimRun<'_> {
         let leaving = self.any_member();
         let node = self.run.c.node_of(leaving);
         let is_dead = self.run.c.member_ids().len() >= COPIES && self.run.coin();
-        // An only voter can leave only if its successor asks for a vote.
-        let is_alone = self.run.plan.members == 1;
-        let wants = if is_alone { Wants::Voter } else { Wants::Auto };
-        self.run.c.join_machine(wants);
+        self.run.c.join_machine(Wants::Auto);
         if is_dead {
             self.run.c.discard(leaving);
             self.run.c.want(leaving, Wants::Removed);
@@ -227,9 +220,6 @@ impl ClaimRun<'_> {
                 volume.is_some_and(|volume| volume.placement.copy_on(&node).is_none())
             });
         }
-        self.wait_until("the cluster has another voter", |c| {
-            c.statuses()[0].membership.voters.len() > 1
-        });
         self.run.c.want(leaving, Wants::Removed);
         self.wait_until("a removed machine exits", |c| !c.is_on(leaving));
         self.run.c.discard(leaving);
@@ -460,7 +450,7 @@ impl ClaimRun<'_> {
                 .iter()
                 .map(|status| &status.membership)
                 .all(|group| {
-                    !group.is_joint() && group.voters.len() >= voters && group.members() == members
+                    !group.is_joint() && group.voters.len() == voters && group.members() == members
                 })
         });
         // A member may still be paused, or its disk slow.

@@ -44,6 +44,9 @@ impl Purpose {
         if is_undo(stem, siblings) {
             return Ok(Self::Undo);
         }
+        if lacks_its_up_file(stem, siblings) {
+            return Err(Refusal::UnpairedUndo);
+        }
         // An undo file of an unknown form gets here too. It is refused later, because it has the
         // same version as its migration.
         Version::of(stem)
@@ -64,4 +67,13 @@ fn is_undo(stem: &str, siblings: &[String]) -> bool {
             .strip_suffix("down")
             .is_some_and(|start| siblings.contains(&format!("{start}up.sql"))),
     }
+}
+
+/// Whether a file is named like the undo files of its directory, although it has nothing to undo.
+fn lacks_its_up_file(stem: &str, siblings: &[String]) -> bool {
+    ['_', '-'].into_iter().any(|separator| {
+        let up = format!("{separator}up.sql");
+        stem.ends_with(&format!("{separator}down"))
+            && siblings.iter().any(|name| name.ends_with(&up))
+    })
 }

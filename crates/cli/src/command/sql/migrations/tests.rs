@@ -83,6 +83,16 @@ fn one_doubtful_name_refuses_the_whole_directory() {
 }
 
 #[test]
+fn a_down_file_without_its_up_file_refuses_the_whole_directory() {
+    for names in [
+        "1_a_up.sql 1_a_down.sql 2_b_down.sql",
+        "1-a-up.sql 2-b-down.sql",
+    ] {
+        assert_refused(names, "", "up file is missing");
+    }
+}
+
+#[test]
 fn one_doubtful_line_refuses_the_whole_directory() {
     for (line, reason) in [
         ("-- Down", "may undo"),

@@ -1,11 +1,11 @@
-//! A token bucket that can go into debt. A guest that overruns its quota pays the debt off by
+//! A token bucket that can go into debt. Work that overruns its quota pays the debt off by
 //! waiting before its next slice.
 
 use std::time::{Duration, Instant};
 
 /// A token bucket that refills at a fixed rate.
 #[derive(Debug)]
-pub(super) struct Bucket {
+pub struct Bucket {
     per_second: u64,
     /// The maximum number of tokens that accumulate while nothing runs: one period's worth.
     capacity: i128,
@@ -19,7 +19,7 @@ const SCALE: i128 = 1_000_000_000;
 
 impl Bucket {
     /// Creates a full bucket.
-    pub(super) fn new(per_second: u64, period: Duration, now: Instant) -> Self {
+    pub fn new(per_second: u64, period: Duration, now: Instant) -> Self {
         let capacity = i128::from(per_second) * period.as_nanos() as i128;
         Self {
             per_second,
@@ -30,14 +30,14 @@ impl Bucket {
     }
 
     /// Changes the rate. The level stays, so a resize forgives no debt.
-    pub(super) fn set_rate(&mut self, per_second: u64, period: Duration) {
+    pub fn set_rate(&mut self, per_second: u64, period: Duration) {
         *self = Self {
             level: self.level,
             ..Self::new(per_second, period, self.filled)
         };
     }
 
-    pub(super) fn spend(&mut self, units: u64) {
+    pub fn spend(&mut self, units: u64) {
         self.level -= i128::from(units) * SCALE;
     }
 
@@ -45,7 +45,7 @@ impl Bucket {
     ///
     /// The target is half rather than full so that a late timer does not overflow the bucket, which
     /// would lower the long-run rate.
-    pub(super) fn pause(&mut self, now: Instant) -> Option<Duration> {
+    pub fn pause(&mut self, now: Instant) -> Option<Duration> {
         let elapsed = now.saturating_duration_since(self.filled).as_nanos() as i128;
         self.filled = now;
         self.level = (self.level + elapsed * i128::from(self.per_second)).min(self.capacity);
@@ -61,6 +61,10 @@ impl Bucket {
 }
 
 #[cfg(test)]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "only the clock creates an `Instant`"
+)]
 mod tests {
     use super::*;
 

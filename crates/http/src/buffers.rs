@@ -1,0 +1,415 @@
+//! The memory that a server holds for its clients, borrowed from the node on behalf of a pod or a
+//! Service.
+//!
+//! Each request borrows a fixed amount until the last byte of its response has left the server.
+//! That amount is enough, because the server takes more of a response only as the client reads it.
+//! A request that does not fit waits, and disconnects the clients that have stopped reading.
+
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coracle_runtime::budget::{Borrower, Exhausted, Loan, Owner, SpareMemory, Unit};
+use http_body::{Body, Frame, SizeHint};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+/// A response is not polled while this many of its bytes wait for the client.
+pub const UNSENT_BYTES_MAX: usize = 32 << 10;
+/// The bytes that requests get even if the node has no spare memory, and as many for connections.
+const GUARANTEED_BYTES: u64 = 1 << 20;
+/// How long a client may leave a part of its response unread while the memory is needed.
+const STALL_MAX: Duration = Duration::from_secs(2);
+/// How long a request waits for memory.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+/// How often a waiting request looks for stalled clients, and for memory that others have released.
+const RETRY: Duration = Duration::from_millis(50);
+
+/// The memory for the requests and connections of one server.
+#[derive(Debug)]
+pub struct Buffers {
+    loan: Loan,
+    /// The most bytes for requests. Connections don't count, so idle ones cannot block requests.
+    limit: AtomicU64,
+    request_bytes: AtomicU64,
+    connection_bytes: AtomicU64,
+    transfers: Mutex<Vec<Weak<Progress>>>,
+    /// Held by the first waiting request. tokio's mutex is fair, so it doubles as the queue.
+    head: tokio::sync::Mutex<()>,
+    released: Notify,
+}
+
+/// Why a server has no memory for a request or a connection.
+#[derive(Clone, Debug, thiserror::Error)]
+pub enum NoRoom {
+    #[error("unfinished requests use all {} that the memory limit allows them", Unit::Bytes.format(*.0))]
+    Limit(u64),
+    #[error(transparent)]
+    Node(#[from] Exhausted),
+}
+
+/// Closes a client's connection. As an extension of a request, it lets a server in this process
+/// disconnect a proxy's client.
+#[derive(Clone, Debug, Default)]
+pub struct Disconnect(pub CancellationToken);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    Request,
+    Connection,
+}
+
+/// Bytes of a server's [`Buffers`], which are released when this is dropped.
+#[derive(Debug)]
+pub struct Charge {
+    buffers: Arc<Buffers>,
+    purpose: Purpose,
+    bytes: u64,
+}
+
+impl Buffers {
+    /// Creates buffers that only the node's spare memory limits.
+    pub fn new(spare: &SpareMemory, owner: &Owner) -> Arc<Self> {
+        let buffers = Arc::new(Self {
+            loan: spare.loan(owner),
+            limit: AtomicU64::new(u64::MAX),
+            request_bytes: AtomicU64::new(0),
+            connection_bytes: AtomicU64::new(0),
+            transfers: Mutex::default(),
+            head: tokio::sync::Mutex::new(()),
+            released: Notify::new(),
+        });
+        spare.add(Arc::<Self>::downgrade(&buffers));
+        buffers
+    }
+
+    /// Limits the bytes of all requests together.
+    pub fn set_limit(&self, bytes: u64) {
+        self.limit.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Charges the buffers of a connection.
+    pub fn connect(self: &Arc<Self>, bytes: u64) -> Result<Charge, NoRoom> {
+        self.charge(Purpose::Connection, bytes)
+    }
+
+    /// Charges a part of a body that exceeds its request's own amount, until the part is dropped.
+    pub fn attach(self: &Arc<Self>, bytes: Bytes) -> Result<Bytes, NoRoom> {
+        let charge = self.charge(Purpose::Request, bytes.len() as u64)?;
+        Ok(Bytes::from_owner(Guarded {
+            bytes,
+            _guard: charge,
+        }))
+    }
+
+    /// Waits until there are `bytes` for a request of this client.
+    pub async fn admit(
+        self: &Arc<Self>,
+        bytes: u64,
+        client: Disconnect,
+    ) -> Result<Transfer, NoRoom> {
+        // A new request does not overtake the waiting ones.
+        let is_first = self.head.try_lock().is_ok();
+        let charge = is_first.then(|| self.charge(Purpose::Request, bytes));
+        let charge = match charge {
+            Some(Ok(charge)) => charge,
+            // Boxed, so that the future of every request does not reserve space for waiting.
+            _ => Box::pin(self.wait_for(bytes)).await?,
+        };
+        let progress = Arc::new(Progress {
+            charge,
+            client,
+            unsent: Mutex::default(),
+        });
+        let mut transfers = self.transfers.lock();
+        // Prune finished transfers only when the vector would otherwise grow.
+        if transfers.len() == transfers.capacity() {
+            transfers.retain(|transfer| transfer.strong_count() > 0);
+        }
+        transfers.push(Arc::downgrade(&progress));
+        Ok(Transfer(progress))
+    }
+
+    async fn wait_for(self: &Arc<Self>, bytes: u64) -> Result<Charge, NoRoom> {
+        let waiting = async {
+            let _head = self.head.lock().await;
+            loop {
+                // Listen before looking, so that no release goes unnoticed.
+                let mut released = pin!(self.released.notified());
+                released.as_mut().enable();
+                if let Ok(charge) = self.charge(Purpose::Request, bytes) {
+                    return charge;
+                }
+                let _ = timeout(RETRY, released).await;
+            }
+        };
+        let charge = timeout(WAIT_MAX, waiting).await;
+        charge.or_else(|_| self.charge(Purpose::Request, bytes))
+    }
+
+    /// If there is no room, this also makes some for the next attempt.
+    fn charge(self: &Arc<Self>, purpose: Purpose, bytes: u64) -> Result<Charge, NoRoom> {
+        let used = self.used_for(purpose);
+        let total = used.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let limit = self.limit.load(Ordering::Relaxed);
+        let borrowed = if total <= GUARANTEED_BYTES {
+            self.loan.overdraw(bytes);
+            Ok(())
+        } else if purpose == Purpose::Request && total > limit {
+            Err(NoRoom::Limit(limit))
+        } else {
+            self.loan.try_grow(bytes).map_err(NoRoom::from)
+        };
+        if let Err(error) = borrowed {
+            used.fetch_sub(bytes, Ordering::Relaxed);
+            self.give_back(bytes);
+            return Err(error);
+        }
+        Ok(Charge {
+            buffers: Arc::clone(self),
+            purpose,
+            bytes,
+        })
+    }
+
+    fn used_for(&self, purpose: Purpose) -> &AtomicU64 {
+        match purpose {
+            Purpose::Request => &self.request_bytes,
+            Purpose::Connection => &self.connection_bytes,
+        }
+    }
+}
+
+impl Borrower for Buffers {
+    fn loan(&self) -> &Loan {
+        &self.loan
+    }
+
+    /// Disconnects the clients that have not read for the longest time.
+    fn give_back(&self, bytes: u64) -> u64 {
+        let now = Instant::now();
+        let transfers = self.transfers.lock().clone();
+        let mut stalled: Vec<_> = transfers
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter_map(|transfer| Some((transfer.unsent.lock().since?, Arc::clone(&transfer))))
+            .filter(|(since, _)| *since + STALL_MAX <= now)
+            .collect();
+        stalled.sort_by_key(|(since, _)| *since);
+        let mut released = 0;
+        for (_, transfer) in stalled {
+            if released >= bytes {
+                break;
+            }
+            transfer.client.0.cancel();
+            released += transfer.charge.bytes;
+        }
+        released
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        let buffers = &self.buffers;
+        buffers.loan.shrink(self.bytes);
+        let used = buffers.used_for(self.purpose);
+        used.fetch_sub(self.bytes, Ordering::Relaxed);
+        buffers.released.notify_one();
+    }
+}
+
+/// An admitted request.
+#[derive(Debug)]
+pub struct Transfer(Arc<Progress>);
+
+/// What a response's body shares with its unsent parts, which may outlive it.
+#[derive(Debug)]
+struct Progress {
+    charge: Charge,
+    client: Disconnect,
+    unsent: Mutex<Unsent>,
+}
+
+#[derive(Debug, Default)]
+struct Unsent {
+    bytes: usize,
+    /// When the client last finished a part, or had none to read. `None` while it has none.
+    since: Option<Instant>,
+    /// Wakes the body once the client has caught up.
+    waker: Option<Waker>,
+}
+
+impl Transfer {
+    /// Wraps the response's body. Its reader must drop each part before it asks for many more, as
+    /// a server does, so the body cannot be collected.
+    pub fn send<B>(self, body: B) -> Paced<B> {
+        Paced {
+            body,
+            progress: self.0,
+        }
+    }
+}
+
+/// A response's body that is polled only as fast as its client reads.
+#[derive(Debug)]
+pub struct Paced<B> {
+    body: B,
+    progress: Arc<Progress>,
+}
+
+impl<B: Body<Data = Bytes> + Unpin> Body for Paced<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+        let Self { body, progress } = &mut *self;
+        ready!(progress.poll_caught_up(cx));
+        let frame = ready!(Pin::new(body).poll_frame(cx));
+        let track = |frame: Frame<Bytes>| frame.map_data(|bytes| progress.track(bytes));
+        Poll::Ready(frame.map(|frame| frame.map(track)))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Progress {
+    fn poll_caught_up(&self, cx: &Context<'_>) -> Poll<()> {
+        let mut unsent = self.unsent.lock();
+        if unsent.bytes < UNSENT_BYTES_MAX {
+            return Poll::Ready(());
+        }
+        unsent.waker = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
+    /// Counts bytes as unsent until they are dropped.
+    fn track(self: &Arc<Self>, bytes: Bytes) -> Bytes {
+        if bytes.is_empty() {
+            return bytes;
+        }
+        let mut unsent = self.unsent.lock();
+        unsent.bytes += bytes.len();
+        unsent.since.get_or_insert_with(Instant::now);
+        let part = Part {
+            progress: Arc::clone(self),
+            length: bytes.len(),
+        };
+        Bytes::from_owner(Guarded {
+            bytes,
+            _guard: part,
+        })
+    }
+}
+
+/// Records that a part of a response has been sent, when it is dropped.
+struct Part {
+    progress: Arc<Progress>,
+    length: usize,
+}
+
+impl Drop for Part {
+    fn drop(&mut self) {
+        let mut unsent = self.progress.unsent.lock();
+        unsent.bytes -= self.length;
+        unsent.since = (unsent.bytes > 0).then(Instant::now);
+        let waker = unsent.waker.take();
+        drop(unsent);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+}
+
+/// Bytes that keep a guard alive, in whichever queue they wait.
+struct Guarded<G> {
+    bytes: Bytes,
+    _guard: G,
+}
+
+impl<G> AsRef<[u8]> for Guarded<G> {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use futures_util::{FutureExt as _, stream};
+    use http_body_util::{BodyExt as _, StreamBody};
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn buffers(spare: &SpareMemory, namespace: &str) -> Arc<Buffers> {
+        Buffers::new(spare, &Owner::pod(namespace, "web"))
+    }
+
+    fn endless() -> impl Body<Data = Bytes, Error = Infallible> + Unpin {
+        let part = || Ok(Frame::data(Bytes::from(vec![0; UNSENT_BYTES_MAX])));
+        StreamBody::new(stream::repeat_with(part))
+    }
+
+    #[tokio::test]
+    async fn a_response_waits_for_its_client_and_is_charged_until_its_last_part_is_sent() {
+        let spare = SpareMemory::default();
+        let buffers = buffers(&spare, "shop");
+        let transfer = buffers.admit(MIB, Disconnect::default()).await.unwrap();
+        let mut body = transfer.send(endless());
+        let first = body.frame().await;
+        assert!(body.frame().now_or_never().is_none());
+        drop(first);
+        let second = body.frame().await;
+        drop(body);
+        assert_eq!(spare.lent(), MIB);
+        drop(second);
+        assert_eq!(spare.lent(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_does_not_fit_disconnects_only_a_client_that_has_stopped_reading() {
+        let buffers = buffers(&SpareMemory::default(), "shop");
+        buffers.set_limit(2 * MIB);
+        let [patient, stalled] = [(); 2].map(|()| Disconnect::default());
+        let _long_poll = buffers.admit(MIB, patient.clone()).await.unwrap();
+        let transfer = buffers.admit(MIB, stalled.clone()).await.unwrap();
+        let unread = transfer.send(endless()).frame().await;
+        tokio::spawn(async move {
+            stalled.0.cancelled().await;
+            drop(unread);
+        });
+
+        let began = Instant::now();
+        let _third = buffers.admit(MIB, Disconnect::default()).await.unwrap();
+        assert_eq!(began.elapsed().as_secs(), STALL_MAX.as_secs());
+        let fourth = buffers.admit(MIB, Disconnect::default()).await;
+        assert!(matches!(fourth, Err(NoRoom::Limit(_))));
+        assert!(!patient.0.is_cancelled());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_keeps_working_on_a_node_without_spare_memory() {
+        let spare = SpareMemory::default();
+        spare.set_limit(0);
+        let buffers = buffers(&spare, "shop");
+        let _connection = buffers.connect(MIB).unwrap();
+        let _request = buffers.admit(MIB, Disconnect::default()).await.unwrap();
+        assert!(matches!(buffers.connect(MIB), Err(NoRoom::Node(_))));
+    }
+}

@@ -1,0 +1,37 @@
+//! The memory of the connections and responses that a member proxies, charged to their Service.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use coracle_api::ObjectKey;
+use coracle_http::buffers::Buffers;
+use coracle_runtime::budget::{Owner, SpareMemory};
+use parking_lot::Mutex;
+
+/// The buffers of each Service that has traffic.
+#[derive(Debug, Default)]
+pub struct ServiceBuffers {
+    spare: SpareMemory,
+    services: Mutex<BTreeMap<ObjectKey, Weak<Buffers>>>,
+}
+
+impl ServiceBuffers {
+    pub fn new(spare: SpareMemory) -> Self {
+        Self {
+            spare,
+            services: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn of(&self, service: &ObjectKey) -> Arc<Buffers> {
+        let mut services = self.services.lock();
+        if let Some(buffers) = services.get(service).and_then(Weak::upgrade) {
+            return buffers;
+        }
+        services.retain(|_, buffers| buffers.strong_count() > 0);
+        let owner = Owner::new("service", &service.namespace, &service.name);
+        let buffers = Buffers::new(&self.spare, &owner);
+        services.insert(service.clone(), Arc::downgrade(&buffers));
+        buffers
+    }
+}

@@ -1,0 +1,335 @@
+//! A node's budgets: how much of a resource there is, who holds it, and who gets it next.
+//!
+//! Whatever works on behalf of a pod or a claim holds a [`Guard`] that names this [`Owner`]. Two
+//! rules keep namespaces apart:
+//!
+//! - A namespace may hold three quarters of what the other namespaces leave, so it never holds
+//!   everything. Only a budget of a single slot is an exception.
+//! - Whatever becomes free goes to the waiting namespace that holds the least. Namespaces that hold
+//!   the same take turns.
+//!
+//! A budget takes nothing back, because a resource is in use until the work has really stopped.
+//! [`Owner::run`] stops the work when its owner ends. A budget does not limit its queue either:
+//! each entry is a future, and its caller limits those.
+
+mod bucket;
+mod owner;
+mod report;
+mod spare;
+mod state;
+#[cfg(test)]
+mod tests;
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use parking_lot::Mutex;
+
+pub use self::bucket::Bucket;
+pub use self::owner::{Ended, Ending, Owner, OwnerName};
+pub use self::report::{Budgets, Holder, Ledger, Report};
+pub use self::spare::{Borrower, Loan, SpareMemory};
+use self::state::{State, Ticket};
+
+/// Returns what a namespace may hold of the amount that the others leave.
+pub fn share_of(left: u64) -> u64 {
+    let share = left - left.div_ceil(4);
+    share.max(left.min(1))
+}
+
+/// Returns the smallest limit of which a namespace may hold `share`.
+pub const fn limit_with_share(share: u64) -> u64 {
+    share + share.div_ceil(3)
+}
+
+/// What a budget counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Resource {
+    /// The name in errors and in `coracle status`, such as `pull slots`.
+    pub name: &'static str,
+    pub unit: Unit,
+    /// The most that one owner may hold, whatever its namespace has left.
+    owner_max: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unit {
+    Count,
+    Bytes,
+}
+
+impl Resource {
+    /// A resource that comes in pieces, such as slots or descriptors.
+    pub const fn counted(name: &'static str) -> Self {
+        Self {
+            name,
+            unit: Unit::Count,
+            owner_max: u64::MAX,
+        }
+    }
+
+    pub const fn bytes(name: &'static str) -> Self {
+        Self {
+            unit: Unit::Bytes,
+            ..Self::counted(name)
+        }
+    }
+
+    /// Also limits each owner, so that a pod leaves room for the others of its namespace.
+    #[must_use]
+    pub const fn with_owner_max(self, owner_max: u64) -> Self {
+        Self { owner_max, ..self }
+    }
+}
+
+impl Unit {
+    /// Formats an amount, as in `3` or `1.5 MiB`.
+    pub fn format(self, amount: u64) -> String {
+        match self {
+            Self::Count => amount.to_string(),
+            Self::Bytes if amount < 1 << 20 => format!("{} KiB", amount.div_ceil(1 << 10)),
+            Self::Bytes => format!("{:.1} MiB", amount as f64 / f64::from(1 << 20)),
+        }
+    }
+}
+
+/// A budget has no room for a request.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the node's budget of {} has no room for {}: {owner} may have {} more, and {} of {} are in use",
+    .resource.name,
+    .resource.unit.format(*.wanted),
+    .resource.unit.format(*.available),
+    .resource.unit.format(*.used),
+    .resource.unit.format(*.limit),
+)]
+pub struct Exhausted {
+    pub resource: Resource,
+    pub owner: Arc<OwnerName>,
+    pub wanted: u64,
+    /// What the owner could have had.
+    pub available: u64,
+    /// What all owners hold.
+    pub used: u64,
+    pub limit: u64,
+}
+
+/// Why waiting for a budget has failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TakeError {
+    /// The request would not fit even if nothing was in use.
+    #[error(transparent)]
+    TooLarge(#[from] Exhausted),
+    #[error(transparent)]
+    Ended(#[from] Ended),
+}
+
+/// The supply of one resource. Its clones share it.
+#[derive(Clone, Debug)]
+pub struct Budget(Arc<Mutex<State>>);
+
+impl Budget {
+    /// Creates a budget that no report lists. [`Budgets::of`] creates one that is listed.
+    pub fn new(resource: Resource, limit: u64) -> Self {
+        Self(Arc::new(Mutex::new(State::new(resource, limit))))
+    }
+
+    /// Changes the limit. What is held beyond a lower one stays held.
+    pub fn set_limit(&self, limit: u64) {
+        self.change(|state| state.limit = limit);
+    }
+
+    /// Takes an amount if the owner may have it now.
+    pub fn try_take(&self, owner: &Owner, amount: u64) -> Result<Guard, Exhausted> {
+        self.0.lock().try_add(owner.name(), amount)?;
+        Ok(self.guard(owner, amount))
+    }
+
+    /// Joins the queue for an amount. Dropping the future leaves the queue.
+    ///
+    /// The requests of one owner are served in order, so an owner must not wait while it holds
+    /// something that it only releases afterward.
+    pub fn take(&self, owner: &Owner, amount: u64) -> Taking {
+        self.take_by_cost(owner, amount, 0)
+    }
+
+    /// Like [`Self::take`], but cheaper requests of the same namespace go first. They overtake a
+    /// request only until they have together cost as much, so none waits forever.
+    pub fn take_by_cost(&self, owner: &Owner, amount: u64, cost: u64) -> Taking {
+        let entered = self.0.lock().enter(owner.name(), amount, cost);
+        let place = entered.map(|ticket| Place {
+            guard: self.guard(owner, amount),
+            ticket,
+        });
+        Taking {
+            place: Some(place),
+            ending: owner.ended(),
+        }
+    }
+
+    /// Waits for a slot. If there is a queue, `on_queue` gets [its
+    /// description](Report::describe_queue), and `None` once the slot is free.
+    pub async fn slot(
+        &self,
+        owner: &Owner,
+        cost: u64,
+        on_queue: impl Fn(Option<String>),
+    ) -> Result<Guard, TakeError> {
+        let taking = self.take_by_cost(owner, 1, cost);
+        if !taking.is_waiting() {
+            return taking.await;
+        }
+        on_queue(Some(self.report().describe_queue()));
+        let slot = taking.await?;
+        on_queue(None);
+        Ok(slot)
+    }
+
+    /// Counts an amount that is in use already, even if it exceeds the limit.
+    pub fn record(&self, owner: &Owner, amount: u64) -> Guard {
+        self.0.lock().add(owner.name(), amount);
+        self.guard(owner, amount)
+    }
+
+    /// Returns how much more an owner may take now.
+    pub fn available(&self, owner: &Owner) -> u64 {
+        self.0.lock().available(owner.name())
+    }
+
+    fn guard(&self, owner: &Owner, amount: u64) -> Guard {
+        Guard {
+            budget: self.clone(),
+            owner: owner.clone(),
+            amount,
+        }
+    }
+
+    /// Makes a change that may leave room, and serves the requests that fit afterward.
+    fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.0.lock();
+        let outcome = change(&mut state);
+        let served = state.serve();
+        // A waker may run its task, which locks the budget again.
+        drop(state);
+        for waker in served {
+            waker.wake();
+        }
+        outcome
+    }
+}
+
+impl Ledger for Budget {
+    fn report(&self) -> Report {
+        self.0.lock().report()
+    }
+}
+
+/// An amount that an owner holds, until this is dropped.
+#[derive(Debug)]
+#[must_use = "dropping a guard releases its amount"]
+pub struct Guard {
+    budget: Budget,
+    owner: Owner,
+    amount: u64,
+}
+
+impl Guard {
+    pub fn owner(&self) -> &Owner {
+        &self.owner
+    }
+
+    pub fn amount(&self) -> u64 {
+        self.amount
+    }
+
+    /// Takes more, if the owner may have it now.
+    pub fn try_grow(&mut self, amount: u64) -> Result<(), Exhausted> {
+        self.budget.0.lock().try_add(self.owner.name(), amount)?;
+        self.amount += amount;
+        Ok(())
+    }
+
+    /// Releases whatever exceeds `amount`.
+    pub fn shrink_to(&mut self, amount: u64) {
+        let excess = self.amount.saturating_sub(amount);
+        if excess > 0 {
+            self.amount = amount;
+            let owner = self.owner.name();
+            self.budget.change(|state| state.remove(owner, excess));
+        }
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}
+
+/// A request for an amount. It resolves when it is served, or when its owner ends.
+#[derive(Debug)]
+#[must_use = "dropping the request leaves the queue"]
+pub struct Taking {
+    /// `None` once the future has resolved.
+    place: Option<Result<Place, Exhausted>>,
+    ending: Ending,
+}
+
+#[derive(Debug)]
+struct Place {
+    /// The amount counts only after the ticket has left the queue.
+    guard: Guard,
+    /// `None` if the request was served at once.
+    ticket: Option<Ticket>,
+}
+
+impl Taking {
+    /// Returns whether the request is in the queue, so that its caller can say why it waits.
+    pub fn is_waiting(&self) -> bool {
+        let Some(Ok(Place { guard, ticket })) = &self.place else {
+            return false;
+        };
+        let mut state = guard.budget.0.lock();
+        ticket.is_some_and(|ticket| state.waiter(guard.owner.name(), ticket).is_some())
+    }
+
+    /// Leaves the queue, or releases the amount if the request has been served.
+    fn leave(&mut self) {
+        if let Some(Ok(Place { mut guard, ticket })) = self.place.take()
+            && let Some(ticket) = ticket
+        {
+            let owner = guard.owner.name();
+            let was_waiting = guard.budget.change(|state| state.leave(owner, ticket));
+            if was_waiting {
+                guard.amount = 0;
+            }
+        }
+    }
+}
+
+impl Future for Taking {
+    type Output = Result<Guard, TakeError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Poll::Ready(ended) = Pin::new(&mut self.ending).poll(context) {
+            self.leave();
+            return Poll::Ready(Err(ended.into()));
+        }
+        if let Some(Ok(Place { guard, ticket })) = &self.place
+            && let Some(ticket) = *ticket
+            && let Some(waiter) = guard.budget.0.lock().waiter(guard.owner.name(), ticket)
+        {
+            waiter.waker.clone_from(context.waker());
+            return Poll::Pending;
+        }
+        let place = self.place.take().expect("the future has not resolved yet");
+        Poll::Ready(Ok(place?.guard))
+    }
+}
+
+impl Drop for Taking {
+    fn drop(&mut self) {
+        self.leave();
+    }
+}

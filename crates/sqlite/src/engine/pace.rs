@@ -1,0 +1,132 @@
+//! How long and how fast a session's statement may run.
+//!
+//! A statement calls [`Pace::should_stop`] every few microseconds. That charges its CPU time to its
+//! client, and blocks the thread while the client is above its limit.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coracle_os::thread::cpu_nanos;
+use coracle_runtime::budget::Bucket;
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+
+/// How long one request may run.
+pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_mins(5);
+/// The period over which a CPU limit is enforced.
+const PERIOD: Duration = Duration::from_millis(50);
+/// The least time between two readings of the thread's CPU clock, which is a system call.
+const CHARGE_INTERVAL: Duration = Duration::from_millis(1);
+/// The nanoseconds of CPU time per second that one millicore allows.
+const NANOS_PER_MILLI: u64 = 1_000_000;
+
+/// The CPU limit that the statements of one client share. The default is no limit.
+#[derive(Debug, Default)]
+pub(super) struct CpuLimit(Mutex<Option<Bucket>>);
+
+impl CpuLimit {
+    pub(super) fn set(&self, millis: Option<u64>) {
+        let mut bucket = self.0.lock();
+        let rate = millis.map(|millis| millis.saturating_mul(NANOS_PER_MILLI));
+        match (rate, &mut *bucket) {
+            (Some(rate), Some(bucket)) => bucket.set_rate(rate, PERIOD),
+            _ => *bucket = rate.map(|rate| Bucket::new(rate, PERIOD, Instant::now())),
+        }
+    }
+
+    /// Charges CPU time, and returns how long the client must now pause.
+    fn charge(&self, nanos: u64) -> Option<Duration> {
+        let mut bucket = self.0.lock();
+        let bucket = bucket.as_mut()?;
+        bucket.spend(nanos);
+        bucket.pause(Instant::now())
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Pace {
+    pub(super) cancel: CancellationToken,
+    limit: Arc<CpuLimit>,
+    /// `None` between requests.
+    running: Mutex<Option<Running>>,
+}
+
+#[derive(Debug)]
+struct Running {
+    deadline: Instant,
+    charged_at: Instant,
+    /// The thread's CPU time at that moment.
+    cpu_nanos: u64,
+}
+
+impl Running {
+    /// Returns the CPU time since the last call.
+    fn lap(&mut self) -> u64 {
+        let before = std::mem::replace(&mut self.cpu_nanos, cpu_nanos());
+        self.charged_at = Instant::now();
+        self.cpu_nanos.saturating_sub(before)
+    }
+}
+
+/// A request on the current thread. Dropping it charges the rest of its CPU time.
+pub(super) struct Paced(Arc<Pace>);
+
+impl Pace {
+    pub(super) fn new(cancel: CancellationToken, limit: Arc<CpuLimit>) -> Self {
+        Self {
+            cancel,
+            limit,
+            running: Mutex::default(),
+        }
+    }
+
+    pub(super) fn begin(self: &Arc<Self>) -> Paced {
+        let now = Instant::now();
+        *self.running.lock() = Some(Running {
+            deadline: now + STATEMENT_TIMEOUT,
+            charged_at: now,
+            cpu_nanos: cpu_nanos(),
+        });
+        Paced(Arc::clone(self))
+    }
+
+    /// Waits while the client is above its CPU limit. Returns whether the request is canceled or
+    /// overdue.
+    pub(super) fn should_stop(&self) -> bool {
+        let mut running = self.running.lock();
+        loop {
+            if self.cancel.is_cancelled() {
+                return true;
+            }
+            let Some(running) = &mut *running else {
+                return false;
+            };
+            let now = Instant::now();
+            if now > running.deadline {
+                return true;
+            }
+            if now < running.charged_at + CHARGE_INTERVAL {
+                return false;
+            }
+            match self.limit.charge(running.lap()) {
+                // Sleep in steps, to notice a cancellation.
+                Some(pause) => std::thread::sleep(pause.clamp(CHARGE_INTERVAL, PERIOD)),
+                None => return false,
+            }
+        }
+    }
+
+    /// Returns a progress handler for SQLite.
+    pub(super) fn handler(self: &Arc<Self>) -> impl FnMut() -> bool + use<> {
+        let pace = Arc::clone(self);
+        move || pace.should_stop()
+    }
+}
+
+impl Drop for Paced {
+    fn drop(&mut self) {
+        if let Some(mut running) = self.0.running.lock().take() {
+            self.0.limit.charge(running.lap());
+        }
+    }
+}

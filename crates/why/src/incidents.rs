@@ -1,0 +1,162 @@
+//! The crashes, evictions and failovers of the last day, from the Events that record them.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use coracle_api::events::incident;
+use coracle_api::resources::PODS;
+use coracle_api::typed::{AnyObject, Event, Pod, Service};
+use coracle_api::{LabelSelector, Object, Uid, storage};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::value::{HasMessage, line, name, namespace};
+use crate::view::to_json;
+use crate::{AuthorizedView, Log};
+
+/// The maximum number of incidents in an explanation. It is as many as one workload keeps.
+const SHOWN_MAX: usize = 20;
+
+/// A crash, an eviction or a failover of one pod, which may have occurred several times.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Incident {
+    /// When it last occurred, in RFC 3339 format.
+    pub time: String,
+    /// When it first occurred, in RFC 3339 format. That may be more than a day ago.
+    pub first: String,
+    /// How often it has occurred since then.
+    pub count: u64,
+    /// The pod's name. The pod may no longer exist.
+    pub pod: String,
+    /// The name of the pod's node.
+    pub node: String,
+    /// `PodCrashed`, `PodEvicted`, `PodFailedOver` or `NodeRestarted`.
+    pub reason: String,
+    /// What happened and why, in one sentence.
+    pub cause: String,
+}
+
+/// The Events of some incidents, oldest first.
+#[derive(Debug)]
+pub(crate) struct Recorded(Vec<Value>);
+
+impl Recorded {
+    /// Returns the incidents of an object's pods, including those that it no longer has.
+    pub(crate) fn of(view: &AuthorizedView<'_>, object: &Value) -> Self {
+        let name = name(object);
+        let namespace = namespace(object);
+        let uid = AnyObject(object).metadata().uid();
+        match AnyObject(object).kind() {
+            // A StatefulSet gives a pod's replacement the same name.
+            "Pod" => Self::select(view, namespace, |event| event.related().name() == name),
+            "Node" => Self::select(view, "", |event| annotation(event, incident::NODE) == name),
+            "Service" => {
+                let selector = LabelSelector::from_map(Service(object).spec().selector().json());
+                let workloads = workloads(view, namespace, |pod| {
+                    !selector.is_everything() && selector.matches(&pod.metadata().labels)
+                });
+                Self::select(view, namespace, |event| is_about(event, &workloads))
+            }
+            "PersistentVolumeClaim" => {
+                let workloads = workloads(view, namespace, |pod| {
+                    storage::claims_of(pod).any(|claim| *claim.name == *name)
+                });
+                Self::select(view, namespace, |event| {
+                    event.reason() == incident::FAILED_OVER && is_about(event, &workloads)
+                })
+            }
+            // The name also finds those of a workload that was deleted and created again.
+            kind => Self::select(view, namespace, |event| {
+                let subject = event.involved_object();
+                (subject.kind() == kind && subject.name() == name)
+                    || annotation(event, incident::OWNER) == uid
+            }),
+        }
+    }
+
+    fn select(
+        view: &AuthorizedView<'_>,
+        namespace: &str,
+        is_wanted: impl Fn(Event<'_>) -> bool,
+    ) -> Self {
+        let is_recent = |event: Event<'_>| {
+            let time = event.last_timestamp();
+            time.is_some_and(|time| view.now < time + incident::LIFETIME)
+        };
+        let all = view.incidents(namespace).into_iter();
+        let mut events: Vec<Value> = all
+            .map(|event| to_json(event))
+            .filter(|event| is_recent(Event(event)) && is_wanted(Event(event)))
+            .collect();
+        // As in the store, the restarts of nodes are the first to go.
+        events.sort_by_key(|event| {
+            let is_routine = Event(event).reason() == incident::NODE_RESTARTED;
+            (is_routine, Reverse(Event(event).last_timestamp()))
+        });
+        events.truncate(SHOWN_MAX);
+        events.sort_by_key(|event| Event(event).last_timestamp());
+        Self(events)
+    }
+
+    pub(crate) fn incidents(&self) -> Vec<Incident> {
+        let incident = |event: Event<'_>| {
+            let time = event.last_timestamp()?;
+            Some(Incident {
+                time: time.rfc3339(),
+                first: event.first_timestamp().unwrap_or(time).rfc3339(),
+                count: event.count().try_into().unwrap_or(1),
+                pod: line(event.related().name()),
+                node: line(annotation(event, incident::NODE)),
+                reason: line(event.reason()),
+                cause: line(&format!("{}.", event.message_or_reason())),
+            })
+        };
+        self.0.iter().map(Event).filter_map(incident).collect()
+    }
+
+    /// Returns the log of the latest crash in a namespace, if that is still its container's last
+    /// exit. An Event must not quote a log, which needs another permission.
+    pub(crate) fn log(&self, view: &AuthorizedView<'_>, namespace: &str) -> Option<Log> {
+        let mut events = self.0.iter().map(Event);
+        let crash = events.rfind(|event| event.reason() == incident::CRASHED)?;
+        let related = crash.related();
+        if related.namespace() != namespace {
+            return None;
+        }
+        let pod = view.object(PODS, namespace, related.name()).ok()??;
+        let mut statuses = Pod(&pod).status().init_and_main_statuses();
+        let status = statuses.find(|status| {
+            related
+                .field_path()
+                .ends_with(&format!("{{{}}}", status.name()))
+                && status.state().running().exists()
+                && status.last_state().terminated().finished_at() == crash.last_timestamp()
+        })?;
+        Some(Log {
+            pod: related.name().into(),
+            container: status.name().into(),
+            instance: "before its last crash".into(),
+            parameter: "1".into(),
+            lines: Vec::new(),
+        })
+    }
+}
+
+fn annotation<'a>(event: Event<'a>, key: &str) -> &'a str {
+    event.metadata().annotations().get(key).unwrap_or_default()
+}
+
+fn workloads(
+    view: &AuthorizedView<'_>,
+    namespace: &str,
+    is_wanted: impl Fn(&Object) -> bool,
+) -> BTreeSet<Uid> {
+    let pods = view.list(PODS, namespace).unwrap_or_default().into_iter();
+    pods.filter(|pod| is_wanted(pod))
+        .filter_map(|pod| view.workload_of(pod))
+        .collect()
+}
+
+fn is_about(event: Event<'_>, workloads: &BTreeSet<Uid>) -> bool {
+    workloads.contains(&Uid::from(event.involved_object().uid()))
+}

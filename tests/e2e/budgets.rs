@@ -1,0 +1,72 @@
+//! A namespace uses up one of a node's budgets, and no other namespace notices.
+//!
+//! The cheap cases run here with one member. `small_machine.rs` runs all of them on three.
+
+use std::process::Command;
+
+use crate::harness::Cluster;
+use crate::tests;
+
+mod excesses;
+pub(crate) mod small_machine;
+mod tenant;
+
+use tenant::Tenant;
+
+tests! {
+    a_slow_registry_holds_only_its_namespaces_pull_slots_and_only_while_its_pods_exist: [],
+    core_dumps_are_listed_and_go_with_their_pods: [],
+    the_claims_of_one_namespace_leave_descriptors_for_another: [Program("prlimit")],
+}
+
+/// The member that runs the pods.
+const NODE: &str = "host-0";
+
+/// Runs an excess in the namespace `lab`, deletes that, and waits for the budgets to return.
+fn check(cluster: &Cluster, excess: impl FnOnce(&Tenant<'_>, &Tenant<'_>)) {
+    let shop = Tenant::create(cluster, "shop");
+    let lab = Tenant::create(cluster, "lab");
+    excess(&lab, &shop);
+    lab.delete();
+    lab.until_holding_nothing(cluster);
+}
+
+fn one_member(program: impl FnOnce(Command) -> Command) -> Cluster {
+    let mut cluster = Cluster::not_started();
+    let listen = format!("{}:0", cluster.ip());
+    let program = program(crate::harness::program(cluster.directory()));
+    cluster.run_program(program, &["up", "--name", NODE, "--listen", &listen]);
+    cluster
+}
+
+fn a_slow_registry_holds_only_its_namespaces_pull_slots_and_only_while_its_pods_exist() {
+    check(&one_member(|program| program), excesses::slow_registry);
+}
+
+fn core_dumps_are_listed_and_go_with_their_pods() {
+    let cluster = one_member(|program| program);
+    check(&cluster, |lab, _| {
+        excesses::crash_with_dumps(lab, 2, 1);
+        let status = cluster.coracle(&["status"]).ok();
+        let dumps = status.lines().find(|line| line.contains("core dumps"));
+        let is_listed = dumps.is_some_and(|line| line.contains("pod lab/crash-1 (1.0"));
+        assert!(is_listed && status.contains("guest memory"), "{status}");
+    });
+    let files = std::fs::read_dir(cluster.data_dir().join("wasm/coredumps"));
+    assert_eq!(files.expect("the directory exists").count(), 0);
+}
+
+fn the_claims_of_one_namespace_leave_descriptors_for_another() {
+    let cluster = one_member(|program| {
+        let mut limited = Command::new("prlimit");
+        limited.arg("--nofile=128:128").arg(program.get_program());
+        for (name, value) in program.get_envs() {
+            match value {
+                Some(value) => limited.env(name, value),
+                None => limited.env_remove(name),
+            };
+        }
+        limited
+    });
+    check(&cluster, |lab, shop| excesses::empty_claims(lab, shop, 12));
+}

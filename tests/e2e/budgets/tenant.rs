@@ -1,0 +1,155 @@
+//! The objects of one namespace, and what it holds of the budgets.
+
+use std::time::Duration;
+
+use coracle::why::{Budget, Overview};
+use serde_json::{Value, json};
+
+use super::NODE;
+use crate::harness::{Cluster, eventually_within};
+
+/// Enough for three unoptimized members that share a busy machine and slow links.
+pub(super) const TIMEOUT: Duration = Duration::from_mins(4);
+
+pub(super) struct Tenant<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) namespace: &'static str,
+}
+
+/// Returns the budgets of a member's machine.
+pub(super) fn budgets(member: &Cluster) -> Vec<Budget> {
+    let overview = serde_json::from_value::<Overview>(member.get("/coracle/v1/status"));
+    let machine = overview.expect("it is the status").machine;
+    machine.expect("an administrator sees it").budgets
+}
+
+impl<'a> Tenant<'a> {
+    pub(super) fn create(cluster: &'a Cluster, namespace: &'static str) -> Self {
+        let object = json!({"metadata": {"name": namespace}});
+        cluster.request("POST", "/api/v1/namespaces", &object).ok();
+        let tenant = Self { cluster, namespace };
+        tenant.until("serviceaccounts/default", |_| true);
+        tenant
+    }
+
+    pub(super) fn path(&self, what: &str) -> String {
+        format!("/api/v1/namespaces/{}/{what}", self.namespace)
+    }
+
+    #[track_caller]
+    pub(super) fn post(&self, resource: &str, object: &Value) {
+        self.cluster
+            .request("POST", &self.path(resource), object)
+            .ok();
+    }
+
+    /// Returns a pod for [`NODE`] that runs once.
+    pub(super) fn pod(name: &str, image: &str) -> Value {
+        let container = json!({"name": "main", "image": image, "ports": [{"containerPort": 8080}]});
+        let spec = json!({"nodeName": NODE, "restartPolicy": "Never", "containers": [container]});
+        json!({"metadata": {"name": name}, "spec": spec})
+    }
+
+    #[track_caller]
+    pub(super) fn run(&self, name: &str, image: &str) {
+        self.post("pods", &Self::pod(name, image));
+    }
+
+    /// Uploads an image of the namespace, and returns its full name.
+    #[track_caller]
+    pub(super) fn upload(&self, name: &str, binary: Vec<u8>) -> String {
+        let namespace = self.namespace;
+        let path = format!("/coracle/v1/namespaces/{namespace}/images?name={name}");
+        let http = self.cluster.http();
+        let sent = http.send("PUT", &path, "application/octet-stream", binary);
+        let image = sent.expect("the member responds").ok().json();
+        image["name"].as_str().expect("it has a name").to_owned()
+    }
+
+    /// Checks that a node pulls, copies, compiles and runs a program that it has never seen.
+    #[track_caller]
+    pub(super) fn runs_a_new_program(&self, name: &str, node: &str) {
+        let text = format!(r#"(module (memory 1) (data "{name}") (func (export "_start")))"#);
+        let image = self.upload(name, wat::parse_str(text).expect("it is valid"));
+        let mut pod = Self::pod(name, &image);
+        pod["spec"]["nodeName"] = node.into();
+        self.post("pods", &pod);
+        self.until_phase(name, "Succeeded");
+    }
+
+    #[track_caller]
+    pub(super) fn until(&self, what: &str, holds: impl Fn(&Value) -> bool) -> Value {
+        eventually_within(TIMEOUT, &format!("{what} is as expected"), || {
+            let response = self.cluster.http().get(&self.path(what));
+            if response.code == 200 && holds(&response.json()) {
+                Ok(response.json())
+            } else {
+                Err(response.text)
+            }
+        })
+    }
+
+    #[track_caller]
+    pub(super) fn until_phase(&self, pod: &str, phase: &str) {
+        self.until(&format!("pods/{pod}"), |pod| {
+            pod["status"]["phase"] == phase
+        });
+    }
+
+    /// Waits until `coracle why` says this about an object.
+    #[track_caller]
+    pub(super) fn until_explained(&self, object: &str, text: &str) {
+        eventually_within(TIMEOUT, &format!("`why {object}` says {text:?}"), || {
+            let why = self.cluster.coracle(&["why", object, "-n", self.namespace]);
+            let words: Vec<&str> = why.stdout.split_whitespace().collect();
+            if words.join(" ").contains(text) {
+                Ok(())
+            } else {
+                Err(why)
+            }
+        });
+    }
+
+    /// Waits for the state of one of the budgets of [`NODE`].
+    #[track_caller]
+    pub(super) fn until_budget(&self, resource: &str, holds: impl Fn(&Budget) -> bool) {
+        eventually_within(TIMEOUT, &format!("{resource} are as expected"), || {
+            let mut budgets = budgets(self.cluster).into_iter();
+            let budget = budgets.find(|budget| budget.resource == resource);
+            if budget.as_ref().is_some_and(&holds) {
+                Ok(())
+            } else {
+                Err(budget)
+            }
+        });
+    }
+
+    #[track_caller]
+    pub(super) fn delete(&self) {
+        let path = format!("/api/v1/namespaces/{}", self.namespace);
+        self.cluster.request("DELETE", &path, &Value::Null).ok();
+        eventually_within(TIMEOUT, "the namespace is gone", || {
+            match self.cluster.http().get(&path) {
+                response if response.code == 404 => Ok(()),
+                response => Err(response.text),
+            }
+        });
+    }
+
+    /// Waits until none of a member's budgets has a queue, or names the namespace as a holder.
+    #[track_caller]
+    pub(super) fn until_holding_nothing(&self, member: &Cluster) {
+        let own = format!(" {}/", self.namespace);
+        eventually_within(TIMEOUT, "the namespace holds nothing", || {
+            let mut budgets = budgets(member);
+            budgets.retain(|budget| {
+                budget.waiting > 0 || budget.holders.iter().any(|it| it.owner.contains(&own))
+            });
+            if budgets.is_empty() {
+                Ok(())
+            } else {
+                Err(budgets)
+            }
+        });
+    }
+}
