@@ -58,11 +58,11 @@ const EXCESSES: [Excess; 10] = [
     excess("sql-memory", excesses::sql_memory),
     excess("large-calls", excesses::large_calls),
     excess("core-dumps", |lab, _| {
-        excesses::crash_with_dumps(lab, 6, 30)
+        excesses::crash_with_dumps(lab, 6, 30);
     }),
     excess("large-image", excesses::large_image),
     excess("empty-claims", |lab, shop| {
-        excesses::empty_claims(lab, shop, 100)
+        excesses::empty_claims(lab, shop, 100);
     }),
     excess("slow-registry", excesses::slow_registry),
     excess("large-uploads", excesses::large_uploads),

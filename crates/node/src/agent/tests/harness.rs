@@ -106,8 +106,8 @@ pub(super) struct Harness {
     pub(super) images: Vec<StoredImage>,
     /// The size of each pod's copies of images.
     pub(super) image_copies: BTreeMap<&'static str, u64>,
-    /// The owner of each pull, in order.
-    pub(super) pull_owners: Vec<Owner>,
+    /// The owner of each pull.
+    pub(super) pull_owners: BTreeMap<coracle_runtime::PullId, Owner>,
 }
 
 impl Harness {
@@ -197,7 +197,7 @@ impl Harness {
             added_bytes: BTreeMap::new(),
             images: Vec::new(),
             image_copies: BTreeMap::new(),
-            pull_owners: Vec::new(),
+            pull_owners: BTreeMap::new(),
         };
         harness.step(Input::Tick);
         harness
@@ -675,8 +675,10 @@ impl Harness {
             RuntimeCommand::KillContainer(id) => {
                 self.note(&format!("{}/{} is killed", id.container, id.instance));
             }
-            RuntimeCommand::PullImage { image, owner, .. } => {
-                self.pull_owners.push(owner.clone());
+            RuntimeCommand::PullImage {
+                pull, image, owner, ..
+            } => {
+                self.pull_owners.insert(*pull, owner.clone());
                 self.note(&format!("pull {image}"));
             }
             RuntimeCommand::CreateContainer(spec) => {

@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use coracle_runtime::{PullId, RuntimeEvent};
+use coracle_runtime::RuntimeEvent;
 use expect_test::expect;
 use serde_json::{Value, json};
 
@@ -65,7 +65,7 @@ fn a_shared_pull_shows_its_queue_to_each_pod_and_ends_with_the_last_one() {
         h.advance(secs(1));
     };
     let report = |h: &mut Harness, queue: Option<&str>| {
-        let pull = PullId(0);
+        let pull = *h.pull_owners.keys().next().unwrap();
         let queue = queue.map(str::to_owned);
         h.step(Input::Runtime(RuntimeEvent::ImageQueued { pull, queue }));
         h.advance(secs(1));
@@ -82,7 +82,8 @@ fn a_shared_pull_shows_its_queue_to_each_pod_and_ends_with_the_last_one() {
     report(&mut h, None);
     assert_eq!(message(&h, "second"), Value::Null);
 
-    let [owner] = <[_; 1]>::try_from(h.pull_owners.clone()).unwrap();
+    let (_, owner) = h.pull_owners.pop_first().unwrap();
+    assert!(h.pull_owners.is_empty());
     for (name, has_ended) in [("first", false), ("second", true)] {
         h.delete(name, 30);
         h.advance(secs(1));
