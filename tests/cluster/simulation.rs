@@ -209,7 +209,7 @@ fn a_simulation_that_would_test_nothing_is_an_error() {
 fn a_marked_situation_must_occur_under_some_seed() {
     let simulation = |is_reachable: bool| {
         let marks = move |context: Context| async move {
-            context.log(&format!("coracle-sometimes: a restart: {is_reachable}"));
+            context.log(format!("coracle-sometimes: a restart: {is_reachable}"));
             context.termination().await;
         };
         let cluster = Cluster::builder().members(1).function("db", marks);
