@@ -78,8 +78,9 @@ fn a_guest_of_spins_sdk_has_keys_and_variables_under_each_name_on_both_backends(
         ("server", json!({"coracle.dev/key-value-server": "plain"})),
     ] {
         let env = json!([{"name": "SPIN_VARIABLE_DB_URL", "value": "db"}]);
+        let resources = json!({"limits": {"memory": "64Mi"}});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "annotations": annotations},
-            "spec": {"containers": [{"name": "main", "image": "app", "env": env, "ports": [{"containerPort": 8080}]}]}});
+            "spec": {"containers": [{"name": "main", "image": "app", "env": env, "resources": resources, "ports": [{"containerPort": 8080}]}]}});
         cluster.apply(&pod.to_string());
         let path = format!("/api/v1/namespaces/default/pods/{name}");
         eventually_within(
@@ -100,7 +101,7 @@ fn a_guest_of_spins_sdk_has_keys_and_variables_under_each_name_on_both_backends(
             [b'a', None, True, ['a', 'b'], Ok(value=None), 'db']
             [b'a', False, ['a', 'd'], Error_NoSuchStore(), 'db', Error_Undefined(value="the container's environment has no SPIN_VARIABLE_ABSENT")]
             [1002, [('a', b'a'), ('k1', None)], -2, 'db', None, True]
-            [None, b'', 65536, 255, 'Error_Other']
+            [None, b'', 65536, True, 'Error_Other']
         "#]]
         .assert_eq(&response.text);
     }

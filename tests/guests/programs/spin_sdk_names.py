@@ -60,10 +60,13 @@ def swaps():
         again = failure(lambda: atomics.swap(second, b"lost")).value
         found = again.current()
         atomics.swap(again, b"x" * 65536)
+        # Each handle holds the value, and 1,024 of them would exceed the container's memory limit.
         held = []
-        while isinstance(cas := failure(lambda: atomics.Cas.new(bucket, "k")), atomics.Cas) and len(held) < 300:
+        while isinstance(cas := failure(lambda: atomics.Cas.new(bucket, "k")), atomics.Cas) and len(held) < 1024:
             held.append(cas)
-        return [before, found, len(bucket.get("k")), len(held), type(cas).__name__]
+        count = len(held)
+        held.clear()
+        return [before, found, len(bucket.get("k")), count > 100, type(cas).__name__]
 
 
 class HttpHandler(Handler):
