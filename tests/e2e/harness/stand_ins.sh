@@ -19,6 +19,9 @@ finish() {
 }
 
 begin
+# The example copies this file over the same one in postgres:17. If both dated from the same second,
+# that layer would be empty, and the build would fail (findings/docker-copy-without-effect.sh).
+touch -t 200001010000 root/bin/busybox
 finish busybox:musl
 
 begin "$(command -v nginx)"
