@@ -1,7 +1,9 @@
 //! The documents match the repository: limits equal their constants, links have targets, and the
 //! entry pages stay short.
 
-use crate::tidy::{files, read, root};
+use std::collections::BTreeSet;
+
+use crate::tidy::{files, production_code, read, root};
 
 /// The factor from a unit to bytes or milliseconds. Any other word counts single items.
 fn factor(unit: &str) -> u64 {
@@ -96,6 +98,38 @@ fn the_documented_limits_equal_their_constants() {
         wrong.join("\n")
     );
     assert!(compared > 200, "the test found only {compared} constants");
+}
+
+/// The names under `coracle.dev` in a text, without a final period or placeholders such as `/NAME`.
+fn coracle_names(text: &str) -> impl Iterator<Item = &str> {
+    let is_separator = |letter: char| !letter.is_alphanumeric() && !"-_./".contains(letter);
+    let is_suffix = |letter: char| letter.is_uppercase() || "./".contains(letter);
+    text.split(is_separator)
+        .filter(|word| word.contains("coracle.dev"))
+        .map(move |word| word.trim_end_matches(is_suffix))
+}
+
+#[test]
+fn every_coracle_dev_name_in_the_code_is_documented() {
+    let page = read("docs/reference/annotations.md");
+    let listed: BTreeSet<&str> = coracle_names(&page).collect();
+    let mut compared = 0;
+    let mut missing = Vec::new();
+    for (path, code) in production_code() {
+        let lines = code.lines().map(str::trim);
+        let statements = lines.filter(|line| !line.starts_with("//"));
+        for name in statements.flat_map(coracle_names) {
+            compared += 1;
+            if !listed.contains(name) {
+                missing.push(format!("{path}: {name}"));
+            }
+        }
+    }
+    assert!(
+        missing.is_empty(),
+        "docs/reference/annotations.md lacks {missing:#?}"
+    );
+    assert!(compared > 50, "the test found only {compared} names");
 }
 
 /// The anchor of a heading, by GitHub's rule.

@@ -156,7 +156,7 @@ fn no_todo_macros_remain() {
 }
 
 /// The code of the crates, without their tests.
-fn production_code() -> impl Iterator<Item = (String, String)> {
+pub(crate) fn production_code() -> impl Iterator<Item = (String, String)> {
     let is_production = |path: &String| path.starts_with("crates/") && !is_test(path);
     sources().into_iter().filter(is_production).map(|path| {
         let mut code = read(&path);
