@@ -169,7 +169,7 @@ impl PodWorker {
         if pod.is_terminal() {
             worker.step = Step::Terminated;
             worker.sandbox = Sandbox::Removed;
-            worker.report.freeze();
+            worker.report.freeze(&pod.object);
         } else {
             worker.restore(saved, existing, context);
         }

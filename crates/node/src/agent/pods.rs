@@ -318,8 +318,7 @@ impl Pods {
             (Some(worker), false) if worker.pod().revision <= pod.revision => {
                 worker.update(pod, context);
             }
-            // The worker already has a newer revision.
-            (Some(_), false) => {}
+            (Some(worker), false) => worker.older_revision_seen(),
             (None, true) => _ = self.arrived.remove(&uid),
             (None, false) => _ = self.arrived.insert(uid, pod),
         }

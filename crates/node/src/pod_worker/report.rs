@@ -1,9 +1,10 @@
 //! Reports a pod to the API server: its status, one patch at a time, and finally its deletion.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::typed::{List, Pod, PodStatus};
-use coracle_api::{Fields, Method, Request, Response, Revision, UserInfo};
+use coracle_api::{Fields, Method, Object, Request, Response, Revision, UserInfo};
 use coracle_base::{Backoff, Instant};
 use serde_json::{Value, json};
 
@@ -12,7 +13,7 @@ use super::{Context, PodWorker, Step};
 use crate::RequestId;
 use crate::container::Container;
 use crate::context::Purpose;
-use crate::spec::pod_spec::digest;
+use crate::spec::pod_spec::{digest, value_of};
 use crate::status::{Condition, RESIZE_CONDITIONS, StatusParts};
 
 /// The initial and maximum backoff between attempts to reach the API server.
@@ -75,10 +76,10 @@ pub(super) struct Report {
     backoff: Backoff,
     /// When the next patch is due: once no other input is waiting, or after a backoff.
     due: Option<Instant>,
-    /// Whether an earlier agent wrote the status and this one has not sent any yet.
+    /// Whether the API server has an earlier agent's status, and this one has nothing to add.
     inherited: bool,
-    /// Whether the status was already final when the agent started, so that it must not change.
-    frozen: bool,
+    /// The pod, if its status was already final when the agent started. That status never changes.
+    frozen: Option<Arc<Object>>,
     /// Whether the agent has completed its delete request. Finalizers may still hold the pod.
     deleted: bool,
 }
@@ -128,13 +129,14 @@ impl Report {
             backoff: Backoff::new(RETRY_INITIAL, RETRY_MAX),
             due: None,
             inherited: status.start_time().is_some(),
-            frozen: false,
+            frozen: None,
             deleted: false,
         }
     }
 
-    pub(super) fn freeze(&mut self) {
-        self.frozen = true;
+    pub(super) fn freeze(&mut self, pod: &Arc<Object>) {
+        self.frozen = Some(Arc::clone(pod));
+        self.inherited = true;
     }
 
     /// Notes whether another writer has changed the conditions that the node owns, so that they are
@@ -190,6 +192,12 @@ impl PodWorker {
         }
     }
 
+    /// Notes that the watch has shown an older revision than the worker has. Either a member lags,
+    /// or a recovery has lost an earlier agent's status. Sending it again is right in both cases.
+    pub(crate) fn older_revision_seen(&mut self) {
+        self.report.inherited = false;
+    }
+
     /// Sends all gathered changes in one patch, once no input waits and no request is in flight.
     pub(super) fn report(&mut self, context: &mut Context<'_>) {
         let now = context.now;
@@ -212,7 +220,15 @@ impl PodWorker {
             self.report.outdated = true;
             return;
         }
-        if !self.report.frozen {
+        if let Some(frozen) = &self.report.frozen {
+            // Only a recovery takes a final phase back. The pod would then look as if it ran.
+            let may_be_lost = !self.report.inherited || !self.pod.is_terminal();
+            if may_be_lost && self.report.acknowledged.is_none() {
+                let status = Pod(&value_of(frozen)).status().json().clone();
+                let summary = Summary::of(&status, &[]);
+                return self.send_status(status, summary, context);
+            }
+        } else {
             let mut conditions = std::mem::take(&mut self.report.conditions);
             let status = self
                 .status_parts(&context.shared.config)

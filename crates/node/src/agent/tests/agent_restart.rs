@@ -453,3 +453,48 @@ fn a_pod_that_fails_only_because_it_was_lost_is_a_disruption_target() {
         assert_eq!(h.condition(name, "DisruptionTarget"), expected);
     }
 }
+
+#[test]
+fn an_earlier_agents_status_is_sent_again_if_a_recovery_loses_it() {
+    let mut h = Harness::new();
+    h.apply(pod("web"));
+    let backup = h.backup();
+    h.advance(secs(10));
+    h.restart_agent();
+    h.advance(secs(10));
+
+    h.restore(backup);
+    assert_ne!(h.status("web")["phase"], "Running");
+    // An agent that has only its checkpoint is not told of the recovery, so the listing must do.
+    h.resync();
+    h.advance(secs(10));
+    assert_eq!(h.status("web")["phase"], "Running");
+    assert_eq!(h.starts(), 1);
+}
+
+#[test]
+fn an_earlier_agents_final_status_is_sent_again_if_a_recovery_loses_it() {
+    for is_changed_since in [false, true] {
+        let mut h = Harness::new();
+        let mut job = pod("job");
+        job["spec"]["activeDeadlineSeconds"] = json!(20);
+        h.apply(job);
+        h.advance(secs(10));
+        let backup = h.backup();
+        h.advance(secs(60));
+        let last = h.status("job");
+        assert_eq!(last["phase"], "Failed");
+        h.restart_agent();
+        h.advance(secs(10));
+
+        h.restore(backup);
+        h.step(Input::ClusterRecovered);
+        if is_changed_since {
+            h.pod_condition("job", "Ready", "False");
+        }
+        h.resync();
+        h.advance(secs(10));
+        assert_eq!(h.status("job"), last);
+        assert_eq!(h.starts(), 1);
+    }
+}

@@ -374,6 +374,16 @@ impl Harness {
         self.objects.remove(&ObjectKey::new(PODS, "default", name));
     }
 
+    /// Returns the API's objects, for [`Self::restore`].
+    pub(super) fn backup(&self) -> BTreeMap<ObjectKey, Value> {
+        self.objects.clone()
+    }
+
+    /// Loses the writes since a backup, without telling the agent.
+    pub(super) fn restore(&mut self, backup: BTreeMap<ObjectKey, Value>) {
+        self.objects = backup;
+    }
+
     /// Sets a pod condition as a controller would.
     pub(super) fn pod_condition(&mut self, name: &str, kind: &str, status: &str) {
         let key = ObjectKey::new(PODS, "default", name);
