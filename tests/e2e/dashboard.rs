@@ -2,24 +2,27 @@
 
 use serde_json::json;
 
-use crate::harness::{Browser, Cluster, Embedded, Guest, Options, eventually, test_guest};
+use crate::harness::{
+    Browser, Cluster, Embedded, Guest, Options, eventually, isolate_network, test_guest,
+};
 use crate::sessions::PROGRAM;
 use crate::tests;
 
-// Chromium aborts its requests whenever a network interface changes, and each container of another
-// test adds one.
+// They run alone because `isolate_network` needs root, and each container of another test adds a
+// network interface.
 tests! {
-    a_pod_shows_its_usage_and_returns_after_its_deletion: [Program("chromium"), Alone],
-    a_deployment_plots_the_requests_of_its_pods: [Program("chromium"), WasmTargets, Alone],
-    a_deployment_merges_its_logs_shows_its_crashes_and_rolls_back: [Program("chromium"), Alone],
-    a_user_signs_in_looks_around_changes_things_and_signs_out: [Kubectl, Program("chromium"), Alone],
-    the_pods_of_a_lost_member_do_not_count_as_ready: [Program("chromium"), Alone],
+    a_pod_shows_its_usage_and_returns_after_its_deletion: [Program("chromium"), Program("ip"), Alone],
+    a_deployment_plots_the_requests_of_its_pods: [Program("chromium"), Program("ip"), WasmTargets, Alone],
+    a_deployment_merges_its_logs_shows_its_crashes_and_rolls_back: [Program("chromium"), Program("ip"), Alone],
+    a_user_signs_in_looks_around_changes_things_and_signs_out: [Kubectl, Program("chromium"), Program("ip"), Alone],
+    the_pods_of_a_lost_member_do_not_count_as_ready: [Program("chromium"), Program("ip"), Alone],
 }
 
 const MARKUP: &str = "<img src=x onerror=alert(1)>";
 const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/default/deployments/shop";
 
 fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
+    isolate_network();
     let cluster = Embedded::up();
     cluster.import("example.com/program:1", PROGRAM);
     cluster.import(
@@ -126,6 +129,7 @@ fn a_user_signs_in_looks_around_changes_things_and_signs_out() {
 }
 
 fn a_pod_shows_its_usage_and_returns_after_its_deletion() {
+    isolate_network();
     let cluster = Cluster::with(&Options {
         arguments: &["--node-grace", "8s"],
         ..Options::default()
@@ -152,6 +156,7 @@ fn a_pod_shows_its_usage_and_returns_after_its_deletion() {
 }
 
 fn the_pods_of_a_lost_member_do_not_count_as_ready() {
+    isolate_network();
     let desk = Cluster::with(&Options {
         arguments: &["--name", "desk", "--node-grace", "10m"],
         ..Options::default()
@@ -195,7 +200,9 @@ fn the_screen_follows_control_sequences(browser: &mut Browser) {
 }
 
 fn a_deployment_plots_the_requests_of_its_pods() {
-    let cluster = Embedded::with(|builder, _| builder.image("relay", test_guest("relay")));
+    let relay = test_guest("relay");
+    isolate_network();
+    let cluster = Embedded::with(|builder, _| builder.image("relay", relay));
     cluster.create_deployment("shop", "relay");
     cluster.until_ready("deployment/shop");
     let pod = cluster.names("pods").join(" ");
@@ -250,6 +257,7 @@ fn a_day_has_its_axes_and_marks(browser: &mut Browser) {
 }
 
 fn a_deployment_merges_its_logs_shows_its_crashes_and_rolls_back() {
+    isolate_network();
     let cluster = Embedded::up();
     cluster.import("good:1", &Guest::new().print("serving\n").forever().wat());
     cluster.import("bad:1", &Guest::new().print(MARKUP).exit(3).wat());

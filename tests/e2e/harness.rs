@@ -30,7 +30,7 @@ mod user;
 mod wait;
 
 pub(crate) use address::Address;
-pub(crate) use browser::Browser;
+pub(crate) use browser::{Browser, isolate_network};
 pub(crate) use cgroup::MemoryCgroup;
 pub(crate) use cluster::{Cluster, Options};
 pub(crate) use docker::{Docker, IMAGE};

@@ -6,15 +6,29 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
+use nix::sched::{CloneFlags, unshare};
 use serde_json::{Value, json};
 
-use super::eventually;
+use super::{eventually, finish};
 
 /// Chromium reads commands from descriptor 3 and responds on 4. Its sandbox does not start as root.
 const START: &str = "exec chromium --headless --no-sandbox --disable-gpu --disable-dev-shm-usage --no-proxy-server \
     --disable-background-networking --ignore-certificate-errors --remote-debugging-pipe --user-data-dir=\"$HOME/chromium\" \
     about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
 const ANSWER_WAIT: Duration = Duration::from_mins(2);
+
+/// Gives the test's thread, and whatever it starts, a network that has only a loopback interface.
+/// Does nothing without root.
+///
+/// Chromium aborts its requests whenever a network interface changes. Running alone does not rule
+/// that out, because the kernel removes the interfaces of an earlier test in the background.
+pub(crate) fn isolate_network() {
+    if unshare(CloneFlags::CLONE_NEWNET).is_ok() {
+        let mut ip = Command::new("ip");
+        ip.args(["link", "set", "lo", "up"]);
+        finish(ip).ok();
+    }
+}
 
 /// A browser that is killed on drop.
 pub(crate) struct Browser {
