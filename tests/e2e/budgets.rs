@@ -4,19 +4,20 @@
 
 use std::process::Command;
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, MemoryCgroup, test_guest};
 use crate::tests;
 
 mod excesses;
 pub(crate) mod small_machine;
 mod tenant;
 
-use tenant::Tenant;
+use tenant::{Tenant, budgets, until_returned};
 
 tests! {
     a_slow_registry_holds_only_its_namespaces_pull_slots_and_only_while_its_pods_exist: [],
     core_dumps_are_listed_and_go_with_their_pods: [],
     the_claims_of_one_namespace_leave_descriptors_for_another: [Program("prlimit")],
+    a_small_member_has_its_memory_back_after_a_large_statement: [Cgroups, WasmTargets],
 }
 
 /// The member that runs the pods.
@@ -69,4 +70,13 @@ fn the_claims_of_one_namespace_leave_descriptors_for_another() {
         limited
     });
     check(&cluster, |lab, shop| excesses::empty_claims(lab, shop, 12));
+}
+
+fn a_small_member_has_its_memory_back_after_a_large_statement() {
+    let cgroup = MemoryCgroup::new(512 << 20).expect("a cgroup can be created");
+    let cluster = one_member(|program| cgroup.around(&program));
+    excesses::import_sqlite(&cluster, &test_guest("examples/sqlite"));
+    let before = budgets(&cluster);
+    check(&cluster, excesses::sql_memory);
+    until_returned(&before, || budgets(&cluster));
 }

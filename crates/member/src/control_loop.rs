@@ -4,7 +4,6 @@
 //! The loop runs on its own thread, or inline on the caller's runtime. It never waits for anything
 //! except its next input.
 
-mod heap;
 mod slow_log;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -29,6 +28,8 @@ use coracle_replica::supervisor::Supervisor;
 use coracle_server::api_server::ApiServer;
 use coracle_store::{Store, StoreOptions, View};
 use tokio::sync::oneshot;
+
+use crate::heap;
 
 /// The maximum number of peer messages held back until the disk catches up. A healthy disk stays
 /// far below this. Further messages are dropped, as they could be on a network.

@@ -10,6 +10,7 @@
 //! | `member`, `restart` | the parts of one member, and the state that it reads from disk |
 //! | `control_loop` | the loop that steps the control plane and writes the log |
 //! | `data_plane`, `services` | the wiring of `coracle-network`, and the host's own Services |
+//! | `heap` | returning free memory to the system |
 //! | `recovery` | offline recovery from a lost majority, and key rotation |
 
 #![cfg_attr(
@@ -27,6 +28,7 @@
 pub mod config;
 mod control_loop;
 pub mod data_plane;
+mod heap;
 pub mod member;
 pub mod member_set;
 pub mod recovery;

@@ -12,10 +12,18 @@ use serde_json::{Value, json};
 
 use super::NODE;
 use super::tenant::{TIMEOUT, Tenant};
-use crate::harness::{Guest, Http, digest, eventually_within, finish};
+use crate::harness::{Cluster, Guest, Http, digest, eventually_within, finish};
 
 /// The image of the guest that runs the statements in a request's body.
-pub(super) const SQLITE: &str = "localhost:1/sqlite:1";
+const SQLITE: &str = "localhost:1/sqlite:1";
+
+/// Imports the image that [`database`] runs.
+pub(super) fn import_sqlite(cluster: &Cluster, guest: &[u8]) {
+    fs::write(cluster.path("sqlite.wasm"), guest).expect("a file is written");
+    cluster
+        .coracle(&["image", "import", SQLITE, "sqlite.wasm"])
+        .ok();
+}
 
 fn waiting(pod: &Value) -> &Value {
     &pod["status"]["containerStatuses"][0]["state"]["waiting"]

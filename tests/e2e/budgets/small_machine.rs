@@ -11,12 +11,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
 
-use coracle::why::Budget;
 use coracle_api::json::items;
 use serde_json::json;
 
-use super::excesses::{self, SQLITE};
-use super::tenant::{TIMEOUT, Tenant, budgets};
+use super::excesses;
+use super::tenant::{TIMEOUT, Tenant, budgets, until_returned};
 use crate::endurance::machine::{Member, Size, three_members};
 use crate::harness::{
     Hosts, Http, Need, eventually_within, missing, raise_open_file_limit, test_guest,
@@ -41,8 +40,6 @@ const NEEDS: [Need; 7] = [
 const PAUSE: Duration = Duration::from_millis(100);
 /// How many visits must succeed while an excess lasts.
 const VISITS_MIN: u64 = 20;
-/// How far a budget of bytes may stay above its beginning, because the shop's own caches fill.
-const SHOP_BYTES_MAX: u64 = 8 << 20;
 
 struct Excess {
     name: &'static str,
@@ -135,11 +132,7 @@ pub(crate) fn run() -> ExitCode {
     hosts.limit_rate("10mbit");
     let mut members = three_members(&hosts, SIZE, |machine| machine.command(program.as_ref()));
     hosts.inside(0, || {
-        let first = &members[0].cluster;
-        std::fs::write(first.path("sqlite.wasm"), sqlite).expect("a file is written");
-        first
-            .coracle(&["image", "import", SQLITE, "sqlite.wasm"])
-            .ok();
+        excesses::import_sqlite(&members[0].cluster, &sqlite);
         keep_shop_open(&hosts, &members, &chosen);
     });
     for member in &mut members {
@@ -185,25 +178,6 @@ fn keep_shop_open(hosts: &Hosts, members: &[Member], excesses: &[&Excess]) {
             let count = visits.count.load(Ordering::Relaxed);
             let line = format!("{}: {:.0?}, {count} visits", excess.name, began.elapsed());
             let _ = writeln!(std::io::stdout(), "{line}");
-        }
-    });
-}
-
-/// Waits until no budget is used more than before.
-#[track_caller]
-fn until_returned(before: &[Budget], look: impl Fn() -> Vec<Budget>) {
-    let has_returned = |budget: &Budget| {
-        let before = before.iter().find(|it| it.resource == budget.resource);
-        let allowed = if budget.in_bytes { SHOP_BYTES_MAX } else { 0 };
-        budget.used <= before.map_or(0, |before| before.used) + allowed
-    };
-    eventually_within(TIMEOUT, "every budget is where it began", || {
-        let mut budgets = look();
-        budgets.retain(|budget| !has_returned(budget));
-        if budgets.is_empty() {
-            Ok(())
-        } else {
-            Err(budgets)
         }
     });
 }

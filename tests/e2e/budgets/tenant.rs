@@ -10,6 +10,10 @@ use crate::harness::{Cluster, eventually_within};
 
 /// Enough for three unoptimized members that share a busy machine and slow links.
 pub(super) const TIMEOUT: Duration = Duration::from_mins(4);
+/// How far a budget of bytes may stay above its beginning, because the shop's own caches fill.
+const SHOP_BYTES_MAX: u64 = 8 << 20;
+/// How far a budget of memory may shrink, because the member's log and watch window fill.
+const MEMBER_BYTES_MAX: u64 = 64 << 20;
 
 pub(super) struct Tenant<'a> {
     pub(super) cluster: &'a Cluster,
@@ -21,6 +25,27 @@ pub(super) fn budgets(member: &Cluster) -> Vec<Budget> {
     let overview = serde_json::from_value::<Overview>(member.get("/coracle/v1/status"));
     let machine = overview.expect("it is the status").machine;
     machine.expect("an administrator sees it").budgets
+}
+
+/// Waits until no budget is used more than before, or has become smaller.
+#[track_caller]
+pub(super) fn until_returned(before: &[Budget], look: impl Fn() -> Vec<Budget>) {
+    let has_returned = |budget: &Budget| {
+        let before = before.iter().find(|it| it.resource == budget.resource);
+        let allowed = if budget.in_bytes { SHOP_BYTES_MAX } else { 0 };
+        let has_shrunk =
+            before.is_some_and(|before| budget.limit + MEMBER_BYTES_MAX < before.limit);
+        !has_shrunk && budget.used <= before.map_or(0, |before| before.used) + allowed
+    };
+    eventually_within(TIMEOUT, "every budget is where it began", || {
+        let mut budgets = look();
+        budgets.retain(|budget| !has_returned(budget));
+        if budgets.is_empty() {
+            Ok(())
+        } else {
+            Err(budgets)
+        }
+    });
 }
 
 impl<'a> Tenant<'a> {

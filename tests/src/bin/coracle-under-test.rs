@@ -1,5 +1,7 @@
 //! The `coracle` binary, built alongside the tests that run it. With `CORACLE_FEATURE_LEVEL`, it
 //! acts as another version.
+//!
+//! It has the system's allocator, as a program that embeds Coracle does, and not mimalloc.
 
 fn main() -> std::process::ExitCode {
     match std::env::var("CORACLE_FEATURE_LEVEL")

@@ -18,6 +18,7 @@ use coracle_runtime_wasm::NodeMemory;
 use tokio::sync::mpsc;
 
 use crate::config::ClusterConfig;
+use crate::heap;
 
 /// By default, a member reserves a quarter of the memory for itself and the system, up to this
 /// limit.
@@ -86,7 +87,8 @@ pub(super) struct Meter {
 }
 
 impl Meter {
-    /// Sends measurements to the node until the member stops.
+    /// Sends measurements to the node, and keeps free heap memory from counting as used, until the
+    /// member stops.
     pub(super) async fn run(self, messages: mpsc::UnboundedSender<NodeMessage>) {
         let measure = async {
             let mut resolver = None;
@@ -107,7 +109,8 @@ impl Meter {
                 tokio::time::sleep(interval).await;
             }
         };
-        self.shutdown.run_until_cancelled(measure).await;
+        let both = async { tokio::join!(measure, heap::trim_while_scarce()) };
+        self.shutdown.run_until_cancelled(both).await;
     }
 
     /// Returns the available resources, and the time until the next measurement.
