@@ -17,6 +17,8 @@ tests! {
     a_slow_registry_holds_only_its_namespaces_pull_slots_and_only_while_its_pods_exist: [],
     core_dumps_are_listed_and_go_with_their_pods: [],
     the_claims_of_one_namespace_leave_descriptors_for_another: [Program("prlimit")],
+    idle_clients_of_one_namespace_leave_descriptors_for_another: [Program("prlimit"), WasmTargets],
+    the_temporary_files_of_a_statement_count_as_descriptors: [Program("prlimit"), WasmTargets],
     a_small_member_has_its_memory_back_after_a_large_statement: [Cgroups, WasmTargets],
 }
 
@@ -57,8 +59,8 @@ fn core_dumps_are_listed_and_go_with_their_pods() {
     assert_eq!(files.expect("the directory exists").count(), 0);
 }
 
-fn the_claims_of_one_namespace_leave_descriptors_for_another() {
-    let cluster = one_member(|program| {
+fn member_with_128_descriptors() -> Cluster {
+    one_member(|program| {
         let mut limited = Command::new("prlimit");
         limited.arg("--nofile=128:128").arg(program.get_program());
         for (name, value) in program.get_envs() {
@@ -68,8 +70,27 @@ fn the_claims_of_one_namespace_leave_descriptors_for_another() {
             };
         }
         limited
+    })
+}
+
+fn idle_clients_of_one_namespace_leave_descriptors_for_another() {
+    let cluster = member_with_128_descriptors();
+    excesses::import_sqlite(&cluster, &test_guest("examples/sqlite"));
+    check(&cluster, |lab, shop| excesses::idle_clients(lab, shop, 70));
+}
+
+fn the_temporary_files_of_a_statement_count_as_descriptors() {
+    let cluster = member_with_128_descriptors();
+    excesses::import_sqlite(&cluster, &test_guest("examples/sqlite"));
+    check(&cluster, |lab, _| excesses::many_temporary_files(lab));
+}
+
+fn the_claims_of_one_namespace_leave_descriptors_for_another() {
+    let cluster = member_with_128_descriptors();
+    check(&cluster, |lab, shop| {
+        let waiting = excesses::empty_claims(lab, shop, 12);
+        lab.until_explained(&waiting, "Free what its copies are waiting for.");
     });
-    check(&cluster, |lab, shop| excesses::empty_claims(lab, shop, 12));
 }
 
 fn a_small_member_has_its_memory_back_after_a_large_statement() {

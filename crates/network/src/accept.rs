@@ -11,6 +11,8 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use coracle_runtime::budget::Owner;
+use coracle_sandbox::open_files::{OpenFiles, Permit};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -33,20 +35,28 @@ const STALL_CHECK: Duration = Duration::from_millis(250);
 /// One address can hold up to three quarters of the slots. A client without a slot takes one from
 /// an address that has more, or from a stalled connection, and otherwise waits. When a connection
 /// loses its slot, its future is dropped, which must close the connection.
+///
+/// `owner` is charged for each client's file descriptor. A client that gets none is disconnected.
 pub async fn connections<Serving>(
     listener: &TcpListener,
     limit: usize,
+    owner: Owner,
     closed: &CancellationToken,
     serve: impl Fn(Connection, SocketAddr) -> Serving,
 ) where
     Serving: Future<Output = ()> + Send + 'static,
 {
     let (finished, mut finished_slots) = mpsc::unbounded_channel();
-    let start = |slots: &mut Slots, Client { stream, from }| {
+    let start = |slots: &mut Slots, client: Client| {
+        let Client {
+            stream,
+            from,
+            descriptor,
+        } = client;
         let connection = Connection::new(stream);
         let last_sent = connection.last_sent();
         let serving = serve(connection, from);
-        slots.insert(from.ip(), last_sent, |slot| {
+        slots.insert(from.ip(), last_sent, descriptor, |slot| {
             let guard = SlotGuard {
                 slot,
                 finished: finished.clone(),
@@ -58,6 +68,7 @@ pub async fn connections<Serving>(
             task.abort_handle()
         });
     };
+    let descriptors = OpenFiles::new(owner);
     let mut slots = Slots::new(limit);
     let mut waiting: VecDeque<Client> = VecDeque::new();
     let mut next_check = Instant::now();
@@ -80,15 +91,21 @@ pub async fn connections<Serving>(
                 }
             }
             accepted = listener.accept() => match accepted {
-                Ok((stream, from)) if slots.evict(from.ip(), Instant::now()) => {
-                    start(&mut slots, Client { stream, from });
-                }
                 Ok((stream, from)) => {
+                    let Some(descriptor) = take_descriptor(&descriptors, &mut slots, &mut waiting, from) else {
+                        tracing::debug!(%from, "a port has used up its file descriptors; closing a new connection");
+                        continue;
+                    };
+                    let client = Client { stream, from, descriptor };
+                    if slots.evict(from.ip(), Instant::now()) {
+                        start(&mut slots, client);
+                        continue;
+                    }
                     if waiting.len() >= limit.min(WAITING_MAX) {
                         tracing::debug!(%from, "too many pending connections on a port; closing the oldest");
                         waiting.pop_front();
                     }
-                    waiting.push_back(Client { stream, from });
+                    waiting.push_back(client);
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
@@ -99,10 +116,28 @@ pub async fn connections<Serving>(
     }
 }
 
+/// Charges the descriptor of a new client. If there is none left, the port counts as full, so that
+/// one address cannot keep the others out.
+fn take_descriptor(
+    descriptors: &OpenFiles,
+    slots: &mut Slots,
+    waiting: &mut VecDeque<Client>,
+    from: SocketAddr,
+) -> Option<Permit> {
+    if let Ok(descriptor) = descriptors.acquire() {
+        return Some(descriptor);
+    }
+    match waiting.pop_front() {
+        Some(oldest) => Some(oldest.descriptor),
+        None => slots.close_one_for(from.ip(), Instant::now()),
+    }
+}
+
 /// An accepted connection that is not served yet.
 struct Client {
     stream: TcpStream,
     from: SocketAddr,
+    descriptor: Permit,
 }
 
 /// Notifies the listener that a connection's task has finished, even if it panicked.

@@ -8,6 +8,11 @@ use coracle_http::buffers::Buffers;
 use coracle_runtime::budget::{Owner, SpareMemory};
 use parking_lot::Mutex;
 
+/// Returns who is charged for the traffic of a Service.
+pub(crate) fn owner_of(service: &ObjectKey) -> Owner {
+    Owner::new("service", &service.namespace, &service.name)
+}
+
 /// The buffers of each Service that has traffic.
 #[derive(Debug, Default)]
 pub struct ServiceBuffers {
@@ -29,8 +34,7 @@ impl ServiceBuffers {
             return buffers;
         }
         services.retain(|_, buffers| buffers.strong_count() > 0);
-        let owner = Owner::new("service", &service.namespace, &service.name);
-        let buffers = Buffers::new(&self.spare, &owner);
+        let buffers = Buffers::new(&self.spare, &owner_of(service));
         services.insert(service.clone(), Arc::downgrade(&buffers));
         buffers
     }

@@ -1,5 +1,6 @@
 //! The budget of this process's file descriptors for pods and claims. It covers open files and
-//! directories, sockets that may leave the process, and the copies of replicated volumes.
+//! directories, sockets that may leave the process, the clients of ports, SQLite's temporary files,
+//! and the copies of replicated volumes.
 //!
 //! The limit applies to the whole process, so all of its runtimes share one budget. The remaining
 //! descriptors are reserved for API connections, the log and Service ports.

@@ -36,6 +36,7 @@ pub(crate) use self::memory::RECALLED;
 use self::pace::CpuLimit;
 pub(crate) use self::pace::STATEMENT_TIMEOUT;
 pub(crate) use self::session::Session;
+use self::temporary::ClientFiles;
 pub(crate) use self::temporary::TemporaryStorage;
 pub(crate) use self::threads::run_statement;
 
@@ -66,7 +67,7 @@ pub struct OpenDatabases {
 #[derive(Debug)]
 pub(crate) struct Client {
     budget: Arc<Budget>,
-    temporary_files: Arc<Mutex<Footprint>>,
+    temporary_files: Arc<ClientFiles>,
     sessions: Arc<Semaphore>,
     cpu: Arc<CpuLimit>,
     owner: Owner,
@@ -113,7 +114,9 @@ impl OpenDatabases {
     /// Returns what a client's temporary files occupy.
     pub(crate) fn temporary_files(&self, client: &str) -> Footprint {
         let client = self.clients.lock().get(client).and_then(Weak::upgrade);
-        client.map_or_else(Footprint::default, |client| *client.temporary_files.lock())
+        client.map_or_else(Footprint::default, |client| {
+            *client.temporary_files.used.lock()
+        })
     }
 
     /// Returns a client's limits. Those of the latest account apply to all of its sessions.
@@ -125,7 +128,7 @@ impl OpenDatabases {
         let client = client.unwrap_or_else(|| {
             let client = Arc::new(Client {
                 budget: Budget::new(&budgets.spare_memory(), &account.owner),
-                temporary_files: Arc::default(),
+                temporary_files: ClientFiles::new(&account.owner, budgets),
                 sessions: Arc::new(Semaphore::new(CLIENT_SESSIONS_MAX)),
                 cpu: Arc::default(),
                 owner: account.owner.clone(),

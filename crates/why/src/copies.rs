@@ -154,13 +154,15 @@ pub(crate) fn find(view: &AuthorizedView<'_>, claim: PersistentVolumeClaim<'_>) 
         "{} of {} {copies} available",
         availability.healthy, availability.voters
     );
+    let no_majority =
+        || Finding::failing(format!("Claim {name} has {count}, which is no majority."));
     let mut finding = match Risk::of_copies(&volume.placement, &observed) {
         _ if availability.voters == 0 => {
             Finding::waiting(format!("The copies of claim {name} are starting."))
         }
-        Some(Risk::NoMajority) => Finding::failing(format!(
-            "Claim {name} has {count}, which is no majority."
-        ))
+        Some(Risk::NoMajority) if lacks_only_resources(&volume, &observed) => no_majority()
+            .advise("Free what its copies are waiting for. They then continue, and no data is lost."),
+        Some(Risk::NoMajority) => no_majority()
         .advise(how_to_regain_majority(&volume, &observed))
         .run(
             "If the other copies are permanently lost, continue from one copy. It may lack the latest writes.",
@@ -229,6 +231,18 @@ fn cannot_commit(claim: PersistentVolumeClaim<'_>, outage: &Outage) -> Finding {
         "If a copy was lost while it joined or left, continue from another. It may lack the latest writes.",
         format!("coracle volume revive {}{}", shell_safe(name), scope(claim.json())),
     )
+}
+
+/// Returns whether each copy that is not healthy is waiting for disk space or file descriptors.
+fn lacks_only_resources(volume: &ReplicatedVolume, observed: &Observed) -> bool {
+    let placement = &volume.placement;
+    let is_waiting = |copy: &PlacedCopy| {
+        observed.report_of(copy).is_some_and(|report| {
+            report.state == CopyState::Stalled && (report.full || report.lacks_descriptors)
+        })
+    };
+    let can_continue = |copy| is_waiting(copy) || placement.is_healthy(copy, observed);
+    placement.copies.iter().any(is_waiting) && placement.copies.iter().all(can_continue)
 }
 
 /// Says whether starting members can give a volume its majority back.

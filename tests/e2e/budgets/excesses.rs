@@ -1,7 +1,7 @@
 //! The ways in which the namespace `lab` asks for more than a node has. Each checks that `lab` is
 //! told so, and that `shop` can still use the same resource.
 
-use std::io::Write as _;
+use std::io::{self, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -90,8 +90,9 @@ pub(super) fn crash_with_dumps(lab: &Tenant<'_>, pods: usize, mebibytes: usize) 
     });
 }
 
-/// Creates more replicated claims than the namespace has descriptors for.
-pub(super) fn empty_claims(lab: &Tenant<'_>, shop: &Tenant<'_>, count: usize) {
+/// Creates more replicated claims than the namespace has descriptors for, and returns one that is
+/// waiting.
+pub(super) fn empty_claims(lab: &Tenant<'_>, shop: &Tenant<'_>, count: usize) -> String {
     let create = |tenant: &Tenant<'_>, name: &str| {
         // A database gets its copies without a pod.
         let metadata = json!({"name": name, "annotations": {"coracle.dev/database": "true"}});
@@ -132,6 +133,7 @@ pub(super) fn empty_claims(lab: &Tenant<'_>, shop: &Tenant<'_>, count: usize) {
     });
     let later = shop.path("persistentvolumeclaims/later");
     shop.cluster.request("DELETE", &later, &Value::Null).ok();
+    refused
 }
 
 /// Keeps compilations from ever finishing, by suspending the compiler's processes.
@@ -259,6 +261,67 @@ pub(super) fn unread_responses(lab: &Tenant<'_>, shop: &Tenant<'_>) {
     let clients: Vec<TcpStream> = (0..850).filter_map(ask).collect();
     assert!(!clients.is_empty());
     shop.runs_a_new_program("beside-clients", NODE);
+}
+
+/// Runs a web server behind two node ports, and returns their addresses.
+fn serve_on_two_ports(tenant: &Tenant<'_>) -> [String; 2] {
+    let labels = json!({"app": "ports"});
+    let mut pod = Tenant::pod("ports", SQLITE);
+    pod["metadata"]["labels"] = labels.clone();
+    tenant.post("pods", &pod);
+    let port = |port: u16| json!({"name": format!("p{port}"), "port": port, "targetPort": 8080});
+    let spec = json!({"type": "NodePort", "selector": labels, "ports": [port(80), port(81)]});
+    tenant.post(
+        "services",
+        &json!({"metadata": {"name": "ports"}, "spec": spec}),
+    );
+    let service = tenant.until("services/ports", |_| true);
+    let ip = tenant.cluster.ip();
+    let addresses = [0, 1].map(|at| format!("{ip}:{}", service["spec"]["ports"][at]["nodePort"]));
+    for address in &addresses {
+        eventually_within(TIMEOUT, "the port responds", || ask(address));
+    }
+    addresses
+}
+
+/// Sends a request, and waits for the beginning of its response.
+fn ask(address: &str) -> io::Result<()> {
+    let mut client = TcpStream::connect(address)?;
+    client.set_read_timeout(Some(TIMEOUT))?;
+    client.write_all(b"GET / HTTP/1.1\r\nHost: ports\r\n\r\n")?;
+    client.read_exact(&mut [0])
+}
+
+/// Connects this many clients that send nothing to each of two ports.
+pub(super) fn idle_clients(lab: &Tenant<'_>, shop: &Tenant<'_>, count: usize) {
+    let [of_shop, _] = serve_on_two_ports(shop);
+    let addresses = serve_on_two_ports(lab);
+    let connect = |address| TcpStream::connect(address).expect("the kernel accepts it");
+    let clients = addresses.iter().cycle().take(2 * count);
+    let _clients: Vec<TcpStream> = clients.map(connect).collect();
+    lab.until_budget("file descriptors", |descriptors| {
+        let mut holders = descriptors.holders.iter();
+        holders.any(|holder| holder.owner == "service lab/ports")
+    });
+    ask(&of_shop).expect("the shop responds");
+    shop.runs_a_new_program("beside-idle-clients", NODE);
+}
+
+/// Runs a query that needs forty temporary files at once.
+pub(super) fn many_temporary_files(lab: &Tenant<'_>) {
+    let path = database(lab, &json!({"memory": "512Mi"}));
+    let table = |number| format!("t{number} AS MATERIALIZED (SELECT zeroblob(3000000) AS a)");
+    let tables: Vec<String> = (0..40).map(table).collect();
+    let names: Vec<String> = (0..40).map(|number| format!("t{number}")).collect();
+    let query = format!(
+        "WITH {} SELECT count(*) FROM {}",
+        tables.join(","),
+        names.join(",")
+    );
+    let http = lab.cluster.http();
+    let response = http.send("POST", &path, "text/plain", query.into());
+    let text = response.expect("the member responds").text;
+    assert!(text.contains("runs out of open files"), "{text}");
 }
 
 /// Starts a pod that runs SQL, and returns the path for its statements.

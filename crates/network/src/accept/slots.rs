@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_sandbox::open_files::Permit;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
@@ -26,6 +27,7 @@ pub(super) struct SlotId {
 struct Slot {
     last_sent: Arc<LastSent>,
     task: AbortHandle,
+    descriptor: Permit,
 }
 
 /// The connections that a listener serves.
@@ -59,13 +61,15 @@ impl Slots {
     }
 
     /// Tries to find a slot for a client, evicting another connection if necessary.
+    pub(super) fn evict(&mut self, address: IpAddr, now: Instant) -> bool {
+        self.has_capacity(address) || self.close_one_for(address, now).is_some()
+    }
+
+    /// Tries to close a connection in favor of a client, and returns its descriptor.
     ///
     /// The candidate is the longest-idle connection of the busiest address. It is evicted if it is
     /// stalled, or if its address would still have as many connections as the client's.
-    pub(super) fn evict(&mut self, address: IpAddr, now: Instant) -> bool {
-        if self.has_capacity(address) {
-            return true;
-        }
+    pub(super) fn close_one_for(&mut self, address: IpAddr, now: Instant) -> Option<Permit> {
         let limit = self
             .by_address
             .values()
@@ -81,17 +85,14 @@ impl Slots {
                 .iter()
                 .map(move |(&number, slot)| (SlotId { address, number }, slot))
         });
-        let Some((id, slot)) = candidates.min_by_key(|(_, slot)| slot.last_sent.at()) else {
-            return false;
-        };
+        let (id, slot) = candidates.min_by_key(|(_, slot)| slot.last_sent.at())?;
         let is_stalled = now.saturating_duration_since(slot.last_sent.at()) >= STALLED_AFTER;
         if !is_stalled && limit <= self.count_of(address) + 1 {
-            return false;
+            return None;
         }
         tracing::debug!(from = %id.address, "a port is full, and a connection is closed for a new client");
         slot.task.abort();
-        self.remove(id);
-        true
+        self.remove(id)
     }
 
     /// Assigns a slot to the task that `spawn` starts.
@@ -99,28 +100,31 @@ impl Slots {
         &mut self,
         address: IpAddr,
         last_sent: Arc<LastSent>,
+        descriptor: Permit,
         spawn: impl FnOnce(SlotId) -> AbortHandle,
     ) {
         let number = self.next_number;
         self.next_number += 1;
         let task = spawn(SlotId { address, number });
-        self.by_address
-            .entry(address)
-            .or_default()
-            .insert(number, Slot { last_sent, task });
+        self.by_address.entry(address).or_default().insert(
+            number,
+            Slot {
+                last_sent,
+                task,
+                descriptor,
+            },
+        );
         self.total += 1;
     }
 
-    /// Frees a slot. Does nothing if the connection was already evicted.
-    pub(super) fn remove(&mut self, id: SlotId) {
-        let Some(slots) = self.by_address.get_mut(&id.address) else {
-            return;
-        };
-        if slots.remove(&id.number).is_some() {
-            self.total -= 1;
-        }
+    /// Frees a slot, and returns its descriptor. Does nothing if the connection was already evicted.
+    pub(super) fn remove(&mut self, id: SlotId) -> Option<Permit> {
+        let slots = self.by_address.get_mut(&id.address)?;
+        let slot = slots.remove(&id.number)?;
+        self.total -= 1;
         if slots.is_empty() {
             self.by_address.remove(&id.address);
         }
+        Some(slot.descriptor)
     }
 }

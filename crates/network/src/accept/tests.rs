@@ -17,7 +17,8 @@ async fn echo_server() -> SocketAddr {
             let (mut reader, mut writer) = tokio::io::split(stream);
             let _ = tokio::io::copy(&mut reader, &mut writer).await;
         };
-        connections(&listener, LIMIT, &CancellationToken::new(), echo).await;
+        let owner = Owner::pod("shop", "echo");
+        connections(&listener, LIMIT, owner, &CancellationToken::new(), echo).await;
     });
     address
 }

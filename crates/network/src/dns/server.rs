@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_runtime::budget::Owner;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, UdpSocket};
@@ -139,7 +140,8 @@ async fn serve_connections(
                 .await;
         }
     };
-    accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
+    let owner = Owner::new("listener", "", "dns");
+    accept::connections(&listener, CONNECTIONS_MAX, owner, &closed, serve).await;
 }
 
 /// Answers the queries on one connection until it closes. Each message has a two-byte length

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_runtime::budget::Owner;
 use coracle_runtime::{ByteStream, OpenError};
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn, recvmsg, setsockopt, sockopt};
 use parking_lot::Mutex;
@@ -198,7 +199,9 @@ impl Sockets {
                     .await;
             }
         };
-        let connections = accept::connections(&self.connections, CONNECTIONS_MAX, &closed, serve);
+        let owner = Owner::new("listener", "", "host-network");
+        let connections =
+            accept::connections(&self.connections, CONNECTIONS_MAX, owner, &closed, serve);
         let datagrams = receive(&plane, &self.datagrams, &privileged, &closed);
         tokio::select! {
             () = connections => {}

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_http::body::{WakeOnEnd, boxed};
+use coracle_runtime::budget::Owner;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -52,7 +53,8 @@ pub(super) async fn serve(
         let closed = closed.clone();
         async move { connection(&shared, stream, from, own.port(), acceptor, &closed).await }
     };
-    accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
+    let owner = Owner::new("listener", "", "ingress");
+    accept::connections(&listener, CONNECTIONS_MAX, owner, &closed, serve).await;
 }
 
 async fn connection(

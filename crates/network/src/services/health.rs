@@ -16,6 +16,7 @@ use serde_json::json;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
+use crate::buffers::owner_of;
 use crate::{DataPlane, accept, dialer};
 
 /// The maximum number of concurrent connections.
@@ -46,7 +47,8 @@ pub(super) async fn serve(
             let _ = closed.run_until_cancelled(connection).await;
         }
     };
-    accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
+    let owner = owner_of(&service);
+    accept::connections(&listener, CONNECTIONS_MAX, owner, &closed, serve).await;
 }
 
 /// Responds with 200 if the Service has a ready endpoint on this node, and 503 otherwise. The

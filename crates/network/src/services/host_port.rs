@@ -10,6 +10,7 @@ use super::PortTarget;
 use super::socket::Socket;
 use crate::DataPlane;
 use crate::accept::{self, Connection};
+use crate::buffers::owner_of;
 use crate::dialer::{self, Protocol, ServicePort, Via};
 
 /// The maximum number of concurrent connections per port. Each holds a socket and a buffer for each
@@ -61,7 +62,8 @@ pub(super) async fn accept(
             closed.run_until_cancelled(join(&plane, stream, to)).await;
         }
     };
-    accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
+    let owner = owner_of(&behind.service);
+    accept::connections(&listener, CONNECTIONS_MAX, owner, &closed, serve).await;
 }
 
 /// Connects a client to an endpoint until both directions have closed.

@@ -15,6 +15,7 @@ use coracle_api::Uid;
 use coracle_network::accept;
 use coracle_network::copy::copy_bidirectional;
 use coracle_network::services::{self, Ends, Flows, Socket};
+use coracle_runtime::budget::Owner;
 use coracle_runtime::{
     ContainerError, ContainerId, ContainerSpec, OpenPort, Runtime, RuntimeCommand, RuntimeError,
     RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox, StorageUsage, StreamSpec, VolumeSource,
@@ -369,12 +370,11 @@ impl Guests {
         at: SocketAddr,
         datagrams: bool,
     ) -> io::Result<OpenPort> {
-        let network = self
-            .pods
-            .lock()
-            .get(pod)
-            .and_then(|pod| pod.network.clone());
-        let network = network.ok_or(io::ErrorKind::NetworkDown)?;
+        let pods = self.pods.lock();
+        let known = pods.get(pod).ok_or(io::ErrorKind::NetworkDown)?;
+        let network = known.network.clone().ok_or(io::ErrorKind::NetworkDown)?;
+        let owner = Owner::pod(&known.sandbox.namespace, &known.sandbox.name);
+        drop(pods);
         let (wasm, _) = self.runtimes.get().ok_or(io::ErrorKind::NetworkDown)?;
         let wasm = wasm.clone();
         let pod = pod.clone();
@@ -390,7 +390,7 @@ impl Guests {
             let listener = TcpListener::from_std(network.listen(at)?)?;
             let port = listener.local_addr()?.port();
             self.threads
-                .spawn(accept(wasm, pod, port, listener, closed.clone()));
+                .spawn(accept(wasm, pod, owner, port, listener, closed.clone()));
             port
         };
         Ok(OpenPort::new(port, closed.drop_guard()))
@@ -407,6 +407,7 @@ fn text_of(path: std::path::PathBuf) -> Result<String, PrepareError> {
 async fn accept(
     wasm: Weak<WasmRuntime>,
     pod: Uid,
+    owner: Owner,
     port: u16,
     listener: TcpListener,
     closed: CancellationToken,
@@ -425,7 +426,7 @@ async fn accept(
             }
         }
     };
-    accept::connections(&listener, CONNECTIONS_MAX, &closed, serve).await;
+    accept::connections(&listener, CONNECTIONS_MAX, owner, &closed, serve).await;
 }
 
 /// Forwards a port's datagrams to its guest until the port closes.

@@ -275,12 +275,13 @@ extern "C" fn initialize(_: *mut c_void) -> c_int {
 
 #[cfg(test)]
 mod tests {
+    use coracle_runtime::budget::Budgets;
     use coracle_volume::MemoryVolume;
 
     use super::*;
     use crate::engine::files::Files;
     use crate::engine::pace::Pace;
-    use crate::engine::temporary::{TemporaryFiles, TemporaryStorage};
+    use crate::engine::temporary::{ClientFiles, TemporaryFiles, TemporaryStorage};
 
     /// Returns whether an allocation succeeds below this many frames of at least 4 KiB.
     fn allocates_below(frames: usize) -> bool {
@@ -306,11 +307,13 @@ mod tests {
             directory: std::env::temp_dir(),
             limit: 0,
         };
+        let owner = Owner::pod("shop", "web");
+        let files = ClientFiles::new(&owner, &Budgets::default());
         let context = Context {
             files: Arc::new(Files::new(volume)),
-            budget: Budget::new(&SpareMemory::default(), &Owner::pod("shop", "web")),
+            budget: Budget::new(&SpareMemory::default(), &owner),
             pace: Arc::new(Pace::new(CancellationToken::new(), Arc::default())),
-            temporary: Arc::new(TemporaryFiles::new(storage, Arc::default())),
+            temporary: Arc::new(TemporaryFiles::new(storage, files)),
         };
         context.budget.set_limit(1 << 20);
         let too_deep = STACK_BYTES_MAX / 4096 + 1;

@@ -10,10 +10,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use coracle_runtime::Footprint;
+use coracle_runtime::budget::{Budgets, Exhausted, Guard, Owner, Resource};
+use coracle_sandbox::open_files::{OpenFiles, Permit, TooMany};
 use parking_lot::Mutex;
 
-/// The maximum number of temporary files of one client, each of which holds a descriptor.
-const CLIENT_FILES_MAX: u64 = 256;
+/// Its budget is half of the disk.
+pub(super) const DISK_SPACE: Resource = Resource::bytes("SQL temporary files");
 /// Temporary files leave an eighth of the disk free, but at most this many bytes. That is above the
 /// default eviction threshold, because evicting pods does not free the files of another node's pod.
 const DISK_RESERVE_MAX: u64 = 3 << 30;
@@ -36,49 +38,72 @@ pub(super) enum TemporaryError {
         "no space left: temporary files may hold at most {0} bytes; a pod gets more with limits.ephemeral-storage"
     )]
     Limit(u64),
-    #[error("a pod or a user may have at most {CLIENT_FILES_MAX} temporary files")]
-    TooMany,
+    #[error("no space left: {0}")]
+    Budget(#[from] Exhausted),
+    #[error("cannot create a temporary file: {0}")]
+    TooMany(#[from] TooMany),
     #[error("no space left for temporary files: the disk of the database's node is nearly full")]
     Disk,
     #[error("cannot use a temporary file on the database's node: {0}")]
     Io(#[from] io::Error),
 }
 
+/// The temporary files of all sessions of one client.
+#[derive(Debug)]
+pub(super) struct ClientFiles {
+    pub(super) used: Mutex<Footprint>,
+    owner: Owner,
+    budgets: Budgets,
+    descriptors: OpenFiles,
+}
+
+impl ClientFiles {
+    pub(super) fn new(owner: &Owner, budgets: &Budgets) -> Arc<Self> {
+        Arc::new(Self {
+            used: Mutex::default(),
+            owner: owner.clone(),
+            budgets: budgets.clone(),
+            descriptors: OpenFiles::new(owner.clone()),
+        })
+    }
+}
+
 /// The temporary files of one session.
 #[derive(Debug)]
 pub(super) struct TemporaryFiles {
     storage: TemporaryStorage,
-    /// The files of all sessions of the client.
-    used: Arc<Mutex<Footprint>>,
+    client: Arc<ClientFiles>,
     /// The latest error, because SQLite passes on only a code.
     pub(super) error: Mutex<Option<TemporaryError>>,
 }
 
 impl TemporaryFiles {
-    pub(super) fn new(storage: TemporaryStorage, used: Arc<Mutex<Footprint>>) -> Self {
+    pub(super) fn new(storage: TemporaryStorage, client: Arc<ClientFiles>) -> Self {
         Self {
             storage,
-            used,
+            client,
             error: Mutex::default(),
         }
     }
 
     pub(super) fn create(self: &Arc<Self>) -> Result<TemporaryFile, TemporaryError> {
+        let client = &self.client;
+        let descriptor = client.descriptors.acquire()?;
         let file = tempfile::tempfile_in(&self.storage.directory)?;
-        let mut used = self.used.lock();
-        if used.inodes >= CLIENT_FILES_MAX {
-            return Err(TemporaryError::TooMany);
-        }
-        used.inodes += 1;
+        let disk = coracle_os::disk::space(&self.storage.directory)?.bytes;
+        let budget = client.budgets.of(DISK_SPACE, disk.capacity / 2);
+        let space = budget.try_take(&client.owner, 0)?;
+        client.used.lock().inodes += 1;
         Ok(TemporaryFile {
             owner: Arc::clone(self),
             file,
-            length: 0,
+            space,
+            _descriptor: descriptor,
         })
     }
 
-    fn charge(&self, bytes: u64) -> Result<(), TemporaryError> {
-        let mut used = self.used.lock();
+    fn charge(&self, space: &mut Guard, bytes: u64) -> Result<(), TemporaryError> {
+        let mut used = self.client.used.lock();
         let total = used.bytes.saturating_add(bytes);
         if total > self.storage.limit {
             return Err(TemporaryError::Limit(self.storage.limit));
@@ -90,6 +115,7 @@ impl TemporaryFiles {
                 return Err(TemporaryError::Disk);
             }
         }
+        space.try_grow(bytes)?;
         used.bytes = total;
         Ok(())
     }
@@ -100,7 +126,8 @@ pub(super) struct TemporaryFile {
     pub(super) owner: Arc<TemporaryFiles>,
     file: File,
     /// The bytes that the client is charged. After a failed write, the file may be shorter.
-    length: u64,
+    space: Guard,
+    _descriptor: Permit,
 }
 
 impl TemporaryFile {
@@ -128,16 +155,16 @@ impl TemporaryFile {
     pub(super) fn set_length(&mut self, length: u64) -> Result<(), TemporaryError> {
         self.reserve(length)?;
         self.file.set_len(length)?;
-        self.owner.used.lock().bytes -= self.length - length;
-        self.length = length;
+        self.owner.client.used.lock().bytes -= self.space.amount() - length;
+        self.space.shrink_to(length);
         Ok(())
     }
 
     /// Charges the client for at least this length.
     fn reserve(&mut self, length: u64) -> Result<(), TemporaryError> {
-        if length > self.length {
-            self.owner.charge(length - self.length)?;
-            self.length = length;
+        let growth = length.saturating_sub(self.space.amount());
+        if growth > 0 {
+            self.owner.charge(&mut self.space, growth)?;
         }
         Ok(())
     }
@@ -145,8 +172,8 @@ impl TemporaryFile {
 
 impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        let mut used = self.owner.used.lock();
-        used.bytes -= self.length;
+        let mut used = self.owner.client.used.lock();
+        used.bytes -= self.space.amount();
         used.inodes -= 1;
     }
 }

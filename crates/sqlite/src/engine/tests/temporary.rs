@@ -1,6 +1,7 @@
 //! Statements that need more room than their client's memory.
 
 use super::*;
+use crate::engine::temporary::DISK_SPACE;
 
 /// Returns a query for rows of 1,000 bytes.
 fn rows(count: u32) -> String {
@@ -62,4 +63,21 @@ fn a_vacuum_that_gets_no_file_says_why_and_changes_nothing() {
     let outcome = run(&mut session, "VACUUM");
     assert!(outcome.contains("cannot use a temporary file"), "{outcome}");
     assert_eq!(run(&mut session, "SELECT count(*) FROM t"), "3000");
+}
+
+#[test]
+fn the_files_of_a_namespace_leave_disk_space_for_another() {
+    let node = Node::new();
+    let budget = node.budgets.of(DISK_SPACE, 8 * MIB);
+    let fill = format!("CREATE TEMP TABLE t AS {}", rows(12_000));
+    let mut greedy = node.open();
+    let outcome = run(&mut greedy, &fill);
+    assert!(
+        outcome.contains("budget of SQL temporary files"),
+        "{outcome}"
+    );
+    let other = Owner::pod("shop", "web");
+    assert!(budget.available(&other) > MIB);
+    drop(greedy);
+    assert_eq!(budget.available(&other), 6 * MIB);
 }
