@@ -184,7 +184,7 @@ pub(crate) fn check_pressure(
 ) -> Result<(), Rejection> {
     let taint = Taint::no_schedule(MEMORY_PRESSURE);
     let withstands = |condition: &&str| {
-        pod.is_plugin_immune_to(condition)
+        pod.is_immune_to(condition)
             || (*condition == Signal::Memory.condition()
                 && (pod.qos_class() != "BestEffort"
                     || taint.is_tolerated(&tolerations_of(&pod.object))))

@@ -10,7 +10,6 @@ use coracle_api::Uid;
 use coracle_api::annotations::calls::CallSettings;
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_api::annotations::core_dump::CORE_DUMP;
-use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_disk::directories;
 use coracle_images::Image;
 use coracle_os::task::spawn_blocking;
@@ -302,7 +301,7 @@ impl PodWorker {
             shared.slicing.metering()
         };
         if image.config.application.is_some() {
-            check_plugin(&spec, None)?;
+            check_entry_points(&spec, None)?;
             let prepared = self.prepare(&spec, None).await?;
             // Boxed, so that ordinary containers do not reserve space for this future.
             let container =
@@ -317,9 +316,8 @@ impl PodWorker {
         let working_dir = spec.working_dir.clone().unwrap_or_else(|| "/".to_owned());
         let image = resolve_program(shared, image, &args[0], &working_dir, &env).await?;
         let program = self.program(&spec, &image, metering, &mut account).await?;
-        check_plugin(&spec, Some(&program))?;
-        // A plugin was checked when it was deployed, but its host may offer less since a restart.
-        if !program.missing.is_empty() && spec.pod.labels.contains_key(PLUGIN_LABEL) {
+        check_entry_points(&spec, Some(&program))?;
+        if !program.missing.is_empty() && is_denied(&spec, Capability::MissingImports) {
             let message = missing::message(&spec.image, &program.missing);
             return Err(ContainerError::Create(message));
         }
@@ -367,7 +365,10 @@ impl PodWorker {
     /// Charges the copy of an image's files that a container is about to get.
     fn charge_copy(&self, spec: &ContainerSpec, image: &Image) -> Result<(), PodError> {
         let usage = self.node_files.usage.as_ref().ok_or(PodError::NoSandbox)?;
-        let files = image.files.as_ref().filter(|_| !are_files_denied(spec));
+        let files = image
+            .files
+            .as_ref()
+            .filter(|_| !is_denied(spec, Capability::Files));
         let bytes = files.map_or(0, |files| files.size);
         let copy = ImageCopy::Container(spec.id.container.clone());
         Ok(usage.charge_copy(copy, bytes, &self.shared.image_copies, self.owner())?)
@@ -412,7 +413,7 @@ impl PodWorker {
         spec: &ContainerSpec,
         image: Option<Image>,
     ) -> Result<Prepared, ContainerError> {
-        if are_files_denied(spec) {
+        if is_denied(spec, Capability::Files) {
             return match spec.mounts.first() {
                 Some(mount) => Err(ContainerError::Create(format!(
                     "the annotation {DENIED_CAPABILITIES} denies files, so it cannot mount {}",
@@ -586,8 +587,8 @@ impl PodWorker {
     }
 }
 
-fn are_files_denied(spec: &ContainerSpec) -> bool {
-    Capability::Files.is_denied_by(spec.pod.annotations.get(DENIED_CAPABILITIES))
+fn is_denied(spec: &ContainerSpec, capability: Capability) -> bool {
+    capability.is_denied_by(spec.pod.annotations.get(DENIED_CAPABILITIES))
 }
 
 /// Returns the arguments for a container's program. If the image has files, the first argument
@@ -605,15 +606,12 @@ fn image_arguments(spec: &ContainerSpec, image: &Image) -> Result<Vec<String>, P
     Ok(arguments(spec, entrypoint, cmd))
 }
 
-/// The node does not evict a plugin, because it can recall the memory of calls instead. So a pod
-/// that looks like a plugin's must run nothing else. An application has no program.
-fn check_plugin(spec: &ContainerSpec, program: Option<&Program>) -> Result<(), ContainerError> {
-    let is_plugin = spec.pod.labels.contains_key(PLUGIN_LABEL)
-        && spec.pod.annotations.contains_key(DENIED_CAPABILITIES);
-    if is_plugin && !program.is_some_and(Program::is_library) {
-        return Err(ContainerError::Create(format!(
-            "the label {PLUGIN_LABEL} is only for components that export nothing but functions"
-        )));
+/// The node does not evict a pod without entry points, because it can recall the memory of calls
+/// instead. So such a pod must run nothing but libraries. An application has no program.
+fn check_entry_points(spec: &ContainerSpec, program: Option<&Program>) -> Result<(), PodError> {
+    if is_denied(spec, Capability::EntryPoints) && !program.is_some_and(Program::is_library) {
+        let mismatch = program.and_then(|program| program.link_error.clone());
+        return Err(mismatch.map_or(PodError::EntryPointsDenied, PodError::Link));
     }
     Ok(())
 }

@@ -140,8 +140,7 @@ async fn a_pod_that_only_pretends_to_be_a_plugin_does_not_start() {
         .unwrap();
     let metadata = json!({
         "name": "guest",
-        "labels": {"coracle.dev/plugin": "guest"},
-        "annotations": {"coracle.dev/denied-capabilities": "listening"},
+        "annotations": {"coracle.dev/denied-capabilities": "entry-points"},
     });
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": metadata,

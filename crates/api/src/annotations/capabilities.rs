@@ -11,6 +11,11 @@ pub const ENFORCEMENT_LABEL: &str = "interfaces.coracle.dev/denied-capabilities"
 /// Something that a pod's guests have unless [`DENIED_CAPABILITIES`] names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Capability {
+    /// SQLite databases.
+    Databases,
+    /// Running as a command, an HTTP service or an application. Without it, a container must be a
+    /// library, which runs only while it is called.
+    EntryPoints,
     /// A file system, even an empty one.
     Files,
     /// The key-value store.
@@ -18,6 +23,8 @@ pub enum Capability {
     /// Accepting connections and datagrams on sockets. Replies to the guest's own datagrams still
     /// arrive.
     Listening,
+    /// Starting with imports that the node does not offer, and that trap when they are called.
+    MissingImports,
     /// The environment variables of Services. Unlike with `enableServiceLinks`, this includes those
     /// of the API server.
     ServiceVariables,
@@ -33,19 +40,25 @@ pub struct UnknownCapability(String);
 
 impl Capability {
     /// All capabilities.
-    pub const ALL: [Self; 4] = [
+    pub const ALL: [Self; 7] = [
+        Self::Databases,
+        Self::EntryPoints,
         Self::Files,
         Self::KeyValue,
         Self::Listening,
+        Self::MissingImports,
         Self::ServiceVariables,
     ];
 
     /// Returns the capability's entry in the annotation.
     pub fn name(self) -> &'static str {
         match self {
+            Self::Databases => "databases",
+            Self::EntryPoints => "entry-points",
             Self::Files => "files",
             Self::KeyValue => "key-value",
             Self::Listening => "listening",
+            Self::MissingImports => "missing-imports",
             Self::ServiceVariables => "service-variables",
         }
     }
@@ -87,7 +100,7 @@ mod tests {
     fn only_the_listed_capabilities_are_denied() {
         let list = Some("files, listening");
         let denied = Capability::ALL.map(|capability| capability.is_denied_by(list));
-        assert_eq!(denied, [true, false, true, false]);
+        assert_eq!(denied, [false, false, true, false, true, false, false]);
         assert!(!Capability::Files.is_denied_by(None::<&str>));
     }
 
@@ -98,7 +111,8 @@ mod tests {
         let error = check(DENIED_CAPABILITIES, "listening,file").unwrap_err();
         assert_eq!(
             error.to_string(),
-            "entry \"file\" must be one of files, key-value, listening, service-variables"
+            "entry \"file\" must be one of databases, entry-points, files, key-value, \
+             listening, missing-imports, service-variables"
         );
     }
 

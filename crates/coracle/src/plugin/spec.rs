@@ -199,7 +199,11 @@ impl Settings {
         let is_denied = |capability: &Capability| match capability {
             Capability::Files => self.disk.is_none(),
             Capability::KeyValue => !self.has_key_value,
-            Capability::Listening | Capability::ServiceVariables => true,
+            Capability::Databases
+            | Capability::EntryPoints
+            | Capability::Listening
+            | Capability::MissingImports
+            | Capability::ServiceVariables => true,
         };
         let denied = Capability::ALL.into_iter().filter(is_denied);
         let denied: Vec<&str> = denied.map(Capability::name).collect();

@@ -322,7 +322,7 @@ fn evict(
         let request = pod::requests(pod.spec().json())
             .get(resource)
             .map_or(0, |request| request.units());
-        let is_spared = pod.is_critical() || pod.is_plugin_immune_to(signal.condition());
+        let is_spared = pod.is_critical() || pod.is_immune_to(signal.condition());
         (!is_spared).then_some((pod, used, u64::try_from(request).unwrap_or(0)))
     });
     let first = candidates.min_by_key(|&(pod, used, request)| {

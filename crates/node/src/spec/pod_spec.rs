@@ -7,7 +7,6 @@ use std::time::Duration;
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
 use coracle_api::resources::PODS;
 use coracle_api::typed::{Container, Pod, PodSpec, PodStatus, StringMap, seconds};
-use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_api::workload::pod::CONTAINER_LISTS;
 use coracle_api::{Attributes, Fields, Metadata, Object, ObjectKey, Revision, Uid};
 use coracle_runtime::{PodMetadata, RunMode};
@@ -365,16 +364,14 @@ impl PodView {
             .is_some_and(|priority| priority >= CRITICAL_PRIORITY)
     }
 
-    /// Returns whether this is a plugin's pod that a node under this pressure condition admits and
-    /// keeps. Its calls use only memory that the runtime can recall, and it has no processes.
-    ///
-    /// Anyone can set the label, but with the annotation the pod can run only libraries.
-    pub(crate) fn is_plugin_immune_to(&self, condition: &str) -> bool {
+    /// Returns whether this is a pod of libraries that a node under this pressure condition admits
+    /// and keeps. Its calls use only memory that the runtime can recall, and it has no processes.
+    pub(crate) fn is_immune_to(&self, condition: &str) -> bool {
         let denied = self.annotations().get(DENIED_CAPABILITIES);
-        let is_plugin = self.metadata().labels.contains_key(PLUGIN_LABEL) && denied.is_some();
+        let has_only_libraries = Capability::EntryPoints.is_denied_by(denied);
         let has_no_disk =
             Capability::Files.is_denied_by(denied) && self.spec().volumes().next().is_none();
-        is_plugin && (has_no_disk || condition != Signal::NodeDisk.condition())
+        has_only_libraries && (has_no_disk || condition != Signal::NodeDisk.condition())
     }
 
     /// Returns whether the pod's phase in the API is terminal.

@@ -10,7 +10,6 @@ use std::time::Duration;
 use std::{fmt, io, mem};
 
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES};
-use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_os::watch;
 use coracle_runtime::{
     ContainerId, ContainerSpec, DatabaseError, KeyValueCall, KeyValueError, KeyValueFuture,
@@ -377,13 +376,14 @@ impl ContainerHandle {
     ///
     /// # Errors
     ///
-    /// Returns `AccessDenied` to a plugin, to a pod that is denied the key-value store, and to a
+    /// Returns `AccessDenied` to a pod that is denied databases or the key-value store, and to a
     /// [component](Self::component) whose application does not grant it the label.
     pub async fn database(&self, label: &str) -> Result<Database, DatabaseError> {
         let platform = &self.0.platform;
         let component = platform.hosts.component.as_ref();
-        if Capability::KeyValue.is_denied_by(self.annotations().get(DENIED_CAPABILITIES))
-            || self.labels().contains_key(PLUGIN_LABEL)
+        let denied = self.annotations().get(DENIED_CAPABILITIES);
+        if Capability::Databases.is_denied_by(denied)
+            || Capability::KeyValue.is_denied_by(denied)
             || component.is_some_and(|component| !component.databases.contains(label))
         {
             return Err(DatabaseError::AccessDenied);

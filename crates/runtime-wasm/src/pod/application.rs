@@ -7,13 +7,14 @@ use std::io;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use coracle_api::annotations::capabilities::Capability;
 use coracle_disk::directories;
 use coracle_images::{Image, content_name};
 use coracle_runtime::{ContainerId, ContainerSpec, RuntimeEvent, Sandbox};
 use coracle_sandbox::pod_files::one_component;
 
 use super::error::{ApplicationError, PodError, truncate};
-use super::{PodWorker, are_files_denied, blocking, resolve_program};
+use super::{PodWorker, blocking, is_denied, resolve_program};
 use crate::compiler::program::Program;
 use crate::container::guest::environment::{Environment, Stdio};
 use crate::container::platform::{ContainerHandle, Platform};
@@ -166,7 +167,7 @@ impl PodWorker {
                 )
                 .await?;
             let mut mounts = Mounts::default();
-            let root = root.filter(|_| !are_files_denied(spec));
+            let root = root.filter(|_| !is_denied(spec, Capability::Files));
             mounts.preopens.extend(root.map(|root| Preopen {
                 directory: root.into(),
                 guest: "/".into(),

@@ -82,6 +82,10 @@ pub(super) enum PodError {
     },
     #[error("the component {name:.64}: {cause}")]
     Component { name: String, cause: Box<PodError> },
+    #[error(
+        "a pod that is denied entry-points is only for components that export nothing but functions"
+    )]
+    EntryPointsDenied,
     #[error("its program has no SHA-256 digest")]
     InvalidDigest,
     #[error("it exports no handler of wasi:http 0.2 or 0.3")]

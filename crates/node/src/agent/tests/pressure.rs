@@ -88,7 +88,7 @@ fn each_signal_sets_its_condition_until_five_minutes_after_the_shortage() {
 fn a_plugin_is_admitted_and_kept_under_any_pressure_unless_it_needs_the_disk() {
     let plugin = |name: &str, denied: &str| {
         let mut pod = pod(name);
-        pod["metadata"]["labels"] = json!({"coracle.dev/plugin": name});
+        let denied = format!("entry-points,{denied}");
         pod["metadata"]["annotations"] = json!({"coracle.dev/denied-capabilities": denied});
         pod
     };
@@ -104,6 +104,18 @@ fn a_plugin_is_admitted_and_kept_under_any_pressure_unless_it_needs_the_disk() {
     h.run_until_idle();
     let is_rejected = |name: &str| h.status(name)["reason"] == "Evicted";
     assert_eq!(["new", "with-disk"].map(is_rejected), [false, true]);
+}
+
+#[test]
+fn the_label_of_a_plugin_does_not_prevent_an_eviction() {
+    let mut labeled = pod("busy");
+    labeled["metadata"]["labels"] = json!({"coracle.dev/plugin": "busy"});
+    labeled["metadata"]["annotations"] = json!({"coracle.dev/denied-capabilities": "files"});
+    let mut h = Harness::new();
+    h.used.insert("busy", 500 * MIB);
+    h.apply(labeled);
+    h.run_until_idle();
+    assert_eq!(evicted_by(&mut h, Signal::Memory), ["busy"]);
 }
 
 #[test]
