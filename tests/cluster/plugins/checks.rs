@@ -175,6 +175,7 @@ async fn an_invalid_name_or_setting_is_refused() {
         (valid().timeout(Duration::MAX), "the timeout must be"),
         (valid().fuel(0), "the fuel must not be zero"),
         (valid().disk(0), "the disk space must not be zero"),
+        (valid().concurrency(0), "must be from 1 to 500"),
         (valid().replicas(0), "replicas must not be zero"),
         (valid().replicas(u32::MAX), "replicas are too many"),
         (valid().env("A=B", ""), "not a valid name"),

@@ -288,18 +288,76 @@ async fn fuel_is_counted_unless_the_host_opts_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn thirty_two_calls_that_each_use_their_memory_run_at_once() {
+async fn hundreds_of_calls_that_each_use_their_memory_wait_for_the_host_at_once() {
     let cluster = virtual_cluster(1).await;
     let builder = pricing(&cluster, STOCKED).grant(STOCK).memory(1 << 20);
     let plugin = builder.deploy().await.unwrap();
-    let barrier = Arc::new(Barrier::new(32));
-    let calls = (0..32).map(|_| {
+    let barrier = Arc::new(Barrier::new(320));
+    let calls = (0..320).map(|_| {
         let call = plugin.call(async |p, store| p.call_quote(store, 1).await);
         call.local_context(Arc::clone(&barrier)).into_future()
     });
     for result in join_all(calls).await {
         assert_eq!(result.unwrap(), 7);
     }
+    cluster.shutdown().await;
+}
+
+/// Makes calls at the same time, for each of which the host takes a second.
+async fn slow_calls(plugin: &Plugin<Pricing>, count: usize) -> Duration {
+    let began = Instant::now();
+    let calls = (0..count).map(|_| {
+        let call = plugin.call(async |p, store| p.call_quote(store, 1).await);
+        call.local_context(Duration::from_secs(1)).into_future()
+    });
+    try_join_all(calls).await.unwrap();
+    began.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_runs_as_many_calls_at_once_as_its_host_allows() {
+    let cluster = virtual_cluster(1).await;
+    let builder = pricing(&cluster, STOCKED).grant(STOCK).concurrency(3);
+    let plugin = builder.deploy().await.unwrap();
+    assert_eq!(slow_calls(&plugin, 3).await.as_secs(), 1);
+    assert_eq!(slow_calls(&plugin, 4).await.as_secs(), 2);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_call_begins_while_thirty_two_compute() {
+    let cluster = virtual_cluster(1).await;
+    let plugin = pricing(&cluster, priced(1)).deploy().await.unwrap();
+    let begun = Arc::new(Semaphore::new(0));
+    let calls = (0..40).map(|_| {
+        let begun = Arc::clone(&begun);
+        let call = plugin.call(async move |p, store| {
+            begun.add_permits(1);
+            p.call_quote(store, SPIN).await
+        });
+        call.into_future()
+    });
+    let spinning = tokio::time::timeout(Duration::from_millis(200), join_all(calls));
+    spinning.await.unwrap_err();
+    assert_eq!(begun.available_permits(), 32);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_waiting_calls_of_two_tenants_leave_instances_for_a_third() {
+    let cluster = virtual_cluster(1).await;
+    let deployments = ["one/stock", "two/stock", "three/stock"].map(|name| {
+        let builder = cluster.plugin::<Pricing>(name).wasm(STOCKED);
+        builder.grant(STOCK).deploy()
+    });
+    let plugins = try_join_all(deployments).await.unwrap();
+    let flood = join_all(plugins[..2].iter().map(|busy| slow_calls(busy, 500)));
+    let third = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        slow_calls(&plugins[2], 1).await
+    };
+    let (_, took) = tokio::join!(flood, third);
+    assert!(took < Duration::from_millis(1_100), "{took:?}");
     cluster.shutdown().await;
 }
 

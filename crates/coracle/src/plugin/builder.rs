@@ -20,6 +20,7 @@ use crate::Cluster;
 /// | ten seconds for each call | [`timeout`](Self::timeout) |
 /// | counted but unlimited fuel | [`fuel`](Self::fuel), [`without_fuel`](Self::without_fuel) |
 /// | a new instance for each call | [`instances`](Self::instances) |
+/// | as many calls at once as memory allows, up to 500 | [`concurrency`](Self::concurrency) |
 /// | one replica, preferably on this member | [`replicas`](Self::replicas) |
 /// | no environment variable but `HOSTNAME` | [`env`](Self::env) |
 /// | none of the host's restricted interfaces | [`grant`](Self::grant) |
@@ -95,8 +96,7 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
     /// Limits the memory of one instance, in bytes, from 64 KiB to 64 GiB. A call that needs more
     /// fails, and the others continue.
     ///
-    /// A replica runs up to 32 calls at once, each in its own instance. Nothing is reserved in
-    /// advance.
+    /// Each running call has its own instance. Nothing is reserved in advance.
     pub fn memory(mut self, bytes: u64) -> Self {
         self.settings.memory = bytes;
         self
@@ -127,6 +127,13 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
     /// see what earlier calls have left in memory. A failed call discards its instance.
     pub fn instances(mut self, instances: Instances) -> Self {
         self.settings.instances = instances;
+        self
+    }
+
+    /// Limits how many calls a replica runs at once, from 1 to 500. Further calls wait. They also
+    /// wait while 32 calls are computing, rather than waiting for the host.
+    pub fn concurrency(mut self, calls: u32) -> Self {
+        self.settings.concurrency = calls;
         self
     }
 

@@ -22,9 +22,8 @@ const MEMORY_DEFAULT: u64 = 64 << 20;
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The valid memory limits, in bytes. The lowest is one WebAssembly page.
 const MEMORY_RANGE: RangeInclusive<u64> = (64 << 10)..=(64 << 30);
-/// How many instances fit into a container's memory limit. It runs 32 calls at once, and needs some
-/// room to spare, because exceeding this limit would fail all of them.
-const INSTANCES_PER_CONTAINER: u64 = 33;
+/// The most calls that a replica runs at once. A node of the default size gives it no more instances.
+const CONCURRENCY_MAX: u32 = 500;
 /// The size of all variables, with their names. They must fit into the Deployment and its pods.
 const ENV_BYTES_MAX: usize = 256 << 10;
 /// More fuel than any call can use within the longest timeout.
@@ -43,6 +42,7 @@ pub(super) struct Settings {
     pub(super) fuel: Option<u64>,
     pub(super) instances: InstanceReuse,
     pub(super) replicas: u32,
+    pub(super) concurrency: u32,
     pub(super) env: BTreeMap<String, String>,
     /// The names of interfaces, without their versions.
     pub(super) grants: BTreeSet<String>,
@@ -59,6 +59,7 @@ impl Default for Settings {
             fuel: Some(FUEL_UNLIMITED),
             instances: InstanceReuse::PerCall,
             replicas: 1,
+            concurrency: CONCURRENCY_MAX,
             env: BTreeMap::new(),
             grants: BTreeSet::new(),
             hosts: BTreeSet::new(),
@@ -80,6 +81,11 @@ impl Settings {
         }
         if let Err(reason) = CallSettings::default().set(calls::TIMEOUT, &self.timeout_text()) {
             return invalid(format!("the timeout {reason}"));
+        }
+        if !(1..=CONCURRENCY_MAX).contains(&self.concurrency) {
+            return invalid(format!(
+                "the concurrency must be from 1 to {CONCURRENCY_MAX}"
+            ));
         }
         let amounts = [
             ("fuel", self.fuel),
@@ -165,7 +171,9 @@ impl Settings {
     }
 
     fn container(&self) -> Value {
-        let memory = self.memory * INSTANCES_PER_CONTAINER;
+        // A container runs as many calls as fit into its limit. Exceeding that would fail all of
+        // them, so it has almost the memory of one more to spare.
+        let memory = self.memory * u64::from(self.concurrency + 1) - 1;
         let mut container = json!({
             "name": "plugin",
             // The name of the image looks like a registry's, but only a host may supply its code.

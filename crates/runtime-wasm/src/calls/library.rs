@@ -17,7 +17,7 @@ use wasmtime::{Trap, WasmBacktrace};
 
 use crate::calls::error::{CallError, CallErrorKind};
 use crate::calls::instance::{LiveInstance, NewInstance, Start, Work};
-use crate::calls::pool::Pool;
+use crate::calls::pool::{CALLS_MAX, Capacity, Pool};
 use crate::calls::run::{self, Killed, TimeLimit, TimedOut};
 use crate::container::termination::TerminationRequest;
 use crate::container::{Container, exit, termination_requested};
@@ -30,8 +30,8 @@ use crate::observe::dwarf::Symbols;
 use crate::shared::Shared;
 use crate::wasi::panics::Panicked;
 
-/// The maximum number of concurrent calls in one container.
-const CONCURRENT_CALLS_MAX: u64 = 32;
+/// A container begins no call while this many are computing or waiting for memory.
+const ACTIVE_CALLS_MAX: u32 = 32;
 /// How many bytes an instance without a memory limit may grow before the node replaces it.
 const GROWTH_MAX: u64 = 256 << 20;
 /// How often a pool drops the instances that no call has used since the last time.
@@ -82,18 +82,27 @@ impl Library {
     /// grow.
     fn open(&self, container: &Container, first: Option<LiveInstance>) {
         if self.settings.reuse == InstanceReuse::Shared {
-            return self.pool.open(1, first);
+            return self.pool.open(
+                Capacity {
+                    slots: 1,
+                    active: 1,
+                },
+                first,
+            );
         }
         let estimate = first.map(|instance| 2 * instance.first_bytes);
         let bytes_per_call = self.settings.memory.or(estimate).unwrap_or(1).max(1);
         let memory_limit = container.account.memory.limit().unwrap_or(u64::MAX);
         // Heavy instances must not take more of the node's pool than ordinary ones can.
-        let calls_max = (CONCURRENT_CALLS_MAX / u64::from(container.program().weight)).max(1);
-        let slots = (memory_limit / bytes_per_call).clamp(1, calls_max);
+        let active = (ACTIVE_CALLS_MAX / container.program().weight).max(1);
+        // Many calls without a memory limit of their own could outgrow the estimate together.
+        let calls_max = self.settings.memory.map_or(active, |_| CALLS_MAX);
+        let slots = (memory_limit / bytes_per_call).clamp(1, calls_max.into());
         self.slots.store(slots, Ordering::Relaxed);
         // The first instance is not kept, because a node may start thousands of libraries at once
         // and call only a few.
-        self.pool.open(slots as u32, None);
+        let slots = slots as u32;
+        self.pool.open(Capacity { slots, active }, None);
     }
 
     /// Returns how long a call may wait before it begins. A short call timeout must not fail the

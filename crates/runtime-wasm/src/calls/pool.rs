@@ -2,6 +2,9 @@
 //!
 //! A running call occupies one of a fixed number of slots. Taking a slot and an idle instance is a
 //! single step under one lock. Calls that find no free slot wait in the order of their arrival.
+//!
+//! Only some of the running calls may be active, so that a burst of calls that compute does not
+//! slow all of them down until they time out. A call that is suspended in the host is not active.
 
 use std::pin::pin;
 
@@ -10,7 +13,7 @@ use tokio::sync::{MutexGuard, Notify};
 
 /// The maximum number of running and waiting calls in one container. Further calls are rejected and
 /// try another pod.
-const CALLS_MAX: u32 = 1_024;
+pub(super) const CALLS_MAX: u32 = 1_024;
 
 /// The slots and the idle instances of a container.
 pub(super) struct Pool<T> {
@@ -23,10 +26,20 @@ pub(super) struct Pool<T> {
     has_idle: Notify,
 }
 
+/// How many calls a pool admits.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Capacity {
+    pub(super) slots: u32,
+    /// No call begins while this many are running and not suspended.
+    pub(super) active: u32,
+}
+
 struct State<T> {
     /// Zero until the pool opens.
-    slots: u32,
+    capacity: Capacity,
     running: u32,
+    /// How many of the running calls wait for the host.
+    suspended: u32,
     /// The total weight of the waiting calls.
     waiting: u32,
     is_closed: bool,
@@ -49,7 +62,9 @@ impl<T> State<T> {
         if self.is_closed {
             return Err(Rejection::Closed);
         }
-        if self.running >= self.slots {
+        // The guest of a canceled call may outlive its slot for a moment.
+        let active = self.running.saturating_sub(self.suspended);
+        if self.running >= self.capacity.slots || active >= self.capacity.active {
             return Err(Rejection::Full);
         }
         self.running += 1;
@@ -67,8 +82,9 @@ pub(super) enum Rejection {
 impl<T> Pool<T> {
     pub(super) fn new() -> Self {
         let state = State {
-            slots: 0,
+            capacity: Capacity::default(),
             running: 0,
+            suspended: 0,
             waiting: 0,
             is_closed: false,
             idle: Vec::new(),
@@ -84,16 +100,16 @@ impl<T> Pool<T> {
     }
 
     /// Starts admitting calls.
-    pub(super) fn open(&self, slots: u32, first: Option<T>) {
+    pub(super) fn open(&self, capacity: Capacity, first: Option<T>) {
         let mut state = self.state.lock();
-        state.slots = slots;
+        state.capacity = capacity;
         state.idle.extend(first);
         drop(state);
         self.changed.notify_waiters();
     }
 
     pub(super) fn has_opened(&self) -> bool {
-        self.state.lock().slots > 0
+        self.state.lock().capacity.slots > 0
     }
 
     /// Rejects all waiting and future calls.
@@ -139,6 +155,18 @@ impl<T> Pool<T> {
         };
         ticket.head = Some(self.head.lock().await);
         Ok(ticket)
+    }
+
+    /// Counts a running call as suspended, until the result is dropped.
+    pub(super) fn suspend(&self) -> Suspension<'_, T> {
+        let mut state = self.state.lock();
+        state.suspended += 1;
+        let is_awaited = state.waiting > 0;
+        drop(state);
+        if is_awaited {
+            self.changed.notify_waiters();
+        }
+        Suspension(self)
     }
 
     /// Frees a slot, and keeps the call's instance for the next call.
@@ -202,6 +230,15 @@ impl<T> Pool<T> {
     }
 }
 
+/// A running call that waits for the host.
+pub(super) struct Suspension<'a, T>(&'a Pool<T>);
+
+impl<T> Drop for Suspension<'_, T> {
+    fn drop(&mut self) {
+        self.0.state.lock().suspended -= 1;
+    }
+}
+
 /// The first place in a pool's queue. Dropping it lets the next call move up.
 pub(super) struct Ticket<'a, T> {
     pool: &'a Pool<T>,
@@ -246,7 +283,7 @@ mod tests {
 
     fn open(slots: u32) -> Pool<&'static str> {
         let pool = Pool::new();
-        pool.open(slots, None);
+        pool.open(Capacity { slots, active: 2 }, None);
         pool
     }
 
@@ -284,6 +321,19 @@ mod tests {
         drop(heavy);
 
         assert!(pool.enqueue(1).now_or_never().is_none(), "the call waits");
+    }
+
+    #[test]
+    fn a_call_makes_room_for_another_only_while_it_is_suspended() {
+        let pool = open(4);
+        assert_eq!([pool.try_admit(), pool.try_admit()], [Ok(None); 2]);
+        drop(pool.suspend());
+        assert_eq!(pool.try_admit(), Err(Rejection::Full));
+
+        let _suspension = pool.suspend();
+
+        assert_eq!(pool.try_admit(), Ok(None));
+        assert_eq!(pool.try_admit(), Err(Rejection::Full));
     }
 
     #[test]

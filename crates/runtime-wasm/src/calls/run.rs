@@ -6,7 +6,10 @@
 //! watches the time, so the timeout fires even if a host function blocks the guest's thread.
 //! Dropping the caller's future aborts both.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Context;
 use std::time::Duration;
 
 use coracle_api::annotations::calls;
@@ -29,6 +32,7 @@ use crate::container::termination::TerminationRequest;
 use crate::container::{Container, termination_requested};
 use crate::cpu::meter::Meter;
 use crate::cpu::slices::{self, Sliced};
+use crate::cpu::wakes::WakeTracker;
 use crate::memory::NoMemoryForCall;
 use crate::shared::Shared;
 use crate::wasi::panics;
@@ -362,15 +366,42 @@ impl Running {
 /// Prepares a guest's work for running in time slices. `parent` is the span of a traced call.
 pub(super) fn guest(
     shared: &Shared,
-    container: &Container,
+    container: &Arc<Container>,
     start: Start,
     work: Work,
     parent: Option<Parent>,
 ) -> Guest {
     let meter = Arc::clone(&work.meter);
-    let guest = in_callers_span(in_trace(parent, panics::caught(enter(start, work))));
+    let entered = enter_and_report(Arc::clone(container), start, work);
+    let guest = in_callers_span(in_trace(parent, panics::caught(entered)));
     let account = Arc::clone(&container.account);
     Sliced::new(guest, account, shared.slicing.clone()).for_call(meter)
+}
+
+/// Does a guest's work, and tells the pool whenever the guest waits for the host.
+async fn enter_and_report(
+    container: Arc<Container>,
+    start: Start,
+    work: Work,
+) -> wasmtime::Result<Done> {
+    let library = library(&container);
+    let meter = Arc::clone(&work.meter);
+    let mut guest = pin!(enter(start, work));
+    let mut wakes = WakeTracker::default();
+    let mut suspension = None;
+    poll_fn(|cx| {
+        drop(suspension.take());
+        let mut tracked = Context::from_waker(wakes.waker(cx.waker()));
+        let polled = guest.as_mut().poll(&mut tracked);
+        // A guest whose slice has ended wakes itself.
+        let is_waiting = polled.is_pending() && !wakes.is_due(cx.waker());
+        // A further call would need memory too, and the node's last instances are for other pods.
+        if is_waiting && meter.awaited_memory().is_none() && !library.instances.are_scarce() {
+            suspension = Some(library.pool.suspend());
+        }
+        polled
+    })
+    .await
 }
 
 /// Keeps the current tracing span and subscriber on whichever thread polls the future.
