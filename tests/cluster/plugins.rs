@@ -6,6 +6,7 @@ mod endurance;
 mod hosts;
 mod isolation;
 mod pressure;
+mod restarts;
 mod slices;
 
 use std::sync::Arc;

@@ -390,13 +390,21 @@ impl Compiler {
         &self.engines.interfaces
     }
 
-    /// Returns the imports of a program that its pod needs a grant for.
-    pub(crate) fn restricted_imports(&self, program: &Program) -> Vec<String> {
-        let imports = program.imports().iter();
-        imports
-            .filter(|name| self.interfaces().is_restricted(name))
-            .cloned()
-            .collect()
+    /// Returns those of a program's imports that its pod needs a grant for.
+    pub(crate) fn restricted_imports(&self, imports: &[String]) -> Vec<String> {
+        let is_restricted = |name: &&String| self.interfaces().is_restricted(name);
+        imports.iter().filter(is_restricted).cloned().collect()
+    }
+
+    /// Returns those of a program's imports that the host program provides.
+    pub(crate) fn host_imports(&self, imports: &[String]) -> Vec<String> {
+        let is_from_host = |name: &&String| self.interfaces().is_from_host(name);
+        imports.iter().filter(is_from_host).cloned().collect()
+    }
+
+    /// Returns whether the code is stored in a state directory.
+    pub(crate) fn has_directory(&self) -> bool {
+        self.store.directory().is_some()
     }
 
     /// Waits until a step has both its memory and a slot. It never holds one while waiting for the

@@ -6,8 +6,8 @@ pub(crate) mod guest;
 pub(crate) mod platform;
 pub(crate) mod termination;
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use coracle_os::task::spawn_blocking;
@@ -51,8 +51,9 @@ const FILE_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Container {
     pub(crate) environment: Environment,
-    /// `None` for an application, which has only the programs of its components.
-    program: Option<Arc<Program>>,
+    /// Empty for an application, which has only the programs of its components, and for a library
+    /// that waits for its first call.
+    pub(crate) program: OnceLock<Arc<Program>>,
     pub(crate) account: Arc<Account>,
     pub(crate) ports: Vec<u16>,
     /// The file that the termination message is read from.
@@ -147,7 +148,7 @@ impl Container {
     ) -> Self {
         Self {
             environment,
-            program,
+            program: program.map(OnceLock::from).unwrap_or_default(),
             account,
             ports,
             termination_message,
@@ -181,8 +182,8 @@ impl Container {
     /// Returns the program of a container that is not an application.
     pub(crate) fn program(&self) -> &Arc<Program> {
         self.program
-            .as_ref()
-            .expect("only the components of an application have programs")
+            .get()
+            .expect("only an application or a library that has not started has no program")
     }
 
     pub(crate) fn state(&self) -> State {
@@ -201,7 +202,7 @@ impl Container {
     /// Returns the weakest request at which the host terminates the guest. A guest that imports
     /// `termination` gets its grace period to exit by itself.
     pub(crate) fn terminated_at(&self) -> TerminationRequest {
-        let program = self.program.as_ref();
+        let program = self.program.get();
         if program.is_some_and(|program| program.handles_termination) {
             TerminationRequest::Kill
         } else {
@@ -336,7 +337,7 @@ impl Container {
 
     /// Returns an error's stack, if the program has lines for it.
     fn stack_to_look_up(&self, shared: &Shared, error: &wasmtime::Error) -> Option<Stack> {
-        let program = self.program.as_ref()?;
+        let program = self.program.get()?;
         // Under virtual time, a lookup would block the cluster's only thread, and its result would
         // depend on the machine's speed.
         if shared.inline.is_some() || !program.has_line_numbers() {

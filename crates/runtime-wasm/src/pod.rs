@@ -4,6 +4,7 @@ mod application;
 mod error;
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use coracle_api::Uid;
@@ -25,7 +26,8 @@ use coracle_sandbox::virtual_disk::NodeDisk;
 
 use self::error::PodError;
 use crate::absent::absent_exit;
-use crate::calls::library::Library;
+use crate::calls::library::{Deferred, Library, Startup};
+use crate::calls::start_record::StartRecord;
 use crate::compiler::program::Program;
 use crate::container::guest::States;
 use crate::container::guest::environment::{Environment, Stdio};
@@ -44,6 +46,15 @@ use crate::wasi::environment::WasiEnvironment;
 use crate::wasi::missing;
 use crate::wasi::stdio::Outputs;
 use crate::{container, open_files};
+
+/// What a container with a single program is going to run.
+struct Plan {
+    /// `None` if a library loads its program at its first call.
+    program: Option<Arc<Program>>,
+    imports: Vec<String>,
+    /// `None` unless the program is a library.
+    startup: Option<Startup>,
+}
 
 /// Owns a pod's sandbox and containers.
 #[derive(Debug)]
@@ -315,13 +326,7 @@ impl PodWorker {
         let env = environment(&spec, sandbox, &image.config.env);
         let working_dir = spec.working_dir.clone().unwrap_or_else(|| "/".to_owned());
         let image = resolve_program(shared, image, &args[0], &working_dir, &env).await?;
-        let program = self.program(&spec, &image, metering, &mut account).await?;
-        check_entry_points(&spec, Some(&program))?;
-        if !program.missing.is_empty() && is_denied(&spec, Capability::MissingImports) {
-            let message = missing::message(&spec.image, &program.missing);
-            return Err(ContainerError::Create(message));
-        }
-        self.report_missing(&spec, &program.missing);
+        let plan = self.plan(&spec, &image, metering, &mut account).await?;
         let prepared = self.prepare(&spec, Some(image)).await?;
         let outputs = Arc::new(Outputs::new(spec.terminal.tty));
         let platform = Arc::new(
@@ -335,10 +340,8 @@ impl PodWorker {
         };
         let account = Arc::new(account);
         let handle = ContainerHandle::new(&platform, &account, sandbox, &spec, &wasi_env.env);
-        let states = self.states(&program, handle).await?;
-        let library = program
-            .is_library()
-            .then(|| Library::new(calls, program.weight, shared));
+        let states = self.states(&plan.imports, handle).await?;
+        let library = plan.startup.map(|startup| Library::new(calls, startup));
         let environment = Environment {
             states: states.as_ref().map(Arc::downgrade),
             id: spec.id.clone(),
@@ -350,7 +353,7 @@ impl PodWorker {
         let input = Input::of(&spec, &environment.platform);
         let container = Container::new(
             environment,
-            Some(program),
+            plan.program,
             account,
             spec.ports,
             prepared.termination_message,
@@ -360,6 +363,64 @@ impl PodWorker {
         .with_library(library);
         self.containers.insert(spec.id, Arc::new(container));
         Ok(())
+    }
+
+    /// Compiles and checks a container's program, unless that can wait for its first call.
+    async fn plan(
+        &self,
+        spec: &ContainerSpec,
+        image: &Image,
+        metering: Metering,
+        account: &mut Account,
+    ) -> Result<Plan, ContainerError> {
+        let record = self.start_record_path(spec);
+        if let Some(path) = &record
+            && let Some(imports) = self.recorded_imports(path.clone(), image).await
+        {
+            self.admit_imports(&imports, account)?;
+            let deferred = Deferred {
+                record: path.clone(),
+                image: image.clone(),
+                metering,
+            };
+            return Ok(Plan {
+                program: None,
+                imports,
+                startup: Some(Startup::Deferred(Box::new(deferred))),
+            });
+        }
+        let program = self.program(spec, image, metering, account).await?;
+        check_entry_points(spec, Some(&program))?;
+        if !program.missing.is_empty() && is_denied(spec, Capability::MissingImports) {
+            let message = missing::message(&spec.image, &program.missing);
+            return Err(ContainerError::Create(message));
+        }
+        self.report_missing(spec, &program.missing);
+        let record = record.filter(|_| program.missing.is_empty());
+        Ok(Plan {
+            imports: program.imports().to_vec(),
+            startup: program.is_library().then_some(Startup::AtOnce { record }),
+            program: Some(program),
+        })
+    }
+
+    /// Returns where a container records its start, if it may defer later ones.
+    fn start_record_path(&self, spec: &ContainerSpec) -> Option<PathBuf> {
+        if !is_denied(spec, Capability::EntryPoints) || !self.shared.compiler.has_directory() {
+            return None;
+        }
+        let name = format!("{}.started", spec.id.container);
+        Some(self.dir().ok()?.0.join(one_component(&name).ok()?))
+    }
+
+    /// Returns the imports of a library that has started under the same conditions before.
+    async fn recorded_imports(&self, path: PathBuf, image: &Image) -> Option<Vec<String>> {
+        let compiler = &self.shared.compiler;
+        let record = StartRecord::read(path).await?;
+        let host_imports = compiler.host_imports(&record.imports);
+        let current = StartRecord::new(&image.digest, &record.imports, host_imports);
+        let is_compiled = compiler.size(&image.digest) > 0;
+        (record == current && is_compiled).then_some(record.imports)
     }
 
     /// Charges the copy of an image's files that a container is about to get.
@@ -450,7 +511,6 @@ impl PodWorker {
         account: &mut Account,
     ) -> Result<Arc<Program>, PodError> {
         let compiler = &self.shared.compiler;
-        let interfaces = self.shared.compiler.interfaces();
         let on_delay = |delay| {
             // Do not report delays under virtual time. Compiling takes no virtual time, and a seed
             // must give the same run whether or not the code was cached.
@@ -469,18 +529,22 @@ impl PodWorker {
             image: spec.image.clone(),
             cause,
         })?;
-        let restricted = compiler.restricted_imports(&program);
+        self.admit_imports(program.imports(), account)?;
+        Ok(program)
+    }
+
+    /// Checks that the pod may import these interfaces, and notes whether they may block.
+    fn admit_imports(&self, imports: &[String], account: &mut Account) -> Result<(), PodError> {
+        let interfaces = self.shared.compiler.interfaces();
+        let restricted = self.shared.compiler.restricted_imports(imports);
         if !restricted.is_empty() {
             self.shared
                 .host
                 .check_imports(&self.uid, &restricted)
                 .map_err(PodError::ImportDenied)?;
         }
-        account.may_block |= program
-            .imports()
-            .iter()
-            .any(|name| interfaces.may_block(name));
-        Ok(program)
+        account.may_block |= imports.iter().any(|name| interfaces.may_block(name));
+        Ok(())
     }
 
     fn report_missing(&self, spec: &ContainerSpec, imports: &[String]) {
@@ -496,19 +560,14 @@ impl PodWorker {
     /// Creates the state for the interfaces that a program imports.
     async fn states(
         &self,
-        program: &Program,
+        imports: &[String],
         handle: ContainerHandle,
     ) -> Result<Option<Arc<States>>, PodError> {
-        if !self
-            .shared
-            .compiler
-            .interfaces()
-            .are_imported(program.imports())
-        {
+        if !self.shared.compiler.interfaces().are_imported(imports) {
             return Ok(None);
         }
         let shared = Arc::clone(&self.shared);
-        let imports = program.imports().to_vec();
+        let imports = imports.to_vec();
         // The host's function may block.
         blocking(move || Ok(shared.compiler.interfaces().states(&imports, handle)?))
             .await
@@ -529,9 +588,10 @@ impl PodWorker {
         if container.state() != State::Created {
             return failed(format!("container {id} was already started"));
         }
-        // The programs of an application were checked when it was created.
-        if container.application.is_none()
-            && let Some(mismatch) = &container.program().link_error
+        // The programs of an application were checked when it was created, and that of a
+        // deferred library is checked at its first call.
+        if let Some(program) = container.program.get()
+            && let Some(mismatch) = &program.link_error
         {
             return failed(mismatch.to_string());
         }

@@ -85,6 +85,11 @@ impl LibraryContainer {
     /// Returns the library's functions, which may require loading its code.
     async fn exports(&self) -> Result<Arc<Exports>, Refusal> {
         let container = self.container.upgrade().ok_or(Refusal::NotRunning)?;
+        if container.program.get().is_none() {
+            let library = run::library(&container);
+            library.is_called.notify_one();
+            library.pool.opened().await?;
+        }
         let code = if let Some(code) = container.program().loaded_code() {
             code
         } else {

@@ -3,15 +3,20 @@
 //! The container proves that it can create an instance, and then admits calls (`run.rs`) until it
 //! is asked to stop. A failed call affects only its own instance, unless it has exceeded a limit of
 //! the whole container.
+//!
+//! A library that has started before may wait for its first call (`start_record.rs`).
 
 use std::fmt;
-use std::sync::Arc;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coracle_api::annotations::calls::{CallSettings, InstanceReuse};
+use coracle_images::Image;
 use coracle_os::watch;
 use coracle_runtime::Exit;
+use tokio::sync::Notify;
 use tokio::time::sleep;
 use wasmtime::{Trap, WasmBacktrace};
 
@@ -19,15 +24,18 @@ use crate::calls::error::{CallError, CallErrorKind};
 use crate::calls::instance::{LiveInstance, NewInstance, Start, Work};
 use crate::calls::pool::{CALLS_MAX, Capacity, Pool};
 use crate::calls::run::{self, Killed, TimeLimit, TimedOut};
+use crate::calls::start_record::StartRecord;
 use crate::container::termination::TerminationRequest;
 use crate::container::{Container, exit, termination_requested};
 use crate::cpu::account;
 use crate::cpu::meter::Meter;
+use crate::cpu::slices::Metering;
 use crate::memory::permits::Instances;
 use crate::memory::{MemoryExceeded, NoMemoryForCall};
 use crate::observe::backtrace;
 use crate::observe::dwarf::Symbols;
 use crate::shared::Shared;
+use crate::wasi::missing;
 use crate::wasi::panics::Panicked;
 
 /// A container begins no call while this many are computing or waiting for memory.
@@ -43,11 +51,30 @@ const START_MIN: Duration = Duration::from_secs(30);
 const SHARED_DROPPED: &str =
     "the node needs the memory of the shared instance; the next call gets a new one";
 
+/// When a library loads its code and creates its first instance.
+pub(crate) enum Startup {
+    /// With its container. It then writes a [`StartRecord`], if it has a path for one.
+    AtOnce { record: Option<PathBuf> },
+    /// At its first call.
+    Deferred(Box<Deferred>),
+}
+
+/// What a library needs to start later.
+pub(crate) struct Deferred {
+    pub(crate) record: PathBuf,
+    pub(crate) image: Image,
+    pub(crate) metering: Metering,
+}
+
 /// The state for running calls in one container.
 pub(crate) struct Library {
     pub(super) settings: CallSettings,
     pub(super) pool: Pool<LiveInstance>,
-    pub(super) instances: Instances,
+    startup: Startup,
+    /// Notified by a call that has to wait.
+    pub(super) is_called: Notify,
+    /// Set at the start, because the weight of an instance depends on the program.
+    instances: OnceLock<Instances>,
     /// The number of the pool's slots. The container's memory limit is divided among them.
     slots: AtomicU64,
     /// Set when a call fails in a way that terminates the container.
@@ -68,14 +95,20 @@ impl fmt::Debug for Library {
 pub(crate) struct InFunction(pub(crate) String);
 
 impl Library {
-    pub(crate) fn new(settings: CallSettings, weight: u32, shared: &Shared) -> Self {
+    pub(crate) fn new(settings: CallSettings, startup: Startup) -> Self {
         Self {
             settings,
             pool: Pool::new(),
-            instances: Instances::new(&shared.instances).with_weight(weight),
+            startup,
+            is_called: Notify::new(),
+            instances: OnceLock::new(),
             slots: AtomicU64::new(1),
             fatal: watch::Sender::new(None),
         }
+    }
+
+    pub(super) fn instances(&self) -> &Instances {
+        self.instances.get().expect("the library has started")
     }
 
     /// Starts admitting as many calls as fit within the container's memory limit, with room to
@@ -148,7 +181,7 @@ impl Library {
                 container.program().is_current(&instance.code)
                     && instance.may_stay
                     && !instance.is_needed
-                    && !self.instances.are_scarce()
+                    && !self.instances().are_scarce()
                     && !self.has_grown_too_much(container, instance)
             }
             InstanceReuse::Shared if self.has_grown_too_much(container, instance) => {
@@ -265,8 +298,18 @@ pub(crate) async fn serve(
     let accepting = CloseOnDrop(&library.pool);
     let serving = async {
         // Boxed, so that an idle library does not reserve space for this future.
-        let starting = platform.unready_during(start(shared, container, library));
-        match Box::pin(starting).await {
+        let started = match &library.startup {
+            Startup::AtOnce { record } => {
+                let starting = start(shared, container, library, record.clone());
+                Box::pin(platform.unready_during(starting)).await
+            }
+            Startup::Deferred(deferred) => {
+                platform.serves();
+                library.is_called.notified().await;
+                Box::pin(resume(shared, container, library, deferred)).await
+            }
+        };
+        match started {
             Ok(first) => library.open(container, first),
             Err(exit) => return exit,
         }
@@ -293,21 +336,77 @@ pub(crate) async fn serve(
     library.fatal.borrow().clone().unwrap_or(exit)
 }
 
-/// Creates the first instance. If that fails, logs the reason and returns the container's exit.
+/// Creates the first instance, and records that. The error is the container's exit.
 async fn start(
     shared: &Arc<Shared>,
     container: &Arc<Container>,
     library: &Library,
+    record: Option<PathBuf>,
 ) -> Result<Option<LiveInstance>, Exit> {
-    let error = match first_instance(shared, container, library).await {
+    let first = match first_instance(shared, container, library).await {
+        Ok(first) => first,
+        Err(error) => return Err(failed_start(shared, container, error).await),
+    };
+    if let Some(path) = record {
+        let program = container.program();
+        let host_imports = shared.compiler.host_imports(program.imports());
+        let record = StartRecord::new(program.digest(), program.imports(), host_imports);
+        record.write(path).await;
+    }
+    Ok(first)
+}
+
+/// Makes a deferred start. After a failure, the next container is not ready until it has started.
+async fn resume(
+    shared: &Arc<Shared>,
+    container: &Arc<Container>,
+    library: &Library,
+    deferred: &Deferred,
+) -> Result<Option<LiveInstance>, Exit> {
+    let starting = async {
+        load_program(shared, container, deferred).await?;
+        first_instance(shared, container, library).await
+    };
+    let error = match starting.await {
         Ok(first) => return Ok(first),
-        Err(error) if error.is::<Killed>() => return Err(exit::killed()),
         Err(error) => error,
     };
+    StartRecord::remove(deferred.record.clone()).await;
+    Err(failed_start(shared, container, error).await)
+}
+
+async fn load_program(
+    shared: &Shared,
+    container: &Container,
+    deferred: &Deferred,
+) -> wasmtime::Result<()> {
+    let Deferred {
+        image, metering, ..
+    } = deferred;
+    let owner = container.account.memory.owner();
+    let loading = shared.compiler.program(image, *metering, owner, |_| ());
+    let program = loading.await?;
+    // The host still offers the same interfaces, but their functions may have changed.
+    if let Some(mismatch) = &program.link_error {
+        return Err(mismatch.clone().into());
+    }
+    if !program.missing.is_empty() {
+        let message = missing::message(&image.name, &program.missing);
+        return Err(wasmtime::Error::msg(message));
+    }
+    container.program.get_or_init(|| program);
+    Ok(())
+}
+
+/// Logs why a library has not started, and returns the container's exit.
+async fn failed_start(shared: &Shared, container: &Container, error: wasmtime::Error) -> Exit {
+    if error.is::<Killed>() {
+        return exit::killed();
+    }
     let cause = container.explain(shared, &error).await;
     let log = &container.environment.platform.log;
     log.line(&format!("cannot instantiate the component: {cause}"));
-    Err(exit::of(&Err(error)))
+    exit::of(&Err(error))
 }
 
 async fn first_instance(
@@ -315,10 +414,12 @@ async fn first_instance(
     container: &Arc<Container>,
     library: &Library,
 ) -> wasmtime::Result<Option<LiveInstance>> {
+    let weighted = || Instances::new(&shared.instances).with_weight(container.program().weight);
+    let instances = library.instances.get_or_init(weighted);
     let new = NewInstance {
         shared: Arc::clone(shared),
         container: Arc::clone(container),
-        permit: library.instances.acquire().await.ok_or(Killed)?,
+        permit: instances.acquire().await.ok_or(Killed)?,
         code: shared.compiler.load(container.program()).await?,
     };
     let meter = Arc::<Meter>::default();

@@ -112,6 +112,17 @@ impl<T> Pool<T> {
         self.state.lock().capacity.slots > 0
     }
 
+    /// Waits until the pool admits calls, or never will.
+    pub(super) async fn opened(&self) -> Result<(), Rejection> {
+        let outcome = |state: &mut State<T>| {
+            if state.is_closed {
+                return Some(Err(Rejection::Closed));
+            }
+            (state.capacity.slots > 0).then_some(Ok(()))
+        };
+        self.wait_for(outcome).await
+    }
+
     /// Rejects all waiting and future calls.
     pub(super) fn close(&self) {
         self.state.lock().is_closed = true;

@@ -167,7 +167,7 @@ impl Slot {
     fn try_new_instance(&self, shared: &Arc<Shared>) -> Option<NewInstance> {
         Some(NewInstance {
             code: self.container.program().loaded_code()?,
-            permit: library(&self.container).instances.try_acquire()?,
+            permit: library(&self.container).instances().try_acquire()?,
             shared: Arc::clone(shared),
             container: Arc::clone(&self.container),
         })
@@ -188,7 +188,7 @@ struct Running {
     span: coracle_telemetry::Span,
 }
 
-fn library(container: &Container) -> &Library {
+pub(super) fn library(container: &Container) -> &Library {
     let library = container.library.as_ref();
     library.expect("only a library's container gets calls")
 }
@@ -275,6 +275,7 @@ async fn admit(
     weight: u32,
 ) -> Result<Admitted, Refusal> {
     let library = library(container);
+    library.is_called.notify_one();
     let ticket = library.pool.enqueue(weight).await?;
     let idle = ticket.admit().await?;
     let slot = Slot::new(Arc::clone(container));
@@ -287,7 +288,7 @@ async fn admit(
     let start = tokio::select! {
         biased;
         idle = ticket.idle_instance() => Start::Idle(idle?),
-        permit = library.instances.acquire() => Start::New(NewInstance {
+        permit = library.instances().acquire() => Start::New(NewInstance {
             shared: Arc::clone(shared),
             container: Arc::clone(container),
             code,
@@ -396,7 +397,7 @@ async fn enter_and_report(
         // A guest whose slice has ended wakes itself.
         let is_waiting = polled.is_pending() && !wakes.is_due(cx.waker());
         // A further call would need memory too, and the node's last instances are for other pods.
-        if is_waiting && meter.awaited_memory().is_none() && !library.instances.are_scarce() {
+        if is_waiting && meter.awaited_memory().is_none() && !library.instances().are_scarce() {
             suspension = Some(library.pool.suspend());
         }
         polled

@@ -162,7 +162,7 @@ impl PodWorker {
             )?);
             let states = self
                 .states(
-                    program,
+                    program.imports(),
                     ContainerHandle::new(&own, &account, sandbox, spec, &variables),
                 )
                 .await?;

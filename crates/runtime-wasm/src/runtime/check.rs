@@ -147,13 +147,8 @@ async fn check(
     match &code.linked {
         Ok(Linked::Library(pre)) => Ok(CheckedLibrary {
             pre: pre.clone(),
-            restricted_imports: compiler.restricted_imports(&program),
-            host_imports: program
-                .imports()
-                .iter()
-                .filter(|name| compiler.interfaces().is_from_host(name))
-                .cloned()
-                .collect(),
+            restricted_imports: compiler.restricted_imports(program.imports()),
+            host_imports: compiler.host_imports(program.imports()),
         }),
         // An application format has converted the image.
         Ok(_) => Err(LibraryError::NotLibrary("a command or a service")),
