@@ -435,6 +435,21 @@ async fn one_replica_runs_on_the_hosts_node_and_several_spread() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_of_two_replicas_runs_on_the_hosts_node_even_if_that_is_the_busiest() {
+    let cluster = virtual_cluster(3).await;
+    for number in 0..4 {
+        let other = cluster.plugin::<Pricing>(&format!("other-{number}"));
+        other.wasm(priced(1)).deploy().await.unwrap();
+    }
+    let builder = pricing(&cluster, priced(1)).replicas(2);
+    builder.deploy().await.unwrap();
+    let nodes = of_pods(&cluster, "/spec/nodeName").await;
+    assert_eq!(nodes[0], "coracle-1");
+    assert_ne!(nodes[1], "coracle-1");
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_plugin_passes_the_strictest_pod_security_and_avoids_fake_nodes() {
     let builder = virtual_host().pod_security(PodSecurityLevel::Restricted);
     let cluster = builder.fake_nodes(2).start().await.unwrap();

@@ -260,16 +260,16 @@ impl Version<'_> {
         pod["containers"][0]["image"] = self.image.into();
         self.select_nodes(&mut pod["nodeSelector"]);
         if let Some(fields) = pod.as_object_mut() {
-            fields.remove("affinity");
             fields.remove("topologySpreadConstraints");
         }
-        if is_single {
-            pod["affinity"] = self.affinity(previous);
-        } else {
+        pod["affinity"] = self.affinity(previous);
+        if !is_single {
             pod["topologySpreadConstraints"] = json!([{
                 "topologyKey": HOSTNAME_LABEL,
                 "maxSkew": 1,
-                "whenUnsatisfiable": "ScheduleAnyway",
+                // A mere preference would lose against the affinity.
+                "whenUnsatisfiable": "DoNotSchedule",
+                "nodeTaintsPolicy": "Honor",
                 "labelSelector": selector,
                 // The pods of the version that is being replaced must not count.
                 "matchLabelKeys": [POD_TEMPLATE_HASH_LABEL],
