@@ -8,6 +8,7 @@ mod isolation;
 mod pressure;
 mod restarts;
 mod slices;
+mod synchronous;
 
 use std::sync::Arc;
 use std::thread::ThreadId;

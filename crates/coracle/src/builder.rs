@@ -795,6 +795,9 @@ impl ClusterBuilder {
     /// Starts the cluster, and waits until the API server responds and the nodes of this process
     /// accept pods. A node that is not ready within five seconds only causes a warning.
     ///
+    /// The cluster's tasks run on the current tokio runtime, which must keep running. A synchronous
+    /// program uses [`block_on`](crate::block_on).
+    ///
     /// ```
     /// # #[tokio::main]
     /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {

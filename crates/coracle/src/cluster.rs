@@ -73,6 +73,9 @@ pub struct Cluster {
     pub(crate) members: Arc<MemberSet>,
     #[cfg(feature = "wasm")]
     pub(crate) plugin_locks: Arc<crate::plugin::locks::Locks>,
+    /// The runtime that runs the cluster's tasks.
+    #[cfg(feature = "wasm")]
+    pub(crate) runtime: tokio::runtime::Handle,
 }
 
 fn system_time(time: Timestamp) -> SystemTime {
@@ -98,6 +101,8 @@ impl Cluster {
             members,
             #[cfg(feature = "wasm")]
             plugin_locks: Arc::default(),
+            #[cfg(feature = "wasm")]
+            runtime: tokio::runtime::Handle::current(),
         }
     }
 

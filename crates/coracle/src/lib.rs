@@ -128,6 +128,7 @@ pub use coracle_node_driver::backup::{BackupSummary, inspect_backup, restore_bac
 #[cfg(feature = "wasm")]
 pub use coracle_node_driver::registries::Registries;
 pub use coracle_node_driver::trace::{Trace, TraceEntry, TraceKind};
+pub use coracle_os::task::block_on;
 pub use coracle_replica::{ClusterResult, Error, ErrorKind, Location};
 pub use coracle_server::audit::AuditOptions;
 pub use coracle_server::fault::{Effect, Fault};

@@ -2,10 +2,27 @@
 //!
 //! Another thread finishes at a time that depends on the machine, and so changes the order of a
 //! runtime's tasks. Under virtual time, such work is therefore an ordinary task.
+//!
+//! This module also has the runtime for programs that have none of their own.
+
+use std::future::poll_fn;
+use std::sync::LazyLock;
+use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::runtime::{Handle, Id, RuntimeFlavor};
+use tokio::runtime::{Builder, Handle, Id, Runtime, RuntimeFlavor};
 use tokio::task::JoinHandle;
+
+/// How long a `current_thread` runtime may take to run a new task before it counts as idle.
+const IDLE_AFTER: Duration = Duration::from_secs(5);
+
+static BACKGROUND: LazyLock<Runtime> = LazyLock::new(|| {
+    let mut builder = Builder::new_multi_thread();
+    builder.thread_name("coracle").enable_all();
+    builder
+        .build()
+        .expect("cannot start the background runtime")
+});
 
 /// The runtime of each [`InlineGuard`].
 static INLINE: Mutex<Vec<Id>> = Mutex::new(Vec::new());
@@ -67,6 +84,43 @@ fn spawn_boxed<T: Send + 'static>(
     } else {
         runtime.spawn_blocking(work)
     }
+}
+
+/// Runs a future on this thread and waits for its output. This is for programs without tokio.
+///
+/// A cluster that starts within this function runs on background threads, so it keeps running
+/// after the function has returned. All callers share those threads, which last until the process
+/// exits. Any number of threads may call this at once.
+///
+/// # Panics
+///
+/// Panics if it is called from async code, or if the process cannot start threads.
+pub fn block_on<F: IntoFuture>(future: F) -> F::Output {
+    BACKGROUND.block_on(future.into_future())
+}
+
+/// Lets a future that needs tokio's timers or tasks run on any executor. Outside tokio, it uses
+/// those of [`block_on`]. The future is boxed, so that its caller reserves no space for it.
+pub fn on_any_executor<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    let mut future = Box::pin(future);
+    poll_fn(move |cx| {
+        let _entered = Handle::try_current().is_err().then(|| BACKGROUND.enter());
+        future.as_mut().poll(cx)
+    })
+}
+
+/// Returns whether a runtime runs its tasks. It does not once it has been dropped, and a
+/// `current_thread` runtime does only while a thread is in its `block_on`.
+pub async fn is_running(runtime: &Handle) -> bool {
+    if Handle::try_current().is_ok_and(|current| current.id() == runtime.id()) {
+        return true;
+    }
+    let probe = runtime.spawn(async {});
+    if runtime.runtime_flavor() != RuntimeFlavor::CurrentThread {
+        return probe.await.is_ok();
+    }
+    let limited = on_any_executor(async { tokio::time::timeout(IDLE_AFTER, probe).await });
+    matches!(limited.await, Ok(Ok(())))
 }
 
 #[cfg(test)]

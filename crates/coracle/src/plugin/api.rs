@@ -7,6 +7,7 @@ use coracle_api::resources::kind_of;
 use coracle_api::{Method, Object, ObjectKey, Request, Status, UserInfo};
 use coracle_manifest::caller::{Caller, Interrupted};
 use coracle_member::member_set::Connector;
+use coracle_os::task::on_any_executor;
 use coracle_replica::ClusterResult;
 use coracle_server::http::HttpServer;
 use coracle_store::View;
@@ -35,7 +36,7 @@ impl Api {
 
     /// Returns a view with every acknowledged write.
     pub(super) async fn current_view(&self) -> ClusterResult<View> {
-        current_view(&self.connector).await
+        on_any_executor(current_view(&self.connector)).await
     }
 
     /// Replaces an object if it has a `resourceVersion`, and creates it otherwise. Returns the

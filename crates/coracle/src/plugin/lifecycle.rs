@@ -20,10 +20,12 @@ use coracle_api::{Object, ObjectKey};
 use coracle_engine::member_controller::listed_image;
 use coracle_member::member_set::Connector;
 use coracle_node_driver::key_values::route::clear_account;
+use coracle_os::task::is_running;
 use coracle_replica::{ClusterResult, Error, ErrorKind};
 use coracle_store::{Precondition, View};
 use futures_util::future::{BoxFuture, try_join_all};
 use serde_json::{Value, json};
+use tokio::runtime::Handle;
 
 use super::access::Access;
 use super::api::{Api, joined};
@@ -52,6 +54,7 @@ pub(super) struct Lifecycle {
     pub(super) name: PluginName,
     api: Api,
     locks: Arc<Locks>,
+    runtime: Handle,
     /// The encoded world that each component must implement.
     world: &'static [u8],
 }
@@ -62,6 +65,7 @@ impl Lifecycle {
             name,
             api: Api::new(cluster.members.connector()),
             locks: Arc::clone(&cluster.plugin_locks),
+            runtime: cluster.runtime.clone(),
             world,
         }
     }
@@ -105,8 +109,15 @@ impl Lifecycle {
     /// Waits for the earlier changes, and then runs this one to its end.
     fn in_turn(&self, change: Pending<'static, ()>) -> Pending<'_, ()> {
         Box::pin(async move {
+            // The control loop has a thread of its own, so it would accept a change that no node
+            // carries out.
+            if !is_running(&self.runtime).await {
+                let message = "the tokio runtime that started the cluster is idle or has been \
+                               dropped; start the cluster within `coracle::block_on`";
+                return Err(Error::new(ErrorKind::Stopped, message).into());
+            }
             let turn = self.locks.lock(self.name.deployment()).await;
-            let task = tokio::spawn(async move {
+            let task = self.runtime.spawn(async move {
                 let _turn = turn;
                 change.await
             });

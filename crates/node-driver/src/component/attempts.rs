@@ -10,6 +10,7 @@ use std::time::Duration;
 use coracle_api::{Object, ObjectKey};
 use coracle_network::dialer::{CallRoute, Callee, CalleePod, OpenCall, Outlook};
 use coracle_network::scale_to_zero::HeldCall;
+use coracle_os::task::on_any_executor;
 use coracle_os::watch;
 use coracle_runtime::OpenError;
 use coracle_runtime_wasm::{
@@ -170,8 +171,7 @@ impl<'a> Attempts<'a> {
     /// Moves on to the next pod. After the last one, waits for more as long as that is promising.
     pub(super) async fn advance(&mut self) -> Result<(), CallError> {
         while self.tried >= self.usable_pods() {
-            // Boxed, because most calls never wait.
-            Box::pin(self.wait()).await?;
+            on_any_executor(self.wait()).await?;
         }
         if self.time_left() == Some(Duration::ZERO) {
             return Err(self.unavailable("its timeout has expired"));

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_os::task::on_any_executor;
 use coracle_runtime_wasm::{
     Attempt, CallError, CallErrorKind, CallOptions, ContextValue, Invocation, Job, Metered, Output,
     Refusal, Stub, Value,
@@ -157,7 +158,7 @@ fn send(
             Request::Dynamic(invocation) => {
                 let invocation = invocation?;
                 attempts.advance().await?;
-                let result = Box::pin(invoke(&mut attempts, invocation)).await?;
+                let result = on_any_executor(invoke(&mut attempts, invocation)).await?;
                 Ok(result.map(|value| Box::new(value) as Output))
             }
         }
@@ -182,8 +183,8 @@ async fn run(attempts: &mut Attempts<'_>, mut job: Job) -> Result<Metered<Output
                 }
             }
             Some(Err(attempt)) => attempt,
-            None => match Box::pin(stub(attempts)).await {
-                Ok(stub) => return Box::pin(run_on_stub(attempts, &stub, job)).await,
+            None => match on_any_executor(stub(attempts)).await {
+                Ok(stub) => return on_any_executor(run_on_stub(attempts, &stub, job)).await,
                 Err(attempt) => attempt,
             },
         };
