@@ -231,6 +231,17 @@ pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     fs::rename(from, to)
 }
 
+/// Returns whether creating a file has failed because its directory takes no files at all, as in a
+/// container with a read-only root. A full disk does not count, because that may pass.
+pub fn is_unwritable(error: &io::Error) -> bool {
+    use ErrorKind::{NotFound, PermissionDenied, ReadOnlyFilesystem};
+
+    matches!(
+        error.kind(),
+        NotFound | PermissionDenied | ReadOnlyFilesystem
+    )
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -169,7 +169,7 @@ impl Compiler {
     /// `unloaded_dir`.
     pub(crate) fn new(
         dir: Option<PathBuf>,
-        unloaded_dir: PathBuf,
+        unloaded_dir: Option<PathBuf>,
         images: Arc<ImageStore>,
         engines: Arc<Engines>,
         options: &WasmOptions,

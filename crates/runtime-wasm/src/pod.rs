@@ -145,14 +145,15 @@ impl PodWorker {
     }
 
     fn dir(&self) -> Result<PodDir, PodError> {
-        Ok(PodDir(
-            self.shared.pods_dir.join(one_component(self.uid.as_str())?),
-        ))
+        let parent = self.shared.pods_dir.as_ref().ok_or(PodError::NoDisk)?;
+        Ok(PodDir(parent.join(one_component(self.uid.as_str())?)))
     }
 
     async fn create_sandbox(&mut self, sandbox: Sandbox) {
         let result = match self.dir() {
-            Ok(_) if open_files::are_scarce() => Err(PodError::TooManyOpenFiles),
+            _ if open_files::are_scarce() => Err(PodError::TooManyOpenFiles),
+            // A pod that is denied files needs no directory.
+            Err(PodError::NoDisk) => Ok(()),
             Ok(dir) => {
                 let is_new = self.is_gone();
                 blocking(move || {
@@ -461,8 +462,8 @@ impl PodWorker {
         self.emit(RuntimeEvent::SettingIgnored {
             id: spec.id.clone(),
             message: format!(
-                "The annotation {CORE_DUMP} has no effect: a core dump needs the system clock and \
-                 Coracle's feature `diagnostics`"
+                "The annotation {CORE_DUMP} has no effect: a core dump needs the system clock, a \
+                 disk and Coracle's feature `diagnostics`"
             ),
         });
         Ok(observer)

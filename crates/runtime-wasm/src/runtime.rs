@@ -105,7 +105,10 @@ impl WasmRuntime {
         let stack = stack.ok_or(Error::Stack(options.stack_bytes))?;
         let interfaces = Interfaces::new(builtin::interfaces(), options.interfaces.clone())
             .map_err(Error::Interface)?;
-        let (state, temporary) = state(options.state_dir.clone())?;
+        let temporary = create_state_dir(options.state_dir.as_deref())?;
+        let temporary_dir = temporary.as_ref().map(tempfile::TempDir::path);
+        let state = options.state_dir.as_deref().or(temporary_dir);
+        let scratch_dir = |name: &str| state.map(|dir| empty_dir(dir.join(name))).transpose();
         let images = match options.images.clone() {
             Some(images) => images,
             None => Arc::new(ImageStore::open(
@@ -118,14 +121,17 @@ impl WasmRuntime {
             directories::create_private_dir(dir).map_err(Error::io("create", dir))?;
         }
         let pods_dir = match &options.virtual_disk {
-            Some(disk) => disk.pods_dir(),
-            None => state.join("pods"),
+            Some(disk) => Some(disk.pods_dir()),
+            None => state.map(|dir| dir.join("pods")),
         };
-        directories::create_private_dir(&pods_dir).map_err(Error::io("create", &pods_dir))?;
-        let unloaded_dir = empty_dir(state.join("unloaded"))?;
+        if let Some(dir) = &pods_dir {
+            directories::create_private_dir(dir).map_err(Error::io("create", dir))?;
+        }
+        let unloaded_dir = scratch_dir("unloaded")?;
         let budgets = host.budgets();
+        let disk = pods_dir.as_deref().map(disk_use).unwrap_or_default();
         // The machine's disk must not decide what a node does under virtual time.
-        let disk_bytes = match (&options.placement, disk_use(&pods_dir).capacity) {
+        let disk_bytes = match (&options.placement, disk.capacity) {
             (Placement::Inline { .. }, _) | (_, 0) => u64::MAX,
             (Placement::Threads, capacity) => capacity,
         };
@@ -133,10 +139,10 @@ impl WasmRuntime {
         let fetcher = match (options.registries.clone(), &options.placement) {
             (Some(registries), Placement::Threads) => {
                 // Downloads in progress must be on the same file system as the images.
-                let downloads = empty_dir(state.join("fetching"))?;
+                let downloads = scratch_dir("fetching")?;
                 // No pod could get a copy of a larger image.
                 let files_max = share_of(copies_max);
-                Some(Fetcher::new(registries, downloads).with_files_max(files_max))
+                downloads.map(|dir| Fetcher::new(registries, dir).with_files_max(files_max))
             }
             _ => None,
         };
@@ -180,15 +186,8 @@ impl WasmRuntime {
         };
         #[cfg(feature = "diagnostics")]
         let core_dumps = match &inline {
-            None => {
-                let dir = empty_dir(state.join("coredumps"))?;
-                Some(CoreDumps::new(
-                    dir,
-                    disk_bytes,
-                    &budgets,
-                    Arc::clone(&options.memory),
-                ))
-            }
+            None => scratch_dir("coredumps")?
+                .map(|dir| CoreDumps::new(dir, disk_bytes, &budgets, Arc::clone(&options.memory))),
             Some(_) => None,
         };
         budgets.add(options.memory.clone());
@@ -244,12 +243,9 @@ impl WasmRuntime {
     }
 
     /// Returns the directory that holds the images and the pods' files. It is temporary unless the
-    /// options specify one.
-    pub fn state_dir(&self) -> &Path {
-        self.shared
-            .pods_dir
-            .parent()
-            .unwrap_or(&self.shared.pods_dir)
+    /// options specify one, and `None` if the machine has no writable temporary directory.
+    pub fn state_dir(&self) -> Option<&Path> {
+        self.shared.pods_dir.as_deref()?.parent()
     }
 
     /// Kills the running containers of a pod, whose guests execute no further instruction. Returns
@@ -487,15 +483,23 @@ fn empty_dir(dir: PathBuf) -> Result<PathBuf, Error> {
     Ok(dir)
 }
 
-/// Creates the given state directory or, without one, a temporary directory.
-fn state(dir: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::TempDir>), Error> {
+/// Creates the given state directory. Without one, returns a temporary directory if the machine
+/// allows any.
+fn create_state_dir(dir: Option<&Path>) -> Result<Option<tempfile::TempDir>, Error> {
     if let Some(dir) = dir {
-        directories::create_private_dir(&dir).map_err(Error::io("create", &dir))?;
-        return Ok((dir, None));
+        directories::create_private_dir(dir).map_err(Error::io("create", dir))?;
+        return Ok(None);
     }
-    let scratch = tempfile::TempDir::with_prefix(unique_prefix("coracle"));
-    let scratch = scratch.map_err(Error::io("create a directory in", std::env::temp_dir()))?;
-    Ok((scratch.path().to_owned(), Some(scratch)))
+    match tempfile::TempDir::with_prefix(unique_prefix("coracle")) {
+        Ok(temporary) => Ok(Some(temporary)),
+        Err(error) if coracle_os::disk::is_unwritable(&error) => {
+            tracing::warn!(%error, "no temporary directory: pods get no files and pull no images");
+            Ok(None)
+        }
+        Err(error) => Err(Error::io("create a directory in", std::env::temp_dir())(
+            error,
+        )),
+    }
 }
 
 /// Separate thread pools for IO, services and other guests, so that a service's clients do not wait

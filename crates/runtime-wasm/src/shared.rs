@@ -58,8 +58,8 @@ pub(crate) struct Shared {
     pub(crate) instances: Arc<Permits>,
     pub(crate) memory: Arc<NodeMemory>,
     pub(crate) network: Arc<Network>,
-    /// The parent of the pods' directories.
-    pub(crate) pods_dir: PathBuf,
+    /// The parent of the pods' directories. `None` if the node can write nowhere.
+    pub(crate) pods_dir: Option<PathBuf>,
     /// `None` unless time is virtual.
     pub(crate) virtual_disk: Option<NodeDisk>,
     /// `None` if the node holds no replicated volumes.
@@ -174,7 +174,7 @@ impl Shared {
         // The machine's disk must not decide when a node under virtual time removes images.
         let disk = match self.inline {
             Some(_) => DiskUsage::default(),
-            None => disk_use(&self.pods_dir),
+            None => self.pods_dir.as_deref().map(disk_use).unwrap_or_default(),
         };
         (disk, images)
     }

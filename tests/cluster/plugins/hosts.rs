@@ -127,3 +127,29 @@ async fn the_status_names_an_interface_that_a_restarted_host_no_longer_offers() 
     assert_eq!(quote(&plugin, 1).await.unwrap(), 2);
     cluster.shutdown().await;
 }
+
+/// The temporary directory is a setting of the process, so this test runs in its own.
+#[cfg(unix)]
+#[tokio::test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+async fn without_a_temporary_directory_only_plugins_with_files_fail() {
+    if std::env::temp_dir().exists() {
+        let parent = tempfile::tempdir().unwrap();
+        let name = "plugins::hosts::without_a_temporary_directory_only_plugins_with_files_fail";
+        let run = std::process::Command::new(std::env::current_exe().unwrap())
+            .args([name, "--exact", "--ignored"])
+            .env("TMPDIR", parent.path().join("absent"))
+            .output()
+            .unwrap();
+        let report = String::from_utf8_lossy(&run.stdout);
+        assert!(report.contains("test result: ok. 1 passed"), "{report}");
+        return;
+    }
+    let cluster = host().start().await.unwrap();
+    let plugin = pricing(&cluster, priced(1)).deploy().await.unwrap();
+    plugin.update(priced(2)).await.unwrap();
+    let result = pricing(&cluster, priced(3)).disk(1 << 20).deploy().await;
+    assert_refused(result, PluginErrorKind::StartFailed, "TMPDIR");
+    assert_eq!(quote(&plugin, 1).await, Ok(2));
+    cluster.shutdown().await;
+}

@@ -70,7 +70,8 @@ pub(super) async fn join(
     let functions = options.checked_functions()?;
     name_runtimes(&mut config, !functions.is_empty())?;
     // A worker is not trusted with copies, and a disk does not follow virtual time.
-    let holds_copies = options.clock == ClusterClock::System && !api.replica.is_worker;
+    let holds_copies =
+        options.clock == ClusterClock::System && !api.replica.is_worker && has_disk(process);
     if holds_copies {
         for runtime in config.runtimes.values_mut() {
             runtime.features.insert(RuntimeFeature::ReplicatedVolumes);
@@ -240,6 +241,15 @@ pub(super) async fn join(
         runtime,
         checkpoint_store,
     })
+}
+
+/// Returns whether the process has a data directory, or a temporary one in its place.
+fn has_disk(process: &Process) -> bool {
+    if process.directory.is_some() {
+        return true;
+    }
+    let temporary = process.nodes.replicated.temporary_directory();
+    !temporary.is_err_and(|error| coracle_os::disk::is_unwritable(&error))
 }
 
 /// Starts the host of the node's copies of replicated volumes.
@@ -473,7 +483,9 @@ impl RuntimeBuilder<'_> {
             .add(&config.name, Arc::clone(&wasm));
         if self.directory.is_none() {
             // The temporary directory holds the pods' Secrets.
-            config.protected_paths.push(wasm.state_dir().to_owned());
+            config
+                .protected_paths
+                .extend(wasm.state_dir().map(Path::to_owned));
         }
         Ok(wasm)
     }

@@ -112,12 +112,11 @@ fn refusal(image: &[u8], error: wasmtime::Error) -> CompileError {
 }
 
 /// Loads a file of [`MachineCode`] from a directory that only this user can write. The file is
-/// mapped, so only the pages in use take memory.
+/// mapped if possible, so only the pages in use take memory.
 pub(super) fn load_file(engine: &Engine, path: &Path) -> Result<Compiled, CompileError> {
     // Windows cannot replace or remove a mapped file, so copy the code instead.
     if cfg!(windows) {
-        let code = MachineCode::verified(fs::read(path).map_err(CompileError::ReadCode)?);
-        return code.ok_or(CompileError::CorruptCode)?.load(engine);
+        return copy_file(engine, path);
     }
     let checked = fs::File::open(path).and_then(|file| {
         let length = file.metadata()?.len();
@@ -126,7 +125,13 @@ pub(super) fn load_file(engine: &Engine, path: &Path) -> Result<Compiled, Compil
     if !checked.map_err(CompileError::ReadCode)? {
         return Err(CompileError::CorruptCode);
     }
-    deserialize(engine, Source::File(path))
+    // A file on a `noexec` mount cannot be mapped as code.
+    deserialize(engine, Source::File(path)).or_else(|_| copy_file(engine, path))
+}
+
+fn copy_file(engine: &Engine, path: &Path) -> Result<Compiled, CompileError> {
+    let code = MachineCode::verified(fs::read(path).map_err(CompileError::ReadCode)?);
+    code.ok_or(CompileError::CorruptCode)?.load(engine)
 }
 
 /// The location of verified machine code.

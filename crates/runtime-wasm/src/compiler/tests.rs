@@ -13,7 +13,7 @@ fn compiler(dir: &tempfile::TempDir) -> Arc<Compiler> {
     };
     Arc::new(Compiler::new(
         Some(dir.path().to_owned()),
-        dir.path().join("unloaded"),
+        Some(dir.path().join("unloaded")),
         images,
         Arc::new(Engines::new(
             1,
@@ -293,7 +293,7 @@ async fn runtimes_share_a_cache_and_replace_its_damaged_code() {
         ));
         let compiler = Arc::new(Compiler::new(
             None,
-            dir.path().join("unloaded"),
+            Some(dir.path().join("unloaded")),
             Arc::new(ImageStore::open(None, None).unwrap()),
             engines,
             &options,

@@ -7,7 +7,7 @@
 //! those flags into the time of the last use. It has no timer while no library is loaded.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -50,8 +50,8 @@ const TRIM_FROM: usize = 16;
 /// [`Loaded`] for as long as its code is loaded.
 #[derive(Debug)]
 pub(super) struct Unloader {
-    /// The directory for saved code.
-    dir: PathBuf,
+    /// The directory for saved code. Without one, all code stays loaded.
+    dir: Option<PathBuf>,
     store: Arc<CodeStore>,
     is_inline: bool,
     idle_loaded_max: usize,
@@ -87,7 +87,7 @@ struct Sweeps {
 }
 
 impl Unloader {
-    pub(super) fn new(dir: PathBuf, store: Arc<CodeStore>, options: &WasmOptions) -> Self {
+    pub(super) fn new(dir: Option<PathBuf>, store: Arc<CodeStore>, options: &WasmOptions) -> Self {
         Self {
             dir,
             store,
@@ -232,9 +232,12 @@ impl Unloader {
         let Some(program) = library.program.upgrade() else {
             return true;
         };
+        let Some(dir) = &self.dir else {
+            return false;
+        };
         let mut saved = program.saved.lock();
         if saved.is_none() {
-            match self.save(&program) {
+            match self.save(dir, &program) {
                 Ok(code) => *saved = Some(code),
                 Err(error) => {
                     if !std::mem::replace(&mut library.has_warned, true) {
@@ -251,13 +254,13 @@ impl Unloader {
         program.unload_if_idle()
     }
 
-    fn save(&self, program: &Program) -> io::Result<SavedCode> {
+    fn save(&self, dir: &Path, program: &Program) -> io::Result<SavedCode> {
         let code = program.current_code().expect("unsaved code is loaded");
         let Ok(Linked::Library(pre)) = &code.linked else {
             return Err(io::Error::other("its latest code cannot be linked"));
         };
         let stored = self.store.path(&code.flavor, &program.job.key);
-        SavedCode::new(&self.dir, stored.as_deref(), &code.flavor, pre.component())
+        SavedCode::new(dir, stored.as_deref(), &code.flavor, pre.component())
     }
 
     /// Runs file operations on a blocking thread. An inline runtime runs them directly, because the

@@ -34,6 +34,8 @@ pub(super) enum PodError {
     TooManyOpenFiles,
     #[error("create the pod's directory: {0}")]
     CreateDirectory(io::Error),
+    #[error("files need a data directory or a writable temporary directory (TMPDIR)")]
+    NoDisk,
     #[error("the pod has no sandbox")]
     NoSandbox,
     #[error("container {0} not found")]

@@ -137,7 +137,7 @@ async fn an_unloaded_library_answers_after_its_image_is_gone_and_leaves_no_file(
         seed: 1,
     };
     let world = World::with(options);
-    let unloaded = world.runtime.state_dir().join("unloaded");
+    let unloaded = world.runtime.state_dir().unwrap().join("unloaded");
     let text = library("");
     world.runtime.import("guest", text.as_bytes()).unwrap();
     world.send(RuntimeCommand::CreateContainer(Box::new(spec("guest"))));

@@ -49,7 +49,7 @@ impl Node {
         let compiled = options.state_dir.clone();
         let mut compiler = Compiler::new(
             compiled,
-            unloaded,
+            Some(unloaded),
             images,
             Arc::new(engines),
             &options,
