@@ -211,6 +211,12 @@ fn assert_refused<T: std::fmt::Debug>(
 }
 
 #[test]
+fn an_error_of_wasmtime_converts_to_one_of_anyhow() {
+    let error = anyhow::Error::from(coracle::wasmtime::format_err!("no stock"));
+    assert_eq!(error.to_string(), "no stock");
+}
+
+#[test]
 fn a_handle_can_be_shared_between_threads() {
     fn is_shareable<T: Clone + Send + Sync + 'static>() {}
     is_shareable::<Plugin<Pricing>>();
@@ -333,7 +339,9 @@ async fn a_version_that_does_not_start_is_rolled_back_promptly_with_its_cause() 
             cluster.apply(&cordoned).await.unwrap();
         }
         let result = plugin.update(priced(2)).await;
-        assert_refused(result, PluginErrorKind::StartFailed, "no node can run it");
+        let first = if members == 1 { "coracle" } else { "coracle-1" };
+        let reason = format!("no node can run it: {first} accepts no new plugins");
+        assert_refused(result, PluginErrorKind::StartFailed, &reason);
         assert_settled(&cluster, &plugin, 150).await;
 
         assert_eq!(of_pods(&cluster, "/metadata/uid").await, pods);

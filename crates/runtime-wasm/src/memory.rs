@@ -99,10 +99,7 @@ pub(crate) enum MemoryExceeded {
         limit: u64,
     },
     /// The limit of one instance of a library.
-    #[error(
-        "the call exceeded its memory of {limit} bytes, which the annotation {} sets",
-        coracle_api::annotations::calls::MEMORY
-    )]
+    #[error("the call exceeded its memory of {limit} bytes")]
     Call {
         /// The instance's limit in bytes.
         limit: u64,

@@ -258,7 +258,7 @@ async fn a_call_beyond_its_time_fuel_or_memory_fails_alone_on_any_member() {
         assert_fails(
             act(&client, "sleep", 6_000).await,
             CallErrorKind::Timeout,
-            "coracle.dev/call-timeout",
+            "its time limit of 5s",
         );
         assert_fails(
             act(&client, "spin", 0).await,
@@ -268,7 +268,7 @@ async fn a_call_beyond_its_time_fuel_or_memory_fails_alone_on_any_member() {
         assert_fails(
             act(&client, "leak", 8 << 20).await,
             CallErrorKind::OutOfMemory,
-            "coracle.dev/call-memory",
+            "its memory of 8388608 bytes",
         );
         assert_fails(
             act(&client, "trap", 0).await,

@@ -66,7 +66,11 @@ async fn a_bad_component_is_refused_and_the_old_version_keeps_serving() {
         (truncated, InvalidComponent, "WebAssembly"),
         (String::new(), InvalidComponent, "empty"),
         (archive, InvalidComponent, "an archive"),
-        (command, InvalidComponent, "a core module"),
+        (
+            command,
+            InvalidComponent,
+            "a core module, but must be a component; build it for",
+        ),
         (
             priced(1).replace("quote", "guess"),
             WrongWorld,
@@ -273,6 +277,11 @@ async fn a_missing_image_is_not_pulled_and_the_next_deploy_restores_it() {
 
     let problem = problem_of(&plugin).await;
     assert!(problem.contains("pull policy of Never"), "{problem}");
+    let error = quote(&plugin, 1).await.unwrap_err().to_string();
+    assert!(
+        error.ends_with("acme/pricing: no replica is ready"),
+        "{error}"
+    );
 
     pricing(&cluster, priced(3)).deploy().await.unwrap();
     assert_eq!(quote(&plugin, 1).await.unwrap(), 3);

@@ -86,7 +86,9 @@ fn runtime(api: &Api) -> Result<Arc<WasmRuntime>, PluginError> {
 fn unusable(error: LibraryError) -> PluginError {
     let message = format!("the file cannot be used as a plugin: {error}");
     let kind = match error {
-        LibraryError::Invalid(_) | LibraryError::NotLibrary(_) => PluginErrorKind::InvalidComponent,
+        LibraryError::Invalid(_) | LibraryError::NotLibrary(_) | LibraryError::CoreModule => {
+            PluginErrorKind::InvalidComponent
+        }
         LibraryError::MissingImports(_) | LibraryError::Link(_) => PluginErrorKind::MissingImport,
         _ => {
             let message = format!("the node cannot check the component: {error}");

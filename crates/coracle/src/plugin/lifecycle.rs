@@ -403,7 +403,7 @@ impl Lifecycle {
 
         let view = self.api.current_view().await?;
         if objects.as_of(&view).is_some() {
-            let message = format!("finalizers keep the Deployment of the plugin {}", self.name);
+            let message = format!("a finalizer delays the removal of the plugin {}", self.name);
             return Err(Error::new(ErrorKind::Timeout, message).into());
         }
         Ok(())

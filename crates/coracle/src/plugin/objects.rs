@@ -11,6 +11,7 @@ use coracle_api::resources::{NODES, PODS, REPLICA_SETS};
 use coracle_api::typed::{Node, Pod, Workload, seconds};
 use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_api::workload::plain_template;
+use coracle_api::workload::taint::Taint;
 use coracle_api::{Object, Revision, Uid};
 use coracle_store::View;
 use serde_json::Value;
@@ -30,6 +31,9 @@ const START_ERRORS: [&str; 7] = [
     "InvalidImageName",
     "RunContainerError",
 ];
+
+/// How many nodes an error gives a reason for.
+const EXPLAINED_NODES_MAX: usize = 7;
 
 /// The label of a Deployment that remains only until the plugin's keys have been deleted.
 pub(super) const REMOVING_LABEL: &str = "coracle.dev/plugin-removing";
@@ -226,8 +230,7 @@ impl Objects {
 fn obstacle(pod: Pod<'_>, view: &View) -> Option<String> {
     let scheduled = pod.status().conditions().of_type("PodScheduled");
     if scheduled.reason() == "Unschedulable" {
-        let reason = || format!("no node can run it: {}", scheduled.message());
-        return Some(disk_shortage(pod, view).unwrap_or_else(reason));
+        return Some(format!("no node can run it: {}", unschedulable(pod, view)));
     }
     let waiting = pod.status().container_statuses().next()?.state().waiting();
     match waiting.reason() {
@@ -237,31 +240,54 @@ fn obstacle(pod: Pod<'_>, view: &View) -> Option<String> {
     }
 }
 
-/// Explains that a plugin with a disk finds no node with free space. The scheduler would only say
-/// that the nodes have taints.
-fn disk_shortage(pod: Pod<'_>, view: &View) -> Option<String> {
-    let denied = pod.metadata().annotations().get(DENIED_CAPABILITIES);
-    if Capability::Files.is_denied_by(denied) {
-        return None;
+/// Explains why no node takes a pod. The scheduler would speak of taints and selectors.
+fn unschedulable(pod: Pod<'_>, view: &View) -> String {
+    let nodes = view.list(&NODES, None);
+    let reasons: Vec<String> = nodes
+        .filter(|node| node.metadata().labels.contains_key(ENFORCEMENT_LABEL))
+        .take(EXPLAINED_NODES_MAX)
+        .map(|node| {
+            format!(
+                "{} {}",
+                node.key().name,
+                unfitness(Node(&node.value(None)), pod)
+            )
+        })
+        .collect();
+    if reasons.is_empty() {
+        return "none runs WebAssembly".to_owned();
     }
-    let shortage = |node: &Arc<Object>| {
-        let value = node.value(None);
-        let pressure = Node(&value).status().conditions().of_type("DiskPressure");
+    reasons.join("; ")
+}
+
+/// Completes a sentence that begins with the name of a node.
+fn unfitness(node: Node<'_>, pod: Pod<'_>) -> String {
+    let denied = pod.metadata().annotations().get(DENIED_CAPABILITIES);
+    let pressure = node.status().conditions().of_type("DiskPressure");
+    if pressure.is_true() && !Capability::Files.is_denied_by(denied) {
         // The amounts follow the kubelet's own words, in parentheses.
         let message = pressure.message();
         let amounts = message.find('(').map_or("", |start| &message[start..]);
-        let name = &node.key().name;
-        pressure.is_true().then(|| {
-            format!(
-                "it has a disk, and the machine of {name} is short of disk space {amounts}; \
-                 a plugin with a disk can start there five minutes after space is freed"
-            )
-        })
+        return format!(
+            "is short of disk space {amounts}, and takes a plugin with files five minutes after \
+             space is freed"
+        );
+    }
+    let tolerations: Vec<_> = pod.spec().tolerations().collect();
+    let repels =
+        |taint: Taint| taint.effect != "PreferNoSchedule" && !taint.is_tolerated(&tolerations);
+    let labels = node.metadata().labels();
+    let mut wanted = pod.spec().node_selector().entries();
+    let reason = if !node.is_ready() {
+        "is down"
+    } else if node.spec().unschedulable() || node.spec().taints().any(repels) {
+        "accepts no new plugins"
+    } else if wanted.any(|(label, _)| labels.get(label).is_none()) {
+        "lacks an interface that the plugin imports"
+    } else {
+        "has no room for another replica"
     };
-    let nodes = view.list(&NODES, None);
-    let nodes = nodes.filter(|node| node.metadata().labels.contains_key(ENFORCEMENT_LABEL));
-    let shortages: Option<Vec<String>> = nodes.map(shortage).collect();
-    shortages?.into_iter().next()
+    reason.to_owned()
 }
 
 /// Describes how a pod that is not ready has last terminated, if it ever has.
@@ -270,7 +296,7 @@ pub(super) fn crash(pod: Pod<'_>) -> Option<String> {
         return None;
     }
     let status = pod.status();
-    if pod.is_terminal() {
+    if pod.is_terminal() && !status.message().is_empty() {
         return Some(format!("the node terminated it: {}", status.message()));
     }
     let container = status.container_statuses().next()?;

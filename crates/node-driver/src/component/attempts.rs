@@ -342,6 +342,10 @@ impl<'a> Attempts<'a> {
         }
         match (&self.refusal, &self.route.unroutable) {
             (Some(refusal), _) => self.unavailable(refusal),
+            // The route's error would name a Kubernetes object.
+            (None, Some(_)) if self.target.description.is_some() => {
+                self.unavailable("no replica is ready")
+            }
             (None, Some(unroutable)) => self.unavailable(unroutable),
             (None, None) => self.unavailable(
                 "its pods run on other members, and a local context does not cross members",

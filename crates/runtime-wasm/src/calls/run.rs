@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
 
-use coracle_api::annotations::calls;
 use coracle_telemetry::{Parent, in_trace};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -81,10 +80,7 @@ impl From<Rejection> for Refusal {
 /// A call took too long.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(super) enum TimedOut {
-    #[error(
-        "the call exceeded its time limit of {0:?}, which the annotation {name} sets",
-        name = calls::TIMEOUT
-    )]
+    #[error("the call exceeded its time limit of {0:?}")]
     Pod(Duration),
     #[error("the call exceeded the timeout that its caller has set")]
     Caller,
@@ -200,10 +196,9 @@ pub(super) async fn call(
     request: Request,
 ) -> Attempt<Output, Job> {
     if request.options.fuel.is_some() && !container.account.metered {
-        return Attempt::Ended(Err(CallError::invalid(format!(
-            "the call has a fuel budget, but its pod doesn't count fuel; set the annotation {}",
-            calls::FUEL
-        ))));
+        return Attempt::Ended(Err(CallError::invalid(
+            "the call has a fuel budget, but the component doesn't count fuel; give it a fuel limit",
+        )));
     }
     let task = match try_admit(shared, container) {
         Ok(admitted) => {

@@ -65,6 +65,12 @@ pub enum LibraryError {
          wasi:cli/run nor an HTTP handler"
     )]
     NotLibrary(&'static str),
+    /// The image is not a component.
+    #[error(
+        "it is a core module, but must be a component; build it for the target wasm32-wasip2, or \
+         convert it with `wasm-tools component new`"
+    )]
+    CoreModule,
     /// The node does not offer these interfaces, or these functions of an interface.
     #[error("it has imports that this node does not offer: {}", listed(.0))]
     MissingImports(Vec<String>),
@@ -173,6 +179,6 @@ fn find_library(shared: &Shared, name: &str) -> Result<Image, LibraryError> {
     } else if inspection.component {
         Err(LibraryError::NotLibrary(inspection.world()))
     } else {
-        Err(LibraryError::NotLibrary("a core module"))
+        Err(LibraryError::CoreModule)
     }
 }
