@@ -65,7 +65,6 @@ mod objects;
 mod rollout;
 mod spec;
 pub(crate) mod status;
-mod world;
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -98,17 +97,35 @@ pub struct Plugin<B> {
 
 impl<B> Clone for Plugin<B> {
     fn clone(&self) -> Self {
-        Self {
-            lifecycle: Arc::clone(&self.lifecycle),
-            client: self.client.clone(),
-            bindings: PhantomData,
-        }
+        self.with_world()
     }
 }
 
 impl<B> fmt::Debug for Plugin<B> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Plugin({})", self.lifecycle.name)
+    }
+}
+
+impl<B> Plugin<B> {
+    /// Returns a handle that calls the same plugin through the bindings of another world. Updates
+    /// through it are still checked against the world of this handle.
+    ///
+    /// This lets an API grow: deploy plugins with the oldest world that you accept, and use a newer
+    /// one if [`Self::has_function`] finds its additions. A call fails with
+    /// [`Invalid`](crate::component::CallErrorKind::Invalid) if any function of `W` is missing.
+    pub fn with_world<W>(&self) -> Plugin<W> {
+        Plugin {
+            lifecycle: Arc::clone(&self.lifecycle),
+            client: self.client.clone(),
+            bindings: PhantomData,
+        }
+    }
+
+    /// Asks whether the current version exports a function, such as `discount` or
+    /// `acme:shop/rules.discount`. Like any call, this takes an instance.
+    pub fn has_function(&self, function: &str) -> Call<'_, bool> {
+        self.client.has_function(function)
     }
 }
 

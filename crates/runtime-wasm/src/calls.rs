@@ -18,3 +18,4 @@ pub(crate) mod start_record;
 pub(crate) mod stub;
 pub(crate) mod usage;
 pub(crate) mod value;
+pub(crate) mod world;

@@ -57,6 +57,7 @@ pub use calls::run::{Attempt, Refusal};
 pub use calls::stub::{Stub, StubKey, Stubs};
 pub use calls::usage::{CallUsage, Metered};
 pub use calls::value::{Invocation, Value};
+pub use calls::world::{Mismatch, check_world};
 pub use compiler::child::{CompilerCommand, compile_for_parent};
 pub use container::database::{Database, QueryResult};
 pub use container::guest::Guest;

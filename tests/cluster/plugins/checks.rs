@@ -30,6 +30,16 @@ mod everything {
     });
 }
 
+/// The world `pricing` with one more function.
+mod grown {
+    coracle::bindgen!(Pricing {
+        inline: "package test:shop@1.1.0; world pricing {
+            export quote: func(count: u32) -> u32;
+            export refund: func(count: u32) -> u32;
+        }",
+    });
+}
+
 /// Implements a later, compatible version of the world `notebook`.
 const NOTEBOOK: &str = r#"(component
     (type $note (resource (rep i32)))
@@ -285,5 +295,24 @@ async fn a_missing_image_is_not_pulled_and_the_next_deploy_restores_it() {
 
     pricing(&cluster, priced(3)).deploy().await.unwrap();
     assert_eq!(quote(&plugin, 1).await.unwrap(), 3);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_accepts_an_older_world_and_calls_a_newer_function_where_it_exists() {
+    let cluster = virtual_cluster(1).await;
+    let plugin = pricing(&cluster, priced(2)).deploy().await.unwrap();
+    let grown = plugin.with_world::<grown::Pricing>();
+    let refund = || grown.call(async |p, store| p.call_refund(store, 4).await);
+    assert_eq!(plugin.has_function("refund").await, Ok(false));
+    assert_eq!(refund().await.unwrap_err().kind(), CallErrorKind::Invalid);
+
+    let both = r#"(export "quote") (export "refund")"#;
+    let newer = priced(3).replace(r#"(export "quote")"#, both);
+    plugin.update(newer).await.unwrap();
+    assert_eq!(plugin.has_function("refund").await, Ok(true));
+    assert_eq!(refund().await, Ok(12));
+
+    grown.update(priced(2)).await.unwrap();
     cluster.shutdown().await;
 }

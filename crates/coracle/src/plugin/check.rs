@@ -7,14 +7,15 @@ use bytes::Bytes;
 use coracle_node_driver::images::{is_archive, is_invalid_program};
 use coracle_os::task::spawn_blocking;
 use coracle_replica::{Error, ErrorKind};
-use coracle_runtime_wasm::{CheckedLibrary, FuelCounting, LibraryError, WasmRuntime};
+use coracle_runtime_wasm::{
+    CheckedLibrary, FuelCounting, LibraryError, Mismatch, WasmRuntime, check_world,
+};
 use serde_json::Value;
 
 use super::api::{Api, joined};
 use super::error::{PluginError, PluginErrorKind};
 use super::name::PluginName;
 use super::spec::{counts_fuel, grants_of, without_version};
-use super::world::{self, Mismatch};
 
 /// Imports a component as an image of the plugin, and returns the image's name.
 pub(super) async fn import(
@@ -66,7 +67,7 @@ pub(super) async fn verify(
         host_imports,
     } = checking.await.map_err(unusable)?;
 
-    let comparing = spawn_blocking(move || world::check(pre.component(), encoded_world));
+    let comparing = spawn_blocking(move || check_world(pre.component(), encoded_world));
     joined(comparing.await)?.map_err(|mismatch| match mismatch {
         Mismatch::UnreadableWorld(_) => PluginError::invalid(mismatch),
         _ => PluginError::new(PluginErrorKind::WrongWorld, mismatch),

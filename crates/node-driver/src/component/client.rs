@@ -169,6 +169,13 @@ impl ComponentClient {
         })
     }
 
+    /// Asks whether the component exports a function, named as for [`Self::call_dynamic`]. On
+    /// another member, a function with resources, streams or futures counts as absent.
+    pub fn has_function(&self, function: &str) -> Call<'_, bool> {
+        let job = Job::has_function(function.to_owned());
+        Call::new(&self.target, Request::Typed(job), downcast)
+    }
+
     /// Like [`Self::call_dynamic`], but in wasmtime's WAVE notation, as used by `coracle call`. For
     /// example, `quote("A7", 3)` might return `{cents: 450}`. The call is limited to 64 KiB.
     pub fn call_wave(&self, call: &str) -> Call<'_, Option<String>> {

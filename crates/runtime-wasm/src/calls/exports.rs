@@ -67,6 +67,14 @@ impl Export {
         }
     }
 
+    /// Accepts the bare name, and the full name without a version or with a compatible one.
+    fn is_named(&self, name: &str) -> bool {
+        let full = self.full_name();
+        self.name == name
+            || full.split('@').next() == Some(name)
+            || crate::wasi::offers::satisfies(&full, name)
+    }
+
     fn types(&self) -> impl Iterator<Item = Type> {
         self.ty.params().map(|(_, ty)| ty).chain(self.ty.results())
     }
@@ -213,12 +221,7 @@ impl Exports {
     /// A compatible version also matches, because a stub names the version that it was built for
     /// and the pod may run a different one.
     fn find(&self, name: &str) -> Result<&Export, CallError> {
-        let is_candidate = |export: &&Export| {
-            let full = export.full_name();
-            export.name == name
-                || full.split('@').next() == Some(name)
-                || crate::wasi::offers::satisfies(&full, name)
-        };
+        let is_candidate = |export: &&Export| export.is_named(name);
         let listed = |exports: &[&Export]| {
             let names = exports
                 .iter()
@@ -254,6 +257,10 @@ impl Exports {
             .is_plain()
             .then_some(export)
             .ok_or_else(|| CallError::invalid(format!("{name} {reason}")))
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|export| export.is_named(name))
     }
 
     /// Resolves the function of a dynamic call, and type-checks its arguments.

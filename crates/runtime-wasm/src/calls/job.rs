@@ -10,6 +10,7 @@ use wasmtime::component::{Instance, ResourceTable};
 use wasmtime::{AsContext, AsContextMut, Store, StoreContext, StoreContextMut};
 use wasmtime_wasi::WasiView as _;
 
+use crate::calls::exports::Exports;
 use crate::container::guest::Guest;
 
 /// The store of the instance that handles a call. Pass `&mut store` to the functions that
@@ -90,6 +91,14 @@ impl Job {
         Self(Box::new(|store, instance| {
             Box::pin(async move { Ok(Box::new(closure(store, instance).await?) as Output) })
         }))
+    }
+
+    /// Creates a job whose [`Output`] is a `bool`: whether the component exports a function.
+    pub fn has_function(name: String) -> Self {
+        Self::new(async move |store, instance| {
+            let linked = instance.instance_pre(&store);
+            Ok(Exports::of(linked.component()).has(&name))
+        })
     }
 }
 

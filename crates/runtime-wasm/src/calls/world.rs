@@ -4,14 +4,14 @@
 //! in an instance. Each comparison follows the world's types, so a hostile component cannot make it
 //! take longer.
 
-use coracle_runtime_wasm::wasmtime::component::types::{self, ComponentFunc, ComponentItem};
-use coracle_runtime_wasm::wasmtime::component::wasm_wave::wasm::DisplayType;
-use coracle_runtime_wasm::wasmtime::component::{Component, ComponentExportIndex, Type};
-use coracle_runtime_wasm::wasmtime::{self, Config, Engine};
+use wasmtime::component::types::{self, ComponentFunc, ComponentItem};
+use wasmtime::component::wasm_wave::wasm::DisplayType;
+use wasmtime::component::{Component, ComponentExportIndex, Type};
+use wasmtime::{Config, Engine};
 
 /// Why a component cannot be used with a world.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Mismatch {
+pub enum Mismatch {
     #[error("the world of the bindings cannot be read: {0:#}")]
     UnreadableWorld(wasmtime::Error),
     #[error("the component does not export {name}")]
@@ -25,7 +25,7 @@ pub(super) enum Mismatch {
 }
 
 /// Checks that a component has all exports of an encoded world. It may have further ones.
-pub(super) fn check(component: &Component, encoded_world: &[u8]) -> Result<(), Mismatch> {
+pub fn check_world(component: &Component, encoded_world: &[u8]) -> Result<(), Mismatch> {
     let engine = engine().map_err(Mismatch::UnreadableWorld)?;
     let world = decode(&engine, encoded_world).map_err(Mismatch::UnreadableWorld)?;
     for (name, export) in world.exports(&engine) {
