@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use coracle::api::{Method, Request, UserInfo};
 use coracle::component::{CallError, CallErrorKind, Caller, HasCaller, Interface};
-use coracle::plugin::{Instances, Plugin, PluginBuilder, PluginError, PluginErrorKind};
+use coracle::plugin::{FileAccess, Instances, Plugin, PluginBuilder, PluginError, PluginErrorKind};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind, PodSecurityLevel};
 use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};

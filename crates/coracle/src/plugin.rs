@@ -77,6 +77,7 @@ use coracle_runtime_wasm::wasmtime;
 pub use self::bindings::Bindings;
 pub use self::builder::PluginBuilder;
 pub use self::error::{PluginError, PluginErrorKind};
+pub use self::spec::FileAccess;
 pub use self::status::PluginStatus;
 
 use self::lifecycle::Lifecycle;

@@ -190,6 +190,10 @@ async fn an_invalid_name_or_setting_is_refused() {
         (valid().fuel(0), "the fuel must not be zero"),
         (valid().disk(0), "the disk space must not be zero"),
         (valid().concurrency(0), "must be from 1 to 500"),
+        (
+            valid().directory("rules", "/rules", FileAccess::ReadOnly),
+            "two absolute paths",
+        ),
         (valid().replicas(0), "replicas must not be zero"),
         (valid().replicas(u32::MAX), "replicas are too many"),
         (valid().env("A=B", ""), "not a valid name"),

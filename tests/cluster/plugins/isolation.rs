@@ -143,6 +143,36 @@ async fn a_plugin_gets_only_the_hosts_files_and_variables_that_it_is_given() {
     cluster.shutdown().await;
 }
 
+/// On the real clock, because only there does a node mount its machine's directories.
+#[needs_wasm_targets]
+#[tokio::test]
+async fn a_plugin_reads_and_writes_only_the_directories_of_the_host_that_it_is_given() {
+    let top = tempfile::tempdir().unwrap();
+    let [rules, output] = ["rules", "output"].map(|name| top.path().join(name));
+    std::fs::create_dir(&rules).unwrap();
+    std::fs::write(rules.join("first"), "four").unwrap();
+    std::fs::write(top.path().join("secret"), "").unwrap();
+    let thresholds = "nodefs.available<1".parse().unwrap();
+    let cluster = host().eviction_hard(thresholds).start().await.unwrap();
+    let deploy = || {
+        tenant(&cluster, "tenant")
+            .directory(&rules, "/rules", FileAccess::ReadOnly)
+            .directory(&output, "/output", FileAccess::ReadWrite)
+            .deploy()
+    };
+    assert_refused(deploy().await, PluginErrorKind::Invalid, "not a directory");
+
+    std::fs::create_dir(&output).unwrap();
+    let plugin = deploy().await.unwrap();
+    assert_eq!(attempt(&plugin, "read", "/rules/first").await, "4");
+    attempt(&plugin, "create", "/output/result").await;
+    assert_eq!(std::fs::read(output.join("result")).unwrap(), b"new");
+    assert_denied(&plugin, "create", "/rules/first").await;
+    assert_denied(&plugin, "create", "/tmp/scratch").await;
+    assert_denied(&plugin, "read", "/rules/../secret").await;
+    cluster.shutdown().await;
+}
+
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_plugins_keys_are_its_own_survive_a_rollout_and_go_with_it() {

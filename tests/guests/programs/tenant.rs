@@ -36,6 +36,14 @@ fn run(what: &str, subject: &str) -> Result<String, Box<dyn Error>> {
             std::fs::write("/tmp/scratch", vec![0_u8; subject.parse()?])?;
             subject.to_owned()
         }
+        "create" => {
+            std::fs::write(subject, "new")?;
+            subject.to_owned()
+        }
+        "print" => {
+            println!("{subject}");
+            subject.to_owned()
+        }
         "resolve" => subject.to_socket_addrs()?.count().to_string(),
         "connect" => TcpStream::connect(subject)?.peer_addr()?.port().to_string(),
         "listen" => TcpListener::bind(subject)?.local_addr()?.port().to_string(),

@@ -2,13 +2,14 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::bindings::Bindings;
 use super::error::PluginError;
-use super::spec::{Settings, without_version};
+use super::spec::{Directory, FileAccess, Settings, without_version};
 use super::{Instances, Plugin};
 use crate::Cluster;
 
@@ -25,7 +26,7 @@ use crate::Cluster;
 /// | no environment variable but `HOSTNAME` | [`env`](Self::env) |
 /// | none of the host's restricted interfaces | [`grant`](Self::grant) |
 /// | no network | [`allow_host`](Self::allow_host) |
-/// | no files | [`disk`](Self::disk) |
+/// | no files | [`disk`](Self::disk), [`directory`](Self::directory) |
 /// | no key-value store | [`key_value`](Self::key_value) |
 ///
 /// A plugin never gets a ServiceAccount token, and can never listen on a socket.
@@ -179,6 +180,20 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
     /// the replica share it, and it is emptied whenever the replica restarts or is updated.
     pub fn disk(mut self, bytes: u64) -> Self {
         self.settings.disk = Some(bytes);
+        self
+    }
+
+    /// Shows a directory of the host to the plugin at `path`. Both paths must be absolute. Each
+    /// replica uses the directory of its own machine, so all members should have it.
+    pub fn directory(
+        mut self,
+        on_host: impl Into<PathBuf>,
+        path: &str,
+        access: FileAccess,
+    ) -> Self {
+        let on_host = on_host.into();
+        let directory = Directory { on_host, access };
+        self.settings.directories.insert(path.to_owned(), directory);
         self
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_api::annotations::calls::{self, CallSettings, InstanceReuse};
@@ -26,12 +27,29 @@ const MEMORY_RANGE: RangeInclusive<u64> = (64 << 10)..=(64 << 30);
 const CONCURRENCY_MAX: u32 = 500;
 /// The size of all variables, with their names. They must fit into the Deployment and its pods.
 const ENV_BYTES_MAX: usize = 256 << 10;
+/// The disk limit of a plugin whose only files are in directories of the host.
+const BYTES_WITHOUT_DISK: u64 = 2 << 20;
 /// More fuel than any call can use within the longest timeout.
 const FUEL_UNLIMITED: u64 = 10_u64.pow(18);
 
 /// The pod annotation that lists the interfaces that the host has granted. It only records them.
 /// The plugin's Role is what gives the permission.
 const GRANTS: &str = "coracle.dev/plugin-grants";
+
+/// What a plugin may do in a [directory](super::PluginBuilder::directory) of its host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileAccess {
+    /// It can list and read files.
+    ReadOnly,
+    /// It can also create, change and delete them, without a limit on their size.
+    ReadWrite,
+}
+
+#[derive(Clone)]
+pub(super) struct Directory {
+    pub(super) on_host: PathBuf,
+    pub(super) access: FileAccess,
+}
 
 /// Everything about a plugin except for its component.
 #[derive(Clone)]
@@ -48,6 +66,8 @@ pub(super) struct Settings {
     pub(super) grants: BTreeSet<String>,
     pub(super) hosts: BTreeSet<String>,
     pub(super) disk: Option<u64>,
+    /// By the path at which the plugin sees them.
+    pub(super) directories: BTreeMap<String, Directory>,
     pub(super) has_key_value: bool,
 }
 
@@ -64,6 +84,7 @@ impl Default for Settings {
             grants: BTreeSet::new(),
             hosts: BTreeSet::new(),
             disk: None,
+            directories: BTreeMap::new(),
             has_key_value: false,
         }
     }
@@ -116,6 +137,16 @@ impl Settings {
                 "the variables must have at most {ENV_BYTES_MAX} bytes together"
             ));
         }
+        for (path, Directory { on_host, .. }) in &self.directories {
+            if !path.starts_with('/') || !on_host.is_absolute() || on_host.to_str().is_none() {
+                return invalid(format!(
+                    "the directory {path:?} needs two absolute paths in UTF-8"
+                ));
+            }
+            if !on_host.is_dir() {
+                return invalid(format!("{} is not a directory", on_host.display()));
+            }
+        }
         let is_interface = |name: &str| interfaces::label(name).is_some();
         if let Some(name) = self.grants.iter().find(|name| !is_interface(name)) {
             return invalid(format!(
@@ -147,6 +178,9 @@ impl Settings {
         if self.has_key_value || !self.grants.is_empty() {
             pod["serviceAccountName"] = name.account().into();
         }
+        if !self.directories.is_empty() {
+            self.mount_directories(&mut pod);
+        }
         json!({
             "replicas": self.replicas,
             // An old ReplicaSet is useless, because its image is removed.
@@ -160,9 +194,31 @@ impl Settings {
         })
     }
 
-    /// A node's shortage keeps a plugin away only if it is of disk space, and the plugin has a disk.
+    fn has_files(&self) -> bool {
+        self.disk.is_some() || !self.directories.is_empty()
+    }
+
+    fn mount_directories(&self, pod: &mut Value) {
+        let mut volumes = Vec::new();
+        let mut mounts = Vec::new();
+        for (path, directory) in &self.directories {
+            let name = format!("directory-{}", volumes.len());
+            let source = json!({"path": directory.on_host, "type": "Directory"});
+            let is_read_only = directory.access == FileAccess::ReadOnly;
+            volumes.push(json!({"name": name, "hostPath": source}));
+            mounts.push(json!({"name": name, "mountPath": path, "readOnly": is_read_only}));
+        }
+        pod["volumes"] = volumes.into();
+        let container = &mut pod["containers"][0];
+        container["volumeMounts"] = mounts.into();
+        if self.disk.is_none() {
+            container["securityContext"]["readOnlyRootFilesystem"] = true.into();
+        }
+    }
+
+    /// A node's shortage keeps a plugin away only if it is of disk space, and the plugin has files.
     fn tolerations(&self) -> Value {
-        let disk = self.disk.is_none().then_some("disk");
+        let disk = (!self.has_files()).then_some("disk");
         let resources = ["memory", "pid"].into_iter().chain(disk);
         resources
             .map(|resource| format!("node.kubernetes.io/{resource}-pressure"))
@@ -188,7 +244,9 @@ impl Settings {
                 "seccompProfile": {"type": "RuntimeDefault"},
             },
         });
-        if let Some(bytes) = self.disk {
+        if self.has_files() {
+            // Even with a read-only root, the file for the termination message is writable.
+            let bytes = self.disk.unwrap_or(BYTES_WITHOUT_DISK);
             container["resources"]["requests"]["ephemeral-storage"] = "0".into();
             container["resources"]["limits"]["ephemeral-storage"] = bytes.to_string().into();
         }
@@ -205,7 +263,7 @@ impl Settings {
 
     fn annotations(&self) -> Value {
         let is_denied = |capability: &Capability| match capability {
-            Capability::Files => self.disk.is_none(),
+            Capability::Files => !self.has_files(),
             Capability::KeyValue => !self.has_key_value,
             Capability::Databases
             | Capability::EntryPoints
