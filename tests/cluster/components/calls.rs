@@ -289,6 +289,31 @@ async fn a_call_beyond_its_time_fuel_or_memory_fails_alone_on_any_member() {
 
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
+async fn a_caller_on_any_member_finds_out_that_a_shared_instance_was_replaced() {
+    let cluster = virtual_cluster(3).await;
+    for client in local_and_remote(&cluster, &[("instances", "shared")]).await {
+        let instance = async || {
+            let call = client.call_wave("halve(3)").metered();
+            call.await.unwrap().usage.shared_instance.unwrap()
+        };
+        let first = instance().await;
+        assert_eq!(client.has_function("halve").await, Ok(true));
+        assert_eq!(client.has_function("third").await, Ok(false));
+        assert_eq!(instance().await, first);
+
+        act(&client, "trap", 0).await.unwrap_err();
+        let second = instance().await;
+        assert_ne!(second, first);
+
+        let dropped = tokio::time::timeout(Duration::from_secs(1), act(&client, "sleep", 5_000));
+        dropped.await.unwrap_err();
+        assert_ne!(instance().await, second);
+    }
+    cluster.shutdown().await;
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
 async fn traps_are_logged_and_fail_only_their_own_calls() {
     let cluster = virtual_cluster(1).await;
     for instances in ["per-call", "pooled", "shared"] {

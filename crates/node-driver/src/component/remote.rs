@@ -67,6 +67,8 @@ enum Reply {
     PlainRefused(String),
     Ended(Result<Option<Value>, CallError>, CallUsage),
     Refused(Refusal),
+    /// Like `Ended`, with [`CallUsage::shared_instance`].
+    EndedShared(Result<Option<Value>, CallError>, CallUsage, u64),
 }
 
 type Outcome = Attempt<Option<Value>>;
@@ -74,12 +76,19 @@ type Outcome = Attempt<Option<Value>>;
 impl Reply {
     fn new(outcome: Outcome) -> Self {
         match outcome {
-            Attempt::Ended(Ok(result)) => Self::Ended(Ok(result.value), result.usage),
+            Attempt::Ended(Ok(result)) => Self::ended(Ok(result.value), result.usage),
             Attempt::Ended(Err(error)) => {
                 let usage = error.usage();
-                Self::Ended(Err(error), usage)
+                Self::ended(Err(error), usage)
             }
             Attempt::Refused((), refusal) => Self::Refused(refusal),
+        }
+    }
+
+    fn ended(result: Result<Option<Value>, CallError>, usage: CallUsage) -> Self {
+        match usage.shared_instance {
+            Some(instance) => Self::EndedShared(result, usage, instance),
+            None => Self::Ended(result, usage),
         }
     }
 
@@ -96,6 +105,10 @@ impl Reply {
                 "the pod's member sent an unexpected reply",
             )),
             Self::PlainEnded(result) => Self::Ended(result, CallUsage::default()).into_outcome(),
+            Self::EndedShared(result, mut usage, instance) => {
+                usage.shared_instance = Some(instance);
+                Self::Ended(result, usage).into_outcome()
+            }
             Self::PlainRefused(reason) => refused(reason),
             Self::Ended(Ok(value), usage) => Attempt::Ended(Ok(Metered { value, usage })),
             Self::Ended(Err(error), usage) => failed(error.with_usage(usage)),
@@ -140,7 +153,7 @@ pub(super) async fn signature<T>(attempts: &Attempts<'_>) -> Result<Signature, A
         Reply::PlainEnded(Err(error)) | Reply::Ended(Err(error), _) => Err(failed(error)),
         Reply::Refused(refusal) => Err(Attempt::Refused((), refusal)),
         Reply::PlainRefused(reason) => Err(refused(reason)),
-        Reply::PlainEnded(Ok(_)) | Reply::Ended(Ok(_), _) => Err(refused(
+        Reply::PlainEnded(Ok(_)) | Reply::Ended(Ok(_), _) | Reply::EndedShared(..) => Err(refused(
             "the pod's member sent an unexpected reply".to_owned(),
         )),
     }

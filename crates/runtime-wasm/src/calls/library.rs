@@ -7,6 +7,7 @@
 //! A library that has started before may wait for its first call (`start_record.rs`).
 
 use std::fmt;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -77,6 +78,8 @@ pub(crate) struct Library {
     instances: OnceLock<Instances>,
     /// The number of the pool's slots. The container's memory limit is divided among them.
     slots: AtomicU64,
+    /// How often the shared instance has been replaced.
+    replacements: AtomicU64,
     /// Set when a call fails in a way that terminates the container.
     fatal: watch::Sender<Option<Exit>>,
 }
@@ -103,6 +106,7 @@ impl Library {
             is_called: Notify::new(),
             instances: OnceLock::new(),
             slots: AtomicU64::new(1),
+            replacements: AtomicU64::new(0),
             fatal: watch::Sender::new(None),
         }
     }
@@ -170,6 +174,19 @@ impl Library {
                 container.environment.platform.log.line(SHARED_DROPPED);
             }
         }
+    }
+
+    /// Returns the number of the shared instance in which a call begins.
+    pub(super) fn identify_shared(&self, container: &Container, start: &Start) -> Option<u64> {
+        if self.settings.reuse != InstanceReuse::Shared {
+            return None;
+        }
+        if matches!(start, Start::New(_)) {
+            self.replacements.fetch_add(1, Ordering::Relaxed);
+        }
+        // Other replicas and restarted containers must not repeat the numbers.
+        let first = BuildHasherDefault::<DefaultHasher>::new().hash_one(container.id());
+        Some(first.wrapping_add(self.replacements.load(Ordering::Relaxed)))
     }
 
     /// Returns whether the next call should get this instance.

@@ -182,6 +182,7 @@ struct Running {
     meter: Arc<Meter>,
     limit: TimeLimit,
     span: coracle_telemetry::Span,
+    shared_instance: Option<u64>,
 }
 
 pub(super) fn library(container: &Container) -> &Library {
@@ -298,6 +299,7 @@ impl Admitted {
         let container = &self.slot.container;
         let settings = &library(container).settings;
         container.account.count_request();
+        let shared_instance = library(container).identify_shared(container, &self.start);
         let CallOptions {
             timeout,
             fuel,
@@ -325,6 +327,7 @@ impl Admitted {
             slot: self.slot,
             meter,
             span,
+            shared_instance,
         };
         (running, guest)
     }
@@ -344,7 +347,7 @@ impl Running {
     ) -> Result<Metered<Output>, CallError> {
         let container = &self.slot.container;
         let library = library(container);
-        let usage = CallUsage::read(&self.meter, &container.account);
+        let usage = CallUsage::read(&self.meter, &container.account, self.shared_instance);
         let done = outcome.map_err(|error| {
             let error = library.failed(shared, container, error);
             self.span.fail(&format!("{:?}", error.kind()));

@@ -23,10 +23,15 @@ pub struct CallUsage {
     /// The largest size of the instance's memories and tables, in bytes. A reused instance counts
     /// with what earlier calls have allocated, because WebAssembly memory never shrinks.
     pub peak_memory: u64,
+    /// Identifies the instance that ran the call, if calls share one. A number that differs from an
+    /// earlier call's means another instance, which lacks the state that the earlier call has left.
+    // A reply to another member carries this separately, so that other replies keep their bytes.
+    #[serde(skip)]
+    pub shared_instance: Option<u64>,
 }
 
 impl CallUsage {
-    pub(crate) fn read(meter: &Meter, account: &Account) -> Self {
+    pub(crate) fn read(meter: &Meter, account: &Account, shared_instance: Option<u64>) -> Self {
         let cpu_time = if account.by_fuel {
             core_time(meter.fuel())
         } else {
@@ -36,6 +41,7 @@ impl CallUsage {
             fuel: account.metered.then(|| meter.fuel()),
             cpu_time,
             peak_memory: meter.peak_memory(),
+            shared_instance,
         }
     }
 }
