@@ -4,6 +4,7 @@ mod checks;
 #[cfg(target_os = "linux")]
 mod endurance;
 mod hosts;
+mod initialization;
 mod isolation;
 mod pressure;
 mod restarts;

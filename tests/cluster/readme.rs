@@ -2,6 +2,7 @@
 
 #[expect(clippy::print_stdout, reason = "the sample prints its result")]
 mod program;
+mod synchronous;
 mod test;
 
 #[test]
@@ -32,4 +33,12 @@ fn the_embedding_guide_starts_with_the_same_program_of_under_25_lines() {
     let (first, _) = rest.split_once("```").unwrap();
     assert!(include_str!("readme/program.rs").contains(first));
     assert!(first.contains("fn main") && first.lines().count() < 25);
+}
+
+#[test]
+fn the_embedding_guide_has_the_synchronous_host_word_for_word() {
+    let file = include_str!("readme/synchronous.rs");
+    let (_header, rest) = file.split_once("\n\n").unwrap();
+    let (program, _test) = rest.split_once("\n#[test]").unwrap();
+    assert!(include_str!("../../docs/guides/embedding.md").contains(program));
 }

@@ -80,7 +80,7 @@ pub use self::error::{PluginError, PluginErrorKind};
 pub use self::spec::FileAccess;
 pub use self::status::PluginStatus;
 
-use self::lifecycle::Lifecycle;
+use self::lifecycle::{Initializer, Lifecycle};
 use self::name::PluginName;
 use crate::component::{Call, CallStore, ComponentClient};
 use crate::{Cluster, ClusterResult, ContainerMetrics, Logs};
@@ -132,19 +132,23 @@ impl<B> Plugin<B> {
 
 impl<B: Bindings> Plugin<B> {
     /// Creates a handle to a plugin that need not exist.
-    fn new(cluster: &Cluster, name: &str) -> Result<Self, PluginError> {
+    fn new(
+        cluster: &Cluster,
+        name: &str,
+        initializer: Option<Initializer>,
+    ) -> Result<Self, PluginError> {
         let name = PluginName::parse(name)?;
         let client = cluster.component(&name.target())?;
         Ok(Self {
             client: client.described_as(format!("the plugin {name}"), objects::takes_calls),
-            lifecycle: Arc::new(Lifecycle::new(cluster, name, B::WORLD)),
+            lifecycle: Arc::new(Lifecycle::new(cluster, name, B::WORLD, initializer)),
             bindings: PhantomData,
         })
     }
 
     /// Creates a handle to an existing plugin.
     pub(crate) async fn find(cluster: &Cluster, name: &str) -> Result<Self, PluginError> {
-        let plugin = Self::new(cluster, name)?;
+        let plugin = Self::new(cluster, name, None)?;
         plugin.lifecycle.check_exists().await?;
         Ok(plugin)
     }
@@ -213,7 +217,8 @@ impl<B: Bindings> Plugin<B> {
     /// # Errors
     ///
     /// Fails in the same cases as [`PluginBuilder::deploy`], and with
-    /// [`PluginErrorKind::NotFound`] if the plugin has been removed.
+    /// [`PluginErrorKind::NotFound`] if the plugin has been removed. An
+    /// [initialized](PluginBuilder::initialize) plugin needs the handle from its `deploy`.
     pub async fn update(&self, component: impl AsRef<[u8]>) -> Result<(), PluginError> {
         let component = Bytes::copy_from_slice(component.as_ref());
         self.lifecycle.install(component, None).await

@@ -36,5 +36,5 @@ pub use registry::{
 };
 #[cfg(feature = "registry")]
 pub use registry::{PushError, push};
-pub use store::{BuiltinImages, Image, ImageStore, check};
+pub use store::{BuiltinImages, Image, ImageStore, check, to_binary};
 pub use validate::{PROPOSALS, validate};

@@ -681,7 +681,7 @@ pub fn check(name: &str, bytes: &[u8]) -> Result<(), Error> {
 }
 
 /// Converts the text format to binary. A binary is returned unchanged after a check of its header.
-pub(crate) fn to_binary(bytes: &[u8]) -> Result<Vec<u8>, WasmError> {
+pub fn to_binary(bytes: &[u8]) -> Result<Vec<u8>, WasmError> {
     if bytes.is_empty() {
         return Err(WasmError::Empty);
     }

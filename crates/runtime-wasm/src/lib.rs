@@ -73,6 +73,7 @@ pub use observe::profile::ProfileError;
 pub use options::{Placement, WasmOptions};
 pub use runtime::WasmRuntime;
 pub use runtime::check::{CheckedLibrary, FuelCounting, LibraryError};
+pub use runtime::initialize::{InitializedState, Instrumented};
 pub use wasi::builtin::key_value::Error as WasiKeyValueError;
 pub use wasi::connector::{ConnectError, Connector, Endpoint};
 pub use wasi::interface::{Caller, Getter, HasCaller, Interface, InterfaceError};

@@ -228,6 +228,27 @@ async fn a_new_plugin_gets_no_keys_from_one_whose_removal_was_interrupted() {
     cluster.shutdown().await;
 }
 
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+async fn an_initialized_rust_plugin_keeps_its_heap_but_cannot_keep_a_stream() {
+    let cluster = virtual_cluster(1).await;
+    let deploy_after = |what: &'static str| {
+        let subject = String::from("first");
+        tenant(&cluster, "tenant")
+            .without_fuel()
+            .initialize(async move |p, store| p.call_attempt(store, what, &subject).await.map(drop))
+            .deploy()
+    };
+    let plugin = deploy_after("remember").await.unwrap();
+    assert_eq!(attempt(&plugin, "remember", "second").await, "first");
+    assert_eq!(attempt(&plugin, "print", "hello").await, "hello");
+
+    let result = deploy_after("print").await;
+    assert_refused(result, PluginErrorKind::InitializationFailed, "a resource");
+    cluster.shutdown().await;
+}
+
 async fn set_finalizers_of_pod(cluster: &Cluster, finalizers: &[&str]) {
     let is_written = async || {
         let mut pod = labeled(cluster, "/api/v1", "pods").await.remove(0);

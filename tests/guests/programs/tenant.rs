@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::net::{TcpListener, TcpStream, ToSocketAddrs as _, UdpSocket};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use coracle_test_guests::wasi::keyvalue::store;
@@ -13,6 +14,8 @@ wit_bindgen::generate!({
         export attempt: func(what: string, subject: string) -> result<string, string>;
     }",
 });
+
+static REMEMBERED: OnceLock<String> = OnceLock::new();
 
 struct Tenant;
 export!(Tenant);
@@ -44,6 +47,7 @@ fn run(what: &str, subject: &str) -> Result<String, Box<dyn Error>> {
             println!("{subject}");
             subject.to_owned()
         }
+        "remember" => REMEMBERED.get_or_init(|| subject.to_owned()).clone(),
         "resolve" => subject.to_socket_addrs()?.count().to_string(),
         "connect" => TcpStream::connect(subject)?.peer_addr()?.port().to_string(),
         "listen" => TcpListener::bind(subject)?.local_addr()?.port().to_string(),

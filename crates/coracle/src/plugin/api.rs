@@ -30,6 +30,11 @@ impl Api {
         self.connector.server()
     }
 
+    /// Returns the name of this host's node.
+    pub(super) fn node(&self) -> String {
+        self.server().api.data_plane.node.clone()
+    }
+
     pub(super) fn caller(&self) -> Caller {
         coracle_server::http::caller(&self.server(), UserInfo::admin("admin"))
     }

@@ -3,12 +3,15 @@
 use std::fmt;
 use std::marker::PhantomData;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_runtime_wasm::{CallStore, Job, wasmtime};
 
 use super::bindings::Bindings;
 use super::error::PluginError;
+use super::lifecycle::Initializer;
 use super::spec::{Directory, FileAccess, Settings, without_version};
 use super::{Instances, Plugin};
 use crate::Cluster;
@@ -64,6 +67,7 @@ pub struct PluginBuilder<'a, B> {
     name: String,
     component: Option<Bytes>,
     settings: Settings,
+    initializer: Option<Initializer>,
     bindings: PhantomData<fn() -> B>,
 }
 
@@ -83,6 +87,7 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
             name: name.to_owned(),
             component: None,
             settings: Settings::default(),
+            initializer: None,
             bindings: PhantomData,
         }
     }
@@ -91,6 +96,33 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
     /// This is the only required setting.
     pub fn wasm(mut self, component: impl AsRef<[u8]>) -> Self {
         self.component = Some(Bytes::copy_from_slice(component.as_ref()));
+        self
+    }
+
+    /// Runs `closure` once for each version, and starts every instance from the memory that it
+    /// leaves: on all members, and after restarts. Use it for work that each call would otherwise
+    /// repeat, such as parsing a configuration.
+    ///
+    /// The closure is like that of [`Plugin::call`], and has the limits and grants of one call.
+    /// [`Plugin::update`] runs a clone of it. If it fails, the previous version keeps serving.
+    ///
+    /// The memory becomes part of the plugin's image, including any secrets and random seeds. It
+    /// cannot hold resources, so the plugin must not print or open files during this step.
+    pub fn initialize<F>(
+        mut self,
+        closure: impl FnOnce(Arc<B>, CallStore) -> F + Clone + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = wasmtime::Result<()>> + Send + 'static,
+    {
+        self.settings.is_initialized = true;
+        self.initializer = Some(Box::new(move || {
+            let closure = closure.clone();
+            Job::new(move |mut store, instance| async move {
+                let bindings = B::load(&mut store, &instance)?;
+                closure(Arc::new(bindings), store).await
+            })
+        }));
         self
     }
 
@@ -219,7 +251,7 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
     /// previous version is restored, or a new plugin is removed again.
     /// [`PluginErrorKind`](super::PluginErrorKind) lists the causes.
     pub async fn deploy(self) -> Result<Plugin<B>, PluginError> {
-        let plugin = Plugin::new(self.cluster, &self.name)?;
+        let plugin = Plugin::new(self.cluster, &self.name, self.initializer)?;
         let component = self.component.ok_or_else(|| {
             PluginError::invalid(
                 "the plugin has no component; call `wasm`, or `find_plugin` for an existing one",

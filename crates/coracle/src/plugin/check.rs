@@ -36,9 +36,13 @@ pub(super) async fn import(
     let plugin = plugin.clone();
     let bytes = component.clone();
     let image = joined(spawn_blocking(move || plugin.image(&bytes)).await)?;
-    let server = api.server();
-    match server.import_image(&image, component).await {
-        Ok(_) => Ok(image),
+    import_as(api, &image, component).await?;
+    Ok(image)
+}
+
+pub(super) async fn import_as(api: &Api, image: &str, component: Bytes) -> Result<(), PluginError> {
+    match api.server().import_image(image, component).await {
+        Ok(_) => Ok(()),
         Err(status) if is_invalid_program(&status) => Err(PluginError::new(
             PluginErrorKind::InvalidComponent,
             status.message,
@@ -76,7 +80,7 @@ pub(super) async fn verify(
     Ok(host_imports)
 }
 
-fn runtime(api: &Api) -> Result<Arc<WasmRuntime>, PluginError> {
+pub(super) fn runtime(api: &Api) -> Result<Arc<WasmRuntime>, PluginError> {
     api.server().images.runtime().map_err(|_| {
         PluginError::invalid(
             "this process has no node that runs WebAssembly; build the cluster with `nodes(1)`",
@@ -84,7 +88,7 @@ fn runtime(api: &Api) -> Result<Arc<WasmRuntime>, PluginError> {
     })
 }
 
-fn unusable(error: LibraryError) -> PluginError {
+pub(super) fn unusable(error: LibraryError) -> PluginError {
     let message = format!("the file cannot be used as a plugin: {error}");
     let kind = match error {
         LibraryError::Invalid(_) | LibraryError::NotLibrary(_) | LibraryError::CoreModule => {

@@ -22,6 +22,9 @@ pub enum PluginErrorKind {
     MissingImport,
     /// The component imports an interface of the host that the plugin has not been granted.
     NotGranted,
+    /// The closure of [`initialize`](super::PluginBuilder::initialize) has failed, or the state that
+    /// it left cannot be saved. The previous version keeps serving.
+    InitializationFailed,
     /// The new version passed the checks but did not start, and has been rolled back. For example,
     /// its start function trapped, its memory limit is too low, or no node has room for it.
     StartFailed,

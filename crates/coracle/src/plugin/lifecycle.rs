@@ -8,6 +8,8 @@
 //! the Deployment has not changed, and a host checks that its image still exists after it has
 //! written the Deployment. Whichever write comes first, the image is there in the end.
 
+mod initialize;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,6 +29,7 @@ use futures_util::future::{BoxFuture, try_join_all};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 
+pub(super) use self::initialize::Initializer;
 use super::access::Access;
 use super::api::{Api, joined};
 use super::check;
@@ -57,16 +60,23 @@ pub(super) struct Lifecycle {
     runtime: Handle,
     /// The encoded world that each component must implement.
     world: &'static [u8],
+    initializer: Option<Initializer>,
 }
 
 impl Lifecycle {
-    pub(super) fn new(cluster: &Cluster, name: PluginName, world: &'static [u8]) -> Self {
+    pub(super) fn new(
+        cluster: &Cluster,
+        name: PluginName,
+        world: &'static [u8],
+        initializer: Option<Initializer>,
+    ) -> Self {
         Self {
             name,
             api: Api::new(cluster.members.connector()),
             locks: Arc::clone(&cluster.plugin_locks),
             runtime: cluster.runtime.clone(),
             world,
+            initializer,
         }
     }
 
@@ -140,22 +150,32 @@ impl Lifecycle {
             Box::pin(self.finish_removal(&objects)).await?;
         }
 
-        let image = check::import(&self.api, &self.name, component.clone()).await?;
-        let mut images = BTreeSet::from([image.clone()]);
-        let result = match self.start_rollout(&image, &component, settings).await {
-            Ok(rollout) => {
-                if let Some(before) = &rollout.before {
-                    images.append(&mut before.images());
-                }
-                self.follow(&rollout).await
-            }
-            Err(error) => Err(error),
-        };
+        let mut images = BTreeSet::new();
+        let result = self.roll_out(component, settings, &mut images).await;
+        // Nothing is created before the first image.
+        if images.is_empty() {
+            return result;
+        }
         // The plugin works regardless, and the cluster collects unused images by itself.
         if let Err(error) = self.clean_up(&images).await {
             tracing::warn!(plugin = %self.name, %error, "cannot clean up after a plugin's rollout");
         }
         result
+    }
+
+    /// Replaces the plugin's version, and collects the images that this may leave unused.
+    async fn roll_out(
+        &self,
+        component: Bytes,
+        settings: Option<&Settings>,
+        images: &mut BTreeSet<String>,
+    ) -> Result<(), PluginError> {
+        let component = Box::pin(self.initialized(component, settings, images)).await?;
+        let image = check::import(&self.api, &self.name, component.clone()).await?;
+        images.insert(image.clone());
+        let rollout = self.start_rollout(&image, &component, settings).await?;
+        images.extend(rollout.before.iter().flat_map(Objects::images));
+        self.follow(&rollout).await
     }
 
     /// Writes the Deployment, and imports its image again if another host has removed it meanwhile.
@@ -221,7 +241,7 @@ impl Lifecycle {
 
         let template = plain_template(&deployment);
         let imports = check::verify(&self.api, image, self.world, &template).await?;
-        let node = self.api.server().api.data_plane.node.clone();
+        let node = self.api.node();
         let version = Version {
             image,
             imports: &imports,
@@ -230,22 +250,27 @@ impl Lifecycle {
         let previous = before.as_ref().map_or(Value::Null, Objects::template);
         version.apply_to(&mut deployment, &previous);
 
-        self.create_namespace(&view).await?;
-        // The old version keeps its access until the new one has replaced it.
-        let mut access = self.access(before.as_ref());
-        access.templates.push(template);
-        access.reconcile(&self.api, &view).await?;
+        self.prepare_for(template, before.as_ref(), &view).await?;
         let written = self.api.write(&self.name.deployment(), deployment).await?;
         Ok(Rollout { before, written })
     }
 
-    async fn create_namespace(&self, view: &View) -> Result<(), PluginError> {
+    /// Creates the namespace and the access that the pods of a template need.
+    async fn prepare_for(
+        &self,
+        template: Value,
+        objects: Option<&Objects>,
+        view: &View,
+    ) -> Result<(), PluginError> {
         let key = ObjectKey::new(NAMESPACES, "", &self.name.namespace);
         if view.object(&key).is_none() {
             let namespace = json!({"metadata": {"name": self.name.namespace}});
             self.api.write(&key, namespace).await?;
         }
-        Ok(())
+        // The old version keeps its access until the new one has replaced it.
+        let mut access = self.access(objects);
+        access.templates.push(template);
+        access.reconcile(&self.api, view).await
     }
 
     fn access(&self, objects: Option<&Objects>) -> Access<'_> {
@@ -370,6 +395,8 @@ impl Lifecycle {
     }
 
     async fn run_removal(&self) -> Result<(), PluginError> {
+        let left_over = self.name.initializing_pod(&self.api.node());
+        self.delete_pod(&left_over).await?;
         let objects = retrying(|| Box::pin(self.begin_removal())).await?;
         self.finish_removal(&objects).await
     }

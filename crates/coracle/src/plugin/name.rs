@@ -4,7 +4,7 @@ use std::fmt;
 
 use coracle_api::ObjectKey;
 use coracle_api::name::dns_label;
-use coracle_api::resources::DEPLOYMENTS;
+use coracle_api::resources::{DEPLOYMENTS, PODS};
 use coracle_api::well_known::PLUGIN_IMAGE_HOST;
 use sha2::{Digest as _, Sha256};
 
@@ -52,8 +52,17 @@ impl PluginName {
     /// Names the image of a component. The same bytes get the same name on every host, so deploying
     /// them again changes nothing.
     pub(super) fn image(&self, component: &[u8]) -> String {
-        let hash = format!("{:x}", Sha256::digest(component));
-        format!("{}{}", self.image_prefix(), &hash[..TAG_DIGITS])
+        format!("{}{}", self.image_prefix(), hash(component))
+    }
+
+    /// Each node has its own pod and image for initializing, because hosts may do so at once.
+    pub(super) fn initializing_pod(&self, node: &str) -> ObjectKey {
+        let name = format!("{}-initialize-{:.8}", self.name, hash(node.as_bytes()));
+        ObjectKey::new(PODS, &self.namespace, &name)
+    }
+
+    pub(super) fn initializing_image(&self, component: &[u8], node: &str) -> String {
+        format!("{}-{:.8}", self.image(component), hash(node.as_bytes()))
     }
 
     /// Returns whether an image is a version of this plugin. A user may have put another image into
@@ -78,4 +87,8 @@ impl fmt::Display for PluginName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.namespace, self.name)
     }
+}
+
+fn hash(bytes: &[u8]) -> String {
+    format!("{:x}", Sha256::digest(bytes))[..TAG_DIGITS].to_owned()
 }

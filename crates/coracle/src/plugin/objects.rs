@@ -67,7 +67,7 @@ pub(super) struct Obsolete {
 }
 
 impl Obsolete {
-    fn add(&mut self, object: &Object) {
+    pub(super) fn add(&mut self, object: &Object) {
         self.uids.extend(object.metadata().uid.clone());
     }
 }
@@ -227,7 +227,7 @@ impl Objects {
 }
 
 /// Describes why a pod is waiting, unless it is only starting.
-fn obstacle(pod: Pod<'_>, view: &View) -> Option<String> {
+pub(super) fn obstacle(pod: Pod<'_>, view: &View) -> Option<String> {
     let scheduled = pod.status().conditions().of_type("PodScheduled");
     if scheduled.reason() == "Unschedulable" {
         return Some(format!("no node can run it: {}", unschedulable(pod, view)));

@@ -17,7 +17,7 @@ use super::name::PluginName;
 use super::objects::{Objects, crash, is_being_removed};
 
 /// How long a rollout may take. Another member may have to fetch and compile a large component.
-const ROLLOUT_MAX: Duration = Duration::from_mins(10);
+pub(super) const ROLLOUT_MAX: Duration = Duration::from_mins(10);
 /// How long a pod may be rejected, unschedulable or unable to start. Such a state can be brief, for
 /// example while another pod on a full node terminates.
 const STUCK_MAX: Duration = Duration::from_secs(5);

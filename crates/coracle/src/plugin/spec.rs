@@ -23,7 +23,7 @@ const MEMORY_DEFAULT: u64 = 64 << 20;
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The valid memory limits, in bytes. The lowest is one WebAssembly page.
 const MEMORY_RANGE: RangeInclusive<u64> = (64 << 10)..=(64 << 30);
-/// The most calls that a replica runs at once. A node of the default size gives it no more instances.
+/// The most calls that a replica runs at once. By default, a node gives it no more instances.
 const CONCURRENCY_MAX: u32 = 500;
 /// The size of all variables, with their names. They must fit into the Deployment and its pods.
 const ENV_BYTES_MAX: usize = 256 << 10;
@@ -35,6 +35,8 @@ const FUEL_UNLIMITED: u64 = 10_u64.pow(18);
 /// The pod annotation that lists the interfaces that the host has granted. It only records them.
 /// The plugin's Role is what gives the permission.
 const GRANTS: &str = "coracle.dev/plugin-grants";
+/// The pod annotation that marks an initialized component, so that no update skips that step.
+const INITIALIZED: &str = "coracle.dev/plugin-initialized";
 
 /// What a plugin may do in a [directory](super::PluginBuilder::directory) of its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +71,7 @@ pub(super) struct Settings {
     /// By the path at which the plugin sees them.
     pub(super) directories: BTreeMap<String, Directory>,
     pub(super) has_key_value: bool,
+    pub(super) is_initialized: bool,
 }
 
 impl Default for Settings {
@@ -86,6 +89,7 @@ impl Default for Settings {
             disk: None,
             directories: BTreeMap::new(),
             has_key_value: false,
+            is_initialized: false,
         }
     }
 }
@@ -286,6 +290,9 @@ impl Settings {
         if !self.grants.is_empty() {
             annotations[GRANTS] = joined(&self.grants).into();
         }
+        if self.is_initialized {
+            annotations[INITIALIZED] = "true".into();
+        }
         annotations
     }
 
@@ -378,6 +385,11 @@ pub(super) fn grants_of(template: &Value) -> impl Iterator<Item = &str> {
 pub(super) fn counts_fuel(template: &Value) -> bool {
     let annotations = Pod(template).metadata().annotations();
     annotations.get(calls::FUEL).is_some()
+}
+
+pub(super) fn is_initialized(template: &Value) -> bool {
+    let annotations = Pod(template).metadata().annotations();
+    annotations.get(INITIALIZED).is_some()
 }
 
 /// Returns the name of an interface without its version.

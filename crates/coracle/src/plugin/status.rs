@@ -21,7 +21,7 @@ pub struct PluginStatus {
     /// The plugin's name within its namespace.
     pub name: String,
     /// The image of the latest version: `plugins.coracle.dev/NAMESPACE/NAME:TAG`. The tag is the
-    /// first 32 hexadecimal digits of the component's SHA-256 hash.
+    /// first 32 hexadecimal digits of the component's SHA-256 hash, after any initialization.
     pub image: String,
     /// The desired number of replicas.
     pub replicas: u32,

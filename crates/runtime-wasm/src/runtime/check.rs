@@ -83,7 +83,7 @@ pub enum LibraryError {
 }
 
 impl LibraryError {
-    fn unavailable(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+    pub(super) fn unavailable(error: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Unavailable(wasmtime::Error::new(error))
     }
 

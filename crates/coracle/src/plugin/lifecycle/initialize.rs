@@ -1,0 +1,160 @@
+//! Runs a host's closure once, and makes a component that starts with the resulting state.
+//!
+//! The closure runs in a temporary pod on the host's own node, made from the plugin's template. It
+//! therefore has exactly the plugin's limits and grants. The Deployment does not own that pod, so
+//! no other call reaches it.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coracle_api::ObjectKey;
+use coracle_api::resources::SERVICE_ACCOUNTS;
+use coracle_api::typed::Pod;
+use coracle_os::task::spawn_blocking;
+use coracle_runtime::budget::Owner;
+use coracle_runtime_wasm::{InitializedState, Instrumented, Job};
+use serde_json::Value;
+
+use super::{DRAIN_SLACK, Lifecycle, retrying};
+use crate::component::ComponentClient;
+use crate::plugin::api::joined;
+use crate::plugin::check;
+use crate::plugin::error::{PluginError, PluginErrorKind};
+use crate::plugin::objects::{Objects, Obsolete, crash, is_part_of, obstacle};
+use crate::plugin::rollout::ROLLOUT_MAX;
+use crate::plugin::spec::{Settings, is_initialized};
+
+/// Creates the job that initializes one version.
+pub(crate) type Initializer = Box<dyn Fn() -> Job + Send + Sync>;
+
+impl Lifecycle {
+    /// Returns the component to roll out, and adds any temporary image to `images`.
+    pub(super) async fn initialized(
+        &self,
+        component: Bytes,
+        settings: Option<&Settings>,
+        images: &mut BTreeSet<String>,
+    ) -> Result<Bytes, PluginError> {
+        let template = match settings {
+            Some(settings) => settings.spec(&self.name)["template"].take(),
+            None => self.objects(&self.api.current_view().await?)?.template(),
+        };
+        if !is_initialized(&template) {
+            return Ok(component);
+        }
+        let Some(initializer) = &self.initializer else {
+            let message = "this handle cannot initialize the plugin; deploy it with `initialize`";
+            return Err(PluginError::invalid(message));
+        };
+
+        let node = self.api.node();
+        let key = self.name.initializing_pod(&node);
+        let owner = Owner::pod(&key.namespace, &key.name);
+        let runtime = check::runtime(&self.api)?;
+        let instrumenting = spawn_blocking(move || runtime.instrument(&component, &owner));
+        // Unlike `joined`, this does not let a tenant's component make the caller panic.
+        let instrumented = instrumenting.await.map_err(|error| self.failure(error))?;
+        let instrumented = Arc::new(instrumented.map_err(check::unusable)?);
+
+        let name = self.name.clone();
+        let bytes = instrumented.component.clone();
+        let own_node = node.clone();
+        let image =
+            joined(spawn_blocking(move || name.initializing_image(&bytes, &own_node)).await)?;
+        images.insert(image.clone());
+        check::import_as(&self.api, &image, instrumented.component.clone()).await?;
+        check::verify(&self.api, &image, self.world, &template).await?;
+
+        let pod = pod_from(template, &key, &image, &node);
+        retrying(|| Box::pin(self.create_pod(&key, &pod))).await?;
+        let state = self
+            .call_pod(&key, Arc::clone(&instrumented), initializer())
+            .await;
+        self.delete_pod(&key).await?;
+
+        let state = state?;
+        let finished = spawn_blocking(move || instrumented.finish(state)).await;
+        let finished = finished.map_err(|error| self.failure(error))?;
+        finished.map_err(|error| self.failure(error))
+    }
+
+    async fn create_pod(&self, key: &ObjectKey, pod: &Value) -> Result<(), PluginError> {
+        // This host may have died during an earlier initialization.
+        self.delete_pod(key).await?;
+        let view = self.api.current_view().await?;
+        let objects = Objects::find(&view, &self.name)?;
+        self.prepare_for(pod.clone(), objects.as_ref(), &view)
+            .await?;
+        // A new namespace rejects pods until it has this account.
+        let account = ObjectKey::new(SERVICE_ACCOUNTS, &key.namespace, "default");
+        let exists = self
+            .api
+            .until(DRAIN_SLACK, |_, view| view.object(&account).map(drop));
+        exists.await?;
+        self.api.write(key, pod.clone()).await?;
+        Ok(())
+    }
+
+    async fn call_pod(
+        &self,
+        key: &ObjectKey,
+        instrumented: Arc<Instrumented>,
+        job: Job,
+    ) -> Result<InitializedState, PluginError> {
+        // The wait must see the pod's creation.
+        self.api.current_view().await?;
+        let started = self.api.until(ROLLOUT_MAX, |_, view| {
+            let Some(pod) = view.object(key).map(|pod| pod.value(None)) else {
+                return Some(Err(self.superseded()));
+            };
+            match crash(Pod(&pod)).or_else(|| obstacle(Pod(&pod), view)) {
+                Some(reason) => Some(Err(self.failure(reason))),
+                None => Pod(&pod).is_ready().then_some(Ok(())),
+            }
+        });
+        let started = started.await?;
+        started.ok_or_else(|| self.failure("it has not started in time"))??;
+
+        let server = self.api.server();
+        let target = format!("{}/pod/{}", key.namespace, key.name);
+        let client = ComponentClient::new(&target, move || server.reach());
+        let client = client.map_err(PluginError::invalid)?;
+        let call = client.call(|store, instance| instrumented.initialize(job, store, instance));
+        // The context keeps the call away from the stub of a pod on another member.
+        call.local_context(())
+            .await
+            .map_err(|error| self.failure(error))
+    }
+
+    /// Deletes the temporary pod and its Events, if it exists.
+    pub(super) async fn delete_pod(&self, key: &ObjectKey) -> Result<(), PluginError> {
+        let view = self.api.current_view().await?;
+        let pod = view.object(key);
+        if let Some(pod) = pod.filter(|pod| is_part_of(pod, &self.name.name)) {
+            let mut obsolete = Obsolete::default();
+            obsolete.add(pod);
+            self.api.delete(pod).await?;
+            self.drain(&obsolete).await?;
+            self.delete_events(&obsolete).await;
+        }
+        Ok(())
+    }
+
+    fn failure(&self, reason: impl Display) -> PluginError {
+        let message = format!("cannot initialize the plugin {}: {reason:#}", self.name);
+        PluginError::new(PluginErrorKind::InitializationFailed, message)
+    }
+}
+
+fn pod_from(mut template: Value, key: &ObjectKey, image: &str, node: &str) -> Value {
+    template["metadata"]["name"] = (*key.name).into();
+    let spec = &mut template["spec"];
+    spec["containers"][0]["image"] = image.into();
+    spec["nodeName"] = node.into();
+    // The selector is for the imports of the previous version.
+    spec["nodeSelector"].take();
+    spec["restartPolicy"] = "Never".into();
+    template
+}

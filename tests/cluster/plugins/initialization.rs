@@ -1,0 +1,101 @@
+//! Plugins that are initialized once, and whose instances all start from the result.
+
+use super::*;
+
+/// Initializes a plugin with one call.
+fn after_call(builder: PluginBuilder<'_, Pricing>, count: u32) -> PluginBuilder<'_, Pricing> {
+    builder.initialize(async move |p, store| p.call_quote(store, count).await.map(drop))
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_call_on_every_member_starts_from_the_initialized_state() {
+    let cluster = virtual_cluster(3).await;
+    let builder = after_call(pricing(&cluster, priced(1)), 0);
+    let plugin = builder.replicas(3).deploy().await.unwrap();
+    assert_eq!(quote(&plugin, CALLS).await, Ok(2));
+    assert_eq!(quote(&plugin, CALLS).await, Ok(2));
+
+    cluster.member(1).kill();
+    cluster.member(2).lead().await.unwrap();
+    assert_eq!(quote(&plugin, CALLS).await, Ok(2));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_update_initializes_again_and_a_failure_keeps_the_old_version() {
+    use PluginErrorKind::{InitializationFailed, InvalidComponent, WrongWorld};
+
+    let cluster = virtual_cluster(1).await;
+    let builder = after_call(pricing(&cluster, priced(1)), 0);
+    let plugin = builder.deploy().await.unwrap();
+    // Wizer treats an export with this name specially.
+    let second = priced(2).replace("\"f\"", "\"wizer-initialize\"");
+    plugin.update(second).await.unwrap();
+    assert_eq!(quote(&plugin, CALLS).await, Ok(2));
+
+    let failing = |count: u32| priced(3).replace(&count.to_string(), "0");
+    let with = |fields: &str| priced(3).replace("(memory 1)", fields);
+    let dropping_data = with(r#"(memory 1) (data "") (func (data.drop 0))"#);
+    for (component, kind, words) in [
+        (failing(TRAP), InitializationFailed, "unreachable"),
+        (failing(SPIN), InitializationFailed, "time limit of 10s"),
+        (failing(GROW_128_MIB), InitializationFailed, "its memory"),
+        (trapping_at_start(), InitializationFailed, "unreachable"),
+        (with("(memory 1 1)"), InitializationFailed, "able to grow"),
+        (dropping_data, InvalidComponent, "data.drop"),
+        ("(module)".into(), InvalidComponent, "a core module"),
+        (priced(3).replace("quote", "guess"), WrongWorld, "quote"),
+    ] {
+        assert_refused(plugin.update(component).await, kind, words);
+        assert_settled(&cluster, &plugin, 2).await;
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_plugin_whose_closure_fails_has_its_grants_meanwhile_and_leaves_nothing_behind() {
+    let cluster = virtual_cluster(1).await;
+    let builder = pricing(&cluster, STOCKED).initialize(async |p, store| {
+        let stock = p.call_quote(store, 0).await?;
+        coracle::wasmtime::bail!("only {stock} left")
+    });
+    let result = builder.grant(STOCK).deploy().await;
+    assert_refused(result, PluginErrorKind::InitializationFailed, "only 7 left");
+    assert!(objects(&cluster).await.is_empty());
+    assert!(images(&cluster).await.is_empty());
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shared_instance_restarts_from_the_initialized_state() {
+    let cluster = virtual_cluster(1).await;
+    let builder = after_call(pricing(&cluster, priced(1)), 0);
+    let plugin = builder.instances(Instances::Shared).deploy().await.unwrap();
+    assert_eq!(quote(&plugin, CALLS).await, Ok(2));
+    assert_eq!(quote(&plugin, CALLS).await, Ok(3));
+    quote(&plugin, TRAP).await.unwrap_err();
+    assert_eq!(quote(&plugin, CALLS).await, Ok(2));
+    cluster.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_state_survives_a_restart_and_only_a_handle_with_the_closure_can_update() {
+    let directory = tempfile::tempdir().unwrap();
+    let start = async || host().data_dir(directory.path()).start().await.unwrap();
+    let deploy = async |cluster: &Cluster| {
+        let builder = after_call(pricing(cluster, priced(1)), 0);
+        builder.deploy().await.unwrap();
+        of_pods(cluster, "/metadata/uid").await
+    };
+    let cluster = start().await;
+    let pods = deploy(&cluster).await;
+    cluster.shutdown().await;
+
+    let cluster = start().await;
+    let found = cluster.find_plugin("acme/pricing").await.unwrap();
+    assert_eq!(quote(&found, CALLS).await, Ok(2));
+    let result = found.update(priced(2)).await;
+    assert_refused(result, PluginErrorKind::Invalid, "with `initialize`");
+    assert_eq!(deploy(&cluster).await, pods);
+    cluster.shutdown().await;
+}
