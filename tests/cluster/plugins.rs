@@ -4,9 +4,12 @@ mod checks;
 #[cfg(target_os = "linux")]
 mod endurance;
 mod hosts;
+mod initialization;
 mod isolation;
 mod pressure;
+mod restarts;
 mod slices;
+mod synchronous;
 
 use std::sync::Arc;
 use std::thread::ThreadId;
@@ -14,7 +17,7 @@ use std::time::Duration;
 
 use coracle::api::{Method, Request, UserInfo};
 use coracle::component::{CallError, CallErrorKind, Caller, HasCaller, Interface};
-use coracle::plugin::{Instances, Plugin, PluginBuilder, PluginError, PluginErrorKind};
+use coracle::plugin::{FileAccess, Instances, Plugin, PluginBuilder, PluginError, PluginErrorKind};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind, PodSecurityLevel};
 use futures_util::FutureExt as _;
 use futures_util::future::{join_all, try_join_all};
@@ -209,6 +212,12 @@ fn assert_refused<T: std::fmt::Debug>(
 }
 
 #[test]
+fn an_error_of_wasmtime_converts_to_one_of_anyhow() {
+    let error = anyhow::Error::from(coracle::wasmtime::format_err!("no stock"));
+    assert_eq!(error.to_string(), "no stock");
+}
+
+#[test]
 fn a_handle_can_be_shared_between_threads() {
     fn is_shareable<T: Clone + Send + Sync + 'static>() {}
     is_shareable::<Plugin<Pricing>>();
@@ -331,7 +340,9 @@ async fn a_version_that_does_not_start_is_rolled_back_promptly_with_its_cause() 
             cluster.apply(&cordoned).await.unwrap();
         }
         let result = plugin.update(priced(2)).await;
-        assert_refused(result, PluginErrorKind::StartFailed, "no node can run it");
+        let first = if members == 1 { "coracle" } else { "coracle-1" };
+        let reason = format!("no node can run it: {first} accepts no new plugins");
+        assert_refused(result, PluginErrorKind::StartFailed, &reason);
         assert_settled(&cluster, &plugin, 150).await;
 
         assert_eq!(of_pods(&cluster, "/metadata/uid").await, pods);
@@ -430,6 +441,21 @@ async fn one_replica_runs_on_the_hosts_node_and_several_spread() {
     cluster.member(1).kill();
     cluster.member(2).lead().await.unwrap();
     assert_eq!(quote(&plugin, 1).await.unwrap(), 2);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_of_two_replicas_runs_on_the_hosts_node_even_if_that_is_the_busiest() {
+    let cluster = virtual_cluster(3).await;
+    for number in 0..4 {
+        let other = cluster.plugin::<Pricing>(&format!("other-{number}"));
+        other.wasm(priced(1)).deploy().await.unwrap();
+    }
+    let builder = pricing(&cluster, priced(1)).replicas(2);
+    builder.deploy().await.unwrap();
+    let nodes = of_pods(&cluster, "/spec/nodeName").await;
+    assert_eq!(nodes[0], "coracle-1");
+    assert_ne!(nodes[1], "coracle-1");
     cluster.shutdown().await;
 }
 

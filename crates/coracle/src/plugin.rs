@@ -65,7 +65,6 @@ mod objects;
 mod rollout;
 mod spec;
 pub(crate) mod status;
-mod world;
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -78,9 +77,10 @@ use coracle_runtime_wasm::wasmtime;
 pub use self::bindings::Bindings;
 pub use self::builder::PluginBuilder;
 pub use self::error::{PluginError, PluginErrorKind};
+pub use self::spec::FileAccess;
 pub use self::status::PluginStatus;
 
-use self::lifecycle::Lifecycle;
+use self::lifecycle::{Initializer, Lifecycle};
 use self::name::PluginName;
 use crate::component::{Call, CallStore, ComponentClient};
 use crate::{Cluster, ClusterResult, ContainerMetrics, Logs};
@@ -98,11 +98,7 @@ pub struct Plugin<B> {
 
 impl<B> Clone for Plugin<B> {
     fn clone(&self) -> Self {
-        Self {
-            lifecycle: Arc::clone(&self.lifecycle),
-            client: self.client.clone(),
-            bindings: PhantomData,
-        }
+        self.with_world()
     }
 }
 
@@ -112,21 +108,47 @@ impl<B> fmt::Debug for Plugin<B> {
     }
 }
 
+impl<B> Plugin<B> {
+    /// Returns a handle that calls the same plugin through the bindings of another world. Updates
+    /// through it are still checked against the world of this handle.
+    ///
+    /// This lets an API grow: deploy plugins with the oldest world that you accept, and use a newer
+    /// one if [`Self::has_function`] finds its additions. A call fails with
+    /// [`Invalid`](crate::component::CallErrorKind::Invalid) if any function of `W` is missing.
+    pub fn with_world<W>(&self) -> Plugin<W> {
+        Plugin {
+            lifecycle: Arc::clone(&self.lifecycle),
+            client: self.client.clone(),
+            bindings: PhantomData,
+        }
+    }
+
+    /// Asks whether the current version exports a function, such as `discount` or
+    /// `acme:shop/rules.discount`. Like any call, this takes an instance.
+    pub fn has_function(&self, function: &str) -> Call<'_, bool> {
+        self.client.has_function(function)
+    }
+}
+
 impl<B: Bindings> Plugin<B> {
     /// Creates a handle to a plugin that need not exist.
-    fn new(cluster: &Cluster, name: &str) -> Result<Self, PluginError> {
+    fn new(
+        cluster: &Cluster,
+        name: &str,
+        initializer: Option<Initializer>,
+    ) -> Result<Self, PluginError> {
         let name = PluginName::parse(name)?;
         let client = cluster.component(&name.target())?;
         Ok(Self {
             client: client.described_as(format!("the plugin {name}"), objects::takes_calls),
-            lifecycle: Arc::new(Lifecycle::new(cluster, name, B::WORLD)),
+            lifecycle: Arc::new(Lifecycle::new(cluster, name, B::WORLD, initializer)),
             bindings: PhantomData,
         })
     }
 
     /// Creates a handle to an existing plugin.
     pub(crate) async fn find(cluster: &Cluster, name: &str) -> Result<Self, PluginError> {
-        let plugin = Self::new(cluster, name)?;
+        let plugin = Self::new(cluster, name, None)?;
         plugin.lifecycle.check_exists().await?;
         Ok(plugin)
     }
@@ -195,7 +217,8 @@ impl<B: Bindings> Plugin<B> {
     /// # Errors
     ///
     /// Fails in the same cases as [`PluginBuilder::deploy`], and with
-    /// [`PluginErrorKind::NotFound`] if the plugin has been removed.
+    /// [`PluginErrorKind::NotFound`] if the plugin has been removed. An
+    /// [initialized](PluginBuilder::initialize) plugin needs the handle from its `deploy`.
     pub async fn update(&self, component: impl AsRef<[u8]>) -> Result<(), PluginError> {
         let component = Bytes::copy_from_slice(component.as_ref());
         self.lifecycle.install(component, None).await

@@ -258,7 +258,7 @@ async fn a_call_beyond_its_time_fuel_or_memory_fails_alone_on_any_member() {
         assert_fails(
             act(&client, "sleep", 6_000).await,
             CallErrorKind::Timeout,
-            "coracle.dev/call-timeout",
+            "its time limit of 5s",
         );
         assert_fails(
             act(&client, "spin", 0).await,
@@ -268,7 +268,7 @@ async fn a_call_beyond_its_time_fuel_or_memory_fails_alone_on_any_member() {
         assert_fails(
             act(&client, "leak", 8 << 20).await,
             CallErrorKind::OutOfMemory,
-            "coracle.dev/call-memory",
+            "its memory of 8388608 bytes",
         );
         assert_fails(
             act(&client, "trap", 0).await,
@@ -284,6 +284,31 @@ async fn a_call_beyond_its_time_fuel_or_memory_fails_alone_on_any_member() {
         status_when(&cluster, "coracle-1", |_| true).await["restartCount"],
         0
     );
+    cluster.shutdown().await;
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn a_caller_on_any_member_finds_out_that_a_shared_instance_was_replaced() {
+    let cluster = virtual_cluster(3).await;
+    for client in local_and_remote(&cluster, &[("instances", "shared")]).await {
+        let instance = async || {
+            let call = client.call_wave("halve(3)").metered();
+            call.await.unwrap().usage.shared_instance.unwrap()
+        };
+        let first = instance().await;
+        assert_eq!(client.has_function("halve").await, Ok(true));
+        assert_eq!(client.has_function("third").await, Ok(false));
+        assert_eq!(instance().await, first);
+
+        act(&client, "trap", 0).await.unwrap_err();
+        let second = instance().await;
+        assert_ne!(second, first);
+
+        let dropped = tokio::time::timeout(Duration::from_secs(1), act(&client, "sleep", 5_000));
+        dropped.await.unwrap_err();
+        assert_ne!(instance().await, second);
+    }
     cluster.shutdown().await;
 }
 

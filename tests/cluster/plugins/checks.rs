@@ -30,6 +30,16 @@ mod everything {
     });
 }
 
+/// The world `pricing` with one more function.
+mod grown {
+    coracle::bindgen!(Pricing {
+        inline: "package test:shop@1.1.0; world pricing {
+            export quote: func(count: u32) -> u32;
+            export refund: func(count: u32) -> u32;
+        }",
+    });
+}
+
 /// Implements a later, compatible version of the world `notebook`.
 const NOTEBOOK: &str = r#"(component
     (type $note (resource (rep i32)))
@@ -66,7 +76,11 @@ async fn a_bad_component_is_refused_and_the_old_version_keeps_serving() {
         (truncated, InvalidComponent, "WebAssembly"),
         (String::new(), InvalidComponent, "empty"),
         (archive, InvalidComponent, "an archive"),
-        (command, InvalidComponent, "a core module"),
+        (
+            command,
+            InvalidComponent,
+            "a core module, but must be a component; build it for",
+        ),
         (
             priced(1).replace("quote", "guess"),
             WrongWorld,
@@ -175,6 +189,11 @@ async fn an_invalid_name_or_setting_is_refused() {
         (valid().timeout(Duration::MAX), "the timeout must be"),
         (valid().fuel(0), "the fuel must not be zero"),
         (valid().disk(0), "the disk space must not be zero"),
+        (valid().concurrency(0), "must be from 1 to 500"),
+        (
+            valid().directory("rules", "/rules", FileAccess::ReadOnly),
+            "two absolute paths",
+        ),
         (valid().replicas(0), "replicas must not be zero"),
         (valid().replicas(u32::MAX), "replicas are too many"),
         (valid().env("A=B", ""), "not a valid name"),
@@ -272,8 +291,32 @@ async fn a_missing_image_is_not_pulled_and_the_next_deploy_restores_it() {
 
     let problem = problem_of(&plugin).await;
     assert!(problem.contains("pull policy of Never"), "{problem}");
+    let error = quote(&plugin, 1).await.unwrap_err().to_string();
+    assert!(
+        error.ends_with("acme/pricing: no replica is ready"),
+        "{error}"
+    );
 
     pricing(&cluster, priced(3)).deploy().await.unwrap();
     assert_eq!(quote(&plugin, 1).await.unwrap(), 3);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_accepts_an_older_world_and_calls_a_newer_function_where_it_exists() {
+    let cluster = virtual_cluster(1).await;
+    let plugin = pricing(&cluster, priced(2)).deploy().await.unwrap();
+    let grown = plugin.with_world::<grown::Pricing>();
+    let refund = || grown.call(async |p, store| p.call_refund(store, 4).await);
+    assert_eq!(plugin.has_function("refund").await, Ok(false));
+    assert_eq!(refund().await.unwrap_err().kind(), CallErrorKind::Invalid);
+
+    let both = r#"(export "quote") (export "refund")"#;
+    let newer = priced(3).replace(r#"(export "quote")"#, both);
+    plugin.update(newer).await.unwrap();
+    assert_eq!(plugin.has_function("refund").await, Ok(true));
+    assert_eq!(refund().await, Ok(12));
+
+    grown.update(priced(2)).await.unwrap();
     cluster.shutdown().await;
 }

@@ -143,6 +143,36 @@ async fn a_plugin_gets_only_the_hosts_files_and_variables_that_it_is_given() {
     cluster.shutdown().await;
 }
 
+/// On the real clock, because only there does a node mount its machine's directories.
+#[needs_wasm_targets]
+#[tokio::test]
+async fn a_plugin_reads_and_writes_only_the_directories_of_the_host_that_it_is_given() {
+    let top = tempfile::tempdir().unwrap();
+    let [rules, output] = ["rules", "output"].map(|name| top.path().join(name));
+    std::fs::create_dir(&rules).unwrap();
+    std::fs::write(rules.join("first"), "four").unwrap();
+    std::fs::write(top.path().join("secret"), "").unwrap();
+    let thresholds = "nodefs.available<1".parse().unwrap();
+    let cluster = host().eviction_hard(thresholds).start().await.unwrap();
+    let deploy = || {
+        tenant(&cluster, "tenant")
+            .directory(&rules, "/rules", FileAccess::ReadOnly)
+            .directory(&output, "/output", FileAccess::ReadWrite)
+            .deploy()
+    };
+    assert_refused(deploy().await, PluginErrorKind::Invalid, "not a directory");
+
+    std::fs::create_dir(&output).unwrap();
+    let plugin = deploy().await.unwrap();
+    assert_eq!(attempt(&plugin, "read", "/rules/first").await, "4");
+    attempt(&plugin, "create", "/output/result").await;
+    assert_eq!(std::fs::read(output.join("result")).unwrap(), b"new");
+    assert_denied(&plugin, "create", "/rules/first").await;
+    assert_denied(&plugin, "create", "/tmp/scratch").await;
+    assert_denied(&plugin, "read", "/rules/../secret").await;
+    cluster.shutdown().await;
+}
+
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_plugins_keys_are_its_own_survive_a_rollout_and_go_with_it() {
@@ -195,6 +225,27 @@ async fn a_new_plugin_gets_no_keys_from_one_whose_removal_was_interrupted() {
     set_finalizers_of_pod(&cluster, &[]).await;
     let successor = deploy(&cluster).await;
     assert_eq!(attempt(&successor, "key", "").await, "");
+    cluster.shutdown().await;
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+async fn an_initialized_rust_plugin_keeps_its_heap_but_cannot_keep_a_stream() {
+    let cluster = virtual_cluster(1).await;
+    let deploy_after = |what: &'static str| {
+        let subject = String::from("first");
+        tenant(&cluster, "tenant")
+            .without_fuel()
+            .initialize(async move |p, store| p.call_attempt(store, what, &subject).await.map(drop))
+            .deploy()
+    };
+    let plugin = deploy_after("remember").await.unwrap();
+    assert_eq!(attempt(&plugin, "remember", "second").await, "first");
+    assert_eq!(attempt(&plugin, "print", "hello").await, "hello");
+
+    let result = deploy_after("print").await;
+    assert_refused(result, PluginErrorKind::InitializationFailed, "a resource");
     cluster.shutdown().await;
 }
 
@@ -288,18 +339,76 @@ async fn fuel_is_counted_unless_the_host_opts_out() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn thirty_two_calls_that_each_use_their_memory_run_at_once() {
+async fn hundreds_of_calls_that_each_use_their_memory_wait_for_the_host_at_once() {
     let cluster = virtual_cluster(1).await;
     let builder = pricing(&cluster, STOCKED).grant(STOCK).memory(1 << 20);
     let plugin = builder.deploy().await.unwrap();
-    let barrier = Arc::new(Barrier::new(32));
-    let calls = (0..32).map(|_| {
+    let barrier = Arc::new(Barrier::new(320));
+    let calls = (0..320).map(|_| {
         let call = plugin.call(async |p, store| p.call_quote(store, 1).await);
         call.local_context(Arc::clone(&barrier)).into_future()
     });
     for result in join_all(calls).await {
         assert_eq!(result.unwrap(), 7);
     }
+    cluster.shutdown().await;
+}
+
+/// Makes calls at the same time, for each of which the host takes a second.
+async fn slow_calls(plugin: &Plugin<Pricing>, count: usize) -> Duration {
+    let began = Instant::now();
+    let calls = (0..count).map(|_| {
+        let call = plugin.call(async |p, store| p.call_quote(store, 1).await);
+        call.local_context(Duration::from_secs(1)).into_future()
+    });
+    try_join_all(calls).await.unwrap();
+    began.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replica_runs_as_many_calls_at_once_as_its_host_allows() {
+    let cluster = virtual_cluster(1).await;
+    let builder = pricing(&cluster, STOCKED).grant(STOCK).concurrency(3);
+    let plugin = builder.deploy().await.unwrap();
+    assert_eq!(slow_calls(&plugin, 3).await.as_secs(), 1);
+    assert_eq!(slow_calls(&plugin, 4).await.as_secs(), 2);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_call_begins_while_thirty_two_compute() {
+    let cluster = virtual_cluster(1).await;
+    let plugin = pricing(&cluster, priced(1)).deploy().await.unwrap();
+    let begun = Arc::new(Semaphore::new(0));
+    let calls = (0..40).map(|_| {
+        let begun = Arc::clone(&begun);
+        let call = plugin.call(async move |p, store| {
+            begun.add_permits(1);
+            p.call_quote(store, SPIN).await
+        });
+        call.into_future()
+    });
+    let spinning = tokio::time::timeout(Duration::from_millis(200), join_all(calls));
+    spinning.await.unwrap_err();
+    assert_eq!(begun.available_permits(), 32);
+    cluster.shutdown().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_waiting_calls_of_two_tenants_leave_instances_for_a_third() {
+    let cluster = virtual_cluster(1).await;
+    let deployments = ["one/stock", "two/stock", "three/stock"].map(|name| {
+        let builder = cluster.plugin::<Pricing>(name).wasm(STOCKED);
+        builder.grant(STOCK).deploy()
+    });
+    let plugins = try_join_all(deployments).await.unwrap();
+    let flood = join_all(plugins[..2].iter().map(|busy| slow_calls(busy, 500)));
+    let third = async {
+        tokio::time::sleep(Duration::from_millis(300)).await;
+        slow_calls(&plugins[2], 1).await
+    };
+    let (_, took) = tokio::join!(flood, third);
+    assert!(took < Duration::from_millis(1_100), "{took:?}");
     cluster.shutdown().await;
 }
 

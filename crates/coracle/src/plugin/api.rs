@@ -7,6 +7,7 @@ use coracle_api::resources::kind_of;
 use coracle_api::{Method, Object, ObjectKey, Request, Status, UserInfo};
 use coracle_manifest::caller::{Caller, Interrupted};
 use coracle_member::member_set::Connector;
+use coracle_os::task::on_any_executor;
 use coracle_replica::ClusterResult;
 use coracle_server::http::HttpServer;
 use coracle_store::View;
@@ -29,13 +30,18 @@ impl Api {
         self.connector.server()
     }
 
+    /// Returns the name of this host's node.
+    pub(super) fn node(&self) -> String {
+        self.server().api.data_plane.node.clone()
+    }
+
     pub(super) fn caller(&self) -> Caller {
         coracle_server::http::caller(&self.server(), UserInfo::admin("admin"))
     }
 
     /// Returns a view with every acknowledged write.
     pub(super) async fn current_view(&self) -> ClusterResult<View> {
-        current_view(&self.connector).await
+        on_any_executor(current_view(&self.connector)).await
     }
 
     /// Replaces an object if it has a `resourceVersion`, and creates it otherwise. Returns the

@@ -2,13 +2,17 @@
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coracle_runtime_wasm::{CallStore, Job, wasmtime};
 
 use super::bindings::Bindings;
 use super::error::PluginError;
-use super::spec::{Settings, without_version};
+use super::lifecycle::Initializer;
+use super::spec::{Directory, FileAccess, Settings, without_version};
 use super::{Instances, Plugin};
 use crate::Cluster;
 
@@ -20,11 +24,12 @@ use crate::Cluster;
 /// | ten seconds for each call | [`timeout`](Self::timeout) |
 /// | counted but unlimited fuel | [`fuel`](Self::fuel), [`without_fuel`](Self::without_fuel) |
 /// | a new instance for each call | [`instances`](Self::instances) |
+/// | as many calls at once as memory allows, up to 500 | [`concurrency`](Self::concurrency) |
 /// | one replica, preferably on this member | [`replicas`](Self::replicas) |
 /// | no environment variable but `HOSTNAME` | [`env`](Self::env) |
 /// | none of the host's restricted interfaces | [`grant`](Self::grant) |
 /// | no network | [`allow_host`](Self::allow_host) |
-/// | no files | [`disk`](Self::disk) |
+/// | no files | [`disk`](Self::disk), [`directory`](Self::directory) |
 /// | no key-value store | [`key_value`](Self::key_value) |
 ///
 /// A plugin never gets a ServiceAccount token, and can never listen on a socket.
@@ -62,6 +67,7 @@ pub struct PluginBuilder<'a, B> {
     name: String,
     component: Option<Bytes>,
     settings: Settings,
+    initializer: Option<Initializer>,
     bindings: PhantomData<fn() -> B>,
 }
 
@@ -81,6 +87,7 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
             name: name.to_owned(),
             component: None,
             settings: Settings::default(),
+            initializer: None,
             bindings: PhantomData,
         }
     }
@@ -92,11 +99,37 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
         self
     }
 
+    /// Runs `closure` once for each version, and starts every instance from the memory that it
+    /// leaves: on all members, and after restarts. Use it for work that each call would otherwise
+    /// repeat, such as parsing a configuration.
+    ///
+    /// The closure is like that of [`Plugin::call`], and has the limits and grants of one call.
+    /// [`Plugin::update`] runs a clone of it. If it fails, the previous version keeps serving.
+    ///
+    /// The memory becomes part of the plugin's image, including any secrets and random seeds. It
+    /// cannot hold resources, so the plugin must not print or open files during this step.
+    pub fn initialize<F>(
+        mut self,
+        closure: impl FnOnce(Arc<B>, CallStore) -> F + Clone + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = wasmtime::Result<()>> + Send + 'static,
+    {
+        self.settings.is_initialized = true;
+        self.initializer = Some(Box::new(move || {
+            let closure = closure.clone();
+            Job::new(move |mut store, instance| async move {
+                let bindings = B::load(&mut store, &instance)?;
+                closure(Arc::new(bindings), store).await
+            })
+        }));
+        self
+    }
+
     /// Limits the memory of one instance, in bytes, from 64 KiB to 64 GiB. A call that needs more
     /// fails, and the others continue.
     ///
-    /// A replica runs up to 32 calls at once, each in its own instance. Nothing is reserved in
-    /// advance.
+    /// Each running call has its own instance. Nothing is reserved in advance.
     pub fn memory(mut self, bytes: u64) -> Self {
         self.settings.memory = bytes;
         self
@@ -127,6 +160,13 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
     /// see what earlier calls have left in memory. A failed call discards its instance.
     pub fn instances(mut self, instances: Instances) -> Self {
         self.settings.instances = instances;
+        self
+    }
+
+    /// Limits how many calls a replica runs at once, from 1 to 500. Further calls wait. They also
+    /// wait while 32 calls are computing, rather than waiting for the host.
+    pub fn concurrency(mut self, calls: u32) -> Self {
+        self.settings.concurrency = calls;
         self
     }
 
@@ -175,6 +215,20 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
         self
     }
 
+    /// Shows a directory of the host to the plugin at `path`. Both paths must be absolute. Each
+    /// replica uses the directory of its own machine, so all members should have it.
+    pub fn directory(
+        mut self,
+        on_host: impl Into<PathBuf>,
+        path: &str,
+        access: FileAccess,
+    ) -> Self {
+        let on_host = on_host.into();
+        let directory = Directory { on_host, access };
+        self.settings.directories.insert(path.to_owned(), directory);
+        self
+    }
+
     /// Lets the plugin use `wasi:keyvalue`, with buckets that no other plugin can reach. The keys
     /// are replicated and survive updates. [`Plugin::remove`] deletes them.
     pub fn key_value(mut self) -> Self {
@@ -197,7 +251,7 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
     /// previous version is restored, or a new plugin is removed again.
     /// [`PluginErrorKind`](super::PluginErrorKind) lists the causes.
     pub async fn deploy(self) -> Result<Plugin<B>, PluginError> {
-        let plugin = Plugin::new(self.cluster, &self.name)?;
+        let plugin = Plugin::new(self.cluster, &self.name, self.initializer)?;
         let component = self.component.ok_or_else(|| {
             PluginError::invalid(
                 "the plugin has no component; call `wasm`, or `find_plugin` for an existing one",

@@ -7,14 +7,15 @@ use bytes::Bytes;
 use coracle_node_driver::images::{is_archive, is_invalid_program};
 use coracle_os::task::spawn_blocking;
 use coracle_replica::{Error, ErrorKind};
-use coracle_runtime_wasm::{CheckedLibrary, FuelCounting, LibraryError, WasmRuntime};
+use coracle_runtime_wasm::{
+    CheckedLibrary, FuelCounting, LibraryError, Mismatch, WasmRuntime, check_world,
+};
 use serde_json::Value;
 
 use super::api::{Api, joined};
 use super::error::{PluginError, PluginErrorKind};
 use super::name::PluginName;
 use super::spec::{counts_fuel, grants_of, without_version};
-use super::world::{self, Mismatch};
 
 /// Imports a component as an image of the plugin, and returns the image's name.
 pub(super) async fn import(
@@ -35,9 +36,13 @@ pub(super) async fn import(
     let plugin = plugin.clone();
     let bytes = component.clone();
     let image = joined(spawn_blocking(move || plugin.image(&bytes)).await)?;
-    let server = api.server();
-    match server.import_image(&image, component).await {
-        Ok(_) => Ok(image),
+    import_as(api, &image, component).await?;
+    Ok(image)
+}
+
+pub(super) async fn import_as(api: &Api, image: &str, component: Bytes) -> Result<(), PluginError> {
+    match api.server().import_image(image, component).await {
+        Ok(_) => Ok(()),
         Err(status) if is_invalid_program(&status) => Err(PluginError::new(
             PluginErrorKind::InvalidComponent,
             status.message,
@@ -66,7 +71,7 @@ pub(super) async fn verify(
         host_imports,
     } = checking.await.map_err(unusable)?;
 
-    let comparing = spawn_blocking(move || world::check(pre.component(), encoded_world));
+    let comparing = spawn_blocking(move || check_world(pre.component(), encoded_world));
     joined(comparing.await)?.map_err(|mismatch| match mismatch {
         Mismatch::UnreadableWorld(_) => PluginError::invalid(mismatch),
         _ => PluginError::new(PluginErrorKind::WrongWorld, mismatch),
@@ -75,7 +80,7 @@ pub(super) async fn verify(
     Ok(host_imports)
 }
 
-fn runtime(api: &Api) -> Result<Arc<WasmRuntime>, PluginError> {
+pub(super) fn runtime(api: &Api) -> Result<Arc<WasmRuntime>, PluginError> {
     api.server().images.runtime().map_err(|_| {
         PluginError::invalid(
             "this process has no node that runs WebAssembly; build the cluster with `nodes(1)`",
@@ -83,10 +88,12 @@ fn runtime(api: &Api) -> Result<Arc<WasmRuntime>, PluginError> {
     })
 }
 
-fn unusable(error: LibraryError) -> PluginError {
+pub(super) fn unusable(error: LibraryError) -> PluginError {
     let message = format!("the file cannot be used as a plugin: {error}");
     let kind = match error {
-        LibraryError::Invalid(_) | LibraryError::NotLibrary(_) => PluginErrorKind::InvalidComponent,
+        LibraryError::Invalid(_) | LibraryError::NotLibrary(_) | LibraryError::CoreModule => {
+            PluginErrorKind::InvalidComponent
+        }
         LibraryError::MissingImports(_) | LibraryError::Link(_) => PluginErrorKind::MissingImport,
         _ => {
             let message = format!("the node cannot check the component: {error}");

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_api::annotations::calls::{self, CallSettings, InstanceReuse};
@@ -22,17 +23,35 @@ const MEMORY_DEFAULT: u64 = 64 << 20;
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
 /// The valid memory limits, in bytes. The lowest is one WebAssembly page.
 const MEMORY_RANGE: RangeInclusive<u64> = (64 << 10)..=(64 << 30);
-/// How many instances fit into a container's memory limit. It runs 32 calls at once, and needs some
-/// room to spare, because exceeding this limit would fail all of them.
-const INSTANCES_PER_CONTAINER: u64 = 33;
+/// The most calls that a replica runs at once. By default, a node gives it no more instances.
+const CONCURRENCY_MAX: u32 = 500;
 /// The size of all variables, with their names. They must fit into the Deployment and its pods.
 const ENV_BYTES_MAX: usize = 256 << 10;
+/// The disk limit of a plugin whose only files are in directories of the host.
+const BYTES_WITHOUT_DISK: u64 = 2 << 20;
 /// More fuel than any call can use within the longest timeout.
 const FUEL_UNLIMITED: u64 = 10_u64.pow(18);
 
 /// The pod annotation that lists the interfaces that the host has granted. It only records them.
 /// The plugin's Role is what gives the permission.
 const GRANTS: &str = "coracle.dev/plugin-grants";
+/// The pod annotation that marks an initialized component, so that no update skips that step.
+const INITIALIZED: &str = "coracle.dev/plugin-initialized";
+
+/// What a plugin may do in a [directory](super::PluginBuilder::directory) of its host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileAccess {
+    /// It can list and read files.
+    ReadOnly,
+    /// It can also create, change and delete them, without a limit on their size.
+    ReadWrite,
+}
+
+#[derive(Clone)]
+pub(super) struct Directory {
+    pub(super) on_host: PathBuf,
+    pub(super) access: FileAccess,
+}
 
 /// Everything about a plugin except for its component.
 #[derive(Clone)]
@@ -43,12 +62,16 @@ pub(super) struct Settings {
     pub(super) fuel: Option<u64>,
     pub(super) instances: InstanceReuse,
     pub(super) replicas: u32,
+    pub(super) concurrency: u32,
     pub(super) env: BTreeMap<String, String>,
     /// The names of interfaces, without their versions.
     pub(super) grants: BTreeSet<String>,
     pub(super) hosts: BTreeSet<String>,
     pub(super) disk: Option<u64>,
+    /// By the path at which the plugin sees them.
+    pub(super) directories: BTreeMap<String, Directory>,
     pub(super) has_key_value: bool,
+    pub(super) is_initialized: bool,
 }
 
 impl Default for Settings {
@@ -59,11 +82,14 @@ impl Default for Settings {
             fuel: Some(FUEL_UNLIMITED),
             instances: InstanceReuse::PerCall,
             replicas: 1,
+            concurrency: CONCURRENCY_MAX,
             env: BTreeMap::new(),
             grants: BTreeSet::new(),
             hosts: BTreeSet::new(),
             disk: None,
+            directories: BTreeMap::new(),
             has_key_value: false,
+            is_initialized: false,
         }
     }
 }
@@ -80,6 +106,11 @@ impl Settings {
         }
         if let Err(reason) = CallSettings::default().set(calls::TIMEOUT, &self.timeout_text()) {
             return invalid(format!("the timeout {reason}"));
+        }
+        if !(1..=CONCURRENCY_MAX).contains(&self.concurrency) {
+            return invalid(format!(
+                "the concurrency must be from 1 to {CONCURRENCY_MAX}"
+            ));
         }
         let amounts = [
             ("fuel", self.fuel),
@@ -109,6 +140,16 @@ impl Settings {
             return invalid(format!(
                 "the variables must have at most {ENV_BYTES_MAX} bytes together"
             ));
+        }
+        for (path, Directory { on_host, .. }) in &self.directories {
+            if !path.starts_with('/') || !on_host.is_absolute() || on_host.to_str().is_none() {
+                return invalid(format!(
+                    "the directory {path:?} needs two absolute paths in UTF-8"
+                ));
+            }
+            if !on_host.is_dir() {
+                return invalid(format!("{} is not a directory", on_host.display()));
+            }
         }
         let is_interface = |name: &str| interfaces::label(name).is_some();
         if let Some(name) = self.grants.iter().find(|name| !is_interface(name)) {
@@ -141,6 +182,9 @@ impl Settings {
         if self.has_key_value || !self.grants.is_empty() {
             pod["serviceAccountName"] = name.account().into();
         }
+        if !self.directories.is_empty() {
+            self.mount_directories(&mut pod);
+        }
         json!({
             "replicas": self.replicas,
             // An old ReplicaSet is useless, because its image is removed.
@@ -154,9 +198,31 @@ impl Settings {
         })
     }
 
-    /// A node's shortage keeps a plugin away only if it is of disk space, and the plugin has a disk.
+    fn has_files(&self) -> bool {
+        self.disk.is_some() || !self.directories.is_empty()
+    }
+
+    fn mount_directories(&self, pod: &mut Value) {
+        let mut volumes = Vec::new();
+        let mut mounts = Vec::new();
+        for (path, directory) in &self.directories {
+            let name = format!("directory-{}", volumes.len());
+            let source = json!({"path": directory.on_host, "type": "Directory"});
+            let is_read_only = directory.access == FileAccess::ReadOnly;
+            volumes.push(json!({"name": name, "hostPath": source}));
+            mounts.push(json!({"name": name, "mountPath": path, "readOnly": is_read_only}));
+        }
+        pod["volumes"] = volumes.into();
+        let container = &mut pod["containers"][0];
+        container["volumeMounts"] = mounts.into();
+        if self.disk.is_none() {
+            container["securityContext"]["readOnlyRootFilesystem"] = true.into();
+        }
+    }
+
+    /// A node's shortage keeps a plugin away only if it is of disk space, and the plugin has files.
     fn tolerations(&self) -> Value {
-        let disk = self.disk.is_none().then_some("disk");
+        let disk = (!self.has_files()).then_some("disk");
         let resources = ["memory", "pid"].into_iter().chain(disk);
         resources
             .map(|resource| format!("node.kubernetes.io/{resource}-pressure"))
@@ -165,7 +231,9 @@ impl Settings {
     }
 
     fn container(&self) -> Value {
-        let memory = self.memory * INSTANCES_PER_CONTAINER;
+        // A container runs as many calls as fit into its limit. Exceeding that would fail all of
+        // them, so it has almost the memory of one more to spare.
+        let memory = self.memory * u64::from(self.concurrency + 1) - 1;
         let mut container = json!({
             "name": "plugin",
             // The name of the image looks like a registry's, but only a host may supply its code.
@@ -180,7 +248,9 @@ impl Settings {
                 "seccompProfile": {"type": "RuntimeDefault"},
             },
         });
-        if let Some(bytes) = self.disk {
+        if self.has_files() {
+            // Even with a read-only root, the file for the termination message is writable.
+            let bytes = self.disk.unwrap_or(BYTES_WITHOUT_DISK);
             container["resources"]["requests"]["ephemeral-storage"] = "0".into();
             container["resources"]["limits"]["ephemeral-storage"] = bytes.to_string().into();
         }
@@ -197,9 +267,13 @@ impl Settings {
 
     fn annotations(&self) -> Value {
         let is_denied = |capability: &Capability| match capability {
-            Capability::Files => self.disk.is_none(),
+            Capability::Files => !self.has_files(),
             Capability::KeyValue => !self.has_key_value,
-            Capability::Listening | Capability::ServiceVariables => true,
+            Capability::Databases
+            | Capability::EntryPoints
+            | Capability::Listening
+            | Capability::MissingImports
+            | Capability::ServiceVariables => true,
         };
         let denied = Capability::ALL.into_iter().filter(is_denied);
         let denied: Vec<&str> = denied.map(Capability::name).collect();
@@ -215,6 +289,9 @@ impl Settings {
         }
         if !self.grants.is_empty() {
             annotations[GRANTS] = joined(&self.grants).into();
+        }
+        if self.is_initialized {
+            annotations[INITIALIZED] = "true".into();
         }
         annotations
     }
@@ -248,16 +325,16 @@ impl Version<'_> {
         pod["containers"][0]["image"] = self.image.into();
         self.select_nodes(&mut pod["nodeSelector"]);
         if let Some(fields) = pod.as_object_mut() {
-            fields.remove("affinity");
             fields.remove("topologySpreadConstraints");
         }
-        if is_single {
-            pod["affinity"] = self.affinity(previous);
-        } else {
+        pod["affinity"] = self.affinity(previous);
+        if !is_single {
             pod["topologySpreadConstraints"] = json!([{
                 "topologyKey": HOSTNAME_LABEL,
                 "maxSkew": 1,
-                "whenUnsatisfiable": "ScheduleAnyway",
+                // A mere preference would lose against the affinity.
+                "whenUnsatisfiable": "DoNotSchedule",
+                "nodeTaintsPolicy": "Honor",
                 "labelSelector": selector,
                 // The pods of the version that is being replaced must not count.
                 "matchLabelKeys": [POD_TEMPLATE_HASH_LABEL],
@@ -308,6 +385,11 @@ pub(super) fn grants_of(template: &Value) -> impl Iterator<Item = &str> {
 pub(super) fn counts_fuel(template: &Value) -> bool {
     let annotations = Pod(template).metadata().annotations();
     annotations.get(calls::FUEL).is_some()
+}
+
+pub(super) fn is_initialized(template: &Value) -> bool {
+    let annotations = Pod(template).metadata().annotations();
+    annotations.get(INITIALIZED).is_some()
 }
 
 /// Returns the name of an interface without its version.

@@ -6,10 +6,12 @@
 //! watches the time, so the timeout fires even if a host function blocks the guest's thread.
 //! Dropping the caller's future aborts both.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Context;
 use std::time::Duration;
 
-use coracle_api::annotations::calls;
 use coracle_telemetry::{Parent, in_trace};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -29,6 +31,7 @@ use crate::container::termination::TerminationRequest;
 use crate::container::{Container, termination_requested};
 use crate::cpu::meter::Meter;
 use crate::cpu::slices::{self, Sliced};
+use crate::cpu::wakes::WakeTracker;
 use crate::memory::NoMemoryForCall;
 use crate::shared::Shared;
 use crate::wasi::panics;
@@ -77,10 +80,7 @@ impl From<Rejection> for Refusal {
 /// A call took too long.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(super) enum TimedOut {
-    #[error(
-        "the call exceeded its time limit of {0:?}, which the annotation {name} sets",
-        name = calls::TIMEOUT
-    )]
+    #[error("the call exceeded its time limit of {0:?}")]
     Pod(Duration),
     #[error("the call exceeded the timeout that its caller has set")]
     Caller,
@@ -163,7 +163,7 @@ impl Slot {
     fn try_new_instance(&self, shared: &Arc<Shared>) -> Option<NewInstance> {
         Some(NewInstance {
             code: self.container.program().loaded_code()?,
-            permit: library(&self.container).instances.try_acquire()?,
+            permit: library(&self.container).instances().try_acquire()?,
             shared: Arc::clone(shared),
             container: Arc::clone(&self.container),
         })
@@ -182,9 +182,10 @@ struct Running {
     meter: Arc<Meter>,
     limit: TimeLimit,
     span: coracle_telemetry::Span,
+    shared_instance: Option<u64>,
 }
 
-fn library(container: &Container) -> &Library {
+pub(super) fn library(container: &Container) -> &Library {
     let library = container.library.as_ref();
     library.expect("only a library's container gets calls")
 }
@@ -196,10 +197,9 @@ pub(super) async fn call(
     request: Request,
 ) -> Attempt<Output, Job> {
     if request.options.fuel.is_some() && !container.account.metered {
-        return Attempt::Ended(Err(CallError::invalid(format!(
-            "the call has a fuel budget, but its pod doesn't count fuel; set the annotation {}",
-            calls::FUEL
-        ))));
+        return Attempt::Ended(Err(CallError::invalid(
+            "the call has a fuel budget, but the component doesn't count fuel; give it a fuel limit",
+        )));
     }
     let task = match try_admit(shared, container) {
         Ok(admitted) => {
@@ -271,6 +271,7 @@ async fn admit(
     weight: u32,
 ) -> Result<Admitted, Refusal> {
     let library = library(container);
+    library.is_called.notify_one();
     let ticket = library.pool.enqueue(weight).await?;
     let idle = ticket.admit().await?;
     let slot = Slot::new(Arc::clone(container));
@@ -283,7 +284,7 @@ async fn admit(
     let start = tokio::select! {
         biased;
         idle = ticket.idle_instance() => Start::Idle(idle?),
-        permit = library.instances.acquire() => Start::New(NewInstance {
+        permit = library.instances().acquire() => Start::New(NewInstance {
             shared: Arc::clone(shared),
             container: Arc::clone(container),
             code,
@@ -298,6 +299,7 @@ impl Admitted {
         let container = &self.slot.container;
         let settings = &library(container).settings;
         container.account.count_request();
+        let shared_instance = library(container).identify_shared(container, &self.start);
         let CallOptions {
             timeout,
             fuel,
@@ -325,6 +327,7 @@ impl Admitted {
             slot: self.slot,
             meter,
             span,
+            shared_instance,
         };
         (running, guest)
     }
@@ -344,7 +347,7 @@ impl Running {
     ) -> Result<Metered<Output>, CallError> {
         let container = &self.slot.container;
         let library = library(container);
-        let usage = CallUsage::read(&self.meter, &container.account);
+        let usage = CallUsage::read(&self.meter, &container.account, self.shared_instance);
         let done = outcome.map_err(|error| {
             let error = library.failed(shared, container, error);
             self.span.fail(&format!("{:?}", error.kind()));
@@ -362,15 +365,42 @@ impl Running {
 /// Prepares a guest's work for running in time slices. `parent` is the span of a traced call.
 pub(super) fn guest(
     shared: &Shared,
-    container: &Container,
+    container: &Arc<Container>,
     start: Start,
     work: Work,
     parent: Option<Parent>,
 ) -> Guest {
     let meter = Arc::clone(&work.meter);
-    let guest = in_callers_span(in_trace(parent, panics::caught(enter(start, work))));
+    let entered = enter_and_report(Arc::clone(container), start, work);
+    let guest = in_callers_span(in_trace(parent, panics::caught(entered)));
     let account = Arc::clone(&container.account);
     Sliced::new(guest, account, shared.slicing.clone()).for_call(meter)
+}
+
+/// Does a guest's work, and tells the pool whenever the guest waits for the host.
+async fn enter_and_report(
+    container: Arc<Container>,
+    start: Start,
+    work: Work,
+) -> wasmtime::Result<Done> {
+    let library = library(&container);
+    let meter = Arc::clone(&work.meter);
+    let mut guest = pin!(enter(start, work));
+    let mut wakes = WakeTracker::default();
+    let mut suspension = None;
+    poll_fn(|cx| {
+        drop(suspension.take());
+        let mut tracked = Context::from_waker(wakes.waker(cx.waker()));
+        let polled = guest.as_mut().poll(&mut tracked);
+        // A guest whose slice has ended wakes itself.
+        let is_waiting = polled.is_pending() && !wakes.is_due(cx.waker());
+        // A further call would need memory too, and the node's last instances are for other pods.
+        if is_waiting && meter.awaited_memory().is_none() && !library.instances().are_scarce() {
+            suspension = Some(library.pool.suspend());
+        }
+        polled
+    })
+    .await
 }
 
 /// Keeps the current tracing span and subscriber on whichever thread polls the future.

@@ -34,6 +34,8 @@ pub(super) enum PodError {
     TooManyOpenFiles,
     #[error("create the pod's directory: {0}")]
     CreateDirectory(io::Error),
+    #[error("files need a data directory or a writable temporary directory (TMPDIR)")]
+    NoDisk,
     #[error("the pod has no sandbox")]
     NoSandbox,
     #[error("container {0} not found")]
@@ -82,6 +84,10 @@ pub(super) enum PodError {
     },
     #[error("the component {name:.64}: {cause}")]
     Component { name: String, cause: Box<PodError> },
+    #[error(
+        "a pod that is denied entry-points is only for components that export nothing but functions"
+    )]
+    EntryPointsDenied,
     #[error("its program has no SHA-256 digest")]
     InvalidDigest,
     #[error("it exports no handler of wasi:http 0.2 or 0.3")]

@@ -65,6 +65,12 @@ pub enum LibraryError {
          wasi:cli/run nor an HTTP handler"
     )]
     NotLibrary(&'static str),
+    /// The image is not a component.
+    #[error(
+        "it is a core module, but must be a component; build it for the target wasm32-wasip2, or \
+         convert it with `wasm-tools component new`"
+    )]
+    CoreModule,
     /// The node does not offer these interfaces, or these functions of an interface.
     #[error("it has imports that this node does not offer: {}", listed(.0))]
     MissingImports(Vec<String>),
@@ -77,7 +83,7 @@ pub enum LibraryError {
 }
 
 impl LibraryError {
-    fn unavailable(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+    pub(super) fn unavailable(error: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Unavailable(wasmtime::Error::new(error))
     }
 
@@ -147,13 +153,8 @@ async fn check(
     match &code.linked {
         Ok(Linked::Library(pre)) => Ok(CheckedLibrary {
             pre: pre.clone(),
-            restricted_imports: compiler.restricted_imports(&program),
-            host_imports: program
-                .imports()
-                .iter()
-                .filter(|name| compiler.interfaces().is_from_host(name))
-                .cloned()
-                .collect(),
+            restricted_imports: compiler.restricted_imports(program.imports()),
+            host_imports: compiler.host_imports(program.imports()),
         }),
         // An application format has converted the image.
         Ok(_) => Err(LibraryError::NotLibrary("a command or a service")),
@@ -178,6 +179,6 @@ fn find_library(shared: &Shared, name: &str) -> Result<Image, LibraryError> {
     } else if inspection.component {
         Err(LibraryError::NotLibrary(inspection.world()))
     } else {
-        Err(LibraryError::NotLibrary("a core module"))
+        Err(LibraryError::CoreModule)
     }
 }
