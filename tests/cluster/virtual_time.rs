@@ -423,5 +423,6 @@ mod machine_faults;
 mod modules;
 mod network;
 mod network_faults;
+mod plans;
 mod replay;
 mod webhooks;

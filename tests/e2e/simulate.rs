@@ -136,6 +136,8 @@ fn a_simulation_that_cannot_run_exits_with_2_and_reports_no_bug() {
         ),
         ("-f app.yaml --faults fire", "the kinds are partition"),
         ("-f app.yaml --plan 'pause db at 1s'", "needs a duration"),
+        ("-f app.yaml --cpu-speed 0", "from 1 to 1000"),
+        ("-f app.yaml --update db", "OLD=NEW"),
         ("-f app.yaml --nodes 2", "1, 3, 5 or 7"),
         ("-f app.yaml --duration 0s", "longer than zero"),
         ("-f app.yaml --seed 1 --seeds 2", "cannot be used with"),

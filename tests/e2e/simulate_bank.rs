@@ -76,7 +76,7 @@ fn check_is_found(bug: &str, kind: &str) {
     // With the right kind, many seeds fail. Early faults keep the failing runs short.
     let faults = format!("--faults {kind} --duration 4s --seeds 30");
     let options = format!("-f {file} -f app.yaml --check job/verify --logs {faults}");
-    let found = simulate(&user, &options);
+    let found = simulate(&user, &format!("{options} --report run.html"));
     assert_eq!(found.code, Some(1), "{found:?}");
     let verdict = found.stdout.lines().next().unwrap_or_default();
     assert!(
@@ -86,6 +86,17 @@ fn check_is_found(bug: &str, kind: &str) {
     // Seed 0 is the run without faults.
     assert!(!verdict.starts_with("seed 0 "), "{found:?}");
     assert!(!found.stdout.contains("plan: no faults"), "{found:?}");
+
+    assert!(found.stdout.contains("\" from verify-"), "{found:?}");
+    let page = fs::read_to_string(user.path("run.html")).expect("there is a report");
+    for part in [
+        ">db-2<",
+        "balance is ",
+        "<line class=\"message\"",
+        ">FAULT ",
+    ] {
+        assert!(page.contains(part), "the page lacks {part}");
+    }
 
     let Some((_, replay)) = found.stdout.rsplit_once("replay: coracle simulate ") else {
         panic!("there is no replay command: {found:?}");
@@ -100,6 +111,7 @@ fn the_correct_bank_survives_every_kind_of_fault() {
     let options = "-f app.yaml --check job/verify --seeds 12";
     let report = simulate(&user, options).ok();
     assert!(report.starts_with("12 seeds pass, with "), "{report}");
+    assert!(!report.contains("a message was lost: never"), "{report}");
 }
 
 fn a_partition_reveals_the_lost_update() {

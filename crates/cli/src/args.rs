@@ -286,6 +286,8 @@ pub(crate) enum ParseError {
     Variable,
     #[error("expected NAME=FILE")]
     ImageFile,
+    #[error("expected two images as OLD=NEW")]
+    Update,
     #[error("expected job/NAME, NAMESPACE/job/NAME or `crash`")]
     Check,
     #[error(

@@ -12,8 +12,9 @@ pub use coracle_runtime::{
 };
 #[cfg(feature = "simulation")]
 pub use coracle_simulation::{
-    CheckResult, Detail, FaultKind, Finding, Occurrences, ParseFaultKindError, Plan, PlanError,
-    PlannedFault, Progress, SimulationError, Summary,
+    CheckResult, Detail, Disruption, Exercise, FaultKind, Finding, Occurrences,
+    ParseFaultKindError, Plan, PlanError, PlannedFault, Progress, SimulationError, Summary,
+    Trigger,
 };
 
 #[cfg(feature = "simulation")]

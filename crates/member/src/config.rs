@@ -78,6 +78,11 @@ pub struct ClusterConfig {
     pub seed: Option<u64>,
     pub records_trace: bool,
     pub shuffles_guests: bool,
+    /// How many times faster than usual guests compute under virtual time.
+    pub cpu_speed: Option<std::num::NonZeroU32>,
+    /// Whether containers restart with little or no backoff, so that a simulation sees many
+    /// recoveries.
+    pub restarts_quickly: bool,
     pub images: Vec<Image>,
     pub capacity: Option<Capacity>,
     /// The host's functions, each with its image name exactly as the host wrote it.

@@ -46,6 +46,7 @@ use coracle_replica::reconciler::Reconciler;
 use coracle_replica::replica::Replica;
 use coracle_replica::supervisor::{MemberCommand, Supervisor, watched};
 use coracle_replica::{Error, ErrorKind};
+use coracle_runtime::activity::ActivityFeed;
 use coracle_sandbox::virtual_disk::{NodeDisk, VirtualDisks};
 use coracle_server::admit::Gate;
 use coracle_server::api_server::ApiServer;
@@ -96,6 +97,7 @@ pub struct Process {
     pub nodes: Arc<Nodes>,
     pub images: Arc<Images>,
     pub logs: Arc<LogStore>,
+    pub activity: ActivityFeed,
     pub(crate) open_ports: Arc<OpenPorts>,
     pub(crate) traffic: Arc<Traffic>,
     /// `None` if tracing is off.

@@ -22,6 +22,7 @@ use coracle_raft::MemberId;
 use coracle_replica::clock::Clock;
 use coracle_replica::member_file::MemberFile;
 use coracle_replica::{Error, ErrorKind};
+use coracle_runtime::activity::ActivityFeed;
 use coracle_sandbox::virtual_disk::VirtualDisks;
 use coracle_server::audit::AuditLog;
 use coracle_server::http;
@@ -148,12 +149,14 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
             let helpers = None;
             Arc::new(Privileged::new(helpers))
         };
+        let activity = ActivityFeed::default();
         let has_virtual_disks = clock.is_virtual() && options.has_node();
         let virtual_disks = has_virtual_disks
-            .then(|| virtual_disks(&clock, &rng))
+            .then(|| virtual_disks(&clock, &rng, &activity))
             .transpose()?;
         // The network has a generator of its own, so that it changes none of the members' numbers.
-        let network_faults = is_virtual.then(|| NetworkFaults::new(Rng::seeded(!seed).fork()));
+        let network_faults =
+            is_virtual.then(|| NetworkFaults::new(Rng::seeded(!seed).fork(), activity.clone()));
         let (orders, taken) = mpsc::channel(ORDERS_MAX);
         let process = Arc::new(Process {
             #[cfg(all(feature = "daemon", target_os = "linux"))]
@@ -168,6 +171,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
             nodes: Arc::default(),
             images: Arc::default(),
             logs: Arc::default(),
+            activity,
             traffic: Arc::default(),
             tracer,
             network_faults: network_faults.map(Arc::new),
@@ -186,7 +190,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
             process.logs.persist_in(&directory.join("logs"))?;
         }
         if process.settings.records_trace {
-            process.logs.record_trace();
+            process.logs.record_trace(process.activity.clone());
         }
         process.connect(address)?;
         let cluster = start_members(process, listeners).await?;
@@ -199,11 +203,12 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
 }
 
 /// Creates the disks of the real nodes under virtual time.
-fn virtual_disks(clock: &Clock, rng: &Rng) -> Result<VirtualDisks, Error> {
+fn virtual_disks(clock: &Clock, rng: &Rng, activity: &ActivityFeed) -> Result<VirtualDisks, Error> {
     // Derive a different seed from a copy, so that the disks change none of the members' numbers.
     let rng = Rng::seeded(!rng.clone().next_u64());
     let clock = clock.clone();
-    VirtualDisks::new(rng, Box::new(move || clock.now().mono)).map_err(|source| {
+    let now = Box::new(move || clock.now().mono);
+    VirtualDisks::new(rng, now, activity.clone()).map_err(|source| {
         Error::new(ErrorKind::Runtime, "cannot create a directory for volumes").because(source)
     })
 }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_base::{Instant, Rng};
+use coracle_runtime::activity::ActivityFeed;
 use coracle_runtime::{
     ByteStream, Connecting, FaultId, FaultTarget, Link, OpenError, ResetFlag, WorkloadFault,
 };
@@ -48,9 +49,9 @@ pub struct NetworkFaults {
 
 impl NetworkFaults {
     /// Creates a network without faults. Call this within the cluster's async runtime.
-    pub fn new(rng: Rng) -> Self {
+    pub fn new(rng: Rng, activity: ActivityFeed) -> Self {
         Self {
-            rules: Mutex::new(Rules::new(rng)),
+            rules: Mutex::new(Rules::new(rng, activity)),
             streams: OpenStreams::default(),
             origin: tokio::time::Instant::now(),
             tasks: Handle::current(),

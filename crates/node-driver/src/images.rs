@@ -524,6 +524,7 @@ mod wasm {
         pub stack: Option<u64>,
         pub placement: Placement,
         pub shuffles_guests: bool,
+        pub cpu_speed: Option<std::num::NonZeroU32>,
         /// The store from the node's previous start, if it was retained.
         pub images: Option<Arc<ImageStore>>,
         pub virtual_disk: Option<NodeDisk>,
@@ -550,6 +551,7 @@ mod wasm {
             stack,
             placement,
             shuffles_guests,
+            cpu_speed,
             images,
             virtual_disk,
             volumes,
@@ -571,6 +573,7 @@ mod wasm {
         options.placement = placement;
         options.volumes = volumes;
         options.shuffles_guests = shuffles_guests;
+        options.cpu_speed = cpu_speed.unwrap_or(options.cpu_speed);
         options.images = images;
         options.virtual_disk = virtual_disk;
         options.memory = memory;

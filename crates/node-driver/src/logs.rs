@@ -16,6 +16,7 @@ use coracle_api::Uid;
 use coracle_base::Timestamp;
 use coracle_os::watch;
 use coracle_replica::Error;
+use coracle_runtime::activity::ActivityFeed;
 use coracle_runtime::{ContainerId, Exit, LogStream};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -116,8 +117,8 @@ impl LogStore {
     }
 
     /// Also records a trace of the pods that start from now on.
-    pub fn record_trace(&self) {
-        self.recorder.get_or_init(Recorder::start);
+    pub fn record_trace(&self, activity: ActivityFeed) {
+        self.recorder.get_or_init(|| Recorder::start(activity));
     }
 
     /// Returns the trace so far, which is empty unless it is being recorded.

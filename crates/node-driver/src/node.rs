@@ -454,7 +454,7 @@ impl Effects {
         if let RuntimeCommand::CreateSandbox(sandbox) = &command
             && let Some(recorder) = self.logs.recorder()
         {
-            recorder.add_pod(sandbox);
+            recorder.add_pod(sandbox, &node);
         }
         let RuntimeCommand::PullImage {
             pull, owner, image, ..

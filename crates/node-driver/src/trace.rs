@@ -6,7 +6,8 @@ use std::fmt;
 use std::time::Duration;
 
 use coracle_api::Uid;
-use coracle_runtime::{ContainerId, Sandbox};
+use coracle_runtime::activity::{Activity, ActivityFeed, Traced};
+use coracle_runtime::{ContainerId, FaultTarget, Sandbox};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use tokio::time::Instant;
@@ -127,6 +128,7 @@ impl fmt::Display for TraceEntry {
 #[derive(Debug)]
 pub(crate) struct Recorder {
     origin: Instant,
+    activity: ActivityFeed,
     recording: Mutex<Recording>,
 }
 
@@ -149,15 +151,20 @@ struct TracedPod {
 }
 
 impl Recorder {
-    pub(crate) fn start() -> Self {
+    pub(crate) fn start(activity: ActivityFeed) -> Self {
         Self {
+            activity,
             origin: Instant::now(),
             recording: Mutex::default(),
         }
     }
 
     /// Records the containers of this pod from now on.
-    pub(crate) fn add_pod(&self, sandbox: &Sandbox) {
+    pub(crate) fn add_pod(&self, sandbox: &Sandbox, node: &str) {
+        self.activity.report(|| Activity::Placed {
+            pod: FaultTarget::pod_in(&sandbox.namespace, &sandbox.name),
+            node: node.to_owned(),
+        });
         let new = || TracedPod {
             namespace: sandbox.namespace.clone(),
             name: sandbox.name.clone(),
@@ -199,6 +206,15 @@ impl Recorder {
             }
             TraceKind::Output(_) | TraceKind::Trapped(_) => {}
         }
+        self.activity.report(|| Activity::Traced {
+            pod: FaultTarget::pod_in(&pod.namespace, &pod.name),
+            entry: match kind {
+                TraceKind::Started => Traced::Start,
+                TraceKind::Output(_) => Traced::Line,
+                TraceKind::Trapped(_) => Traced::Trap,
+                TraceKind::Exited { code, .. } => Traced::Exit { code },
+            },
+        });
         let entry = TraceEntry {
             time: self.origin.elapsed(),
             namespace: pod.namespace.clone(),

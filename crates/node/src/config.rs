@@ -167,9 +167,22 @@ pub struct NodeConfig {
     /// The maximum crash loop backoff (`crashLoopBackOff.maxContainerRestartPeriod`), from 1 to 300
     /// seconds.
     pub crash_loop_max: Duration,
+    /// Until a container has restarted this often, it skips the backoff if it was killed from
+    /// outside the node. This is zero in Kubernetes.
+    pub quick_restarts_max: u32,
 }
 
+/// How often a simulation restarts a killed container without backoff. A program that exits with
+/// 137 looks the same, and would otherwise keep the virtual clock from advancing.
+const QUICK_RESTARTS_MAX: u32 = 256;
+
 impl NodeConfig {
+    /// Shortens the crash loop backoff to a second, and skips it after a kill.
+    pub fn restart_quickly(&mut self) {
+        self.crash_loop_max = Duration::from_secs(1);
+        self.quick_restarts_max = QUICK_RESTARTS_MAX;
+    }
+
     /// Creates a configuration with one core, 1 GiB, the pod range 10.42.0.0/24 and the address
     /// 127.0.0.1.
     pub fn new(name: impl Into<String>) -> Self {
@@ -207,6 +220,7 @@ impl NodeConfig {
             follows_object: false,
             checkpoints: true,
             crash_loop_max: Duration::from_mins(5),
+            quick_restarts_max: 0,
         }
     }
 

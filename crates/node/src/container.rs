@@ -753,6 +753,10 @@ impl Container {
         if !self.is_alive() || self.instance != Some(id.instance) {
             return;
         }
+        let is_killed = exit.code == Exit::KILLED && exit.reason.is_none() && self.stop.is_none();
+        if is_killed && id.instance < context.shared.config.quick_restarts_max {
+            self.crash_loop.restart();
+        }
         let reason = reasons::exit_reason(&exit);
         let falls_back = self.spec.fields().termination_message_policy() == "FallbackToLogsOnError";
         let message = exit.message.filter(|message| !message.is_empty());

@@ -1,6 +1,7 @@
 //! The embedder's options for the runtime.
 
 use std::fmt;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -61,6 +62,8 @@ pub struct WasmOptions {
     /// Whether the seed of [`Placement::Inline`] also varies the order of runnable guests, the
     /// length of their slices, and small delays. Threads are scheduled by the operating system.
     pub shuffles_guests: bool,
+    /// How many times faster than a regular virtual core the guests of [`Placement::Inline`] run.
+    pub cpu_speed: NonZeroU32,
     /// The number of threads for services, at least 1. Other guests get the same number again. The
     /// default is one per core.
     pub guest_threads: usize,
@@ -119,6 +122,7 @@ impl Default for WasmOptions {
             code_cache: None,
             placement: Placement::Threads,
             shuffles_guests: false,
+            cpu_speed: NonZeroU32::MIN,
             guest_threads: cores,
             max_instances: 1_000,
             stack_bytes: 4 << 20,
@@ -148,6 +152,7 @@ impl fmt::Debug for WasmOptions {
             .field("code_cache", &self.code_cache)
             .field("placement", &self.placement)
             .field("shuffles_guests", &self.shuffles_guests)
+            .field("cpu_speed", &self.cpu_speed)
             .field("guest_threads", &self.guest_threads)
             .field("max_instances", &self.max_instances)
             .field("stack_bytes", &self.stack_bytes)

@@ -150,6 +150,7 @@ impl WasmRuntime {
             Placement::Inline { wall, seed } => {
                 let mut inline = Inline::new(wall, seed);
                 inline.shuffles_guests = options.shuffles_guests;
+                inline.cpu_speed = options.cpu_speed;
                 (Slicing::Fuel, Some(inline))
             }
         };

@@ -56,6 +56,9 @@ pub enum WorkloadFault {
     DatagramDuplication { link: Link, percent: u8 },
     /// This percentage of datagrams, from 1 to 100, is overtaken by later ones.
     DatagramReordering { link: Link, percent: u8 },
+    /// This percentage of the segments of connections, from 1 to 100, arrives in two pieces. The
+    /// second comes a few milliseconds later.
+    SplitSegments { link: Link, percent: u8 },
     /// The open connections are reset, and the data in flight is lost. Until the fault is healed,
     /// each new connection is reset at a random point, such as between a request and its response.
     Reset(Link),
@@ -74,4 +77,47 @@ pub enum WorkloadFault {
     DiskErrors { target: FaultTarget, percent: u8 },
     /// Writes of the target that need more space fail.
     DiskFull(FaultTarget),
+    /// This percentage of the target's syncs, from 1 to 100, fails with an I/O error and drops the
+    /// file's unsynced writes, so that a later sync cannot save them.
+    SyncErrors { target: FaultTarget, percent: u8 },
+    /// This percentage of the target's writes across a sector boundary, from 1 to 100, stops at
+    /// such a boundary.
+    ShortWrites { target: FaultTarget, percent: u8 },
+    /// If the target crashes, an unsynced append may end at any byte, and be followed by garbage.
+    TornAppends(FaultTarget),
+    /// If the target crashes, it may lose all changes to names since the last sync of a directory,
+    /// even if it has synced the files.
+    LostNames(FaultTarget),
+}
+
+/// The part of a cluster that carries out a fault.
+#[derive(Clone, Copy, Debug)]
+pub enum FaultScope<'a> {
+    Network(&'a Link),
+    Machine(&'a FaultTarget),
+    Disk(&'a FaultTarget),
+}
+
+impl<'a> FaultScope<'a> {
+    pub fn of(fault: &'a WorkloadFault) -> Self {
+        match fault {
+            WorkloadFault::Partition(link)
+            | WorkloadFault::Latency { link, .. }
+            | WorkloadFault::DatagramLoss { link, .. }
+            | WorkloadFault::DatagramDuplication { link, .. }
+            | WorkloadFault::DatagramReordering { link, .. }
+            | WorkloadFault::SplitSegments { link, .. }
+            | WorkloadFault::Reset(link)
+            | WorkloadFault::Silence(link) => Self::Network(link),
+            WorkloadFault::Crash(target)
+            | WorkloadFault::Pause(target)
+            | WorkloadFault::ClockSkew { target, .. } => Self::Machine(target),
+            WorkloadFault::DiskErrors { target, .. }
+            | WorkloadFault::DiskFull(target)
+            | WorkloadFault::SyncErrors { target, .. }
+            | WorkloadFault::ShortWrites { target, .. }
+            | WorkloadFault::TornAppends(target)
+            | WorkloadFault::LostNames(target) => Self::Disk(target),
+        }
+    }
 }

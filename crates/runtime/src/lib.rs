@@ -15,6 +15,7 @@ use coracle_api::Uid;
 use coracle_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
+pub mod activity;
 pub mod budget;
 mod database;
 mod error;
@@ -36,7 +37,9 @@ pub use database::{
     DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, SqlCounters, SqlRows, SqlValue,
 };
 pub use error::RuntimeError;
-pub use fault::{FaultId, FaultTarget, InvalidFault, Link, ParseFaultError, WorkloadFault};
+pub use fault::{
+    FaultId, FaultScope, FaultTarget, InvalidFault, Link, ParseFaultError, WorkloadFault,
+};
 pub use http_usage::HttpUsage;
 pub use image::{DiskUsage, ImageError, ImageInfo, Login, PullId, PullPolicy, StoredImage};
 pub use image_access::ImageAccess;

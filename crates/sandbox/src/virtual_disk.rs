@@ -19,12 +19,14 @@ use std::{fmt, io};
 use coracle_base::{Instant, Rng};
 use coracle_disk::directories;
 use coracle_os::names::unique_prefix;
+use coracle_runtime::activity::{Activity, ActivityFeed, Loss};
 use coracle_runtime::{FaultId, FaultTarget, WorkloadFault};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use self::pod::Pod;
 pub use self::pod::{PodDisk, Running};
+use self::unsynced::Weaknesses;
 pub(crate) use self::volume::Medium;
 use self::volume::Volume;
 use crate::attributes::InodeTable;
@@ -39,6 +41,7 @@ pub struct VirtualDisks(Arc<Shared>);
 struct Shared {
     directory: TempDir,
     clock: DiskClock,
+    activity: ActivityFeed,
     inode_table: InodeTable,
     state: Mutex<State>,
 }
@@ -56,6 +59,32 @@ impl Shared {
     fn now(&self) -> Instant {
         (self.clock)()
     }
+
+    fn report_losses(&self, target: &FaultTarget, losses: Vec<Loss>) {
+        for loss in losses {
+            self.activity.report(|| Activity::Loss {
+                target: target.clone(),
+                loss,
+            });
+        }
+    }
+
+    /// Returns how a volume behaves in a crash, given its node and the pods that mount it.
+    fn weaknesses(&self, users: &[FaultTarget]) -> Weaknesses {
+        let mut weaknesses = Weaknesses::default();
+        for fault in self.state.lock().faults.values() {
+            match fault {
+                WorkloadFault::TornAppends(target) => {
+                    weaknesses.tears_appends |= users.contains(target);
+                }
+                WorkloadFault::LostNames(target) => {
+                    weaknesses.loses_names |= users.contains(target);
+                }
+                _ => {}
+            }
+        }
+        weaknesses
+    }
 }
 
 impl fmt::Debug for Shared {
@@ -72,7 +101,7 @@ impl VirtualDisks {
     /// # Errors
     ///
     /// Fails if the temporary directory cannot be created.
-    pub fn new(rng: Rng, clock: DiskClock) -> io::Result<Self> {
+    pub fn new(rng: Rng, clock: DiskClock, activity: ActivityFeed) -> io::Result<Self> {
         let directory = TempDir::with_prefix(unique_prefix("coracle-disks"))?;
         directories::create_private_dir(directory.path())?;
         let state = State {
@@ -84,6 +113,7 @@ impl VirtualDisks {
         Ok(Self(Arc::new(Shared {
             directory,
             clock,
+            activity,
             inode_table: InodeTable::default(),
             state: Mutex::new(state),
         })))
@@ -98,7 +128,7 @@ impl VirtualDisks {
         }
     }
 
-    /// Begins a [`WorkloadFault::DiskErrors`] or a [`WorkloadFault::DiskFull`].
+    /// Begins a fault of a disk.
     pub fn inject(&self, id: FaultId, fault: WorkloadFault) {
         self.0.state.lock().faults.insert(id, fault);
     }
@@ -125,11 +155,11 @@ impl VirtualDisks {
         }
         let mut result = Ok(());
         for (directory, volume) in volumes {
+            let mounts = |pod: &&Arc<Pod>| pod.volumes.lock().contains(&directory);
             let is_affected = match target {
                 FaultTarget::Node(node) => volume.node == *node,
                 // No real failure could take data away from under a pod that keeps running.
                 FaultTarget::Pod { .. } => {
-                    let mounts = |pod: &&Arc<Pod>| pod.volumes.lock().contains(&directory);
                     crashed.iter().any(mounts) && !pods.iter().any(|pod| pod.is_using(&directory))
                 }
             };
@@ -137,7 +167,13 @@ impl VirtualDisks {
                 continue;
             }
             let outcome = match (volume.medium, target) {
-                (Medium::Disk, _) => volume.lose_unsynced(self.0.now()),
+                (Medium::Disk, _) => {
+                    let mounting = crashed.iter().copied().filter(mounts);
+                    let mut users: Vec<FaultTarget> = mounting.map(|pod| pod.target()).collect();
+                    users.push(FaultTarget::node(&volume.node));
+                    let lost = volume.lose_unsynced(self.0.now(), self.0.weaknesses(&users));
+                    lost.map(|losses| self.0.report_losses(&users[0], losses))
+                }
                 (Medium::Memory, FaultTarget::Node(_)) => volume.clear(),
                 (Medium::Memory, FaultTarget::Pod { .. }) => Ok(()),
             };

@@ -2,6 +2,8 @@
 //!
 //! A run has a cluster of its own, so every workload in it belongs to the application.
 
+pub(crate) mod workload;
+
 use coracle_api::resources::{
     DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
     STATEFUL_SETS,
@@ -9,9 +11,11 @@ use coracle_api::resources::{
 use coracle_api::typed::{Container, Pod, Volume};
 use coracle_api::{GroupResource, Object, ObjectKey, Uid};
 use coracle_manifest::condition::{self, Condition, Progress};
-use coracle_runtime::{FaultTarget, WorkloadFault, canonical_image_name};
+use coracle_runtime::{FaultTarget, canonical_image_name};
 use coracle_store::View;
 
+use self::workload::Workload;
+use crate::disruption::Disruption;
 use crate::kind::FaultKind;
 use crate::plan::Plan;
 
@@ -85,6 +89,7 @@ pub(crate) struct Topology {
     /// The pods of the Jobs that are checks.
     pub(crate) checks: Vec<PlacedPod>,
     nodes: Vec<FaultTarget>,
+    pub(crate) workloads: Vec<Workload>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,14 +100,23 @@ pub(crate) struct PlacedPod {
     /// Whether the pod has a volume that it can write to.
     pub(crate) has_volume: bool,
     /// Whether the pod runs a function of the host instead of WebAssembly.
-    is_function: bool,
+    pub(crate) is_function: bool,
+    /// The workload that can replace the pod without a loss of data.
+    pub(crate) workload: Option<Workload>,
 }
 
 impl PlacedPod {
     pub(crate) fn can_suffer(&self, kind: FaultKind) -> bool {
         match kind {
-            FaultKind::DiskErrors | FaultKind::DiskFull => self.has_volume && !self.is_function,
+            FaultKind::DiskErrors
+            | FaultKind::DiskFull
+            | FaultKind::SyncErrors
+            | FaultKind::ShortWrites
+            | FaultKind::TornAppends
+            | FaultKind::LostNames => self.has_volume && !self.is_function,
             FaultKind::Pause | FaultKind::ClockSkew => !self.is_function,
+            FaultKind::Eviction => self.workload.is_some(),
+            FaultKind::Scaling => self.workload.as_ref().is_some_and(Workload::can_shrink),
             _ => true,
         }
     }
@@ -122,6 +136,8 @@ pub(crate) enum TargetError {
     Unknown { target: FaultTarget, known: String },
     #[error("`{0}` would hit a check's pod, of which only the network may fail")]
     HitsCheck(String),
+    #[error("`{0}` applies to no workload of the manifest")]
+    NoWorkload(String),
 }
 
 impl Topology {
@@ -136,6 +152,7 @@ impl Topology {
             nodes: nodes
                 .map(|node| FaultTarget::node(&*node.key().name))
                 .collect(),
+            workloads: Workload::all(view),
             ..Self::default()
         };
         for object in view.list(&PODS, None) {
@@ -151,6 +168,7 @@ impl Topology {
                 owner: owners.first().map(|owner| owner.uid.clone()),
                 has_volume: pod.spec().volumes().any(is_writable),
                 is_function: pod.spec().containers().any(is_function),
+                workload: Workload::replacing(view, object),
             };
             if checks.contains(&placed.target) {
                 topology.checks.push(placed);
@@ -179,28 +197,25 @@ impl Topology {
     /// Rejects a fault that would have no effect, or that would make a check fail by itself.
     pub(crate) fn check(&self, plan: &Plan) -> Result<(), TargetError> {
         for planned in plan.faults() {
-            match &planned.fault {
-                WorkloadFault::Partition(link)
-                | WorkloadFault::Reset(link)
-                | WorkloadFault::Silence(link)
-                | WorkloadFault::Latency { link, .. }
-                | WorkloadFault::DatagramLoss { link, .. }
-                | WorkloadFault::DatagramDuplication { link, .. }
-                | WorkloadFault::DatagramReordering { link, .. } => {
-                    self.check_exists(&link.from)?;
-                    link.to.iter().try_for_each(|to| self.check_exists(to))?;
-                }
-                WorkloadFault::Crash(target)
-                | WorkloadFault::Pause(target)
-                | WorkloadFault::DiskFull(target)
-                | WorkloadFault::ClockSkew { target, .. }
-                | WorkloadFault::DiskErrors { target, .. } => {
-                    self.check_exists(target)?;
-                    if self.covers_check(target) {
-                        return Err(TargetError::HitsCheck(planned.fault.to_string()));
-                    }
-                }
+            self.check_fault(&planned.fault)?;
+            if let Some(trigger) = &planned.trigger {
+                self.check_exists(&trigger.pod)?;
             }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_fault(&self, fault: &Disruption) -> Result<(), TargetError> {
+        for target in fault.targets() {
+            self.check_exists(target)?;
+            if !fault.is_on_network() && self.covers_check(target) {
+                return Err(TargetError::HitsCheck(fault.to_string()));
+            }
+        }
+        if !matches!(fault, Disruption::Fault(_))
+            && workload::requests(fault, &self.workloads).is_empty()
+        {
+            return Err(TargetError::NoWorkload(fault.to_string()));
         }
         Ok(())
     }
@@ -231,6 +246,7 @@ impl Topology {
             owner: Some(owner.into()),
             has_volume: true,
             is_function: false,
+            workload: Some(Workload::example()),
         };
         Self {
             pods: vec![
@@ -240,6 +256,7 @@ impl Topology {
             ],
             checks: vec![pod("verify-x", "a", "verify")],
             nodes: ["a", "b", "c"].map(FaultTarget::node).into(),
+            workloads: vec![Workload::example()],
         }
     }
 }
@@ -266,7 +283,17 @@ mod tests {
             "the plan names db-3, but the targets are db-0, db-1, db-2, verify-x, node/a, \
              node/b, node/c"
         );
-        for plan in ["crash verify-x at 1s", "pause node/a at 1s for 1s"] {
+        for plan in [
+            "update web:1 to web:2 at 1s",
+            "scale deployment/db to 1 at 1s for 1s",
+        ] {
+            assert!(check(plan).unwrap().contains("applies to no workload"));
+        }
+        for plan in [
+            "crash verify-x at 1s",
+            "evict verify-x at 1s",
+            "pause node/a at 1s for 1s",
+        ] {
             assert!(check(plan).unwrap().contains("would hit a check's pod"));
         }
     }

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-/// A kind of `WorkloadFault`. Its name in text is in kebab case, such as `clock-skew`.
+/// A kind of fault. Its name in text is in kebab case, such as `clock-skew`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum FaultKind {
@@ -31,6 +31,22 @@ pub enum FaultKind {
     DiskErrors,
     /// The disk of a pod with a writable volume is full.
     DiskFull,
+    /// Some syncs of a pod with a writable volume fail, and drop the data that they should save.
+    SyncErrors,
+    /// Some writes of a pod with a writable volume stop early.
+    ShortWrites,
+    /// A crash can leave an append cut off at any byte, or garbage. This needs [`Self::Crash`].
+    TornAppends,
+    /// A crash can lose names until a directory is synced. This needs [`Self::Crash`].
+    LostNames,
+    /// What a program writes to a connection arrives in pieces.
+    SplitSegments,
+    /// A pod is evicted, and its workload replaces it.
+    Eviction,
+    /// A workload has one replica less or more for a while.
+    Scaling,
+    /// Workloads roll out another image. This needs `Simulation::update`.
+    Update,
 }
 
 impl FaultKind {
@@ -48,6 +64,14 @@ impl FaultKind {
         Self::ClockSkew,
         Self::DiskErrors,
         Self::DiskFull,
+        Self::SyncErrors,
+        Self::ShortWrites,
+        Self::TornAppends,
+        Self::LostNames,
+        Self::SplitSegments,
+        Self::Eviction,
+        Self::Scaling,
+        Self::Update,
     ];
 
     fn name(self) -> &'static str {
@@ -64,6 +88,14 @@ impl FaultKind {
             Self::ClockSkew => "clock-skew",
             Self::DiskErrors => "disk-errors",
             Self::DiskFull => "disk-full",
+            Self::SyncErrors => "sync-errors",
+            Self::ShortWrites => "short-writes",
+            Self::TornAppends => "torn-appends",
+            Self::LostNames => "lost-names",
+            Self::SplitSegments => "split-segments",
+            Self::Eviction => "eviction",
+            Self::Scaling => "scaling",
+            Self::Update => "update",
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Runs an application under many seeds with faults, and shrinks the first failure.
 //! `coracle::simulation::Simulation` is the public entry point.
 //!
-//! Read the modules in this order. Only `run` and `pool` use a cluster, a clock or a thread.
+//! Read the modules in this order. Only `run`, `watcher` and `pool` use a cluster, a clock or a
+//! thread.
 //!
 //! | module | holds |
 //! | --- | --- |
@@ -10,12 +11,16 @@
 //! | `pool` | the threads of the runs, and the detection of a run that stands still |
 //! | `run` | one run: a new cluster, the application, a plan and the checks |
 //! | `application` | what a run reads from the cluster: readiness, and the targets of faults |
-//! | `plan`, `kind`, `planner` | faults with their times, and the plan of a seed |
+//! | `disruption`, `trigger`, `plan` | faults, the calls that they wait for, and their times |
+//! | `kind`, `planner` | the plan of a seed |
+//! | `watcher` | what the pods do during a run, and the triggers that this fires |
 //! | `shrink` | the search for a smaller plan |
-//! | `situation` | the situations that programs mark, and how often each has occurred |
-//! | `problem`, `timeline`, `report` | the ways to fail, and their text |
+//! | `situation`, `exercise` | the evidence: what programs mark, and what the faults have caused |
+//! | `problem`, `timeline`, `report` | the ways to fail, and their text and picture |
 
 mod application;
+mod disruption;
+mod exercise;
 mod job;
 mod kind;
 mod plan;
@@ -29,10 +34,15 @@ mod search;
 mod shrink;
 mod situation;
 mod timeline;
+mod trigger;
+mod watcher;
 
+pub use disruption::Disruption;
+pub use exercise::Exercise;
 pub use kind::{FaultKind, ParseFaultKindError};
 pub use plan::{Plan, PlanError, PlannedFault};
 pub use report::{Detail, Finding, Progress, SimulationError, Summary};
 pub use scenario::{CheckResult, Closure, Driver, Options};
 pub use search::simulate;
 pub use situation::Occurrences;
+pub use trigger::Trigger;

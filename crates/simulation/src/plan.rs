@@ -5,10 +5,13 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use coracle_base::{exact_duration, parse_duration};
-use coracle_runtime::{FaultTarget, InvalidFault, ParseFaultError, WorkloadFault};
+use coracle_runtime::{FaultTarget, InvalidFault, ParseFaultError};
+
+use crate::disruption::Disruption;
+use crate::trigger::{Call, TRIGGER_WAIT, Trigger};
 
 /// The maximum number of faults in a plan. A report prints them all.
-const FAULTS_MAX: usize = 64;
+pub(crate) const FAULTS_MAX: usize = 1_024;
 /// The limit on every time in a plan or an option. It keeps their sums far from an overflow.
 pub(crate) const TIME_MAX: Duration = Duration::from_hours(24);
 /// The words for an empty plan.
@@ -18,47 +21,61 @@ const NO_FAULTS: &str = "no faults";
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PlannedFault {
     /// What happens.
-    pub fault: WorkloadFault,
+    pub fault: Disruption,
     /// When it is injected, up to 24 hours. Time zero is when the application is ready and the
     /// checks have started.
     pub at: Duration,
-    /// How much later it is healed, up to 24 hours. This is zero for a pod's crash and for silenced
-    /// connections, which have nothing to heal.
+    /// The calls that it waits for from then on. If they take more than 5 seconds, it is not
+    /// injected.
+    pub trigger: Option<Trigger>,
+    /// How much later it is healed, up to 24 hours. This is zero for a pod's crash, silenced
+    /// connections, an eviction and an update, which have nothing to heal.
     pub duration: Duration,
 }
 
 impl PlannedFault {
+    /// Returns the latest time at which the fault may be healed.
     pub(crate) fn end(&self) -> Duration {
-        self.at + self.duration
+        let wait = self.trigger.as_ref().map(|_| TRIGGER_WAIT);
+        self.at + wait.unwrap_or_default() + self.duration
     }
 
     fn validate(&self) -> Result<(), PlanError> {
-        self.fault.validate()?;
+        match &self.fault {
+            Disruption::Fault(fault) => fault.validate()?,
+            Disruption::Evict(pod) => expect_pod(pod)?,
+            Disruption::Scale { .. } | Disruption::Update { .. } => {}
+        }
+        if let Some(trigger) = &self.trigger {
+            expect_pod(&trigger.pod)?;
+        }
         if self.at > TIME_MAX || self.duration > TIME_MAX {
             return Err(PlanError::TooLate(self.fault.to_string()));
         }
-        if is_momentary(&self.fault) && !self.duration.is_zero() {
+        if self.fault.is_momentary() && !self.duration.is_zero() {
             return Err(PlanError::UnexpectedDuration(self.fault.to_string()));
         }
-        if !is_momentary(&self.fault) && self.duration.is_zero() {
+        if !self.fault.is_momentary() && self.duration.is_zero() {
             return Err(PlanError::MissingDuration(self.fault.to_string()));
         }
         Ok(())
     }
 }
 
-/// Returns whether a fault does all its damage at once, so that a duration would mean nothing.
-pub(crate) fn is_momentary(fault: &WorkloadFault) -> bool {
-    matches!(
-        fault,
-        WorkloadFault::Crash(FaultTarget::Pod { .. }) | WorkloadFault::Silence(_)
-    )
+fn expect_pod(target: &FaultTarget) -> Result<(), PlanError> {
+    match target {
+        FaultTarget::Pod { .. } => Ok(()),
+        FaultTarget::Node(_) => Err(PlanError::NotAPod(target.clone())),
+    }
 }
 
 /// Formats as `partition db-0 from db-1 at 3.2s for 4s`.
 impl fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.fault, exact_duration(self.at))?;
+        if let Some(trigger) = &self.trigger {
+            write!(f, " on {trigger}")?;
+        }
         if self.duration.is_zero() {
             return Ok(());
         }
@@ -88,6 +105,19 @@ pub enum PlanError {
     /// These words lack a time, or the time is malformed.
     #[error("expected a fault and its time, such as `pause db-0 at 3.2s for 4s`, but found {0:?}")]
     Time(String),
+    /// These words are not a [`Trigger`].
+    #[error(
+        "expected calls such as `rename 1, sync-start 2 of db-0`, but found {0:?}; the calls are \
+         {calls}",
+        calls = Call::all_names()
+    )]
+    Trigger(String),
+    /// This word is not a number from 0 to 65,535.
+    #[error("expected a number of replicas, but found {0:?}")]
+    Replicas(String),
+    /// An eviction or a trigger names a node.
+    #[error("expected a pod, but found {0}")]
+    NotAPod(FaultTarget),
     /// This fault lasts until it is healed, but has no duration.
     #[error("`{0}` needs a duration, such as `for 4s`")]
     MissingDuration(String),
@@ -97,7 +127,7 @@ pub enum PlanError {
     /// This fault's time or duration exceeds 24 hours.
     #[error("the time and the duration of `{0}` may be at most 24h")]
     TooLate(String),
-    /// The plan has more than 64 faults.
+    /// The plan has more than 1,024 faults.
     #[error("a plan may have at most {FAULTS_MAX} faults")]
     TooManyFaults,
 }
@@ -107,7 +137,7 @@ impl Plan {
     ///
     /// # Errors
     ///
-    /// Fails if there are more than 64 faults, or if one has an invalid value, time or duration.
+    /// Fails if there are more than 1,024 faults, or one has an invalid value, time or duration.
     pub fn new(faults: Vec<PlannedFault>) -> Result<Self, PlanError> {
         if faults.len() > FAULTS_MAX {
             return Err(PlanError::TooManyFaults);
@@ -126,7 +156,7 @@ impl Plan {
         &self.faults
     }
 
-    /// Returns the time at which the last fault is healed.
+    /// Returns the latest time at which a fault may be healed.
     pub(crate) fn end(&self) -> Duration {
         let ends = self.faults.iter().map(PlannedFault::end);
         ends.max().unwrap_or_default()
@@ -167,19 +197,24 @@ fn parse_fault(text: &str) -> Result<PlannedFault, PlanError> {
     let malformed = || PlanError::Time(text.to_owned());
     let time = |word: &str| parse_duration(word).ok_or_else(malformed);
     let words: Vec<&str> = text.split_whitespace().collect();
-    match words.as_slice() {
-        [fault @ .., "at", at, "for", duration] => Ok(PlannedFault {
-            fault: fault.join(" ").parse()?,
-            at: time(at)?,
-            duration: time(duration)?,
-        }),
-        [fault @ .., "at", at] => Ok(PlannedFault {
-            fault: fault.join(" ").parse()?,
-            at: time(at)?,
-            duration: Duration::ZERO,
-        }),
-        _ => Err(malformed()),
-    }
+    let (words, duration) = match words.as_slice() {
+        [words @ .., "for", duration] => (words, time(duration)?),
+        words => (words, Duration::ZERO),
+    };
+    // The last word is a time or a pod, which may be named `at`.
+    let at = words.windows(2).rposition(|pair| pair[0] == "at");
+    let (fault, when) = words.split_at(at.ok_or_else(malformed)?);
+    let trigger = match &when[2..] {
+        [] => None,
+        ["on", trigger @ ..] => Some(trigger.join(" ").parse()?),
+        _ => return Err(malformed()),
+    };
+    Ok(PlannedFault {
+        fault: fault.join(" ").parse()?,
+        at: time(when[1])?,
+        trigger,
+        duration,
+    })
 }
 
 #[cfg(test)]
@@ -211,7 +246,11 @@ mod tests {
             ("crash a at 1s for 1s", "`crash a` happens in an instant"),
             ("crash a at 25h", "the time and the duration of `crash a`"),
             ("crash A at 1s", "\"A\" cannot be the name"),
-            (many.as_str(), "a plan may have at most 64 faults"),
+            (many.as_str(), "a plan may have at most 1024 faults"),
+            ("crash a at 1s on write 0 of a", "expected calls such as"),
+            ("crash a at 1s on write 1 of node/a", "expected a pod"),
+            ("evict node/a at 1s", "expected a pod"),
+            ("scale a to many at 1s for 1s", "expected a number"),
         ] {
             let error = text.parse::<Plan>().unwrap_err().to_string();
             assert!(error.starts_with(explanation), "{text}: {error}");

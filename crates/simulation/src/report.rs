@@ -8,6 +8,7 @@ use std::time::Duration;
 use coracle_replica::{Error, ErrorKind};
 use coracle_why::pluralize;
 
+use crate::exercise::Exercise;
 use crate::plan::Plan;
 use crate::problem::Problem;
 use crate::situation::Occurrences;
@@ -16,9 +17,10 @@ use crate::timeline::Timeline;
 /// How much of a timeline a report shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
-    /// Every fault, a few lines after each, and the last 30 lines.
+    /// Every fault, a few lines after each, and the last 30 lines. Messages and disk calls appear
+    /// only just before a fault and at the end.
     Excerpt,
-    /// Every line that the cluster's trace has kept.
+    /// Every line that the cluster's trace has kept, with all messages and disk calls.
     Everything,
 }
 
@@ -46,6 +48,7 @@ pub struct Progress {
 pub struct Summary {
     pub(crate) progress: Progress,
     pub(crate) situations: BTreeMap<String, Occurrences>,
+    pub(crate) exercised: BTreeMap<Exercise, Occurrences>,
     pub(crate) first_seed: u64,
     /// The highest seed, with its plan and its timeline.
     pub(crate) seed: u64,
@@ -70,6 +73,12 @@ impl Summary {
         &self.situations
     }
 
+    /// Returns how often the faults have caused each [`Exercise`], including those that they never
+    /// have.
+    pub fn exercised(&self) -> &BTreeMap<Exercise, Occurrences> {
+        &self.exercised
+    }
+
     /// Returns the plan and the timeline of the highest seed, as indented lines.
     pub fn last_run(&self, detail: Detail) -> String {
         format!(
@@ -81,7 +90,8 @@ impl Summary {
     }
 }
 
-/// Formats as `500 seeds pass, with 1612 faults`, followed by a line for each situation.
+/// Formats as `500 seeds pass, with 1612 faults`, followed by a line for each exercise if there
+/// were faults, and for each situation.
 impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let faults = pluralize(self.progress.faults, "fault");
@@ -91,6 +101,11 @@ impl fmt::Display for Summary {
             _ => {
                 let first = self.first_seed;
                 write!(f, "seeds {first} to {} pass, with {faults}", self.seed)?;
+            }
+        }
+        if self.progress.faults > 0 {
+            for (exercise, occurrences) in &self.exercised {
+                write!(f, "\n  {exercise}: {occurrences}")?;
             }
         }
         for (name, occurrences) in &self.situations {
@@ -156,6 +171,13 @@ impl Finding {
         }
         let _ = write!(text, "  replay: {replay}");
         text
+    }
+
+    /// Draws the run as an HTML page that needs no other file, with a lane for each pod. The page
+    /// shows `replay` as [`Self::report`] does.
+    pub fn html(&self, replay: &str) -> String {
+        let title = format!("Seed {} fails: {}", self.seed, self.problem);
+        self.timeline.html(&title, &self.plan, replay)
     }
 }
 

@@ -1,5 +1,8 @@
 //! One run: a new cluster on a new runtime, the application, a plan of faults, and the checks.
 
+mod faults;
+
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -21,13 +24,15 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use crate::application::{self, Topology};
+use crate::exercise::Exercise;
 use crate::job::CheckJob;
-use crate::plan::{Plan, PlannedFault, is_momentary};
-use crate::planner;
+use crate::plan::{Plan, PlannedFault};
+use crate::planner::{self, Choices};
 use crate::problem::Problem;
 use crate::report::SimulationError;
 use crate::scenario::{Closure, Scenario};
-use crate::timeline::{Change, Timeline};
+use crate::timeline::Timeline;
+use crate::watcher::{Profile, Watcher};
 
 /// How often a run shows the pool that its clock advances.
 const PULSE: Duration = Duration::from_millis(250);
@@ -43,6 +48,8 @@ pub(crate) struct Task {
     pub(crate) seed: u64,
     /// The length of the period in which faults begin.
     pub(crate) window: Duration,
+    /// What the application has done in the run without faults.
+    pub(crate) profile: Profile,
     /// `None` stands for the seed's own plan, which depends on the names of its pods.
     pub(crate) plan: Option<Plan>,
 }
@@ -54,11 +61,40 @@ pub(crate) struct Outcome {
     pub(crate) verdict: Verdict,
     pub(crate) topology: Topology,
     pub(crate) plan: Plan,
+    /// The faults of the plan that the run has come to inject.
+    pub(crate) injected: Vec<Injected>,
     pub(crate) timeline: Timeline,
+    pub(crate) profile: Profile,
+    pub(crate) exercised: BTreeMap<Exercise, u64>,
     /// How long after time zero the last Job or closure that faces the faults has ended.
     pub(crate) checks_took: Duration,
     pub(crate) virtual_time: Duration,
     pub(crate) cpu_time: Duration,
+}
+
+pub(crate) struct Injected {
+    planned: PlannedFault,
+    /// The time since time zero, which is later than planned if there is a trigger.
+    at: Duration,
+}
+
+impl Outcome {
+    /// Returns the plan without the faults that were never injected.
+    pub(crate) fn used_plan(&self) -> Plan {
+        let mut faults = self.plan.faults().to_vec();
+        faults.retain(|planned| self.injected.iter().any(|one| one.planned == *planned));
+        Plan::of_valid(faults)
+    }
+
+    /// Returns the injected faults with their actual times instead of triggers.
+    pub(crate) fn actual_plan(&self) -> Plan {
+        let actual = |one: &Injected| PlannedFault {
+            at: one.at,
+            trigger: None,
+            ..one.planned.clone()
+        };
+        Plan::of_valid(self.injected.iter().map(actual).collect())
+    }
 }
 
 #[derive(Default)]
@@ -135,11 +171,13 @@ async fn pulse(shared: &Shared) -> Infallible {
 
 async fn on_new_cluster(scenario: &Scenario, task: &Task, shared: &Shared) -> Result<(), Error> {
     let began = Instant::now();
+    let cluster = (scenario.driver.start)(task.seed).await?;
     let run = Run {
         scenario,
         task,
         shared,
-        cluster: (scenario.driver.start)(task.seed).await?,
+        watcher: Watcher::start(&cluster, began),
+        cluster,
         began,
     };
     let cluster = &run.cluster;
@@ -166,6 +204,7 @@ struct Run<'a> {
     task: &'a Task,
     shared: &'a Shared,
     cluster: Arc<MemberSet>,
+    watcher: Arc<Watcher>,
     /// When the cluster began to start, which is also when its trace began.
     began: Instant,
 }
@@ -175,8 +214,6 @@ struct Run<'a> {
 struct Schedule {
     /// Time zero of the plan.
     origin: Instant,
-    /// When the period with faults is over, and all of them are healed.
-    calm: Instant,
     /// When the checks that face the faults must have finished.
     deadline: Instant,
 }
@@ -190,17 +227,50 @@ impl Run<'_> {
         let calm = origin + plan.end().max(self.task.window);
         let schedule = Schedule {
             origin,
-            calm,
             deadline: calm + self.scenario.options.timeout,
         };
         self.shared.outcome.lock().timeline.origin = origin - self.began;
         self.shared.has_started.store(true, Ordering::Relaxed);
+        self.watcher.begin_profile(self.check_pods());
+        let checks_crashes = self.scenario.options.checks_crashes;
+        tokio::select! {
+            biased;
+            crash = self.first_crash(), if checks_crashes => Err(crash.into()),
+            ended = self.face(&plan, schedule) => ended,
+        }
+    }
 
-        let faults = self.inflict_all(&plan, schedule).boxed_local();
+    /// Waits for a crash of the application, so that a crash loop does not run until the timeout.
+    async fn first_crash(&self) -> Problem {
+        loop {
+            self.watcher.next_failure().await;
+            let trace = self.cluster.process.logs.trace();
+            let check_pods = self.check_pods();
+            let crash = {
+                let mut outcome = self.shared.outcome.lock();
+                outcome.timeline.trace = trace;
+                outcome
+                    .timeline
+                    .first_crash(&outcome.actual_plan(), &outcome.topology)
+            };
+            // A Job reports the exits of its pods itself.
+            if let Some(crash) = crash
+                && crash
+                    .exit()
+                    .is_none_or(|exit| !check_pods.contains(&exit.pod))
+            {
+                return crash;
+            }
+        }
+    }
+
+    async fn face(&self, plan: &Plan, schedule: Schedule) -> Result<(), Verdict> {
+        let faults = self.inflict_all(plan, schedule).boxed_local();
         let checks = self.check_during(schedule).boxed_local();
         if self.scenario.checks_afterwards() {
             try_join(faults, checks).await?;
-            sleep_until(schedule.calm + SETTLE).await;
+            let healed = self.shared.outcome.lock().actual_plan().end();
+            sleep_until(schedule.origin + healed.max(self.task.window) + SETTLE).await;
             return self.check_afterwards().await;
         }
         // Nothing could notice the faults that come after the checks have passed.
@@ -248,14 +318,15 @@ impl Run<'_> {
             .filter_map(|image| canonical_image_name(image).ok())
             .collect();
         let topology = Topology::of(&self.view(), &self.check_pods(), &functions);
+        let choices = Choices {
+            options: &self.scenario.options,
+            topology: &topology,
+            profile: &task.profile,
+            window: task.window,
+        };
         let plan = match &task.plan {
             Some(plan) => plan.clone(),
-            None => planner::draw(
-                task.seed,
-                &self.scenario.options.kinds,
-                &topology,
-                task.window,
-            ),
+            None => planner::draw(task.seed, choices),
         };
         topology.check(&plan).map_err(|error| {
             let reason = format!("under seed {}, {error}", task.seed);
@@ -265,40 +336,6 @@ impl Run<'_> {
         outcome.topology = topology;
         outcome.plan.clone_from(&plan);
         Ok(plan)
-    }
-
-    /// Each fault has a future of its own, so that one that is slow to heal does not delay others.
-    async fn inflict_all(&self, plan: &Plan, schedule: Schedule) -> Result<(), Problem> {
-        let faults = plan.faults().iter();
-        let all = try_join_all(faults.map(|planned| self.inflict(planned, schedule.origin)));
-        match timeout_at(schedule.deadline, all).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(broke_down(&error)),
-            Err(_) => Err(broke_down(&"a fault does not heal")),
-        }
-    }
-
-    async fn inflict(&self, planned: &PlannedFault, origin: Instant) -> Result<(), Error> {
-        let change = || Change {
-            time: self.began.elapsed(),
-            fault: planned.fault.clone(),
-            is_healing: false,
-        };
-        sleep_until(origin + planned.at).await;
-        self.record(change());
-        let id = self.cluster.inject(planned.fault.clone()).await?;
-        if !is_momentary(&planned.fault) {
-            sleep_until(origin + planned.end()).await;
-            self.record(Change {
-                is_healing: true,
-                ..change()
-            });
-        }
-        self.cluster.heal(id).await
-    }
-
-    fn record(&self, change: Change) {
-        self.shared.outcome.lock().timeline.changes.push(change);
     }
 
     /// Waits for the Jobs and the closures that face the faults.
@@ -422,6 +459,18 @@ impl Run<'_> {
         let outcome = &mut *guard;
         outcome.virtual_time = self.began.elapsed();
         outcome.timeline.trace = trace;
+        let recording = self.watcher.take();
+        outcome.timeline.observations = recording.observations.into();
+        outcome.timeline.dropped_observations = recording.dropped;
+        outcome.timeline.nodes = recording.nodes;
+        outcome.profile = recording.profile;
+        outcome.exercised = recording.exercised;
+        // An update to an image that the nodes lack is not a bug of the application.
+        if matches!(verdict, Verdict::Failed(_))
+            && let Some(image) = application::missing_image(&self.view())
+        {
+            verdict = Verdict::Invalid(SimulationError::MissingImage(image));
+        }
         let jobs_took = outcome.timeline.last_exit_of(&check_pods);
         outcome.checks_took = outcome.checks_took.max(jobs_took);
         if let Verdict::Failed(Problem::JobExited { exit, .. }) = &mut verdict {
@@ -444,8 +493,9 @@ fn with_crashes(verdict: Verdict, outcome: &mut Outcome) -> Verdict {
         Verdict::Failed(problem) => problem.exit(),
         Verdict::Passed => None,
     };
+    let plan = outcome.actual_plan();
     let timeline = &mut outcome.timeline;
-    match timeline.cut_at_crash(&outcome.plan, &outcome.topology) {
+    match timeline.cut_at_crash(&plan, &outcome.topology) {
         Some(Problem::Crashed { exit }) if Some(&exit) == job_exit => verdict,
         Some(crash) => crash.into(),
         None if timeline.trace.dropped > 0 && matches!(verdict, Verdict::Passed) => {

@@ -10,12 +10,13 @@ use coracle_member::member_set::MemberSet;
 use coracle_replica::ClusterResult;
 use futures_util::future::LocalBoxFuture;
 
+use crate::disruption::Disruption;
 use crate::job::CheckJob;
 use crate::kind::FaultKind;
 use crate::plan::{Plan, TIME_MAX};
 use crate::report::SimulationError;
 
-/// The default limit on each wait. It exceeds the backoff of a container's first five restarts.
+/// The default limit on each wait.
 const TIMEOUT: Duration = Duration::from_mins(5);
 /// The default length of the period with faults, if no check runs during it.
 const DURATION: Duration = Duration::from_secs(30);
@@ -64,6 +65,7 @@ pub struct Options {
     pub seed_count: Option<u64>,
     pub time_budget: Option<Duration>,
     pub kinds: Vec<FaultKind>,
+    pub updates: Vec<Disruption>,
     pub plan: Option<Plan>,
     pub duration: Option<Duration>,
     pub timeout: Duration,
@@ -83,6 +85,7 @@ impl Default for Options {
             seed_count: None,
             time_budget: None,
             kinds: FaultKind::ALL.to_vec(),
+            updates: Vec::new(),
             plan: None,
             duration: None,
             timeout: TIMEOUT,

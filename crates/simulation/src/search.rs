@@ -1,21 +1,24 @@
 //! The order of a simulation's runs: one without faults, then each seed, and after a failure the
 //! smaller plans and a replay.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_base::exact_duration;
 
+use crate::exercise::Exercise;
 use crate::plan::Plan;
-use crate::planner;
+use crate::planner::{self, Choices};
 use crate::pool::{Pool, within_budget};
 use crate::problem::Problem;
 use crate::report::{Detail, Finding, Progress, SimulationError, Summary};
 use crate::run::{Outcome, Task, Verdict};
 use crate::scenario::{Driver, Options, Scenario};
 use crate::shrink::shrink;
-use crate::situation::Situations;
+use crate::situation::{Occurrences, Situations};
+use crate::watcher::Profile;
 
 /// The seed of the run without faults. The period with faults is derived from that run, so its seed
 /// must not depend on which seeds were requested. Otherwise a single seed would replay differently.
@@ -34,9 +37,11 @@ pub fn simulate(
         pool: Pool::new(Arc::clone(&scenario), observer),
         window: scenario.window(Duration::ZERO),
         scenario: &scenario,
+        profile: Profile::default(),
     };
     let fault_free = search.run_without_faults()?;
     search.window = scenario.window(fault_free.checks_took);
+    search.profile.clone_from(&fault_free.profile);
     search.check_faults_can_happen(&fault_free)?;
     search.run_seeds()
 }
@@ -46,6 +51,7 @@ struct Search<'a> {
     pool: Pool<'a>,
     /// The length of the period in which faults begin.
     window: Duration,
+    profile: Profile,
 }
 
 impl Search<'_> {
@@ -53,6 +59,7 @@ impl Search<'_> {
         Task {
             seed,
             window: self.window,
+            profile: self.profile.clone(),
             plan: Some(plan.clone()),
         }
     }
@@ -83,7 +90,17 @@ impl Search<'_> {
             return Ok(());
         }
         let topology = &fault_free.topology;
-        let kinds = &self.scenario.options.kinds;
+        let options = &self.scenario.options;
+        for update in &options.updates {
+            let checked = topology.check_fault(update);
+            checked.map_err(|error| SimulationError::invalid(error.to_string()))?;
+        }
+        let choices = Choices {
+            options,
+            topology,
+            profile: &self.profile,
+            window: self.window,
+        };
         let reason = if self.window < WINDOW_MIN {
             format!(
                 "the checks are over after {}, before any fault could happen",
@@ -91,9 +108,10 @@ impl Search<'_> {
             )
         } else if topology.pods.is_empty() {
             "no pod is running apart from those of the checks".to_owned()
-        } else if planner::draw(1, kinds, topology, self.window) == Plan::default() {
-            "no pod can suffer these faults: disk faults need a claim or an emptyDir volume, and \
-             pauses and clock skews need WebAssembly"
+        } else if planner::draw(1, choices) == Plan::default() {
+            "no pod can suffer these faults: disk faults need a claim or an emptyDir volume, \
+             pauses and clock skews need WebAssembly, torn appends and lost names need crashes, \
+             and evictions, scaling and updates need a suitable workload"
                 .to_owned()
         } else {
             return Ok(());
@@ -104,9 +122,11 @@ impl Search<'_> {
     fn run_seeds(&mut self) -> Result<Summary, SimulationError> {
         let options = &self.scenario.options;
         let window = self.window;
+        let profile = self.profile.clone();
         let tasks = options.seeds().map(|seed| Task {
             seed,
             window,
+            profile: profile.clone(),
             plan: match &options.plan {
                 None if seed == FAULT_FREE_SEED => Some(Plan::default()),
                 given => given.clone(),
@@ -115,6 +135,8 @@ impl Search<'_> {
         let mut tasks = within_budget(tasks, options.time_budget);
         let mut last: Option<Outcome> = None;
         let mut situations = Situations::default();
+        let mut exercised =
+            BTreeMap::from(Exercise::ALL.map(|exercise| (exercise, Occurrences::default())));
         let mut has_faced_faults = false;
         let found = self.pool.find(&mut tasks, &mut |outcome, progress| {
             if !matches!(outcome.verdict, Verdict::Passed) {
@@ -124,11 +146,16 @@ impl Search<'_> {
                 outcome.verdict = Verdict::Invalid(SimulationError::invalid(error.to_string()));
                 return true;
             }
+            for (exercise, times) in &outcome.exercised {
+                let occurrences = exercised.entry(*exercise).or_default();
+                occurrences.times += times;
+                occurrences.seeds += 1;
+            }
             progress.passed_seeds += 1;
             progress.faults += outcome.timeline.injected_faults();
             has_faced_faults |= self
                 .scenario
-                .checks_face(&outcome.plan, outcome.checks_took);
+                .checks_face(&outcome.actual_plan(), outcome.checks_took);
             if last.as_ref().is_none_or(|last| last.seed < outcome.seed) {
                 last = Some(std::mem::take(outcome));
             }
@@ -139,17 +166,24 @@ impl Search<'_> {
         }
         let last = last.filter(|_| !self.pool.is_interrupted);
         let last = last.ok_or(SimulationError::Interrupted)?;
-        let expects_faults = self.draws_faults() || !last.plan.faults().is_empty();
+        // A seed whose triggers have all missed must still replay.
+        let is_replay = options.seed_count == Some(1);
+        let expects_faults = if self.draws_faults() {
+            !is_replay
+        } else {
+            !last.plan.faults().is_empty()
+        };
         if expects_faults && !has_faced_faults {
             return Err(SimulationError::tests_nothing(
                 "the checks are over before the first fault",
             ));
         }
         // One seed is a replay, which cannot be expected to reach every situation.
-        let has_missed_any = situations.has_missed_any() && options.seed_count != Some(1);
+        let has_missed_any = situations.has_missed_any() && !is_replay;
         let summary = Summary {
             progress: self.pool.progress.clone(),
             situations: situations.0,
+            exercised,
             first_seed: options.first_seed,
             seed: last.seed,
             plan: last.plan,
@@ -163,6 +197,7 @@ impl Search<'_> {
 
     /// Turns a run that has not passed into an error. A failure is first shrunk and replayed.
     fn explain(&mut self, outcome: Outcome) -> SimulationError {
+        let used_plan = outcome.used_plan();
         let problem = match outcome.verdict {
             Verdict::Failed(problem) => problem,
             Verdict::Invalid(error) => return error,
@@ -180,17 +215,19 @@ impl Search<'_> {
         // Each further run that stalls would take a minute, and might leave a busy thread behind.
         if finding.problem != Problem::Stalled {
             if self.scenario.options.plan.is_none() {
-                self.shrink(&mut finding);
+                self.shrink(&mut finding, used_plan);
             }
             self.replay(&mut finding);
         }
         SimulationError::Bug(Box::new(finding))
     }
 
-    fn shrink(&mut self, finding: &mut Finding) {
+    /// `used_plan` has the faults that were injected before the failure.
+    fn shrink(&mut self, finding: &mut Finding, used_plan: Plan) {
         let seed = finding.seed;
         let original = finding.problem.clone();
-        let smallest = shrink(finding.plan.clone(), &mut |plans: &[Plan]| {
+        let whole_plan = finding.plan.clone();
+        let mut first_failing = |plans: &[Plan]| {
             let tasks: Vec<Task> = plans.iter().map(|plan| self.task(seed, plan)).collect();
             let found = self.pool.find(&mut tasks.into_iter(), &mut |outcome, _| {
                 matches!(&outcome.verdict, Verdict::Failed(problem) if problem.is_like(&original))
@@ -200,8 +237,11 @@ impl Search<'_> {
             }
             finding.timeline = found.outcome.timeline;
             Some(found.index)
-        });
-        finding.plan = smallest;
+        };
+        let is_enough =
+            used_plan != whole_plan && first_failing(std::slice::from_ref(&used_plan)).is_some();
+        let plan = if is_enough { used_plan } else { whole_plan };
+        finding.plan = shrink(plan, &mut first_failing);
         finding.is_smallest = !self.pool.is_interrupted;
     }
 

@@ -3,13 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::plan::Plan;
+use crate::plan::{Plan, PlannedFault};
 use crate::planner::rounded;
 
 /// The maximum number of plans that are tried. Each takes a whole run.
 const ATTEMPTS_MAX: usize = 200;
 /// A fault is not made shorter than this, because little happens in less time.
 const DURATION_MIN: Duration = Duration::from_millis(10);
+
+/// Up to this number of faults, it is cheap to try each of them.
+const FEW_FAULTS: usize = 8;
 
 /// Runs plans, and returns the index of the first one that fails like the original.
 pub(crate) type FirstFailing<'a> = &'a mut dyn FnMut(&[Plan]) -> Option<usize>;
@@ -22,6 +25,9 @@ pub(crate) fn shrink(plan: Plan, first_failing: FirstFailing<'_>) -> Plan {
         plan,
         first_failing,
     };
+    shrinker.adopt(vec![Plan::default()]);
+    shrinker.remove_kinds();
+    shrinker.remove_stretches();
     shrinker.keep_at_most_one();
     shrinker.remove_faults();
     for index in 0..shrinker.plan.faults().len() {
@@ -52,12 +58,47 @@ impl Shrinker<'_> {
         found.is_some()
     }
 
+    /// Tries to do without each kind of fault.
+    fn remove_kinds(&mut self) {
+        while self.plan.faults().len() > FEW_FAULTS {
+            let mut candidates = Vec::new();
+            let mut left = self.plan.faults().to_vec();
+            while let Some(last) = left.pop() {
+                let is_other = |other: &PlannedFault| !other.fault.is_same_kind(&last.fault);
+                left.retain(is_other);
+                let mut faults = self.plan.faults().to_vec();
+                faults.retain(is_other);
+                candidates.push(Plan::of_valid(faults));
+            }
+            if !self.adopt(candidates) {
+                return;
+            }
+        }
+    }
+
+    /// Tries to do without each half of a long plan, then each quarter, and so on.
+    fn remove_stretches(&mut self) {
+        let mut length = self.plan.faults().len() / 2;
+        while length > 1 && self.plan.faults().len() > FEW_FAULTS {
+            let faults = self.plan.faults();
+            let without = |start: usize| {
+                let after = faults.get(start + length..).unwrap_or_default();
+                Plan::of_valid([&faults[..start], after].concat())
+            };
+            let candidates = (0..faults.len()).step_by(length).map(without).collect();
+            if !self.adopt(candidates) {
+                length /= 2;
+            }
+        }
+    }
+
     /// Most bugs need a single fault. Removing the others one by one could stop short of it,
     /// because each removal changes the timing of the rest of the run.
     fn keep_at_most_one(&mut self) {
-        let faults = self.plan.faults().iter();
+        // The latest faults are the closest to the failure.
+        let faults = self.plan.faults().iter().rev().take(FEW_FAULTS);
         let singles = faults.map(|fault| Plan::of_valid(vec![fault.clone()]));
-        let candidates = std::iter::once(Plan::default()).chain(singles).collect();
+        let candidates = singles.collect();
         self.adopt(candidates);
     }
 
@@ -147,6 +188,16 @@ mod tests {
             plan.faults().len() == 1 && lasts(plan, "pause c", 0)
         });
         assert_eq!(smallest, "pause c at 3s for 10ms");
+    }
+
+    #[test]
+    fn hundreds_of_faults_shrink_to_the_two_that_matter() {
+        let pair = |pod| format!("crash p{pod} at {pod}s; pause p{pod} at {pod}s for 1s");
+        let faults: Vec<String> = (0..200).map(pair).collect();
+        let (smallest, _) = shrunk(&faults.join("; "), |plan| {
+            lasts(plan, "crash p7", 0) && lasts(plan, "crash p150", 0)
+        });
+        assert_eq!(smallest, "crash p7 at 7s; crash p150 at 150s");
     }
 
     #[test]

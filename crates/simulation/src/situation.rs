@@ -18,9 +18,9 @@ const SITUATIONS_MAX: usize = 256;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Occurrences {
-    /// The number of lines that have marked it as true, under all seeds.
+    /// The number of times under all seeds together.
     pub times: u64,
-    /// The number of seeds with at least one such line.
+    /// The number of seeds under which it has occurred.
     pub seeds: u64,
 }
 

@@ -1,20 +1,23 @@
-//! What happened in a run: the containers' trace, merged with the faults.
+//! What happened in a run: the containers' trace, merged with the faults, messages and disk calls.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod html;
+mod rows;
+
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_node_driver::trace::{Trace, TraceEntry, TraceKind};
+use coracle_runtime::activity::{DiskCall, Loss, Message};
 use coracle_runtime::{FaultTarget, WorkloadFault};
-use coracle_why::{has_go_panic, last_error, line, pluralize, words_before_trap};
+use coracle_why::{has_go_panic, last_error, line, words_before_trap};
 
+use self::rows::{Kind, Row};
 use crate::application::Topology;
+use crate::disruption::Disruption;
 use crate::plan::Plan;
 use crate::problem::{Exit, Problem};
 use crate::report::Detail;
 
-/// The number of lines that an excerpt shows after each fault or healing, and at the end.
-const LINES_AFTER_FAULT: usize = 4;
-const LINES_AT_END: usize = 30;
 /// How long after a disk fault an exit may still be the program's response to it. The time
 /// in which the program is paused does not count.
 const DISK_FAULT_GRACE: Duration = Duration::from_secs(5);
@@ -30,29 +33,43 @@ pub(crate) struct Timeline {
     pub(crate) trace: Trace,
     /// In the order in which they happened.
     pub(crate) changes: Vec<Change>,
+    pub(crate) observations: Vec<Observation>,
+    pub(crate) dropped_observations: u64,
+    /// The latest node of each pod.
+    pub(crate) nodes: BTreeMap<FaultTarget, String>,
 }
 
 /// The injection or the healing of a fault.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Change {
-    pub(crate) time: Duration,
-    pub(crate) fault: WorkloadFault,
+    pub(crate) moment: Moment,
+    pub(crate) fault: Disruption,
     pub(crate) is_healing: bool,
 }
 
-#[derive(Clone, Copy)]
-enum Row<'a> {
-    Change(&'a Change),
-    Entry(&'a TraceEntry),
+/// A place in the order of a run. Much can happen within one virtual instant.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Moment {
+    pub(crate) time: Duration,
+    /// The number of entries that the trace has got so far.
+    pub(crate) entries_before: u64,
+    /// Orders what happens between two of those entries.
+    pub(crate) number: u64,
 }
 
-impl Row<'_> {
-    fn time(self) -> Duration {
-        match self {
-            Self::Change(change) => change.time,
-            Self::Entry(entry) => entry.time,
-        }
-    }
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Observation {
+    pub(crate) moment: Moment,
+    pub(crate) what: Observed,
+}
+
+/// What a timeline shows besides faults and the trace.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Observed {
+    Placed { pod: FaultTarget, node: String },
+    Disk(DiskCall),
+    Loss { target: FaultTarget, loss: Loss },
+    Message(Message),
 }
 
 fn pod_of(entry: &TraceEntry) -> FaultTarget {
@@ -78,8 +95,9 @@ fn is_over_limit(reason: &str) -> bool {
 
 /// Returns when a pod has run for [`DISK_FAULT_GRACE`] since `healed`. Both count from time zero.
 fn end_of_grace(healed: Duration, pod: &FaultTarget, plan: &Plan, topology: &Topology) -> Duration {
-    let pauses = plan.faults().iter().filter(|planned| {
-        matches!(&planned.fault, WorkloadFault::Pause(target) if topology.may_affect(target, pod))
+    let pauses = plan.faults().iter().filter(|planned| match &planned.fault {
+        Disruption::Fault(WorkloadFault::Pause(target)) => topology.may_affect(target, pod),
+        _ => false,
     });
     let mut end = healed + DISK_FAULT_GRACE;
     // Pauses may overlap each other and the disk fault.
@@ -115,8 +133,13 @@ impl Timeline {
             .find_map(|index| Some((index, self.crash_at(index, plan, topology)?)))?;
         self.trace.entries.truncate(index + 1);
         let end = self.trace.entries[index].time;
-        self.changes.retain(|change| change.time <= end);
+        self.changes.retain(|change| change.moment.time <= end);
+        self.observations.retain(|seen| seen.moment.time <= end);
         Some(crash)
+    }
+
+    pub(crate) fn first_crash(&self, plan: &Plan, topology: &Topology) -> Option<Problem> {
+        (0..self.trace.entries.len()).find_map(|index| self.crash_at(index, plan, topology))
     }
 
     fn crash_at(&self, index: usize, plan: &Plan, topology: &Topology) -> Option<Problem> {
@@ -159,8 +182,11 @@ impl Timeline {
     fn has_disk_fault(&self, entry: &TraceEntry, plan: &Plan, topology: &Topology) -> bool {
         let pod = pod_of(entry);
         plan.faults().iter().any(|planned| {
-            let (WorkloadFault::DiskErrors { target, .. } | WorkloadFault::DiskFull(target)) =
-                &planned.fault
+            let Disruption::Fault(
+                WorkloadFault::DiskErrors { target, .. }
+                | WorkloadFault::SyncErrors { target, .. }
+                | WorkloadFault::DiskFull(target),
+            ) = &planned.fault
             else {
                 return false;
             };
@@ -214,37 +240,31 @@ impl Timeline {
 
     /// Returns a heading and one line for each row, all indented, without a final line break.
     pub(crate) fn text(&self, detail: Detail) -> String {
-        let changes = self.changes.iter().map(Row::Change);
-        let mut rows: Vec<Row<'_>> = changes
-            .chain(self.trace.entries.iter().map(Row::Entry))
-            .collect();
-        // The sort is stable, so a fault precedes what it causes in the same instant.
-        rows.sort_by_key(|row| row.time());
-        let sources = self.sources(&rows);
-        let width = sources.iter().map(String::len).max().unwrap_or(0);
-
-        let mut lines = vec!["  timeline:".to_owned()];
-        let mut omitted = self.trace.dropped;
-        let mut since_change = usize::MAX;
-        for (index, (row, source)) in rows.iter().zip(&sources).enumerate() {
-            since_change = match row {
-                Row::Change(_) => 0,
-                Row::Entry(_) => since_change.saturating_add(1),
+        let rows = self.rows(detail.into());
+        let width = rows.iter().map(|row| row.source.len()).max().unwrap_or(0);
+        let mut lines = Vec::new();
+        if !self.nodes.is_empty() {
+            let placed = self
+                .nodes
+                .iter()
+                .map(|(pod, node)| format!("{pod} on {node}"));
+            lines.push(format!("  pods: {}", placed.collect::<Vec<_>>().join(", ")));
+        }
+        lines.push("  timeline:".to_owned());
+        for row in &rows {
+            lines.extend(row.omission().map(|text| format!("    {text}")));
+            let time = self.time_text(row.moment.time);
+            // Only output follows a `|`, so that a guest cannot fake an event.
+            let mark = if row.kind == Kind::Output { '|' } else { '>' };
+            let text = match detail {
+                Detail::Excerpt => line(&row.text),
+                Detail::Everything => row.text.clone(),
             };
-            let is_shown = detail == Detail::Everything
-                || since_change <= LINES_AFTER_FAULT
-                || rows.len() - index <= LINES_AT_END;
-            if !is_shown {
-                omitted += 1;
-                continue;
-            }
-            if omitted > 0 {
-                lines.push(format!("    ... {} omitted", pluralize(omitted, "line")));
-                omitted = 0;
-            }
-            let time = self.time_text(row.time());
-            let event = event_text(*row, detail);
-            lines.push(format!("    {time:>8}  {source:width$} {event}"));
+            let repeats = self.repeats_text(row);
+            lines.push(format!(
+                "    {time:>8}  {:width$} {mark} {text}{repeats}",
+                row.source
+            ));
         }
         if rows.is_empty() {
             lines.push("    (empty)".to_owned());
@@ -252,22 +272,11 @@ impl Timeline {
         lines.join("\n")
     }
 
-    /// Names the source of each row. A container is named only if its pod has several.
-    fn sources(&self, rows: &[Row<'_>]) -> Vec<String> {
-        let mut containers: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-        for entry in &self.trace.entries {
-            let of_pod = containers.entry(&entry.pod).or_default();
-            of_pod.insert(&entry.container);
+    fn repeats_text(&self, row: &Row<'_>) -> String {
+        match row.count {
+            1 => String::new(),
+            count => format!(" ({count} times until {})", self.time_text(row.last_time)),
         }
-        let source = |row: &Row<'_>| match row {
-            Row::Change(change) if change.is_healing => "HEAL".to_owned(),
-            Row::Change(_) => "FAULT".to_owned(),
-            Row::Entry(entry) if containers[entry.pod.as_str()].len() > 1 => {
-                format!("{}/{}", pod_of(entry), entry.container)
-            }
-            Row::Entry(entry) => pod_of(entry).to_string(),
-        };
-        rows.iter().map(source).collect()
     }
 
     fn time_text(&self, time: Duration) -> String {
@@ -276,27 +285,17 @@ impl Timeline {
     }
 }
 
-/// Output follows a `|` and everything else a `>`, so that a guest cannot fake an event. It cannot
-/// send control characters to the terminal either.
-fn event_text(row: Row<'_>, detail: Detail) -> String {
-    let entry = match row {
-        Row::Change(change) => return format!("> {}", change.fault),
-        Row::Entry(entry) => entry,
-    };
-    match &entry.kind {
-        TraceKind::Output(text) if detail == Detail::Excerpt => format!("| {}", line(text)),
-        TraceKind::Output(text) => format!("| {}", text.replace(char::is_control, " ")),
-        TraceKind::Started => "> started".to_owned(),
-        TraceKind::Trapped(message) => format!("> trapped: {}", line(message)),
-        TraceKind::Exited { code, reason } => format!("> exited with {code} ({reason})"),
-        other => format!("> {other:?}"),
-    }
-}
-
 #[cfg(test)]
 pub(crate) mod tests {
+    use super::rows::{LINES_AFTER_FAULT, LINES_AT_END};
     use super::*;
-    use crate::plan::is_momentary;
+
+    fn moment(time: Duration) -> Moment {
+        Moment {
+            time,
+            ..Moment::default()
+        }
+    }
 
     fn entry(millis: u64, pod: &str, kind: TraceKind) -> TraceEntry {
         TraceEntry {
@@ -326,13 +325,13 @@ pub(crate) mod tests {
         timeline.trace.entries = entries;
         for planned in plan.parse::<Plan>().unwrap().faults() {
             timeline.changes.push(Change {
-                time: timeline.origin + planned.at,
+                moment: moment(timeline.origin + planned.at),
                 fault: planned.fault.clone(),
                 is_healing: false,
             });
-            if !is_momentary(&planned.fault) {
+            if !planned.fault.is_momentary() {
                 timeline.changes.push(Change {
-                    time: timeline.origin + planned.end(),
+                    moment: moment(timeline.origin + planned.end()),
                     fault: planned.fault.clone(),
                     is_healing: true,
                 });
@@ -349,7 +348,8 @@ pub(crate) mod tests {
 
     #[test]
     fn an_excerpt_keeps_every_fault_what_follows_it_and_the_end() {
-        let entries = (0..1_000).map(|number| output(1_000 + number * 10, "db-0", "tick"));
+        let word = |number: u64| ["tick", "tock"][number as usize % 2];
+        let entries = (0..1_000).map(|number| output(1_000 + number * 10, "db-0", word(number)));
         let timeline = timeline("crash db-1 at 2s", entries.collect());
         let excerpt = timeline.text(Detail::Excerpt);
         let lines: Vec<&str> = excerpt.lines().map(str::trim).collect();
@@ -359,6 +359,32 @@ pub(crate) mod tests {
         assert_eq!(lines[3 + LINES_AFTER_FAULT], "... 766 lines omitted");
         assert_eq!(lines.len(), 4 + LINES_AFTER_FAULT + LINES_AT_END);
         assert_eq!(timeline.text(Detail::Everything).lines().count(), 1_002);
+    }
+
+    #[test]
+    fn repeated_lines_are_folded_until_something_else_happens() {
+        let ticks =
+            (1..=6).flat_map(|second| ["a", "b"].map(|pod| output(second * 1_000, pod, "tick")));
+        let text = timeline("crash c at 3.5s", ticks.collect()).text(Detail::Everything);
+        let lines: Vec<&str> = text.lines().skip(1).map(str::trim).collect();
+        let expected = [
+            "0.000s  a     | tick",
+            "0.000s  b     | tick (4 times until 3.000s)",
+            "1.000s  a     | tick (3 times until 3.000s)",
+            "3.500s  FAULT > crash c",
+            "4.000s  a     | tick (2 times until 5.000s)",
+            "4.000s  b     | tick (2 times until 5.000s)",
+        ];
+        assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn a_guest_cannot_put_markup_into_the_page() {
+        let markup = "<script>&";
+        let timeline = timeline("no faults", vec![output(0, "a", markup)]);
+        let page = timeline.html(markup, &Plan::default(), markup);
+        assert!(!page.contains("<script"), "{page}");
+        assert!(page.contains("&lt;script&gt;&amp;"), "{page}");
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! What a replica must remember after a crash.
 //!
 //! The state is one record, which is overwritten in place. It fits into a sector of the disk, so a
-//! crash leaves either the old record or the new one.
+//! crash leaves either the old record or the new one. The first record is an append, which a crash
+//! can tear, so the file gets its name only once that record is on the disk.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -11,6 +12,7 @@ use crate::account::Account;
 
 const DIRECTORY: &str = "/data";
 const FILE: &str = "/data/state";
+const NEW_FILE: &str = "/data/state.new";
 /// Each record is padded to this many bytes, so that it covers the previous one.
 const RECORD_LENGTH: usize = 128;
 
@@ -25,8 +27,6 @@ pub fn load() -> io::Result<State> {
     match fs::read_to_string(FILE) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(State::default()),
         Err(error) => Err(error),
-        // The first save has created the file, but has not finished.
-        Ok(record) if record.is_empty() => Ok(State::default()),
         Ok(record) => parse(&record).ok_or_else(|| io::Error::other(format!("{FILE} is damaged"))),
     }
 }
@@ -44,11 +44,13 @@ fn parse(record: &str) -> Option<State> {
 pub fn save(state: State, bug: Option<Bug>) -> io::Result<()> {
     let text = format!("{} {}", state.promised, state.account);
     let record = format!("{text:RECORD_LENGTH$}");
-    let mut file = File::options()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(FILE)?;
+    if !fs::exists(FILE)? {
+        let mut file = File::create(NEW_FILE)?;
+        file.write_all(record.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(NEW_FILE, FILE)?;
+    }
+    let mut file = File::options().write(true).open(FILE)?;
     file.write_all(record.as_bytes())?;
     if bug == Some(Bug::NoFsync) {
         return Ok(());

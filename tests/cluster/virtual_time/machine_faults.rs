@@ -14,7 +14,7 @@ const HOUR_MILLIS: i64 = 3_600_000;
 
 /// Returns a module that runs `body`, which may use the local `$i`. Each line of its log is a
 /// number.
-fn guest(body: &str) -> Vec<u8> {
+pub(super) fn guest(body: &str) -> Vec<u8> {
     let text = format!(
         r#"(module
         (import "wasi_snapshot_preview1" "poll_oneoff" (func $poll (param i32 i32 i32 i32) (result i32)))

@@ -37,18 +37,29 @@ pub(crate) struct Simulate {
     /// Run only this seed, to replay it
     #[arg(long, value_name = "N", conflicts_with_all = ["seeds", "first_seed", "time_budget"])]
     pub(crate) seed: Option<u64>,
-    /// Print the whole timeline of faults and logs: of the seed that fails, or else of the last one
+    /// Print the whole timeline of faults, logs, messages and disk calls: of the seed that fails,
+    /// or else of the last one
     #[arg(long)]
     pub(crate) logs: bool,
+    /// If a seed fails, draw its run in this HTML file
+    #[arg(long, value_name = "FILE")]
+    pub(crate) report: Option<PathBuf>,
     /// The kinds of faults, separated by commas, or `none`. Defaults to all: partition, latency,
     /// datagram-loss, datagram-duplication, datagram-reordering, reset, silence, crash, pause,
-    /// clock-skew, disk-errors, disk-full
+    /// clock-skew, disk-errors, disk-full, sync-errors, short-writes, torn-appends, lost-names,
+    /// split-segments, eviction, scaling, update
     #[arg(long, value_name = "KINDS", value_parser = kinds)]
     pub(crate) faults: Option<Kinds>,
     /// Inject exactly these faults, written as in a report: "crash db-0 at 1s; pause db-1 at 2s for
     /// 5s"
     #[arg(long, value_name = "FAULTS", conflicts_with = "faults")]
     pub(crate) plan: Option<Plan>,
+    /// Let some seeds roll out the image NEW in the workloads that have OLD. Can be repeated
+    #[arg(long = "update", value_name = "OLD=NEW", value_parser = update, conflicts_with = "plan")]
+    pub(crate) updates: Vec<Update>,
+    /// Run N times ten million instructions per virtual second, up to 1000. Defaults to 1
+    #[arg(long, value_name = "N")]
+    pub(crate) cpu_speed: Option<u32>,
     /// The number of nodes: 1, 3, 5 or 7. Defaults to 3
     #[arg(long, value_name = "N")]
     pub(crate) nodes: Option<u64>,
@@ -79,6 +90,22 @@ pub(crate) enum Check {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Kinds(pub(crate) Vec<FaultKind>);
+
+#[derive(Clone, Debug)]
+pub(crate) struct Update {
+    pub(crate) from: String,
+    pub(crate) to: String,
+}
+
+fn update(text: &str) -> Result<Update, ParseError> {
+    match text.split_once('=') {
+        Some((from, to)) if !from.is_empty() && !to.is_empty() => Ok(Update {
+            from: from.to_owned(),
+            to: to.to_owned(),
+        }),
+        _ => Err(ParseError::Update),
+    }
+}
 
 fn image(text: &str) -> Result<ImageFile, ParseError> {
     match text.split_once('=') {

@@ -56,7 +56,12 @@ pub(crate) async fn run(args: Simulate) -> Result<()> {
             Ok(())
         }
         Err(SimulationError::Bug(finding)) => {
-            print_line(&finding.report(detail, &replay_command(&args, finding.seed())));
+            let replay = replay_command(&args, finding.seed());
+            print_line(&finding.report(detail, &replay));
+            if let Some(path) = &args.report {
+                fs::write(path, finding.html(&replay))
+                    .with_context(|| format!("cannot write the report to {}", path.display()))?;
+            }
             note(&speed(&progress));
             // A long timeline pushes the report's first line off the screen.
             bail!("seed {} fails: {}", finding.seed(), finding.problem())
@@ -99,7 +104,7 @@ fn prepare(args: &Simulate) -> Result<Simulation> {
     if let Some(nodes) = args.nodes {
         cluster = cluster.members(nodes);
     }
-    let cluster = with_images(cluster, &manifests)?;
+    let cluster = with_images(cluster, &manifests, args)?;
 
     let mut simulation = Simulation::new(cluster, manifests.objects);
     for check in &args.checks {
@@ -132,6 +137,12 @@ fn prepare(args: &Simulate) -> Result<Simulation> {
     if let Some(plan) = &args.plan {
         simulation = simulation.plan(plan.clone());
     }
+    for update in &args.updates {
+        simulation = simulation.update(&update.from, &update.to);
+    }
+    if let Some(factor) = args.cpu_speed {
+        simulation = simulation.cpu_speed(factor);
+    }
     if let Some(duration) = args.duration {
         simulation = simulation.duration(duration);
     }
@@ -141,11 +152,17 @@ fn prepare(args: &Simulate) -> Result<Simulation> {
     Ok(simulation.threads(args.jobs.map_or(0, usize::from)))
 }
 
-fn with_images(mut cluster: ClusterBuilder, manifests: &Manifests) -> Result<ClusterBuilder> {
-    // Every run loads every image, so leave out the built-in ones that no object mentions.
+fn with_images(
+    mut cluster: ClusterBuilder,
+    manifests: &Manifests,
+    args: &Simulate,
+) -> Result<ClusterBuilder> {
+    let plan = args.plan.clone().unwrap_or_default().to_string();
+    // Every run loads every image, so leave out the built-in ones that nothing mentions.
     for (name, bytes) in crate::BUILTIN_IMAGES {
         let mut objects = manifests.objects.entries.iter();
-        if objects.any(|object| String::from_utf8_lossy(&object.json).contains(name)) {
+        let is_update = plan.contains(name) || args.updates.iter().any(|update| update.to == *name);
+        if is_update || objects.any(|object| String::from_utf8_lossy(&object.json).contains(name)) {
             cluster = cluster.image(*name, *bytes);
         }
     }
@@ -220,6 +237,10 @@ impl Meter {
     }
 
     fn show(&mut self, progress: &Progress) {
+        // Shrinking takes a while, so say at once that a seed has failed.
+        if progress.failing_seed != self.latest.failing_seed {
+            self.last_note = None;
+        }
         self.latest.clone_from(progress);
         let message = match progress.failing_seed {
             Some(seed) => format!("Shrinking the plan of seed {seed} (run {}).", progress.runs),
@@ -294,6 +315,12 @@ fn replay_command(args: &Simulate, seed: u64) -> String {
     if let Some(plan) = &args.plan {
         add("--plan", &plan.to_string());
     }
+    for update in &args.updates {
+        add("--update", &format!("{}={}", update.from, update.to));
+    }
+    if let Some(factor) = args.cpu_speed {
+        add("--cpu-speed", &factor.to_string());
+    }
     if let Some(nodes) = args.nodes {
         add("--nodes", &nodes.to_string());
     }
@@ -334,6 +361,7 @@ mod tests {
         for (options, expected) in [
             ("--faults none --nodes 5", "--faults none --nodes 5"),
             ("--allow-crashes", "--allow-crashes"),
+            ("--update a=b --cpu-speed 9", "--update 'a=b' --cpu-speed 9"),
             ("--faults crash,pause", "--faults 'crash,pause'"),
             ("--duration 2m --timeout 9s", "--duration 120s --timeout 9s"),
             ("--plan 'crash a at 1s'", "--plan 'crash a at 1s'"),

@@ -1,20 +1,26 @@
 //! The options of a simulation, which `coracle-simulation` uses to run it.
 
+use std::num::NonZeroU32;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_simulation::{
-    CheckResult, Closure, Driver, FaultKind, Options, Plan, Progress, SimulationError, Summary,
+    CheckResult, Closure, Disruption, Driver, FaultKind, Options, Plan, Progress, SimulationError,
+    Summary,
 };
 use futures_util::FutureExt as _;
 
 use crate::{Cluster, ClusterBuilder, ClusterClock, Error, ErrorKind, IntoManifest};
 
+/// The highest CPU speed, which is about that of a real core. A guest that spins costs as many
+/// times more real time.
+const CPU_SPEED_MAX: u32 = 1_000;
+
 /// Finds bugs in an application by running it under many seeds, as `coracle simulate` does.
 ///
 /// Each seed gets a new cluster under virtual time. Once the manifest's pods are ready, the seed
-/// chooses a few faults of the network, the machines and the disks. If a check fails, the faults
+/// chooses faults of the network, the machines and the disks. If a check fails, the faults
 /// are shrunk to the fewest that still make it fail. The same seed always gives the same run.
 ///
 /// ```
@@ -52,7 +58,7 @@ use crate::{Cluster, ClusterBuilder, ClusterClock, Error, ErrorKind, IntoManifes
 pub struct Simulation {
     cluster: ClusterBuilder,
     options: Options,
-    /// The reason why the manifest could not be read.
+    /// The reason why the manifest or an option is invalid.
     invalid: Option<Error>,
 }
 
@@ -148,6 +154,27 @@ impl Simulation {
         self
     }
 
+    /// Lets some seeds roll out the image `to` during the faults, in each Deployment, StatefulSet
+    /// and DaemonSet whose main containers have the image `from`. The builder must supply both.
+    pub fn update(mut self, from: impl Into<String>, to: impl Into<String>) -> Self {
+        self.options.updates.push(Disruption::Update {
+            from: from.into(),
+            to: to.into(),
+        });
+        self
+    }
+
+    /// Makes guests compute `factor` times as fast as the default of ten million instructions per
+    /// virtual second. [`Self::run`] fails unless the factor is from 1 to 1,000.
+    pub fn cpu_speed(mut self, factor: u32) -> Self {
+        if !(1..=CPU_SPEED_MAX).contains(&factor) {
+            let message = format!("the CPU speed must be from 1 to {CPU_SPEED_MAX}");
+            self.invalid = Some(Error::new(ErrorKind::Invalid, message));
+        }
+        self.cluster.config.cpu_speed = NonZeroU32::new(factor);
+        self
+    }
+
     /// Injects exactly these faults under each seed, instead of drawing and shrinking them.
     pub fn plan(mut self, plan: Plan) -> Self {
         self.options.plan = Some(plan);
@@ -223,7 +250,8 @@ fn closure(
     }
 }
 
-fn driver(cluster: ClusterBuilder) -> Result<Driver, Error> {
+fn driver(mut cluster: ClusterBuilder) -> Result<Driver, Error> {
+    cluster.config.restarts_quickly = true;
     let config = &cluster.config;
     if config.seed.is_some() || config.fake_nodes > 0 || config.nodes == Some(0) {
         let message = "the cluster of a simulation needs real nodes only, and no seed of its own";

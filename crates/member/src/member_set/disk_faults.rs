@@ -6,7 +6,6 @@ use coracle_runtime::{FaultId, FaultTarget, WorkloadFault};
 use super::MemberSet;
 
 impl MemberSet {
-    /// Begins a [`WorkloadFault::DiskErrors`] or a [`WorkloadFault::DiskFull`].
     pub(crate) fn inject_on_disk(&self, id: FaultId, fault: &WorkloadFault) {
         if let Some(disks) = &self.process.virtual_disks {
             disks.inject(id, fault.clone());

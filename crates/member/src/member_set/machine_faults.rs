@@ -8,7 +8,7 @@ use coracle_api::resources::PODS;
 use coracle_api::typed::Pod;
 use coracle_raft::MemberId;
 use coracle_replica::{ClusterResult, Error, ErrorKind};
-use coracle_runtime::{FaultId, FaultTarget, WorkloadFault, canonical_image_name};
+use coracle_runtime::{FaultId, FaultScope, FaultTarget, WorkloadFault, canonical_image_name};
 use serde_json::Value;
 
 use super::MemberSet;
@@ -53,13 +53,15 @@ impl MemberSet {
                 active.insert(id, fault.clone());
                 self.wake_members_after(fault);
             }
-            WorkloadFault::DiskErrors { target, .. } | WorkloadFault::DiskFull(target) => {
+            _ => {
+                let FaultScope::Disk(target) = FaultScope::of(fault) else {
+                    unreachable!("{fault:?} is a network fault");
+                };
                 if let FaultTarget::Node(node) = target {
                     self.member_of_node(node)?;
                 }
                 self.inject_on_disk(id, fault);
             }
-            _ => unreachable!("{fault:?} is a network fault"),
         }
         Ok(())
     }
@@ -79,7 +81,7 @@ impl MemberSet {
                 let member = self.member_of_node(node)?;
                 let _ = self.reboot(member).await;
             }
-            WorkloadFault::DiskErrors { .. } | WorkloadFault::DiskFull(_) => self.heal_on_disk(id),
+            _ if matches!(FaultScope::of(fault), FaultScope::Disk(_)) => self.heal_on_disk(id),
             _ => {}
         }
         Ok(())

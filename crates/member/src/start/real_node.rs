@@ -60,6 +60,9 @@ pub(super) async fn join(
     let address = process.node_address(member.id);
     let mut config = NodeConfig::new(process.name_of(member.id));
     config.service_account_tokens = true;
+    if options.restarts_quickly {
+        config.restart_quickly();
+    }
     #[cfg(all(feature = "daemon", target_os = "linux"))]
     if options.host_network && process.privileged.ready().await.is_ok() {
         // Containers use the cluster's DNS only if the host network can route to it.
@@ -421,6 +424,7 @@ impl RuntimeBuilder<'_> {
             stack: options.guest_stack,
             placement,
             shuffles_guests: options.shuffles_guests,
+            cpu_speed: options.cpu_speed,
             images: self.process.images.retained(&config.name),
             virtual_disk: self.process.virtual_disk_of(&config.name),
             volumes: self.volumes.clone(),

@@ -6,23 +6,14 @@ use std::fmt;
 use std::time::Duration;
 
 use coracle_base::Rng;
-use coracle_runtime::{FaultId, FaultTarget, Link, WorkloadFault};
+use coracle_runtime::activity::{Activity, ActivityFeed, Contents, Message, Transport};
+use coracle_runtime::{FaultId, FaultScope, FaultTarget, Link, WorkloadFault};
 
 /// Returns the link of a network fault, and `None` for any other fault.
 pub fn link_of(fault: &WorkloadFault) -> Option<&Link> {
-    match fault {
-        WorkloadFault::Partition(link)
-        | WorkloadFault::Latency { link, .. }
-        | WorkloadFault::DatagramLoss { link, .. }
-        | WorkloadFault::DatagramDuplication { link, .. }
-        | WorkloadFault::DatagramReordering { link, .. }
-        | WorkloadFault::Reset(link)
-        | WorkloadFault::Silence(link) => Some(link),
-        WorkloadFault::Crash(_)
-        | WorkloadFault::Pause(_)
-        | WorkloadFault::ClockSkew { .. }
-        | WorkloadFault::DiskErrors { .. }
-        | WorkloadFault::DiskFull(_) => None,
+    match FaultScope::of(fault) {
+        FaultScope::Network(link) => Some(link),
+        FaultScope::Machine(_) | FaultScope::Disk(_) => None,
     }
 }
 
@@ -60,6 +51,17 @@ impl Party {
                 },
             ) => name == wanted_name && namespace == wanted_namespace,
             _ => false,
+        }
+    }
+
+    /// Returns `None` for the host.
+    fn target(&self) -> Option<FaultTarget> {
+        match self {
+            Self::Host | Self::Caller { .. } => None,
+            Self::Node(node) => Some(FaultTarget::node(node)),
+            Self::Pod {
+                namespace, name, ..
+            } => Some(FaultTarget::pod_in(namespace, name)),
         }
     }
 
@@ -155,6 +157,15 @@ pub(super) struct Fate {
     pub(super) is_overtaken: bool,
 }
 
+/// A datagram or a segment that has arrived or is lost.
+#[derive(Clone, Copy)]
+pub(super) struct Packet<'a> {
+    pub(super) transport: Transport,
+    pub(super) bytes: &'a [u8],
+    pub(super) time_in_flight: Duration,
+    pub(super) is_lost: bool,
+}
+
 /// The active network faults. Whoever injects them limits their number.
 #[derive(Debug)]
 pub(super) struct Rules {
@@ -162,6 +173,7 @@ pub(super) struct Rules {
     /// The links between members that are cut without a fault.
     cuts: BTreeSet<Link>,
     rng: Rng,
+    activity: ActivityFeed,
 }
 
 /// Returns the faults that apply to a route.
@@ -179,11 +191,12 @@ fn happens(rng: &mut Rng, percent: u8) -> bool {
 }
 
 impl Rules {
-    pub(super) fn new(rng: Rng) -> Self {
+    pub(super) fn new(rng: Rng, activity: ActivityFeed) -> Self {
         Self {
             faults: BTreeMap::new(),
             cuts: BTreeSet::new(),
             rng,
+            activity,
         }
     }
 
@@ -216,15 +229,20 @@ impl Rules {
             .any(|fault| matches!(fault, WorkloadFault::Reset(_)))
     }
 
-    /// Returns whether any rule can stall, delay or reset a connection.
+    /// Returns whether any rule can stall, delay, split or reset a connection, or whether its
+    /// segments must be reported.
     pub(super) fn affects_connection(&self, path: &Path) -> bool {
         let is_slowed = |sender| {
             let route = path.route(sender);
             self.is_cut(route)
-                || faults_on(&self.faults, route)
-                    .any(|fault| matches!(fault, WorkloadFault::Latency { .. }))
+                || faults_on(&self.faults, route).any(|fault| {
+                    matches!(
+                        fault,
+                        WorkloadFault::Latency { .. } | WorkloadFault::SplitSegments { .. }
+                    )
+                })
         };
-        self.resets(path) || Side::BOTH.into_iter().any(is_slowed)
+        self.activity.is_observed() || self.resets(path) || Side::BOTH.into_iter().any(is_slowed)
     }
 
     /// Chooses how long one packet is in flight. The delays of several faults add up.
@@ -262,6 +280,34 @@ impl Rules {
             }
         }
         fate
+    }
+
+    /// Chooses the length of the first piece, if a segment of this length arrives in two.
+    pub(super) fn split(&mut self, route: Route<'_>, length: usize) -> Option<usize> {
+        let is_split = faults_on(&self.faults, route).any(|fault| match fault {
+            WorkloadFault::SplitSegments { percent, .. } => happens(&mut self.rng, *percent),
+            _ => false,
+        });
+        (is_split && length > 1).then(|| 1 + self.rng.below(length as u64 - 1) as usize)
+    }
+
+    pub(super) fn report_sent(&self, route: Route<'_>) {
+        self.activity.report(|| Activity::Sent {
+            from: route.from.target(),
+        });
+    }
+
+    pub(super) fn report(&self, route: Route<'_>, packet: Packet<'_>) {
+        self.activity.report(|| {
+            Activity::Message(Message {
+                from: route.from.target(),
+                to: route.to.target(),
+                transport: packet.transport,
+                contents: Contents::of(packet.bytes),
+                time_in_flight: packet.time_in_flight,
+                is_lost: packet.is_lost,
+            })
+        });
     }
 
     /// Returns `true` in this percentage of cases.

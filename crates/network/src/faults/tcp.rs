@@ -8,8 +8,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use coracle_base::Instant;
+use coracle_runtime::activity::Transport;
 
-use super::rules::{Path, Rules, Side};
+use super::rules::{Packet, Path, Route, Rules, Side};
 
 /// The bytes of one direction that may be in flight or unread before the sender has to wait.
 const WINDOW_BYTES: usize = 64 << 10;
@@ -19,6 +20,8 @@ const RETRANSMISSION_TIMEOUT: Duration = Duration::from_mins(15);
 const RESET_PERCENT_AT_TURN: u8 = 50;
 /// The chance of a reset at any other bytes.
 const RESET_PERCENT: u8 = 10;
+/// The time between the pieces of a split segment, in which the receiver can read the first.
+const PIECE_GAP: Duration = Duration::from_millis(4);
 
 /// Why no more bytes arrive at an end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +47,25 @@ struct Segment {
     payload: Payload,
     /// The earliest arrival, which the next call of [`Connection::advance`] chooses.
     due: Option<Instant>,
+    /// The time of that call.
+    sent: Option<Instant>,
+    /// Whether this is the second piece of a segment, which is not split again.
+    is_rest: bool,
+}
+
+impl Segment {
+    /// Returns `None` if the segment has no data.
+    fn arriving(&self, now: Instant) -> Option<Packet<'_>> {
+        let Payload::Data(bytes) = &self.payload else {
+            return None;
+        };
+        Some(Packet {
+            transport: Transport::Tcp,
+            bytes,
+            time_in_flight: now.saturating_since(self.sent.unwrap_or(now)),
+            is_lost: false,
+        })
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,6 +85,8 @@ struct Socket {
     /// What this end has sent, and has not arrived yet.
     in_flight: VecDeque<Segment>,
     in_flight_bytes: usize,
+    /// What will never arrive, until [`Connection::advance`] has reported it.
+    lost: VecDeque<Segment>,
     /// Since when the first segment in flight has been due without getting through.
     stalled_since: Option<Instant>,
     /// Whether nothing from this end will ever get through.
@@ -77,7 +101,12 @@ struct Socket {
 
 impl Socket {
     fn push(&mut self, payload: Payload) {
-        self.in_flight.push_back(Segment { payload, due: None });
+        self.in_flight.push_back(Segment {
+            payload,
+            due: None,
+            sent: None,
+            is_rest: false,
+        });
     }
 
     fn push_reset(&mut self) {
@@ -92,19 +121,30 @@ impl Socket {
         self.in_flight.front()?.due
     }
 
-    fn pop(&mut self) -> Option<Payload> {
-        let payload = self.in_flight.pop_front()?.payload;
-        if let Payload::Data(bytes) = &payload {
+    /// Takes the first segment in flight, or only a piece of it if a fault says so.
+    fn pop(&mut self, now: Instant, route: Route<'_>, rules: &mut Rules) -> Option<Segment> {
+        let mut segment = self.in_flight.pop_front()?;
+        if let Payload::Data(bytes) = &mut segment.payload {
+            if !segment.is_rest
+                && let Some(length) = rules.split(route, bytes.len())
+            {
+                self.in_flight.push_front(Segment {
+                    payload: Payload::Data(bytes.split_off(length)),
+                    due: Some(now + PIECE_GAP),
+                    sent: segment.sent,
+                    is_rest: true,
+                });
+            }
             self.in_flight_bytes -= bytes.len();
         }
         self.stalled_since = None;
-        Some(payload)
+        Some(segment)
     }
 
     /// Loses everything in flight, including the news that this end has finished.
     fn stop(&mut self, state: State) {
         self.state = state;
-        self.in_flight.clear();
+        self.lost.append(&mut self.in_flight);
         self.in_flight_bytes = 0;
         self.stalled_since = None;
         self.has_finished = false;
@@ -304,9 +344,19 @@ impl Connection {
 
     fn transmit(&mut self, sender: Side, now: Instant, path: &Path, rules: &mut Rules) -> bool {
         let route = path.route(sender);
+        for segment in self.socket_mut(sender).lost.drain(..) {
+            if let Some(mut packet) = segment.arriving(now) {
+                packet.is_lost = true;
+                rules.report(route, packet);
+            }
+        }
         let newest_first = self.socket_mut(sender).in_flight.iter_mut().rev();
         for segment in newest_first.take_while(|segment| segment.due.is_none()) {
             segment.due = Some(now + rules.delay(route));
+            segment.sent = Some(now);
+            if matches!(segment.payload, Payload::Data(_)) {
+                rules.report_sent(route);
+            }
         }
         let mut has_changed = false;
         // Only the first segment can arrive, so jitter never changes the order.
@@ -317,18 +367,20 @@ impl Connection {
             if is_silenced || self.is_down(sender.other()) || rules.is_cut(route) {
                 return self.socket_mut(sender).stall(now) || has_changed;
             }
-            let Some(payload) = self.socket_mut(sender).pop() else {
+            let Some(segment) = self.socket_mut(sender).pop(now, route, rules) else {
                 break;
             };
             has_changed = true;
-            if rules.resets(path) && rules.happens(self.reset_percent(sender, &payload)) {
+            if rules.resets(path) && rules.happens(self.reset_percent(sender, &segment.payload)) {
+                self.socket_mut(sender).lost.push_back(segment);
                 self.reset();
                 break;
             }
-            if matches!(payload, Payload::Data(_)) {
+            if let Some(packet) = segment.arriving(now) {
+                rules.report(route, packet);
                 self.last_sender = Some(sender);
             }
-            self.socket_mut(sender.other()).receive(payload);
+            self.socket_mut(sender.other()).receive(segment.payload);
         }
         has_changed
     }

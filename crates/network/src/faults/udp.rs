@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_base::Instant;
+use coracle_runtime::activity::Transport;
 
-use super::rules::{Route, Rules};
+use super::rules::{Packet, Route, Rules};
 
 /// The most datagrams in flight. Further ones are dropped, as by a full queue in a router.
 const IN_FLIGHT_MAX: usize = 1_024;
@@ -23,9 +24,26 @@ struct Arrival {
     number: u64,
 }
 
+#[derive(Clone, Debug)]
+struct Datagram {
+    bytes: Bytes,
+    sent: Instant,
+}
+
+impl Datagram {
+    fn arriving(&self, now: Instant) -> Packet<'_> {
+        Packet {
+            transport: Transport::Udp,
+            bytes: &self.bytes,
+            time_in_flight: now.saturating_since(self.sent),
+            is_lost: false,
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct InFlight {
-    datagrams: BTreeMap<Arrival, Bytes>,
+    datagrams: BTreeMap<Arrival, Datagram>,
     bytes: usize,
     next_number: u64,
     /// The datagram that the next one overtakes, unless it has arrived by then.
@@ -33,15 +51,16 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
-    pub(super) fn send(
-        &mut self,
-        now: Instant,
-        datagram: Bytes,
-        route: Route<'_>,
-        rules: &mut Rules,
-    ) {
+    pub(super) fn send(&mut self, now: Instant, bytes: Bytes, route: Route<'_>, rules: &mut Rules) {
+        let datagram = Datagram { bytes, sent: now };
+        rules.report_sent(route);
         let fate = rules.fate(route);
         if fate.is_lost {
+            let lost = Packet {
+                is_lost: true,
+                ..datagram.arriving(now)
+            };
+            rules.report(route, lost);
             return;
         }
         let due = now + rules.delay(route);
@@ -69,10 +88,18 @@ impl InFlight {
         let mut arrived = Vec::new();
         while let Some(&first) = self.datagrams.keys().next()
             && first.due <= now
+            && let Some(datagram) = self.remove(first)
         {
-            let datagram = self.remove(first);
             // A partition also catches what was sent before it began.
-            arrived.extend(datagram.filter(|_| !rules.is_cut(route)));
+            let is_lost = rules.is_cut(route);
+            let packet = Packet {
+                is_lost,
+                ..datagram.arriving(now)
+            };
+            rules.report(route, packet);
+            if !is_lost {
+                arrived.push(datagram.bytes);
+            }
         }
         arrived
     }
@@ -82,8 +109,8 @@ impl InFlight {
     }
 
     /// Returns `None` if there is no room for the datagram.
-    fn insert(&mut self, due: Instant, datagram: Bytes) -> Option<Arrival> {
-        let bytes = self.bytes + datagram.len();
+    fn insert(&mut self, due: Instant, datagram: Datagram) -> Option<Arrival> {
+        let bytes = self.bytes + datagram.bytes.len();
         if self.datagrams.len() >= IN_FLIGHT_MAX || bytes > IN_FLIGHT_BYTES_MAX {
             return None;
         }
@@ -97,9 +124,9 @@ impl InFlight {
         Some(arrival)
     }
 
-    fn remove(&mut self, arrival: Arrival) -> Option<Bytes> {
+    fn remove(&mut self, arrival: Arrival) -> Option<Datagram> {
         let datagram = self.datagrams.remove(&arrival)?;
-        self.bytes -= datagram.len();
+        self.bytes -= datagram.bytes.len();
         Some(datagram)
     }
 }

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::cpu::account::Account;
 use crate::cpu::meter::Meter;
-use crate::cpu::virtual_core::core_time;
 
 /// The resources that one call has used. If the call needed a new instance, this includes creating
 /// it. Everything is zero for a call that no pod started.
@@ -28,7 +27,7 @@ pub struct CallUsage {
 impl CallUsage {
     pub(crate) fn read(meter: &Meter, account: &Account) -> Self {
         let cpu_time = if account.by_fuel {
-            core_time(meter.fuel())
+            account.virtual_time(meter.fuel())
         } else {
             meter.cpu_time()
         };

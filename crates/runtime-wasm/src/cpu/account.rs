@@ -213,9 +213,15 @@ impl Account {
         self.metered || self.by_fuel
     }
 
+    /// Returns the virtual time that the container takes for `fuel` instructions.
+    pub(crate) fn virtual_time(&self, fuel: u64) -> Duration {
+        let pod = self.virtual_pod.as_ref();
+        core_time(fuel) / pod.map_or(1, |pod| pod.cpu_speed.get())
+    }
+
     /// Charges a full fuel interval, and returns the virtual time that it takes.
     pub(crate) fn charge_slice(&self) -> Duration {
-        let took = core_time(self.fuel_interval);
+        let took = self.virtual_time(self.fuel_interval);
         self.charge_cpu(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
         spend(self.fuel.as_ref(), self.fuel_interval);
         took

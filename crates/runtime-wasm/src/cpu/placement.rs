@@ -1,6 +1,7 @@
 //! Where tasks run: either on the Wasm runtime's own threads, or inline on the caller's tokio
 //! runtime and its clock.
 
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -105,6 +106,7 @@ pub(crate) struct Inline {
     wall: Timestamp,
     rng: Mutex<Rng>,
     pub(crate) shuffles_guests: bool,
+    pub(crate) cpu_speed: NonZeroU32,
 }
 
 impl Inline {
@@ -114,6 +116,7 @@ impl Inline {
             wall,
             rng: Mutex::new(Rng::seeded(seed)),
             shuffles_guests: false,
+            cpu_speed: NonZeroU32::MIN,
         }
     }
 
@@ -123,7 +126,7 @@ impl Inline {
         let shuffle = self
             .shuffles_guests
             .then(|| Shuffle::new(self.rng.lock().fork()));
-        VirtualPod::new(target, Arc::clone(host), shuffle)
+        VirtualPod::new(target, Arc::clone(host), shuffle, self.cpu_speed)
     }
 
     /// Returns the clock that dates a pod's files. Its guests read the same time.
@@ -133,7 +136,7 @@ impl Inline {
         host: &Arc<dyn RuntimeHost>,
     ) -> Arc<dyn attributes::WallClock> {
         let target = FaultTarget::pod_in(&sandbox.namespace, &sandbox.name);
-        let pod = VirtualPod::new(target, Arc::clone(host), None);
+        let pod = VirtualPod::new(target, Arc::clone(host), None, self.cpu_speed);
         Arc::new(VirtualClock {
             origin: self.origin,
             wall: self.wall,

@@ -1,6 +1,7 @@
 //! What decides whether and when a container's guests run under virtual time: the faults of their
 //! pod and its node, and the shuffling of guests. Guests on threads have none of this.
 
+use std::num::NonZeroU32;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,6 +21,8 @@ pub(crate) struct VirtualPod {
     pub(crate) target: FaultTarget,
     host: Arc<dyn RuntimeHost>,
     shuffle: Option<Shuffle>,
+    /// How many times faster than a regular virtual core the guests run.
+    pub(crate) cpu_speed: NonZeroU32,
     has_crashed: AtomicBool,
 }
 
@@ -28,20 +31,23 @@ impl VirtualPod {
         target: FaultTarget,
         host: Arc<dyn RuntimeHost>,
         shuffle: Option<Shuffle>,
+        cpu_speed: NonZeroU32,
     ) -> Self {
         Self {
             target,
             host,
             shuffle,
+            cpu_speed,
             has_crashed: AtomicBool::new(false),
         }
     }
 
     /// The instructions after which the container's guests yield.
     pub(crate) fn fuel_interval(&self) -> u64 {
-        self.shuffle
-            .as_ref()
-            .map_or(SLICE_FUEL_MAX, |shuffle| shuffle.fuel_interval)
+        let shuffle = self.shuffle.as_ref();
+        let regular = shuffle.map_or(SLICE_FUEL_MAX, |shuffle| shuffle.fuel_interval);
+        // A slice takes at least a millisecond, so a faster core needs more instructions in each.
+        regular * u64::from(self.cpu_speed.get())
     }
 
     pub(crate) fn clock_skew_millis(&self) -> i64 {

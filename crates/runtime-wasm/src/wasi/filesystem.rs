@@ -157,8 +157,10 @@ pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     }
     own_calls!(link_own);
     link_own!("write"(file: Handle, bytes: Vec<u8>, offset: u64), |guest| {
-        writer(guest, &file)?.write_at(Position::At(offset), &bytes)?;
-        bytes.len() as u64
+        let writer = writer(guest, &file)?;
+        let accepted = writer.accepted_length(Position::At(offset), bytes.len());
+        writer.write_at(Position::At(offset), &bytes[..accepted])?;
+        accepted as u64
     });
     link_own!("write-via-stream"(file: Handle, offset: u64), |guest| wasi2_stream(guest, &file, Position::At(offset))?);
     link_own!("append-via-stream"(file: Handle), |guest| wasi2_stream(guest, &file, Position::End)?);

@@ -54,13 +54,16 @@ impl WorkloadFault {
             }
             Self::DatagramLoss { link, percent }
             | Self::DatagramDuplication { link, percent }
-            | Self::DatagramReordering { link, percent } => {
+            | Self::DatagramReordering { link, percent }
+            | Self::SplitSegments { link, percent } => {
                 check_percent(*percent)?;
                 check_link(link)
             }
-            Self::Crash(target) | Self::Pause(target) | Self::DiskFull(target) => {
-                check_target(target)
-            }
+            Self::Crash(target)
+            | Self::Pause(target)
+            | Self::DiskFull(target)
+            | Self::TornAppends(target)
+            | Self::LostNames(target) => check_target(target),
             Self::ClockSkew { target, millis } => {
                 let skew = Duration::from_millis(millis.unsigned_abs());
                 if skew.is_zero() || skew > CLOCK_SKEW_MAX {
@@ -68,7 +71,9 @@ impl WorkloadFault {
                 }
                 check_target(target)
             }
-            Self::DiskErrors { target, percent } => {
+            Self::DiskErrors { target, percent }
+            | Self::SyncErrors { target, percent }
+            | Self::ShortWrites { target, percent } => {
                 check_percent(*percent)?;
                 check_target(target)
             }

@@ -146,6 +146,9 @@ impl fmt::Display for WorkloadFault {
             Self::DatagramReordering { link, percent } => {
                 write!(f, "reorder {percent}% of the datagrams {link}")
             }
+            Self::SplitSegments { link, percent } => {
+                write!(f, "split {percent}% of the segments {link}")
+            }
             Self::Reset(link) => write!(f, "reset connections {link}"),
             Self::Silence(link) => write!(f, "silence connections {link}"),
             Self::Crash(target) => write!(f, "crash {target}"),
@@ -159,6 +162,14 @@ impl fmt::Display for WorkloadFault {
                 write!(f, "fail {percent}% of the writes of {target}")
             }
             Self::DiskFull(target) => write!(f, "fill the disk of {target}"),
+            Self::SyncErrors { target, percent } => {
+                write!(f, "fail {percent}% of the syncs of {target}")
+            }
+            Self::ShortWrites { target, percent } => {
+                write!(f, "shorten {percent}% of the writes of {target}")
+            }
+            Self::TornAppends(target) => write!(f, "let crashes tear the appends of {target}"),
+            Self::LostNames(target) => write!(f, "let crashes lose the names of {target}"),
         }
     }
 }
@@ -205,6 +216,10 @@ impl FromStr for WorkloadFault {
                 link: parse_link(link)?,
                 percent: parse_percent(percent)?,
             },
+            ["split", percent, "of", "the", "segments", link @ ..] => Self::SplitSegments {
+                link: parse_link(link)?,
+                percent: parse_percent(percent)?,
+            },
             ["reset", "connections", link @ ..] => Self::Reset(parse_link(link)?),
             ["silence", "connections", link @ ..] => Self::Silence(parse_link(link)?),
             ["crash", target] => Self::Crash(target.parse()?),
@@ -222,6 +237,20 @@ impl FromStr for WorkloadFault {
                 percent: parse_percent(percent)?,
             },
             ["fill", "the", "disk", "of", target] => Self::DiskFull(target.parse()?),
+            ["fail", percent, "of", "the", "syncs", "of", target] => Self::SyncErrors {
+                target: target.parse()?,
+                percent: parse_percent(percent)?,
+            },
+            ["shorten", percent, "of", "the", "writes", "of", target] => Self::ShortWrites {
+                target: target.parse()?,
+                percent: parse_percent(percent)?,
+            },
+            ["let", "crashes", "tear", "the", "appends", "of", target] => {
+                Self::TornAppends(target.parse()?)
+            }
+            ["let", "crashes", "lose", "the", "names", "of", target] => {
+                Self::LostNames(target.parse()?)
+            }
             _ => {
                 let expected = "a fault such as `crash db-0` or `partition db-0 from db-1`";
                 return Err(ParseFaultError::new(expected, &words));
@@ -289,6 +318,11 @@ mod tests {
             "set the clock of a back by 17ms",
             "fail 50% of the writes of a",
             "fill the disk of a",
+            "split 50% of the segments from a to b",
+            "fail 5% of the syncs of a",
+            "shorten 50% of the writes of a",
+            "let crashes tear the appends of a",
+            "let crashes lose the names of node/a",
         ] {
             let fault: WorkloadFault = words.parse().unwrap();
             assert_eq!(fault.to_string(), words);

@@ -61,6 +61,20 @@ impl FileMeter {
         &self.meter
     }
 
+    /// Returns how many bytes of a write at this position to pass to [`Self::write`]. That is all
+    /// of them, unless an injected fault makes it a short write.
+    pub fn accepted_length(&self, file: &File, position: Position, length: usize) -> usize {
+        // A replicated volume has no such faults, so spare it the system call.
+        let (Some(observer), None) = (&self.meter.observer, &self.volume_file) else {
+            return length;
+        };
+        let offset = match position {
+            Position::At(offset) => Ok(offset),
+            Position::End => file.metadata().map(|found| found.len()),
+        };
+        offset.map_or(length, |offset| observer.accepted_length(offset, length))
+    }
+
     /// Writes all bytes, and returns the offset after them.
     ///
     /// # Errors

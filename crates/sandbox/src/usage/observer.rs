@@ -52,6 +52,11 @@ pub(crate) trait Observer: fmt::Debug + Send + Sync {
     /// effect.
     fn change(&self, change: FileChange<'_>, perform: Perform<'_>) -> io::Result<()>;
 
+    /// Returns how many bytes of a write the guest should pass on. Fewer make it a short write.
+    fn accepted_length(&self, _offset: u64, length: usize) -> usize {
+        length
+    }
+
     /// Wraps a sync of a file or a directory. It may skip `perform` if it provides durability in
     /// another way. Changes can arrive during a sync.
     fn sync(&self, file: &File, perform: Perform<'_>) -> io::Result<()>;

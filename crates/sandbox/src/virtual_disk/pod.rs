@@ -7,12 +7,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_runtime::activity::{Activity, DiskCall, DiskOperation};
 use coracle_runtime::{FaultTarget, WorkloadFault};
 use parking_lot::Mutex;
 
+use super::unsynced::SECTOR_BYTES;
 use super::volume::{Medium, Volume};
 use super::{Shared, State};
 use crate::usage::{FileChange, Meter, Observer, Perform};
+use crate::volume::Location;
 
 /// The longest time that a sync takes. tokio's timers count whole milliseconds, so the shortest
 /// time is one.
@@ -57,6 +60,14 @@ impl Drop for Running {
             *phase = Phase::Exited;
         }
     }
+}
+
+/// What a fault does to a percentage of calls.
+#[derive(Clone, Copy)]
+enum Mishap {
+    Error,
+    DroppedSync,
+    ShortWrite,
 }
 
 /// Why a virtual disk fails a call.
@@ -131,6 +142,10 @@ impl PodDisk {
 }
 
 impl Pod {
+    pub(super) fn target(&self) -> FaultTarget {
+        FaultTarget::pod_in(&self.namespace, &self.name)
+    }
+
     pub(super) fn is_part_of(&self, target: &FaultTarget) -> bool {
         match target {
             FaultTarget::Pod { namespace, name } => {
@@ -163,12 +178,14 @@ impl Pod {
         )
     }
 
-    /// Decides whether a write or a sync fails.
-    fn draws_error(&self) -> bool {
+    /// Decides whether a call has this mishap.
+    fn draws(&self, mishap: Mishap) -> bool {
         let mut state = self.shared.state.lock();
         let State { faults, rng, .. } = &mut *state;
-        faults.values().any(|fault| match fault {
-            WorkloadFault::DiskErrors { target, percent } => {
+        faults.values().any(|fault| match (mishap, fault) {
+            (Mishap::Error, WorkloadFault::DiskErrors { target, percent })
+            | (Mishap::DroppedSync, WorkloadFault::SyncErrors { target, percent })
+            | (Mishap::ShortWrite, WorkloadFault::ShortWrites { target, percent }) => {
                 self.is_part_of(target) && rng.below(100) < u64::from(*percent)
             }
             _ => false,
@@ -203,15 +220,69 @@ impl Mount {
         if self.pod.is_disk_full() && needs_space(change)? {
             return Err(Failure::Full.into());
         }
-        if matches!(change, FileChange::Write { .. }) && self.pod.draws_error() {
+        if matches!(change, FileChange::Write { .. }) && self.pod.draws(Mishap::Error) {
             return Err(Failure::Io.into());
         }
         Ok(())
     }
-}
 
-impl Observer for Mount {
-    fn change(&self, change: FileChange<'_>, perform: Perform<'_>) -> io::Result<()> {
+    /// Returns the volume if its calls are reported.
+    fn reported_volume(&self) -> Option<&Volume> {
+        let is_reported = self.pod.shared.activity.is_observed()
+            && !self.is_in_memory()
+            && *self.phase.lock() == Phase::Running;
+        self.volume.as_deref().filter(|_| is_reported)
+    }
+
+    fn report(&self, file: Option<String>, operation: DiskOperation, result: &io::Result<()>) {
+        let call = DiskCall {
+            pod: self.pod.target(),
+            file: file.unwrap_or_else(|| "a removed file".to_owned()),
+            operation,
+            has_failed: result.is_err(),
+        };
+        self.pod.shared.activity.report(|| Activity::Disk(call));
+    }
+
+    fn report_change(&self, volume: &Volume, change: FileChange<'_>, result: &io::Result<()>) {
+        // Programs ask for names that exist or are missing as a matter of course.
+        let routine = [io::ErrorKind::AlreadyExists, io::ErrorKind::NotFound];
+        if let Err(error) = result
+            && routine.contains(&error.kind())
+        {
+            return;
+        }
+        let name = |at: &Location| at.name.display().to_string();
+        match change {
+            FileChange::Write {
+                file,
+                offset,
+                bytes,
+            } => {
+                let write = DiskOperation::Write {
+                    offset,
+                    bytes: bytes.len(),
+                };
+                self.report(volume.name_of(file), write, result);
+            }
+            FileChange::Resize { file, length } => {
+                let truncation = DiskOperation::Truncate { length };
+                self.report(volume.name_of(file), truncation, result);
+            }
+            FileChange::Add(at, _) => {
+                volume.learn_name(at);
+                self.report(Some(name(at)), DiskOperation::Create, result);
+            }
+            FileChange::Rename { from, to } => {
+                volume.learn_name(to);
+                let rename = DiskOperation::Rename { to: name(to) };
+                self.report(Some(name(from)), rename, result);
+            }
+            FileChange::Remove(at) => self.report(Some(name(at)), DiskOperation::Remove, result),
+        }
+    }
+
+    fn make_change(&self, change: FileChange<'_>, perform: Perform<'_>) -> io::Result<()> {
         let is_by_node = self.phase()? == Phase::Created;
         if self.is_in_memory() {
             return perform();
@@ -229,6 +300,27 @@ impl Observer for Mount {
         }
         Ok(())
     }
+}
+
+impl Observer for Mount {
+    fn change(&self, change: FileChange<'_>, perform: Perform<'_>) -> io::Result<()> {
+        let result = self.make_change(change, perform);
+        if let Some(volume) = self.reported_volume() {
+            self.report_change(volume, change, &result);
+        }
+        result
+    }
+
+    fn accepted_length(&self, offset: u64, length: usize) -> usize {
+        // A write within one sector stays atomic.
+        let first = SECTOR_BYTES - offset % SECTOR_BYTES;
+        let boundaries = (length as u64).saturating_sub(first).div_ceil(SECTOR_BYTES);
+        if boundaries == 0 || self.is_in_memory() || !self.pod.draws(Mishap::ShortWrite) {
+            return length;
+        }
+        let sectors = self.pod.shared.state.lock().rng.below(boundaries);
+        (first + sectors * SECTOR_BYTES) as usize
+    }
 
     /// The machine's disk is never synced, because the files do not outlive the process.
     fn sync(&self, file: &File, _perform: Perform<'_>) -> io::Result<()> {
@@ -236,16 +328,30 @@ impl Observer for Mount {
         if self.is_in_memory() {
             return Ok(());
         }
-        if self.pod.draws_error() {
-            return Err(Failure::Io.into());
-        }
-        match &self.volume {
-            Some(volume) => volume.sync(self.pod.shared.now(), file),
+        let shared = &self.pod.shared;
+        let drops_writes = self.pod.draws(Mishap::DroppedSync);
+        let result = match &self.volume {
+            _ if drops_writes || self.pod.draws(Mishap::Error) => Err(Failure::Io.into()),
+            Some(volume) => volume.sync(shared.now(), file),
             None => Ok(()),
+        };
+        if let Some(volume) = self.reported_volume() {
+            self.report(volume.name_of(file), DiskOperation::Sync, &result);
         }
+        if drops_writes && let Some(volume) = &self.volume {
+            shared.report_losses(&self.pod.target(), volume.drop_writes(shared.now(), file)?);
+        }
+        result
     }
 
     fn sync_delay(&self) -> Duration {
+        if self.reported_volume().is_some() {
+            let pod = self.pod.target();
+            self.pod
+                .shared
+                .activity
+                .report(|| Activity::Syncing { pod });
+        }
         let millis = self.pod.shared.state.lock().rng.below(SYNC_MILLIS_MAX);
         Duration::from_millis(1 + millis)
     }

@@ -13,7 +13,8 @@ const NODE: &str = "node";
 const SEEDS: u64 = 32;
 
 fn disks(seed: u64) -> VirtualDisks {
-    VirtualDisks::new(Rng::seeded(seed), Box::new(|| Instant::ZERO)).unwrap()
+    let clock = Box::new(|| Instant::ZERO);
+    VirtualDisks::new(Rng::seeded(seed), clock, ActivityFeed::default()).unwrap()
 }
 
 fn pod(name: &str) -> FaultTarget {
@@ -308,4 +309,37 @@ fn disk_errors_fail_their_share_of_writes_and_syncs() {
     assert!((120..180).contains(&length), "{length} writes succeeded");
     assert!((120..180).contains(&synced), "{synced} syncs succeeded");
     assert_eq!(fs::metadata(guest.volume.join("f")).unwrap().len(), length);
+}
+
+#[test]
+fn a_second_sync_does_not_save_what_a_failed_one_has_dropped() {
+    let disks = disks(1);
+    let guest = Guest::start(&disks, "p");
+    guest.save("f", b"old");
+    guest.write("f", 1, b"newer").unwrap();
+    disks.inject(FaultId(1), "fail 100% of the syncs of p".parse().unwrap());
+    guest.sync("f").unwrap_err();
+    disks.heal(FaultId(1));
+    guest.sync("f").unwrap();
+    assert_eq!(fs::read(guest.volume.join("f")).unwrap(), b"old");
+}
+
+#[test]
+fn a_short_write_ends_at_a_sector_boundary() {
+    let disks = disks(1);
+    let guest = Guest::start(&disks, "p");
+    guest.save("f", &[1; 500]);
+    let file = guest.open("f", Creation::Never).unwrap();
+    let meter = FileMeter::new(Some(&guest.meter), &file).unwrap();
+    let accepted = |length| -> BTreeSet<usize> {
+        let draw = |_| meter.accepted_length(&file, Position::End, length);
+        (0..SEEDS).map(draw).collect()
+    };
+    assert_eq!(accepted(600), [600].into());
+    disks.inject(
+        FaultId(1),
+        "shorten 100% of the writes of p".parse().unwrap(),
+    );
+    assert_eq!(accepted(600), [12, 524].into());
+    assert_eq!(accepted(12), [12].into());
 }

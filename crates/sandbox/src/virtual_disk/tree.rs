@@ -10,6 +10,7 @@ use std::path::Path;
 
 use cap_std::ambient_authority;
 use cap_std::fs::Dir;
+use coracle_runtime::activity::{Loss, LossKind};
 
 use super::inodes::Inodes;
 use super::unsynced::{Contents, Entry, Inode, Removed, Undo};
@@ -47,9 +48,48 @@ impl Tree {
         Ok(tree)
     }
 
+    /// Returns what a step is going to take away, or `None` if its file has no name.
+    pub(super) fn loss_of(&self, step: &Undo) -> Option<Loss> {
+        let loss = |entry: &Entry, kind| Loss {
+            file: entry.name.display().to_string(),
+            kind,
+        };
+        Some(match step {
+            Undo::Write { file, bytes, .. } => {
+                let bytes = bytes.len() as u64;
+                loss(self.entry_of(*file)?, LossKind::Overwrite { bytes })
+            }
+            Undo::Garbage { file, bytes, .. } => {
+                let bytes = bytes.len() as u64;
+                loss(self.entry_of(*file)?, LossKind::Garbage { bytes })
+            }
+            Undo::SetLength { file, length } => {
+                let entry = self.entry_of(*file)?;
+                let found = self.locate(entry).ok()?.metadata().ok()?;
+                match found.len().checked_sub(*length) {
+                    Some(bytes) => loss(entry, LossKind::Tail { bytes }),
+                    None => loss(entry, LossKind::Truncation),
+                }
+            }
+            Undo::Remove { entry, .. } => loss(entry, LossKind::Creation),
+            Undo::Rename {
+                from: new, to: old, ..
+            } => {
+                let to = new.name.display().to_string();
+                loss(old, LossKind::Rename { to })
+            }
+            Undo::Restore { entry, .. } => loss(entry, LossKind::Removal),
+        })
+    }
+
     pub(super) fn apply(&mut self, step: Undo) -> io::Result<()> {
         match step {
             Undo::Write {
+                file,
+                offset,
+                bytes,
+            }
+            | Undo::Garbage {
                 file,
                 offset,
                 bytes,
@@ -107,9 +147,10 @@ impl Tree {
         self.entries.entry(inode).or_default().remove(entry);
     }
 
-    /// Returns any name of an inode.
-    fn entry_of(&self, inode: Inode) -> Option<&Entry> {
-        self.entries.get(&inode)?.first()
+    /// Returns the lowest name of an inode, which does not depend on the order of the walk.
+    pub(super) fn entry_of(&self, inode: Inode) -> Option<&Entry> {
+        let entries = self.entries.get(&inode)?;
+        entries.iter().min_by_key(|entry| &entry.name)
     }
 
     /// Returns `None` if the file's removal has survived, so that its contents do not matter.

@@ -9,6 +9,8 @@
 //! - A file's length grows only after the data is on disk, so appends survive as a prefix.
 //! - A sync of a changed file writes its data and commits the journal. A sync of a directory only
 //!   commits the journal.
+//!
+//! Other file systems promise less. [`Weaknesses`] makes a crash behave like those.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ffi::OsString;
@@ -25,7 +27,7 @@ const CHANGES_MAX: usize = 4_096;
 /// The maximum size of the overwritten, truncated and removed data that is kept for a volume.
 pub(super) const OLD_BYTES_MAX: usize = 16 << 20;
 /// The unit that a disk writes atomically.
-const SECTOR_BYTES: u64 = 512;
+pub(super) const SECTOR_BYTES: u64 = 512;
 /// The odds of a write that survives for certain. Lower odds are fractions of this.
 const CERTAIN: u64 = 3;
 
@@ -102,6 +104,12 @@ pub(super) enum Undo {
         offset: u64,
         bytes: Vec<u8>,
     },
+    /// Replaces the end of a file with bytes that the program has never written.
+    Garbage {
+        file: Inode,
+        offset: u64,
+        bytes: Vec<u8>,
+    },
     SetLength {
         file: Inode,
         length: u64,
@@ -121,6 +129,15 @@ pub(super) enum Undo {
     },
 }
 
+/// The promises of ext4 that a crash does not keep.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Weaknesses {
+    /// A file's length may grow before its data is on disk, as with `data=writeback`.
+    pub(super) tears_appends: bool,
+    /// Only the sync of a directory saves names, which is all that POSIX promises.
+    pub(super) loses_names: bool,
+}
+
 /// The unsynced changes of a volume. Those of one file are always the latest that were made to it,
 /// and so are those of the journal. Otherwise they could not be undone.
 #[derive(Debug, Default)]
@@ -135,12 +152,18 @@ pub(super) struct Unsynced {
 struct Recorded {
     time: Instant,
     change: Change,
+    /// Whether this is a change to a name that only the sync of a file has committed.
+    is_committed: bool,
 }
 
 impl Unsynced {
     pub(super) fn record(&mut self, now: Instant, change: Change) {
         self.old_bytes += change.old_bytes();
-        self.changes.push_back(Recorded { time: now, change });
+        self.changes.push_back(Recorded {
+            time: now,
+            change,
+            is_committed: false,
+        });
         self.write_back(now);
     }
 
@@ -149,19 +172,49 @@ impl Unsynced {
     pub(super) fn sync_file(&mut self, now: Instant, file: Inode) {
         self.write_back(now);
         // A file that has not changed has nothing in the journal to wait for.
-        if self.inodes().any(|inode| inode == file) {
+        let mut pending = self
+            .changes
+            .iter()
+            .filter(|recorded| !recorded.is_committed);
+        if pending.any(|recorded| recorded.change.inodes().contains(&Some(file))) {
             self.commit(BTreeSet::from([file]));
         }
+    }
+
+    /// Handles a failed sync after which the kernel drops the file's dirty pages. Returns the steps
+    /// that undo its unsynced writes since it was last resized.
+    pub(super) fn drop_writes(&mut self, now: Instant, file: Inode) -> Vec<Undo> {
+        self.write_back(now);
+        let mut steps = Vec::new();
+        for index in (0..self.changes.len()).rev() {
+            match &self.changes[index].change {
+                Change::Resize { file: resized, .. } if *resized == file => break,
+                Change::Write(write) if write.file == file => {}
+                _ => continue,
+            }
+            if let Some(dropped) = self.changes.remove(index) {
+                self.old_bytes -= dropped.change.old_bytes();
+                dropped.change.undo(&mut steps);
+            }
+        }
+        steps
     }
 
     /// Makes all changes to names and all truncations durable, as a sync of a directory does.
     pub(super) fn commit_journal(&mut self) {
         self.commit(BTreeSet::new());
+        self.forget_committed();
+    }
+
+    fn forget_committed(&mut self) {
+        self.changes.retain(|recorded| !recorded.is_committed);
+        let changes = self.changes.iter();
+        self.old_bytes = changes.map(|recorded| recorded.change.old_bytes()).sum();
     }
 
     /// Commits the journal, and writes back the data of these files.
     fn commit(&mut self, mut written: BTreeSet<Inode>) {
-        for recorded in std::mem::take(&mut self.changes).into_iter().rev() {
+        for mut recorded in std::mem::take(&mut self.changes).into_iter().rev() {
             match &recorded.change {
                 Change::Write(write) if !written.contains(&write.file) => {
                     self.changes.push_front(recorded);
@@ -171,7 +224,12 @@ impl Unsynced {
                 Change::Resize { file, .. } => {
                     written.insert(*file);
                 }
-                _ => {}
+                Change::Write(_) => {}
+                Change::Add { .. } | Change::Rename { .. } | Change::Remove { .. } => {
+                    recorded.is_committed = true;
+                    self.changes.push_front(recorded);
+                    continue;
+                }
             }
             self.old_bytes -= recorded.change.old_bytes();
         }
@@ -199,13 +257,29 @@ impl Unsynced {
     }
 
     /// Decides what survives a power failure, and returns the steps that undo the rest, in order.
-    pub(super) fn crash(mut self, now: Instant, rng: &mut Rng) -> Vec<Undo> {
+    pub(super) fn crash(
+        mut self,
+        now: Instant,
+        weaknesses: Weaknesses,
+        rng: &mut Rng,
+    ) -> Vec<Undo> {
         self.write_back(now);
+        if !weaknesses.loses_names {
+            self.forget_committed();
+        }
         let changes: Vec<Change> = self
             .changes
             .into_iter()
             .map(|recorded| recorded.change)
             .collect();
+        if weaknesses.tears_appends
+            && rng.below(4) > 0
+            && let Some(torn) = TornAppend::choose(&changes, rng)
+        {
+            let mut steps = keep_prefix(changes, torn.index + 1);
+            steps.push(torn.damage);
+            return steps;
+        }
         let cut = rng.below(changes.len() as u64 + 1) as usize;
         // Losing everything is the most likely outcome, as it is on a real machine.
         match rng.below(8) {
@@ -214,6 +288,45 @@ impl Unsynced {
             4 | 5 => keep_prefix(changes, cut),
             _ => tear(changes, cut, rng),
         }
+    }
+}
+
+/// An append that was reaching the disk when the power failed.
+struct TornAppend {
+    /// Its position among the changes.
+    index: usize,
+    damage: Undo,
+}
+
+impl TornAppend {
+    fn choose(changes: &[Change], rng: &mut Rng) -> Option<Self> {
+        let appends = changes
+            .iter()
+            .enumerate()
+            .filter_map(|(index, change)| match change {
+                Change::Write(write) if write.range.end > write.old_length => Some((index, write)),
+                _ => None,
+            });
+        let count = appends.clone().count().max(1);
+        let (index, write) = appends.clone().nth(rng.below(count as u64) as usize)?;
+        let file = write.file;
+        let start = write.range.start.max(write.old_length);
+        let offset = start + rng.below(write.range.end - start);
+        let rest = offset..write.range.end;
+        let garbage = |bytes| Undo::Garbage {
+            file,
+            offset,
+            bytes,
+        };
+        let damage = match rng.below(3) {
+            0 => Undo::SetLength {
+                file,
+                length: offset,
+            },
+            1 => garbage(rest.map(|_| 0).collect()),
+            _ => garbage(rest.map(|_| rng.next_u64() as u8).collect()),
+        };
+        Some(Self { index, damage })
     }
 }
 

@@ -1,6 +1,7 @@
 //! A claim or an `emptyDir` on a virtual disk. It tells the model about the changes to its real
 //! files, and reads the data that they replace.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::ops::Range;
@@ -9,13 +10,19 @@ use std::path::PathBuf;
 use cap_std::fs::Metadata;
 use coracle_base::{Instant, Rng};
 use coracle_disk::directories;
+use coracle_runtime::activity::{Loss, LossKind};
 use parking_lot::Mutex;
 
 use super::inodes::Inodes;
 use super::tree::Tree;
-use super::unsynced::{Change, Contents, OLD_BYTES_MAX, Removed, Unsynced, Write};
+use super::unsynced::{
+    Change, Contents, OLD_BYTES_MAX, Removed, Undo, Unsynced, Weaknesses, Write,
+};
 use crate::usage::{FileChange, Meter, Perform};
-use crate::volume::{Location, identity, links};
+use crate::volume::{Identity, Location, identity, links};
+
+/// The maximum number of file names that are cached for a volume.
+const NAMES_MAX: usize = 4_096;
 
 /// Where a volume's files would be on a real node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +40,8 @@ pub(super) struct Volume {
     /// A meter of the directory, whose count a crash makes outdated.
     meter: Mutex<Meter>,
     tracked: Mutex<Tracked>,
+    /// The names of files, which a descriptor does not reveal. Only reports need them.
+    names: Mutex<BTreeMap<Identity, String>>,
     /// Each volume has its own generator, so that what it loses does not depend on the others.
     rng: Mutex<Rng>,
 }
@@ -51,6 +60,7 @@ impl Volume {
             directory,
             meter: Mutex::default(),
             tracked: Mutex::default(),
+            names: Mutex::default(),
             rng: Mutex::new(rng),
         }
     }
@@ -93,18 +103,79 @@ impl Volume {
     }
 
     /// Leaves the files in a state that a power failure could have left.
-    pub(super) fn lose_unsynced(&self, now: Instant) -> io::Result<()> {
+    pub(super) fn lose_unsynced(
+        &self,
+        now: Instant,
+        weaknesses: Weaknesses,
+    ) -> io::Result<Vec<Loss>> {
         let Tracked {
             unsynced,
             mut inodes,
         } = std::mem::take(&mut *self.tracked.lock());
-        let steps = unsynced.crash(now, &mut self.rng.lock());
-        if steps.is_empty() {
-            return Ok(());
+        self.names.lock().clear();
+        let steps = unsynced.crash(now, weaknesses, &mut self.rng.lock());
+        self.undo(steps, &mut inodes)
+    }
+
+    /// Takes back the unsynced writes to a file.
+    pub(super) fn drop_writes(&self, now: Instant, file: &File) -> io::Result<Vec<Loss>> {
+        let found = Metadata::from_file(file)?;
+        if links(&found) == 0 {
+            return Ok(Vec::new());
         }
-        let mut tree = Tree::read(&self.directory, &mut inodes)?;
-        let undone = steps.into_iter().try_for_each(|step| tree.apply(step));
-        undone.and(self.recount())
+        let mut tracked = self.tracked.lock();
+        let Tracked { unsynced, inodes } = &mut *tracked;
+        let steps = unsynced.drop_writes(now, inodes.of(&found));
+        self.undo(steps, inodes)
+    }
+
+    fn undo(&self, steps: Vec<Undo>, inodes: &mut Inodes) -> io::Result<Vec<Loss>> {
+        let mut losses = Vec::new();
+        if steps.is_empty() {
+            return Ok(losses);
+        }
+        let mut tree = Tree::read(&self.directory, inodes)?;
+        let undone = steps.into_iter().try_for_each(|step| {
+            losses.extend(tree.loss_of(&step));
+            tree.apply(step)
+        });
+        undone.and(self.recount())?;
+        losses.dedup_by(merge);
+        Ok(losses)
+    }
+
+    /// Returns the last component of an open file's path, unless it has been removed.
+    pub(super) fn name_of(&self, file: &File) -> Option<String> {
+        let found = Metadata::from_file(file).ok()?;
+        if links(&found) == 0 {
+            return None;
+        }
+        if let Some(name) = self.names.lock().get(&identity(&found)) {
+            return Some(name.clone());
+        }
+        let mut inodes = Inodes::default();
+        let tree = Tree::read(&self.directory, &mut inodes).ok()?;
+        let name = match tree.entry_of(inodes.of(&found)) {
+            Some(entry) => entry.name.display().to_string(),
+            None => "the volume's directory".to_owned(),
+        };
+        self.cache_name(&found, name.clone());
+        Some(name)
+    }
+
+    /// Records that a file has got this name. The machine may have reused its inode number.
+    pub(super) fn learn_name(&self, at: &Location) {
+        if let Ok(found) = at.metadata() {
+            self.cache_name(&found, at.name.display().to_string());
+        }
+    }
+
+    fn cache_name(&self, found: &Metadata, name: String) {
+        let mut names = self.names.lock();
+        if names.len() >= NAMES_MAX {
+            names.clear();
+        }
+        names.insert(identity(found), name);
     }
 
     /// Removes all files.
@@ -117,6 +188,23 @@ impl Volume {
     fn recount(&self) -> io::Result<()> {
         let meter = self.meter.lock().clone();
         meter.recount(&self.directory).map_err(io::Error::other)
+    }
+}
+
+/// Adds a loss to the previous one if they are of one file and kind. Returns whether it has.
+fn merge(next: &mut Loss, previous: &mut Loss) -> bool {
+    if next.file != previous.file {
+        return false;
+    }
+    match (&mut previous.kind, &next.kind) {
+        (LossKind::Tail { bytes }, LossKind::Tail { bytes: more })
+        | (LossKind::Overwrite { bytes }, LossKind::Overwrite { bytes: more }) => {
+            *bytes += more;
+            true
+        }
+        // The truncated bytes come back in a step of their own.
+        (LossKind::Truncation, LossKind::Overwrite { .. }) => true,
+        _ => false,
     }
 }
 

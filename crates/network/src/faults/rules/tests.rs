@@ -18,7 +18,7 @@ pub(in crate::faults) fn path() -> Path {
 
 /// Creates rules from the words of faults. Their IDs count from 0.
 pub(in crate::faults) fn rules(seed: u64, faults: &[&str]) -> Rules {
-    let mut rules = Rules::new(Rng::seeded(seed));
+    let mut rules = Rules::new(Rng::seeded(seed), ActivityFeed::default());
     for (id, words) in (0..).map(FaultId).zip(faults) {
         rules.add(id, words.parse().unwrap());
     }

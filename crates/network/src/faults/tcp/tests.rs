@@ -153,3 +153,17 @@ fn a_new_connection_is_reset_before_between_or_after_request_and_response() {
         ["", "request ", "request response"]
     );
 }
+
+#[test]
+fn a_split_segment_arrives_in_two_pieces_and_before_the_close() {
+    let mut world = World::new(1, &["split 100% of the segments from a to b"]);
+    world.send(Client, "request");
+    world.connection.close_client();
+    world.settle();
+    let first = world.read(Server);
+    assert!((1..7).contains(&first.len()), "{first}");
+    assert_eq!(world.connection.ending(Server), None);
+    world.wait(PIECE_GAP);
+    assert_eq!(first + &world.read(Server), "request");
+    assert_eq!(world.connection.ending(Server), Some(Ending::Closed));
+}

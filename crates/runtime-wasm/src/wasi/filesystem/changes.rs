@@ -116,6 +116,11 @@ impl Writer {
         })
     }
 
+    /// Returns how many bytes of a write to pass on, which is fewer for an injected short write.
+    pub(super) fn accepted_length(&self, position: Position, length: usize) -> usize {
+        self.meter.accepted_length(&self.file, position, length)
+    }
+
     /// Writes all bytes or fails, and returns the offset after them.
     pub(super) fn write_at(&self, position: Position, bytes: &[u8]) -> io::Result<u64> {
         self.meter.write(&self.file, position, bytes)
@@ -153,7 +158,13 @@ impl Cursor {
 
 impl io::Write for Cursor {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let end = self.writer.write_at(self.position, bytes)?;
+        // A stream cannot report a short write, so only an error in the rest makes it visible.
+        let accepted = self.writer.accepted_length(self.position, bytes.len());
+        let (first, rest) = bytes.split_at(accepted);
+        let mut end = self.writer.write_at(self.position, first)?;
+        if !rest.is_empty() {
+            end = self.writer.write_at(Position::At(end), rest)?;
+        }
         if let Position::At(offset) = &mut self.position {
             *offset = end;
         }

@@ -10,6 +10,7 @@ const SECTOR: usize = SECTOR_BYTES as usize;
 struct Disk {
     unsynced: Unsynced,
     seconds: u64,
+    weaknesses: Weaknesses,
     names: BTreeMap<OsString, Inode>,
     files: BTreeMap<Inode, Vec<u8>>,
 }
@@ -118,9 +119,14 @@ impl Disk {
 
     fn crash(&mut self, seed: u64) {
         let unsynced = std::mem::take(&mut self.unsynced);
-        for step in unsynced.crash(self.now(), &mut Rng::seeded(seed)) {
+        for step in unsynced.crash(self.now(), self.weaknesses, &mut Rng::seeded(seed)) {
             match step {
                 Undo::Write {
+                    file,
+                    offset,
+                    bytes,
+                }
+                | Undo::Garbage {
                     file,
                     offset,
                     bytes,
@@ -380,4 +386,39 @@ fn after_any_changes_each_sector_and_each_length_is_one_from_since_the_last_sync
             }
         }
     }
+}
+
+#[test]
+fn a_file_system_that_loses_names_needs_a_sync_of_the_directory() {
+    let checkpoint = |disk: &mut Disk| {
+        disk.weaknesses.loses_names = true;
+        disk.create_old("log", 3);
+        disk.unsynced.commit_journal();
+        disk.create_old("state", 3);
+        disk.resize("log", 0);
+        disk.sync("log");
+    };
+    check(checkpoint, &["log=", "log= state=o3"]);
+    let correct = |disk: &mut Disk| {
+        checkpoint(disk);
+        disk.unsynced.commit_journal();
+    };
+    check(correct, &["log= state=o3"]);
+}
+
+#[test]
+fn a_torn_append_ends_anywhere_or_in_garbage_but_spares_what_was_synced() {
+    let mut tails = BTreeSet::new();
+    for seed in 0..SEEDS {
+        let mut disk = Disk::default();
+        disk.weaknesses.tears_appends = true;
+        disk.create_old("f", 2);
+        disk.write("f", 2..4, b'n');
+        disk.crash(seed);
+        tails.insert(disk.contents("f").strip_prefix(b"oo").unwrap().to_vec());
+    }
+    for tail in ["", "n", "nn", "n\0", "\0\0"] {
+        assert!(tails.contains(tail.as_bytes()), "{tail:?}");
+    }
+    assert!(tails.iter().any(|tail| !tail.is_ascii()));
 }

@@ -363,22 +363,27 @@ async fn write(
     };
     while written.count < buf_len {
         let length = (buf_len - written.count).min(CHUNK_BYTES_MAX);
-        let bytes = memory.to_vec(buf.add(written.count)?.as_array(length))?;
+        let mut bytes = memory.to_vec(buf.add(written.count)?.as_array(length))?;
         let position = if appends {
             Position::End
         } else {
             Position::At(written.end)
         };
+        let accepted = writer.accepted_length(position, bytes.len()) as u32;
+        bytes.truncate(accepted as usize);
         match write_chunk(writer.clone(), position, bytes).await {
             Ok(end) => {
                 written = Written {
-                    count: written.count + length,
+                    count: written.count + accepted,
                     end,
                 }
             }
             Err(error) if written.count == 0 => return Err(error_of(guest, &error)),
             // Report a short write. The guest gets the error when it writes the rest.
             Err(_) => break,
+        }
+        if accepted < length {
+            break;
         }
     }
     Ok(written)

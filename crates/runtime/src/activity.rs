@@ -1,0 +1,168 @@
+//! What pods do under virtual time, as it happens: their messages, their disk calls, and what a
+//! crash takes from them. A simulation aims its faults at these, and shows them in its reports.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use crate::FaultTarget;
+
+/// The maximum number of bytes that are kept of a message.
+const HEAD_BYTES_MAX: usize = 48;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Activity {
+    /// A node is about to run a pod.
+    Placed {
+        pod: FaultTarget,
+        node: String,
+    },
+    /// The cluster's trace has got one more entry.
+    Traced {
+        pod: FaultTarget,
+        entry: Traced,
+    },
+    /// A guest has begun to wait for a sync of a volume.
+    Syncing {
+        pod: FaultTarget,
+    },
+    Disk(DiskCall),
+    /// A crash or a failed sync has damaged a file.
+    Loss {
+        target: FaultTarget,
+        loss: Loss,
+    },
+    /// A message has entered the network.
+    Sent {
+        from: Option<FaultTarget>,
+    },
+    /// A message has arrived, or is lost.
+    Message(Message),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Traced {
+    Start,
+    Line,
+    Trap,
+    Exit { code: i32 },
+}
+
+/// A call that changes or syncs a volume.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DiskCall {
+    pub pod: FaultTarget,
+    /// The last component of the file's path.
+    pub file: String,
+    pub operation: DiskOperation,
+    pub has_failed: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DiskOperation {
+    Create,
+    Write { offset: u64, bytes: usize },
+    Truncate { length: u64 },
+    Rename { to: String },
+    Remove,
+    Sync,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Loss {
+    /// The last component of the file's path.
+    pub file: String,
+    pub kind: LossKind,
+}
+
+/// The change to a file that did not survive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LossKind {
+    /// This many bytes are missing at the end.
+    Tail {
+        bytes: u64,
+    },
+    /// This many bytes have their earlier contents.
+    Overwrite {
+        bytes: u64,
+    },
+    /// This many bytes at the end are garbage.
+    Garbage {
+        bytes: u64,
+    },
+    Truncation,
+    Creation,
+    Rename {
+        to: String,
+    },
+    Removal,
+}
+
+/// A datagram, or a segment of a connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Message {
+    /// `None` stands for the host, here and in `to`.
+    pub from: Option<FaultTarget>,
+    pub to: Option<FaultTarget>,
+    pub transport: Transport,
+    pub contents: Contents,
+    pub time_in_flight: Duration,
+    pub is_lost: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Transport {
+    Tcp,
+    Udp,
+}
+
+/// The length of a message, and its first bytes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Contents {
+    pub length: usize,
+    pub head: Vec<u8>,
+}
+
+impl Contents {
+    pub fn of(bytes: &[u8]) -> Self {
+        Self {
+            length: bytes.len(),
+            head: bytes[..bytes.len().min(HEAD_BYTES_MAX)].to_vec(),
+        }
+    }
+}
+
+type Observer = Box<dyn Fn(Activity) + Send + Sync>;
+
+/// Passes the activity of a cluster's pods to one observer. Clones share that observer.
+#[derive(Clone, Default)]
+pub struct ActivityFeed(Arc<OnceLock<Observer>>);
+
+impl ActivityFeed {
+    /// Sets the observer. It runs under the locks of whoever reports, so it must not use the
+    /// cluster.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the feed has an observer already.
+    pub fn observe(&self, observer: Observer) {
+        assert!(self.0.set(observer).is_ok(), "a feed has one observer");
+    }
+
+    pub fn is_observed(&self) -> bool {
+        self.0.get().is_some()
+    }
+
+    /// Calls `activity` only if there is an observer.
+    pub fn report(&self, activity: impl FnOnce() -> Activity) {
+        if let Some(observer) = self.0.get() {
+            observer(activity());
+        }
+    }
+}
+
+impl fmt::Debug for ActivityFeed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ActivityFeed").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,297 @@
+//! The rows of a timeline, for its text and its picture: their words and their order, which of them
+//! are folded, and which are left out.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use coracle_node_driver::trace::{TraceEntry, TraceKind};
+use coracle_runtime::FaultTarget;
+use coracle_runtime::activity::{Contents, DiskCall, DiskOperation, Loss, LossKind, Message};
+use coracle_why::{line, pluralize};
+
+use super::{Change, Moment, Observation, Observed, Timeline, pod_of};
+use crate::report::Detail;
+
+/// The number of lines that an excerpt shows after each fault or healing, and at the end.
+pub(super) const LINES_AFTER_FAULT: usize = 4;
+pub(super) const LINES_AT_END: usize = 30;
+/// The number of messages and disk calls that it shows before each fault, and at the end.
+const CALLS_BEFORE_FAULT: usize = 4;
+const CALLS_AT_END: usize = 10;
+
+/// How many rows are shown. Calls are counted apart, or they would crowd out the programs' output.
+#[derive(Clone, Copy)]
+pub(super) struct Selection {
+    pub(super) lines_after_fault: usize,
+    pub(super) lines_at_end: usize,
+    pub(super) calls_before_fault: usize,
+    pub(super) calls_at_end: usize,
+}
+
+impl From<Detail> for Selection {
+    fn from(detail: Detail) -> Self {
+        let excerpt = Self {
+            lines_after_fault: LINES_AFTER_FAULT,
+            lines_at_end: LINES_AT_END,
+            calls_before_fault: CALLS_BEFORE_FAULT,
+            calls_at_end: CALLS_AT_END,
+        };
+        match detail {
+            Detail::Excerpt => excerpt,
+            Detail::Everything => Self {
+                lines_at_end: usize::MAX,
+                calls_at_end: usize::MAX,
+                ..excerpt
+            },
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind<'a> {
+    Change(&'a Change),
+    Output,
+    /// A pod is placed, or a container starts or ends.
+    Lifecycle,
+    Disk,
+    /// A disk call has failed, or a change is lost.
+    Damage,
+    Message(&'a Message),
+}
+
+pub(super) struct Row<'a> {
+    pub(super) moment: Moment,
+    pub(super) kind: Kind<'a>,
+    /// The pod or the node, or `FAULT` or `HEAL`.
+    pub(super) lane: String,
+    /// The same, with the container if the pod has several.
+    pub(super) source: String,
+    /// It has no control characters, which a terminal would interpret.
+    pub(super) text: String,
+    /// How many equal rows this one stands for, and the time of the last.
+    pub(super) count: u64,
+    pub(super) last_time: Duration,
+    omitted_before: u64,
+}
+
+impl<'a> Row<'a> {
+    fn new(moment: Moment, kind: Kind<'a>, lane: &dyn ToString, text: &str) -> Self {
+        Self {
+            moment,
+            kind,
+            lane: lane.to_string(),
+            source: lane.to_string(),
+            text: text.replace(char::is_control, " "),
+            count: 1,
+            last_time: moment.time,
+            omitted_before: 0,
+        }
+    }
+
+    fn of_change(change: &'a Change) -> Self {
+        let lane = if change.is_healing { "HEAL" } else { "FAULT" };
+        Self::new(
+            change.moment,
+            Kind::Change(change),
+            &lane,
+            &change.fault.to_string(),
+        )
+    }
+
+    fn of_entry(entry: &TraceEntry, entries_before: u64) -> Self {
+        let moment = Moment {
+            time: entry.time,
+            entries_before,
+            number: u64::MAX,
+        };
+        let pod = pod_of(entry);
+        let text = match &entry.kind {
+            TraceKind::Output(text) => return Self::new(moment, Kind::Output, &pod, text),
+            TraceKind::Started => "started".to_owned(),
+            TraceKind::Trapped(message) => format!("trapped: {}", line(message)),
+            TraceKind::Exited { code, reason } => format!("exited with {code} ({reason})"),
+            other => format!("{other:?}"),
+        };
+        Self::new(moment, Kind::Lifecycle, &pod, &text)
+    }
+
+    fn of_observation(observation: &'a Observation) -> Self {
+        let moment = observation.moment;
+        match &observation.what {
+            Observed::Placed { pod, node } => {
+                Self::new(moment, Kind::Lifecycle, pod, &format!("placed on {node}"))
+            }
+            Observed::Disk(call) if call.has_failed => {
+                let text = format!("{}: failed", disk_text(call));
+                Self::new(moment, Kind::Damage, &call.pod, &text)
+            }
+            Observed::Disk(call) => Self::new(moment, Kind::Disk, &call.pod, &disk_text(call)),
+            Observed::Loss { target, loss } => {
+                Self::new(moment, Kind::Damage, target, &loss_text(loss))
+            }
+            Observed::Message(message) => {
+                let verb = if message.is_lost { "misses" } else { "gets" };
+                let sender = party(message.from.as_ref());
+                let text = format!("{verb} {} from {sender}", contents_text(&message.contents));
+                Self::new(
+                    moment,
+                    Kind::Message(message),
+                    &party(message.to.as_ref()),
+                    &text,
+                )
+            }
+        }
+    }
+
+    fn is_call(&self) -> bool {
+        matches!(self.kind, Kind::Disk | Kind::Message(_))
+    }
+
+    pub(super) fn omission(&self) -> Option<String> {
+        let omitted = self.omitted_before;
+        (omitted > 0).then(|| format!("... {} omitted", pluralize(omitted, "line")))
+    }
+}
+
+pub(super) fn party(target: Option<&FaultTarget>) -> String {
+    target.map_or_else(|| "the host".to_owned(), ToString::to_string)
+}
+
+pub(super) fn contents_text(contents: &Contents) -> String {
+    let head = contents.head.escape_ascii();
+    if contents.head.len() == contents.length {
+        format!("\"{head}\"")
+    } else {
+        format!("\"{head}…\" ({} bytes)", contents.length)
+    }
+}
+
+fn disk_text(call: &DiskCall) -> String {
+    let file = &call.file;
+    match &call.operation {
+        DiskOperation::Create => format!("create {file}"),
+        DiskOperation::Write { offset, bytes } => {
+            format!("write {} to {file} at {offset}", pluralize(bytes, "byte"))
+        }
+        DiskOperation::Truncate { length } => format!("truncate {file} to {length}"),
+        DiskOperation::Rename { to } => format!("rename {file} to {to}"),
+        DiskOperation::Remove => format!("remove {file}"),
+        DiskOperation::Sync => format!("sync {file}"),
+    }
+}
+
+fn loss_text(Loss { file, kind }: &Loss) -> String {
+    let size = |bytes: &u64| pluralize(bytes, "byte");
+    match kind {
+        LossKind::Tail { bytes } => format!("lost the last {} of {file}", size(bytes)),
+        LossKind::Overwrite { bytes } => format!("lost {} written to {file}", size(bytes)),
+        LossKind::Garbage { bytes } => format!("{file} ends with {} of garbage", size(bytes)),
+        LossKind::Truncation => format!("lost the truncation of {file}"),
+        LossKind::Creation => format!("lost the creation of {file}"),
+        LossKind::Rename { to } => format!("lost the rename of {file} to {to}"),
+        LossKind::Removal => format!("lost the removal of {file}"),
+    }
+}
+
+impl Timeline {
+    pub(super) fn rows(&self, selection: Selection) -> Vec<Row<'_>> {
+        let mut containers: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+        for entry in &self.trace.entries {
+            let of_pod = containers.entry(&entry.pod).or_default();
+            of_pod.insert(&entry.container);
+        }
+        let mut rows: Vec<Row<'_>> = self.changes.iter().map(Row::of_change).collect();
+        rows.extend(self.observations.iter().map(Row::of_observation));
+        for (entry, entries_before) in self.trace.entries.iter().zip(self.trace.dropped..) {
+            let mut row = Row::of_entry(entry, entries_before);
+            if containers[entry.pod.as_str()].len() > 1 {
+                row.source = format!("{}/{}", row.lane, entry.container);
+            }
+            rows.push(row);
+        }
+        rows.sort_by_key(|row| row.moment);
+        let mut rows = fold(select(rows, selection));
+        if let Some(first) = rows.first_mut() {
+            first.omitted_before += self.trace.dropped + self.dropped_observations;
+        }
+        rows
+    }
+}
+
+/// Leaves out the rows that are far from a fault and from the end. Only omitted lines are counted,
+/// because there are calls between almost any two of them.
+fn select(rows: Vec<Row<'_>>, selection: Selection) -> Vec<Row<'_>> {
+    let mut is_shown = vec![false; rows.len()];
+    let mut calls_left = selection.calls_at_end;
+    let mut lines_left = selection.lines_at_end;
+    for (row, is_shown) in rows.iter().zip(&mut is_shown).rev() {
+        if matches!(row.kind, Kind::Change(change) if !change.is_healing) {
+            calls_left = calls_left.max(selection.calls_before_fault);
+        }
+        let left = if row.is_call() {
+            &mut calls_left
+        } else {
+            &mut lines_left
+        };
+        *is_shown = *left > 0;
+        *left = left.saturating_sub(1);
+    }
+
+    let mut shown = Vec::new();
+    let mut omitted = 0;
+    let mut since_change = usize::MAX;
+    for (mut row, is_shown) in rows.into_iter().zip(is_shown) {
+        let is_line = !row.is_call();
+        since_change = match row.kind {
+            Kind::Change(_) => 0,
+            _ => since_change.saturating_add(usize::from(is_line)),
+        };
+        if is_shown || (is_line && since_change <= selection.lines_after_fault) {
+            row.omitted_before = std::mem::take(&mut omitted);
+            shown.push(row);
+        } else {
+            omitted += u64::from(is_line);
+        }
+    }
+    shown
+}
+
+/// A sequence of rows in which repetitions are looked for.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Channel<'a> {
+    source: String,
+    is_output: bool,
+    sender: Option<&'a FaultTarget>,
+}
+
+/// Folds the rows of each period in which every source only repeats itself, as with heartbeats. No
+/// row is folded across one that says something new, because that would hide their order.
+fn fold(rows: Vec<Row<'_>>) -> Vec<Row<'_>> {
+    let mut folded: Vec<Row<'_>> = Vec::new();
+    let mut latest: BTreeMap<Channel<'_>, usize> = BTreeMap::new();
+    let mut last_news = 0;
+    for row in rows {
+        let channel = Channel {
+            source: row.source.clone(),
+            is_output: row.kind == Kind::Output,
+            sender: match row.kind {
+                Kind::Message(message) => message.from.as_ref(),
+                _ => None,
+            },
+        };
+        let can_fold = row.omitted_before == 0 && !matches!(row.kind, Kind::Change(_));
+        let previous = latest.get(&channel).copied();
+        match previous.filter(|index| can_fold && folded[*index].text == row.text) {
+            Some(index) if index >= last_news => {
+                folded[index].count += 1;
+                folded[index].last_time = row.moment.time;
+                continue;
+            }
+            Some(_) => {}
+            None => last_news = folded.len(),
+        }
+        latest.insert(channel, folded.len());
+        folded.push(row);
+    }
+    folded
+}

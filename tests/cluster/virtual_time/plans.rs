@@ -1,0 +1,138 @@
+//! What the plans of a `Simulation` do to WebAssembly guests and to their workloads.
+
+use coracle::simulation::{Detail, Exercise, Simulation, SimulationError, Summary};
+
+use super::machine_faults::guest;
+use super::*;
+
+/// Appends a byte to the file `f` ten times a second, and syncs the file and then its directory.
+const APPENDS: &str =
+    "(loop $again (call $say (call $append)) (call $sleep (i64.const 100)) (br $again))";
+const SLEEPS: &str = "(call $sleep (i64.const 86400000))";
+
+const DATABASE: &str = "
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {name: db}
+spec:
+  selector: {matchLabels: {app: db}}
+  template:
+    metadata: {labels: {app: db}}
+    spec:
+      containers: [{name: c, image: 'db:1', volumeMounts: [{name: data, mountPath: /data}]}]
+  volumeClaimTemplates:
+  - metadata: {name: data}
+    spec: {accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}
+";
+
+/// Simulates a database that runs `body`. Its second version traps.
+fn simulation(body: &str) -> Simulation {
+    let cluster = Cluster::builder()
+        .members(1)
+        .image("db:1", guest(body))
+        .image("db:2", guest("unreachable"));
+    Simulation::new(cluster, DATABASE).duration(Duration::from_secs(1))
+}
+
+fn planned(body: &str, plan: &str) -> Simulation {
+    simulation(body).seed(1).plan(plan.parse().unwrap())
+}
+
+/// Returns the line of the timeline that precedes each fault.
+fn before_faults(summary: &Summary) -> Vec<String> {
+    let timeline = summary.last_run(Detail::Everything);
+    let lines: Vec<&str> = timeline.lines().collect();
+    let pairs = lines.windows(2).filter(|pair| pair[1].contains("FAULT"));
+    pairs.map(|pair| pair[0].to_owned()).collect()
+}
+
+#[test]
+fn a_crash_hits_the_call_that_it_waits_for_and_another_hits_the_recovery() {
+    let plan = "crash db-0 at 0s on write 2, sync-start 1 of db-0
+        crash db-0 at 0s on start 1, sync-end 1 of db-0
+        crash db-0 at 0s on rename 1 of db-0";
+    let summary = planned(APPENDS, plan).run().unwrap();
+    let before = before_faults(&summary);
+    assert_eq!(before.len(), 2, "{before:?}");
+    assert!(before[0].contains("> write 1 byte to f at "), "{before:?}");
+    assert!(before[1].ends_with("> sync f"), "{before:?}");
+    assert_eq!(summary.exercised()[&Exercise::CrashDuringSync].times, 1);
+}
+
+#[test]
+fn a_pod_recovers_from_ten_crashes_in_three_seconds_and_the_timeline_has_their_losses() {
+    let crash = |number| format!("crash db-0 at {}ms on write 1 of db-0", number * 300);
+    let plan: Vec<String> = (0..10).map(crash).collect();
+    let summary = planned(APPENDS, &plan.join(";")).run().unwrap();
+    let recoveries = "a pod restarted after a crash: 10 times under 1 seed";
+    assert!(summary.to_string().contains(recoveries), "{summary}");
+    let timeline = summary.last_run(Detail::Excerpt);
+    for text in ["pods: db-0 on coracle", "> lost the last 1 byte of f"] {
+        assert!(timeline.contains(text), "{timeline}");
+    }
+}
+
+#[test]
+fn an_evicted_pod_comes_back_with_another_address() {
+    let address = async |cluster: &Cluster| pods(cluster).await[0]["status"]["podIP"].take();
+    let simulation = planned(SLEEPS, "evict db-0 at 1s");
+    let simulation = simulation.check_during("the address stays", async move |cluster| {
+        let first = address(cluster).await;
+        tokio::time::sleep(Duration::from_mins(1)).await;
+        match address(cluster).await {
+            second if second.is_string() && second != first => Err("it is new".into()),
+            _ => Ok(()),
+        }
+    });
+    let report = simulation.run().unwrap_err().to_string();
+    assert!(
+        report.starts_with("seed 1 fails: the address stays: it is new"),
+        "{report}"
+    );
+}
+
+#[test]
+fn a_workload_is_scaled_and_then_gets_its_replicas_back() {
+    let simulation = planned(SLEEPS, "scale statefulset/db to 2 at 0s for 10s");
+    let timeline = simulation.run().unwrap().last_run(Detail::Everything);
+    let (scaled, healed) = timeline.split_once("HEAL").unwrap();
+    assert!(scaled.contains("db-1  > started"), "{timeline}");
+    assert!(healed.contains("db-1  > exited"), "{timeline}");
+}
+
+#[test]
+fn some_seeds_roll_out_an_update_whose_images_must_exist() {
+    let error = |from: &str, to: &str| simulation(SLEEPS).update(from, to).run().unwrap_err();
+    let report = error("db:1", "db:2").to_string();
+    assert!(
+        report.contains("smallest plan: update db:1 to db:2 at"),
+        "{report}"
+    );
+    let missing = error("db:1", "db:3");
+    assert!(
+        matches!(missing, SimulationError::MissingImage(_)),
+        "{missing}"
+    );
+    let unused = error("db:0", "db:2").to_string();
+    assert!(unused.contains("applies to no workload"), "{unused}");
+}
+
+#[test]
+fn a_faster_cpu_takes_less_virtual_time() {
+    let computes = format!(
+        "(call $tick)
+        (loop $again
+            (local.set $i (i32.add (local.get $i) (i32.const 1)))
+            (br_if $again (i32.lt_u (local.get $i) (i32.const 5000000))))
+        (call $tick) {SLEEPS}"
+    );
+    let millis = |factor| {
+        let summary = simulation(&computes).cpu_speed(factor).seed(0).run();
+        let timeline = summary.unwrap().last_run(Detail::Everything);
+        let tick = |line: &str| line.split_once("| ")?.1.parse().ok();
+        let ticks: Vec<u64> = timeline.lines().filter_map(tick).collect();
+        ticks[1] - ticks[0]
+    };
+    let ratio = millis(1) / millis(20);
+    assert!((15..25).contains(&ratio), "{ratio}");
+}
