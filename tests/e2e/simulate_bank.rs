@@ -9,6 +9,7 @@ use crate::harness::{CommandOutput, User, program};
 use crate::tests;
 
 tests! {
+    only_the_fault_for_the_busiest_replica_is_injected: [WasmTargets, Busy],
     the_correct_bank_survives_every_kind_of_fault: [WasmTargets, Busy],
     a_partition_reveals_the_lost_update: [WasmTargets, Busy],
     a_crash_reveals_the_missing_fsync: [WasmTargets, Busy],
@@ -112,6 +113,23 @@ fn the_correct_bank_survives_every_kind_of_fault() {
     let report = simulate(&user, options).ok();
     assert!(report.starts_with("12 seeds pass, with "), "{report}");
     assert!(!report.contains("a message was lost: never"), "{report}");
+}
+
+fn only_the_fault_for_the_busiest_replica_is_injected() {
+    let user = user_with(&["app.yaml", "images.txt"]);
+    // With this partition, `db-1` has to take part in every round.
+    let plan = "partition db-0 from db-2 at 0s for 9s
+        pause db-0 at 8s if db-0 is busiest for 1s
+        pause db-1 at 8s if db-1 is busiest for 1s
+        pause db-2 at 8s if db-2 is busiest for 1s";
+    let mut words = vec!["simulate", "-f", "app.yaml", "--check", "job/verify"];
+    words.extend(["--seed", "1", "--logs", "--plan", plan]);
+    let report = user.coracle(&words).ok();
+    assert!(
+        report.starts_with("seed 1 passes, with 2 faults"),
+        "{report}"
+    );
+    assert!(report.contains("> pause db-1"), "{report}");
 }
 
 fn a_partition_reveals_the_lost_update() {

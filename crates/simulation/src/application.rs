@@ -198,6 +198,9 @@ impl Topology {
     pub(crate) fn check(&self, plan: &Plan) -> Result<(), TargetError> {
         for planned in plan.faults() {
             self.check_fault(&planned.fault)?;
+            if let Some(pod) = &planned.if_busiest {
+                self.check_exists(pod)?;
+            }
             if let Some(trigger) = &planned.trigger {
                 self.check_exists(&trigger.pod)?;
             }

@@ -25,6 +25,9 @@ pub struct PlannedFault {
     /// When it is injected, up to 24 hours. Time zero is when the application is ready and the
     /// checks have started.
     pub at: Duration,
+    /// Skips the fault unless this pod is then the one that sends the most to the application's
+    /// other pods. That is usually their leader.
+    pub if_busiest: Option<FaultTarget>,
     /// The calls that it waits for from then on. If they take more than 5 seconds, it is not
     /// injected.
     pub trigger: Option<Trigger>,
@@ -49,6 +52,7 @@ impl PlannedFault {
         if let Some(trigger) = &self.trigger {
             expect_pod(&trigger.pod)?;
         }
+        self.if_busiest.iter().try_for_each(expect_pod)?;
         if self.at > TIME_MAX || self.duration > TIME_MAX {
             return Err(PlanError::TooLate(self.fault.to_string()));
         }
@@ -73,6 +77,9 @@ fn expect_pod(target: &FaultTarget) -> Result<(), PlanError> {
 impl fmt::Display for PlannedFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} at {}", self.fault, exact_duration(self.at))?;
+        if let Some(pod) = &self.if_busiest {
+            write!(f, " if {pod} is busiest")?;
+        }
         if let Some(trigger) = &self.trigger {
             write!(f, " on {trigger}")?;
         }
@@ -201,10 +208,16 @@ fn parse_fault(text: &str) -> Result<PlannedFault, PlanError> {
         [words @ .., "for", duration] => (words, time(duration)?),
         words => (words, Duration::ZERO),
     };
-    // The last word is a time or a pod, which may be named `at`.
-    let at = words.windows(2).rposition(|pair| pair[0] == "at");
+    // A pod may be named `at`.
+    let at = words
+        .windows(2)
+        .rposition(|pair| pair[0] == "at" && parse_duration(pair[1]).is_some());
     let (fault, when) = words.split_at(at.ok_or_else(malformed)?);
-    let trigger = match &when[2..] {
+    let (if_busiest, rest) = match &when[2..] {
+        ["if", pod, "is", "busiest", rest @ ..] => (Some(pod.parse()?), rest),
+        rest => (None, rest),
+    };
+    let trigger = match rest {
         [] => None,
         ["on", trigger @ ..] => Some(trigger.join(" ").parse()?),
         _ => return Err(malformed()),
@@ -212,6 +225,7 @@ fn parse_fault(text: &str) -> Result<PlannedFault, PlanError> {
     Ok(PlannedFault {
         fault: fault.join(" ").parse()?,
         at: time(when[1])?,
+        if_busiest,
         trigger,
         duration,
     })

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use coracle_base::Rng;
 use coracle_runtime::activity::Transport;
-use coracle_runtime::{Link, WorkloadFault};
+use coracle_runtime::{FaultTarget, Link, WorkloadFault};
 
 use crate::application::{PlacedPod, Topology};
 use crate::disruption::Disruption;
@@ -48,13 +48,17 @@ fn condition_percent(kind: FaultKind) -> u64 {
 }
 
 /// How often a kind is chosen for a series, relative to the others.
-fn weight(kind: FaultKind) -> usize {
+fn weight(kind: FaultKind, profile: &Profile) -> usize {
     match kind {
         FaultKind::Crash => 20,
-        FaultKind::Partition => 14,
+        FaultKind::Partition if profile.has_peers => 20,
         FaultKind::Update => 10,
-        FaultKind::Latency | FaultKind::Pause | FaultKind::ClockSkew | FaultKind::Reset => 4,
-        FaultKind::SyncErrors => 3,
+        FaultKind::Latency
+        | FaultKind::Pause
+        | FaultKind::ClockSkew
+        | FaultKind::Reset
+        | FaultKind::Partition
+        | FaultKind::SyncErrors => 4,
         FaultKind::Silence
         | FaultKind::DiskErrors
         | FaultKind::DatagramLoss
@@ -152,6 +156,7 @@ struct Planner<'a> {
 #[derive(Clone)]
 struct Timing {
     at: Duration,
+    if_busiest: Option<FaultTarget>,
     trigger: Option<Trigger>,
     duration: Duration,
 }
@@ -185,6 +190,7 @@ impl Planner<'_> {
         self.faults.push(PlannedFault {
             fault,
             at: timing.at,
+            if_busiest: timing.if_busiest.clone(),
             trigger: timing.trigger.clone(),
             duration,
         });
@@ -205,7 +211,8 @@ impl Planner<'_> {
 
     /// Chooses the kinds of this plan's series.
     fn subset(&mut self, kinds: &[FaultKind]) -> Vec<FaultKind> {
-        let tickets_of = |kind: &FaultKind| std::iter::repeat_n(*kind, weight(*kind));
+        let tickets_of =
+            |kind: &FaultKind| std::iter::repeat_n(*kind, weight(*kind, self.choices.profile));
         let mut tickets: Vec<FaultKind> = kinds.iter().flat_map(tickets_of).collect();
         let size = if self.one_in(30) {
             0
@@ -224,6 +231,7 @@ impl Planner<'_> {
     fn add_condition(&mut self, kind: FaultKind) {
         let throughout = Timing {
             at: Duration::ZERO,
+            if_busiest: None,
             trigger: None,
             duration: self.choices.window,
         };

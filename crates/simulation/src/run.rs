@@ -79,10 +79,14 @@ pub(crate) struct Injected {
 }
 
 impl Outcome {
-    /// Returns the plan without the faults that were never injected.
+    /// Returns the plan without the faults that were never injected. The others no longer ask
+    /// which pod is busiest, because that is now known.
     pub(crate) fn used_plan(&self) -> Plan {
         let mut faults = self.plan.faults().to_vec();
         faults.retain(|planned| self.injected.iter().any(|one| one.planned == *planned));
+        for planned in &mut faults {
+            planned.if_busiest = None;
+        }
         Plan::of_valid(faults)
     }
 

@@ -18,12 +18,16 @@ use crate::trigger::{Call, TRIGGER_WAIT, Trigger};
 
 /// The maximum number of messages and disk calls that a run keeps. They take about 30 MiB.
 const OBSERVATIONS_MAX: usize = 100_000;
+/// The number of messages that decide which pod is busiest: a few rounds of heartbeats.
+const RECENT_MESSAGES: usize = 16;
 
 /// What the application does. The planner spends few faults on anything else.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Profile {
     pub(crate) calls: BTreeSet<Call>,
     pub(crate) transports: BTreeSet<Transport>,
+    /// Whether its pods send each other messages.
+    pub(crate) has_peers: bool,
 }
 
 #[derive(Default)]
@@ -93,6 +97,25 @@ impl Watcher {
     /// Waits until a container has trapped or exited with an error since the previous wait.
     pub(crate) async fn next_failure(&self) {
         self.failures.notified().await;
+    }
+
+    /// Returns the pod that has sent the most of the latest messages within the application.
+    pub(crate) fn busiest(&self) -> Option<FaultTarget> {
+        let state = self.state.lock();
+        let newest_first = state.recording.observations.iter().rev();
+        let messages = newest_first.filter_map(|seen| match &seen.what {
+            Observed::Message(message) => Some(message),
+            _ => None,
+        });
+        let inside = messages.filter(|message| state.is_internal(message));
+        let mut scores: BTreeMap<&FaultTarget, u64> = BTreeMap::new();
+        for message in inside.take(RECENT_MESSAGES) {
+            // A leader that is cut off sends as much as its successor, but nothing arrives.
+            *scores.entry(message.from.as_ref()?).or_default() +=
+                if message.is_lost { 1 } else { 2 };
+        }
+        let (pod, _) = scores.into_iter().max_by_key(|(_, score)| *score)?;
+        Some(pod.clone())
     }
 
     pub(crate) fn now(&self) -> Moment {
@@ -169,6 +192,20 @@ fn is_failure(entry: Traced) -> bool {
 }
 
 impl State {
+    /// Returns `false` for a check, and for all pods before time zero.
+    fn is_application(&self, pod: &FaultTarget) -> bool {
+        self.checks
+            .as_ref()
+            .is_some_and(|checks| !checks.contains(pod))
+    }
+
+    fn is_internal(&self, message: &Message) -> bool {
+        let parties = [message.from.as_ref(), message.to.as_ref()];
+        parties
+            .iter()
+            .all(|party| party.is_some_and(|pod| self.is_application(pod)))
+    }
+
     fn count(&mut self, exercise: Exercise) {
         *self.recording.exercised.entry(exercise).or_default() += 1;
     }
@@ -183,9 +220,7 @@ impl State {
     }
 
     fn add_call(&mut self, pod: &FaultTarget, call: Call) {
-        if let Some(checks) = &self.checks
-            && !checks.contains(pod)
-        {
+        if self.is_application(pod) {
             self.recording.profile.calls.insert(call);
         }
         let is_due = |armed: &mut Armed| armed.trigger.advance(pod, call);
@@ -233,6 +268,7 @@ impl State {
 
     fn add_message(&mut self, message: &Message) {
         self.recording.profile.transports.insert(message.transport);
+        self.recording.profile.has_peers |= self.is_internal(message);
         if message.is_lost {
             return self.count(Exercise::LostMessage);
         }

@@ -13,10 +13,14 @@ use crate::trigger::{Call, Step, Trigger};
 
 /// The maximum number of incidents in a series.
 const INCIDENTS_MAX: u32 = 64;
+/// The maximum number of pods among which a series seeks the busiest. Each lengthens the plan.
+const ALTERNATIVES_MAX: usize = 7;
 
 // The bounds of random times in milliseconds.
 /// The mean time between the incidents of a series.
 const INTERVALS: &[u64] = &[150, 400, 700, 1_200, 2_500, 12_000];
+/// The same for the kinds that matter only once the peers have timed out.
+const OUTAGE_INTERVALS: &[u64] = &[300, 800, 1_200, 1_800, 3_000, 8_000];
 /// The same for the kinds from which an application needs seconds to recover.
 const LONG_INTERVALS: &[u64] = &[1_000, 3_000, 12_000];
 /// A fault ends before a node counts as lost, which takes 50 seconds.
@@ -33,6 +37,8 @@ struct Series {
     interval: Duration,
     /// The percentage of incidents that wait for a call.
     aimed_percent: u64,
+    /// The percentage that hit the busiest pod. Little happens until a leader fails.
+    busiest_percent: u64,
     /// The calls that they wait for. With all of them, frequent ones would always come first.
     calls: Vec<Call>,
     /// Whether each incident lasts until the next.
@@ -49,24 +55,44 @@ impl Series {
     }
 }
 
+fn happens_once(kind: FaultKind) -> bool {
+    matches!(kind, FaultKind::Scaling | FaultKind::Update)
+}
+
 impl<'a> Planner<'a> {
     pub(super) fn add_series(&mut self, kind: FaultKind) {
         let window = self.choices.window;
         let series = self.series(kind);
+        let companion = self.companion(kind);
         let pods = self.choices.pods_for(kind);
-        let mut at = self.time_below(series.interval.min(window));
+        let mut at = self.time_below(series.interval.min(window * 3 / 4));
         for _ in 0..INCIDENTS_MAX {
-            let pod = *self.pick(&pods);
-            let gap = series.interval / 2 + self.time_below(series.interval);
-            let gap = rounded(gap);
-            let timing = Timing {
-                at,
-                trigger: self.trigger(&series, pod),
-                duration: self.duration(&series, gap),
+            let gap = rounded(series.interval / 2 + self.time_below(series.interval));
+            // The plan cannot know the busiest pod, so it has an alternative for each.
+            let seeks_busiest = self.rng.below(100) < series.busiest_percent;
+            let victims = if seeks_busiest {
+                pods.clone()
+            } else {
+                vec![*self.pick(&pods)]
             };
-            self.add_incident(&series, pod, &timing);
+            for pod in victims {
+                let timing = Timing {
+                    at,
+                    if_busiest: seeks_busiest.then(|| pod.target.clone()),
+                    trigger: self.trigger(&series, pod),
+                    duration: self.duration(&series, gap),
+                };
+                self.add_incident(&series, pod, &timing);
+                if let Some(companion) = &companion
+                    && pod.can_suffer(companion.kind)
+                    && self.one_in(2)
+                {
+                    let timing = self.overlapping(timing);
+                    self.add_incident(companion, pod, &timing);
+                }
+            }
             at += gap;
-            if at >= window || matches!(kind, FaultKind::Scaling | FaultKind::Update) {
+            if at >= window || happens_once(kind) {
                 return;
             }
         }
@@ -81,6 +107,7 @@ impl<'a> Planner<'a> {
             | FaultKind::DiskErrors
             | FaultKind::SyncErrors
             | FaultKind::DiskFull => self.time_within(LONG_INTERVALS),
+            FaultKind::Partition | FaultKind::Pause => self.time_within(OUTAGE_INTERVALS),
             _ => self.time_within(INTERVALS),
         };
         let aimed_percentages: &[u64] = match kind {
@@ -88,6 +115,10 @@ impl<'a> Planner<'a> {
             FaultKind::ClockSkew | FaultKind::Scaling | FaultKind::Update => &[0],
             _ => &[0, 0, 50, 100],
         };
+        let can_seek = self.choices.profile.has_peers
+            && self.choices.topology.pods.len() <= ALTERNATIVES_MAX
+            && !happens_once(kind);
+        let busiest_percentages: &[u64] = if can_seek { &[0, 50, 80, 100] } else { &[0] };
         let mut calls: Vec<Call> = self.choices.profile.calls.iter().copied().collect();
         calls.retain(|_| self.one_in(2));
         Series {
@@ -95,11 +126,33 @@ impl<'a> Planner<'a> {
             interval: interval.max(window / INCIDENTS_MAX),
             aimed_percent: *self.pick(aimed_percentages),
             calls,
+            busiest_percent: *self.pick(busiest_percentages),
             is_continuous: matches!(kind, FaultKind::Partition | FaultKind::Latency)
                 && self.one_in(2),
-            spares_clients: !self.one_in(3),
+            spares_clients: !self.one_in(4),
             outage_percent: *self.pick(&[0, 15, 50]),
         }
+    }
+
+    /// Chooses another kind that often hits the same pod during an incident. Independent series
+    /// would seldom do that.
+    fn companion(&mut self, kind: FaultKind) -> Option<Series> {
+        let other = *self.pick(&[
+            FaultKind::ClockSkew,
+            FaultKind::ClockSkew,
+            FaultKind::Crash,
+            FaultKind::Partition,
+        ]);
+        (other != kind && self.choices.allows(other) && self.one_in(2)).then(|| self.series(other))
+    }
+
+    fn overlapping(&mut self, mut timing: Timing) -> Timing {
+        // Any later, the calls would be others, and another pod might be the busiest.
+        if timing.trigger.is_none() && timing.if_busiest.is_none() {
+            let rest = self.choices.window.saturating_sub(timing.at);
+            timing.at += self.time_below(timing.duration.min(rest));
+        }
+        timing
     }
 
     fn duration(&mut self, series: &Series, gap: Duration) -> Duration {
@@ -111,7 +164,7 @@ impl<'a> Planner<'a> {
         let duration = if series.is_continuous {
             gap
         } else {
-            self.time_below(gap)
+            gap / 4 + self.time_below(gap * 3 / 4)
         };
         rounded(duration.clamp(shortest, longest))
     }
@@ -127,7 +180,8 @@ impl<'a> Planner<'a> {
             first.call,
             Call::Create | Call::Truncate | Call::Rename | Call::Remove | Call::Line
         );
-        if is_rare && !self.one_in(3) {
+        let odds = if is_rare { 3 } else { 1 };
+        if self.rng.below(4) < odds {
             steps.extend(self.later_step(pod));
         }
         Some(Trigger {
@@ -250,7 +304,7 @@ impl<'a> Planner<'a> {
         trigger.steps.extend(self.later_step(pod));
         let timing = Timing {
             trigger: Some(trigger),
-            ..*incident
+            ..incident.clone()
         };
         self.add(WorkloadFault::Crash(pod.target.clone()), &timing);
     }

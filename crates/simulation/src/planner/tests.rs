@@ -14,6 +14,7 @@ fn plans(kinds: &[FaultKind], topology: &Topology) -> Vec<Plan> {
     let profile = Profile {
         calls: [Call::SyncStart, Call::Rename, Call::Send].into(),
         transports: [Transport::Udp].into(),
+        has_peers: true,
     };
     let choices = Choices {
         options: &options,

@@ -45,6 +45,9 @@ impl Run<'_> {
 
     async fn inflict(&self, planned: &PlannedFault, origin: Instant) -> Result<(), Error> {
         sleep_until(origin + planned.at).await;
+        if planned.if_busiest.is_some() && planned.if_busiest != self.watcher.busiest() {
+            return Ok(());
+        }
         if let Some(trigger) = &planned.trigger
             && !self.watcher.wait_for(trigger.clone()).await
         {

@@ -158,11 +158,20 @@ pub(super) fn party(target: Option<&FaultTarget>) -> String {
 }
 
 pub(super) fn contents_text(contents: &Contents) -> String {
-    let head = contents.head.escape_ascii();
-    if contents.head.len() == contents.length {
-        format!("\"{head}\"")
+    let Contents { length, head } = contents;
+    let is_text = |byte: &u8| byte.is_ascii_graphic() || byte.is_ascii_whitespace();
+    // Text may have a binary frame around it.
+    let shown = if head.iter().filter(|byte| is_text(byte)).count() * 3 >= head.len() * 2 {
+        format!("\"{}\"", head.escape_ascii())
     } else {
-        format!("\"{head}…\" ({} bytes)", contents.length)
+        let digits: Vec<String> = head.iter().map(|byte| format!("{byte:02x}")).collect();
+        let groups: Vec<String> = digits.chunks(8).map(<[String]>::concat).collect();
+        groups.join(" ")
+    };
+    if head.len() == *length {
+        shown
+    } else {
+        format!("{shown}… ({length} bytes)")
     }
 }
 
