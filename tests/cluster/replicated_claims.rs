@@ -294,15 +294,15 @@ async fn a_function_saves_to_a_claim_of_either_class_when_all_members_shut_down(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_claim_under_virtual_time_says_that_it_cannot_be_replicated() {
+async fn a_claim_among_fake_nodes_says_that_it_cannot_be_replicated() {
     let builder = Cluster::builder().clock(ClusterClock::Virtual);
-    let cluster = builder.start().await.unwrap();
+    let cluster = builder.nodes(0).fake_nodes(1).start().await.unwrap();
     cluster.apply(&claim("1Mi")).await.unwrap();
     eventually("an Event explains it", TIMEOUT, async || {
         let events = get(&cluster, "/api/v1/namespaces/default/events").await;
         events
             .to_string()
-            .contains("nodes under virtual time")
+            .contains("excludes workers and fake nodes")
             .then_some(())
     })
     .await;

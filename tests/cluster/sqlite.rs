@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coracle::api::{Method, Request, UserInfo};
-use coracle::{Cluster, ClusterBuilder, ClusterClock};
+use coracle::{Cluster, ClusterBuilder};
 use coracle_test_targets::needs_wasm_targets;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::support::waiting::eventually;
 const TIMEOUT: Duration = Duration::from_mins(2);
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 
-fn builder() -> ClusterBuilder {
+pub(crate) fn builder() -> ClusterBuilder {
     let builder = Cluster::builder().image("sqlite", component("examples/sqlite"));
     coracle_spin::interfaces()
         .into_iter()
@@ -29,7 +29,7 @@ async fn get(cluster: &Cluster, path: &str) -> Value {
 
 /// Runs the guest as a Deployment behind a Service of the same name. `template` has the pod's
 /// annotations and its node.
-async fn deploy(cluster: &Cluster, name: &str, mut template: Value) {
+pub(crate) async fn deploy(cluster: &Cluster, name: &str, mut template: Value) {
     let labels = json!({"app": name});
     template["metadata"]["labels"] = labels.clone();
     template["spec"]["containers"] =
@@ -60,7 +60,7 @@ async fn try_sql(cluster: &Cluster, target: &str, statements: &str) -> Option<St
     matches!(response.status().as_u16(), 200 | 500).then_some(text)
 }
 
-async fn sql(cluster: &Cluster, target: &str, statements: &str) -> String {
+pub(crate) async fn sql(cluster: &Cluster, target: &str, statements: &str) -> String {
     let response = try_sql(cluster, target, statements).await;
     response.expect("the guest responds")
 }
@@ -232,20 +232,6 @@ async fn every_function_of_version_3_works() {
     let library = cluster.component("pod/library").unwrap();
     let report = library.call_wave("report()").await.unwrap();
     assert_eq!(report.as_deref(), Some("\"a [2, 2, 1, 3, 5, 6, 7]\""));
-    cluster.shutdown().await;
-}
-
-#[needs_wasm_targets]
-#[tokio::test(start_paused = true)]
-async fn under_virtual_time_a_guest_learns_why_it_has_no_database() {
-    let cluster = builder()
-        .clock(ClusterClock::Virtual)
-        .start()
-        .await
-        .unwrap();
-    deploy(&cluster, "todo", json!({})).await;
-    let response = sql(&cluster, "todo", "SELECT 1").await;
-    assert!(response.contains("virtual time"), "{response}");
     cluster.shutdown().await;
 }
 

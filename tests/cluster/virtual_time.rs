@@ -416,6 +416,7 @@ async fn virtual_time_needs_a_runtime_of_one_thread() {
 }
 
 mod autoscalers;
+mod databases;
 mod disk_faults;
 mod guests;
 mod isolation;

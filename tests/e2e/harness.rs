@@ -36,7 +36,7 @@ pub(crate) use cluster::{Cluster, Options};
 pub(crate) use docker::{Docker, IMAGE};
 pub(crate) use embedded::Embedded;
 pub(crate) use engine::Engine;
-pub(crate) use guest::{Guest, sockets_program, test_guest, wasi3_service};
+pub(crate) use guest::{Guest, built_example, sockets_program, test_guest, wasi3_service};
 pub(crate) use hosts::Hosts;
 pub(crate) use http::{Http, Token, http_get};
 pub(crate) use kubectl::{CommandOutput, finish, finish_within};

@@ -77,6 +77,7 @@ mod shell_guides;
 mod shop;
 mod simulate;
 mod simulate_bank;
+mod simulate_examples;
 mod small_members;
 mod spin;
 mod sqlite;
@@ -172,6 +173,7 @@ fn main() -> ExitCode {
         shop::TESTS,
         simulate::TESTS,
         simulate_bank::TESTS,
+        simulate_examples::TESTS,
         small_members::TESTS,
         spin::TESTS,
         sqlite::TESTS,

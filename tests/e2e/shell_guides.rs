@@ -10,8 +10,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::harness::{
-    Cluster, CommandOutput, Engine, Hosts, eventually, eventually_within, finish, finish_within,
-    program,
+    Cluster, CommandOutput, Engine, Hosts, built_example, eventually, eventually_within, finish,
+    finish_within, program,
 };
 use crate::tests;
 
@@ -249,7 +249,8 @@ fn follow_on(machines: &Machines, guide: &str) {
 }
 
 fn the_guide_to_three_laptops_holds() {
-    let todo = todo_component();
+    // The guide's machines have no access to a registry, so they cannot build it.
+    let todo = built_example("todo", "todo.wasm");
     let program = [("todo.wasm", todo.as_slice())];
     let machines = Machines::new();
     // A poor wireless network.
@@ -259,27 +260,6 @@ fn the_guide_to_three_laptops_holds() {
         include_str!("../../docs/guides/laptops.md"),
         &program,
     );
-}
-
-/// Builds `examples/todo` as the guide says. The guide's machines have no access to a registry.
-fn todo_component() -> Vec<u8> {
-    let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/test-guests");
-    let built = Command::new(env!("CARGO"))
-        .args([
-            "build",
-            "--locked",
-            "--release",
-            "--target",
-            "wasm32-wasip2",
-        ])
-        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/todo"))
-        .env("CARGO_TARGET_DIR", target)
-        .env_remove("CARGO_ENCODED_RUSTFLAGS")
-        .output()
-        .expect("cargo runs");
-    let errors = String::from_utf8_lossy(&built.stderr);
-    assert!(built.status.success(), "{errors}");
-    fs::read(format!("{target}/wasm32-wasip2/release/todo.wasm")).expect("it is built")
 }
 
 fn the_guide_from_source_to_a_service_holds() {

@@ -2,10 +2,9 @@
 //! version.
 
 use std::fs;
-use std::process::Command;
 use std::sync::OnceLock;
 
-use crate::harness::{CommandOutput, User, program};
+use crate::harness::{CommandOutput, User, built_example, program};
 use crate::tests;
 
 tests! {
@@ -18,24 +17,12 @@ tests! {
 
 const BANK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/bank");
 /// The directory in which the example's `images.txt` expects the program.
-const RELEASE: &str = "target/wasm32-wasip2/release";
+pub(crate) const RELEASE: &str = "target/wasm32-wasip2/release";
 
 /// Returns the example's program. It is built once per test process.
 fn bank() -> &'static [u8] {
     static PROGRAM: OnceLock<Vec<u8>> = OnceLock::new();
-    PROGRAM.get_or_init(|| {
-        let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/test-guests");
-        let built = Command::new(env!("CARGO"))
-            .args(["build", "--locked", "--release"])
-            .args(["--target", "wasm32-wasip2", "--target-dir", target])
-            .current_dir(BANK)
-            .env_remove("CARGO_ENCODED_RUSTFLAGS")
-            .output()
-            .expect("cargo runs");
-        let errors = String::from_utf8_lossy(&built.stderr);
-        assert!(built.status.success(), "{errors}");
-        fs::read(format!("{target}/wasm32-wasip2/release/bank.wasm")).expect("it is built")
-    })
+    PROGRAM.get_or_init(|| built_example("bank", "bank.wasm"))
 }
 
 /// Returns a user whose directory has these files of the example, and the program.
@@ -53,7 +40,7 @@ fn user_with(files: &[&str]) -> User {
 
 /// Runs `coracle simulate`. Without optimizations, it may need more than the harness's timeout for
 /// a command.
-fn simulate(user: &User, options: &str) -> CommandOutput {
+pub(crate) fn simulate(user: &User, options: &str) -> CommandOutput {
     let output = program(user.directory())
         .arg("simulate")
         .args(options.split_whitespace())

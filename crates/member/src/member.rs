@@ -350,7 +350,7 @@ impl Process {
                 upstream: Upstream::new(self.settings.dns_upstreams.clone(), service_range),
                 shutdown: replica.shutdown.clone(),
             }),
-            databases: Databases::new(api, nodes, &self.clock),
+            databases: Databases::new(api, nodes),
             key_values: Arc::new(KeyValues::new(Arc::clone(&replica), Arc::clone(&options))),
             replica,
             options,

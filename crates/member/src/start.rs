@@ -48,6 +48,7 @@ mod range;
 mod real_node;
 mod registration;
 mod resources;
+mod virtual_volumes;
 
 /// The default timeout for startup.
 const START_WAIT: Duration = Duration::from_secs(30);

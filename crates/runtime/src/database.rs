@@ -85,9 +85,6 @@ pub enum DatabaseError {
     /// The build has no SQLite.
     #[error("coracle was built without the feature `sqlite` of the crate coracle")]
     NotBuilt,
-    /// The cluster runs under virtual time.
-    #[error("SQLite databases need replicated volumes, which do not run under virtual time")]
-    VirtualTime,
 }
 
 /// A future that resolves to the result of a database operation.

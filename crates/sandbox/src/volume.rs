@@ -95,6 +95,15 @@ impl NodeFiles {
         })
     }
 
+    /// Returns the meter through which a container changes a replicated volume.
+    fn replicated_meter(&self, container: &str, skeleton: &Arc<Skeleton>) -> Meter {
+        let meter = skeleton.meter().dated_by(self.attributes.clone());
+        match &self.disk {
+            Some(disk) => disk.observe_replicated(container, meter),
+            None => meter,
+        }
+    }
+
     /// Returns the meter through which a container changes the volume in `directory`.
     fn volume_meter(&self, container: &str, volume: &str, directory: &Path) -> Option<Meter> {
         let meter = self.usage.as_ref()?.volume(volume)?;
@@ -475,7 +484,7 @@ impl PodDir {
         };
         let read_only = mount.read_only || is_projected;
         let meter = match &skeleton {
-            Some(skeleton) => Some(skeleton.meter()),
+            Some(skeleton) => Some(node.replicated_meter(container, skeleton)),
             None => node.volume_meter(container, &mount.volume, &root),
         };
         let directory = |directory| {

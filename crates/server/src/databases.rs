@@ -9,7 +9,6 @@ use bytes::Bytes;
 use coracle_api::resources::PERSISTENT_VOLUME_CLAIMS;
 use coracle_api::{ObjectKey, Reason, Request, Response, Status, UserInfo};
 use coracle_node_driver::node::Nodes;
-use coracle_replica::clock::Clock;
 use coracle_routes::types::{
     AppliedMigrations, DatabaseParameters, MigrationRequest, SqlRequest, SqlResult, SqlResults,
 };
@@ -18,7 +17,7 @@ use coracle_runtime::{
     ByteStream, DatabaseConnection as _, DatabaseError, DatabaseHost, OpenError, SqlRows, SqlValue,
 };
 pub(crate) use coracle_sqlite::Claim;
-use coracle_sqlite::{Connection, Gateway, Member, Migration, Peer, Volumes};
+use coracle_sqlite::{Connection, Gateway, Member, Migration, Peer, VirtualTime, Volumes};
 use coracle_store::View;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
@@ -32,31 +31,31 @@ use crate::api_server::ApiServer;
 /// The buffer between another member's connection and its session, in bytes.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// A member's access to databases, or the reason why it has none.
+/// A member's access to databases.
 #[derive(Debug)]
-pub struct Databases(Result<Arc<Gateway>, DatabaseError>);
+pub struct Databases(Arc<Gateway>);
 
 impl Databases {
-    pub fn new(api: &Weak<ApiServer>, nodes: &Nodes, clock: &Clock) -> Self {
-        if clock.is_virtual() {
-            return Self(Err(DatabaseError::VirtualTime));
-        }
+    pub fn new(api: &Weak<ApiServer>, nodes: &Nodes) -> Self {
         let member: Weak<ApiServer> = Weak::clone(api);
         let gateway = Gateway::new(member, Arc::clone(&nodes.databases));
-        Self(Ok(Arc::new(gateway)))
+        Self(Arc::new(gateway))
     }
 
     /// Returns the access for the member's pods.
     pub fn host(&self) -> Result<Arc<dyn DatabaseHost>, DatabaseError> {
-        let gateway: Arc<Gateway> = self.0.clone()?;
-        Ok(gateway)
+        Ok(Arc::<Gateway>::clone(&self.0))
     }
 
     /// Returns a stream that serves another member. `worker` is `None` for a full member.
+    #[expect(
+        clippy::unnecessary_wraps,
+        reason = "it fails in a build without SQLite"
+    )]
     pub(crate) fn accept(&self, worker: Option<String>) -> Result<ByteStream, DatabaseError> {
         let peer = worker.map_or(Peer::Member, |node| Peer::Worker { node });
         let (near, far) = tokio::io::duplex(BUFFER_BYTES);
-        self.0.clone()?.serve(Box::pin(far.compat()), peer);
+        self.0.serve(Box::pin(far.compat()), peer);
         Ok(Box::pin(near.compat()))
     }
 
@@ -143,11 +142,7 @@ impl Databases {
 
     /// Whoever fills a database after deleting its claim expects a new one, and would lose it all.
     fn refuse_deleted(&self, claim: &Claim) -> Result<(), Status> {
-        if self
-            .0
-            .as_ref()
-            .is_ok_and(|gateway| gateway.is_terminating(claim))
-        {
+        if self.0.is_terminating(claim) {
             let message = format!(
                 "the claim {} is being deleted; scale its workload to zero to let that finish",
                 claim.name()
@@ -158,9 +153,8 @@ impl Databases {
     }
 
     async fn connect(&self, claim: Claim, user: &UserInfo) -> Result<Connection, Status> {
-        let gateway = self.0.as_ref().map_err(|error| status(error, error))?;
         let name = claim.name().to_owned();
-        let connection = gateway.connect(claim, &user.name).await;
+        let connection = self.0.connect(claim, &user.name).await;
         connection.map_err(|error| match error {
             DatabaseError::NoSuchDatabase => Status::not_found(&PERSISTENT_VOLUME_CLAIMS, &name),
             error => status(&error, &error),
@@ -260,12 +254,11 @@ impl Member for ApiServer {
     }
 
     fn volumes_of(&self, node: &str) -> Option<Arc<dyn Volumes>> {
-        let host = self.nodes.replicated.of(node)?;
-        Some(host)
+        self.nodes.replicated.volumes_of(node)
     }
 
     fn temporary_directory(&self, node: &str) -> Option<PathBuf> {
-        Some(self.nodes.replicated.of(node)?.directory())
+        self.nodes.replicated.directory_of(node)
     }
 
     fn dial(&self, node: &str) -> BoxFuture<'static, Result<ByteStream, OpenError>> {
@@ -278,6 +271,16 @@ impl Member for ApiServer {
     }
 
     fn is_unresponsive(&self, node: &str) -> bool {
-        self.peers.is_unresponsive(node)
+        match self.nodes.replicated.virtual_time.of(&self.data_plane.node) {
+            Some(own) => !own.reaches(node),
+            None => self.peers.is_unresponsive(node),
+        }
+    }
+
+    fn virtual_time(&self) -> Option<VirtualTime> {
+        let clock = self.replica.clock.clone();
+        clock
+            .is_virtual()
+            .then(|| VirtualTime::new(self.fork_rng(), move || clock.now().wall))
     }
 }

@@ -19,6 +19,7 @@ mod temporary;
 mod tests;
 mod threads;
 mod vfs;
+mod virtual_time;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -38,6 +39,7 @@ pub(crate) use self::pace::STATEMENT_TIMEOUT;
 pub(crate) use self::session::Session;
 pub(crate) use self::temporary::TemporaryStorage;
 pub(crate) use self::threads::run_statement;
+pub use self::virtual_time::VirtualTime;
 
 /// The maximum number of requests that run at a time in one process, and for one client.
 const RUNNING_MAX: u64 = 256;

@@ -32,7 +32,7 @@ use self::link::Source;
 use self::pool::Pool;
 pub use self::serve::Peer;
 use crate::claim::{Claim, NoWriter, Writers};
-use crate::engine::{MEMORY_MAX, OpenDatabases};
+use crate::engine::{MEMORY_MAX, OpenDatabases, VirtualTime};
 use crate::protocol::Writer;
 
 /// The bytes that SQLite may hold for a container without a memory limit.
@@ -70,6 +70,9 @@ pub trait Member: Debug + Send + Sync {
     fn dial(&self, node: &str) -> BoxFuture<'static, Result<ByteStream, OpenError>>;
 
     fn is_unresponsive(&self, node: &str) -> bool;
+
+    /// Returns the clock and the random numbers for a new session, if time is virtual.
+    fn virtual_time(&self) -> Option<VirtualTime>;
 }
 
 /// One member's access to databases.

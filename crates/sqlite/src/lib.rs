@@ -21,6 +21,6 @@ mod tracker;
 
 pub use claim::Claim;
 pub use coracle_volume::Volumes;
-pub use engine::OpenDatabases;
+pub use engine::{OpenDatabases, VirtualTime};
 pub use gateway::{Connection, Gateway, Member, Peer};
 pub use migration::{Migration, MigrationError, migrate};

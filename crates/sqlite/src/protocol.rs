@@ -32,7 +32,7 @@ const PARAMETERS_MAX: usize = 32_766;
 /// The values of the pragmas that change only their connection, by name.
 pub(crate) type Settings = BTreeMap<String, String>;
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Request {
     /// Begins a session. It must be the stream's first request, or follow a `Close`.
     Open(Open),
@@ -52,7 +52,7 @@ pub(crate) enum Request {
 }
 
 /// A step that fails ends the import, and leaves the database as it was.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ImportStep {
     /// Announces a database file of this many bytes.
     Begin {
@@ -94,7 +94,7 @@ pub(crate) struct Writer {
 
 /// Encoded parameters. A value can take 40 times its encoded size, so they are counted before they
 /// are decoded.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Parameters(Bytes);
 
 impl Parameters {

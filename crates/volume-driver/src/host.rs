@@ -55,7 +55,7 @@ pub struct HostOptions {
     pub directory: PathBuf,
     pub peers: Arc<Peers>,
     pub spare_memory: SpareMemory,
-    /// The system's clock. Replicated volumes do not work under virtual time.
+    /// The system's clock. Virtual time has a [`VirtualHost`](crate::VirtualHost) instead.
     pub clock: Clock,
     pub limits: Limits,
     pub take_descriptors: TakeDescriptors,

@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use coracle_replica::reconciler::Reconciler;
+use coracle_volume::Volumes;
 use parking_lot::{Mutex, RwLock};
 use tempfile::TempDir;
 
-use crate::VolumeHost;
+use crate::{VirtualVolumes, VolumeHost};
 
 /// Lets other parts of the process look up each node's host by the node's name.
 #[derive(Debug, Default)]
@@ -17,6 +18,8 @@ pub struct VolumeHosts {
     hosts: RwLock<BTreeMap<String, Arc<VolumeHost>>>,
     /// Holds the copies of a cluster in memory. Like its log, they outlast a member's restart.
     temporary: Mutex<Option<TempDir>>,
+    /// Empty unless time is virtual.
+    pub virtual_time: Arc<VirtualVolumes>,
 }
 
 impl VolumeHosts {
@@ -24,6 +27,22 @@ impl VolumeHosts {
     /// node under virtual time.
     pub fn of(&self, node: &str) -> Option<Arc<VolumeHost>> {
         self.hosts.read().get(node).cloned()
+    }
+
+    /// Returns the volumes of a running node of this process, on either clock.
+    pub fn volumes_of(&self, node: &str) -> Option<Arc<dyn Volumes>> {
+        match self.of(node) {
+            Some(host) => Some(host),
+            None => Some(self.virtual_time.of(node)?),
+        }
+    }
+
+    /// Returns a directory on the disk that has those volumes.
+    pub fn directory_of(&self, node: &str) -> Option<PathBuf> {
+        match self.of(node) {
+            Some(host) => Some(host.directory()),
+            None => Some(self.virtual_time.of(node)?.directory()),
+        }
     }
 
     /// Waits, for a limited time, until the changes that were not synced are durable. Call it

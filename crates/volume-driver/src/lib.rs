@@ -11,6 +11,7 @@
 //! | `threads` | the threads and links that all copies of a node share |
 //! | `files` | the directories of the copies |
 //! | `status`, `metrics` | the live state of the copies |
+//! | `virtual_time` | what takes the place of the copies under virtual time |
 
 mod backend;
 mod files;
@@ -20,11 +21,13 @@ mod metrics;
 mod running;
 mod status;
 mod threads;
+mod virtual_time;
 
 pub use files::{COPIES_DIRECTORY, claim_of_copy};
 pub use host::{HostOptions, VolumeHost};
 pub use hosts::VolumeHosts;
 pub use status::{CopyStatus, has_reported_shutdown, list_volumes};
+pub use virtual_time::{NodeLinks, VirtualHost, VirtualOptions, VirtualVolumes};
 
 #[cfg(test)]
 mod tests;

@@ -89,9 +89,12 @@ async fn ask(
     hosts: &VolumeHosts,
     peers: &Peers,
 ) -> Option<(String, Vec<CopyStatus>)> {
-    let statuses = match hosts.of(&node) {
-        Some(host) => host.statuses(),
-        None => peers.volume_copies(&node).await?,
+    let statuses = if let Some(host) = hosts.of(&node) {
+        host.statuses()
+    } else if let Some(host) = hosts.virtual_time.of(&node) {
+        host.statuses()
+    } else {
+        peers.volume_copies(&node).await?
     };
     Some((node, statuses))
 }

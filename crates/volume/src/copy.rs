@@ -48,6 +48,7 @@ pub use io::{
     EntryError, Input, Lag, Output, Progress, Saved, SessionId, StartError, SubmitError, WaitId,
 };
 pub use limits::Limits;
+pub use links::UNREACHABLE_TIME;
 pub use message::{MESSAGE_BYTES_MAX, Message};
 pub use replay::Replay;
 pub use task::{Storage, Task, TaskOutcome, WriteFailed};

@@ -1,4 +1,5 @@
-//! A volume with a single copy in memory, for testing the users of a [`FileSystem`].
+//! A volume with a single copy in memory, for virtual time and for testing the users of a
+//! [`FileSystem`].
 //!
 //! [`FileSystem`]: crate::FileSystem
 
@@ -19,12 +20,12 @@ pub type MemoryVolume = Mount<Memory>;
 pub struct Memory {
     state: Arc<Mutex<State>>,
     session: u64,
-    capacity: u64,
 }
 
 #[derive(Debug, Default)]
 struct State {
     session: u64,
+    capacity: u64,
     working: Tree,
     synced: Tree,
     blocks: BTreeMap<Block, Bytes>,
@@ -34,11 +35,16 @@ struct State {
 impl MemoryVolume {
     /// Returns an empty volume of `capacity` bytes.
     pub fn with_capacity(capacity: u64) -> Self {
-        Self::new(Memory {
+        let volume = Self::new(Memory {
             state: Arc::default(),
             session: 0,
-            capacity,
-        })
+        });
+        volume.set_capacity(capacity);
+        volume
+    }
+
+    pub fn set_capacity(&self, bytes: u64) {
+        self.backend().state.lock().capacity = bytes;
     }
 
     /// Drops every change that was not synced, and returns the next writer's mount. Calls on this
@@ -53,7 +59,6 @@ impl MemoryVolume {
         Self::new(Memory {
             state: Arc::clone(&memory.state),
             session: state.session,
-            capacity: memory.capacity,
         })
     }
 
@@ -90,13 +95,14 @@ impl Backend for Memory {
     }
 
     fn capacity(&self) -> u64 {
-        self.capacity
+        self.state.lock().capacity
     }
 
     fn submit(&self, operation: Operation) -> Result<Tree, FileError> {
+        let capacity = self.capacity();
         let tree = &mut self.current()?.working;
         let time = Timestamp::from_nanos((tree.version() as i64 + 1) * 1_000_000);
-        let change = tree.prepare(operation, time, self.capacity)?;
+        let change = tree.prepare(operation, time, capacity)?;
         tree.apply(&change)?;
         Ok(tree.clone())
     }

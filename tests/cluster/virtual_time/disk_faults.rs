@@ -56,6 +56,10 @@ impl Database {
     }
 
     async fn apply(&self, replicas: usize) {
+        self.apply_with_class(replicas, "local").await;
+    }
+
+    async fn apply_with_class(&self, replicas: usize, class: &str) {
         let args = [&["steps"][..], self.steps, &["sleep:86400:/"][..]].concat();
         let mounts = json!([
             {"name": "claim", "mountPath": "/claim"},
@@ -66,6 +70,7 @@ impl Database {
             "volumes": [{"name": "scratch", "emptyDir": {}}],
         });
         let claim = json!({
+            "storageClassName": class,
             "accessModes": ["ReadWriteOnce"],
             "resources": {"requests": {"storage": "1Mi"}},
         });
@@ -164,6 +169,12 @@ async fn check_crashes_of_pods(guest: &[u8]) {
 
 /// `io_error` is what the guest prints for `EIO` from a write or a sync.
 async fn check_failing_disks(guest: &[u8], io_error: &str) {
+    for class in ["local", "replicated"] {
+        check_failing_claims(guest, io_error, class).await;
+    }
+}
+
+async fn check_failing_claims(guest: &[u8], io_error: &str, class: &str) {
     const STEPS: &[&str] = &["write:1:/claim/a", "write:1:/tmp/a", "sync:/claim"];
     let mut database = Database::start(virtual_cluster(), guest, STEPS).await;
     let errors = WorkloadFault::DiskErrors {
@@ -173,7 +184,7 @@ async fn check_failing_disks(guest: &[u8], io_error: &str) {
     let errors = database.cluster.inject(errors).await.unwrap();
     let full = WorkloadFault::DiskFull(pod(1));
     let full = database.cluster.inject(full).await.unwrap();
-    database.apply(3).await;
+    database.apply_with_class(3, class).await;
     assert_eq!(database.results(0).await, [io_error; 3]);
     assert_eq!(database.results(1).await, ["full", "full", "ok"]);
     assert_eq!(database.results(2).await, ["ok"; 3]);
@@ -208,6 +219,33 @@ async fn a_claim_loses_nothing_in_a_restart_of_its_container_its_member_or_its_p
     database.next_instance().await;
     database.cluster.evict_pod("db-0").await.unwrap();
     assert_eq!(database.sizes(0).await, ["1024", "fails", "1024", "fails"]);
+}
+
+#[needs_wasm_targets]
+#[tokio::test(start_paused = true)]
+async fn a_replicated_claim_follows_its_pod_off_a_crashed_node_with_what_was_synced() {
+    // The log is readable only once the pod has a status, and the crash must follow the writes soon.
+    const STEPS: &[&str] = &[
+        "size:/claim/synced",
+        "size:/claim/unsynced",
+        "sleep:2:/",
+        "write:1:/claim/synced",
+        "sync:/claim/synced",
+        "write:1:/claim/unsynced",
+    ];
+    let mut database = Database::start(virtual_cluster().members(3), &WASI1, STEPS).await;
+    database.apply_with_class(1, "replicated").await;
+    assert_eq!(database.results(0).await[..2], ["fails", "fails"]);
+
+    let node = pods(&database.cluster).await[0]["spec"]["nodeName"].take();
+    let crash = WorkloadFault::Crash(FaultTarget::node(node.as_str().unwrap()));
+    database.cluster.inject(crash).await.unwrap();
+    database.next_instance().await;
+    assert_eq!(database.results(0).await[..2], ["1024", "fails"]);
+
+    database.next_instance().await;
+    database.cluster.evict_pod("db-0").await.unwrap();
+    assert_eq!(database.results(0).await[..2], ["1024", "1024"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -62,6 +62,26 @@ fn guests_with_files_sockets_and_a_shared_key_replay_exactly_on_one_member_and_o
 
 #[needs_wasm_targets]
 #[test]
+fn guests_on_replicated_claims_replay_exactly() {
+    let claim = "ephemeral: {volumeClaimTemplate: {spec: {storageClassName: replicated, \
+        accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}}}}";
+    let mut manifest = STATEFUL_SET.replace("emptyDir: {}", claim);
+    manifest += &container("module", &["module"]);
+    manifest += &container("component", &["component", "peers"]);
+    let cluster = virtual_cluster()
+        .members(3)
+        .image("module", program("gossip", "wasm32-wasip1"))
+        .image("component", program("gossip", "wasm32-wasip2"));
+    let scenario = Scenario {
+        cluster,
+        manifest,
+        seconds: 10,
+    };
+    scenario.replay(2, 1).check_count(": done after", 6);
+}
+
+#[needs_wasm_targets]
+#[test]
 fn guests_of_wasi_0_3_replay_exactly() {
     let mut manifest = STATEFUL_SET.to_owned();
     manifest += &container("command", &["serve", "7000"]);

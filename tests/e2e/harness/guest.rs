@@ -289,3 +289,21 @@ const HOST: &str = r#"
   (i64.store (i32.const 88) (local.get $nanoseconds))
   (drop (call $poll_oneoff (i32.const 64) (i32.const 128) (i32.const 1) (i32.const 160))))
 "#;
+
+/// Builds a Cargo project below `examples` as the guides say, and returns one of its programs.
+pub(crate) fn built_example(example: &str, file: &str) -> Vec<u8> {
+    let target = concat!(env!("CARGO_TARGET_TMPDIR"), "/test-guests");
+    let examples = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples");
+    let built = Command::new(env!("CARGO"))
+        .args(["build", "--locked", "--release"])
+        .args(["--target", "wasm32-wasip2", "--target-dir", target])
+        .current_dir(format!("{examples}/{example}"))
+        // Either variable would replace the example's own flags.
+        .env_remove("CARGO_ENCODED_RUSTFLAGS")
+        .env_remove("RUSTFLAGS")
+        .output()
+        .expect("cargo runs");
+    let errors = String::from_utf8_lossy(&built.stderr);
+    assert!(built.status.success(), "{errors}");
+    std::fs::read(format!("{target}/wasm32-wasip2/release/{file}")).expect("it is built")
+}

@@ -22,6 +22,9 @@ impl MemberSet {
     /// Loses or tears what the target has not synced. Its running containers can change no file
     /// afterwards, so the caller must kill all of them in the same instant.
     pub(crate) fn lose_unsynced(&self, target: &FaultTarget) {
+        if let FaultTarget::Node(node) = target {
+            self.process.nodes.replicated.virtual_time.crash(node);
+        }
         if let Some(disks) = &self.process.virtual_disks
             && let Err(error) = disks.crash(target)
         {

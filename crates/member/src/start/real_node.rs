@@ -69,8 +69,8 @@ pub(super) async fn join(
     }
     let functions = options.checked_functions()?;
     name_runtimes(&mut config, !functions.is_empty())?;
-    // A worker is not trusted with copies, and a disk does not follow virtual time.
-    let holds_copies = options.clock == ClusterClock::System && !api.replica.is_worker;
+    // A worker is not trusted with copies.
+    let holds_copies = !api.replica.is_worker;
     if holds_copies {
         for runtime in config.runtimes.values_mut() {
             runtime.features.insert(RuntimeFeature::ReplicatedVolumes);
@@ -249,6 +249,9 @@ fn start_volumes(
     data_dir: Option<&Path>,
     config: &mut NodeConfig,
 ) -> Result<Arc<dyn Volumes>, Error> {
+    if let Some(disk) = process.virtual_disk_of(&config.name) {
+        return Ok(super::virtual_volumes::start(process, member, &disk));
+    }
     let hosts = &process.nodes.replicated;
     let directory = if let Some(data_dir) = data_dir {
         data_dir.join(COPIES_DIRECTORY)

@@ -77,6 +77,7 @@ impl Volumes {
     fn host(&self, node: &str) -> Result<Arc<dyn coracle_volume::Volumes>, VolumeError> {
         match self.replicated.of(node) {
             Some(host) => Ok(host),
+            None if self.link.replica.clock.is_virtual() => Err(VolumeError::VirtualTime),
             None => Err(VolumeError::NodeNotRunning(node.to_owned())),
         }
     }

@@ -10,7 +10,7 @@
 //! |---|---|
 //! | `hostNetwork`, `hostPID`, `hostIPC`, `volumeMounts[].mountPropagation` | rejected: [`RuntimeFeature::HostNamespaces`] |
 //! | `hostPath` volumes | rejected: [`RuntimeFeature::HostPaths`], which WebAssembly has when it runs on a real machine |
-//! | claims of the `replicated` class | the volume fails to mount: [`RuntimeFeature::ReplicatedVolumes`], which a full member has on the real clock, and for Linux containers only with FUSE |
+//! | claims of the `replicated` class | the volume fails to mount: [`RuntimeFeature::ReplicatedVolumes`], which a full member has, but for Linux containers only with FUSE |
 //! | `hostUsers`, `automountServiceAccountToken` | satisfied: a guest has no user |
 //! | `shareProcessNamespace` | rejected: [`RuntimeFeature::SharedProcesses`] |
 //! | `privileged`, `capabilities.add`, `runAsUser: 0`, `procMount`, `sysctls` | rejected: [`RuntimeFeature::Privileges`]. Two capabilities are allowed: `NET_BIND_SERVICE`, because a guest may listen on any port, and `SYS_PTRACE`, which `kubectl debug` adds, because there is no process to trace |

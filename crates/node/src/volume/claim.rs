@@ -79,7 +79,7 @@ pub(super) fn source(
         });
     }
     let host_paths = features.contains(&RuntimeFeature::HostPaths);
-    if !host_paths && volume.local_node().is_none() {
+    if !host_paths && volume.local_node().is_none() && volume.replicated_handle().is_none() {
         return Err(VolumeError::VirtualTime);
     }
     if let Some(state) = volume.unavailable_reason() {

@@ -29,7 +29,7 @@ pub(crate) enum VolumeError {
     ClaimNotOwned(String),
     #[error("persistentvolumeclaim {0:?} is not bound")]
     ClaimNotBound(String),
-    #[error("a node under virtual time mounts only the volumes of local.coracle.dev")]
+    #[error("a node under virtual time mounts only the volumes of Coracle's own provisioners")]
     VirtualTime,
     /// The PersistentVolume is being moved or is waiting to be restored, as `state` describes.
     #[error("the volume {state}")]

@@ -1,7 +1,6 @@
 //! A container's connection to a SQLite database. It charges each statement to the container.
 
 use std::sync::Arc;
-use std::time::Instant;
 
 use coracle_api::Uid;
 use coracle_runtime::{DatabaseConnection, DatabaseError, DatabaseHost, SqlRows, SqlValue};
@@ -71,8 +70,9 @@ impl Database {
         let request = account.memory.hold(sql.len() + size(&parameters));
         let request = request.map_err(|error| DatabaseError::Statement(error.to_string()))?;
         let mut connection = self.0.connection.lock().await;
-        // A guest that only waits for statements would never be throttled.
-        while let Some(pause) = account.pause(Instant::now()) {
+        // A guest that only waits for statements would never be throttled. Use tokio's clock,
+        // which follows the cluster's virtual time if it has any.
+        while let Some(pause) = account.pause(tokio::time::Instant::now().into_std()) {
             tokio::time::sleep(pause).await;
         }
         let rows = connection.execute(sql, parameters).await;

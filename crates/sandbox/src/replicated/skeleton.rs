@@ -120,6 +120,10 @@ impl Drop for Scratch {
             let _ = directories::remove_dir(path);
             IN_USE.lock().remove(path.file_name().unwrap_or_default());
         };
+        // Under virtual time, a thread would race with the removal of the whole disk.
+        if coracle_os::task::is_inline() {
+            return remove(&self.0);
+        }
         // The last user may be a task that must not block, and a skeleton can have many files.
         let path = self.0.clone();
         let removing = thread::Builder::new()

@@ -20,7 +20,7 @@ use coracle_runtime::Footprint;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::budget::{Budget, Full, OpenInode};
-use super::observer::{FileChange, Observer};
+use super::observer::{FileChange, Nested, Observer};
 use super::walk::{WalkError, walk};
 use crate::attributes::FileAttributes;
 use crate::replicated::{LockHolder, Skeleton};
@@ -226,8 +226,16 @@ impl Meter {
         Self { attributes, ..self }
     }
 
-    /// Passes the changes and syncs of this meter and its future clones through `observer`.
+    /// Passes the changes and syncs of this meter and its future clones through `observer`, and then
+    /// through the observer that it already has.
     pub(crate) fn observed_by(self, observer: Arc<dyn Observer>) -> Self {
+        let observer = match self.observer {
+            Some(inner) => Arc::new(Nested {
+                outer: observer,
+                inner,
+            }),
+            None => observer,
+        };
         Self {
             observer: Some(observer),
             ..self

@@ -5,6 +5,7 @@
 
 use std::fs::File;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -58,4 +59,28 @@ pub(crate) trait Observer: fmt::Debug + Send + Sync {
 
     /// Returns how long the guest waits before its next sync.
     fn sync_delay(&self) -> Duration;
+}
+
+/// Two observers. The inner one sees only what the outer one accepts.
+#[derive(Debug)]
+pub(super) struct Nested {
+    pub(super) outer: Arc<dyn Observer>,
+    pub(super) inner: Arc<dyn Observer>,
+}
+
+impl Observer for Nested {
+    fn change(&self, change: FileChange<'_>, perform: Perform<'_>) -> io::Result<()> {
+        let inner = || self.inner.change(change, perform);
+        self.outer.change(change, Box::new(inner))
+    }
+
+    fn sync(&self, file: &File, perform: Perform<'_>) -> io::Result<()> {
+        // The outer observer may skip its `perform`, but must not skip the inner one.
+        self.outer.sync(file, Box::new(|| Ok(())))?;
+        self.inner.sync(file, perform)
+    }
+
+    fn sync_delay(&self) -> Duration {
+        self.outer.sync_delay() + self.inner.sync_delay()
+    }
 }

@@ -116,6 +116,11 @@ impl PodDisk {
         self.observe(container, Some(volume), meter)
     }
 
+    /// Subjects a replicated volume to the pod's faults. The volume knows what it has not synced.
+    pub(crate) fn observe_replicated(&self, container: &str, meter: Meter) -> Meter {
+        self.observe(container, None, meter)
+    }
+
     fn observe(&self, container: &str, volume: Option<Arc<Volume>>, meter: Meter) -> Meter {
         meter.observed_by(Arc::new(Mount {
             pod: Arc::clone(&self.0),
@@ -181,7 +186,7 @@ impl Pod {
 struct Mount {
     pod: Arc<Pod>,
     phase: Arc<Mutex<Phase>>,
-    /// `None` for the root.
+    /// `None` for the root, and for a replicated volume.
     volume: Option<Arc<Volume>>,
 }
 

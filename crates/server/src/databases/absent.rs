@@ -13,7 +13,6 @@ use axum::body::Body;
 use bytes::Bytes;
 use coracle_api::{Status, UserInfo};
 use coracle_node_driver::node::Nodes;
-use coracle_replica::clock::Clock;
 use coracle_routes::types::{
     AppliedMigrations, DatabaseParameters, MigrationRequest, SqlRequest, SqlResults,
 };
@@ -37,7 +36,7 @@ impl Claim {
 pub struct Databases;
 
 impl Databases {
-    pub fn new(_: &Weak<ApiServer>, _: &Nodes, _: &Clock) -> Self {
+    pub fn new(_: &Weak<ApiServer>, _: &Nodes) -> Self {
         Self
     }
 

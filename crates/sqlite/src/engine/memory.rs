@@ -309,7 +309,7 @@ mod tests {
         let context = Context {
             files: Arc::new(Files::new(volume)),
             budget: Budget::new(&SpareMemory::default(), &Owner::pod("shop", "web")),
-            pace: Arc::new(Pace::new(CancellationToken::new(), Arc::default())),
+            pace: Arc::new(Pace::new(CancellationToken::new(), Arc::default(), None)),
             temporary: Arc::new(TemporaryFiles::new(storage, Arc::default())),
         };
         context.budget.set_limit(1 << 20);

@@ -1,7 +1,8 @@
 //! How long and how fast a session's statement may run.
 //!
 //! A statement calls [`Pace::should_stop`] every few microseconds. That charges its CPU time to its
-//! client, and blocks the thread while the client is above its limit.
+//! client, and blocks the thread while the client is above its limit. Under virtual time, the
+//! number of those calls takes the place of the machine's clocks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,6 +11,8 @@ use coracle_os::thread::cpu_nanos;
 use coracle_runtime::budget::Bucket;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+
+use super::VirtualTime;
 
 /// How long one request may run.
 pub(crate) const STATEMENT_TIMEOUT: Duration = Duration::from_mins(5);
@@ -46,6 +49,7 @@ impl CpuLimit {
 #[derive(Debug)]
 pub(super) struct Pace {
     pub(super) cancel: CancellationToken,
+    pub(super) virtual_time: Option<Arc<VirtualTime>>,
     limit: Arc<CpuLimit>,
     /// `None` between requests.
     running: Mutex<Option<Running>>,
@@ -72,15 +76,24 @@ impl Running {
 pub(super) struct Paced(Arc<Pace>);
 
 impl Pace {
-    pub(super) fn new(cancel: CancellationToken, limit: Arc<CpuLimit>) -> Self {
+    pub(super) fn new(
+        cancel: CancellationToken,
+        limit: Arc<CpuLimit>,
+        virtual_time: Option<VirtualTime>,
+    ) -> Self {
         Self {
             cancel,
+            virtual_time: virtual_time.map(Arc::new),
             limit,
             running: Mutex::default(),
         }
     }
 
     pub(super) fn begin(self: &Arc<Self>) -> Paced {
+        if let Some(time) = &self.virtual_time {
+            time.begin_request();
+            return Paced(Arc::clone(self));
+        }
         let now = Instant::now();
         *self.running.lock() = Some(Running {
             deadline: now + STATEMENT_TIMEOUT,
@@ -90,9 +103,21 @@ impl Pace {
         Paced(Arc::clone(self))
     }
 
+    /// Reads the clock that measures the CPU time of the current request.
+    pub(super) fn cpu_nanos(&self) -> u64 {
+        match &self.virtual_time {
+            Some(time) => time.cpu_time().as_nanos() as u64,
+            None => cpu_nanos(),
+        }
+    }
+
     /// Waits while the client is above its CPU limit. Returns whether the request is canceled or
     /// overdue.
     pub(super) fn should_stop(&self) -> bool {
+        if let Some(time) = &self.virtual_time {
+            time.count_check();
+            return self.cancel.is_cancelled() || time.cpu_time() > STATEMENT_TIMEOUT;
+        }
         let mut running = self.running.lock();
         loop {
             if self.cancel.is_cancelled() {
@@ -127,6 +152,27 @@ impl Drop for Paced {
     fn drop(&mut self) {
         if let Some(mut running) = self.0.running.lock().take() {
             self.0.limit.charge(running.lap());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coracle_base::{Rng, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn under_virtual_time_each_request_is_overdue_after_the_same_number_of_checks() {
+        let time = VirtualTime::new(Rng::seeded(1), || Timestamp::EPOCH);
+        let pace = Arc::new(Pace::new(
+            CancellationToken::new(),
+            Arc::default(),
+            Some(time),
+        ));
+        for _ in 0..2 {
+            let _paced = pace.begin();
+            assert_eq!((0..400_000).find(|_| pace.should_stop()), Some(300_000));
         }
     }
 }

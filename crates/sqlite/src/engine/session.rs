@@ -1,4 +1,4 @@
-//! One client's connection to a database. Every method blocks.
+//! One client's connection to a database. Every method blocks, unless it is async.
 //!
 //! A commit only appends to the volume's pending changes, and the next writer starts at once. The
 //! reply then waits until the volume confirms them, so concurrent commits share a round trip.
@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coracle_os::thread::cpu_nanos;
 use coracle_runtime::{DatabaseError, SqlCounters, SqlRows, SqlValue};
 use coracle_volume::FileError;
 use parking_lot::Mutex;
@@ -32,6 +31,7 @@ use super::memory::{RECALLED, Reservation, STACK_BYTES_MAX};
 use super::pace::{Pace, STATEMENT_TIMEOUT};
 use super::policy::{self, Refusal, Verdict};
 use super::temporary::{TemporaryFiles, TemporaryStorage};
+use super::virtual_time::{self, VirtualTime};
 use super::{Client, acquire, initialize};
 use crate::protocol::{ImportStep, RESULT_BYTES_MAX, Ran, Reply, Request, Settings};
 
@@ -137,7 +137,10 @@ impl Supervision {
 #[derive(Debug)]
 struct Turn {
     database: Arc<Database>,
-    runtime: Handle,
+    /// `None` under virtual time, where the thread must not block.
+    runtime: Option<Handle>,
+    /// Set if a statement has failed only because it could not wait.
+    would_block: bool,
     cancel: CancellationToken,
     permit: Option<OwnedSemaphorePermit>,
     /// The size of the claim from which the connection's page limit was computed.
@@ -184,14 +187,17 @@ impl Session {
         storage: TemporaryStorage,
         settings: &Settings,
         cancel: CancellationToken,
+        virtual_time: Option<VirtualTime>,
     ) -> Result<Self, DatabaseError> {
         initialize()?;
         let slot = client.admit_session()?;
         let temporary = TemporaryFiles::new(storage, Arc::clone(&client.temporary_files));
+        let is_virtual = virtual_time.is_some();
+        let pace = Pace::new(cancel.clone(), Arc::clone(&client.cpu), virtual_time);
         let context = Context {
             files: Arc::clone(&database.files),
             budget: Arc::clone(&client.budget),
-            pace: Arc::new(Pace::new(cancel.clone(), Arc::clone(&client.cpu))),
+            pace: Arc::new(pace),
             temporary: Arc::new(temporary),
         };
         let _entered = context.enter();
@@ -200,6 +206,9 @@ impl Session {
         let connect = || -> Result<Connection, Failure> {
             let mut connection = database.connect(client.budget.limit())?;
             counters.install(&connection)?;
+            if is_virtual {
+                virtual_time::install(&connection)?;
+            }
             supervise(&mut connection, &supervision, &context.pace)?;
             for (name, value) in settings {
                 connection.pragma_update(None, name, value)?;
@@ -212,7 +221,8 @@ impl Session {
             import: None,
             turn: Turn {
                 database,
-                runtime: Handle::current(),
+                runtime: (!is_virtual).then(Handle::current),
+                would_block: false,
                 cancel,
                 permit: None,
                 capacity: None,
@@ -272,6 +282,33 @@ impl Session {
         self.result_memory.release();
     }
 
+    pub(crate) fn virtual_time(&self) -> Option<Arc<VirtualTime>> {
+        self.context.pace.virtual_time.clone()
+    }
+
+    /// Handles a request under virtual time. It runs in one instant, and its reply comes later.
+    pub(crate) async fn handle_inline(&mut self, request: Request, time: &VirtualTime) -> Reply {
+        // A script cannot be repeated once it has begun, so it waits in advance.
+        if matches!(request, Request::Script(_)) && !self.is_writer() {
+            self.turn.permit = self.turn.wait().await;
+        }
+        let repetition = (!matches!(request, Request::Script(_))).then(|| request.clone());
+        let mut reply = self.handle(request);
+        if std::mem::take(&mut self.turn.would_block)
+            && let Some(request) = repetition
+            && let Some(permit) = self.turn.wait().await
+        {
+            self.turn.permit = Some(permit);
+            reply = self.handle(request);
+        }
+        tokio::time::sleep(time.reply_delay()).await;
+        // The writer may have crashed after the commit.
+        match self.context.files.volume.usage() {
+            Err(error) if reply.continues_session() => Reply::Lost(error.to_string()),
+            _ => reply,
+        }
+    }
+
     pub(crate) fn handle(&mut self, request: Request) -> Reply {
         self.release_result();
         let _entered = self.context.enter();
@@ -292,7 +329,7 @@ impl Session {
             ..Supervision::default()
         };
         let _paced = self.context.pace.begin();
-        let began = cpu_nanos();
+        let began = self.context.pace.cpu_nanos();
         let result = match request {
             Request::Execute { sql, parameters } => match parameters.decode() {
                 Some(parameters) => self.execute(sql, &parameters),
@@ -314,7 +351,7 @@ impl Session {
         let counters = SqlCounters {
             changes: self.counters.changes(&self.connection),
             last_insert_rowid: self.connection.last_insert_rowid(),
-            cpu_nanos: cpu_nanos().saturating_sub(began),
+            cpu_nanos: self.context.pace.cpu_nanos().saturating_sub(began),
         };
         // An import has deleted the files under the request. Once that is durable, nothing that the
         // request did remains, so the client may send it again.
@@ -400,7 +437,10 @@ impl Session {
             limit_virtual_tables(&self.connection, &self.supervision)?;
             results.run(&mut statement, &[])?;
             self.supervision.lock().new_virtual_table = NewVirtualTable::Unknown;
-            self.turn.release(&self.connection);
+            // A script that cannot wait for another turn keeps this one.
+            if self.turn.runtime.is_some() {
+                self.turn.release(&self.connection);
+            }
             if self.connection.is_autocommit() {
                 self.is_snapshot_confirmed = false;
             }
@@ -469,23 +509,33 @@ impl Session {
 }
 
 impl Turn {
+    /// Waits for the earlier writers. Returns `None` after a timeout or a cancellation.
+    async fn wait(&self) -> Option<OwnedSemaphorePermit> {
+        let permit = self
+            .cancel
+            .run_until_cancelled(acquire(&self.database.writers));
+        tokio::time::timeout(WRITER_TIMEOUT, permit).await.ok()?
+    }
+
     /// Waits until this session is the database's writer.
     fn take(
         &mut self,
         connection: &Connection,
         supervision: &Mutex<Supervision>,
     ) -> Result<(), Failure> {
-        if self.permit.is_some() {
-            return Ok(());
+        match &self.runtime {
+            Some(_) if self.permit.is_some() => return Ok(()),
+            Some(runtime) => self.permit = runtime.block_on(self.wait()),
+            // The session may have waited in advance.
+            None if self.permit.is_some() => {}
+            None => {
+                self.permit = Arc::clone(&self.database.writers).try_acquire_owned().ok();
+                self.would_block = self.permit.is_none();
+            }
         }
-        let waiting = async {
-            let permit = self
-                .cancel
-                .run_until_cancelled(acquire(&self.database.writers));
-            tokio::time::timeout(WRITER_TIMEOUT, permit).await
-        };
-        let permit = self.runtime.block_on(waiting).ok().flatten();
-        self.permit = Some(permit.ok_or(Failure::Locked)?);
+        if self.permit.is_none() {
+            return Err(Failure::Locked);
+        }
 
         // The claim may have grown since the last write.
         let capacity = self.database.files.volume.usage()?.capacity;

@@ -78,6 +78,7 @@ impl Node {
             self.storage.clone(),
             settings,
             cancel,
+            None,
         )
     }
 

@@ -10,16 +10,21 @@
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
+use std::time::{Duration, UNIX_EPOCH};
 use std::{ptr, slice};
 
+use coracle_base::Timestamp;
 use coracle_volume::{FileError, SetAttributes};
 use rusqlite::ffi;
 
+use super::VirtualTime;
 use super::context::Context;
 use super::files::{File, Files, Hold, Role};
 use super::temporary::{TemporaryError, TemporaryFile, TemporaryFiles};
 
 pub(super) const NAME: &CStr = c"coracle-volume";
+/// The start of 1970 on SQLite's clock, which counts milliseconds since the first Julian day.
+const UNIX_EPOCH_MILLIS: i64 = 210_866_760_000_000;
 
 /// The memory that SQLite provides for an open file.
 #[repr(C)]
@@ -151,12 +156,12 @@ pub(super) fn register() -> bool {
         xDlError: Some(library_error),
         xDlSym: None,
         xDlClose: None,
-        // The system's functions for these do not use their VFS.
+        // The system's function does not use its VFS.
         xRandomness: system.xRandomness,
-        xSleep: system.xSleep,
-        xCurrentTime: system.xCurrentTime,
+        xSleep: Some(sleep),
+        xCurrentTime: None,
         xGetLastError: None,
-        xCurrentTimeInt64: system.xCurrentTimeInt64,
+        xCurrentTimeInt64: Some(current_time),
         xSetSystemCall: None,
         xGetSystemCall: None,
         xNextSystemCall: None,
@@ -299,6 +304,24 @@ extern "C" fn open_library(_: *mut ffi::sqlite3_vfs, _: *const c_char) -> *mut c
 
 /// Keeps the message that SQLite has already put in the buffer.
 extern "C" fn library_error(_: *mut ffi::sqlite3_vfs, _: c_int, _: *mut c_char) {}
+
+/// SQLite sleeps to wait for another connection, but none could run meanwhile under virtual time.
+extern "C" fn sleep(_: *mut ffi::sqlite3_vfs, micros: c_int) -> c_int {
+    if VirtualTime::current().is_none() {
+        std::thread::sleep(Duration::from_micros(micros as u64));
+    }
+    micros
+}
+
+unsafe extern "C" fn current_time(_: *mut ffi::sqlite3_vfs, millis: *mut i64) -> c_int {
+    let now = match VirtualTime::current() {
+        Some(time) => time.wall(),
+        None => Timestamp::EPOCH + UNIX_EPOCH.elapsed().unwrap_or_default(),
+    };
+    // SAFETY: the pointer is writable.
+    unsafe { millis.write(UNIX_EPOCH_MILLIS + now.as_nanos() / 1_000_000) };
+    ffi::SQLITE_OK
+}
 
 unsafe extern "C" fn close<F>(handle: *mut ffi::sqlite3_file) -> c_int {
     // SAFETY: `open` boxed the file, and SQLite closes it once.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use coracle_api::Uid;
 use coracle_engine::worker::is_own_pod;
+use coracle_os::task::spawn_blocking_on;
 use coracle_runtime::{ByteStream, DatabaseError};
 use futures_util::future::BoxFuture;
 use rusqlite::InterruptHandle;
@@ -237,41 +238,41 @@ impl Local {
         let account = account.ok_or(Reply::Refused(DatabaseError::AccessDenied))?;
         let databases = Arc::clone(&gateway.databases);
         let client = databases.client(client, &account, &member.budgets());
+        let virtual_time = member.virtual_time();
         drop(member);
         let runtime = gateway.runtime.clone();
         let thread = client.thread().await.map_err(ended)?;
-        let opening = gateway
-            .runtime
-            .spawn_blocking(move || -> Result<Self, Reply> {
-                let _thread = thread;
-                let mounted = volumes.mount(&volume, epoch);
-                let mounted = mounted.map_err(|error| ended(format!("node {node:?}: {error}")))?;
-                let database = databases.database(&mounted);
-                let capacity = mounted.usage().map_err(ended)?.capacity;
-                let limit = open.disk_limit.unwrap_or(user_disk(capacity));
-                let cancel = client.cancellation();
-                let session = Session::open(
-                    Arc::clone(&database),
-                    &client,
-                    TemporaryStorage { directory, limit },
-                    &open.settings,
-                    cancel.clone(),
-                );
-                // After a failover or an import, the client should try again.
-                let session = session.map_err(|error| {
-                    database
-                        .end_reason()
-                        .map_or(Reply::Refused(error), Reply::Ended)
-                })?;
-                Ok(Self {
-                    interrupt: session.interrupt_handle(),
-                    session: Some(session),
-                    database,
-                    client,
-                    runtime,
-                    cancel,
-                })
-            });
+        let opening = spawn_blocking_on(&gateway.runtime, move || -> Result<Self, Reply> {
+            let _thread = thread;
+            let mounted = volumes.mount(&volume, epoch);
+            let mounted = mounted.map_err(|error| ended(format!("node {node:?}: {error}")))?;
+            let database = databases.database(&mounted);
+            let capacity = mounted.usage().map_err(ended)?.capacity;
+            let limit = open.disk_limit.unwrap_or(user_disk(capacity));
+            let cancel = client.cancellation();
+            let session = Session::open(
+                Arc::clone(&database),
+                &client,
+                TemporaryStorage { directory, limit },
+                &open.settings,
+                cancel.clone(),
+                virtual_time,
+            );
+            // After a failover or an import, the client should try again.
+            let session = session.map_err(|error| {
+                database
+                    .end_reason()
+                    .map_or(Reply::Refused(error), Reply::Ended)
+            })?;
+            Ok(Self {
+                interrupt: session.interrupt_handle(),
+                session: Some(session),
+                database,
+                client,
+                runtime,
+                cancel,
+            })
+        });
         opening.await.map_err(ended)?
     }
 
@@ -285,6 +286,11 @@ impl Local {
                 Err(error) => return ended(error),
             }
         };
+        if let Some(session) = &mut self.session
+            && let Some(time) = session.virtual_time()
+        {
+            return session.handle_inline(request, &time).await;
+        }
         let Some(mut session) = self.session.take() else {
             return ended("the previous request did not finish");
         };
@@ -315,7 +321,7 @@ impl Drop for Local {
             .take()
             .filter(|session| !session.can_look_new())
         {
-            self.runtime.spawn_blocking(move || drop(session));
+            spawn_blocking_on(&self.runtime, move || drop(session));
         }
     }
 }

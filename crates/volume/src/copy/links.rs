@@ -11,7 +11,7 @@ use super::message::Body;
 use crate::placement::CopyId;
 
 /// How long a link must be down before the report says so. It lets a daemon restart.
-const UNREACHABLE_TIME: Duration = Duration::from_secs(3);
+pub const UNREACHABLE_TIME: Duration = Duration::from_secs(3);
 /// How long a copy must be without a leader before the report says so. It outlasts many elections.
 const LEADERLESS_TIME: Duration = Duration::from_secs(10);
 /// How often a copy without a leader wakes the others.

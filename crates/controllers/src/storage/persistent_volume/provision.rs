@@ -56,7 +56,7 @@ pub(super) fn provision_volume(
     match provisioner {
         REPLICATED_DRIVER if eligible_nodes(view, class).next().is_none() => failed(
             "no node can hold a copy of a replicated volume: that takes a schedulable full member \
-             that the class allows, and excludes workers, fake nodes and nodes under virtual time"
+             that the class allows, and excludes workers and fake nodes"
                 .into(),
         ),
         REPLICATED_DRIVER
