@@ -6,11 +6,43 @@
 use std::fs::{self, File};
 use std::io::{Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 
 /// The maximum size of the read buffer.
 const BUFFER_BYTES: usize = 256 << 10;
+/// The number of built-in images whose digests a process remembers.
+const REMEMBERED_MAX: usize = 16;
+
+/// The oldest is first.
+static REMEMBERED: Mutex<Vec<Remembered>> = Mutex::new(Vec::new());
+
+struct Remembered {
+    /// Keeps other contents from getting the same address.
+    bytes: Weak<[u8]>,
+    digest: String,
+}
+
+/// Returns the digest of a built-in image. The nodes and clusters that share it hash it only once.
+pub fn builtin_digest(bytes: &Arc<[u8]>) -> String {
+    let weak = Arc::downgrade(bytes);
+    let mut remembered = REMEMBERED.lock();
+    remembered.retain(|known| known.bytes.strong_count() > 0);
+    if let Some(known) = remembered.iter().find(|known| known.bytes.ptr_eq(&weak)) {
+        return known.digest.clone();
+    }
+    if remembered.len() == REMEMBERED_MAX {
+        remembered.remove(0);
+    }
+    let digest = digest(bytes);
+    remembered.push(Remembered {
+        bytes: weak,
+        digest: digest.clone(),
+    });
+    digest
+}
 
 pub(crate) fn digest(bytes: &[u8]) -> String {
     text(ring::digest::digest(&SHA256, bytes).as_ref())

@@ -20,7 +20,7 @@ use tempfile::{NamedTempFile, TempDir};
 
 use self::index::Index;
 use self::verify::read_checked;
-use crate::digest::{digest, digest_of};
+use crate::digest::{builtin_digest, digest, digest_of};
 use crate::error::{Error, WasmError};
 use crate::files::{IMAGE_SIZE_MAX, ImageConfig, ImageFiles};
 use crate::inspect::{ImageDetails, inspect};
@@ -562,7 +562,7 @@ impl ImageStore {
         };
         let image = Image {
             name: canonical.to_owned(),
-            digest: digest(&binary),
+            digest: builtin_digest(&binary),
             size: binary.len() as u64,
             created: Timestamp::EPOCH,
             manifest: None,

@@ -106,7 +106,6 @@ mod wasm {
     use coracle_sandbox::virtual_disk::NodeDisk;
     use futures_util::Stream;
     use parking_lot::RwLock;
-    use ring::digest::{SHA256, digest};
 
     use super::{
         Image, ImageDetails, ImageRecord, ImportTimes, Reason, Status, Timestamp, no_docker,
@@ -457,7 +456,7 @@ mod wasm {
     }
 
     fn builtin_record(image: &Image) -> ImageRecord {
-        let digest = format!("sha256:{}", hex::encode(digest(&SHA256, &image.bytes)));
+        let digest = coracle_images::builtin_digest(&image.bytes);
         ImageRecord {
             name: image.name.clone(),
             digest,

@@ -99,8 +99,9 @@ pub(crate) struct Shared {
 /// Performs a run on this thread, which must be new because all of its CPU time is counted.
 pub(crate) fn execute(scenario: &Scenario, task: &Task, shared: &Shared) {
     let ended = caught(|| -> Result<(), Error> {
+        // A run opens no sockets, and tokio would poll for them at every step of the clock.
         let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
+            .enable_time()
             .start_paused(true)
             .build();
         let runtime = runtime.map_err(|source| {

@@ -18,10 +18,10 @@ static IMPORTS: Recent<String, OnceLock<Vec<String>>> = Recent::new();
 
 /// The most recently requested values, by key.
 #[derive(Debug)]
-pub(super) struct Recent<K, V>(Mutex<VecDeque<(K, Arc<V>)>>);
+pub(crate) struct Recent<K, V>(Mutex<VecDeque<(K, Arc<V>)>>);
 
 impl<K, V> Recent<K, V> {
-    pub(super) const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self(Mutex::new(VecDeque::new()))
     }
 }
@@ -34,7 +34,7 @@ impl<K, V> Default for Recent<K, V> {
 
 impl<K: PartialEq, V: Default> Recent<K, V> {
     /// Returns a key's value. A new key gets the default value, and may evict the oldest entry.
-    pub(super) fn entry(&self, key: K) -> Arc<V> {
+    pub(crate) fn entry(&self, key: K) -> Arc<V> {
         let mut entries = self.0.lock();
         let position = entries.iter().position(|(known, _)| *known == key);
         let known = position.and_then(|position| entries.remove(position));

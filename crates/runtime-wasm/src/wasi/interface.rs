@@ -5,7 +5,7 @@ use std::any::{TypeId, type_name};
 use std::fmt;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use coracle_api::annotations::interfaces::label;
 use serde::de::DeserializeOwned;
@@ -14,6 +14,7 @@ use wasmtime::component::{HasData, Linker, ResourceTable};
 use wasmtime_wasi::WasiView as _;
 
 use crate::calls::options::ContextValue;
+use crate::compiler::process::Recent;
 use crate::compiler::proposals;
 use crate::container::guest::{Guest, State, States};
 use crate::container::platform::ContainerHandle;
@@ -203,6 +204,14 @@ impl Interface {
         &self.names
     }
 
+    fn link_key(&self) -> LinkKey {
+        LinkKey {
+            names: self.names.clone(),
+            link_address: self.link_address,
+            state_type: self.state_type.0,
+        }
+    }
+
     /// Validates the interfaces by linking them into a scratch linker, and returns the kind of
     /// engine that they need.
     fn check(&self) -> Result<Calls, InterfaceError> {
@@ -259,6 +268,11 @@ impl Interfaces {
         builtin: Vec<Interface>,
         from_host: Vec<Interface>,
     ) -> Result<Self, InterfaceError> {
+        // A check builds engines, which is too slow to repeat for each node of each test.
+        static CHECKED: Recent<Vec<LinkKey>, OnceLock<Vec<Calls>>> = Recent::new();
+        let keys = builtin.iter().chain(&from_host).map(Interface::link_key);
+        let checked = CHECKED.entry(keys.collect());
+
         let mut labels: Vec<String> = offers::core().filter_map(|name| label(&name)).collect();
         let mut entries: Vec<Entry> = Vec::new();
         let own = builtin.len();
@@ -278,12 +292,17 @@ impl Interfaces {
                 let state = interface.state_type.1;
                 return Err(InterfaceError::DuplicateState { state });
             }
+            let calls = match checked.get() {
+                Some(all) => all[entries.len()],
+                None => interface.check()?,
+            };
             entries.push(Entry {
-                calls: interface.check()?,
+                calls,
                 interface,
                 is_from_host: entries.len() >= own,
             });
         }
+        checked.get_or_init(|| entries.iter().map(|entry| entry.calls).collect());
         Ok(Self(entries))
     }
 
@@ -300,11 +319,7 @@ impl Interfaces {
 
     /// Nodes with equal keys build equal linkers.
     pub(crate) fn link_keys(&self) -> Vec<LinkKey> {
-        let key = |Entry { interface, .. }: &Entry| LinkKey {
-            names: interface.names.clone(),
-            link_address: interface.link_address,
-            state_type: interface.state_type.0,
-        };
+        let key = |entry: &Entry| entry.interface.link_key();
         self.0.iter().map(key).collect()
     }
 
