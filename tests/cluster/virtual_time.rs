@@ -8,6 +8,8 @@ use coracle::api::{Method, Request, UserInfo};
 use coracle::{Cluster, ClusterBuilder, ClusterClock, ErrorKind, Script};
 use serde_json::{Value, json};
 
+use crate::support::waiting::eventually;
+
 /// The real time allowed for a virtual hour in a debug build on a busy machine. A test that
 /// actually sleeps exceeds it.
 const REAL_TIME_MAX: Duration = Duration::from_secs(20);
@@ -41,6 +43,48 @@ async fn read(cluster: &Cluster, path: &str) -> Value {
 async fn pods(cluster: &Cluster) -> Vec<Value> {
     let list = read(cluster, "/api/v1/namespaces/default/pods").await;
     list["items"].as_array().cloned().unwrap_or_default()
+}
+
+/// Returns the default objects that depend on no option, without their UIDs, revisions and times.
+async fn common_objects(builder: ClusterBuilder) -> Vec<Value> {
+    let cluster = builder.nodes(0).start().await.unwrap();
+    // This rule reaches `admin` last, by way of `view` and `edit`.
+    let admin = "/apis/rbac.authorization.k8s.io/v1/clusterroles/admin";
+    eventually("the roles are aggregated", REAL_TIME_MAX, async || {
+        let role = read(&cluster, admin).await.to_string();
+        role.contains("pods/log").then_some(())
+    })
+    .await;
+    let mut objects = Vec::new();
+    for resource in [
+        "rbac.authorization.k8s.io/v1/clusterroles",
+        "networking.k8s.io/v1/ingressclasses",
+        "node.k8s.io/v1/runtimeclasses",
+        "scheduling.k8s.io/v1/priorityclasses",
+    ] {
+        let mut list = read(&cluster, &format!("/apis/{resource}")).await;
+        objects.append(list["items"].as_array_mut().unwrap());
+    }
+    for object in &mut objects {
+        // The order of managers depends on their times.
+        for field in [
+            "uid",
+            "resourceVersion",
+            "creationTimestamp",
+            "managedFields",
+        ] {
+            assert!(!object["metadata"][field].take().is_null(), "{field}");
+        }
+    }
+    cluster.shutdown().await;
+    objects
+}
+
+#[tokio::test]
+async fn the_prebuilt_default_objects_are_those_that_a_leader_creates() {
+    let created = common_objects(Cluster::builder()).await;
+    tokio::time::pause();
+    assert_eq!(common_objects(virtual_cluster()).await, created);
 }
 
 #[tokio::test(start_paused = true)]

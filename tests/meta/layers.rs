@@ -605,7 +605,7 @@ fn both_drivers_step_the_shared_machines_and_decide_nothing_in_their_place() {
         let code = code_of(driver);
         for machine in SHARED_MACHINES {
             let makes = |line: &str| {
-                ["new", "start", "default"]
+                ["new", "start", "starting_from", "default"]
                     .iter()
                     .any(|make| line.contains(&format!("{machine}::{make}(")))
             };

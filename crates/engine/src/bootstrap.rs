@@ -1,6 +1,7 @@
 //! The initial objects of every cluster: namespaces, priority classes, runtime classes, default
 //! roles, and the Service through which pods find the API server.
 
+pub(crate) mod prebuilt;
 mod roles;
 
 use std::net::Ipv4Addr;

@@ -147,6 +147,17 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// A new or restored member.
     pub fn new(now: Now, options: ControlPlaneOptions, restored: Option<Restored>) -> Self {
+        Self::starting_from(Store::new(options.store.clone()), now, options, restored)
+    }
+
+    /// Like [`Self::new`], with a state that precedes the log's first entry. Every member of the
+    /// cluster must get the same one at every start.
+    pub fn starting_from(
+        initial: Store,
+        now: Now,
+        options: ControlPlaneOptions,
+        restored: Option<Restored>,
+    ) -> Self {
         let mut rng = Rng::seeded(options.seed);
         let (store, log) = match restored {
             Some(Restored { store, raft }) => (store, Some(raft)),
@@ -164,7 +175,7 @@ impl ControlPlane {
             .as_ref()
             .map(|log| log.snapshot.membership.kind_of(options.raft.id));
         let was_in_group = known.is_some_and(|kind| kind != raft::MemberKind::Outside);
-        let store = store.unwrap_or_else(|| Store::new(options.store.clone()));
+        let store = store.unwrap_or(initial);
         let view = store.view();
         let last_time = view.time();
         let raft = raft::Member::new(now, options.raft.clone(), log, rng.fork());

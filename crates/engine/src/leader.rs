@@ -39,13 +39,13 @@ const INPUTS_PER_SLICE: usize = 64;
 /// The scheduler's name in its Events.
 const SCHEDULER: &str = "default-scheduler";
 /// The name under which the control plane itself creates the bootstrap objects.
-const SERVER: &str = "system:apiserver";
+pub(crate) const SERVER: &str = "system:apiserver";
 /// The field managers of the controllers and the scheduler, as Kubernetes names them.
 const MANAGER: &str = "kube-controller-manager";
 const SCHEDULER_MANAGER: &str = "kube-scheduler";
 const SERVER_MANAGER: &str = "kube-apiserver";
 /// The only Kubernetes controller that writes under its own field manager.
-const ROLE_AGGREGATION: &str = "clusterrole-aggregation-controller";
+pub(crate) const ROLE_AGGREGATION: &str = "clusterrole-aggregation-controller";
 
 /// The most requests that the leader has in flight. Further decisions wait for a later step.
 const ACTIONS_IN_FLIGHT_MAX: usize = 2048;
@@ -459,13 +459,8 @@ impl Leader {
                 self.record(user, record, decided, now);
                 continue;
             }
-            let account = if user == SERVER {
-                UserInfo::admin(SERVER)
-            } else {
-                UserInfo::controller(user)
-            };
             let target = action.target().clone();
-            match action::request(&self.registry, account, manager_of(user), action) {
+            match request_of(&self.registry, user, action) {
                 Some(request) => self.request(Awaited::Action { batch: id, index }, request, now),
                 None => batch.execution.record_result(
                     index,
@@ -616,6 +611,16 @@ fn status(pod: &ObjectKey, patch: Value) -> Action {
         subresource: Some("status"),
         patch: Patch::Merge(patch),
     }
+}
+
+/// Builds the request for an action of a controller, or of the control plane itself.
+pub(crate) fn request_of(registry: &Registry, user: &str, action: Action) -> Option<Request> {
+    let account = if user == SERVER {
+        UserInfo::admin(SERVER)
+    } else {
+        UserInfo::controller(user)
+    };
+    action::request(registry, account, manager_of(user), action)
 }
 
 fn manager_of(user: &str) -> &'static str {

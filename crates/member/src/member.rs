@@ -496,7 +496,9 @@ impl Member {
                 (Disk::None, None)
             }
         };
-        let plane = ControlPlane::new(process.clock.now(), plane_options, restored);
+        let initial = start::initial_store(&process.settings, store.clone());
+        let plane =
+            ControlPlane::starting_from(initial, process.clock.now(), plane_options, restored);
         let (replica, publisher) = Replica::new(
             process.clock.clone(),
             control_loop.clone(),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use coracle_api::ObjectKey;
@@ -13,7 +13,7 @@ use coracle_credentials::keyring::Keyring;
 use coracle_credentials::tls::random_token;
 use coracle_disk::{DataDirectory, Life, has_log};
 use coracle_engine::settings::ChangeSettings;
-use coracle_engine::{MemberRecord, small_members};
+use coracle_engine::{MemberRecord, prebuilt_state, small_members};
 use coracle_network::faults::NetworkFaults;
 #[cfg(all(feature = "daemon", target_os = "linux"))]
 use coracle_network::host_network::Privileged;
@@ -25,7 +25,7 @@ use coracle_replica::{Error, ErrorKind};
 use coracle_sandbox::virtual_disk::VirtualDisks;
 use coracle_server::audit::AuditLog;
 use coracle_server::http;
-use coracle_store::View;
+use coracle_store::{Store, StoreOptions, View};
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpListener;
@@ -229,6 +229,17 @@ async fn start_members(
         return Err(error);
     }
     Ok(cluster)
+}
+
+/// Returns the state that precedes the log. Under virtual time it has most default objects, because
+/// such a cluster has no member in another process and no log that another version could read.
+pub(crate) fn initial_store(options: &ClusterConfig, store: StoreOptions) -> Store {
+    static PREBUILT: LazyLock<Vec<u8>> = LazyLock::new(|| prebuilt_state(VIRTUAL_START).snapshot());
+    if options.clock == ClusterClock::Virtual && options.stand_in.is_none() {
+        Store::restore(store, &PREBUILT).expect("this process encoded it")
+    } else {
+        Store::new(store)
+    }
 }
 
 /// Starts each member's control loop. On failure, `members` holds those that are already running.

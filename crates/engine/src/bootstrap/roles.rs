@@ -103,13 +103,16 @@ fn reconcile(
 
 /// Adds the rules and aggregation selectors that a role lacks.
 fn complete_role(role: &mut Value, desired: &Value) {
-    // Only add rules, so that those added by an administrator survive.
-    let missing = uncovered(&PolicyRule::all_of(role), &PolicyRule::all_of(desired));
-    add(
-        role,
-        "rules",
-        missing.iter().map(PolicyRule::to_value).collect(),
-    );
+    // Comparing what two lists of rules allow is slow, and most roles are unchanged.
+    if !desired["rules"].is_null() && role["rules"] != desired["rules"] {
+        // Only add rules, so that those added by an administrator survive.
+        let missing = uncovered(&PolicyRule::all_of(role), &PolicyRule::all_of(desired));
+        add(
+            role,
+            "rules",
+            missing.iter().map(PolicyRule::to_value).collect(),
+        );
+    }
     let lacking = lacking(
         &role["aggregationRule"],
         &desired["aggregationRule"],
