@@ -87,10 +87,7 @@ fn the_temporary_files_of_a_statement_count_as_descriptors() {
 
 fn the_claims_of_one_namespace_leave_descriptors_for_another() {
     let cluster = member_with_128_descriptors();
-    check(&cluster, |lab, shop| {
-        let waiting = excesses::empty_claims(lab, shop, 12);
-        lab.until_explained(&waiting, "Free what its copies are waiting for.");
-    });
+    check(&cluster, |lab, shop| excesses::empty_claims(lab, shop, 12));
 }
 
 fn a_small_member_has_its_memory_back_after_a_large_statement() {

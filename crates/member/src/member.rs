@@ -352,7 +352,7 @@ impl Process {
                 upstream: Upstream::new(self.settings.dns_upstreams.clone(), service_range),
                 shutdown: replica.shutdown.clone(),
             }),
-            databases: Databases::new(api, nodes, &self.clock),
+            databases: Databases::new(api, nodes),
             key_values: Arc::new(KeyValues::new(Arc::clone(&replica), Arc::clone(&options))),
             replica,
             options,
@@ -498,7 +498,9 @@ impl Member {
                 (Disk::None, None)
             }
         };
-        let plane = ControlPlane::new(process.clock.now(), plane_options, restored);
+        let initial = start::initial_store(&process.settings, store.clone());
+        let plane =
+            ControlPlane::starting_from(initial, process.clock.now(), plane_options, restored);
         let (replica, publisher) = Replica::new(
             process.clock.clone(),
             control_loop.clone(),

@@ -90,9 +90,8 @@ pub(super) fn crash_with_dumps(lab: &Tenant<'_>, pods: usize, mebibytes: usize) 
     });
 }
 
-/// Creates more replicated claims than the namespace has descriptors for, and returns one that is
-/// waiting.
-pub(super) fn empty_claims(lab: &Tenant<'_>, shop: &Tenant<'_>, count: usize) -> String {
+/// Creates more replicated claims than the namespace has descriptors for.
+pub(super) fn empty_claims(lab: &Tenant<'_>, shop: &Tenant<'_>, count: usize) {
     let create = |tenant: &Tenant<'_>, name: &str| {
         // A database gets its copies without a pod.
         let metadata = json!({"name": name, "annotations": {"coracle.dev/database": "true"}});
@@ -133,7 +132,6 @@ pub(super) fn empty_claims(lab: &Tenant<'_>, shop: &Tenant<'_>, count: usize) ->
     });
     let later = shop.path("persistentvolumeclaims/later");
     shop.cluster.request("DELETE", &later, &Value::Null).ok();
-    refused
 }
 
 /// Keeps compilations from ever finishing, by suspending the compiler's processes.

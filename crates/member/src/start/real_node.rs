@@ -72,9 +72,9 @@ pub(super) async fn join(
     }
     let functions = options.checked_functions()?;
     name_runtimes(&mut config, !functions.is_empty())?;
-    // A worker is not trusted with copies, and a disk does not follow virtual time.
+    // A worker is not trusted with copies. Under virtual time, they are on the virtual disk.
     let holds_copies =
-        options.clock == ClusterClock::System && !api.replica.is_worker && has_disk(process);
+        !api.replica.is_worker && (options.clock != ClusterClock::System || has_disk(process));
     if holds_copies {
         for runtime in config.runtimes.values_mut() {
             runtime.features.insert(RuntimeFeature::ReplicatedVolumes);
@@ -262,6 +262,9 @@ fn start_volumes(
     data_dir: Option<&Path>,
     config: &mut NodeConfig,
 ) -> Result<Arc<dyn Volumes>, Error> {
+    if let Some(disk) = process.virtual_disk_of(&config.name) {
+        return Ok(super::virtual_volumes::start(process, member, &disk));
+    }
     let hosts = &process.nodes.replicated;
     let directory = if let Some(data_dir) = data_dir {
         data_dir.join(COPIES_DIRECTORY)

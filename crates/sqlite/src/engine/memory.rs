@@ -312,7 +312,7 @@ mod tests {
         let context = Context {
             files: Arc::new(Files::new(volume)),
             budget: Budget::new(&SpareMemory::default(), &owner),
-            pace: Arc::new(Pace::new(CancellationToken::new(), Arc::default())),
+            pace: Arc::new(Pace::new(CancellationToken::new(), Arc::default(), None)),
             temporary: Arc::new(TemporaryFiles::new(storage, files)),
         };
         context.budget.set_limit(1 << 20);
