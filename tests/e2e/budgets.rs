@@ -95,6 +95,6 @@ fn a_small_member_has_its_memory_back_after_a_large_statement() {
     let cluster = one_member(|program| cgroup.around(&program));
     excesses::import_sqlite(&cluster, &test_guest("examples/sqlite"));
     let before = budgets(&cluster);
-    check(&cluster, excesses::sql_memory);
+    excesses::fragmented_heap(&Tenant::create(&cluster, "lab"));
     until_returned(&before, || budgets(&cluster));
 }

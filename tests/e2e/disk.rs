@@ -14,6 +14,7 @@ use crate::tests;
 tests! {
     a_member_runs_starts_and_accepts_deletions_on_a_full_disk: [Namespaces],
     a_leader_with_a_full_disk_does_not_stop_the_writes_of_other_members: [Namespaces, Members(3)],
+    why_advises_freeing_space_for_a_database_on_a_full_disk: [Namespaces],
     a_log_that_cannot_be_overwritten_stops_the_process_and_loses_no_acknowledged_write: [Program("prlimit")],
 }
 
@@ -284,4 +285,34 @@ fn a_log_that_cannot_be_overwritten_stops_the_process_and_loses_no_acknowledged_
     for name in answered {
         cluster.get(&format!("{MAPS}/{name}"));
     }
+}
+
+fn why_advises_freeing_space_for_a_database_on_a_full_disk() {
+    let cluster = Cluster::up();
+    // The member's own log stays writable, so that the copy can report.
+    let copies = cluster.data_dir().join("replicated");
+    fs::create_dir_all(&copies).expect("a directory is created");
+    let disk = SmallDisk::over(&copies);
+    let metadata = json!({"name": "notes", "annotations": {"coracle.dev/database": "true"}});
+    let spec = json!({"storageClassName": "replicated", "accessModes": ["ReadWriteOnce"],
+        "resources": {"requests": {"storage": "64Mi"}}});
+    let claim = json!({"metadata": metadata, "spec": spec});
+    let claims = "/api/v1/namespaces/default/persistentvolumeclaims";
+    cluster.request("POST", claims, &claim).ok();
+    let sql = |statement| cluster.coracle(&["sql", "pvc/notes", statement]);
+    sql("CREATE TABLE t (a)").ok();
+
+    disk.fill();
+    sql("INSERT INTO t VALUES (randomblob(8000000))").fails();
+
+    let advice = eventually("the full disk is reported", || {
+        let why = cluster.coracle(&["why", "pvc/notes"]).stdout;
+        if why.contains("has a full disk") {
+            Ok(why)
+        } else {
+            Err(why)
+        }
+    });
+    assert!(advice.contains("Free what its copies"), "{advice}");
+    assert!(!advice.contains("revive"), "{advice}");
 }

@@ -340,16 +340,14 @@ pub(super) fn database(tenant: &Tenant<'_>, limits: &Value) -> String {
     path
 }
 
-/// Sends a statement from several clients, and returns without waiting for them.
+/// Sends a statement, and returns without waiting for it.
 fn send_in_background(lab: &Tenant<'_>, path: &str, statement: &'static str) {
-    for _ in 0..4 {
-        let kubeconfig = lab.cluster.kubeconfig();
-        let path = path.to_owned();
-        thread::spawn(move || {
-            let http = Http::without_retries(&kubeconfig);
-            drop(http.send("POST", &path, "text/plain", statement.into()));
-        });
-    }
+    let kubeconfig = lab.cluster.kubeconfig();
+    let path = path.to_owned();
+    thread::spawn(move || {
+        let http = Http::without_retries(&kubeconfig);
+        drop(http.send("POST", &path, "text/plain", statement.into()));
+    });
 }
 
 /// Fills a temporary table, in a pod whose memory limit is as large as the machine.
@@ -362,6 +360,33 @@ pub(super) fn sql_memory(lab: &Tenant<'_>, shop: &Tenant<'_>) {
     let response = http.send("POST", &path, "text/plain", fill.into());
     response.expect("the member responds, with or without an error");
     shop.runs_a_new_program("beside-sql-memory", NODE);
+}
+
+/// Fills and frees 200 MB on a connection that stays open. The pages of a small table lie in between,
+/// so the heap cannot simply shrink.
+pub(super) fn fragmented_heap(lab: &Tenant<'_>) {
+    let path = database(lab, &json!({"memory": "512Mi"}));
+    let statements = "ATTACH '' AS scratch;\n\
+        PRAGMA scratch.cache_size = 1000000;\n\
+        CREATE TABLE scratch.large (a);\n\
+        CREATE TEMP TABLE small (a);\n\
+        CREATE TEMP TRIGGER mix AFTER INSERT ON scratch.large \
+        BEGIN INSERT INTO small VALUES (zeroblob(8000)); END;\n\
+        INSERT INTO large WITH RECURSIVE n (i) AS \
+        (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 200) SELECT zeroblob(1000000) FROM n;\n\
+        DETACH scratch;\n\
+        INSERT INTO visits VALUES ('freed');\n\
+        SLEEP 600000";
+    send_in_background(lab, &path, statements);
+    eventually_within(TIMEOUT, "the memory is freed", || {
+        let http = lab.cluster.http();
+        let visits = http.send("POST", &path, "text/plain", "SELECT * FROM visits".into())?;
+        if visits.text.contains("freed") {
+            Ok(())
+        } else {
+            Err(visits.text)
+        }
+    });
 }
 
 /// Calls a library 14 times at once, and each call reserves 50 MiB.
@@ -407,6 +432,8 @@ pub(super) fn slow_sql(lab: &Tenant<'_>, shop: &Tenant<'_>) {
     let path = database(lab, &json!({"memory": "64Mi", "cpu": "100m"}));
     let count = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000000000) \
         SELECT count(*) FROM n";
-    send_in_background(lab, &path, count);
+    for _ in 0..4 {
+        send_in_background(lab, &path, count);
+    }
     shop.runs_a_new_program("beside-slow-sql", NODE);
 }

@@ -79,6 +79,11 @@ impl Observer for Nested {
         self.outer.change(change, Box::new(inner))
     }
 
+    fn accepted_length(&self, offset: u64, length: usize) -> usize {
+        let length = self.outer.accepted_length(offset, length);
+        self.inner.accepted_length(offset, length)
+    }
+
     fn sync(&self, file: &File, perform: Perform<'_>) -> io::Result<()> {
         // The outer observer may skip its `perform`, but must not skip the inner one.
         self.outer.sync(file, Box::new(|| Ok(())))?;
