@@ -71,7 +71,13 @@ fn seeds_that_pass_exit_with_0_and_a_plan_replays_to_the_same_bytes() {
     let plan = "--plan 'pause db at 0.5s for 1s'";
     let planned = format!("{SIMULATE} --seed 7 --logs {plan}");
     let printed = run(&user, &planned).ok();
-    let start = "seed 7 passes, with 1 fault\n  plan of seed 7: pause db at 500ms for 1s\n";
+    let start = "seed 7 passes, with 1 fault
+  a pod restarted after a crash: never
+  a pod crashed during a sync: never
+  a change to a file was lost: never
+  a disk call failed: never
+  a message was lost: never
+  plan of seed 7: pause db at 500ms for 1s\n";
     assert!(printed.starts_with(start), "{printed}");
     let (_, paused) = printed.split_once("0.500s  FAULT").expect(&printed);
     let (_, healed) = paused.split_once("1.500s  HEAL").expect(&printed);
@@ -85,7 +91,8 @@ fn a_check_that_fails_exits_with_1_and_its_replay_prints_the_same_report() {
     let output = run(&user, &line);
     assert_eq!(output.code, Some(1), "{output:?}");
     let start = "seed 0 fails: job/verify exited with 1: \"balance is 90, expected 100\"\n  \
-        smallest plan: no faults\n  timeline:\n";
+        smallest plan: no faults\n  pods: db on coracle, verify-";
+    assert_eq!(output.stdout.lines().nth(3), Some("  timeline:"));
     assert!(output.stdout.starts_with(start), "{output:?}");
     assert!(!output.stdout.contains("warning"), "{output:?}");
 
