@@ -4,6 +4,7 @@ use coracle::simulation::{Detail, Exercise, Simulation, SimulationError, Summary
 
 use super::machine_faults::guest;
 use super::*;
+use crate::support::waiting::eventually;
 
 /// Appends a byte to the file `f` ten times a second, and syncs the file and then its directory.
 const APPENDS: &str =
@@ -72,16 +73,22 @@ fn a_pod_recovers_from_ten_crashes_in_three_seconds_and_the_timeline_has_their_l
     }
 }
 
+async fn address(cluster: &Cluster) -> Option<String> {
+    let pods = pods(cluster).await;
+    pods.first()?["status"]["podIP"].as_str().map(str::to_owned)
+}
+
 #[test]
 fn an_evicted_pod_comes_back_with_another_address() {
-    let address = async |cluster: &Cluster| pods(cluster).await[0]["status"]["podIP"].take();
     let simulation = planned(SLEEPS, "evict db-0 at 1s");
-    let simulation = simulation.check_during("the address stays", async move |cluster| {
-        let first = address(cluster).await;
-        tokio::time::sleep(Duration::from_mins(1)).await;
-        match address(cluster).await {
-            second if second.is_string() && second != first => Err("it is new".into()),
-            _ => Ok(()),
+    let simulation = simulation.check_during("the address stays", async |cluster| {
+        let first = address(cluster).await.unwrap();
+        let other = async || address(cluster).await.filter(|second| *second != first);
+        let changed = eventually("the address changes", Duration::from_mins(1), other);
+        // It never does in the run without faults.
+        match tokio::time::timeout(Duration::from_secs(10), changed).await {
+            Ok(_) => Err("it is new".into()),
+            Err(_) => Ok(()),
         }
     });
     let report = simulation.run().unwrap_err().to_string();
