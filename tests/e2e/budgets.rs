@@ -96,5 +96,11 @@ fn a_small_member_has_its_memory_back_after_a_large_statement() {
     excesses::import_sqlite(&cluster, &test_guest("examples/sqlite"));
     let before = budgets(&cluster);
     excesses::fragmented_heap(&Tenant::create(&cluster, "lab"));
-    until_returned(&before, || budgets(&cluster));
+    // The pod and its claim are still there, and hold other resources.
+    until_returned(&before, || {
+        let mut budgets = budgets(&cluster);
+        budgets.retain(|budget| budget.resource == "spare memory");
+        assert_eq!(budgets.len(), 1);
+        budgets
+    });
 }

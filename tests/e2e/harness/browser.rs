@@ -36,6 +36,8 @@ pub(crate) struct Browser {
     messages: Receiver<Value>,
     /// The tab's session in the protocol.
     tab: Option<Value>,
+    /// The loader ID of the document that has loaded last.
+    loaded: Value,
     /// The exceptions that the page did not catch.
     pub(crate) exceptions: Vec<Value>,
 }
@@ -61,6 +63,7 @@ impl Browser {
             process,
             messages,
             tab: None,
+            loaded: Value::Null,
             exceptions: Vec::new(),
         };
         let tab = browser.call("Target.createTarget", json!({"url": "about:blank"}));
@@ -70,6 +73,8 @@ impl Browser {
         );
         browser.tab = Some(attached["sessionId"].take());
         browser.call("Runtime.enable", json!({}));
+        browser.call("Page.enable", json!({}));
+        browser.call("Page.setLifecycleEventsEnabled", json!({"enabled": true}));
         browser
     }
 
@@ -84,29 +89,47 @@ impl Browser {
             .write_all(format!("{command}\0").as_bytes())
             .expect("Chromium runs");
         loop {
-            let message = self
-                .messages
-                .recv_timeout(ANSWER_WAIT)
-                .unwrap_or_else(|error| panic!("{command}: {error}"));
+            let message = self.receive(&command);
             if message["id"] == 1 {
                 return message.get("result").unwrap_or(&message).clone();
-            } else if message["method"] == "Runtime.exceptionThrown" {
-                self.exceptions.push(message);
             }
         }
     }
 
+    /// Returns the next response or event. A failure shows `awaited`.
+    fn receive(&mut self, awaited: &Value) -> Value {
+        let message = self.messages.recv_timeout(ANSWER_WAIT);
+        let message = message.unwrap_or_else(|error| panic!("{awaited}: {error}"));
+        match message["method"].as_str() {
+            Some("Runtime.exceptionThrown") => self.exceptions.push(message.clone()),
+            Some("Page.lifecycleEvent") if message["params"]["name"] == "load" => {
+                self.loaded = message["params"]["loaderId"].clone();
+            }
+            Some("Inspector.targetCrashed") => panic!("{awaited}: the tab has crashed"),
+            _ => {}
+        }
+        message
+    }
+
+    /// Waits until the page has loaded, so that no script goes to the document that it replaces.
     pub(crate) fn open(&mut self, url: &str) {
-        self.call("Page.navigate", json!({ "url": url }));
+        let navigation = self.call("Page.navigate", json!({ "url": url }));
+        // A change of the fragment alone loads nothing.
+        if let Some(loader) = navigation.get("loaderId") {
+            while self.loaded != *loader {
+                self.receive(&navigation);
+            }
+        }
     }
 
     /// Runs a script, which may use `await`. Returns its value as a string, or the description of
     /// its exception.
     pub(crate) fn run(&mut self, script: &str) -> String {
-        let result = &self.call(
-            "Runtime.evaluate",
-            json!({"expression": script, "replMode": true}),
-        )["result"];
+        self.evaluate(json!({"expression": script, "replMode": true}))
+    }
+
+    fn evaluate(&mut self, parameters: Value) -> String {
+        let result = &self.call("Runtime.evaluate", parameters)["result"];
         let text = result["value"].as_str().or(result["description"].as_str());
         text.map_or_else(|| result["value"].to_string(), str::to_owned)
     }
@@ -115,7 +138,8 @@ impl Browser {
     #[track_caller]
     pub(crate) fn expect_text(&mut self, words: &str) {
         eventually(&format!("the page shows {words:?}"), || {
-            let text = self.run("document.body.innerText");
+            // Unlike `run`, this waits for no promise, which a reload could leave unsettled.
+            let text = self.evaluate(json!({"expression": "document.body.innerText"}));
             if text.contains(words) {
                 Ok(())
             } else {
