@@ -104,7 +104,7 @@ fn a_component_reports_readiness_and_repeats_are_suppressed() {
 
 #[needs_wasm_targets]
 #[test]
-fn a_key_value_store_that_does_not_answer_is_an_error_of_the_guests_call() {
+fn the_hosts_reason_for_refusing_a_key_value_store_reaches_the_guest() {
     let world = World::new();
     let id = world.launch_component("keys", |spec| {
         spec.args = ["stock", "get", "a"].map(str::to_owned).into();
