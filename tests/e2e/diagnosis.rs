@@ -60,7 +60,7 @@ fn a_guest_that_listens_only_on_loopback_is_named_by_every_command() {
 fn a_crash_outlasts_a_restart_of_the_member_which_is_no_failure() {
     let mut cluster = Cluster::up();
     cluster.import("crashing:1", &Guest::new().exit(3).wat());
-    cluster.import("waiting:1", &Guest::new().forever().wat());
+    cluster.import("waiting:1", &Guest::new().sleep(1000).forever().wat());
     cluster.create_deployment("api", "crashing:1");
     until_contains("exited with code 3.", || {
         cluster.coracle(&["why", "api"]).ok()
@@ -84,7 +84,8 @@ fn a_crash_outlasts_a_restart_of_the_member_which_is_no_failure() {
 
 fn following_all_pods_includes_those_that_start_later() {
     let cluster = Cluster::up();
-    cluster.import("greeting:1", &Guest::new().print("ahoy\n").forever().wat());
+    let greeting = Guest::new().print("ahoy\n").sleep(3_600_000);
+    cluster.import("greeting:1", &greeting.wat());
     cluster.create_deployment("api", "greeting:1");
     let output = File::create(cluster.path("output")).expect("a file is created");
     let mut command = program(cluster.directory());
@@ -96,13 +97,13 @@ fn following_all_pods_includes_those_that_start_later() {
     let greetings = || {
         let output = fs::read_to_string(cluster.path("output")).unwrap_or_default();
         format!(
-            "{} greetings in {output}",
+            "found {} greetings in {output}",
             output.matches("] ahoy\n").count()
         )
     };
-    until_contains("1 greetings in [pod/api-", greetings);
+    until_contains("found 1 greetings in [pod/api-", greetings);
     cluster.scale("deployment/api", 3);
-    until_contains("3 greetings", greetings);
+    until_contains("found 3 greetings", greetings);
 }
 
 fn two_machines_that_join_at_once_do_not_warn_about_each_other() {
