@@ -14,6 +14,7 @@ tests! {
     a_pod_shows_its_usage_and_returns_after_its_deletion: [Program("chromium"), Program("ip"), Alone],
     a_deployment_plots_the_requests_of_its_pods: [Program("chromium"), Program("ip"), WasmTargets, Alone],
     a_deployment_merges_its_logs_shows_its_crashes_and_rolls_back: [Program("chromium"), Program("ip"), Alone],
+    a_flood_of_log_lines_does_not_freeze_the_page: [Program("chromium"), Program("ip"), Alone],
     a_user_signs_in_looks_around_changes_things_and_signs_out: [Kubectl, Program("chromium"), Program("ip"), Alone],
     the_pods_of_a_lost_member_do_not_count_as_ready: [Program("chromium"), Program("ip"), Alone],
 }
@@ -256,10 +257,46 @@ fn a_day_has_its_axes_and_marks(browser: &mut Browser) {
     assert_eq!(drawn, "0,200,400 t,t,t,t 25.17%,50.17%");
 }
 
+fn a_flood_of_log_lines_does_not_freeze_the_page() {
+    isolate_network();
+    let cluster = Embedded::up();
+    cluster.import("flood:1", &Guest::new().print("again\n").forever().wat());
+    cluster.create_deployment("shop", "flood:1");
+    cluster.scale("deployment/shop", 2);
+    cluster.until_ready("deployment/shop");
+    let mut browser = Browser::start(cluster.directory());
+    browser.open(cluster.coracle(&["dashboard"]).ok().trim());
+    browser.expect_text("2 pods ready");
+
+    // Whether real pods outrun the page depends on the machine. This sender always does.
+    let has_timer_run = browser.run(
+        "const endless = new ReadableStream({ pull: (stream) => stream.enqueue(new Uint8Array(1)) });
+        const { pieces } = await import('./api.js');
+        let hasTimerRun = false, left = 1000;
+        setTimeout(() => hasTimerRun = true);
+        for await (const piece of pieces({ body: endless })) {
+            for (const end = performance.now() + 1; performance.now() < end;);
+            if (hasTimerRun || !left--) break;
+        }
+        hasTimerRun",
+    );
+    assert_eq!(has_timer_run, "true");
+
+    browser.run("location.hash = '#/deployments.apps/default/shop/logs'");
+    eventually("the page holds as many lines as it may", || {
+        let lines = browser.run("document.querySelector('.log')?.childElementCount");
+        if lines == "5000" { Ok(()) } else { Err(lines) }
+    });
+    browser.type_keys("v");
+    browser.expect_text("Revision 1");
+    assert!(browser.exceptions.is_empty(), "{:?}", browser.exceptions);
+}
+
 fn a_deployment_merges_its_logs_shows_its_crashes_and_rolls_back() {
     isolate_network();
     let cluster = Embedded::up();
-    cluster.import("good:1", &Guest::new().print("serving\n").forever().wat());
+    let good = Guest::new().print("serving\n").sleep(1000).forever();
+    cluster.import("good:1", &good.wat());
     cluster.import("bad:1", &Guest::new().print(MARKUP).exit(3).wat());
     cluster.create_deployment("shop", "good:1");
     cluster.scale("deployment/shop", 2);

@@ -2,6 +2,10 @@
 
 const SESSION = '/coracle/v1/dashboard/session';
 const STORED = 'coracle.session';
+/** How long the reader of a response may work before it pauses. */
+const BUSY_MS = 50;
+
+export const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 /** `{ token, user, expires }`, or null. Tabs share it. */
 export let session = JSON.parse(localStorage.getItem(STORED));
@@ -42,10 +46,21 @@ export async function request(path, { method = 'GET', query, accept = 'applicati
 
 export const json = async (path, options) => (await request(path, options)).json();
 
-/** The text of a response, piece by piece. */
+/**
+ * The text of a response, piece by piece. A read of data that has already arrived gives the browser no time for input or drawing,
+ * so a fast sender would freeze the page. The reader therefore pauses for as long as it has worked.
+ */
 export async function* pieces(response) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-  for (let piece = await reader.read(); !piece.done; piece = await reader.read()) yield piece.value;
+  let busy = 0;
+  for (let piece = await reader.read(); !piece.done; piece = await reader.read()) {
+    const began = performance.now();
+    yield piece.value;
+    busy += performance.now() - began;
+    if (busy < BUSY_MS) continue;
+    await pause(busy);
+    busy = 0;
+  }
 }
 
 /** Opens the channels of exec or attach. A WebSocket has no headers, so Kubernetes takes the token as a subprotocol. */

@@ -1,6 +1,6 @@
 // Data that stays current: collections by list and watch, and the few answers that have no watch.
 
-import { json, pieces, request } from './api.js';
+import { json, pause, pieces, request } from './api.js';
 import { problem, quiet, update } from './dom.js';
 import { JUDGED, apiPath, kinds } from './kinds.js';
 
@@ -12,8 +12,6 @@ export const POLL_MS = 5000;
 const VERDICTS_MS = 1000;
 /** A burst of changes is drawn once. */
 const DRAW_MS = 80;
-
-export const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 /** The placeholder for a source that has no data yet; null once it has. */
 export const pending = (source) => (source.isLoaded ? null : source.error ? problem(source.error) : quiet('Loading…'));

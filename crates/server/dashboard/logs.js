@@ -1,9 +1,9 @@
 // The log of a container, and the merged logs of a workload's pods. Both follow the output, and the containers' restarts.
 
-import { pieces, request } from './api.js';
+import { pause, pieces, request } from './api.js';
 import { h, quiet, select } from './dom.js';
 import { apiPath } from './kinds.js';
-import { pause, pending } from './live.js';
+import { pending } from './live.js';
 
 const TAIL_LINES = 1000;
 /** The page keeps this much of a log. */
@@ -93,6 +93,11 @@ const instancesOf = (rows) => rows.flatMap(({ object: pod }) => (pod.status.cont
     source: pod.spec.containers.length > 1 ? `${pod.metadata.name}/${name}` : pod.metadata.name,
   })));
 
+function timedLine(line) {
+  const [time] = line.split(' ', 1);
+  return { time, text: line.slice(time.length + 1) };
+}
+
 export function mergedLogsTab(scope, subject, selectors) {
   if (!selectors) return quiet('It selects no pods.');
   const pods = scope.watch('pods', subject.object.metadata.namespace, selectors);
@@ -103,15 +108,19 @@ export function mergedLogsTab(scope, subject, selectors) {
   let reading = 0;
   let size = 0;
 
-  /** Inserts a line by its time. The node writes all nine digits of a fraction, so the texts sort correctly. */
-  function insert({ source }, time, text) {
-    const line = h('div', { 'data-time': time }, h('time.quiet', {}, `${time} `), h('span.key', {}, `${source} `), text.replace(ESCAPES, ''));
+  /** Merges a log's next lines by time, in one pass from the end. The node writes all nine digits of a fraction, so the texts sort correctly. */
+  function insert({ source }, lines) {
     let earlier = output.lastChild;
-    while (earlier && earlier.dataset.time > time) earlier = earlier.previousSibling;
-    if (earlier) earlier.after(line);
-    else output.prepend(line);
-    size += line.textContent.length;
-    while (size > CHARACTERS_MAX || output.childNodes.length > PIECES_MAX) size -= output.removeChild(output.firstChild).textContent.length;
+    for (const { time, text } of lines.slice(-PIECES_MAX).reverse()) {
+      const line = h('div', { 'data-time': time }, h('time.quiet', {}, `${time} `), h('span.key', {}, `${source} `), text.replace(ESCAPES, ''));
+      while (earlier && earlier.dataset.time > time) earlier = earlier.previousSibling;
+      if (earlier) earlier.after(line);
+      else output.prepend(line);
+      size += line.textContent.length;
+    }
+    for (let count = output.childNodes.length; size > CHARACTERS_MAX || count > PIECES_MAX; count--) {
+      size -= output.removeChild(output.firstChild).textContent.length;
+    }
   }
 
   /** Skips the lines up to `instance.time`, which an earlier attempt has shown. */
@@ -119,18 +128,20 @@ export function mergedLogsTab(scope, subject, selectors) {
     const query = { container: instance.container, follow: true, timestamps: true, tailLines: MERGED_TAIL_LINES };
     const response = await request(instance.path, { query, signal: scope.signal, accept: '*/*' });
     const shownUntil = instance.time ?? '';
-    const show = (line) => {
-      const [time] = line.split(' ', 1);
-      if (time > shownUntil) insert(instance, (instance.time = time), line.slice(time.length + 1));
+    const show = (texts) => {
+      const lines = texts.map(timedLine).filter(({ time }) => time > shownUntil);
+      if (!lines.length) return;
+      instance.time = lines.at(-1).time;
+      followEnd(output, () => insert(instance, lines));
     };
     instance.error = null;
     let rest = '';
     for await (const piece of pieces(response)) {
       const lines = (rest + piece).split('\n');
       rest = lines.pop().slice(0, CHARACTERS_MAX / 2);
-      followEnd(output, () => lines.forEach(show));
+      show(lines);
     }
-    if (rest) followEnd(output, () => show(rest));
+    if (rest) show([rest]);
   }
 
   async function follow(instance) {

@@ -16,8 +16,6 @@ const START: &str = "exec chromium --headless --no-sandbox --disable-gpu --disab
     --disable-background-networking --ignore-certificate-errors --remote-debugging-pipe --user-data-dir=\"$HOME/chromium\" \
     about:blank 3<&0 4>&1 </dev/null >/dev/null 2>&1";
 const ANSWER_WAIT: Duration = Duration::from_mins(2);
-/// How long a read of the page may go unanswered before it is sent again.
-const READ_WAIT: Duration = Duration::from_secs(10);
 
 /// Gives the test's thread, and whatever it starts, a network that has only a loopback interface.
 /// Does nothing without root.
@@ -40,7 +38,6 @@ pub(crate) struct Browser {
     tab: Option<Value>,
     /// The loader ID of the document that has loaded last.
     loaded: Value,
-    last_id: u64,
     /// The exceptions that the page did not catch.
     pub(crate) exceptions: Vec<Value>,
 }
@@ -67,7 +64,6 @@ impl Browser {
             messages,
             tab: None,
             loaded: Value::Null,
-            last_id: 0,
             exceptions: Vec::new(),
         };
         let tab = browser.call("Target.createTarget", json!({"url": "about:blank"}));
@@ -84,13 +80,7 @@ impl Browser {
 
     /// Sends a command and returns its result or error.
     pub(crate) fn call(&mut self, method: &str, params: Value) -> Value {
-        let result = self.call_within(ANSWER_WAIT, method, params);
-        result.unwrap_or_else(|| panic!("Chromium has not answered {method}"))
-    }
-
-    fn call_within(&mut self, wait: Duration, method: &str, params: Value) -> Option<Value> {
-        self.last_id += 1;
-        let mut command = json!({"id": self.last_id, "method": method, "params": params});
+        let mut command = json!({"id": 1, "method": method, "params": params});
         if let Some(tab) = &self.tab {
             command["sessionId"] = tab.clone();
         }
@@ -99,25 +89,26 @@ impl Browser {
             .write_all(format!("{command}\0").as_bytes())
             .expect("Chromium runs");
         loop {
-            let message = self.receive(wait)?;
-            if message["id"] == self.last_id {
-                return Some(message.get("result").unwrap_or(&message).clone());
+            let message = self.receive(&command);
+            if message["id"] == 1 {
+                return message.get("result").unwrap_or(&message).clone();
             }
         }
     }
 
-    /// Returns the next response or event.
-    fn receive(&mut self, wait: Duration) -> Option<Value> {
-        let message = self.messages.recv_timeout(wait).ok()?;
+    /// Returns the next response or event. A failure shows `awaited`.
+    fn receive(&mut self, awaited: &Value) -> Value {
+        let message = self.messages.recv_timeout(ANSWER_WAIT);
+        let message = message.unwrap_or_else(|error| panic!("{awaited}: {error}"));
         match message["method"].as_str() {
             Some("Runtime.exceptionThrown") => self.exceptions.push(message.clone()),
             Some("Page.lifecycleEvent") if message["params"]["name"] == "load" => {
                 self.loaded = message["params"]["loaderId"].clone();
             }
-            Some("Inspector.targetCrashed") => panic!("the tab has crashed"),
+            Some("Inspector.targetCrashed") => panic!("{awaited}: the tab has crashed"),
             _ => {}
         }
-        Some(message)
+        message
     }
 
     /// Waits until the page has loaded, so that no script goes to the document that it replaces.
@@ -126,7 +117,7 @@ impl Browser {
         // A change of the fragment alone loads nothing.
         if let Some(loader) = navigation.get("loaderId") {
             while self.loaded != *loader {
-                self.receive(ANSWER_WAIT).expect("the page loads");
+                self.receive(&navigation);
             }
         }
     }
@@ -134,7 +125,10 @@ impl Browser {
     /// Runs a script, which may use `await`. Returns its value as a string, or the description of
     /// its exception.
     pub(crate) fn run(&mut self, script: &str) -> String {
-        let parameters = json!({"expression": script, "replMode": true});
+        self.evaluate(json!({"expression": script, "replMode": true}))
+    }
+
+    fn evaluate(&mut self, parameters: Value) -> String {
         let result = &self.call("Runtime.evaluate", parameters)["result"];
         let text = result["value"].as_str().or(result["description"].as_str());
         text.map_or_else(|| result["value"].to_string(), str::to_owned)
@@ -144,14 +138,8 @@ impl Browser {
     #[track_caller]
     pub(crate) fn expect_text(&mut self, words: &str) {
         eventually(&format!("the page shows {words:?}"), || {
-            let read = json!({"expression": "document.body.innerText"});
-            let Some(read) = self.call_within(READ_WAIT, "Runtime.evaluate", read) else {
-                return Err(("Chromium has not answered".to_owned(), Vec::new()));
-            };
-            let text = read["result"]["value"]
-                .as_str()
-                .unwrap_or_default()
-                .to_owned();
+            // Unlike `run`, this waits for no promise, which a reload could leave unsettled.
+            let text = self.evaluate(json!({"expression": "document.body.innerText"}));
             if text.contains(words) {
                 Ok(())
             } else {
