@@ -206,6 +206,28 @@ fn a_simulation_that_would_test_nothing_is_an_error() {
 }
 
 #[test]
+fn no_node_may_crash_if_a_check_starts_more_pods_later() {
+    let manifest = "
+apiVersion: batch/v1
+kind: Job
+metadata: {name: verify}
+spec:
+  completions: 2
+  template:
+    spec:
+      restartPolicy: Never
+      containers: [{name: main, image: passes}]
+";
+    // The first pod is on at most one of these.
+    for node in ["coracle-1", "coracle-2"] {
+        let plan = format!("crash node/{node} at 3s for 1s").parse().unwrap();
+        let simulation = Simulation::new(cluster().members(3), manifest).check_job("job/verify");
+        let error = error(simulation.seed(1).plan(plan));
+        assert!(error.contains("would hit a check's pod"), "{error}");
+    }
+}
+
+#[test]
 fn a_marked_situation_must_occur_under_some_seed() {
     let simulation = |is_reachable: bool| {
         let marks = move |context: Context| async move {

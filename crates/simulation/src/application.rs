@@ -88,6 +88,8 @@ pub(crate) struct Topology {
     pub(crate) pods: Vec<PlacedPod>,
     /// The pods of the Jobs that are checks.
     pub(crate) checks: Vec<PlacedPod>,
+    /// Whether those Jobs will have further pods, which may run on any node.
+    pub(crate) has_later_checks: bool,
     nodes: Vec<FaultTarget>,
     pub(crate) workloads: Vec<Workload>,
 }
@@ -179,9 +181,10 @@ impl Topology {
         topology
     }
 
-    /// Returns whether a target is the pod of a check, or its node.
+    /// Returns whether a target is the pod of a check, or a node on which one may run.
     pub(crate) fn covers_check(&self, target: &FaultTarget) -> bool {
-        self.checks.iter().any(|pod| pod.is_covered_by(target))
+        let may_get_check = self.has_later_checks && matches!(target, FaultTarget::Node(_));
+        may_get_check || self.checks.iter().any(|pod| pod.is_covered_by(target))
     }
 
     /// Returns whether a disk fault or a pause of a target can affect this pod. Both spare
@@ -258,6 +261,7 @@ impl Topology {
                 pod("db-2", "c", "db"),
             ],
             checks: vec![pod("verify-x", "a", "verify")],
+            has_later_checks: false,
             nodes: ["a", "b", "c"].map(FaultTarget::node).into(),
             workloads: vec![Workload::example()],
         }

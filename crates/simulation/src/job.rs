@@ -82,6 +82,22 @@ impl CheckJob {
         self.pods(view).iter().any(|pod| has_started(pod, logs))
     }
 
+    /// Returns whether the Job needs more pods than have a node so far.
+    pub(crate) fn awaits_pods(&self, view: &View) -> bool {
+        let Some(job) = view.object(&self.key) else {
+            return true;
+        };
+        let job = job.value(None);
+        let spec = Job(&job).spec();
+        let needed = spec.completions().or(spec.parallelism()).unwrap_or(1);
+        let mut placed = self.pods(view);
+        placed.retain(|pod| {
+            let pod = pod.value(None);
+            !Pod(&pod).spec().node_name().is_empty()
+        });
+        usize::try_from(needed).is_ok_and(|needed| placed.len() < needed)
+    }
+
     /// Returns the result of the check, or `None` while it runs. The first container that fails
     /// decides, because a retry that passes would hide the bug.
     pub(crate) fn result(&self, view: &View) -> Option<Result<(), Problem>> {

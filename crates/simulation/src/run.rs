@@ -322,7 +322,9 @@ impl Run<'_> {
         let functions: Vec<String> = functions
             .filter_map(|image| canonical_image_name(image).ok())
             .collect();
-        let topology = Topology::of(&self.view(), &self.check_pods(), &functions);
+        let view = self.view();
+        let mut topology = Topology::of(&view, &self.check_pods(), &functions);
+        topology.has_later_checks = self.scenario.jobs.iter().any(|job| job.awaits_pods(&view));
         let choices = Choices {
             options: &self.scenario.options,
             topology: &topology,
