@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use coracle_node_driver::trace::{Trace, TraceKind};
+use coracle_node_driver::trace::{Trace, TraceEntry, TraceKind};
+use coracle_runtime::Exit;
 use coracle_why::{line, pluralize};
 
 /// The start of a line that marks a situation.
@@ -55,10 +56,15 @@ impl Situations {
     /// Counts the marks of one seed.
     pub(crate) fn add_run(&mut self, trace: &Trace) -> Result<(), MarkError> {
         let before = self.0.clone();
-        for entry in &trace.entries {
-            if let TraceKind::Output(text) = &entry.kind
-                && let Some(mark) = Mark::of(text)?
-            {
+        for (index, entry) in trace.entries.iter().enumerate() {
+            let TraceKind::Output(text) = &entry.kind else {
+                continue;
+            };
+            let mark = match Mark::of(text) {
+                Err(_) if may_be_cut_off(entry, &trace.entries[index + 1..]) => continue,
+                parsed => parsed?,
+            };
+            if let Some(mark) = mark {
                 self.0.entry(mark.name).or_default().times += u64::from(mark.holds);
             }
             if self.0.len() > SITUATIONS_MAX {
@@ -75,6 +81,21 @@ impl Situations {
     pub(crate) fn has_missed_any(&self) -> bool {
         self.0.values().any(|occurrences| occurrences.times == 0)
     }
+}
+
+/// Returns whether a container was stopped in the instant of this output. A program may print a
+/// line in several writes, and the trace then gets the part that it has written so far.
+fn may_be_cut_off(output: &TraceEntry, later: &[TraceEntry]) -> bool {
+    let mut simultaneous = later.iter().take_while(|entry| entry.time == output.time);
+    simultaneous.any(|entry| {
+        let TraceKind::Exited { code, .. } = &entry.kind else {
+            return false;
+        };
+        [Exit::KILLED, Exit::TERMINATED].contains(code)
+            && entry.container == output.container
+            && entry.pod == output.pod
+            && entry.namespace == output.namespace
+    })
 }
 
 struct Mark {
@@ -107,7 +128,7 @@ impl Mark {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::timeline::tests::output;
+    use crate::timeline::tests::{exited, output};
 
     fn trace(lines: &[&str]) -> Trace {
         let mut trace = Trace::default();
@@ -137,6 +158,20 @@ mod tests {
         let missed = trace(&["coracle-sometimes: two leaders: 0"]);
         situations.add_run(&missed).unwrap();
         assert!(situations.has_missed_any());
+    }
+
+    #[test]
+    fn a_mark_that_a_crash_has_cut_off_is_no_error() {
+        let add_before = |exit: TraceEntry| {
+            let mut trace = trace(&["coracle-sometimes: torn: "]);
+            trace.entries.push(exit);
+            Situations::default().add_run(&trace)
+        };
+        assert_eq!(add_before(exited(0, "db-0", 137)), Ok(()));
+        assert_eq!(add_before(exited(0, "db-0", 143)), Ok(()));
+        assert!(add_before(exited(0, "db-0", 0)).is_err());
+        assert!(add_before(exited(0, "db-1", 137)).is_err());
+        assert!(add_before(exited(1, "db-0", 137)).is_err());
     }
 
     #[test]
