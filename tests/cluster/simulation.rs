@@ -197,6 +197,16 @@ fn a_simulation_that_would_test_nothing_is_an_error() {
             "no pod can suffer these faults",
         ),
         (plan("crash db at 1m"), "over before the first fault"),
+        (
+            plan("crash db at 1s on rename 1 of db"),
+            "its calls don't happen",
+        ),
+        (
+            with_job("passes")
+                .update("db", "fails")
+                .faults([FaultKind::Crash]),
+            "add `update` to the kinds",
+        ),
         (plan("crash web at 1s"), "the plan names web"),
         (with_job("passes").seeds(0), "no seed"),
     ] {

@@ -127,6 +127,11 @@ impl Scenario {
                 "the duration and the timeout must be longer than zero and at most 24h",
             ));
         }
+        if !options.updates.is_empty() && !options.kinds.contains(&FaultKind::Update) {
+            return Err(SimulationError::invalid(
+                "no seed would roll out the new image; add `update` to the kinds of faults",
+            ));
+        }
         let mut jobs: Vec<CheckJob> = Vec::new();
         for name in &options.jobs {
             if jobs.iter().all(|job| job.name != *name) {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use coracle_base::exact_duration;
 
 use crate::exercise::Exercise;
-use crate::plan::Plan;
+use crate::plan::{Plan, PlannedFault};
 use crate::planner::{self, Choices};
 use crate::pool::{Pool, within_budget};
 use crate::problem::Problem;
@@ -174,9 +174,15 @@ impl Search<'_> {
             !last.plan.faults().is_empty()
         };
         if expects_faults && !has_faced_faults {
-            return Err(SimulationError::tests_nothing(
-                "the checks are over before the first fault",
-            ));
+            let is_conditional =
+                |planned: &PlannedFault| planned.trigger.is_some() || planned.if_busiest.is_some();
+            let reason = if last.plan.faults().iter().any(is_conditional) {
+                "no fault was injected while the checks ran; a fault is skipped if its calls \
+                 don't happen in time, or if its pod is not the busiest"
+            } else {
+                "the checks are over before the first fault"
+            };
+            return Err(SimulationError::tests_nothing(reason));
         }
         // One seed is a replay, which cannot be expected to reach every situation.
         let has_missed_any = situations.has_missed_any() && !is_replay;
