@@ -216,6 +216,15 @@ fn a_simulation_that_would_test_nothing_is_an_error() {
 }
 
 #[test]
+fn a_liveness_probe_must_not_fail_without_faults() {
+    let probe = "livenessProbe: {tcpSocket: {port: 9}, initialDelaySeconds: 10, periodSeconds: 1}";
+    let manifest = DATABASE.replace("image: db", &format!("image: db, {probe}"));
+    let found = finding(Simulation::new(cluster(), manifest).seed(0));
+    let expected = "the container main of db failed its liveness probe";
+    assert_eq!(found.problem(), expected, "{found}");
+}
+
+#[test]
 fn no_node_may_crash_if_a_check_starts_more_pods_later() {
     let manifest = "
 apiVersion: batch/v1

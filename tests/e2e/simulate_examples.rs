@@ -46,10 +46,16 @@ fn the_todo_list_survives_faults_and_a_failover_replays_exactly() {
 
     // The first node is the database's first writer.
     let plan = "partition node/coracle-1 from all others at 3s for 10s";
-    let mut arguments = vec!["simulate", "--seed", "1", "--logs", "--plan", plan];
+    let mut arguments = vec!["simulate", "--seed", "2", "--logs", "--plan", plan];
     arguments.extend(TODO.split(' '));
     let timeline = user.coracle(&arguments).ok();
-    assert!(timeline.contains(" failed: "), "{timeline}");
+    // The client's own node stays connected, so its requests fail because of the partition's effect
+    // on the application.
+    let pods = timeline.lines().find(|line| line.contains("pods: "));
+    let mut pods = pods.expect("the pods are listed").split(", ");
+    let client = pods.find(|pod| pod.contains("verify-"));
+    assert!(!client.expect("it runs").ends_with("coracle-1"), "{timeline}");
+    assert!(timeline.contains("\" failed: "), "{timeline}");
     assert_eq!(user.coracle(&arguments).ok(), timeline);
 }
 

@@ -9,7 +9,7 @@ use coracle_api::resources::{
     STATEFUL_SETS,
 };
 use coracle_api::typed::{Container, Pod, Volume};
-use coracle_api::{GroupResource, Object, ObjectKey, Uid};
+use coracle_api::{GroupResource, Object, ObjectKey, Uid, phrases};
 use coracle_manifest::condition::{self, Condition, Progress};
 use coracle_runtime::{FaultTarget, canonical_image_name};
 use coracle_store::View;
@@ -18,6 +18,7 @@ use self::workload::Workload;
 use crate::disruption::Disruption;
 use crate::kind::FaultKind;
 use crate::plan::Plan;
+use crate::problem::Problem;
 
 const WORKLOADS: [GroupResource; 5] = [
     DAEMON_SETS,
@@ -78,6 +79,26 @@ pub(crate) fn missing_image(view: &View) -> Option<String> {
         let mut containers = Pod(&pod).spec().init_and_main_containers();
         let container = containers.find(|container| container.name() == waiting.name())?;
         Some(container.image().to_owned())
+    })
+}
+
+/// Finds a container that its node has stopped because of a probe or a hook.
+pub(crate) fn unhealthy_container(view: &View) -> Option<Problem> {
+    view.list(&PODS, None).find_map(|object| {
+        let pod = object.value(None);
+        let mut statuses = Pod(&pod).status().init_and_main_statuses();
+        statuses.find_map(|status| {
+            let mut states = [status.state(), status.last_state()].into_iter();
+            let probe = states.find_map(|state| {
+                let message = state.terminated().message();
+                message.strip_prefix(phrases::STOPPED_FOR_FAILING)
+            })?;
+            Some(Problem::Unhealthy {
+                pod: target_of(object),
+                container: status.name().to_owned(),
+                probe: probe.to_owned(),
+            })
+        })
     })
 }
 

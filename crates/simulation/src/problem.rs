@@ -45,6 +45,13 @@ pub(crate) enum Problem {
         /// The error that the guest printed, or else the trap's message.
         cause: String,
     },
+    /// A node has stopped a container for a failed probe or hook, which no fault explains.
+    #[error("the container {container} of {pod} failed its {}", line(.probe))]
+    Unhealthy {
+        pod: FaultTarget,
+        container: String,
+        probe: String,
+    },
     /// A closure has returned an error, or has panicked.
     #[error("{check}: {}", line(.message))]
     Closure { check: String, message: String },

@@ -242,7 +242,15 @@ impl Run<'_> {
             biased;
             crash = self.first_crash(), if checks_crashes => Err(crash.into()),
             ended = self.face(&plan, schedule) => ended,
+        }?;
+        // A probe may rightly fail under faults, and the restart is then the remedy.
+        if checks_crashes
+            && plan.faults().is_empty()
+            && let Some(problem) = application::unhealthy_container(&self.view())
+        {
+            return Err(problem.into());
         }
+        Ok(())
     }
 
     /// Waits for a crash of the application, so that a crash loop does not run until the timeout.
