@@ -1,6 +1,7 @@
 //! A host that provides interfaces to its components and calls their exports.
 
 mod calls;
+mod initialization;
 mod interfaces;
 mod members;
 mod options;

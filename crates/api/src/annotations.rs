@@ -3,6 +3,7 @@
 pub mod calls;
 pub mod capabilities;
 pub mod core_dump;
+pub mod initialize;
 pub mod interfaces;
 pub mod outgoing;
 pub mod scale_to_zero;

@@ -44,7 +44,8 @@ pub fn builtin_digest(bytes: &Arc<[u8]>) -> String {
     digest
 }
 
-pub(crate) fn digest(bytes: &[u8]) -> String {
+/// Returns `sha256:` followed by the hash in hex digits.
+pub fn digest(bytes: &[u8]) -> String {
     text(ring::digest::digest(&SHA256, bytes).as_ref())
 }
 

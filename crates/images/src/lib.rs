@@ -27,7 +27,7 @@ mod registry;
 mod store;
 mod validate;
 
-pub use digest::builtin_digest;
+pub use digest::{builtin_digest, digest};
 pub use error::{Error, ProgramError, UnpackError, WasmError};
 pub use files::{Description, IMAGE_SIZE_MAX, ImageConfig, ImageFiles, Unpacked, content_name};
 pub use inspect::{ImageDetails, Inspection, inspect};

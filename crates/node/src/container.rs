@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use coracle_api::annotations::capabilities::DENIED_CAPABILITIES;
+use coracle_api::annotations::initialize::INITIALIZE;
 use coracle_api::annotations::outgoing::ALLOWED_HOSTS;
 use coracle_api::events::EventType;
 use coracle_api::typed::{self, List, VolumeMount};
@@ -469,6 +470,9 @@ impl Container {
             .map(|runtime| &runtime.features)
             .ok_or(ConfigError::NoRuntime)?;
         feature::check(pod.spec().json(), list_of(self.role), self.name(), features)?;
+        let first = pod.spec().containers().next();
+        let is_first = first.is_some_and(|first| first.name() == self.name());
+        let initializer = pod.annotations().get(INITIALIZE).filter(|_| is_first);
         let security = match self.runtime {
             // Ignoring the annotation would allow traffic that the user believes is blocked.
             Some(RuntimeKind::Container | RuntimeKind::Function)
@@ -480,6 +484,9 @@ impl Container {
                 if pod.annotations().get(DENIED_CAPABILITIES).is_some() =>
             {
                 return Err(ConfigError::DeniedCapabilitiesNeedWasm);
+            }
+            Some(RuntimeKind::Container | RuntimeKind::Function) if initializer.is_some() => {
+                return Err(ConfigError::InitializerNeedsWasm);
             }
             Some(RuntimeKind::Container) => security::of(pod, own, &self.image_user)?,
             _ => {
@@ -537,6 +544,7 @@ impl Container {
             },
             pod: pod.exposed_metadata(&shared.config.name),
             run_mode: self.role.run_mode(pod.restart_policy()),
+            initializer: initializer.map(str::to_owned),
             stop_signal: own.lifecycle().stop_signal().map(str::to_owned),
             termination_message_path: non_empty(own.termination_message_path())
                 .unwrap_or("/dev/termination-log")

@@ -24,6 +24,7 @@ pub(crate) mod binary;
 mod cache;
 pub(crate) mod child;
 pub(crate) mod compiled;
+pub(crate) mod derived;
 pub(crate) mod engine;
 pub(crate) mod error;
 mod footprint;
@@ -56,12 +57,13 @@ use parking_lot::Mutex;
 
 use self::child::{CancelOnDrop, CompilerCommand, Supervisor};
 use self::compiled::Compiled;
+use self::derived::Binaries;
 use self::error::{CompileError, EngineError, MemoryShortage};
 use self::footprint::Footprint;
 use self::job::Job;
 use self::machine_code::MachineCode;
 use self::program_cache::{Delay, Entry, Namespace, ProgramCache};
-use self::store::{CodeDirectory, CodeStore};
+use self::store::{CodeDirectory, CodeStore, is_derived};
 use self::unload::Unloader;
 use crate::compiler::binary::{code_size, has_gc_heap, has_line_numbers};
 use crate::compiler::engine::{Engines, Flavor, ProgramKey};
@@ -110,6 +112,7 @@ pub(crate) struct Compiler {
     store: Arc<CodeStore>,
     unloader: Arc<Unloader>,
     images: Arc<ImageStore>,
+    derived: Binaries,
     engines: Arc<Engines>,
     memory: Arc<NodeMemory>,
     pub(crate) formats: Vec<Arc<dyn ApplicationFormat>>,
@@ -183,6 +186,7 @@ impl Compiler {
             unloader: Arc::new(Unloader::new(unloaded_dir, Arc::clone(&store), options)),
             store,
             images,
+            derived: Binaries::default(),
             engines,
             memory: Arc::clone(&options.memory),
             formats: options.formats.clone(),
@@ -742,6 +746,9 @@ impl Compiler {
     /// Returns the program to compile and the key of its code. A converted program gets its own
     /// key, because runtimes with different formats may share the stored code.
     fn contents(&self, digest: &str) -> Result<(Bytes, String), CompileError> {
+        if let Some(binary) = self.derived.find(digest) {
+            return Ok((binary, digest.to_owned()));
+        }
         let stored = self
             .images
             .contents(digest)
@@ -846,7 +853,7 @@ impl Compiler {
 
     /// Removes the code for a digest, unless an image still has it.
     pub(crate) fn forget_if_orphan(&self, digest: &str) {
-        if !self.images.knows(digest) {
+        if !is_derived(digest) && !self.images.knows(digest) {
             self.forget(digest);
         }
     }

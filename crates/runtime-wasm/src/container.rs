@@ -3,6 +3,7 @@
 pub(crate) mod database;
 pub(crate) mod exit;
 pub(crate) mod guest;
+pub(crate) mod initializer;
 pub(crate) mod platform;
 pub(crate) mod termination;
 
@@ -23,9 +24,11 @@ use wasmtime::{Store, Trap};
 use wasmtime_wasi_http::WasiBody;
 
 use crate::calls::library::{self, Library};
+use crate::compiler::derived::Derived;
 use crate::compiler::program::{Code, Command, Entry, Program};
 use crate::container::guest::environment::{Environment, Stdio};
 use crate::container::guest::{Guest, States, charge_last_fuel};
+use crate::container::initializer::Initializer;
 use crate::container::platform::Platform;
 use crate::container::termination::TerminationRequest;
 use crate::cpu::account::Account;
@@ -62,6 +65,8 @@ pub(crate) struct Container {
     pub(crate) input: Option<Input>,
     /// The call state, if the program is a library.
     pub(crate) library: Option<Box<Library>>,
+    /// Replaces `program` with a snapshot, if the pod asks for that.
+    initializer: Option<Box<Initializer>>,
     /// The components, if this is an application.
     pub(crate) application: Option<Box<ApplicationParts>>,
     /// Keeps the state of the imported interfaces alive until the container exits.
@@ -154,6 +159,7 @@ impl Container {
             termination_message,
             input,
             library: None,
+            initializer: None,
             application: None,
             states: Mutex::new(states),
             state: Mutex::new(State::Created),
@@ -164,6 +170,13 @@ impl Container {
     pub(crate) fn with_library(self, library: Option<Library>) -> Self {
         Self {
             library: library.map(Box::new),
+            ..self
+        }
+    }
+
+    pub(crate) fn with_initializer(self, initializer: Option<Box<Initializer>>) -> Self {
+        Self {
+            initializer,
             ..self
         }
     }
@@ -181,9 +194,14 @@ impl Container {
 
     /// Returns the program of a container that is not an application.
     pub(crate) fn program(&self) -> &Arc<Program> {
-        self.program
-            .get()
+        self.current_program()
             .expect("only an application or a library that has not started has no program")
+    }
+
+    fn current_program(&self) -> Option<&Arc<Program>> {
+        let initializer = self.initializer.as_ref();
+        let snapshot = initializer.and_then(|initializer| initializer.snapshot.get());
+        snapshot.or_else(|| self.program.get())
     }
 
     pub(crate) fn state(&self) -> State {
@@ -337,7 +355,7 @@ impl Container {
 
     /// Returns an error's stack, if the program has lines for it.
     fn stack_to_look_up(&self, shared: &Shared, error: &wasmtime::Error) -> Option<Stack> {
-        let program = self.program.get()?;
+        let program = self.current_program()?;
         // Under virtual time, a lookup would block the cluster's only thread, and its result would
         // depend on the machine's speed.
         if shared.inline.is_some() || !program.has_line_numbers() {
@@ -453,20 +471,48 @@ async fn command_or_service(
     container: &Arc<Container>,
     permit: Option<OwnedSemaphorePermit>,
 ) -> Exit {
-    let mut exit = command(shared, container, permit).await;
-    if container.program().code().handler().is_some() {
-        // A service's startup code only succeeds or fails by design, so no exit status was lost.
-        exit.message
-            .take_if(|message| message == EXIT_STATUS_UNKNOWN);
-        if exit.code == 0 {
-            // Boxed, so that a command's task does not reserve space for a service's future.
-            exit = Box::pin(service::serve(shared, container)).await;
-        } else if exit.code == exit::TRAPPED {
-            let advice = "coracle: a service runs its `main` once before it serves; leave a placeholder `main` empty";
-            container.stderr().line(advice);
-        }
+    if container.program().code().handler().is_none() {
+        return command(shared, container, permit).await;
     }
-    exit
+    // Boxed, so that a command's task does not reserve space for a service's futures.
+    let starting = Box::pin(start_service(shared, container, permit));
+    let started = if container.initializer.is_some() {
+        container
+            .environment
+            .platform
+            .unready_during(starting)
+            .await
+    } else {
+        starting.await
+    };
+    match started {
+        Ok(_snapshot) => Box::pin(service::serve(shared, container)).await,
+        Err(exit) => exit,
+    }
+}
+
+/// Runs a service's initializer and its startup code, and returns its snapshot if it has one.
+async fn start_service(
+    shared: &Arc<Shared>,
+    container: &Arc<Container>,
+    permit: Option<OwnedSemaphorePermit>,
+) -> Result<Option<Derived>, Exit> {
+    let snapshot = match &container.initializer {
+        Some(initializer) => Some(initializer.run(shared, container).await?),
+        None => None,
+    };
+    let mut exit = command(shared, container, permit).await;
+    if exit.code == 0 {
+        return Ok(snapshot);
+    }
+    // A service's startup code only succeeds or fails by design, so no exit status was lost.
+    exit.message
+        .take_if(|message| message == EXIT_STATUS_UNKNOWN);
+    if exit.code == exit::TRAPPED {
+        let advice = "coracle: a service runs its `main` once before it serves; leave a placeholder `main` empty";
+        container.stderr().line(advice);
+    }
+    Err(exit)
 }
 
 /// Runs a command, or a service's startup code if it has any.

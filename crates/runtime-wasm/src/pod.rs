@@ -31,6 +31,7 @@ use crate::calls::start_record::StartRecord;
 use crate::compiler::program::Program;
 use crate::container::guest::States;
 use crate::container::guest::environment::{Environment, Stdio};
+use crate::container::initializer::{Initializer, Unsuitable};
 use crate::container::platform::{ContainerHandle, Platform};
 use crate::container::termination::TerminationRequest;
 use crate::container::{Container, Input, State, exit};
@@ -314,6 +315,9 @@ impl PodWorker {
         };
         if image.config.application.is_some() {
             check_entry_points(&spec, None)?;
+            if spec.initializer.is_some() {
+                return Err(PodError::from(Unsuitable::NotAService("an application")).into());
+            }
             let prepared = self.prepare(&spec, None).await?;
             // Boxed, so that ordinary containers do not reserve space for this future.
             let container =
@@ -328,6 +332,10 @@ impl PodWorker {
         let working_dir = spec.working_dir.clone().unwrap_or_else(|| "/".to_owned());
         let image = resolve_program(shared, image, &args[0], &working_dir, &env).await?;
         let plan = self.plan(&spec, &image, metering, &mut account).await?;
+        let initializer = spec.initializer.as_deref().map(|function| {
+            Initializer::new(function, plan.program.as_deref(), &image, metering).map(Box::new)
+        });
+        let initializer = initializer.transpose().map_err(PodError::from)?;
         let prepared = self.prepare(&spec, Some(image)).await?;
         let outputs = Arc::new(Outputs::new(spec.terminal.tty));
         let platform = Arc::new(
@@ -361,7 +369,8 @@ impl PodWorker {
             input,
             states,
         )
-        .with_library(library);
+        .with_library(library)
+        .with_initializer(initializer);
         self.containers.insert(spec.id, Arc::new(container));
         Ok(())
     }

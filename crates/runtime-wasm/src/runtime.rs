@@ -3,7 +3,6 @@
 pub(crate) mod check;
 #[cfg(feature = "diagnostics")]
 mod diagnostics;
-pub(crate) mod initialize;
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};

@@ -412,6 +412,10 @@ pub struct ContainerSpec {
     pub pod: PodMetadata,
     #[serde(default)]
     pub run_mode: RunMode,
+    /// The function that an HTTP component runs once, and from whose result all its instances
+    /// start. Only the WebAssembly runtime gets one.
+    #[serde(default)]
+    pub initializer: Option<String>,
 }
 
 impl ContainerSpec {
@@ -435,6 +439,7 @@ impl ContainerSpec {
             stop_signal: None,
             pod: PodMetadata::default(),
             run_mode: RunMode::default(),
+            initializer: None,
         }
     }
 }

@@ -13,7 +13,7 @@ pub(crate) struct Run {
     #[arg(value_name = "FILE|IMAGE")]
     pub(crate) source: String,
     /// Run the program once as a Job, print its output, and exit with its exit code
-    #[arg(long, conflicts_with_all = ["port", "no_service", "replicas", "host", "internal"])]
+    #[arg(long, conflicts_with_all = ["port", "no_service", "replicas", "host", "internal", "initialize"])]
     pub(crate) job: bool,
     #[command(flatten)]
     pub(crate) workload: WorkloadOptions,
@@ -80,6 +80,10 @@ pub(crate) struct WorkloadOptions {
     /// The memory limit of each pod, such as 128Mi
     #[arg(long, value_name = "SIZE", value_parser = size)]
     pub(crate) memory: Option<String>,
+    /// Call this export of an HTTP component once in each pod, and start every request from the
+    /// memory that it leaves
+    #[arg(long, value_name = "FUNCTION")]
+    pub(crate) initialize: Option<String>,
     /// Keep the files in this directory of the program on a PersistentVolumeClaim
     #[arg(long, value_name = "DIR")]
     pub(crate) volume: Option<String>,

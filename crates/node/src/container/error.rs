@@ -1,6 +1,7 @@
 //! The errors that keep a container waiting with `CreateContainerConfigError`.
 
 use coracle_api::annotations::capabilities::DENIED_CAPABILITIES;
+use coracle_api::annotations::initialize::INITIALIZE;
 use coracle_api::annotations::outgoing::ALLOWED_HOSTS;
 
 use crate::spec::budget::LimitError;
@@ -19,6 +20,8 @@ pub(super) enum ConfigError {
     AllowedHostsNeedWasm,
     #[error("the annotation {DENIED_CAPABILITIES} restricts only WebAssembly")]
     DeniedCapabilitiesNeedWasm,
+    #[error("the annotation {INITIALIZE} needs WebAssembly in the pod's first container")]
+    InitializerNeedsWasm,
     #[error("error SubPath `{0}` must not be an absolute path")]
     AbsoluteSubPath(String),
     #[error("unable to provision SubPath `{0}`: must not contain '..'")]

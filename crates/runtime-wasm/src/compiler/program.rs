@@ -271,6 +271,16 @@ pub(crate) enum Handler {
     Wasi3(wasmtime_wasi_http::p3::bindings::ServicePre<Guest>),
 }
 
+impl Handler {
+    /// Returns the whole component, linked with its imports.
+    pub(crate) fn instance_pre(&self) -> &wasmtime::component::InstancePre<Guest> {
+        match self {
+            Self::Wasi2(pre) => pre.instance_pre(),
+            Self::Wasi3(pre) => pre.instance_pre(),
+        }
+    }
+}
+
 fn link_module(
     flavor: &Flavor,
     module: &Module,

@@ -17,6 +17,13 @@ use super::engine::Flavor;
 use super::error::CompileError;
 use super::machine_code::{self, MachineCode, SUFFIX};
 
+/// Marks the digest of a program whose code must not be stored (`derived.rs`).
+pub(super) const DERIVED_PREFIX: &str = "derived-";
+
+pub(super) fn is_derived(digest: &str) -> bool {
+    digest.starts_with(DERIVED_PREFIX)
+}
+
 /// Where a runtime keeps machine code.
 ///
 /// A program is identified by its image's digest, plus a suffix if an application format converted
@@ -63,6 +70,9 @@ impl CodeStore {
 
     /// Loads a program's code for an engine. Returns `None` if it has to be compiled.
     pub(super) fn load(&self, flavor: &Flavor, program: &str) -> Option<Compiled> {
+        if is_derived(program) {
+            return None;
+        }
         let key = key(flavor, program);
         match self {
             Self::Directory(directory) => {
@@ -92,6 +102,9 @@ impl CodeStore {
         program: &str,
         compile: impl FnOnce() -> Result<MachineCode, CompileError>,
     ) -> Result<Compiled, CompileError> {
+        if is_derived(program) {
+            return compile()?.load(&flavor.engine);
+        }
         let key = key(flavor, program);
         match self {
             Self::Directory(directory) => {

@@ -9,6 +9,7 @@ use coracle_sandbox::volume::VolumeError;
 use tokio::task::JoinError;
 
 use crate::compiler::error::{CompileError, LinkError};
+use crate::container::initializer::Unsuitable;
 use crate::wasi::allowed_hosts::InvalidAllowedHosts;
 use crate::wasi::interface::StatePanicked;
 
@@ -88,6 +89,8 @@ pub(super) enum PodError {
         "a pod that is denied entry-points is only for components that export nothing but functions"
     )]
     EntryPointsDenied,
+    #[error("cannot initialize the program: {0}")]
+    Initializer(#[from] Unsuitable),
     #[error("its program has no SHA-256 digest")]
     InvalidDigest,
     #[error("it exports no handler of wasi:http 0.2 or 0.3")]

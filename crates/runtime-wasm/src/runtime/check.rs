@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use coracle_images::Image;
+use coracle_images::{IMAGE_SIZE_MAX, Image};
 use coracle_os::task::spawn_blocking;
 use coracle_runtime::budget::Owner;
 use coracle_runtime::canonical_image_name;
@@ -11,7 +11,8 @@ use futures_util::future::BoxFuture;
 use wasmtime::component::InstancePre;
 
 use super::WasmRuntime;
-use crate::compiler::binary::is_library;
+use crate::calls::snapshot::Instrumented;
+use crate::compiler::binary::{is_component, is_library};
 use crate::compiler::error::CompileError;
 use crate::compiler::program::Linked;
 use crate::container::guest::Guest;
@@ -83,7 +84,7 @@ pub enum LibraryError {
 }
 
 impl LibraryError {
-    pub(super) fn unavailable(error: impl std::error::Error + Send + Sync + 'static) -> Self {
+    fn unavailable(error: impl std::error::Error + Send + Sync + 'static) -> Self {
         Self::Unavailable(wasmtime::Error::new(error))
     }
 
@@ -108,6 +109,23 @@ fn listed(names: &[String]) -> String {
 }
 
 impl WasmRuntime {
+    /// Prepares a component in binary or text format for its initialization. This blocks. `owner`
+    /// borrows the memory for this and the later steps.
+    pub fn instrument(&self, bytes: &[u8], owner: &Owner) -> Result<Instrumented, LibraryError> {
+        if bytes.len() > IMAGE_SIZE_MAX {
+            let error = wasmtime::format_err!("it has more than {IMAGE_SIZE_MAX} bytes");
+            return Err(LibraryError::Invalid(error));
+        }
+        let loan = self.shared.memory.spare.loan(owner);
+        Instrumented::borrow(&loan, bytes.len()).map_err(LibraryError::unavailable)?;
+        let original = coracle_images::to_binary(bytes);
+        let original = original.map_err(|error| LibraryError::Invalid(error.into()))?;
+        if !is_component(&original) {
+            return Err(LibraryError::CoreModule);
+        }
+        Instrumented::new(original.into(), loan).map_err(LibraryError::Invalid)
+    }
+
     /// Compiles and links a stored image as a pod would, so that the pod finds its code ready. This
     /// runs no guest code, and may be called from any tokio runtime.
     ///

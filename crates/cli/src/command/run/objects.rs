@@ -1,5 +1,6 @@
 //! Builds a program's objects from the command line's options.
 
+use coracle::api::annotations::initialize::INITIALIZE;
 use serde_json::{Value, json};
 
 use super::images::is_in;
@@ -65,6 +66,9 @@ impl Workload<'_> {
         let mut template = json!({"metadata": {"labels": labels}, "spec": pod});
         if let Some(digest) = &self.digest {
             template["metadata"]["annotations"] = json!({"checksum/image": digest});
+        }
+        if let Some(function) = &options.initialize {
+            template["metadata"]["annotations"][INITIALIZE] = function.as_str().into();
         }
         let mut spec = json!({"replicas": replicas, "selector": {"matchLabels": labels}, "strategy": strategy, "template": template});
         if is_in(&self.repository(), image) {

@@ -1,7 +1,7 @@
 //! Turns the state of an instance into the initial state of a new component, with Wizer.
 //!
 //! Wizer adds *accessors* to a component, which return its memories and globals. The result runs in
-//! a pod like any library. Its state is copied at the end of a call, and Wizer works on that copy
+//! a pod like the original. Its state is copied at the end of a call, and Wizer works on that copy
 //! later, because its scan does not yield and would count toward the call's time.
 
 use std::collections::BTreeMap;
@@ -10,22 +10,18 @@ use std::future::ready;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_images::IMAGE_SIZE_MAX;
-use coracle_runtime::budget::{Loan, Owner};
+use coracle_runtime::budget::{Exhausted, Loan};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::OwnedMutexGuard;
 use wasmtime::component::types::ComponentItem;
 use wasmtime::component::{Instance, Val, WasmList};
 use wasmtime::error::Context as _;
-use wasmtime::{Store, bail, ensure, format_err};
+use wasmtime::{Store, bail, ensure};
 use wasmtime_wasi::WasiView as _;
 use wasmtime_wizer::{ComponentInstanceState, Wizer};
 
-use super::WasmRuntime;
-use super::check::LibraryError;
 use crate::calls::job::{CallStore, Job};
-use crate::compiler::binary::is_component;
 use crate::container::guest::Guest;
 
 /// The interface in which Wizer exports the accessors.
@@ -37,7 +33,7 @@ const BYTES_PER_RUN: u64 = 64;
 
 /// A component that is being initialized.
 pub struct Instrumented {
-    original: Vec<u8>,
+    original: Bytes,
     /// The component with its accessors.
     pub component: Bytes,
     loan: Loan,
@@ -73,35 +69,24 @@ fn wizer() -> Wizer {
     wizer
 }
 
-impl WasmRuntime {
-    /// Prepares a component in binary or text format for its initialization. This blocks. `owner`
-    /// borrows the memory for this and the later steps.
-    pub fn instrument(&self, bytes: &[u8], owner: &Owner) -> Result<Instrumented, LibraryError> {
-        if bytes.len() > IMAGE_SIZE_MAX {
-            let error = format_err!("it has more than {IMAGE_SIZE_MAX} bytes");
-            return Err(LibraryError::Invalid(error));
-        }
-        let loan = self.shared.memory.spare.loan(owner);
-        loan.try_grow(COPIES * bytes.len() as u64)
-            .map_err(LibraryError::unavailable)?;
-        let original = coracle_images::to_binary(bytes);
-        let original = original.map_err(|error| LibraryError::Invalid(error.into()))?;
-        if !is_component(&original) {
-            return Err(LibraryError::CoreModule);
-        }
+impl Instrumented {
+    /// Borrows the memory for instrumenting a component of this size. Later steps extend the loan.
+    pub(crate) fn borrow(loan: &Loan, component_bytes: usize) -> Result<(), Exhausted> {
+        loan.try_grow(COPIES * component_bytes as u64)
+    }
+
+    /// Adds the accessors to a component in binary format. This blocks.
+    pub(crate) fn new(original: Bytes, loan: Loan) -> wasmtime::Result<Self> {
         let (_, component) = wizer()
             .instrument_component(&original)
-            .context("it cannot be initialized in advance")
-            .map_err(LibraryError::Invalid)?;
-        Ok(Instrumented {
+            .context("it cannot be initialized in advance")?;
+        Ok(Self {
             original,
             component: component.into(),
             loan,
         })
     }
-}
 
-impl Instrumented {
     /// Runs a job in an instance of [`Self::component`], and copies the state that it leaves.
     pub fn initialize(
         self: Arc<Self>,
@@ -114,15 +99,24 @@ impl Instrumented {
             (job.0)(store, instance).await?;
             let store = shared_store.try_lock();
             let mut store = store.context("the closure has kept its store")?;
-            // The guest's handles would refer to nothing in a later instance, or to something else.
-            ensure!(
-                store.data_mut().ctx().table.is_empty(),
-                "the component still holds a resource of the host, which later instances cannot \
-                 inherit; a standard library keeps one after it has printed or opened a file"
-            );
-            let state = self.read_state(&mut store, instance).await;
-            state.context("while saving the memory, which must be able to grow by one page")
+            self.save(&mut store, instance).await
         })
+    }
+
+    /// Copies the state of an instance of [`Self::component`].
+    pub(crate) async fn save(
+        &self,
+        store: &mut Store<Guest>,
+        instance: Instance,
+    ) -> wasmtime::Result<InitializedState> {
+        // The guest's handles would refer to nothing in a later instance, or to something else.
+        ensure!(
+            store.data_mut().ctx().table.is_empty(),
+            "the component still holds a resource of the host, which later instances cannot \
+             inherit; a standard library keeps one after it has printed or opened a file"
+        );
+        let state = self.read_state(store, instance).await;
+        state.context("while saving the memory, which must be able to grow by one page")
     }
 
     async fn read_state(
