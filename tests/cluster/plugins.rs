@@ -1,5 +1,6 @@
 //! Plugins: deploying, calling, updating and removing them.
 
+mod borrowing;
 mod checks;
 #[cfg(target_os = "linux")]
 mod endurance;

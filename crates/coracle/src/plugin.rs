@@ -190,6 +190,9 @@ impl<B: Bindings> Plugin<B> {
     /// The call prefers a replica on this member. There, the closure may also call several
     /// functions (pass `&mut store`) and use resources and streams. [`ComponentClient::call`]
     /// describes what cannot cross members.
+    ///
+    /// A long call moves to another thread, so the closure must own its input. To borrow it
+    /// instead, see [`Self::call_borrowing`].
     pub fn call<R, F>(
         &self,
         closure: impl FnOnce(Arc<B>, CallStore) -> F + Send + 'static,
@@ -202,6 +205,41 @@ impl<B: Bindings> Plugin<B> {
             let bindings = store.bindings(|store| B::load(store, &instance))?;
             closure(bindings, store).await
         })
+    }
+
+    /// Like [`Self::call`], but the closure may borrow its input.
+    ///
+    /// ```
+    /// # use coracle::component::CallError;
+    /// # use coracle::plugin::Plugin;
+    /// # coracle::bindgen!(Filter {
+    /// #     inline: "package acme:mail; world filter { export score: func(text: string) -> u32; }",
+    /// # });
+    /// async fn score(filter: &Plugin<Filter>, text: &str) -> Result<u32, CallError> {
+    ///     filter.call_borrowing(async |p, store| p.call_score(store, text).await).await
+    /// }
+    /// # fn main() {}
+    /// ```
+    ///
+    /// A borrow cannot leave its task, so the plugin runs on the caller's task for the whole call,
+    /// and yields every one or two milliseconds. All limits apply. Prefer [`Self::call`] if a
+    /// plugin that computes for long must not take time from the caller's thread.
+    ///
+    /// On this member, the call fails with [`Invalid`](crate::component::CallErrorKind::Invalid)
+    /// if the plugin has files or imports a blocking interface, or if a host function makes it.
+    pub fn call_borrowing<'a, R, F>(
+        &'a self,
+        closure: impl FnOnce(Arc<B>, CallStore) -> F + Send + 'a,
+    ) -> Call<'a, R>
+    where
+        F: Future<Output = wasmtime::Result<R>> + Send + 'a,
+        R: Send + 'static,
+    {
+        self.client
+            .call_borrowing(move |mut store, instance| async move {
+                let bindings = store.bindings(|store| B::load(store, &instance))?;
+                closure(bindings, store).await
+            })
     }
 
     /// Returns the untyped client, for calls with dynamic values or in the WAVE notation.

@@ -51,7 +51,7 @@ use coracle_sandbox::{absent, invocation, open_files, volume};
 pub use calls::callee::LibraryContainer;
 pub use calls::error::{CallError, CallErrorKind};
 pub use calls::exports::Signature;
-pub use calls::job::{CallStore, Job, Output};
+pub use calls::job::{CallStore, Job, Output, ScopedJob};
 pub use calls::options::{CallOptions, ContextValue};
 pub use calls::run::{Attempt, Refusal};
 pub use calls::snapshot::{InitializedState, Instrumented};

@@ -43,6 +43,17 @@ fn a_plugin_goes_through_its_life_on_another_executor() {
 }
 
 #[test]
+fn a_borrowing_call_waits_for_the_hosts_timer_on_another_executor() {
+    let cluster = coracle::block_on(host().start()).unwrap();
+    let plugin = without_tokio(pricing(&cluster, STOCKED).grant(STOCK).deploy()).unwrap();
+    let count = String::from("1");
+    let call = plugin.call_borrowing(async |p, store| p.call_quote(store, count.parse()?).await);
+    let call = call.local_context(Duration::from_millis(5));
+    assert_eq!(without_tokio(call.into_future()), Ok(7));
+    coracle::block_on(cluster.shutdown());
+}
+
+#[test]
 fn an_update_fails_with_advice_and_changes_nothing_if_the_clusters_runtime_is_idle_or_dropped() {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     let cluster = runtime.block_on(host().start()).unwrap();

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use coracle_os::task::on_any_executor;
 use coracle_runtime_wasm::{
-    Attempt, CallError, CallErrorKind, CallOptions, ContextValue, Invocation, Job, Metered, Output,
-    Refusal, Stub, Value,
+    Attempt, CallError, CallErrorKind, CallOptions, ContextValue, Invocation, Job,
+    LibraryContainer, Metered, Output, Refusal, ScopedJob, Stub, Value,
 };
 use coracle_telemetry::{TraceContext, current_context};
 use futures_util::future::BoxFuture;
@@ -18,10 +18,33 @@ use super::remote;
 use super::transit::Transit;
 
 /// What a call asks its pod to do.
-pub(super) enum Request {
-    Typed(Job),
+pub(super) enum Request<'a> {
+    Typed(Closure<'a>),
     /// Its output is an `Option<Value>`. An error comes from converting the arguments.
     Dynamic(Result<Invocation, CallError>),
+}
+
+/// The closure of a typed call.
+pub(super) enum Closure<'a> {
+    Owning(Job),
+    /// It must stay on its caller's task.
+    Borrowing(ScopedJob<'a>),
+}
+
+impl Closure<'_> {
+    async fn offer_to(
+        self,
+        library: &LibraryContainer,
+        options: CallOptions,
+    ) -> Attempt<Output, Self> {
+        match self {
+            Self::Owning(job) => library.call(job, options).await.map_refused(Self::Owning),
+            Self::Borrowing(job) => {
+                let attempt = library.call_borrowing(job, options).await;
+                attempt.map_refused(Self::Borrowing)
+            }
+        }
+    }
 }
 
 /// A call to a component, which starts when you await it. Awaiting it gives a
@@ -46,7 +69,7 @@ pub(super) enum Request {
 #[must_use = "a call does nothing until it is awaited"]
 pub struct Call<'a, R> {
     target: &'a Target,
-    request: Request,
+    request: Request<'a>,
     options: CallOptions,
     /// Restores the type of the request's output.
     convert: fn(Output) -> R,
@@ -62,7 +85,7 @@ impl<R> fmt::Debug for Call<'_, R> {
 }
 
 impl<'a, R> Call<'a, R> {
-    pub(super) fn new(target: &'a Target, request: Request, convert: fn(Output) -> R) -> Self {
+    pub(super) fn new(target: &'a Target, request: Request<'a>, convert: fn(Output) -> R) -> Self {
         Self {
             target,
             request,
@@ -146,11 +169,11 @@ impl<'a, R: 'a> IntoFuture for Call<'a, R> {
 
 /// Tries the target's pods until one starts the call. Boxed, so that the host's crate doesn't
 /// compile this future again.
-fn send(
-    target: &Target,
-    request: Request,
+fn send<'a>(
+    target: &'a Target,
+    request: Request<'a>,
     options: CallOptions,
-) -> BoxFuture<'_, Result<Metered<Output>, CallError>> {
+) -> BoxFuture<'a, Result<Metered<Output>, CallError>> {
     Box::pin(async move {
         let mut attempts = Attempts::new(target, options);
         match request {
@@ -166,13 +189,16 @@ fn send(
 }
 
 /// Runs a closure against the first pod that accepts it.
-async fn run(attempts: &mut Attempts<'_>, mut job: Job) -> Result<Metered<Output>, CallError> {
+async fn run(
+    attempts: &mut Attempts<'_>,
+    mut job: Closure<'_>,
+) -> Result<Metered<Output>, CallError> {
     loop {
         attempts.advance().await?;
         let not_run = match attempts.local_library() {
             Some(Ok(library)) => {
                 let transit = Transit::request(attempts).await?;
-                let attempt = library.call(job, attempts.options()).await;
+                let attempt = job.offer_to(library, attempts.options()).await;
                 transit.reply(attempts).await?;
                 match attempt {
                     Attempt::Ended(result) => return result.inspect(|_| attempts.taken()),
@@ -222,16 +248,17 @@ async fn stub(attempts: &Attempts<'_>) -> Result<Arc<Stub>, Attempt<Output>> {
 async fn run_on_stub(
     attempts: &mut Attempts<'_>,
     stub: &Stub,
-    job: Job,
+    job: Closure<'_>,
 ) -> Result<Metered<Output>, CallError> {
     let libraries = Arc::clone(&attempts.context().libraries);
     let key = (
         attempts.pod().pod.clone(),
         attempts.target.container.clone(),
     );
-    let result = stub
-        .run(job, |invocation| invoke(attempts, invocation))
-        .await;
+    let result = match job {
+        Closure::Owning(job) => stub.run(job, |call| invoke(attempts, call)).await,
+        Closure::Borrowing(job) => stub.run(job, |call| invoke(attempts, call)).await,
+    };
     // The cached signature may be the cause, so fetch it again for the next call.
     let is_invalid = |error: &CallError| error.kind() == CallErrorKind::Invalid;
     if result.as_ref().is_err_and(is_invalid) {

@@ -9,12 +9,12 @@ use coracle_api::resources::{
 use coracle_api::{Object, ObjectKey, Registry};
 use coracle_network::DataPlane;
 use coracle_runtime_wasm::wasmtime::component::{Instance, Val};
-use coracle_runtime_wasm::{CallStore, Invocation, Job, Output, Value, wasmtime};
+use coracle_runtime_wasm::{CallStore, Invocation, Job, Output, ScopedJob, Value, wasmtime};
 use parking_lot::RwLock;
 
 use super::Libraries;
 use super::attempts::Target;
-use super::call::{Call, Request};
+use super::call::{Call, Closure, Request};
 
 /// Why the target of a [`ComponentClient`] is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -150,7 +150,22 @@ impl ComponentClient {
         F: Future<Output = wasmtime::Result<R>> + Send + 'static,
         R: Send + 'static,
     {
-        Call::new(&self.target, Request::Typed(Job::new(closure)), downcast)
+        let job = Closure::Owning(Job::new(closure));
+        Call::new(&self.target, Request::Typed(job), downcast)
+    }
+
+    /// Implements `Plugin::call_borrowing`. Other pods usually have files, and would refuse it.
+    #[doc(hidden)]
+    pub fn call_borrowing<'a, R, F>(
+        &'a self,
+        closure: impl FnOnce(CallStore, Instance) -> F + Send + 'a,
+    ) -> Call<'a, R>
+    where
+        F: Future<Output = wasmtime::Result<R>> + Send + 'a,
+        R: Send + 'static,
+    {
+        let job = Closure::Borrowing(ScopedJob::new(closure));
+        Call::new(&self.target, Request::Typed(job), downcast)
     }
 
     /// Calls a function with wasmtime's dynamic values, and returns its result if it has one. The
@@ -172,7 +187,7 @@ impl ComponentClient {
     /// Asks whether the component exports a function, named as for [`Self::call_dynamic`]. On
     /// another member, a function with resources, streams or futures counts as absent.
     pub fn has_function(&self, function: &str) -> Call<'_, bool> {
-        let job = Job::has_function(function.to_owned());
+        let job = Closure::Owning(Job::has_function(function.to_owned()));
         Call::new(&self.target, Request::Typed(job), downcast)
     }
 

@@ -8,7 +8,7 @@ use wasmtime::component::{Val, wasm_wave};
 
 use crate::calls::error::{CallError, CallErrorKind};
 use crate::calls::exports::{Exports, Signature};
-use crate::calls::job::{Job, Output};
+use crate::calls::job::{Job, Output, ScopedJob};
 use crate::calls::library::InFunction;
 use crate::calls::options::CallOptions;
 use crate::calls::run::{self, Attempt, Refusal, Request};
@@ -125,7 +125,26 @@ impl LibraryContainer {
         self.run(request).await
     }
 
-    async fn run(&self, request: Request) -> Attempt<Output, Job> {
+    /// Runs a typed call entirely on the caller's task. Dropping the future cancels it.
+    pub fn call_borrowing<'a, 'job: 'a>(
+        &'a self,
+        job: ScopedJob<'job>,
+        options: CallOptions,
+    ) -> BoxFuture<'a, Attempt<Output, ScopedJob<'job>>> {
+        let request = Request {
+            job,
+            options,
+            bytes: 0,
+        };
+        Box::pin(async move {
+            match self.container.upgrade() {
+                Some(container) => run::borrowing::call(&self.shared, container, request).await,
+                None => Attempt::Refused(request.job, Refusal::NotRunning),
+            }
+        })
+    }
+
+    async fn run(&self, request: Request<'static>) -> Attempt<Output, Job> {
         match self.container.upgrade() {
             Some(container) => run::call(&self.shared, container, request).await,
             None => Attempt::Refused(request.job, Refusal::NotRunning),

@@ -6,7 +6,7 @@ use tokio::sync::Mutex;
 use wasmtime::component::Instance;
 use wasmtime::{AsContextMut as _, Store};
 
-use crate::calls::job::{CallStore, Job, Output};
+use crate::calls::job::{CallStore, Output, ScopedJob};
 use crate::calls::options::ContextValue;
 use crate::compiler::program::{Code, Linked};
 use crate::container::Container;
@@ -61,9 +61,9 @@ pub(super) enum Start {
 }
 
 /// One use of an instance.
-pub(super) struct Work {
+pub(super) struct Work<'a> {
     /// `None` only creates the instance.
-    pub(super) job: Option<Job>,
+    pub(super) job: Option<ScopedJob<'a>>,
     /// The fuel for creating the instance and running the job together.
     pub(super) fuel: Option<u64>,
     pub(super) meter: Arc<Meter>,
@@ -79,7 +79,7 @@ pub(super) struct Done {
 
 /// Runs a job in an instance, creating the instance if necessary. An error discards the instance,
 /// because wasmtime locks a store in which anything has trapped.
-pub(super) async fn enter(start: Start, work: Work) -> wasmtime::Result<Done> {
+pub(super) async fn enter(start: Start, work: Work<'_>) -> wasmtime::Result<Done> {
     let scope = CallScope {
         meter: Arc::clone(&work.meter),
         context: work.context,
@@ -90,7 +90,7 @@ pub(super) async fn enter(start: Start, work: Work) -> wasmtime::Result<Done> {
         // store.
         Start::New(new) => Box::pin(instantiate(new, scope.clone(), work.fuel)).await?,
     };
-    let Some(Job(closure)) = work.job else {
+    let Some(ScopedJob(closure)) = work.job else {
         live.store.0.try_lock()?.data_mut().set_call(None);
         return Ok(Done {
             instance: Some(live),

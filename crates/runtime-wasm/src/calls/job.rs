@@ -74,18 +74,21 @@ impl AsContextMut for CallStore {
 /// The type-erased return value of a [`Job`]'s closure.
 pub type Output = Box<dyn Any + Send>;
 
-type Closure =
-    dyn FnOnce(CallStore, Instance) -> BoxFuture<'static, wasmtime::Result<Output>> + Send;
+type Closure<'a> =
+    dyn FnOnce(CallStore, Instance) -> BoxFuture<'a, wasmtime::Result<Output>> + Send + 'a;
 
 /// A call that has not started yet. It has no type parameters, so an embedding program compiles the
 /// call machinery only once.
-pub struct Job(pub(crate) Box<Closure>);
+pub struct ScopedJob<'a>(pub(crate) Box<Closure<'a>>);
 
-impl Job {
+/// A job that borrows nothing, and can therefore move to another thread.
+pub type Job = ScopedJob<'static>;
+
+impl<'a> ScopedJob<'a> {
     /// Wraps a closure whose [`Output`] is an `R`.
-    pub fn new<R, F>(closure: impl FnOnce(CallStore, Instance) -> F + Send + 'static) -> Self
+    pub fn new<R, F>(closure: impl FnOnce(CallStore, Instance) -> F + Send + 'a) -> Self
     where
-        F: Future<Output = wasmtime::Result<R>> + Send + 'static,
+        F: Future<Output = wasmtime::Result<R>> + Send + 'a,
         R: Send + 'static,
     {
         Self(Box::new(|store, instance| {
@@ -102,7 +105,7 @@ impl Job {
     }
 }
 
-impl fmt::Debug for Job {
+impl fmt::Debug for ScopedJob<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Job")
     }

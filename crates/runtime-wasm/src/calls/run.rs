@@ -6,6 +6,8 @@
 //! watches the time, so the timeout fires even if a host function blocks the guest's thread.
 //! Dropping the caller's future aborts both.
 
+pub(super) mod borrowing;
+
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,6 +17,7 @@ use std::time::Duration;
 use coracle_telemetry::{Parent, in_trace};
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::instrument::WithSubscriber as _;
@@ -22,7 +25,7 @@ use tracing::{Instrument as _, Span};
 
 use crate::calls::error::CallError;
 use crate::calls::instance::{Done, LiveInstance, NewInstance, Start, Work, enter};
-use crate::calls::job::{Job, Output};
+use crate::calls::job::{Job, Output, ScopedJob};
 use crate::calls::library::Library;
 use crate::calls::options::CallOptions;
 use crate::calls::pool::Rejection;
@@ -45,6 +48,8 @@ const UNWIND_WAIT: Duration = Duration::from_secs(1);
 /// The same for a guest with a blocking interface, which is likely to be blocked in it.
 const BLOCKED_UNWIND_WAIT: Duration = Duration::from_millis(10);
 
+const NODE_STOPPED: &str = "the pod's node has stopped";
+
 /// The outcome of offering a call to one container.
 #[derive(Debug)]
 pub enum Attempt<T, R = ()> {
@@ -52,6 +57,16 @@ pub enum Attempt<T, R = ()> {
     Ended(Result<Metered<T>, CallError>),
     /// The container did not start the call. Another pod may take it.
     Refused(R, Refusal),
+}
+
+impl<T, R> Attempt<T, R> {
+    /// Converts what a refusal gives back.
+    pub fn map_refused<S>(self, convert: impl FnOnce(R) -> S) -> Attempt<T, S> {
+        match self {
+            Self::Ended(result) => Attempt::Ended(result),
+            Self::Refused(unused, refusal) => Attempt::Refused(convert(unused), refusal),
+        }
+    }
 }
 
 /// Why a pod did not start a call.
@@ -127,14 +142,33 @@ impl TimeLimit {
     }
 }
 
-type Guest = Sliced<BoxFuture<'static, wasmtime::Result<Done>>>;
+type Guest = ScopedGuest<'static>;
+type ScopedGuest<'a> = Sliced<BoxFuture<'a, wasmtime::Result<Done>>>;
 
 /// A call that has not been admitted yet.
-pub(super) struct Request {
-    pub(super) job: Job,
+pub(super) struct Request<'a> {
+    pub(super) job: ScopedJob<'a>,
     pub(super) options: CallOptions,
     /// The size of a dynamic call's arguments.
     pub(super) bytes: usize,
+}
+
+impl Request<'_> {
+    fn check(&self, container: &Container) -> Result<(), CallError> {
+        if self.options.fuel.is_some() && !container.account.metered {
+            return Err(CallError::invalid(
+                "the call has a fuel budget, but the component doesn't count fuel; give it a fuel limit",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Deducts the time that the call has waited from its timeout.
+    fn deduct(&mut self, waited: Duration) {
+        if let Some(left) = &mut self.options.timeout {
+            *left = left.saturating_sub(waited);
+        }
+    }
 }
 
 /// One of a library's slots, which is freed when this is dropped.
@@ -194,12 +228,10 @@ pub(super) fn library(container: &Container) -> &Library {
 pub(super) async fn call(
     shared: &Arc<Shared>,
     container: Arc<Container>,
-    request: Request,
+    request: Request<'static>,
 ) -> Attempt<Output, Job> {
-    if request.options.fuel.is_some() && !container.account.metered {
-        return Attempt::Ended(Err(CallError::invalid(
-            "the call has a fuel budget, but the component doesn't count fuel; give it a fuel limit",
-        )));
+    if let Err(error) = request.check(&container) {
+        return Attempt::Ended(Err(error));
     }
     let task = match try_admit(shared, container) {
         Ok(admitted) => {
@@ -218,7 +250,7 @@ pub(super) async fn call(
             shared.services.spawn(in_callers_span(queued))
         }
     };
-    let stopped = |_| Attempt::Ended(Err(CallError::unknown("the pod's node has stopped")));
+    let stopped = |_| Attempt::Ended(Err(CallError::unknown(NODE_STOPPED)));
     AbortOnDropHandle::new(task).await.unwrap_or_else(stopped)
 }
 
@@ -239,30 +271,37 @@ fn try_admit(shared: &Arc<Shared>, container: Arc<Container>) -> Result<Admitted
 async fn queue(
     shared: Arc<Shared>,
     container: Arc<Container>,
-    mut request: Request,
+    mut request: Request<'static>,
 ) -> Attempt<Output, Job> {
     let began = Instant::now();
-    let pods_limit = TimeLimit::of_pod(library(&container).wait_limit(&container));
-    let patience = pods_limit.capped(request.options.timeout).duration;
     let weight = u32::try_from(1 + request.bytes / CALL_BYTES).unwrap_or(u32::MAX);
     let memory = &container.account.memory;
     let arguments = shared.memory.spare.loan(memory.owner());
     if let Err(exhausted) = arguments.try_grow(request.bytes as u64) {
         return Attempt::Refused(request.job, Refusal::Busy(exhausted.to_string()));
     }
-    let admitted = match timeout(patience, admit(&shared, &container, weight)).await {
-        Ok(Ok(admitted)) => admitted,
-        Ok(Err(refusal)) => return Attempt::Refused(request.job, refusal),
-        Err(_) => {
-            let reason = format!("the container had no free instance for {patience:.1?}");
-            return Attempt::Refused(request.job, Refusal::Busy(reason));
-        }
+    let admitted = match admit_in_time(&shared, &container, weight, request.options.timeout).await {
+        Ok(admitted) => admitted,
+        Err(refusal) => return Attempt::Refused(request.job, refusal),
     };
-    if let Some(left) = &mut request.options.timeout {
-        *left = left.saturating_sub(began.elapsed());
-    }
+    request.deduct(began.elapsed());
     let (running, guest) = admitted.begin(&shared, request);
     running.continue_with(shared, guest).await
+}
+
+async fn admit_in_time(
+    shared: &Arc<Shared>,
+    container: &Arc<Container>,
+    weight: u32,
+    callers_timeout: Option<Duration>,
+) -> Result<Admitted, Refusal> {
+    let pods_limit = TimeLimit::of_pod(library(container).wait_limit(container));
+    let patience = pods_limit.capped(callers_timeout).duration;
+    let admitted = timeout(patience, admit(shared, container, weight)).await;
+    admitted.map_err(|_| {
+        let reason = format!("the container had no free instance for {patience:.1?}");
+        Refusal::Busy(reason)
+    })?
 }
 
 async fn admit(
@@ -295,7 +334,7 @@ async fn admit(
 }
 
 impl Admitted {
-    fn begin(self, shared: &Shared, request: Request) -> (Running, Guest) {
+    fn begin<'a>(self, shared: &Shared, request: Request<'a>) -> (Running, ScopedGuest<'a>) {
         let container = &self.slot.container;
         let settings = &library(container).settings;
         container.account.count_request();
@@ -363,13 +402,13 @@ impl Running {
 }
 
 /// Prepares a guest's work for running in time slices. `parent` is the span of a traced call.
-pub(super) fn guest(
+pub(super) fn guest<'a>(
     shared: &Shared,
     container: &Arc<Container>,
     start: Start,
-    work: Work,
+    work: Work<'a>,
     parent: Option<Parent>,
-) -> Guest {
+) -> ScopedGuest<'a> {
     let meter = Arc::clone(&work.meter);
     let entered = enter_and_report(Arc::clone(container), start, work);
     let guest = in_callers_span(in_trace(parent, panics::caught(entered)));
@@ -381,7 +420,7 @@ pub(super) fn guest(
 async fn enter_and_report(
     container: Arc<Container>,
     start: Start,
-    work: Work,
+    work: Work<'_>,
 ) -> wasmtime::Result<Done> {
     let library = library(&container);
     let meter = Arc::clone(&work.meter);
@@ -404,7 +443,7 @@ async fn enter_and_report(
 }
 
 /// Keeps the current tracing span and subscriber on whichever thread polls the future.
-fn in_callers_span<F: Future + Send + 'static>(future: F) -> BoxFuture<'static, F::Output> {
+fn in_callers_span<'a, F: Future + Send + 'a>(future: F) -> BoxFuture<'a, F::Output> {
     let span = Span::current();
     if span.is_none() {
         return Box::pin(future);
@@ -422,7 +461,18 @@ pub(super) async fn supervise(
     limit: TimeLimit,
 ) -> wasmtime::Result<Done> {
     let dropped = guest.on_drop();
-    let mut task = AbortOnDropHandle::new(shared.services.spawn(guest));
+    let task = AbortOnDropHandle::new(shared.services.spawn(guest));
+    supervise_task(container, task, dropped, meter, limit).await
+}
+
+/// Aborting `task` must stop the guest, and `dropped` closes once that guest is gone.
+async fn supervise_task(
+    container: &Container,
+    mut task: AbortOnDropHandle<wasmtime::Result<Done>>,
+    dropped: oneshot::Receiver<()>,
+    meter: &Meter,
+    limit: TimeLimit,
+) -> wasmtime::Result<Done> {
     let error: wasmtime::Error = tokio::select! {
         biased;
         outcome = &mut task => return outcome.map_err(|_| Killed)?,

@@ -14,7 +14,7 @@ use wasmtime::{Engine, OptLevel, Store};
 
 use super::error::CallError;
 use super::exports::Signature;
-use super::job::{CallStore, Job, Output};
+use super::job::{CallStore, Output, ScopedJob};
 use super::usage::{CallUsage, Metered};
 use super::value::{Invocation, Value};
 use crate::compiler::proposals;
@@ -136,7 +136,7 @@ impl Stub {
     /// Returns the error from `send` if it failed, and otherwise any error from the closure.
     pub async fn run<F>(
         &self,
-        job: Job,
+        job: ScopedJob<'_>,
         send: impl FnOnce(Invocation) -> F,
     ) -> Result<Metered<Output>, CallError>
     where

@@ -61,6 +61,7 @@ use wasmtime::{Engine, EngineWeak};
 
 use crate::cpu::account::Account;
 use crate::cpu::meter::Meter;
+use crate::cpu::placement::Spawner;
 use crate::cpu::priority;
 use crate::cpu::shares::{Shares, SpinGuard};
 use crate::cpu::spinning::{Cancellation, ThreadTask, Threads};
@@ -164,6 +165,11 @@ pub(crate) fn poll_yield(cx: &Context<'_>) -> Poll<()> {
     SLICE.set(Slice::Ended);
     cx.waker().wake_by_ref();
     Poll::Pending
+}
+
+/// Returns whether this thread is running a guest.
+pub(crate) fn is_in_slice() -> bool {
+    SINCE.get().is_some()
 }
 
 /// Returns whether this thread's guest is allowed to block the thread.
@@ -626,11 +632,7 @@ fn next_turn(
     }
 }
 
-impl<F> Sliced<F>
-where
-    F: Future + Send + 'static,
-    F::Output: Send,
-{
+impl<F: Future> Sliced<F> {
     pub(crate) fn new(guest: F, account: Arc<Account>, slicing: Slicing) -> Self {
         let guest = Guest {
             future: Box::pin(guest),
@@ -671,14 +673,15 @@ where
     }
 
     /// Runs a call's first slice on this thread, which belongs to the caller. Returns the output if
-    /// the guest has finished. Otherwise, this future must be spawned.
+    /// the guest has finished. Otherwise, it continues when this future is spawned, or in
+    /// [`Self::finish_on_caller`].
     pub(crate) fn run_on_caller(&mut self) -> Option<F::Output> {
         let Slicing::Ticks(ticker) = &self.slicing else {
             return None;
         };
         let guest = self.guest.as_mut()?;
         // A host function that makes a call is already in a slice, and on its guest's small stack.
-        let is_nested = SINCE.get().is_some();
+        let is_nested = is_in_slice();
         let is_throttled = self.account.has_quota() && self.account.pause(Instant::now()).is_some();
         // One task may start many calls without yielding, and their slices must not add up.
         let has_just_overrun = OVERRUN_AT.get().is_some_and(|at| at.elapsed() < TICK);
@@ -696,6 +699,33 @@ where
         match polled {
             Poll::Ready(output) => Some(output),
             Poll::Pending => None,
+        }
+    }
+
+    /// Runs all remaining slices on the caller's task, with the timers and sockets of `services`.
+    /// The caller's other tasks run in between.
+    pub(crate) async fn finish_on_caller(mut self, services: &Spawner) -> F::Output {
+        loop {
+            tokio::task::yield_now().await;
+            let slice = poll_fn(|cx| services.enter(|| self.poll_on_caller(cx)));
+            if let Some(output) = slice.await {
+                return output;
+            }
+        }
+    }
+
+    /// Runs one slice. Returns `None` if the guest is ready for another.
+    fn poll_on_caller(&mut self, cx: &mut Context<'_>) -> Poll<Option<F::Output>> {
+        ready!(self.poll_quotas(cx));
+        let Slicing::Ticks(ticker) = &self.slicing else {
+            return self.poll_fuel(cx).map(Some);
+        };
+        let Some(guest) = self.guest.as_mut().filter(|_| !ticker.is_closed()) else {
+            return Poll::Pending;
+        };
+        match guest.run_on_shared_thread(ticker, &self.account, cx.waker()) {
+            Poll::Pending if guest.wakes.is_due(cx.waker()) => Poll::Ready(None),
+            polled => polled.map(Some),
         }
     }
 
@@ -732,7 +762,11 @@ where
     }
 
     /// Runs the guest's next timed turn, either on this thread or on a spinning thread.
-    fn poll_ticks(&mut self, ticker: &Arc<Ticker>, cx: &mut Context<'_>) -> Poll<TurnResult<F>> {
+    fn poll_ticks(&mut self, ticker: &Arc<Ticker>, cx: &mut Context<'_>) -> Poll<TurnResult<F>>
+    where
+        F: Send + 'static,
+        F::Output: Send,
+    {
         if self.thread_task.is_none() {
             if ticker.is_closed() {
                 return Poll::Pending;
