@@ -187,6 +187,10 @@ async fn an_invalid_name_or_setting_is_refused() {
         (valid().memory(u64::MAX), "the memory must be"),
         (valid().timeout(Duration::ZERO), "the timeout must be"),
         (valid().timeout(Duration::MAX), "the timeout must be"),
+        (
+            valid().directory(std::env::temp_dir().join(".."), "/up", FileAccess::ReadOnly),
+            "must not contain `..`",
+        ),
         (valid().fuel(0), "the fuel must not be zero"),
         (valid().disk(0), "the disk space must not be zero"),
         (valid().concurrency(0), "must be from 1 to 500"),

@@ -99,3 +99,27 @@ async fn the_state_survives_a_restart_and_only_a_handle_with_the_closure_can_upd
     assert_eq!(deploy(&cluster).await, pods);
     cluster.shutdown().await;
 }
+
+/// Under virtual time, a node mounts no directory of its machine.
+#[tokio::test(start_paused = true)]
+async fn a_forbidden_or_unmountable_directory_fails_promptly_with_its_cause() {
+    for (level, words) in [
+        (PodSecurityLevel::Restricted, "violates PodSecurity"),
+        (PodSecurityLevel::Privileged, "cannot give it a directory"),
+    ] {
+        let cluster = virtual_host().pod_security(level).start().await.unwrap();
+        let on_host = std::env::temp_dir();
+        let builder =
+            || pricing(&cluster, priced(1)).directory(&on_host, "/in", FileAccess::ReadOnly);
+        let start = Instant::now();
+        assert_refused(
+            builder().deploy().await,
+            PluginErrorKind::StartFailed,
+            words,
+        );
+        let result = after_call(builder(), 0).deploy().await;
+        assert_refused(result, PluginErrorKind::InitializationFailed, words);
+        assert!(start.elapsed() < Duration::from_mins(1));
+        cluster.shutdown().await;
+    }
+}

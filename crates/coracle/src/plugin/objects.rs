@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES, ENFORCEMENT_LABEL};
-use coracle_api::resources::{NODES, PODS, REPLICA_SETS};
-use coracle_api::typed::{Node, Pod, Workload, seconds};
+use coracle_api::resources::{EVENTS, NODES, PODS, REPLICA_SETS};
+use coracle_api::typed::{Event, Node, Pod, Workload, seconds};
 use coracle_api::well_known::PLUGIN_LABEL;
 use coracle_api::workload::plain_template;
 use coracle_api::workload::taint::Taint;
@@ -127,11 +127,12 @@ impl Objects {
 
     /// Returns the revisions of all objects. They tell whether anything has changed, without
     /// decoding.
-    pub(super) fn revisions(&self) -> Vec<Revision> {
+    pub(super) fn revisions(&self, view: &View) -> Vec<Revision> {
         let sets = self.sets.iter().map(|set| &set.object);
         let pods = self.sets.iter().flat_map(|set| &set.pods);
+        let events = pods.clone().filter_map(|pod| failed_mount(pod, view));
         let all = std::iter::once(&self.deployment).chain(sets).chain(pods);
-        all.map(|object| object.revision()).collect()
+        all.chain(events).map(|object| object.revision()).collect()
     }
 
     /// Returns the Deployment's pod template.
@@ -222,22 +223,40 @@ impl Objects {
             return Some(rejection.message().to_owned());
         }
         let mut pods = self.current_pods().into_iter();
-        pods.find_map(|pod| obstacle(Pod(&pod.value(None)), view))
+        pods.find_map(|pod| obstacle(pod, view))
     }
 }
 
 /// Describes why a pod is waiting, unless it is only starting.
-pub(super) fn obstacle(pod: Pod<'_>, view: &View) -> Option<String> {
+pub(super) fn obstacle(object: &Object, view: &View) -> Option<String> {
+    let value = object.value(None);
+    let pod = Pod(&value);
     let scheduled = pod.status().conditions().of_type("PodScheduled");
     if scheduled.reason() == "Unschedulable" {
         return Some(format!("no node can run it: {}", unschedulable(pod, view)));
     }
     let waiting = pod.status().container_statuses().next()?.state().waiting();
     match waiting.reason() {
+        "ContainerCreating" => {
+            let event = failed_mount(object, view)?.value(None);
+            let node = pod.spec().node_name();
+            let cause = Event(&event).message();
+            Some(format!("{node} cannot give it a directory: {cause}"))
+        }
         "CrashLoopBackOff" => crash(pod),
         reason if START_ERRORS.contains(&reason) => Some(waiting.message().to_owned()),
         _ => None,
     }
+}
+
+/// Finds the Event about a directory that a node cannot mount. The pod's status does not show that.
+fn failed_mount<'a>(pod: &'a Object, view: &'a View) -> Option<&'a Arc<Object>> {
+    let uid = pod.metadata().uid.as_ref()?;
+    // An Event's name begins with that of its subject.
+    let events = view.list_prefixed(&EVENTS, &pod.key().namespace, &pod.key().name);
+    events
+        .filter(|event| event.attribute("involvedObject.uid") == uid.as_str())
+        .find(|event| event.attribute("reason") == "FailedMount")
 }
 
 /// Explains why no node takes a pod. The scheduler would speak of taints and selectors.

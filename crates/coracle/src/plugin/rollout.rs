@@ -105,7 +105,7 @@ impl Rollout {
             return Progress::Ended(Outcome::Superseded);
         };
         // This runs for every write in the cluster, so decode only if the plugin has changed.
-        let revisions = objects.revisions();
+        let revisions = objects.revisions(view);
         last.take_if(|last| last.revisions != revisions);
         let assessment = last.get_or_insert_with(|| Assessment {
             revisions,

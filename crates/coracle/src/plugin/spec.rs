@@ -147,6 +147,12 @@ impl Settings {
                     "the directory {path:?} needs two absolute paths in UTF-8"
                 ));
             }
+            if on_host.iter().any(|part| part == "..") {
+                return invalid(format!(
+                    "the directory {} must not contain `..`",
+                    on_host.display()
+                ));
+            }
             if !on_host.is_dir() {
                 return invalid(format!("{} is not a directory", on_host.display()));
             }

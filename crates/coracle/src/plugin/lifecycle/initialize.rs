@@ -93,8 +93,12 @@ impl Lifecycle {
             .api
             .until(DRAIN_SLACK, |_, view| view.object(&account).map(drop));
         exists.await?;
-        self.api.write(key, pod.clone()).await?;
-        Ok(())
+        match self.api.write(key, pod.clone()).await {
+            Ok(_) => Ok(()),
+            // A policy or a quota forbids the pod, so trying again would not help.
+            Err(status) if status.code == 403 => Err(self.failure(&status.message)),
+            Err(status) => Err(status.into()),
+        }
     }
 
     async fn call_pod(
@@ -106,10 +110,11 @@ impl Lifecycle {
         // The wait must see the pod's creation.
         self.api.current_view().await?;
         let started = self.api.until(ROLLOUT_MAX, |_, view| {
-            let Some(pod) = view.object(key).map(|pod| pod.value(None)) else {
+            let Some(object) = view.object(key) else {
                 return Some(Err(self.superseded()));
             };
-            match crash(Pod(&pod)).or_else(|| obstacle(Pod(&pod), view)) {
+            let pod = object.value(None);
+            match crash(Pod(&pod)).or_else(|| obstacle(object, view)) {
                 Some(reason) => Some(Err(self.failure(reason))),
                 None => Pod(&pod).is_ready().then_some(Ok(())),
             }
