@@ -4,33 +4,52 @@
 //! | --- | --- |
 //! | `raft.log` | the copy's log, in the format of a member's log |
 //! | `snapshots/` | checkpoints, which count once the log names them |
-//! | `blocks` | the blocks that checkpoints refer to |
-//! | `index` | the place and the checksums of each block |
+//! | `blocks` | the pages of the blocks that checkpoints refer to, and of the log's large writes |
+//! | `index`, `mirror` | the places and the checksums of each block's pages, twice |
+//! | `snapshot-parts/`, `index-parts/`, `mirror-parts/` | the earlier bytes of those, once they are large |
 //!
 //! These files are checked for damage but not encrypted, like those of a `local` claim. They do
 //! not depend on the member's key, so rotating or losing that key leaves them readable.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use coracle_raft::{MemberId, Restored, SnapshotMark, WalBatch};
-use coracle_volume::Block;
+use coracle_base::wire::{self, WireError};
+use coracle_raft::{MemberId, Restored, SnapshotMark};
 use coracle_volume::copy::{Storage, WriteFailed};
+use coracle_volume::{Block, Piece, Tree};
+use serde::de::DeserializeOwned;
 
 use crate::files::{Files, UNFINISHED, create_directories, directory_of, is_full, machine};
-use crate::wal::{self, CommitError, snapshot_file};
-use crate::{DataDirectory, Error, ErrorKind, Life, LogFile};
+use crate::wal::{self, snapshot_file};
+use crate::{DataDirectory, Error, ErrorKind, Life};
 
 mod blocks;
+mod entry;
+mod index;
+mod journal;
+mod log;
+mod pages;
 mod salvage;
 mod space;
 
 use blocks::Blocks;
+use entry::StoredEntry;
+use index::SavedIndex;
+use journal::{Head, Journal};
+pub use log::CopyLog;
+use pages::{CONTENTS, Pages};
 pub use salvage::{Losses, Salvage};
+
+/// The format version of the index, the checkpoints' files and the entries in the log.
+const FORMAT: u8 = 2;
+/// Each file in `snapshots/` is a head of this journal.
+const CHECKPOINTS: Journal = Journal {
+    parts: "snapshot-parts",
+};
 
 /// Why an open copy cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -67,14 +86,6 @@ pub struct OpenedCopy {
     pub raft: Option<Restored>,
     /// The state that was saved with the checkpoint that the log names, if it names one.
     pub checkpoint: Option<Bytes>,
-}
-
-/// A copy's Raft log. It keeps other processes out of the copy's directory.
-#[derive(Debug)]
-pub struct CopyLog {
-    file: LogFile,
-    directory: DataDirectory,
-    has_failed: bool,
 }
 
 /// A copy's checkpoints and blocks. A reference to it is a [`Storage`]. Any number of threads may
@@ -146,7 +157,10 @@ pub(crate) fn create_on(files: &Arc<dyn Files>, path: &Path, id: MemberId) -> Re
     remove_leftover(&**files, &staging)?;
     create_directories(&**files, &staging).map_err(cannot_create)?;
     let directory = DataDirectory::of_volume(files, &staging);
-    Blocks::create(&directory).map_err(cannot_create)?;
+    Pages::create(&directory).map_err(cannot_create)?;
+    SavedIndex::default()
+        .save(&directory, &index::Index::new())
+        .map_err(cannot_create)?;
     wal::prepare(&directory, id, Life::New)?;
     files.rename(&staging, path).map_err(cannot_create)?;
     files
@@ -160,9 +174,10 @@ pub(crate) fn open_on(
     id: MemberId,
 ) -> Result<OpenedCopy, Error> {
     let directory = DataDirectory::of_volume(files, path);
-    if !files.exists(&directory.log_path()) {
-        let message = format!("{} is missing", directory.log_path().display());
-        return Err(Error::new(ErrorKind::Corrupt, message));
+    for required in [directory.log_path(), path.join(CONTENTS)] {
+        if !files.exists(&required) {
+            return Err(missing(&required));
+        }
     }
     let opened = wal::open(&directory, Some(id))?;
     // A killed process may have renamed the index, or the copy itself, without a sync.
@@ -171,20 +186,36 @@ pub(crate) fn open_on(
             .sync_directory(renamed_in)
             .map_err(|source| Error::file("write", renamed_in, source))?;
     }
-    let blocks = Blocks::open(directory.clone())?;
-    let checkpoint = opened.found.as_ref().and_then(|found| found.state.clone());
+    let mut saved = SavedIndex::default();
+    let index = saved.load(&directory)?;
+    // This writes only if the mirror differs. A full disk leaves that to the next checkpoint.
+    if let Err(source) = saved.save(&directory, &index)
+        && !is_full(&source)
+    {
+        return Err(Error::file("write", path, source));
+    }
+    let mut raft = opened.found.map(|found| found.raft);
+    let checkpoint = match opened.log.snapshot() {
+        0 => None,
+        named => Some(CHECKPOINTS.read(&directory, &snapshot_file(named))?.into()),
+    };
+    let entries = entry::decode_all(&directory, raft.iter().flat_map(|raft| &raft.entries))?;
+    let logged = entries.values().flat_map(StoredEntry::pages);
+    let used = index.values().flatten().copied().chain(logged);
+    let pages = Arc::new(Pages::new(&directory, used));
+    let mut log = CopyLog::new(opened.log, directory.clone(), Arc::clone(&pages));
+    if let Some(raft) = &mut raft {
+        log.restore(raft, &entries)?;
+    }
+    let store = Arc::new(CopyStore {
+        blocks: Blocks::new(directory.clone(), pages, index, saved),
+        directory,
+        has_failed: AtomicBool::new(false),
+    });
     Ok(OpenedCopy {
-        log: CopyLog {
-            file: opened.log,
-            directory: directory.clone(),
-            has_failed: false,
-        },
-        store: Arc::new(CopyStore {
-            directory,
-            blocks,
-            has_failed: AtomicBool::new(false),
-        }),
-        raft: opened.found.map(|found| found.raft),
+        log,
+        store,
+        raft,
         checkpoint,
     })
 }
@@ -210,32 +241,6 @@ fn remove_leftover(files: &dyn Files, path: &Path) -> Result<(), Error> {
     }
 }
 
-impl CopyLog {
-    /// Writes the batches atomically, with one sync. A checkpoint that a batch names must have been
-    /// saved, and replaces all earlier ones.
-    ///
-    /// # Errors
-    ///
-    /// After [`StoreError::Full`], the log is unchanged. After any other error, all calls fail.
-    pub fn commit(&mut self, batches: &[WalBatch]) -> Result<(), StoreError> {
-        if self.has_failed {
-            return Err(failed_earlier());
-        }
-        match self.file.commit(self.directory.sealer(), batches) {
-            Ok(()) => {}
-            Err(CommitError::Full) => return Err(StoreError::Full),
-            Err(CommitError::Io(error)) => {
-                self.has_failed = true;
-                return Err(StoreError::Failed(error));
-            }
-        }
-        if batches.iter().any(|batch| batch.snapshot.is_some()) {
-            wal::remove_snapshots_before(&self.directory, self.file.snapshot());
-        }
-        Ok(())
-    }
-}
-
 impl CopyStore {
     /// Fills `buffer` from `offset` in a block, and verifies the checksums.
     ///
@@ -250,6 +255,16 @@ impl CopyStore {
     /// damaged block. The copy must then be closed and opened again.
     pub fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
+    }
+
+    fn write_checkpoint(
+        &self,
+        mark: SnapshotMark,
+        base: Head,
+        bytes: &[u8],
+    ) -> Result<(), WriteFailed> {
+        let written = CHECKPOINTS.write(&self.directory, &snapshot_file(mark.index), base, bytes);
+        written.map_err(|error| self.report(error.into()))
     }
 
     /// Logs the cause of an error, because [`Storage`] does not pass it on.
@@ -277,8 +292,13 @@ impl Storage for &CopyStore {
         Some(bytes.into())
     }
 
-    fn write_block(&mut self, block: Block, bytes: Bytes) -> Result<(), WriteFailed> {
-        let written = self.blocks.write(block, &bytes);
+    fn write_block(
+        &mut self,
+        block: Block,
+        bytes: Bytes,
+        sources: &[Piece],
+    ) -> Result<(), WriteFailed> {
+        let written = self.blocks.write(block, &bytes, sources);
         written.map_err(|error| self.report(error))
     }
 
@@ -287,17 +307,46 @@ impl Storage for &CopyStore {
     }
 
     fn save_snapshot(&mut self, mark: SnapshotMark, bytes: &[u8]) -> Result<(), WriteFailed> {
-        let written = self.directory.write(&snapshot_file(mark.index), bytes);
-        written.map_err(|error| self.report(error.into()))
+        self.write_checkpoint(mark, Head::default(), bytes)
     }
 
-    /// Only the log knows which snapshot it durably names, so [`CopyLog::commit`] and [`open`]
-    /// delete the others.
-    fn retain(&mut self, blocks: &BTreeSet<Block>, _: SnapshotMark) {
-        if let Err(error) = self.blocks.retain(blocks) {
+    fn extend_snapshot(
+        &mut self,
+        base: SnapshotMark,
+        mark: SnapshotMark,
+        increment: &[u8],
+    ) -> Option<Result<(), WriteFailed>> {
+        let base = Head::read(&self.directory, &snapshot_file(base.index)).ok()?;
+        Some(self.write_checkpoint(mark, base, increment))
+    }
+
+    /// [`CopyLog::commit`] and [`open`] delete the heads of the other snapshots.
+    fn retain(&mut self, trees: &[Tree], snapshot: SnapshotMark) {
+        let head = (snapshot.index > 0).then(|| snapshot_file(snapshot.index));
+        if let Err(error) = CHECKPOINTS.retain(&self.directory, head.as_deref()) {
+            self.report(error.into());
+        }
+        if let Err(error) = self.blocks.retain(trees) {
             self.report(error);
         }
     }
+}
+
+/// Decodes a value that follows the [`FORMAT`] in intact bytes.
+fn decode<T: DeserializeOwned>(directory: &DataDirectory, bytes: &[u8]) -> Result<T, Error> {
+    let decoded = wire::strip_version(FORMAT, bytes).and_then(wire::decode);
+    decoded.map_err(|cause| other_version(directory, cause))
+}
+
+/// This error is not `Corrupt`, so that a change of the version discards no copy.
+fn other_version(directory: &DataDirectory, cause: WireError) -> Error {
+    let path = directory.path().display();
+    let message = format!("{path} was written by another version of Coracle");
+    Error::new(ErrorKind::Unusable, message).because(cause)
+}
+
+fn missing(path: &Path) -> Error {
+    Error::new(ErrorKind::Corrupt, format!("{} is missing", path.display()))
 }
 
 fn failed_earlier() -> StoreError {

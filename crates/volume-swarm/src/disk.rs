@@ -5,14 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use coracle_base::Rng;
 use coracle_raft::{Restored, SnapshotMark};
-use coracle_volume::Block;
 use coracle_volume::copy::{Saved, Storage, WriteFailed};
+use coracle_volume::{Block, NeededBlocks, Piece, Tree};
 
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
     pub log: Restored,
     pub blocks: BTreeMap<Block, Bytes>,
     pub(crate) snapshots: BTreeMap<u64, Bytes>,
+    needed: NeededBlocks,
     unsynced: BTreeSet<Block>,
     /// The blocks that a fault has damaged, until they are replaced or freed.
     pub(crate) damaged: BTreeSet<Block>,
@@ -69,7 +70,7 @@ impl Storage for Disk {
         self.blocks.get(&block).cloned()
     }
 
-    fn write_block(&mut self, block: Block, bytes: Bytes) -> Result<(), WriteFailed> {
+    fn write_block(&mut self, block: Block, bytes: Bytes, _: &[Piece]) -> Result<(), WriteFailed> {
         self.write()?;
         self.written.push((block, bytes.clone()));
         self.blocks.insert(block, bytes);
@@ -92,10 +93,21 @@ impl Storage for Disk {
         Ok(())
     }
 
-    fn retain(&mut self, blocks: &BTreeSet<Block>, snapshot: SnapshotMark) {
-        self.blocks.retain(|block, _| blocks.contains(block));
-        self.unsynced.retain(|block| blocks.contains(block));
-        self.damaged.retain(|block| blocks.contains(block));
+    fn extend_snapshot(
+        &mut self,
+        base: SnapshotMark,
+        mark: SnapshotMark,
+        increment: &[u8],
+    ) -> Option<Result<(), WriteFailed>> {
+        let bytes = [&self.snapshots.get(&base.index)?[..], increment].concat();
+        Some(self.save_snapshot(mark, &bytes))
+    }
+
+    fn retain(&mut self, trees: &[Tree], snapshot: SnapshotMark) {
+        self.needed.update(trees);
+        self.blocks.retain(|block, _| self.needed.contains(*block));
+        self.unsynced.retain(|block| self.needed.contains(*block));
+        self.damaged.retain(|block| self.needed.contains(*block));
         self.snapshots.retain(|index, _| *index == snapshot.index);
     }
 }

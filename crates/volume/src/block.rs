@@ -6,9 +6,13 @@ use std::fmt;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The length in bytes of a full block. A checkpoint rewrites a whole block for a change of one
+use crate::Piece;
+
+/// The length in bytes of a full block. A checkpoint hashes a whole block for a change of one
 /// byte, and a snapshot lists every block, so this balances the two costs.
 pub const BLOCK_BYTES: usize = 64 << 10;
+/// The length in bytes of a page, which is the unit in which a copy's disk stores blocks.
+pub const PAGE_BYTES: usize = 4 << 10;
 
 /// A BLAKE3 digest.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -49,19 +53,6 @@ impl Block {
             length: u32::try_from(bytes.len()).unwrap_or(u32::MAX),
         }
     }
-
-    /// Returns the names of the prefixes of `bytes` that have these lengths, which must ascend. It
-    /// hashes each byte only once.
-    pub fn of_prefixes(bytes: &[u8], lengths: impl Iterator<Item = u32>) -> Vec<Self> {
-        let mut hasher = blake3::Hasher::new();
-        let prefixes = lengths.map_while(|length| {
-            let hashed = hasher.count() as usize;
-            hasher.update(bytes.get(hashed..length as usize)?);
-            let digest = Digest(hasher.finalize().into());
-            Some(Self { digest, length })
-        });
-        prefixes.collect()
-    }
 }
 
 /// Where a checkpoint finds the old blocks and puts the new ones.
@@ -71,8 +62,9 @@ pub trait BlockStore {
     /// Fills `buffer` from `offset` in a block. The range lies within the block.
     fn read(&self, block: Block, offset: usize, buffer: &mut [u8]) -> Result<(), Self::Error>;
 
-    /// Stores `bytes`, whose name is `block`. The store may already have them.
-    fn write(&mut self, block: Block, bytes: Bytes) -> Result<(), Self::Error>;
+    /// Stores `bytes`, whose name is `block`. The store may already have them. They are the
+    /// concatenation of `sources`.
+    fn write(&mut self, block: Block, bytes: Bytes, sources: &[Piece]) -> Result<(), Self::Error>;
 }
 
 /// A block that a store does not have.
@@ -91,7 +83,7 @@ impl BlockStore for BTreeMap<Block, Bytes> {
         Ok(())
     }
 
-    fn write(&mut self, block: Block, bytes: Bytes) -> Result<(), MissingBlock> {
+    fn write(&mut self, block: Block, bytes: Bytes, _: &[Piece]) -> Result<(), MissingBlock> {
         self.insert(block, bytes);
         Ok(())
     }

@@ -51,7 +51,8 @@ pub use limits::Limits;
 pub use links::UNREACHABLE_TIME;
 pub use message::{MESSAGE_BYTES_MAX, Message};
 pub use replay::Replay;
-pub use task::{Storage, Task, TaskOutcome, WriteFailed};
+pub use state::page_offsets;
+pub use task::{SAVED_RECORDS_FACTOR, Storage, Task, TaskOutcome, WriteFailed};
 
 /// The most messages that wait for the disk. Further ones count as lost.
 const HELD_MESSAGES_MAX: usize = 1024;

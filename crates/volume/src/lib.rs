@@ -10,7 +10,7 @@ mod object;
 pub mod placement;
 mod tree;
 
-pub use block::{BLOCK_BYTES, Block, BlockStore, Digest, MissingBlock};
+pub use block::{BLOCK_BYTES, Block, BlockStore, Digest, MissingBlock, PAGE_BYTES};
 pub use change::{Change, Operation, OwnedName, WRITE_BYTES_MAX};
 pub use file_system::{
     Attributes, DirectoryEntry, FileError, FileKind, FileSystem, InodeId, Name, NewInode,
@@ -22,4 +22,6 @@ pub use object::{
     ReplicatedVolume, await_import, placement_annotations, release_node_name, report_annotations,
     reset_if_unwritten,
 };
-pub use tree::{Checkpoint, DamagedFile, FILE_BYTES_MAX, INODES_MAX, Piece, Tree};
+pub use tree::{
+    Checkpoint, DamagedFile, Difference, FILE_BYTES_MAX, INODES_MAX, NeededBlocks, Piece, Tree,
+};

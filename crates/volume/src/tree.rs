@@ -20,6 +20,8 @@ mod apply;
 mod checkpoint;
 mod contents;
 mod damage;
+mod difference;
+mod needed;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -28,9 +30,11 @@ pub use checkpoint::Checkpoint;
 use contents::Contents;
 pub use contents::Piece;
 pub use damage::DamagedFile;
+pub use difference::Difference;
+pub use needed::NeededBlocks;
+pub(crate) use snapshot::{Increment, SavedTree};
 
-/// The most inodes in a volume, and the most names. Every copy keeps them in memory and writes
-/// them with each checkpoint.
+/// The most inodes in a volume, and the most names. Every copy keeps them in memory.
 pub const INODES_MAX: u64 = 250_000;
 /// The longest file in bytes, holes included. It is the limit of ext4.
 pub const FILE_BYTES_MAX: u64 = 1 << 44;
@@ -57,7 +61,7 @@ pub struct Tree {
     version: u64,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct Inode {
     body: Body,
     permissions: Permissions,
@@ -71,7 +75,7 @@ struct Inode {
     allocated: u64,
 }
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 enum Body {
     File { length: u64 },
     Directory { parent: InodeId },

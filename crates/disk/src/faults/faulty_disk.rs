@@ -381,6 +381,11 @@ impl Write for Open {
         Ok(written)
     }
 
+    fn write_vectored(&mut self, slices: &[io::IoSlice<'_>]) -> io::Result<usize> {
+        let slices: Vec<&[u8]> = slices.iter().map(|slice| &**slice).collect();
+        self.write(&slices.concat())
+    }
+
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

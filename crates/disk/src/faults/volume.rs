@@ -1,5 +1,7 @@
 //! Tests a copy of a replicated volume under faults and damage.
 
+mod sharing;
+
 use std::path::Path;
 use std::sync::Arc;
 
@@ -20,6 +22,8 @@ use crate::{Error, ErrorKind};
 const PATH: &str = "/copies/copy";
 /// The volume's only file.
 const FILE: InodeId = InodeId(2);
+/// The start of an entry that holds changes: the format, the command, its session and its number.
+const BATCH: [u8; 4] = [1, 1, 0, 0];
 
 /// A copy that is its group's only voter. Each entry of its log is one change.
 #[derive(Debug)]
@@ -27,6 +31,8 @@ struct Running {
     log: CopyLog,
     store: Arc<CopyStore>,
     tree: Tree,
+    /// The tree of the checkpoint that the log names.
+    stable: Tree,
 }
 
 impl Running {
@@ -54,27 +60,37 @@ impl Running {
         let mut tree = opened
             .checkpoint
             .map_or_else(Tree::new, |state| Tree::decode(&state).unwrap());
-        for mut entry in opened.raft.unwrap_or_default().entries {
-            if entry.index > tree.version() {
-                tree.apply(&Change::take(&mut entry.data).unwrap()).unwrap();
+        let stable = tree.clone();
+        let raft = opened.raft.unwrap_or_default();
+        for entry in &raft.entries {
+            if (tree.version() + 1..=raft.hard_state.commit).contains(&entry.index) {
+                apply(&mut tree, entry);
             }
         }
         Ok(Self {
             log: opened.log,
             store: opened.store,
             tree,
+            stable,
         })
     }
 
     fn commit(&mut self, operation: Operation) -> Result<(), StoreError> {
+        let batches = [self.batch_of(operation)];
+        self.log.commit(&batches)?;
+        apply(&mut self.tree, &batches[0].entries[0]);
+        Ok(())
+    }
+
+    fn batch_of(&self, operation: Operation) -> WalBatch {
         let change = self.tree.prepare(operation, Timestamp::EPOCH, u64::MAX);
         let change = change.unwrap();
         let index = self.tree.version() + 1;
-        self.log.commit(&[WalBatch {
+        WalBatch {
             entries: vec![LogEntry {
                 index,
                 term: 1,
-                data: wire::encode(&change).into(),
+                data: wire::encode(&(BATCH, change)).into(),
                 ..LogEntry::default()
             }],
             hard_state: Some(HardState {
@@ -83,34 +99,37 @@ impl Running {
                 commit: index,
             }),
             ..WalBatch::default()
-        }])?;
-        self.tree.apply(&change).unwrap();
-        Ok(())
+        }
     }
 
     fn checkpoint(&mut self) -> Result<(), WriteFailed> {
+        self.checkpoint_with_tail(0)
+    }
+
+    fn checkpoint_with_tail(&mut self, tail: u64) -> Result<(), WriteFailed> {
         let mark = self.mark();
         let mut storage = &*self.store;
         let checkpoint = self.tree.checkpoint(&mut Merging(storage))?;
         storage.sync_blocks()?;
         storage.save_snapshot(mark, &checkpoint.encode())?;
-        self.tree.rebase(&checkpoint);
         let batch = WalBatch {
-            snapshot: Some(SnapshotPointer {
-                mark,
-                membership: Membership::of_voters(&[ID]),
-            }),
-            compact_to: Some(mark.index),
-            ..WalBatch::default()
+            compact_to: Some(mark.index - tail),
+            ..pointer_to(mark)
         };
         self.log.commit(&[batch]).map_err(|_| WriteFailed)?;
+        self.tree.rebase(&checkpoint);
+        self.stable = self.tree.clone();
         self.collect();
         Ok(())
     }
 
     fn collect(&self) {
         let mut storage = &*self.store;
-        storage.retain(&self.tree.blocks(), self.mark());
+        let index = self.stable.version();
+        storage.retain(
+            std::slice::from_ref(&self.stable),
+            SnapshotMark { index, term: 1 },
+        );
     }
 
     fn mark(&self) -> SnapshotMark {
@@ -149,8 +168,23 @@ impl BlockStore for Merging<'_> {
         self.0.read(block, offset, buffer).map_err(|_| WriteFailed)
     }
 
-    fn write(&mut self, block: Block, bytes: Bytes) -> Result<(), WriteFailed> {
-        self.0.write_block(block, bytes)
+    fn write(&mut self, block: Block, bytes: Bytes, sources: &[Piece]) -> Result<(), WriteFailed> {
+        self.0.write_block(block, bytes, sources)
+    }
+}
+
+fn apply(tree: &mut Tree, entry: &LogEntry) {
+    let change = Change::take(&mut entry.data.slice(BATCH.len()..));
+    tree.apply(&change.unwrap()).unwrap();
+}
+
+fn pointer_to(mark: SnapshotMark) -> WalBatch {
+    WalBatch {
+        snapshot: Some(SnapshotPointer {
+            mark,
+            membership: Membership::of_voters(&[ID]),
+        }),
+        ..WalBatch::default()
     }
 }
 
@@ -180,7 +214,7 @@ fn draw(rng: &mut Rng, model: &mut Vec<u8>) -> Operation {
         model.resize(start, 0);
         return truncate(start as u64);
     }
-    // The longest write makes a record that is not preceded by zeros.
+    // The longest write goes to the file of pages.
     let length = match rng.below(12) {
         0 => WRITE_BYTES_MAX,
         _ => 1 + rng.below(5_000) as usize,
@@ -231,8 +265,25 @@ fn a_copy_restarts_with_all_committed_writes_after_any_fault() {
 }
 
 #[test]
+fn a_record_that_is_too_long_for_zeros_ahead_of_it_is_complete_or_absent_in_a_power_failure() {
+    for operation in 1..10 {
+        let disk = FaultyDisk::new(operation);
+        let mut copy = Running::create(&disk);
+        let mut batch = copy.batch_of(truncate(0));
+        batch.entries[0].data = vec![7; 2 * WRITE_BYTES_MAX].into();
+        disk.fail_at(operation, Fault::End);
+        let _ = copy.log.commit(std::slice::from_ref(&batch));
+        let is_committed = disk.condition().is_none();
+        disk.cut_power();
+        let opened = open_on(&disk.files(), Path::new(PATH), ID).unwrap();
+        let found = &opened.raft.unwrap().entries[1..];
+        assert!(found == batch.entries || (found.is_empty() && !is_committed));
+    }
+}
+
+#[test]
 fn a_copy_that_is_created_or_removed_in_a_power_failure_is_complete_or_absent() {
-    for operation in 1..50 {
+    for operation in 1..60 {
         let disk = FaultyDisk::new(operation);
         let files = disk.files();
         disk.fail_at(operation, Fault::End);
@@ -262,7 +313,7 @@ fn a_damaged_block_is_found_and_can_be_replaced() {
     assert_eq!(storage.read_block(block), None);
     assert!(!storage.has_failed());
     let intact = vec![2; BLOCK_BYTES].into();
-    storage.write_block(block, intact).unwrap();
+    storage.write_block(block, intact, &[]).unwrap();
     storage.sync_blocks().unwrap();
     disk.cut_power();
     Running::open(&disk).unwrap().contents().unwrap();
@@ -274,7 +325,7 @@ fn blocks_never_count_as_durable_after_a_failed_sync() {
     let copy = Running::create(&disk);
     let mut storage = &*copy.store;
     let block = Block::of(b"text");
-    storage.write_block(block, "text".into()).unwrap();
+    storage.write_block(block, "text".into(), &[]).unwrap();
     disk.fail_at(1, Fault::Sync);
     assert_eq!(storage.sync_blocks(), Err(WriteFailed));
     assert_eq!(storage.sync_blocks(), Err(WriteFailed));
@@ -354,18 +405,15 @@ fn a_log_that_is_mostly_needed_is_compacted_without_being_rewritten() {
     let checkpoint = copy.tree.checkpoint(&mut Merging(storage)).unwrap();
     storage.sync_blocks().unwrap();
     storage.save_snapshot(mark, &checkpoint.encode()).unwrap();
-    copy.commit(write(0, vec![2; BLOCK_BYTES])).unwrap();
+    // This is small enough to stay in its record.
+    copy.commit(write(0, vec![2; 8_000])).unwrap();
     let head = disk.bytes(&file("raft.log"))[..1024].to_vec();
     let batch = WalBatch {
-        snapshot: Some(SnapshotPointer {
-            mark,
-            membership: Membership::of_voters(&[ID]),
-        }),
         compact_to: Some(mark.index),
-        ..WalBatch::default()
+        ..pointer_to(mark)
     };
     copy.log.commit(&[batch]).unwrap();
     assert!(disk.bytes(&file("raft.log")).starts_with(&head));
     disk.cut_power();
-    assert!(Running::open(&disk).unwrap().contents().unwrap() == vec![2; BLOCK_BYTES]);
+    assert!(Running::open(&disk).unwrap().contents().unwrap() == vec![2; 8_000]);
 }

@@ -1,119 +1,57 @@
-//! A copy's blocks: one file of contents, and an index that is replaced as a whole.
-//!
-//! Two rules make this safe in a power failure. The contents are durable before an index names
-//! them. Space is used again only after an index without it is durable.
+//! A copy's blocks. Each is a list of pages, so a new block needs only the pages that neither the
+//! log nor its previous version has.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
-use std::ops::Range;
-use std::path::PathBuf;
+use std::sync::Arc;
 
-use coracle_base::wire;
-use coracle_volume::{BLOCK_BYTES, Block};
+use coracle_volume::{BLOCK_BYTES, Block, NeededBlocks, PAGE_BYTES, Piece, Tree};
 use parking_lot::{Mutex, RwLock};
-use serde::{Deserialize, Serialize};
 
-use super::space::{Space, UNIT_BYTES};
-use super::{StoreError, failed_earlier};
-use crate::files::{Access, File};
-use crate::{DataDirectory, Error, ErrorKind};
-
-pub(super) mod salvage;
-
-pub(super) const CONTENTS: &str = "blocks";
-pub(super) const INDEX: &str = "index";
-/// The format version of the index.
-const FORMAT: u8 = 1;
-/// The bytes that one checksum covers. A read of a database's page verifies only this much.
-const SECTION_BYTES: usize = 16 << 10;
-/// The most file handles that a copy keeps open for later reads.
-const IDLE_READERS_MAX: usize = 2;
-/// The free bytes that the file may always have. The next checkpoints use them, so moving blocks to
-/// give them back would be wasted.
-#[cfg(not(test))]
-const SLACK_BYTES: u64 = 32 << 20;
-/// Smaller in tests, whose volumes are small.
-#[cfg(test)]
-const SLACK_BYTES: u64 = 64 << 10;
-/// Beyond the slack, blocks are moved once more than one part in this many of the file is free.
-const FREE_PARTS: u64 = 4;
-
-type Index = BTreeMap<Block, Extent>;
-
-/// Where a block is.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Extent {
-    first_unit: u64,
-    /// The CRC-32 of each section.
-    checksums: [u32; BLOCK_BYTES / SECTION_BYTES],
-}
+use super::StoreError;
+use super::index::{Index, SavedIndex};
+use super::pages::{Integrity, Page, Pages};
+use crate::DataDirectory;
 
 #[derive(Debug)]
 pub(super) struct Blocks {
     directory: DataDirectory,
-    path: PathBuf,
-    /// A read holds this lock until it is done, so its extent cannot be given to another block.
-    /// Only the holder of `writer` changes the index.
+    pages: Arc<Pages>,
+    /// A read holds this lock until it is done, so its pages cannot be freed. Only the holder of
+    /// `writer` changes the index.
     index: RwLock<Index>,
-    /// Each read takes a handle of its own, because a handle has one position.
-    readers: Mutex<Vec<Box<dyn File>>>,
     writer: Mutex<Writer>,
 }
 
 #[derive(Debug, Default)]
 struct Writer {
-    /// Open while it has writes that are not durable.
-    file: Option<Box<dyn File>>,
-    space: Space,
-    /// The first units of the extents that no index on disk can name yet.
-    unsaved: BTreeSet<u64>,
-    /// Unused units that an index on disk may still name.
-    retired: Vec<Range<u64>>,
-    /// Whether the index differs from the durable one.
-    is_changed: bool,
-    /// After a failed sync, the kernel may have dropped any of the writes before it.
-    has_failed: bool,
+    saved: SavedIndex,
+    /// The blocks whose current pages no index on disk can name yet.
+    unsaved: BTreeSet<Block>,
+    /// The pages of removed blocks that an index on disk may still name.
+    retired: Vec<Page>,
+    /// The blocks that the last call of [`Blocks::retain`] has kept, and those that came since.
+    needed: NeededBlocks,
+    added: Vec<Block>,
 }
 
 impl Blocks {
-    /// Durably creates the files without any blocks.
-    pub(super) fn create(directory: &DataDirectory) -> io::Result<()> {
-        let path = directory.path().join(CONTENTS);
-        directory.files().open(&path, Access::New)?.sync()?;
-        directory.write(INDEX, &wire::encode(&(FORMAT, Index::new())))
-    }
-
-    pub(super) fn open(directory: DataDirectory) -> Result<Self, Error> {
-        let path = directory.path().join(CONTENTS);
-        let index_path = directory.path().join(INDEX);
-        let found = directory.read(INDEX)?;
-        let Some(encoded) = found.filter(|_| directory.files().exists(&path)) else {
-            let message = format!("{} or its index is missing", path.display());
-            return Err(Error::new(ErrorKind::Corrupt, message));
-        };
-        let index: Index = wire::strip_version(FORMAT, &encoded)
-            .and_then(wire::decode)
-            .map_err(|cause| {
-                // The file is intact. It is not `Corrupt`, so that a downgrade discards no copy.
-                let message = format!(
-                    "{} was written by another version of Coracle",
-                    index_path.display()
-                );
-                Error::new(ErrorKind::Unusable, message).because(cause)
-            })?;
-        let allocated = index.iter().map(|(block, extent)| extent.units(*block));
+    pub(super) fn new(
+        directory: DataDirectory,
+        pages: Arc<Pages>,
+        index: Index,
+        saved: SavedIndex,
+    ) -> Self {
         let writer = Writer {
-            space: Space::with_allocated(allocated.collect()),
+            saved,
+            added: index.keys().copied().collect(),
             ..Writer::default()
         };
-        Ok(Self {
+        Self {
             directory,
-            path,
+            pages,
             index: RwLock::new(index),
-            readers: Mutex::default(),
             writer: Mutex::new(writer),
-        })
+        }
     }
 
     pub(super) fn read(
@@ -127,214 +65,205 @@ impl Blocks {
         if end > length {
             return Err(StoreError::Missing(block));
         }
-        let first_section = offset / SECTION_BYTES;
-        let start = first_section * SECTION_BYTES;
-        let covered = start..end.next_multiple_of(SECTION_BYTES).min(length);
+        let first_page = offset / PAGE_BYTES;
+        let start = first_page * PAGE_BYTES;
+        let covered = start..end.next_multiple_of(PAGE_BYTES).min(length);
         if covered == (offset..end) {
-            return self.read_sections(block, first_section, buffer);
+            return self.read_pages(block, first_page, buffer);
         }
-        let mut sections = vec![0; covered.len()];
-        self.read_sections(block, first_section, &mut sections)?;
-        buffer.copy_from_slice(&sections[offset - start..end - start]);
+        let mut pages = vec![0; covered.len()];
+        self.read_pages(block, first_page, &mut pages)?;
+        buffer.copy_from_slice(&pages[offset - start..end - start]);
         Ok(())
     }
 
     pub(super) fn read_whole(&self, block: Block) -> Result<Vec<u8>, StoreError> {
-        // The name may come from another node, so its length is not trusted.
-        let mut bytes = vec![0; BLOCK_BYTES.min(block.length as usize)];
+        // The name may come from another node, so its length counts only if the block exists.
+        if !self.index.read().contains_key(&block) {
+            return Err(StoreError::Missing(block));
+        }
+        let mut bytes = vec![0; block.length as usize];
         self.read(block, 0, &mut bytes)?;
         Ok(bytes)
     }
 
     /// Stores a block, and replaces any that has its name.
-    pub(super) fn write(&self, block: Block, bytes: &[u8]) -> Result<(), StoreError> {
+    pub(super) fn write(
+        &self,
+        block: Block,
+        bytes: &[u8],
+        sources: &[Piece],
+    ) -> Result<(), StoreError> {
         if !(1..=BLOCK_BYTES).contains(&bytes.len()) || bytes.len() != block.length as usize {
             return Err(StoreError::Damaged(block));
         }
-        self.place(&mut self.writer.lock(), block, bytes)
+        let writer = &mut *self.writer.lock();
+        let mut shared = vec![None; bytes.len().div_ceil(PAGE_BYTES)];
+        // A block that is replaced is damaged, perhaps in a page that it shares with its sources.
+        if !self.index.read().contains_key(&block) {
+            writer.added.push(block);
+            self.share_pages(sources, &mut shared);
+        }
+        self.place(writer, block, bytes, &shared)
     }
 
     pub(super) fn sync(&self) -> Result<(), StoreError> {
         self.save(&mut self.writer.lock())
     }
 
-    /// Frees all other blocks, and shrinks the file.
-    pub(super) fn retain(&self, needed: &BTreeSet<Block>) -> Result<(), StoreError> {
+    /// Frees the blocks that none of the trees has, and shrinks the file.
+    pub(super) fn retain(&self, trees: &[Tree]) -> Result<(), StoreError> {
         let writer = &mut *self.writer.lock();
-        self.index.write().retain(|block, extent| {
-            let keeps = needed.contains(block);
-            if !keeps {
-                writer.retire(extent.units(*block));
+        let mut needless = writer.needed.update(trees);
+        let added = std::mem::take(&mut writer.added).into_iter();
+        needless.extend(added.filter(|block| !writer.needed.contains(*block)));
+        for block in needless {
+            let removed = self.index.write().remove(&block);
+            if let Some(pages) = removed {
+                self.retire(writer, block, pages);
             }
-            keeps
-        });
+        }
         // On a full disk, the blocks of a failed checkpoint must make room for the index.
-        self.truncate(writer)?;
+        self.pages.truncate()?;
         self.save(writer)?;
         self.compact(writer)?;
         self.save(writer)?;
-        self.truncate(writer)
+        self.pages.truncate()
     }
 
-    /// Fills `buffer` with whole sections, and verifies them.
-    fn read_sections(
-        &self,
-        block: Block,
-        first_section: usize,
-        buffer: &mut [u8],
-    ) -> Result<(), StoreError> {
+    /// Fills `buffer` with whole pages of a block.
+    fn read_pages(&self, block: Block, first: usize, buffer: &mut [u8]) -> Result<(), StoreError> {
         let index = self.index.read();
-        let extent = *index.get(&block).ok_or(StoreError::Missing(block))?;
-        let idle = self.readers.lock().pop();
-        let mut file = match idle {
-            Some(file) => file,
-            None => self.open_contents(Access::Read)?,
-        };
-        let offset = extent.first_unit * UNIT_BYTES + (first_section * SECTION_BYTES) as u64;
-        // A bad sector or a truncated file is damage that another copy can repair.
-        file.seek(SeekFrom::Start(offset))
-            .and_then(|_| file.read_exact(buffer))
-            .map_err(|_| StoreError::Damaged(block))?;
-        drop(index);
+        let wanted = first..first + buffer.len().div_ceil(PAGE_BYTES);
+        let pages = index.get(&block).and_then(|pages| pages.get(wanted));
+        match self
+            .pages
+            .read(pages.ok_or(StoreError::Missing(block))?, buffer)?
         {
-            let mut readers = self.readers.lock();
-            if readers.len() < IDLE_READERS_MAX {
-                readers.push(file);
-            }
-        }
-        let expected = &extent.checksums[first_section..];
-        let mut sections = buffer.chunks(SECTION_BYTES).zip(expected);
-        if sections.all(|(section, checksum)| crc32fast::hash(section) == *checksum) {
-            Ok(())
-        } else {
-            Err(StoreError::Damaged(block))
+            Integrity::Intact => Ok(()),
+            Integrity::Damaged => Err(StoreError::Damaged(block)),
         }
     }
 
-    /// Writes a block to free space, and retires the extent that it had.
-    fn place(&self, writer: &mut Writer, block: Block, bytes: &[u8]) -> Result<(), StoreError> {
-        let units = writer.space.allocate(units_of(block));
-        let written = self.contents(writer).and_then(|file| {
-            file.seek(SeekFrom::Start(units.start * UNIT_BYTES))?;
-            file.write_all(bytes)
-        });
-        if let Err(error) = written {
-            writer.space.free(units);
-            return Err(error.into());
+    /// Finds the full pages that lie within one source and need no writing, and adds a user to each.
+    fn share_pages(&self, sources: &[Piece], shared: &mut [Option<Page>]) {
+        let mut start: usize = 0;
+        for source in sources {
+            let end = start + source.length();
+            let pages = shared.iter_mut().enumerate().take(end / PAGE_BYTES);
+            for (number, page) in pages.skip(start.div_ceil(PAGE_BYTES)) {
+                *page = self.share_page(source, number * PAGE_BYTES - start);
+            }
+            start = end;
         }
-        let extent = Extent::of(units.start, bytes);
-        writer.unsaved.insert(units.start);
-        writer.is_changed = true;
-        let replaced = self.index.write().insert(block, extent);
+    }
+
+    fn share_page(&self, source: &Piece, start: usize) -> Option<Page> {
+        match source {
+            Piece::Memory(bytes) => self.pages.share_logged(bytes[start..].first_chunk()?),
+            Piece::Stored { block, offset, .. } => {
+                let offset = offset + start;
+                let page = *self.index.read().get(block)?.get(offset / PAGE_BYTES)?;
+                offset
+                    .is_multiple_of(PAGE_BYTES)
+                    .then(|| self.pages.share(page))
+            }
+            Piece::Zeros(_) => Some(Page::HOLE),
+        }
+    }
+
+    /// Writes the pages that `shared` lacks, and retires those that the block had. The block takes
+    /// the caller's place as a user of the shared ones.
+    fn place(
+        &self,
+        writer: &mut Writer,
+        block: Block,
+        bytes: &[u8],
+        shared: &[Option<Page>],
+    ) -> Result<(), StoreError> {
+        let contents = bytes.chunks(PAGE_BYTES).zip(shared);
+        let lacking: Vec<&[u8]> = contents
+            .filter_map(|(bytes, page)| page.is_none().then_some(bytes))
+            .collect();
+        let mut written = match self.pages.write(&lacking) {
+            Ok(written) => written.into_iter(),
+            Err(error) => {
+                self.pages.release(shared.iter().flatten().copied());
+                return Err(error);
+            }
+        };
+        let pages = shared
+            .iter()
+            .filter_map(|page| page.or_else(|| written.next()));
+        let replaced = self.index.write().insert(block, pages.collect());
         if let Some(replaced) = replaced {
-            writer.retire(replaced.units(block));
+            self.retire(writer, block, replaced);
         }
+        writer.unsaved.insert(block);
+        writer.saved.changed.insert(block);
         Ok(())
     }
 
-    /// Makes the contents and then the index durable.
+    /// Gives up pages that the index in memory no longer has for a block.
+    fn retire(&self, writer: &mut Writer, block: Block, pages: Box<[Page]>) {
+        if writer.unsaved.remove(&block) {
+            self.pages.release(pages);
+        } else {
+            writer.retired.extend(pages);
+            writer.saved.changed.insert(block);
+        }
+    }
+
+    /// Makes the pages and then the index durable.
     fn save(&self, writer: &mut Writer) -> Result<(), StoreError> {
-        if writer.has_failed {
-            return Err(failed_earlier());
-        }
-        if let Some(mut file) = writer.file.take()
-            && let Err(error) = file.sync()
-        {
-            writer.has_failed = true;
-            return Err(StoreError::Failed(error));
-        }
-        if !writer.is_changed {
-            return Ok(());
-        }
+        self.pages.sync()?;
         // Even an attempt that fails may have replaced the index.
         writer.unsaved.clear();
-        let encoded = wire::encode(&(FORMAT, &*self.index.read()));
-        self.directory.write(INDEX, &encoded)?;
-        writer.is_changed = false;
-        for units in std::mem::take(&mut writer.retired) {
-            writer.space.free(units);
-        }
+        writer.saved.save(&self.directory, &self.index.read())?;
+        self.pages.release(std::mem::take(&mut writer.retired));
         Ok(())
     }
 
-    /// Moves the last blocks into gaps, if much of the file is free.
+    /// Moves the last pages into gaps, if much of the file is free. The index must be saved, so that
+    /// no slot is freed and gets other contents during the call.
     fn compact(&self, writer: &mut Writer) -> Result<(), StoreError> {
-        let tolerated = (writer.space.end() / FREE_PARTS).max(SLACK_BYTES / UNIT_BYTES);
-        if writer.space.free_units() <= tolerated {
+        let Some(end) = self.pages.compacted_end() else {
             return Ok(());
-        }
-        let mut last_first: Vec<_> = self.index.read().clone().into_iter().collect();
-        last_first.sort_unstable_by_key(|(_, extent)| Reverse(extent.first_unit));
-        for (block, extent) in last_first {
-            if writer.space.first_fit(units_of(block)) > extent.first_unit {
+        };
+        let must_move = |page: &Page| page.slot().is_some_and(|slot| slot >= end);
+        let index = self.index.read();
+        let beyond = index
+            .iter()
+            .filter(|(_, pages)| pages.iter().any(must_move));
+        let mut beyond: Vec<Block> = beyond.map(|(block, _)| *block).collect();
+        // Blocks that were neighbors in the file stay so.
+        beyond.sort_by_cached_key(|block| index[block].first().copied());
+        drop(index);
+        // A page that several blocks share moves only once.
+        let mut moved: BTreeMap<Page, Page> = BTreeMap::new();
+        for block in beyond {
+            // The log fills gaps too.
+            if !self.pages.has_gap_before(end) {
                 break;
             }
             // A damaged block stays until it is replaced.
             let Ok(bytes) = self.read_whole(block) else {
-                break;
+                continue;
             };
-            self.place(writer, block, &bytes)?;
+            let before = self.index.read()[&block].clone();
+            let share = |page: &Page| {
+                let kept = if must_move(page) {
+                    moved.get(page)?
+                } else {
+                    page
+                };
+                Some(self.pages.share(*kept))
+            };
+            let shared: Vec<Option<Page>> = before.iter().map(share).collect();
+            self.place(writer, block, &bytes, &shared)?;
+            let after = self.index.read()[&block].clone();
+            moved.extend(before.into_iter().zip(after));
         }
         Ok(())
     }
-
-    /// Cuts off the free end of the file. A power failure may undo that, which does no harm.
-    fn truncate(&self, writer: &mut Writer) -> Result<(), StoreError> {
-        let end = writer.space.end() * UNIT_BYTES;
-        if self.open_contents(Access::Read)?.length()? > end {
-            self.contents(writer)?.set_length(end)?;
-        }
-        Ok(())
-    }
-
-    /// Returns the file for writing. The next [`Self::save`] syncs and closes it.
-    fn contents<'a>(&self, writer: &'a mut Writer) -> io::Result<&'a mut Box<dyn File>> {
-        let file = if let Some(file) = writer.file.take() {
-            file
-        } else {
-            let mut file = self.open_contents(Access::Change)?;
-            // A failed sync in an earlier process may have lost the length.
-            let length = file.length()?;
-            file.set_length(length)?;
-            file
-        };
-        Ok(writer.file.insert(file))
-    }
-
-    fn open_contents(&self, access: Access) -> io::Result<Box<dyn File>> {
-        self.directory.files().open(&self.path, access)
-    }
-}
-
-impl Writer {
-    /// Gives up an extent that has been removed from the index in memory.
-    fn retire(&mut self, units: Range<u64>) {
-        if self.unsaved.remove(&units.start) {
-            self.space.free(units);
-        } else {
-            self.retired.push(units);
-            self.is_changed = true;
-        }
-    }
-}
-
-impl Extent {
-    fn of(first_unit: u64, bytes: &[u8]) -> Self {
-        let mut extent = Self {
-            first_unit,
-            checksums: Default::default(),
-        };
-        for (checksum, section) in extent.checksums.iter_mut().zip(bytes.chunks(SECTION_BYTES)) {
-            *checksum = crc32fast::hash(section);
-        }
-        extent
-    }
-
-    fn units(&self, block: Block) -> Range<u64> {
-        self.first_unit..self.first_unit + units_of(block)
-    }
-}
-
-fn units_of(block: Block) -> u64 {
-    u64::from(block.length).div_ceil(UNIT_BYTES)
 }

@@ -1,18 +1,22 @@
 //! Reads the files in a copy that may be damaged, without its cluster and without changing it.
 //!
-//! One flipped bit in a record of the log, a checkpoint, the index or a block is corrected. What
+//! One flipped bit in a record of the log, a checkpoint, the index or a page is corrected. What
 //! larger damage costs is reported as [`Losses`].
 
+use std::collections::BTreeSet;
 use std::io::{self, Read as _};
 use std::path::Path;
 
 use coracle_base::Timestamp;
+use coracle_raft::LogEntry;
 use coracle_volume::copy::Replay;
-use coracle_volume::{Backend, Block, DamagedFile, FileError, Operation, Tree};
+use coracle_volume::{Backend, Block, DamagedFile, FileError, Operation, PAGE_BYTES, Tree};
 use parking_lot::Mutex;
 
-use super::blocks::salvage::SalvagedBlocks;
-use super::blocks::{CONTENTS, INDEX};
+use super::index::{self, INDEX, Index};
+use super::pages::salvage::SalvagedPages;
+use super::pages::{CONTENTS, Integrity, Page};
+use super::{CHECKPOINTS, entry};
 use crate::files::{Access, machine};
 use crate::seal::open_correcting;
 use crate::wal::{SNAPSHOTS, SalvagedLog, snapshot_file, snapshot_index};
@@ -24,7 +28,10 @@ use crate::{DataDirectory, Error, ErrorKind, LogLock, Remedy};
 pub struct Salvage {
     tree: Tree,
     has_whole_log: bool,
-    blocks: Mutex<SalvagedBlocks>,
+    index: Index,
+    pages: Mutex<SalvagedPages>,
+    /// The blocks that a read could not correct.
+    damaged: Mutex<BTreeSet<Block>>,
     _lock: Option<LogLock>,
 }
 
@@ -48,11 +55,13 @@ impl Salvage {
     pub fn open(path: &Path) -> Result<Self, Error> {
         let directory = DataDirectory::of_volume(&machine(), path);
         let lock = lock(&directory)?;
+        let index = index::salvage(&directory)?;
+        let mut pages = SalvagedPages::open(&directory)?;
         let SalvagedLog { log, is_complete } =
             SalvagedLog::read(&readable_start(&directory, &directory.log_path())?);
         let named = log.snapshot.mark.index;
         let mut replay = last_checkpoint(&directory, is_complete.then_some(named))?;
-        replay.apply(&log.entries);
+        replay.apply(&intact_entries(&directory, &log.entries, &mut pages)?);
         let last = log.entries.last().map_or(named, |entry| entry.index);
         let has_whole_log = is_complete && replay.applied() >= last;
         if replay.applied() == 0 && !has_whole_log {
@@ -64,7 +73,9 @@ impl Salvage {
         }
         let tree = replay.tree().clone();
         Ok(Self {
-            blocks: Mutex::new(SalvagedBlocks::open(&directory, &tree.blocks())?),
+            index,
+            pages: Mutex::new(pages),
+            damaged: Mutex::default(),
             tree,
             has_whole_log,
             _lock: lock,
@@ -76,7 +87,7 @@ impl Salvage {
         Losses {
             last_change: self.tree.last_change(),
             lacks_end_of_log: !self.has_whole_log,
-            damaged_files: self.tree.damaged_files(&self.blocks.lock().damaged),
+            damaged_files: self.tree.damaged_files(&self.damaged.lock()),
         }
     }
 }
@@ -96,7 +107,14 @@ impl Backend for Salvage {
     }
 
     fn read_block(&self, block: Block, offset: usize, buffer: &mut [u8]) -> Result<(), FileError> {
-        let bytes = self.blocks.lock().read(block);
+        let mut bytes = vec![0; block.length as usize];
+        if let Some(pages) = self.index.get(&block) {
+            // Only a block's digest decides whether it is intact.
+            let _ = self.pages.lock().read(pages, &mut bytes);
+        }
+        if Block::of(&bytes) != block {
+            self.damaged.lock().insert(block);
+        }
         let part = bytes.get(offset..offset + buffer.len());
         buffer.copy_from_slice(part.ok_or(FileError::Damaged)?);
         Ok(())
@@ -156,8 +174,7 @@ fn last_checkpoint(directory: &DataDirectory, named: Option<u64>) -> Result<Repl
     saved.sort_unstable_by_key(|index| (Some(*index) == named, *index));
     while let Some(index) = saved.pop() {
         let path = directory.snapshot_path(index);
-        let sealed = readable_start(directory, &path)?;
-        if let Some(plain) = open_correcting(&snapshot_file(index), &sealed) {
+        if let Some(plain) = CHECKPOINTS.salvage(directory, &snapshot_file(index))? {
             return Replay::from_checkpoint(index, &plain).map_err(|cause| {
                 let message = format!("cannot read {}", path.display());
                 Error::new(ErrorKind::Corrupt, message)
@@ -169,8 +186,38 @@ fn last_checkpoint(directory: &DataDirectory, named: Option<u64>) -> Result<Repl
     Ok(Replay::default())
 }
 
+/// Gives entries their data back, and leaves out those that have a damaged page.
+fn intact_entries(
+    directory: &DataDirectory,
+    entries: &[LogEntry],
+    file: &mut SalvagedPages,
+) -> Result<Vec<LogEntry>, Error> {
+    let stored = entry::decode_all(directory, entries.iter())?;
+    let mut entries = entries.to_vec();
+    entries.retain_mut(|entry| {
+        let Some(stored) = stored.get(&entry.index) else {
+            return true;
+        };
+        let pages: Vec<Page> = stored.pages().collect();
+        let mut contents = vec![0; pages.len() * PAGE_BYTES];
+        let integrity = file.read(&pages, &mut contents);
+        entry.data = stored.join(&contents);
+        integrity == Integrity::Intact
+    });
+    Ok(entries)
+}
+
+/// Reads a file of the directory, or returns `None` if it has more damage than one flipped bit.
+pub(super) fn read_correcting(
+    directory: &DataDirectory,
+    file: &str,
+) -> Result<Option<Vec<u8>>, Error> {
+    let sealed = readable_start(directory, &directory.path().join(file))?;
+    Ok(open_correcting(file, &sealed))
+}
+
 /// Reads a file up to its first bad sector. A missing file is empty.
-pub(super) fn readable_start(directory: &DataDirectory, path: &Path) -> Result<Vec<u8>, Error> {
+fn readable_start(directory: &DataDirectory, path: &Path) -> Result<Vec<u8>, Error> {
     let mut bytes = Vec::new();
     match directory.files().open(path, Access::Read) {
         // After an error, the vector has the bytes before it.

@@ -1,97 +1,84 @@
-//! The allocator for a copy's file of blocks. It counts in units, and prefers the start of the
-//! file, so that the end can be cut off.
+//! The allocator for a copy's file of pages. A slot holds one page, which may have several users.
+//! The lowest slots are used first, so that the end of the file can be cut off.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 
-use coracle_volume::BLOCK_BYTES;
-
-/// The size of a unit. Blocks never share a page, so writing one cannot tear another.
-pub(super) const UNIT_BYTES: u64 = 4 << 10;
-/// The units of a full block.
-const BLOCK_UNITS: usize = BLOCK_BYTES / UNIT_BYTES as usize;
+/// The number of slots in a file, which makes 16 TiB.
+pub(super) const SLOTS_MAX: u32 = 4_294_967_295;
 
 #[derive(Debug, Default)]
 pub(super) struct Space {
-    /// The end of each gap, by its start. Gaps touch neither each other nor `end`.
-    gaps: BTreeMap<u64, u64>,
-    /// The starts of the gaps of one unit, two units, and so on. The last set also has longer ones.
-    by_length: [BTreeSet<u64>; BLOCK_UNITS],
-    end: u64,
+    /// The slots below `end` that have no user.
+    free: BTreeSet<u32>,
+    /// The number of further users, for the few slots that have more than one.
+    shared: BTreeMap<u32, u64>,
+    end: u32,
 }
 
 impl Space {
-    /// Returns the space in which exactly these disjoint ranges are allocated.
-    pub(super) fn with_allocated(mut ranges: Vec<Range<u64>>) -> Self {
-        ranges.sort_unstable_by_key(|range| range.start);
+    /// Returns the space in which each slot has as many users as it has occurrences in `slots`.
+    pub(super) fn with_users(mut slots: Vec<u32>) -> Self {
+        slots.sort_unstable();
         let mut space = Self::default();
-        for range in ranges {
-            if space.end < range.start {
-                space.add_gap(space.end..range.start);
+        for slot in slots {
+            if slot < space.end {
+                space.share(slot);
+            } else {
+                space.free.extend(space.end..slot);
+                space.end = slot + 1;
             }
-            space.end = range.end;
         }
         space
     }
 
-    /// Returns the end of the last allocated range.
-    pub(super) fn end(&self) -> u64 {
+    /// Returns the slot after the last one that is in use.
+    pub(super) fn end(&self) -> u32 {
         self.end
     }
 
-    pub(super) fn free_units(&self) -> u64 {
-        self.gaps.iter().map(|(start, end)| end - start).sum()
+    pub(super) fn free_slots(&self) -> u32 {
+        self.free.len() as u32
     }
 
-    /// Returns where [`Self::allocate`] would put a block.
-    pub(super) fn first_fit(&self, units: u64) -> u64 {
-        let long_enough = &self.by_length[class(units)..];
-        let starts = long_enough.iter().filter_map(BTreeSet::first);
-        starts.min().copied().unwrap_or(self.end)
+    /// Returns the slot that will be allocated next.
+    pub(super) fn first_free(&self) -> u32 {
+        self.free.first().copied().unwrap_or(self.end)
     }
 
-    /// Allocates from one unit up to a full block.
-    pub(super) fn allocate(&mut self, units: u64) -> Range<u64> {
-        let start = self.first_fit(units);
-        let end = start + units;
-        match self.take_gap(start) {
-            Some(gap) if end < gap.end => self.add_gap(end..gap.end),
-            Some(_) => {}
-            None => self.end = end,
+    /// Returns ascending slots with one user each, or `None` if there are not enough.
+    pub(super) fn allocate(&mut self, count: usize) -> Option<Vec<u32>> {
+        let available = self.free.iter().copied().chain(self.end..SLOTS_MAX);
+        let slots: Vec<u32> = available.take(count).collect();
+        if slots.len() < count {
+            return None;
         }
-        start..end
-    }
-
-    pub(super) fn free(&mut self, mut range: Range<u64>) {
-        if let Some((&start, &end)) = self.gaps.range(..range.start).next_back()
-            && end == range.start
-        {
-            self.take_gap(start);
-            range.start = start;
+        for slot in &slots {
+            self.free.remove(slot);
+            self.end = self.end.max(slot + 1);
         }
-        if let Some(next) = self.take_gap(range.end) {
-            range.end = next.end;
+        Some(slots)
+    }
+
+    /// Adds a user to a slot that has one.
+    pub(super) fn share(&mut self, slot: u32) {
+        *self.shared.entry(slot).or_default() += 1;
+    }
+
+    /// Removes one user of a slot.
+    pub(super) fn release(&mut self, slot: u32) {
+        match self.shared.entry(slot) {
+            Entry::Occupied(mut others) if *others.get() > 1 => *others.get_mut() -= 1,
+            Entry::Occupied(other) => {
+                other.remove();
+            }
+            Entry::Vacant(_) => {
+                self.free.insert(slot);
+                while self.free.last().is_some_and(|last| last + 1 == self.end) {
+                    self.free.pop_last();
+                    self.end -= 1;
+                }
+            }
         }
-        if range.end == self.end {
-            self.end = range.start;
-        } else {
-            self.add_gap(range);
-        }
     }
-
-    fn add_gap(&mut self, gap: Range<u64>) {
-        self.by_length[class(gap.end - gap.start)].insert(gap.start);
-        self.gaps.insert(gap.start, gap.end);
-    }
-
-    fn take_gap(&mut self, start: u64) -> Option<Range<u64>> {
-        let end = self.gaps.remove(&start)?;
-        self.by_length[class(end - start)].remove(&start);
-        Some(start..end)
-    }
-}
-
-/// Returns the index in `by_length` for a length.
-fn class(units: u64) -> usize {
-    units.clamp(1, BLOCK_UNITS as u64) as usize - 1
 }

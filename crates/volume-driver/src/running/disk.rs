@@ -90,7 +90,7 @@ impl RunningCopy {
         state.disk.log = None;
     }
 
-    /// Writes all queued batches with one sync.
+    /// Writes all queued batches in one commit.
     fn commit(self: Arc<Self>, mut log: CopyLog) {
         let mut state = self.state.lock();
         let batches = std::mem::take(&mut state.disk.batches);

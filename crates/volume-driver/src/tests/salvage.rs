@@ -4,12 +4,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use coracle_disk::volume::Salvage;
-use coracle_volume::Mount;
+use coracle_volume::copy::Limits;
+use coracle_volume::{Mount, WRITE_BYTES_MAX};
 
 use super::support::{A, Cluster, append, create, pattern, read};
 
-/// Longer than an empty log, and no multiple of a block.
+/// No multiple of a page, so that only a checkpoint moves the end to the file of blocks.
 const LENGTH: usize = 800_000;
+/// The offset of the first record of entries in a log.
+const FIRST_RECORD: usize = 1024;
 
 /// Returns the directory of a stopped copy whose file has been moved into a checkpoint.
 fn stopped_copy(cluster: &mut Cluster) -> PathBuf {
@@ -18,8 +21,9 @@ fn stopped_copy(cluster: &mut Cluster) -> PathBuf {
     drop(volume);
     let copy = cluster.copy_directories(A).remove(0);
     cluster.until("the data has left the log", |_| {
-        let length = |name| fs::metadata(copy.join(name)).unwrap().len() as usize;
-        (length("blocks") >= LENGTH && length("raft.log") < LENGTH).then_some(())
+        let stored = fs::metadata(copy.join("blocks")).unwrap().len() as usize;
+        let log = fs::read(copy.join("raft.log")).unwrap();
+        (stored >= LENGTH && log[FIRST_RECORD..].starts_with(&[0; 8])).then_some(())
     });
     let refused = Salvage::open(&copy).unwrap_err().to_string();
     assert!(refused.contains("is in use"), "{refused}");
@@ -48,6 +52,15 @@ fn check_nothing_is_lost(copy: &Path) {
 }
 
 #[test]
+fn a_checkpoint_leaves_a_large_write_where_the_log_has_put_it() {
+    let mut cluster = Cluster::start();
+    let blocks = fs::read(stopped_copy(&mut cluster).join("blocks")).unwrap();
+    let first_page = pattern(4096);
+    let places = blocks.chunks(4096).filter(|page| *page == first_page);
+    assert_eq!(places.count(), 1);
+}
+
+#[test]
 fn a_flipped_bit_in_every_file_of_a_copy_loses_nothing() {
     let mut cluster = Cluster::start();
     let copy = stopped_copy(&mut cluster);
@@ -64,6 +77,22 @@ fn blocks_are_found_without_their_index() {
     let copy = stopped_copy(&mut cluster);
     fs::remove_file(copy.join("index")).unwrap();
     check_nothing_is_lost(&copy);
+}
+
+#[test]
+fn a_large_write_is_read_from_the_log_unless_one_of_its_pages_has_more_than_a_flipped_bit() {
+    let mut cluster = Cluster::with_limits(Limits::default());
+    let volume = cluster.mount_on(A);
+    append(&*volume, create(&*volume), &pattern(LENGTH));
+    let copy = cluster.copy_directories(A).remove(0);
+    cluster.stop(A);
+    flip(&copy.join("blocks"), WRITE_BYTES_MAX + 10, 1);
+    check_nothing_is_lost(&copy);
+
+    flip(&copy.join("blocks"), WRITE_BYTES_MAX + 20, 0xff);
+    let files = Mount::new(Salvage::open(&copy).unwrap());
+    assert!(read(&files) == pattern(WRITE_BYTES_MAX));
+    assert!(files.backend().losses().lacks_end_of_log);
 }
 
 #[test]

@@ -41,6 +41,7 @@ pub(super) struct Cluster {
     observed: Observed,
     revision: Revision,
     directory: TempDir,
+    limits: Limits,
 }
 
 fn member(node: usize) -> MemberId {
@@ -49,6 +50,16 @@ fn member(node: usize) -> MemberId {
 
 impl Cluster {
     pub(super) fn start() -> Self {
+        Self::with_limits(Limits {
+            checkpoint_bytes: 256 << 10,
+            tail_entries: 0,
+            heartbeat: Duration::from_millis(50),
+            idle_time: Duration::from_millis(200),
+            ..Limits::default()
+        })
+    }
+
+    pub(super) fn with_limits(limits: Limits) -> Self {
         let mut cluster = Self {
             hosts: BTreeMap::new(),
             peers: Arc::default(),
@@ -56,6 +67,7 @@ impl Cluster {
             observed: Observed::default(),
             revision: Revision(1),
             directory: tempfile::tempdir().unwrap(),
+            limits,
         };
         for node in [A, B, C] {
             cluster.start_node(node);
@@ -77,13 +89,7 @@ impl Cluster {
             take_descriptors: |owner, count| {
                 Budget::new(Resource::counted("file descriptors"), 100).try_take(owner, count)
             },
-            limits: Limits {
-                checkpoint_bytes: 256 << 10,
-                tail_entries: 0,
-                heartbeat: Duration::from_millis(50),
-                idle_time: Duration::from_millis(200),
-                ..Limits::default()
-            },
+            limits: self.limits,
         });
         self.hosts.insert(node, host);
         self.set_ready(node, true);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coracle_base::{Instant, Now};
 use coracle_raft::{self as raft, PersistId};
 
-use super::task::{CheckpointError, Checkpointed, Snapshot, Work};
+use super::task::{Base, CheckpointError, Checkpointed, Snapshot, Work};
 use super::{REVIVAL_BATCH, Stage, VolumeCopy, WaitId};
 use crate::Tree;
 
@@ -23,6 +23,8 @@ const FAILURE_TIME: Duration = Duration::from_secs(15);
 pub(super) struct Checkpoints {
     /// The latest checkpoint. The committed and the working tree use only its blocks.
     stable: Snapshot,
+    /// The same checkpoint, if this copy has taken it since it started.
+    base: Option<Base>,
     /// The index and the data of the entries that were applied since then, and their size.
     entries: VecDeque<(u64, Bytes)>,
     backlog: usize,
@@ -45,6 +47,7 @@ impl Checkpoints {
     pub(super) fn new(now: Now, stable: Snapshot) -> Self {
         Self {
             stable,
+            base: None,
             entries: VecDeque::new(),
             backlog: 0,
             applied_at: now.mono,
@@ -173,7 +176,8 @@ impl VolumeCopy {
             let mut state = self.state.clone();
             state.header.incarnation = self.incarnation;
             let mark = self.applied;
-            self.start(Work::Checkpoint { mark, state });
+            let base = self.checkpoints.base.clone();
+            self.start(Work::Checkpoint { mark, state, base });
         }
         if self.is_due(self.discard_tail_at()) {
             self.checkpoints.has_tail = false;
@@ -211,6 +215,7 @@ impl VolumeCopy {
         let Checkpointed {
             snapshot,
             checkpoint,
+            base,
         } = match result {
             Ok(done) => done,
             Err(CheckpointError::Write) => return self.checkpoints.write_failed(self.now),
@@ -228,6 +233,7 @@ impl VolumeCopy {
         self.state.tree.rebase(&checkpoint);
         self.writer.rebase(&checkpoint);
         self.set_stable(snapshot);
+        self.checkpoints.base = Some(*base);
         self.extend_deadlines();
         if let Stage::Reviving(batch) = &self.stage {
             self.persist(REVIVAL_BATCH, batch.clone());
@@ -258,6 +264,7 @@ impl VolumeCopy {
             own.backlog -= data.len() + ENTRY_OVERHEAD;
         }
         own.is_requested &= !own.entries.is_empty();
+        own.base = None;
         own.has_tail = true;
         own.has_garbage = true;
         let previous = std::mem::replace(&mut own.stable, snapshot);

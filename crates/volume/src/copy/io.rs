@@ -23,8 +23,8 @@ pub struct Saved {
     /// The result of all durable [`Output::Persist`] batches. A log that is missing or damaged
     /// before its end must never be passed as an empty or shorter one: the copy is lost.
     pub log: Restored,
-    /// What [`Storage::save_snapshot`](super::Storage::save_snapshot) got for the mark that the log
-    /// points to, or `None` if that mark's index is zero.
+    /// The snapshot that [`Storage`](super::Storage) has saved for the mark that the log points to,
+    /// or `None` if that mark's index is zero.
     pub snapshot: Option<Bytes>,
 }
 

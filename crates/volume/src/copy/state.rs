@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::EntryError;
 use crate::placement::Roster;
-use crate::{Change, Checkpoint, Tree};
+use crate::tree::{Increment, SavedTree};
+use crate::{Change, Checkpoint, Operation, PAGE_BYTES, Tree};
 
 /// The format version of entries and snapshots.
 const FORMAT: u8 = 1;
@@ -41,6 +42,28 @@ impl Command {
         }
         bytes.into()
     }
+}
+
+/// Returns the ascending offsets in an entry at which it has a whole page of a file. Later
+/// checkpoints pass the same memory to [`Storage::write_block`](super::Storage::write_block), so a
+/// disk can store those pages once. The entry may be malformed.
+pub fn page_offsets(entry: &Bytes) -> Vec<usize> {
+    let mut offsets = Vec::new();
+    let mut rest = wire::strip_version(FORMAT, entry).unwrap_or_default();
+    let Ok(Command::Batch { .. }) = wire::take(&mut rest) else {
+        return offsets;
+    };
+    let mut changes = entry.slice_ref(rest);
+    while let Ok(change) = Change::take(&mut changes) {
+        if let Operation::Write { offset, bytes, .. } = change.operation {
+            // The data is the last field of a change.
+            let end = entry.len() - changes.len();
+            let unaligned = (offset.wrapping_neg() % PAGE_BYTES as u64) as usize;
+            let starts = (end - bytes.len() + unaligned..end).step_by(PAGE_BYTES);
+            offsets.extend(starts.filter(|start| start + PAGE_BYTES <= end));
+        }
+    }
+    offsets
 }
 
 /// What the log has established apart from the files.
@@ -101,11 +124,21 @@ impl State {
         bytes.into()
     }
 
+    /// Returns the bytes to append to the encoding of an earlier state.
+    pub(super) fn encode_increment(header: &Header, increment: &Increment) -> Vec<u8> {
+        wire::encode(&(header, increment))
+    }
+
+    /// Decodes a whole state that any number of increments follow.
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, WireError> {
         let mut rest = wire::strip_version(FORMAT, bytes)?;
-        Ok(Self {
-            header: wire::take(&mut rest)?,
-            tree: Tree::decode(rest)?,
-        })
+        let mut header = wire::take(&mut rest)?;
+        let mut saved = SavedTree::take(&mut rest)?;
+        while !rest.is_empty() {
+            header = wire::take(&mut rest)?;
+            saved.apply(wire::take(&mut rest)?);
+        }
+        let tree = saved.into_tree()?;
+        Ok(Self { header, tree })
     }
 }

@@ -6,9 +6,14 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use coracle_raft::SnapshotMark;
 
-use super::state::State;
+use super::state::{Header, State};
 use crate::placement::CopyId;
-use crate::{Block, BlockStore, Checkpoint, Digest, Tree};
+use crate::tree::Increment;
+use crate::{Block, BlockStore, Checkpoint, Digest, Piece, Tree};
+
+/// Something that is saved in increments is saved whole again once they have this many times the
+/// records that it needs. The cost of that is then proportional to the changes since the last time.
+pub const SAVED_RECORDS_FACTOR: usize = 2;
 
 /// A write failed, for example because the disk is full. The driver logs the cause, and the copy
 /// tries again later.
@@ -22,7 +27,15 @@ pub trait Storage {
     fn read_block(&self, block: Block) -> Option<Bytes>;
 
     /// Stores a block. If the store already has it, that one is damaged and must be replaced.
-    fn write_block(&mut self, block: Block, bytes: Bytes) -> Result<(), WriteFailed>;
+    ///
+    /// Unless `sources` is empty, the bytes are its concatenation, and its stored blocks have just
+    /// been verified. The store need not write again what it already has of them.
+    fn write_block(
+        &mut self,
+        block: Block,
+        bytes: Bytes,
+        sources: &[Piece],
+    ) -> Result<(), WriteFailed>;
 
     /// Makes every readable block durable, also those from before a restart.
     fn sync_blocks(&mut self) -> Result<(), WriteFailed>;
@@ -31,8 +44,18 @@ pub trait Storage {
     /// point to them.
     fn save_snapshot(&mut self, mark: SnapshotMark, bytes: &[u8]) -> Result<(), WriteFailed>;
 
-    /// Deletes all blocks and snapshots except these.
-    fn retain(&mut self, blocks: &BTreeSet<Block>, snapshot: SnapshotMark);
+    /// Like [`Self::save_snapshot`], for the bytes of the snapshot `base` followed by `increment`.
+    /// Returns `None` if `base` is gone or unreadable.
+    fn extend_snapshot(
+        &mut self,
+        base: SnapshotMark,
+        mark: SnapshotMark,
+        increment: &[u8],
+    ) -> Option<Result<(), WriteFailed>>;
+
+    /// Deletes all blocks except those of these trees, and all snapshots except this one. See
+    /// [`NeededBlocks`](crate::NeededBlocks).
+    fn retain(&mut self, trees: &[Tree], snapshot: SnapshotMark);
 }
 
 /// A piece of work for [`Storage`].
@@ -50,11 +73,21 @@ pub(super) struct Snapshot {
     pub(super) state: State,
 }
 
+/// A saved checkpoint, of which the next one may be an increment.
+#[derive(Clone, Debug)]
+pub(super) struct Base {
+    mark: SnapshotMark,
+    tree: Tree,
+    /// The records that it has on disk, including those that its increments have replaced.
+    records: usize,
+}
+
 #[derive(Debug)]
 pub(super) enum Work {
     Checkpoint {
         mark: SnapshotMark,
         state: State,
+        base: Option<Base>,
     },
     /// Deletes the blocks that none of the trees needs.
     Collect {
@@ -123,6 +156,7 @@ pub(super) enum Outcome {
 pub(super) struct Checkpointed {
     pub(super) snapshot: Snapshot,
     pub(super) checkpoint: Checkpoint,
+    pub(super) base: Box<Base>,
 }
 
 #[derive(Debug)]
@@ -154,12 +188,11 @@ impl Task {
     pub fn run(self, storage: &mut impl Storage) -> TaskOutcome {
         let mut storage = Checked(storage);
         let outcome = match *self.0 {
-            Work::Checkpoint { mark, state } => {
-                Outcome::Checkpointed(storage.checkpoint(mark, state))
+            Work::Checkpoint { mark, state, base } => {
+                Outcome::Checkpointed(storage.checkpoint(mark, state, base))
             }
             Work::Collect { trees, snapshot } => {
-                let blocks = trees.iter().flat_map(Tree::blocks).collect();
-                storage.0.retain(&blocks, snapshot);
+                storage.0.retain(&trees, snapshot);
                 Outcome::Collected
             }
             Work::Encode(Snapshot { mark, state }) => {
@@ -186,7 +219,7 @@ impl Task {
                 bytes,
                 is_repair,
             } => {
-                let mut result = storage.store(block, bytes);
+                let mut result = storage.store(block, bytes, &[]);
                 if is_repair {
                     result = result.and_then(|()| storage.0.sync_blocks());
                 }
@@ -235,7 +268,7 @@ impl<S: Storage> Checked<'_, S> {
 
     /// Never rewrites an intact block, because a power cut could tear it. Several copies may supply
     /// the same one.
-    fn store(&mut self, block: Block, bytes: Bytes) -> Result<(), WriteFailed> {
+    fn store(&mut self, block: Block, bytes: Bytes, sources: &[Piece]) -> Result<(), WriteFailed> {
         if self
             .0
             .read_block(block)
@@ -243,21 +276,53 @@ impl<S: Storage> Checked<'_, S> {
         {
             return Ok(());
         }
-        self.0.write_block(block, bytes)
+        self.0.write_block(block, bytes, sources)
     }
 
     fn checkpoint(
         &mut self,
         mark: SnapshotMark,
         mut state: State,
+        base: Option<Base>,
     ) -> Result<Checkpointed, CheckpointError> {
         let checkpoint = state.tree.checkpoint(self)?;
-        self.save(mark, &State::encode(&state.header, &checkpoint))?;
-        state.tree = checkpoint.tree().clone();
+        self.0.sync_blocks()?;
+        let records = self.save_checkpoint(mark, &state.header, &checkpoint, base)?;
+        let tree = checkpoint.tree().clone();
+        state.tree = tree.clone();
         Ok(Checkpointed {
             snapshot: Snapshot { mark, state },
             checkpoint,
+            base: Box::new(Base {
+                mark,
+                tree,
+                records,
+            }),
         })
+    }
+
+    /// Saves an increment or the whole state, and returns the records that the result has on disk.
+    fn save_checkpoint(
+        &mut self,
+        mark: SnapshotMark,
+        header: &Header,
+        checkpoint: &Checkpoint,
+        base: Option<Base>,
+    ) -> Result<usize, WriteFailed> {
+        let tree = checkpoint.tree();
+        if let Some(base) = base {
+            let increment = Increment::between(&base.tree, tree);
+            let records = base.records + increment.records();
+            if records <= SAVED_RECORDS_FACTOR * tree.records() {
+                let bytes = State::encode_increment(header, &increment);
+                if let Some(saved) = self.0.extend_snapshot(base.mark, mark, &bytes) {
+                    return saved.map(|()| records);
+                }
+            }
+        }
+        self.0
+            .save_snapshot(mark, &State::encode(header, checkpoint))?;
+        Ok(tree.records())
     }
 
     fn save(&mut self, mark: SnapshotMark, bytes: &[u8]) -> Result<(), WriteFailed> {
@@ -286,7 +351,12 @@ impl<S: Storage> BlockStore for Checked<'_, S> {
         Ok(())
     }
 
-    fn write(&mut self, block: Block, bytes: Bytes) -> Result<(), CheckpointError> {
-        Ok(self.store(block, bytes)?)
+    fn write(
+        &mut self,
+        block: Block,
+        bytes: Bytes,
+        sources: &[Piece],
+    ) -> Result<(), CheckpointError> {
+        Ok(self.store(block, bytes, sources)?)
     }
 }

@@ -9,6 +9,7 @@ use super::*;
 use crate::placement::{PlacedCopy, StoreId};
 use crate::{
     BLOCK_BYTES, Block, FileError, InodeId, NewInode, OpenError, Operation, OwnedName, Permissions,
+    Piece,
 };
 
 const FILE: InodeId = InodeId(2);
@@ -29,7 +30,7 @@ impl Storage for Disk {
         self.blocks.get(&block).cloned()
     }
 
-    fn write_block(&mut self, block: Block, bytes: Bytes) -> Result<(), WriteFailed> {
+    fn write_block(&mut self, block: Block, bytes: Bytes, _: &[Piece]) -> Result<(), WriteFailed> {
         self.block_writes += 1;
         self.blocks.insert(block, bytes);
         Ok(())
@@ -43,7 +44,17 @@ impl Storage for Disk {
         Ok(())
     }
 
-    fn retain(&mut self, blocks: &BTreeSet<Block>, _: SnapshotMark) {
+    fn extend_snapshot(
+        &mut self,
+        _: SnapshotMark,
+        _: SnapshotMark,
+        _: &[u8],
+    ) -> Option<Result<(), WriteFailed>> {
+        Some(Ok(()))
+    }
+
+    fn retain(&mut self, trees: &[Tree], _: SnapshotMark) {
+        let blocks: BTreeSet<Block> = trees.iter().flat_map(Tree::blocks).collect();
         self.blocks.retain(|block, _| blocks.contains(block));
     }
 }

@@ -35,9 +35,12 @@ impl Tree {
     pub fn checkpoint<S: BlockStore>(&self, store: &mut S) -> Result<Checkpoint, S::Error> {
         let mut merged = Vec::with_capacity(self.changed_blocks());
         for (&position, changed) in &self.contents.changed {
-            let bytes = self.merge(position, changed.length, store)?;
+            let mut pieces = Vec::new();
+            self.contents
+                .read_block(position, 0..changed.length, &mut pieces);
+            let bytes = Self::merge(&pieces, store)?;
             let block = Block::of(&bytes);
-            store.write(block, bytes)?;
+            store.write(block, bytes, &pieces)?;
             merged.push(Merged { position, block });
         }
         let mut tree = self.clone();
@@ -75,17 +78,11 @@ impl Tree {
     }
 
     /// Returns the contents of a changed block.
-    fn merge<S: BlockStore>(
-        &self,
-        position: Position,
-        length: usize,
-        store: &S,
-    ) -> Result<Bytes, S::Error> {
-        let mut pieces = Vec::new();
-        self.contents.read_block(position, 0..length, &mut pieces);
-        if let [Piece::Memory(bytes)] = &pieces[..] {
+    fn merge<S: BlockStore>(pieces: &[Piece], store: &S) -> Result<Bytes, S::Error> {
+        if let [Piece::Memory(bytes)] = pieces {
             return Ok(bytes.clone());
         }
+        let length: usize = pieces.iter().map(Piece::length).sum();
         let mut bytes = vec![0; length];
         // One read of the stored block fills all the gaps between the patches.
         let stored = pieces.iter().find_map(|piece| match piece {
@@ -95,7 +92,7 @@ impl Tree {
         if let Some(block) = stored {
             store.read(block, 0, &mut bytes[..length.min(block.length as usize)])?;
         }
-        let Ok(_) = Piece::assemble(&pieces, &mut bytes, |_, _, _| Ok::<_, Infallible>(()));
+        let Ok(_) = Piece::assemble(pieces, &mut bytes, |_, _, _| Ok::<_, Infallible>(()));
         Ok(bytes.into())
     }
 }
@@ -122,7 +119,7 @@ impl<S: BlockStore> BlockStore for Discarding<'_, S> {
         self.0.read(block, offset, buffer)
     }
 
-    fn write(&mut self, _: Block, _: Bytes) -> Result<(), S::Error> {
+    fn write(&mut self, _: Block, _: Bytes, _: &[Piece]) -> Result<(), S::Error> {
         Ok(())
     }
 }

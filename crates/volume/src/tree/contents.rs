@@ -9,10 +9,7 @@ use bytes::Bytes;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use crate::{BLOCK_BYTES, Block, InodeId};
-
-/// Usage is counted in multiples of this many bytes, as a copy's disk allocates them.
-const ALLOCATION_BYTES: usize = 4 << 10;
+use crate::{BLOCK_BYTES, Block, InodeId, PAGE_BYTES};
 
 /// A part of a file, and where to find it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -292,7 +289,7 @@ impl Patch {
 
 /// Returns the usage of a block or a symbolic link of this length.
 pub(super) fn allocation(length: usize) -> u64 {
-    length.next_multiple_of(ALLOCATION_BYTES) as u64
+    length.next_multiple_of(PAGE_BYTES) as u64
 }
 
 /// Appends the pieces of a range that no patch covers.

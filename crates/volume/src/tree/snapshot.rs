@@ -8,6 +8,7 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use super::contents::{Contents, Position, allocation};
+use super::difference::{Difference, differences};
 use super::{Body, FILE_BYTES_MAX, INODES_MAX, Inode, Tree, check_mode, check_name, check_target};
 use crate::{BLOCK_BYTES, Block, InodeId, OwnedName};
 
@@ -15,7 +16,7 @@ use crate::{BLOCK_BYTES, Block, InodeId, OwnedName};
 const FORMAT: u8 = 1;
 
 #[derive(Serialize, Deserialize)]
-struct Snapshot {
+pub(crate) struct SavedTree {
     version: u64,
     next_inode: InodeId,
     inodes: BTreeMap<InodeId, Inode>,
@@ -23,9 +24,37 @@ struct Snapshot {
     blocks: BTreeMap<Position, Block>,
 }
 
+/// What turns the tree of one checkpoint into that of a later one.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Increment {
+    version: u64,
+    next_inode: InodeId,
+    inodes: Vec<Difference<InodeId, Inode>>,
+    names: Vec<Difference<OwnedName, InodeId>>,
+    blocks: Vec<Difference<Position, Block>>,
+}
+
+impl Increment {
+    /// Compares two trees that have no changed blocks.
+    pub(crate) fn between(earlier: &Tree, later: &Tree) -> Self {
+        Self {
+            version: later.version,
+            next_inode: later.next_inode,
+            inodes: differences(&earlier.inodes, &later.inodes).collect(),
+            names: differences(&earlier.names, &later.names).collect(),
+            blocks: differences(&earlier.contents.stored, &later.contents.stored).collect(),
+        }
+    }
+
+    /// See [`Tree::records`]. The numbers count as one, so that empty increments add up too.
+    pub(crate) fn records(&self) -> usize {
+        1 + self.inodes.len() + self.names.len() + self.blocks.len()
+    }
+}
+
 /// Encodes a tree that has no changed blocks.
 pub(super) fn encode(tree: &Tree) -> Vec<u8> {
-    let snapshot = Snapshot {
+    let snapshot = SavedTree {
         version: tree.version,
         next_inode: tree.next_inode,
         inodes: tree.inodes.clone().into_iter().collect(),
@@ -43,35 +72,58 @@ impl Tree {
     /// Fails if the bytes are malformed, have another format version, or describe a tree that no
     /// sequence of changes can produce.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        let mut snapshot: Snapshot = wire::decode(wire::strip_version(FORMAT, bytes)?)?;
-        if snapshot.inodes.len().max(snapshot.names.len()) as u64 > INODES_MAX {
+        wire::decode::<SavedTree>(wire::strip_version(FORMAT, bytes)?)?.into_tree()
+    }
+
+    /// Returns the number of inodes, names and blocks, as a measure of a snapshot's size.
+    pub(crate) fn records(&self) -> usize {
+        self.inodes.len() + self.names.len() + self.contents.stored.len()
+    }
+}
+
+impl SavedTree {
+    /// Decodes a tree from the front of `bytes`, and advances past it.
+    pub(crate) fn take(bytes: &mut &[u8]) -> Result<Self, WireError> {
+        *bytes = wire::strip_version(FORMAT, bytes)?;
+        wire::take(bytes)
+    }
+
+    pub(crate) fn apply(&mut self, increment: Increment) {
+        self.version = increment.version;
+        self.next_inode = increment.next_inode;
+        Difference::apply_all(increment.inodes, &mut self.inodes);
+        Difference::apply_all(increment.names, &mut self.names);
+        Difference::apply_all(increment.blocks, &mut self.blocks);
+    }
+
+    /// Checks the invariants, and restores what the encoding leaves out.
+    pub(crate) fn into_tree(mut self) -> Result<Tree, WireError> {
+        if self.inodes.len().max(self.names.len()) as u64 > INODES_MAX {
             return Err("it has too many files".into());
         }
-        snapshot.check_inodes()?;
-        snapshot.count_links()?;
-        snapshot.count_blocks()?;
-        let orphans: OrdSet<InodeId> = snapshot
+        self.check_inodes()?;
+        self.count_links()?;
+        self.count_blocks()?;
+        let orphans: OrdSet<InodeId> = self
             .inodes
             .iter()
             .filter(|(_, inode)| inode.links == 0)
             .map(|(id, _)| *id)
             .collect();
-        Ok(Self {
-            used: snapshot.inodes.values().map(|inode| inode.allocated).sum(),
-            inodes: snapshot.inodes.into_iter().collect(),
-            names: snapshot.names.into_iter().collect(),
+        Ok(Tree {
+            used: self.inodes.values().map(|inode| inode.allocated).sum(),
+            inodes: self.inodes.into_iter().collect(),
+            names: self.names.into_iter().collect(),
             contents: Contents {
-                stored: snapshot.blocks.into_iter().collect(),
+                stored: self.blocks.into_iter().collect(),
                 changed: OrdMap::new(),
             },
             orphans,
-            next_inode: snapshot.next_inode,
-            version: snapshot.version,
+            next_inode: self.next_inode,
+            version: self.version,
         })
     }
-}
 
-impl Snapshot {
     fn check_inodes(&mut self) -> Result<(), WireError> {
         for (id, inode) in &mut self.inodes {
             let has_valid_body = match &inode.body {

@@ -322,6 +322,53 @@ fn hostile_changes_and_snapshots_leave_a_tree_that_its_own_snapshot_reproduces()
 }
 
 #[test]
+fn increments_and_the_needed_blocks_follow_a_tree_through_its_checkpoints() {
+    for seed in 0..4 {
+        let mut rng = Rng::seeded(seed);
+        let mut blocks = Blocks::new();
+        let mut tree = Tree::new();
+        let file = create(&mut tree, "large");
+        let first = tree.checkpoint(&mut blocks).unwrap().encode();
+        let mut saved = SavedTree::take(&mut &first[..]).unwrap();
+        let mut history = vec![tree.clone()];
+        let mut needed = NeededBlocks::default();
+        let mut before = BTreeSet::new();
+        for _ in 0..60 {
+            // The maps get several levels, of which a checkpoint changes little or much.
+            for _ in 0..1 << rng.below(9) {
+                let offset = rng.below(3_000) * BLOCK;
+                let operation = match rng.below(4) {
+                    0 => any_operation(&mut rng, &tree),
+                    _ => write(file, offset, rng.below(2_000).to_string()),
+                };
+                let _ = run(&mut tree, operation);
+            }
+            let checkpoint = tree.checkpoint(&mut blocks).unwrap();
+            tree.rebase(&checkpoint);
+            let increment = Increment::between(history.last().unwrap(), checkpoint.tree());
+            saved.apply(wire::decode(&wire::encode(&increment)).unwrap());
+            assert!(
+                checkpoint.encode().ends_with(&wire::encode(&saved)),
+                "seed {seed}"
+            );
+            history.push(checkpoint.tree().clone());
+
+            let pinned = &history[rng.below(history.len() as u64) as usize];
+            let dropped = needed.update(&[checkpoint.tree().clone(), pinned.clone()]);
+            let after = &tree.blocks() | &pinned.blocks();
+            assert_eq!(dropped, &before - &after, "seed {seed}");
+            assert!(
+                blocks
+                    .keys()
+                    .filter(|block| needed.contains(**block))
+                    .eq(&after)
+            );
+            before = after;
+        }
+    }
+}
+
+#[test]
 fn a_decoded_write_shares_its_data_with_the_entry() {
     let mut tree = Tree::new();
     let file = create(&mut tree, "a");
