@@ -6,7 +6,7 @@
 //! (or network-proxy, network-dns, network-services), containers (or containers-start,
 //! containers-many, containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-ingress,
 //! wasm-files, wasm-density, wasm-cpu, wasm-hostile, wasm-shares, wasm-from-zero), volumes (or
-//! volumes-idle, volumes-files, volumes-commits); all of them without an argument.
+//! volumes-idle, volumes-files, volumes-costs, volumes-commits); all of them without an argument.
 //!
 //! The part languages (or one example, as in languages-python) measures a given binary,
 //! and runs only when it is named. The parts compare, compare-guests and dev measure two given

@@ -1,5 +1,5 @@
 //! Replicated volumes on three members in three processes: a large file beside a `local` claim,
-//! SQLite's commits beside etcd's writes, and the memory of idle volumes.
+//! the costs of writes, SQLite's commits beside etcd's writes, and the memory of idle volumes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -23,15 +23,23 @@ use crate::wasm::serving::{NODE_PORTS, serve_pod};
 use crate::{Report, Target};
 
 /// The parts of this bench; `volumes` selects all.
-pub const PARTS: [&str; 3] = ["volumes-idle", "volumes-files", "volumes-commits"];
+pub const PARTS: [&str; 4] = [
+    "volumes-idle",
+    "volumes-files",
+    "volumes-costs",
+    "volumes-commits",
+];
 
 const FILES_IMAGE: &str = "example.com/files:1";
+const WRITES_IMAGE: &str = "example.com/writes:1";
 const SQLITE_IMAGE: &str = "example.com/sqlite:1";
 const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 const FILE_MIB: u32 = 1024;
 const IDLE_VOLUMES: usize = 100;
 /// Idle threads exit after ten seconds, and the allocator then releases their memory.
 const MEMORY_RELEASE: Duration = Duration::from_secs(15);
+/// An unchanged volume takes its last checkpoint after 30 seconds.
+const LAST_CHECKPOINT: Duration = Duration::from_secs(35);
 
 /// Runs the selected parts, each on a new cluster. `target` is where the guests are built.
 pub async fn measure(
@@ -44,8 +52,13 @@ pub async fn measure(
         built.map(|directory| directory.join("examples"))
     };
     let files = examples("benches/guests")?.join("files.wasm");
+    let writes = files.with_file_name("writes.wasm");
     let sqlite = examples("tests/guests")?.join("sqlite.wasm");
-    let images = vec![(FILES_IMAGE.into(), files), (SQLITE_IMAGE.into(), sqlite)];
+    let images = vec![
+        (FILES_IMAGE.into(), files),
+        (WRITES_IMAGE.into(), writes),
+        (SQLITE_IMAGE.into(), sqlite),
+    ];
     let extras = [0, 1, 2].map(|number| Extras {
         node_ports: number == 0,
         wasm: Some(WasmNode {
@@ -60,6 +73,7 @@ pub async fn measure(
         match part {
             "volumes-idle" => idle(report, &members[0]).await?,
             "volumes-files" => large_file(report, &members[0].api()).await?,
+            "volumes-costs" => costs(report, &members).await?,
             _ => commits(report, &members[0], directory.path()).await?,
         }
     }
@@ -135,29 +149,119 @@ async fn large_file(report: &mut Report, api: &Api) -> anyhow::Result<()> {
 /// Runs the guest `files` on a new claim of a StorageClass.
 async fn file_times(api: &Api, class: &str) -> anyhow::Result<FileTimes> {
     api.json("POST", CLAIMS, &claim(class, class)).await?;
-    let container = json!({
-        "name": "main", "image": FILES_IMAGE, "args": ["/data/file", FILE_MIB.to_string()],
-        "volumeMounts": [{"name": "data", "mountPath": "/data"}],
-    });
+    let container = json!({"image": FILES_IMAGE, "args": ["/data/file", FILE_MIB.to_string()]});
+    let log = run_pod(api, class, class, container).await?;
+    Ok(serde_json::from_slice(&log)?)
+}
+
+/// Runs a container to its end with a claim at `/data`, and returns its log.
+async fn run_pod(
+    api: &Api,
+    name: &str,
+    claim: &str,
+    mut container: Value,
+) -> anyhow::Result<Bytes> {
+    container["name"] = json!("main");
+    container["volumeMounts"] = json!([{"name": "data", "mountPath": "/data"}]);
     let pod = json!({
-        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": class},
+        "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
         "spec": {
             "restartPolicy": "Never", "containers": [container],
-            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": class}}],
+            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}],
         },
     });
     api.json("POST", PODS, &pod).await?;
-    let mut watch = api.watch(PODS, Some(class)).await?;
-    while !matches!(
-        watch.next().await?["status"]["phase"].as_str(),
-        Some("Succeeded" | "Failed")
-    ) {}
-    let path = format!("{PODS}/{class}/log");
+    let mut watch = api.watch(PODS, Some(name)).await?;
+    let has_failed = loop {
+        match watch.next().await?["status"]["phase"].as_str() {
+            Some("Succeeded") => break false,
+            Some("Failed") => break true,
+            _ => {}
+        }
+    };
+    let path = format!("{PODS}/{name}/log");
     let log = api.bytes("GET", &path, &Value::Null).await?;
-    match serde_json::from_slice(&log) {
-        Ok(times) => Ok(times),
-        Err(_) => bail!("the guest failed: {}", String::from_utf8_lossy(&log)),
+    if has_failed {
+        bail!("the guest failed: {}", String::from_utf8_lossy(&log));
     }
+    Ok(log)
+}
+
+/// What all members have used together.
+struct Cost {
+    cpu_seconds: f64,
+    written_bytes: f64,
+}
+
+impl Cost {
+    fn so_far(members: &[Member]) -> anyhow::Result<Self> {
+        let mut cost = Self {
+            cpu_seconds: 0.0,
+            written_bytes: 0.0,
+        };
+        for member in members {
+            cost.cpu_seconds += member.cpu()?.as_secs_f64();
+            cost.written_bytes += member.written()? as f64;
+        }
+        Ok(cost)
+    }
+
+    /// Runs a workload of the guest `writes`. The CPU time is that until its pod ends, so that idle
+    /// members do not dilute it. The bytes include the last checkpoint.
+    async fn of(members: &[Member], class: &str, workload: &str) -> anyhow::Result<Self> {
+        let container = json!({"image": WRITES_IMAGE, "args": ["/data/file", workload]});
+        let name = format!("{class}-{workload}");
+        let before = Self::so_far(members)?;
+        run_pod(&members[0].api(), &name, class, container).await?;
+        let cpu_seconds = Self::so_far(members)?.cpu_seconds - before.cpu_seconds;
+        if class == "replicated" {
+            tokio::time::sleep(LAST_CHECKPOINT).await;
+        }
+        let written_bytes = Self::so_far(members)?.written_bytes - before.written_bytes;
+        Ok(Self {
+            cpu_seconds,
+            written_bytes,
+        })
+    }
+}
+
+async fn costs(report: &mut Report, members: &[Member]) -> anyhow::Result<()> {
+    let api = members[0].api();
+    for class in ["local", "replicated"] {
+        api.json("POST", CLAIMS, &claim(class, class)).await?;
+        // This creates the volume and compiles the guest.
+        Cost::of(members, class, "nothing").await?;
+    }
+    let large = Cost::of(members, "replicated", "large").await?;
+    let scattered = Cost::of(members, "replicated", "scattered").await?;
+    let syncs = Cost::of(members, "replicated", "syncs").await?;
+    let local_large = Cost::of(members, "local", "large").await?;
+    let local_syncs = Cost::of(members, "local", "syncs").await?;
+    let per_copy = |cost: &Cost| cost.written_bytes / members.len() as f64;
+    let mut row = |what: &str, ratio: f64, ratio_max: f64| {
+        report.figure(what, ratio, "times", Target::AtMost(ratio_max));
+    };
+    row(
+        "bytes that a copy writes for 256 MiB",
+        per_copy(&large) / f64::from(256 << 20),
+        1.2,
+    );
+    row(
+        "  for 10,000 scattered pages",
+        per_copy(&scattered) / f64::from(10_000 * 4096),
+        4.0,
+    );
+    row(
+        "CPU time for 256 MiB, beside a local claim",
+        large.cpu_seconds / local_large.cpu_seconds,
+        6.0,
+    );
+    row(
+        "  for 2,000 small syncs",
+        syncs.cpu_seconds / local_syncs.cpu_seconds,
+        4.5,
+    );
+    Ok(())
 }
 
 /// A number of clients, their writes, and the least ratio to etcd's rate.
