@@ -97,6 +97,8 @@ pub struct ControlPlane {
     raft: raft::Member,
     store: Store,
     view: View,
+    /// The revision of the state that precedes the log, in which a leader has nothing to do.
+    at_rest: Option<Revision>,
     rng: Rng,
     leader: Option<Leader>,
     /// The term that this member leads, set at election. `leader` is set only once the term's first
@@ -147,13 +149,13 @@ pub struct ControlPlane {
 impl ControlPlane {
     /// A new or restored member.
     pub fn new(now: Now, options: ControlPlaneOptions, restored: Option<Restored>) -> Self {
-        Self::starting_from(Store::new(options.store.clone()), now, options, restored)
+        Self::starting_from(None, now, options, restored)
     }
 
     /// Like [`Self::new`], with a state that precedes the log's first entry. Every member of the
-    /// cluster must get the same one at every start.
+    /// cluster must get the same one at every start. It must leave a leader nothing to do.
     pub fn starting_from(
-        initial: Store,
+        initial: Option<Store>,
         now: Now,
         options: ControlPlaneOptions,
         restored: Option<Restored>,
@@ -175,7 +177,9 @@ impl ControlPlane {
             .as_ref()
             .map(|log| log.snapshot.membership.kind_of(options.raft.id));
         let was_in_group = known.is_some_and(|kind| kind != raft::MemberKind::Outside);
-        let store = store.unwrap_or(initial);
+        let at_rest = initial.as_ref().map(|initial| initial.view().revision());
+        let store = store.or(initial);
+        let store = store.unwrap_or_else(|| Store::new(options.store.clone()));
         let view = store.view();
         let last_time = view.time();
         let raft = raft::Member::new(now, options.raft.clone(), log, rng.fork());
@@ -184,6 +188,7 @@ impl ControlPlane {
             raft,
             view,
             store,
+            at_rest,
             rng,
             leader: None,
             leading: None,
@@ -704,15 +709,17 @@ impl ControlPlane {
             &self.options.server,
             &mut self.rng,
         ));
-        let leader = Leader::new(
+        let mut leader = Leader::new(
             manager,
             &self.view,
             self.options.raft.id,
             Arc::clone(&self.options.server),
             self.rng.fork(),
             self.next_action,
-            now,
         );
+        if self.at_rest != Some(self.view.revision()) {
+            leader.resync(&self.view, now);
+        }
         self.leader = Some(leader);
         // A new leader has everything that was committed before its term.
         self.current = true;

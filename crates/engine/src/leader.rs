@@ -39,13 +39,13 @@ const INPUTS_PER_SLICE: usize = 64;
 /// The scheduler's name in its Events.
 const SCHEDULER: &str = "default-scheduler";
 /// The name under which the control plane itself creates the bootstrap objects.
-pub(crate) const SERVER: &str = "system:apiserver";
+const SERVER: &str = "system:apiserver";
 /// The field managers of the controllers and the scheduler, as Kubernetes names them.
 const MANAGER: &str = "kube-controller-manager";
 const SCHEDULER_MANAGER: &str = "kube-scheduler";
 const SERVER_MANAGER: &str = "kube-apiserver";
 /// The only Kubernetes controller that writes under its own field manager.
-pub(crate) const ROLE_AGGREGATION: &str = "clusterrole-aggregation-controller";
+const ROLE_AGGREGATION: &str = "clusterrole-aggregation-controller";
 
 /// The most requests that the leader has in flight. Further decisions wait for a later step.
 const ACTIONS_IN_FLIGHT_MAX: usize = 2048;
@@ -139,8 +139,7 @@ pub(crate) struct Leader {
 }
 
 impl Leader {
-    /// Creates a leader, which starts by reconciling every object. `first_action` keeps its IDs
-    /// distinct from those of an earlier term.
+    /// Creates a leader. `first_action` keeps its IDs distinct from those of an earlier term.
     pub(crate) fn new(
         manager: Manager,
         view: &View,
@@ -148,7 +147,6 @@ impl Leader {
         options: Arc<ServerOptions>,
         rng: Rng,
         first_action: u64,
-        now: Now,
     ) -> Self {
         let mut leader = Self {
             manager,
@@ -171,13 +169,17 @@ impl Leader {
             inputs_first: 0,
             out: Vec::new(),
         };
-        leader.manager.resync(view);
         if leader.options.components.controllers {
             leader.scheduler.resync();
         }
-        let missing = bootstrap::missing(view, &leader.options);
-        leader.bootstrap(missing.into(), now);
         leader
+    }
+
+    /// Begins to reconcile every object, and to create the default objects that are missing.
+    pub(crate) fn resync(&mut self, view: &View, now: Now) {
+        self.manager.resync(view);
+        let missing = bootstrap::missing(view, &self.options);
+        self.bootstrap(missing.into(), now);
     }
 
     /// Creates the default objects that a higher feature level of the cluster allows.
@@ -614,7 +616,7 @@ fn status(pod: &ObjectKey, patch: Value) -> Action {
 }
 
 /// Builds the request for an action of a controller, or of the control plane itself.
-pub(crate) fn request_of(registry: &Registry, user: &str, action: Action) -> Option<Request> {
+fn request_of(registry: &Registry, user: &str, action: Action) -> Option<Request> {
     let account = if user == SERVER {
         UserInfo::admin(SERVER)
     } else {

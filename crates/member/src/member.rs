@@ -498,7 +498,7 @@ impl Member {
                 (Disk::None, None)
             }
         };
-        let initial = start::initial_store(&process.settings, store.clone());
+        let initial = start::initial_store(&process.settings, &options);
         let plane =
             ControlPlane::starting_from(initial, process.clock.now(), plane_options, restored);
         let (replica, publisher) = Replica::new(

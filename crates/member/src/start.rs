@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::ObjectKey;
 use coracle_api::resources::{CLUSTER_ROLE_BINDINGS, NAMESPACES, NODES, SERVICES};
-use coracle_base::{Rng, Timestamp};
+use coracle_apiserver::ServerOptions;
+use coracle_base::Rng;
 use coracle_credentials::identity::Identity;
 use coracle_credentials::keyring::Keyring;
 use coracle_credentials::tls::random_token;
 use coracle_disk::{DataDirectory, Life, has_log};
 use coracle_engine::settings::ChangeSettings;
-use coracle_engine::{MemberRecord, prebuilt_state, small_members};
+use coracle_engine::{FEATURE_LEVEL, MemberRecord, PREBUILT_AT, prebuilt_store, small_members};
 use coracle_network::faults::NetworkFaults;
 #[cfg(all(feature = "daemon", target_os = "linux"))]
 use coracle_network::host_network::Privileged;
@@ -26,7 +27,7 @@ use coracle_runtime::activity::ActivityFeed;
 use coracle_sandbox::virtual_disk::VirtualDisks;
 use coracle_server::audit::AuditLog;
 use coracle_server::http;
-use coracle_store::{Store, StoreOptions, View};
+use coracle_store::{Store, View};
 use futures_util::future::{BoxFuture, join_all};
 use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpListener;
@@ -57,8 +58,6 @@ const START_WAIT: Duration = Duration::from_secs(30);
 const ORDERS_MAX: usize = 16;
 /// The maximum number of members. More would not help, because each write waits for a majority.
 const MEMBERS_MAX: u64 = 7;
-/// The wall time at which virtual time begins, the same in every run: 2026-01-01T00:00:00Z.
-const VIRTUAL_START: Timestamp = Timestamp::from_secs(1_767_225_600);
 
 /// The members' listening sockets, with their addresses.
 type Listeners = BTreeMap<MemberId, (TcpListener, SocketAddr)>;
@@ -135,7 +134,7 @@ pub fn start(mut options: ClusterConfig) -> BoxFuture<'static, Result<Arc<Member
         options.follow_pod_range(identity.pod_range)?;
         let clock = match options.clock {
             ClusterClock::System => Clock::system(),
-            ClusterClock::Virtual => Clock::virtual_from(VIRTUAL_START),
+            ClusterClock::Virtual => Clock::virtual_from(PREBUILT_AT),
         };
         let rng = Rng::seeded(seed);
         let addresses = listeners
@@ -236,15 +235,11 @@ async fn start_members(
     Ok(cluster)
 }
 
-/// Returns the state that precedes the log. Under virtual time it has most default objects, because
-/// such a cluster has no member in another process and no log that another version could read.
-pub(crate) fn initial_store(options: &ClusterConfig, store: StoreOptions) -> Store {
-    static PREBUILT: LazyLock<Vec<u8>> = LazyLock::new(|| prebuilt_state(VIRTUAL_START).snapshot());
-    if options.clock == ClusterClock::Virtual && options.stand_in.is_none() {
-        Store::restore(store, &PREBUILT).expect("this process encoded it")
-    } else {
-        Store::new(store)
-    }
+/// Returns the state that precedes the log. Only a cluster under virtual time has one, because it
+/// has no member in another process and no log that another version could read.
+pub(crate) fn initial_store(options: &ClusterConfig, server: &ServerOptions) -> Option<Store> {
+    let has_defaults = options.stand_in.is_none() && options.level() == FEATURE_LEVEL;
+    (options.clock == ClusterClock::Virtual && has_defaults).then(|| prebuilt_store(server))
 }
 
 /// Starts each member's control loop. On failure, `members` holds those that are already running.

@@ -98,6 +98,20 @@ impl Store {
         }
     }
 
+    /// Returns an independent store with the same state and window, in constant time.
+    #[must_use]
+    pub fn fork(&self) -> Self {
+        // The cache is not shared, because the two stores will give the same revisions to
+        // different changes.
+        let window = Window::clone(&self.window);
+        Self::from_parts(
+            self.options.clone(),
+            self.time,
+            Arc::clone(&self.root),
+            window,
+        )
+    }
+
     /// Applies one log entry from `term`, and returns one result per transaction.
     pub fn apply(&mut self, term: u64, entry: &Entry) -> Vec<Result<Applied, Refused>> {
         let mut retention = self.options.window;

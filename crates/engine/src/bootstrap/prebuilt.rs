@@ -1,96 +1,111 @@
-//! The default objects that are the same in every cluster with controllers, as a finished state.
+//! The state in which a new cluster's leader and controllers come to rest.
 //!
-//! A driver that starts many clusters builds it once. The leader then creates only the rest.
+//! It is the same in every cluster that has the default options, this binary's feature level and no
+//! listener, except for two certificates. Such a cluster can start from it without a request.
+//!
+//! The crate's test `prebuilt` records `prebuilt.tsv` from a real control plane. Each line is one
+//! object: its group, resource, namespace and name, and then its attributes, deferred operations
+//! and body as JSON.
 
-use std::sync::Arc;
+use std::sync::LazyLock;
 
-use coracle_api::resources::{
-    CLUSTER_ROLES, FLOW_SCHEMAS, INGRESS_CLASSES, PRIORITY_CLASSES, PRIORITY_LEVEL_CONFIGURATIONS,
-    RUNTIME_CLASSES,
-};
+use bytes::Bytes;
+use coracle_api::resources::CONFIG_MAPS;
 use coracle_api::{GroupResource, ObjectKey};
-use coracle_apiserver::{Next, RequestMachine, Resume, ServerOptions};
-use coracle_base::{Instant, Now, Rng, Timestamp};
-use coracle_controllers::{Action, Context, PodIndex, Refusals};
-use coracle_store::{Entry, Store, StoreOptions, View};
+use coracle_apiserver::ServerOptions;
+use coracle_base::Timestamp;
+use coracle_store::{Entry, Store, StoreOptions, Transaction, Write};
+use serde_json::Value;
 
-use crate::leader::{ROLE_AGGREGATION, SERVER, request_of};
+/// When the prebuilt objects were created: 2026-01-01 at midnight UTC.
+pub const PREBUILT_AT: Timestamp = Timestamp::from_secs(1_767_225_600);
 
-/// The resources whose default objects depend on no option. The bindings are left out, because
-/// drivers take them as the sign that the bootstrap has finished.
-const RESOURCES: [GroupResource; 6] = [
-    CLUSTER_ROLES,
-    FLOW_SCHEMAS,
-    INGRESS_CLASSES,
-    PRIORITY_CLASSES,
-    PRIORITY_LEVEL_CONFIGURATIONS,
-    RUNTIME_CLASSES,
-];
-/// The seed of the objects' UIDs. It is one that no test is likely to give its cluster.
-const SEED: u64 = 0x7072_6562_7569_6c74;
+/// The JSON strings that stand for the certificates in the table's ConfigMaps.
+const CA: &str = r#""$CA""#;
+const FRONT_PROXY_CA: &str = r#""$FRONT_PROXY_CA""#;
 
-/// Returns a state for [`crate::ControlPlane::starting_from`], with objects created at `wall`.
-pub fn prebuilt_state(wall: Timestamp) -> View {
-    let mut builder = Builder {
-        store: Store::new(StoreOptions::default()),
-        options: Arc::default(),
-        rng: Rng::seeded(SEED),
-        now: Now {
-            mono: Instant::ZERO,
-            wall,
-        },
-    };
-    for action in super::missing(&builder.store.view(), &builder.options) {
-        if RESOURCES.contains(&action.target().resource) {
-            builder.execute(SERVER, action);
-        }
-    }
-    builder.aggregate_roles();
-    builder.store.view()
+static TABLE: LazyLock<Table> = LazyLock::new(|| Table::parse(include_str!("prebuilt.tsv")));
+
+/// Returns a state for [`crate::ControlPlane::starting_from`], with this server's certificates.
+pub fn prebuilt_store(options: &ServerOptions) -> Store {
+    let ca = Value::from(options.ca_certificate.as_str()).to_string();
+    let front_proxy_ca = Value::from(options.front_proxy_ca_certificate.as_str()).to_string();
+    let transactions = TABLE.config_maps.iter().map(|row| {
+        let body = row.body.replace(FRONT_PROXY_CA, &front_proxy_ca);
+        row.transaction(body.replace(CA, &ca).into())
+    });
+    let mut store = TABLE.common.fork();
+    apply(&mut store, transactions.collect());
+    store
 }
 
-struct Builder {
-    store: Store,
-    options: Arc<ServerOptions>,
-    rng: Rng,
-    now: Now,
+struct Table {
+    /// All objects but the ConfigMaps. The members of all clusters share their memory.
+    common: Store,
+    config_maps: Vec<Row>,
 }
 
-impl Builder {
-    /// Passes an action through the API server, as a leader would.
-    fn execute(&mut self, user: &str, action: Action) {
-        let view = self.store.view();
-        let request = request_of(&view.registry(), user, action).expect("the kind is built in");
-        let mut machine = RequestMachine::new(Arc::clone(&self.options), request, self.rng.fork());
-        let Next::Propose(transaction) = machine.advance(&view, self.now, Resume::Start) else {
-            unreachable!("a default object is valid");
-        };
-        let entry = Entry {
-            time: self.now.wall,
-            transactions: vec![transaction],
-        };
-        for result in self.store.apply(0, &entry) {
-            result.expect("nothing else writes to this store");
-        }
-    }
-
-    fn aggregate_roles(&mut self) {
-        let mut controllers = coracle_controllers::all("", &mut self.rng).into_iter();
-        let controller = controllers.find(|controller| controller.name() == ROLE_AGGREGATION);
-        let mut controller = controller.expect("roles are aggregated");
-        // Each of these includes the one before it.
-        for name in ["view", "edit", "admin"] {
-            let view = self.store.view();
-            let context = Context {
-                view: &view,
-                pods: &PodIndex::default(),
-                now: self.now,
-                refusals: &Refusals::default(),
-            };
-            let outcome = controller.reconcile(context, &ObjectKey::new(CLUSTER_ROLES, "", name));
-            for action in outcome.actions {
-                self.execute(ROLE_AGGREGATION, action);
+impl Table {
+    /// A malformed line panics, because the table is compiled into the binary.
+    fn parse(text: &'static str) -> Self {
+        let mut config_maps = Vec::new();
+        let mut transactions = Vec::new();
+        for row in text.lines().map(Row::parse) {
+            if row.key.resource == CONFIG_MAPS {
+                config_maps.push(row);
+            } else {
+                transactions.push(row.transaction(row.body.into()));
             }
         }
+        let mut common = Store::new(StoreOptions::default());
+        apply(&mut common, transactions);
+        Self {
+            common,
+            config_maps,
+        }
+    }
+}
+
+struct Row {
+    key: ObjectKey,
+    attributes: &'static str,
+    deferred_ops: &'static str,
+    body: &'static str,
+}
+
+impl Row {
+    fn parse(line: &'static str) -> Self {
+        let mut cells = line.split('\t');
+        let mut cell = || cells.next().expect("a line has all columns");
+        let resource = GroupResource::builtin(cell(), cell());
+        Self {
+            key: ObjectKey::new(resource, cell(), cell()),
+            attributes: cell(),
+            deferred_ops: cell(),
+            body: cell(),
+        }
+    }
+
+    fn transaction(&self, body: Bytes) -> Transaction {
+        let put = Write::Put {
+            key: self.key.clone(),
+            body,
+            attributes: serde_json::from_str(self.attributes).expect("the table is current"),
+        };
+        Transaction {
+            writes: vec![put],
+            deferred_ops: serde_json::from_str(self.deferred_ops).expect("the table is current"),
+            ..Transaction::default()
+        }
+    }
+}
+
+fn apply(store: &mut Store, transactions: Vec<Transaction>) {
+    let entry = Entry {
+        time: PREBUILT_AT,
+        transactions,
+    };
+    for result in store.apply(0, &entry) {
+        result.expect("a store has accepted this transaction before");
     }
 }

@@ -59,10 +59,9 @@ fn leader_of_config_maps(names: impl IntoIterator<Item = String>, now: Now) -> (
     let view = store.view();
     let options = Arc::new(ServerOptions::default());
     let manager = Manager::new(vec![Box::new(Patcher)]);
-    (
-        Leader::new(manager, &view, MemberId(1), options, Rng::seeded(1), 0, now),
-        view,
-    )
+    let mut leader = Leader::new(manager, &view, MemberId(1), options, Rng::seeded(1), 0);
+    leader.resync(&view, now);
+    (leader, view)
 }
 
 #[test]
