@@ -4,6 +4,8 @@
 
 pub(crate) mod workload;
 
+use std::sync::Arc;
+
 use coracle_api::resources::{
     DAEMON_SETS, DEPLOYMENTS, JOBS, NODES, PODS, REPLICA_SETS, REPLICATION_CONTROLLERS,
     STATEFUL_SETS,
@@ -13,6 +15,7 @@ use coracle_api::{GroupResource, Object, ObjectKey, Uid};
 use coracle_manifest::condition::{self, Condition, Progress};
 use coracle_runtime::{FaultTarget, canonical_image_name};
 use coracle_store::View;
+use serde_json::Value;
 
 use self::workload::Workload;
 use crate::disruption::Disruption;
@@ -40,21 +43,27 @@ pub(crate) fn target_of(pod: &Object) -> FaultTarget {
     FaultTarget::pod_in(&*pod.key().namespace, &*pod.key().name)
 }
 
+/// Parses an object through the view's cache, because a run looks again after every write.
+pub(crate) fn value_of(view: &View, object: &Arc<Object>) -> Arc<Value> {
+    view.decode(object).unwrap_or_default()
+}
+
 /// Returns an object that is not ready yet. Pods come first, because they explain the most.
 pub(crate) fn unready(view: &View) -> Option<ObjectKey> {
-    let is_starting = |pod: &Object| {
-        let pod = pod.value(None);
+    let is_starting = |pod: &Arc<Object>| {
+        let pod = value_of(view, pod);
         !Pod(&pod).is_ready() && !Pod(&pod).is_terminal()
     };
-    let is_rolling_out = |workload: &Object| {
-        Condition::RolledOut.progress(view, workload.key(), &workload.value(None)) != Progress::Met
+    let is_rolling_out = |workload: &Arc<Object>| {
+        Condition::RolledOut.progress(view, workload.key(), &value_of(view, workload))
+            != Progress::Met
     };
-    let awaits_pod = |job: &Object| {
+    let awaits_pod = |job: &Arc<Object>| {
         let uid = job.metadata().uid.as_ref();
         uid.is_some_and(|uid| view.owned_by(uid).next().is_none())
-            && condition::of_applied(&JOBS, &job.value(None)) == Progress::Pending
+            && condition::of_applied(&JOBS, &value_of(view, job)) == Progress::Pending
     };
-    let find = |resource: &GroupResource, is_unready: &dyn Fn(&Object) -> bool| {
+    let find = |resource: &GroupResource, is_unready: &dyn Fn(&Arc<Object>) -> bool| {
         let found = view.list(resource, None).find(|object| is_unready(object));
         found.map(|object| object.key().clone())
     };
@@ -70,7 +79,7 @@ pub(crate) fn unready(view: &View) -> Option<ObjectKey> {
 /// Returns the name of an image that a container needs and the nodes lack.
 pub(crate) fn missing_image(view: &View) -> Option<String> {
     view.list(&PODS, None).find_map(|pod| {
-        let pod = pod.value(None);
+        let pod = value_of(view, pod);
         let mut statuses = Pod(&pod).status().init_and_main_statuses();
         let waiting =
             statuses.find(|status| IMAGE_PROBLEMS.contains(&status.state().waiting().reason()))?;

@@ -14,7 +14,7 @@ use coracle_runtime::FaultTarget;
 use coracle_store::View;
 use serde_json::Value;
 
-use crate::application::target_of;
+use crate::application::{target_of, value_of};
 use crate::problem::{Exit, Problem};
 use crate::report::SimulationError;
 
@@ -79,19 +79,25 @@ impl CheckJob {
 
     /// Returns whether a pod of the Job runs or has run.
     pub(crate) fn has_started(&self, view: &View, logs: &LogStore) -> bool {
-        self.pods(view).iter().any(|pod| has_started(pod, logs))
+        self.pods(view)
+            .iter()
+            .any(|pod| has_started(view, pod, logs))
     }
 
     /// Returns the result of the check, or `None` while it runs. The first container that fails
     /// decides, because a retry that passes would hide the bug.
     pub(crate) fn result(&self, view: &View) -> Option<Result<(), Problem>> {
-        if let Some(exit) = self.pods(view).iter().find_map(|pod| failed_container(pod)) {
+        if let Some(exit) = self
+            .pods(view)
+            .iter()
+            .find_map(|pod| failed_container(view, pod))
+        {
             return Some(Err(Problem::JobExited {
                 job: self.name.clone(),
                 exit,
             }));
         }
-        let job = view.object(&self.key)?.value(None);
+        let job = value_of(view, view.object(&self.key)?);
         let condition = Job(&job).finished()?;
         if condition.r#type() == "Complete" {
             return Some(Ok(()));
@@ -105,8 +111,8 @@ impl CheckJob {
 
 /// A node reports a pod without a readiness probe as running only after a second, so the status
 /// alone would keep faults away from that second.
-fn has_started(object: &Object, logs: &LogStore) -> bool {
-    let value = object.value(None);
+fn has_started(view: &View, object: &Arc<Object>, logs: &LogStore) -> bool {
+    let value = value_of(view, object);
     let pod = Pod(&value);
     if !matches!(pod.status().phase(), "" | "Pending") {
         return true;
@@ -121,8 +127,8 @@ fn has_started(object: &Object, logs: &LogStore) -> bool {
 }
 
 /// Finds a main container that has failed. The node stops sidecars, so their codes mean nothing.
-fn failed_container(pod: &Object) -> Option<Exit> {
-    let value = pod.value(None);
+fn failed_container(view: &View, pod: &Arc<Object>) -> Option<Exit> {
+    let value = value_of(view, pod);
     let mut statuses = Pod(&value).status().container_statuses();
     statuses.find_map(|status| {
         let codes = [status.last_state(), status.state()];

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use futures_util::FutureExt as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 
@@ -63,14 +64,19 @@ impl Lookup {
             let resolving = net.host().resolve(net.uid(), name);
             let platform = Arc::clone(&net.platform);
             let name = name.to_owned();
-            State::Asking(net.io.spawn(async move {
+            let mut asking = Box::pin(async move {
                 let _descriptor = descriptor;
                 let addresses = resolving.await.map_err(|_| LookupFailure::Unresolvable)?;
                 // Record the result, so that the filter later allows sockets to these addresses by
                 // name.
                 platform.hosts.record_lookup(&name, &addresses);
                 Ok(addresses)
-            }))
+            });
+            // The node knows the cluster's own names, so most lookups need no task and no wait.
+            match net.io.enter(|| asking.as_mut().now_or_never()) {
+                Some(found) => State::Found(found.map(Vec::into_iter)),
+                None => State::Asking(net.io.spawn(asking)),
+            }
         };
         Ok(Self {
             state,
