@@ -66,6 +66,12 @@ fn describe(path: &str) -> String {
     format!("{:?} {} {times:?}", inode(path), found.len())
 }
 
+fn shared_names() -> std::io::Result<Vec<String>> {
+    fs::read_dir("/shared")?
+        .map(|entry| Ok(entry?.file_name().into_string().unwrap()))
+        .collect()
+}
+
 fn change_files(name: &str, round: u32) {
     let mut options = OpenOptions::new();
     let mut log = options
@@ -97,10 +103,9 @@ fn change_files(name: &str, round: u32) {
         fs::remove_file(format!("/shared/{name}-{}", round - 2)).unwrap();
     }
 
-    let names: Vec<String> = fs::read_dir("/shared")
-        .unwrap()
-        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-        .collect();
+    // For WASI 0.2, wasi-libc looks up each entry, and fails if the other container has just
+    // removed it. That container then sleeps, so a second attempt succeeds.
+    let names = shared_names().or_else(|_| shared_names()).unwrap();
     assert!(names.is_sorted(), "{names:?}");
     println!("{names:?} {}", fs::read_to_string("/shared/log").unwrap());
     for path in ["/shared", "/shared/log", &finished] {
