@@ -25,6 +25,7 @@ use coracle_runtime::{
     ResetFlag, Responder, Runtime, RuntimeCommand, RuntimeError, RuntimeEvent, RuntimeHost,
     Serving, SessionSpec, StreamSpec, canonical_image_name,
 };
+use coracle_sandbox::virtual_disk::NodeDisk;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::mpsc;
@@ -106,9 +107,11 @@ impl WasmRuntime {
         let stack = stack.ok_or(Error::Stack(options.stack_bytes))?;
         let interfaces = Interfaces::new(builtin::interfaces(), options.interfaces.clone())
             .map_err(Error::Interface)?;
-        let temporary = create_state_dir(options.state_dir.as_deref())?;
+        let virtual_dir = options.virtual_disk.as_ref().map(NodeDisk::directory);
+        let given_dir = options.state_dir.as_deref().or(virtual_dir);
+        let temporary = create_state_dir(given_dir)?;
         let temporary_dir = temporary.as_ref().map(tempfile::TempDir::path);
-        let state = options.state_dir.as_deref().or(temporary_dir);
+        let state = given_dir.or(temporary_dir);
         let scratch_dir = |name: &str| state.map(|dir| empty_dir(dir.join(name))).transpose();
         let images = match options.images.clone() {
             Some(images) => images,

@@ -98,13 +98,16 @@ impl FileAttributes {
 
     /// Returns the attributes of an open file or directory, after setting these times.
     pub fn of_open(&self, file: &File, times: NewTimes) -> io::Result<Attributes> {
-        let found = Metadata::from_file(file)?;
-        let key = Key::File(identity(&found));
-        if !mark::is_on(&found) {
+        self.of_found(file, &Metadata::from_file(file)?, times)
+    }
+
+    fn of_found(&self, file: &File, found: &Metadata, times: NewTimes) -> io::Result<Attributes> {
+        let key = Key::File(identity(found));
+        if !mark::is_on(found) {
             self.forget(&key);
-            mark::put_on_open(file, &found)?;
+            mark::put_on_open(file, found)?;
         }
-        Ok(self.update(key, &found, times))
+        Ok(self.update(key, found, times))
     }
 
     /// Like [`Self::of_open`], for a name in a directory. A symbolic link is not followed.
@@ -134,8 +137,8 @@ impl FileAttributes {
         };
         let touch_directory = |at: &Location| self.of_name(&at.dir, ".".as_ref(), modified);
         match change {
-            FileChange::Write { file, .. } | FileChange::Resize { file, .. } => {
-                self.of_open(file, modified)?;
+            FileChange::Write { file, before, .. } | FileChange::Resize { file, before, .. } => {
+                self.of_found(file, before, modified)?;
             }
             FileChange::Add(at, _) => {
                 touch_directory(at)?;

@@ -31,6 +31,11 @@ pub(crate) use self::volume::Medium;
 use self::volume::Volume;
 use crate::attributes::InodeTable;
 
+/// A file system in memory, which most Linux systems have.
+const SHARED_MEMORY: &str = "/dev/shm";
+/// The free space that it needs. In a container it often has only 64 MiB.
+const SHARED_MEMORY_BYTES_MIN: u64 = 2 << 30;
+
 /// Returns the cluster's monotonic time.
 pub type DiskClock = Box<dyn Fn() -> Instant + Send + Sync>;
 
@@ -102,7 +107,7 @@ impl VirtualDisks {
     ///
     /// Fails if the temporary directory cannot be created.
     pub fn new(rng: Rng, clock: DiskClock, activity: ActivityFeed) -> io::Result<Self> {
-        let directory = TempDir::with_prefix(unique_prefix("coracle-disks"))?;
+        let directory = temporary_directory()?;
         directories::create_private_dir(directory.path())?;
         let state = State {
             rng,
@@ -191,6 +196,21 @@ impl VirtualDisks {
         self.0.state.lock().volumes.clear();
         directories::remove_dir(self.0.directory.path())
     }
+}
+
+/// Creates the directory of all disks. It is in memory if possible, because a real disk's journal
+/// costs much CPU time for files that need not last. `TMPDIR` overrides that.
+fn temporary_directory() -> io::Result<TempDir> {
+    let prefix = unique_prefix("coracle-disks");
+    if cfg!(target_os = "linux")
+        && std::env::var_os("TMPDIR").is_none()
+        && let Ok(space) = coracle_os::disk::space(Path::new(SHARED_MEMORY))
+        && space.bytes.available >= SHARED_MEMORY_BYTES_MIN
+        && let Ok(directory) = TempDir::with_prefix_in(&prefix, SHARED_MEMORY)
+    {
+        return Ok(directory);
+    }
+    TempDir::with_prefix(prefix)
 }
 
 /// The disk of one node.

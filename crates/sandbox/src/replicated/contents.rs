@@ -392,11 +392,12 @@ impl Observer for Contents {
                 file,
                 offset,
                 bytes,
+                ..
             } => {
                 let write = |inode| self.call(|files| files.write(inode, offset, bytes));
                 self.change_file(file, write, perform)
             }
-            FileChange::Resize { file, length } => {
+            FileChange::Resize { file, length, .. } => {
                 self.change_file(file, |inode| self.set_length(inode, length), perform)
             }
             FileChange::Add(at, addition) => self.add(at, addition, perform),

@@ -95,10 +95,12 @@ impl FileMeter {
                 length.max(end(length))
             }
         };
-        let write = |length: u64| {
+        let write = |before: &Metadata| {
+            let length = before.len();
             let offset = start(length);
             let change = FileChange::Write {
                 file,
+                before,
                 offset,
                 bytes,
             };
@@ -124,8 +126,14 @@ impl FileMeter {
     ///
     /// Fails in the same cases as [`Self::write`].
     pub fn set_len(&self, file: &File, length: u64) -> io::Result<()> {
-        let change = FileChange::Resize { file, length };
-        let resize = |_: u64| self.meter.perform(change, || file.set_len(length));
+        let resize = |before: &Metadata| {
+            let change = FileChange::Resize {
+                file,
+                before,
+                length,
+            };
+            self.meter.perform(change, || file.set_len(length))
+        };
         self.change(file, |_| length, resize).map(drop)
     }
 
@@ -140,13 +148,13 @@ impl FileMeter {
         }
     }
 
-    /// Runs `work` if the new length fits within the limits. Both closures receive the current
+    /// Runs `work` if the new length fits within the limits. `new_length` receives the current
     /// length, which is also returned.
     fn change(
         &self,
         file: &File,
         new_length: impl FnOnce(u64) -> u64,
-        work: impl FnOnce(u64) -> io::Result<()>,
+        work: impl FnOnce(&Metadata) -> io::Result<()>,
     ) -> io::Result<u64> {
         let mut change = self.meter.begin();
         let before = Metadata::from_file(file)?;
@@ -155,7 +163,7 @@ impl FileMeter {
         if growth > 0 {
             change.reserve(growth)?;
         }
-        let result = work(before.len());
+        let result = work(&before);
         // Record the actual size even after an error, because a failed write may have been partial.
         if expected != cost(&before) {
             change.record_resize(&self.inode, &before, &Metadata::from_file(file)?);

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use cap_std::fs::Metadata;
+
 use crate::volume::Location;
 
 /// A change that is about to be made.
@@ -17,11 +19,16 @@ pub(crate) enum FileChange<'a> {
     /// The offset of an append is the file's current length.
     Write {
         file: &'a File,
+        before: &'a Metadata,
         offset: u64,
         bytes: &'a [u8],
     },
     /// Truncates or extends a file. Opening a file with `O_TRUNC` does this too.
-    Resize { file: &'a File, length: u64 },
+    Resize {
+        file: &'a File,
+        before: &'a Metadata,
+        length: u64,
+    },
     /// Adds a name.
     Add(&'a Location, Addition<'a>),
     /// Moves a name, and replaces whatever has the new one.

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cap_std::fs::Metadata;
 use coracle_runtime::activity::{Activity, DiskCall, DiskOperation};
 use coracle_runtime::{FaultTarget, WorkloadFault};
 use parking_lot::Mutex;
@@ -222,7 +223,7 @@ impl Mount {
     }
 
     fn check_faults(&self, change: FileChange<'_>) -> io::Result<()> {
-        if self.pod.is_disk_full() && needs_space(change)? {
+        if self.pod.is_disk_full() && needs_space(change) {
             return Err(Failure::Full.into());
         }
         if matches!(change, FileChange::Write { .. }) && self.pod.draws(Mishap::Error) {
@@ -260,19 +261,20 @@ impl Mount {
         let name = |at: &Location| at.name.display().to_string();
         match change {
             FileChange::Write {
-                file,
+                before,
                 offset,
                 bytes,
+                ..
             } => {
                 let write = DiskOperation::Write {
                     offset,
                     bytes: bytes.len(),
                 };
-                self.report(volume.name_of(file), write, result);
+                self.report(volume.name_of(before), write, result);
             }
-            FileChange::Resize { file, length } => {
+            FileChange::Resize { before, length, .. } => {
                 let truncation = DiskOperation::Truncate { length };
-                self.report(volume.name_of(file), truncation, result);
+                self.report(volume.name_of(before), truncation, result);
             }
             FileChange::Add(at, _) => {
                 volume.learn_name(at);
@@ -334,17 +336,24 @@ impl Observer for Mount {
             return Ok(());
         }
         let shared = &self.pod.shared;
+        let found = Metadata::from_file(file)?;
         let drops_writes = self.pod.draws(Mishap::DroppedSync);
         let result = match &self.volume {
             _ if drops_writes || self.pod.draws(Mishap::Error) => Err(Failure::Io.into()),
-            Some(volume) => volume.sync(shared.now(), file),
+            Some(volume) => {
+                volume.sync(shared.now(), &found);
+                Ok(())
+            }
             None => Ok(()),
         };
         if let Some(volume) = self.reported_volume() {
-            self.report(volume.name_of(file), DiskOperation::Sync, &result);
+            self.report(volume.name_of(&found), DiskOperation::Sync, &result);
         }
         if drops_writes && let Some(volume) = &self.volume {
-            shared.report_losses(&self.pod.target(), volume.drop_writes(shared.now(), file)?);
+            shared.report_losses(
+                &self.pod.target(),
+                volume.drop_writes(shared.now(), &found)?,
+            );
         }
         result
     }
@@ -363,18 +372,19 @@ impl Observer for Mount {
 }
 
 /// Returns whether a change adds a name or makes a file longer.
-fn needs_space(change: FileChange<'_>) -> io::Result<bool> {
-    Ok(match change {
+fn needs_space(change: FileChange<'_>) -> bool {
+    match change {
         FileChange::Write {
-            file,
+            before,
             offset,
             bytes,
+            ..
         } => {
             let end = offset.saturating_add(bytes.len() as u64);
-            !bytes.is_empty() && end > file.metadata()?.len()
+            !bytes.is_empty() && end > before.len()
         }
-        FileChange::Resize { file, length } => length > file.metadata()?.len(),
+        FileChange::Resize { before, length, .. } => length > before.len(),
         FileChange::Add(..) => true,
         FileChange::Rename { .. } | FileChange::Remove(_) => false,
-    })
+    }
 }

@@ -40,6 +40,7 @@ pub(super) struct Volume {
     /// A meter of the directory, whose count a crash makes outdated.
     meter: Mutex<Meter>,
     tracked: Mutex<Tracked>,
+    reader: Mutex<Reader>,
     /// The names of files, which a descriptor does not reveal. Only reports need them.
     names: Mutex<BTreeMap<Identity, String>>,
     /// Each volume has its own generator, so that what it loses does not depend on the others.
@@ -60,6 +61,7 @@ impl Volume {
             directory,
             meter: Mutex::default(),
             tracked: Mutex::default(),
+            reader: Mutex::default(),
             names: Mutex::default(),
             rng: Mutex::new(rng),
         }
@@ -78,24 +80,22 @@ impl Volume {
         let mut tracked = self.tracked.lock();
         let Tracked { unsynced, inodes } = &mut *tracked;
         inodes.sweep(unsynced);
-        if let Some(change) = make_change(inodes, change, perform)? {
+        if let Some(change) = make_change(inodes, &mut self.reader.lock(), change, perform)? {
             unsynced.record(now, change);
         }
         Ok(())
     }
 
-    pub(super) fn sync(&self, now: Instant, file: &File) -> io::Result<()> {
-        let found = Metadata::from_file(file)?;
+    pub(super) fn sync(&self, now: Instant, found: &Metadata) {
         let mut tracked = self.tracked.lock();
         let Tracked { unsynced, inodes } = &mut *tracked;
         // Of a file that has no name, only the removal can become durable.
-        if found.is_dir() || links(&found) == 0 {
+        if found.is_dir() || links(found) == 0 {
             unsynced.commit_journal();
         } else {
             inodes.sweep(unsynced);
-            unsynced.sync_file(now, inodes.of(&found));
+            unsynced.sync_file(now, inodes.of(found));
         }
-        Ok(())
     }
 
     pub(super) fn commit_journal(&self) {
@@ -118,14 +118,13 @@ impl Volume {
     }
 
     /// Takes back the unsynced writes to a file.
-    pub(super) fn drop_writes(&self, now: Instant, file: &File) -> io::Result<Vec<Loss>> {
-        let found = Metadata::from_file(file)?;
-        if links(&found) == 0 {
+    pub(super) fn drop_writes(&self, now: Instant, found: &Metadata) -> io::Result<Vec<Loss>> {
+        if links(found) == 0 {
             return Ok(Vec::new());
         }
         let mut tracked = self.tracked.lock();
         let Tracked { unsynced, inodes } = &mut *tracked;
-        let steps = unsynced.drop_writes(now, inodes.of(&found));
+        let steps = unsynced.drop_writes(now, inodes.of(found));
         self.undo(steps, inodes)
     }
 
@@ -134,6 +133,7 @@ impl Volume {
         if steps.is_empty() {
             return Ok(losses);
         }
+        self.reader.lock().close();
         let mut tree = Tree::read(&self.directory, inodes)?;
         let undone = steps.into_iter().try_for_each(|step| {
             losses.extend(tree.loss_of(&step));
@@ -145,21 +145,20 @@ impl Volume {
     }
 
     /// Returns the last component of an open file's path, unless it has been removed.
-    pub(super) fn name_of(&self, file: &File) -> Option<String> {
-        let found = Metadata::from_file(file).ok()?;
-        if links(&found) == 0 {
+    pub(super) fn name_of(&self, found: &Metadata) -> Option<String> {
+        if links(found) == 0 {
             return None;
         }
-        if let Some(name) = self.names.lock().get(&identity(&found)) {
+        if let Some(name) = self.names.lock().get(&identity(found)) {
             return Some(name.clone());
         }
         let mut inodes = Inodes::default();
         let tree = Tree::read(&self.directory, &mut inodes).ok()?;
-        let name = match tree.entry_of(inodes.of(&found)) {
+        let name = match tree.entry_of(inodes.of(found)) {
             Some(entry) => entry.name.display().to_string(),
             None => "the volume's directory".to_owned(),
         };
-        self.cache_name(&found, name.clone());
+        self.cache_name(found, name.clone());
         Some(name)
     }
 
@@ -211,40 +210,44 @@ fn merge(next: &mut Loss, previous: &mut Loss) -> bool {
 /// Makes a change, and describes it for the model. Returns `None` if there is nothing to undo.
 fn make_change(
     inodes: &mut Inodes,
+    reader: &mut Reader,
     change: FileChange<'_>,
     perform: Perform<'_>,
 ) -> io::Result<Option<Change>> {
     match change {
         FileChange::Write {
             file,
+            before,
             offset,
             bytes,
         } => {
-            let found = Metadata::from_file(file)?;
             // If a crash brings a removed file back, it has the contents from before its removal.
-            if bytes.is_empty() || links(&found) == 0 {
+            if bytes.is_empty() || links(before) == 0 {
                 return perform().map(|()| None);
             }
             let end = offset.saturating_add(bytes.len() as u64);
-            let overwritten = read_open(file, offset..end.min(found.len()))?;
+            let overwritten = reader.read(file, before, offset..end.min(before.len()))?;
             perform()?;
             Ok(Some(Change::Write(Write {
-                file: inodes.of(&found),
+                file: inodes.of(before),
                 range: offset..end,
-                old_length: found.len(),
+                old_length: before.len(),
                 overwritten,
             })))
         }
-        FileChange::Resize { file, length } => {
-            let found = Metadata::from_file(file)?;
-            if length == found.len() || links(&found) == 0 {
+        FileChange::Resize {
+            file,
+            before,
+            length,
+        } => {
+            if length == before.len() || links(before) == 0 {
                 return perform().map(|()| None);
             }
-            let truncated = read_open(file, length..found.len())?;
+            let truncated = reader.read(file, before, length..before.len())?;
             perform()?;
             Ok(Some(Change::Resize {
-                file: inodes.of(&found),
-                old_length: found.len(),
+                file: inodes.of(before),
+                old_length: before.len(),
                 truncated,
             }))
         }
@@ -256,6 +259,7 @@ fn make_change(
             }))
         }
         FileChange::Rename { from, to } => {
+            reader.close();
             let moved = from.metadata()?;
             let replaced = match to.metadata() {
                 // Renaming one hard link onto another link to the same file does nothing.
@@ -273,6 +277,7 @@ fn make_change(
             }))
         }
         FileChange::Remove(at) => {
+            reader.close();
             let removed = remove(inodes, at, &at.metadata()?, perform)?;
             Ok(Some(Change::Remove {
                 entry: inodes.entry(at)?,
@@ -296,7 +301,7 @@ fn remove(
     } else if found.is_symlink() {
         Contents::Symlink(at.dir.read_link_contents(&at.name)?)
     } else {
-        Contents::File(read(at.open_on_host()?, 0..found.len())?)
+        Contents::File(read(&at.open_on_host()?, 0..found.len())?)
     };
     perform()?;
     let inode = inodes.of(found);
@@ -306,17 +311,44 @@ fn remove(
     Ok(Removed { inode, contents })
 }
 
-/// Like [`read`], for a guest's descriptor, which may be write-only.
-fn read_open(file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
-    if range.is_empty() {
-        return Ok(Vec::new());
+/// Reads through a guest's descriptor, which may be write-only.
+///
+/// Opening a file again costs more than the write that needs it, so the last one stays open. That
+/// also keeps the machine from giving its identity to another file.
+#[derive(Debug, Default)]
+struct Reader(Option<Reopened>);
+
+#[derive(Debug)]
+struct Reopened {
+    identity: Identity,
+    file: File,
+}
+
+impl Reader {
+    fn read(&mut self, file: &File, found: &Metadata, range: Range<u64>) -> io::Result<Vec<u8>> {
+        if range.is_empty() {
+            return Ok(Vec::new());
+        }
+        let identity = identity(found);
+        let reopened = match self.0.take() {
+            Some(last) if last.identity == identity => last,
+            _ => Reopened {
+                identity,
+                file: coracle_os::disk::reopen_for_reading(file)?,
+            },
+        };
+        read(&self.0.insert(reopened).file, range)
     }
-    read(coracle_os::disk::reopen_for_reading(file)?, range)
+
+    /// Call this before names change. Windows cannot move a directory that has an open file.
+    fn close(&mut self) {
+        self.0 = None;
+    }
 }
 
 /// Reads a part of a file. It stops one byte beyond the model's limit, because the model then
 /// counts the change as written back and never uses the bytes.
-fn read(mut file: File, range: Range<u64>) -> io::Result<Vec<u8>> {
+fn read(mut file: &File, range: Range<u64>) -> io::Result<Vec<u8>> {
     let count = (range.end - range.start).min(OLD_BYTES_MAX as u64 + 1);
     let mut bytes = Vec::with_capacity(count as usize);
     file.seek(SeekFrom::Start(range.start))?;
