@@ -34,6 +34,17 @@ fn a_seed_always_runs_the_same_way() {
 }
 
 #[test]
+fn a_learner_that_is_woken_late_becomes_quiescent() {
+    check(2374..=2374);
+}
+
+#[test]
+fn learners_that_are_minutes_behind_on_a_slow_link_catch_up() {
+    check(3333..=3333);
+    check(4563..=4563);
+}
+
+#[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_hundred_seeds_keep_every_promise_and_reach_the_rare_paths() {
     let totals = check(1..=100);

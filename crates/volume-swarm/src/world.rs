@@ -26,7 +26,8 @@ use crate::{Mutation, Packet, Totals};
 const NODES: [&str; 5] = ["a", "b", "c", "d", "e"];
 /// How often the controller runs, and the nodes look at the placement and at their links.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long the volume may take to come to rest after the last fault.
+/// How long the volume may take to come to rest after the last fault, besides the time that slow
+/// links need for their backlog.
 const HEALING_TIME_MAX: Duration = Duration::from_mins(3);
 
 type Checked = Result<(), Violation>;
@@ -147,7 +148,7 @@ impl World {
                     self.poll()?;
                     match self.unrest() {
                         None => return Ok(self.totals.clone()),
-                        Some(reason) if self.now > self.plan.faults_end + HEALING_TIME_MAX => {
+                        Some(reason) if self.now > self.healing_deadline() => {
                             return Err(Violation::NotHealed(reason));
                         }
                         Some(_) => self.schedule(POLL_INTERVAL, Event::Poll),
@@ -162,6 +163,10 @@ impl World {
                 Event::Node(node, event) => self.handle(node, event)?,
             }
         }
+    }
+
+    fn healing_deadline(&self) -> Instant {
+        self.plan.faults_end + HEALING_TIME_MAX + self.network.backlog.link_time
     }
 
     fn poll(&mut self) -> Checked {

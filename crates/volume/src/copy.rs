@@ -438,7 +438,10 @@ impl VolumeCopy {
         match body {
             // The leader sends the entries again, and the others form the majority until then.
             Body::Raft(message) if message.entry_bytes() > 0 && self.is_overloaded() => {}
-            Body::Raft(message) => self.receive_raft(from, *message),
+            Body::Raft(message) => {
+                self.links.end_silence();
+                self.receive_raft(from, *message);
+            }
             Body::Wake => self.raft(raft::Input::LinksChanged),
             Body::WantLead { epoch } => self.lead_wanted(from, epoch),
             Body::WantSnapshot { after } => self.snapshot_wanted(from, after),

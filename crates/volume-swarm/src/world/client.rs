@@ -275,6 +275,7 @@ impl World {
         let is_late_enough = since > self.plan.faults_end + Duration::from_secs(2);
         if self.phase == Phase::Healing && has_changed && is_late_enough {
             self.phase = Phase::Resting;
+            self.network.backlog.end = self.running(node).copy.progress().applied;
         }
         self.history.synced(session, version)
     }

@@ -29,6 +29,19 @@ pub(super) struct Network {
     links: Option<Links>,
     /// Whether slow links are the run's only trouble, so that no call may time out.
     pub(super) is_only_slow: bool,
+    pub(super) backlog: Backlog,
+}
+
+/// The entries that copies still lack when the pods stop writing. An only voter does not wait for
+/// its learners, so a slow link can need minutes for them.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    /// The writer's applied index when the pods stopped, and zero until then.
+    pub(super) end: u64,
+    /// Each node's applied index when it last received an append that counted.
+    applied: [u64; NODES.len()],
+    /// How long these entries have occupied the links.
+    pub(super) link_time: Duration,
 }
 
 /// Encodes a message after its length, and pads its data to the size that it has with real limits.
@@ -96,13 +109,33 @@ impl World {
             self.network.lossy.extend([(from, to), (to, from)]);
             return;
         }
+        let speed = links.speed;
         let message = links.arrive(self.now, packet);
         for packet in links.take_packets() {
             self.schedule(packet.delay, Event::Packet(packet));
         }
         if let Some(mut padded) = message {
+            let link_time = speed.time_for(padded.len());
             let length = padded.get_u32() as usize;
-            self.deliver(from, to, &padded[..length]);
+            let encoded = &padded[..length];
+            self.count_backlog(to, encoded, link_time);
+            self.deliver(from, to, encoded);
+        }
+    }
+
+    /// An append counts only if its receiver has advanced since the last one, so a copy that is
+    /// stuck gains no time from retries.
+    fn count_backlog(&mut self, to: usize, encoded: &[u8], link_time: Duration) {
+        let backlog = &mut self.network.backlog;
+        let message = Message::decode(encoded).expect("a message can be decoded");
+        if matches!(message.traffic(), Traffic::Entries(_))
+            && let Some(running) = &self.nodes[to].running
+        {
+            let applied = running.copy.progress().applied;
+            if backlog.applied[to] < applied && applied < backlog.end {
+                backlog.applied[to] = applied;
+                backlog.link_time += link_time;
+            }
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_base::Instant;
-use coracle_raft as raft;
+use coracle_raft::{self as raft, MemberKind};
 
 use super::VolumeCopy;
 use super::message::Body;
@@ -16,6 +16,9 @@ pub const UNREACHABLE_TIME: Duration = Duration::from_secs(3);
 const LEADERLESS_TIME: Duration = Duration::from_secs(10);
 /// How often a copy without a leader wakes the others.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a learner waits for a heartbeat before it wakes the others. A link that has failed is
+/// reported sooner.
+const LEARNER_SILENCE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Links {
@@ -23,6 +26,14 @@ pub(super) struct Links {
     down: BTreeMap<String, Instant>,
     wake_at: Instant,
     leaderless_since: Option<Instant>,
+    /// Since when this copy, as a learner, has been waiting for a heartbeat.
+    silent_since: Option<Instant>,
+}
+
+impl Links {
+    pub(super) fn end_silence(&mut self) {
+        self.silent_since = None;
+    }
 }
 
 impl VolumeCopy {
@@ -54,6 +65,25 @@ impl VolumeCopy {
         self.links.leaderless_since = self.member.leader().is_none().then_some(since);
         if self.is_due(self.wake_at()) {
             self.links.wake_at = self.now.mono + WAKE_INTERVAL;
+            self.broadcast(&Body::Wake);
+        }
+        self.wake_silent_leader();
+    }
+
+    /// A late message can leave a follower awake after the leader's last heartbeat. A voter then
+    /// campaigns, which wakes the group, but a learner would tick for ever. Because of those ticks,
+    /// this needs no timer of its own.
+    fn wake_silent_leader(&mut self) {
+        let leader = self.member.leader();
+        let expects_heartbeat = self.kind() == MemberKind::Learner
+            && !self.member.is_quiescent()
+            && leader.is_some_and(|leader| !self.is_link_down(leader.into()));
+        if !expects_heartbeat {
+            return self.links.end_silence();
+        }
+        let since = *self.links.silent_since.get_or_insert(self.now.mono);
+        if since + LEARNER_SILENCE_TIME <= self.now.mono {
+            self.links.end_silence();
             self.broadcast(&Body::Wake);
         }
     }
