@@ -6,7 +6,8 @@
 //! (or network-proxy, network-dns, network-services), containers (or containers-start,
 //! containers-many, containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-ingress,
 //! wasm-files, wasm-density, wasm-cpu, wasm-hostile, wasm-shares, wasm-from-zero), volumes (or
-//! volumes-idle, volumes-files, volumes-commits); all of them without an argument.
+//! volumes-idle, volumes-files, volumes-commits), plugins (or plugins-new, plugins-reused,
+//! plugins-echo, plugins-deploy, plugins-restart); all of them without an argument.
 //!
 //! The part languages (or one example, as in languages-python) measures a given binary,
 //! and runs only when it is named. The parts compare, compare-guests and dev measure two given
@@ -21,7 +22,8 @@ use coracle_benches::compare::envtest;
 use coracle_benches::network::tunnel;
 use coracle_benches::{
     Report, access, calls, client, compare, containers, cpu, definitions, deletions, deployment,
-    dev, jobs, languages, lists, members, network, scale, scheduling, start, volumes, wasm, writes,
+    dev, jobs, languages, lists, members, network, plugins, scale, scheduling, start, volumes,
+    wasm, writes,
 };
 
 /// The same allocator as the `coracle` binary.
@@ -92,6 +94,13 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         if wanted("calls") {
             calls::measure(&mut report, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
         }
+        let of_plugins = |part: &str| wanted("plugins") || wanted(part);
+        plugins::measure(
+            &mut report,
+            of_plugins,
+            env!("CARGO_TARGET_TMPDIR").as_ref(),
+        )
+        .await?;
         let of_members = |part: &str| wanted("members") || wanted(part);
         if members::PARTS.into_iter().any(of_members) {
             members::measure(&mut report, of_members).await?;

@@ -1,7 +1,7 @@
 //! Calls between a host and its plugins, compared with a bare wasmtime host that has the same
 //! bindings, with Extism, and with HTTP through the API server's proxy.
 //!
-//! The plugins have the default settings, so their fuel, time and memory are counted. The peers
+//! The plugins have the default settings, so their time and memory are counted. The peers
 //! count nothing.
 
 use std::path::Path;
@@ -11,15 +11,15 @@ use anyhow::{Result, ensure};
 use coracle::component::{Caller, HasCaller, Interface};
 use coracle::plugin::{Instances, Plugin};
 use coracle::{Cluster, Condition};
-use futures_util::future::{BoxFuture, try_join_all};
 
 use self::bare::BareHost;
 use self::bindings::Library;
 use self::bindings::bench::calls::host;
 use self::extism::Extism;
-use crate::report::{CpuTime, Report, Target};
+use crate::report::{Report, Target};
+use crate::rounds::{ROUNDS, Rounds, Subject};
 
-mod bare;
+pub(crate) mod bare;
 mod extism;
 pub mod idle;
 
@@ -27,8 +27,6 @@ mod bindings {
     coracle::bindgen!(Library in "guests/library.wit");
 }
 
-/// The subjects take turns, and each figure is the median of this many rounds.
-const ROUNDS: usize = 7;
 const AT_ONCE: u32 = 32;
 const HOST_CALLS: u32 = 3_000_000;
 const KIBIBYTE: [u8; 1024] = [7; 1024];
@@ -182,64 +180,4 @@ async fn repeat(plugin: Plugin<Library>, calls: u32) -> Result<()> {
     let call = plugin.call(async move |library, store| library.call_repeat(store, calls).await);
     ensure!(call.await? == calls);
     Ok(())
-}
-
-/// The CPU time per call in each round.
-#[derive(Default)]
-struct Rounds {
-    micros: Vec<f64>,
-}
-
-impl Rounds {
-    fn median(&self) -> f64 {
-        let mut micros = self.micros.clone();
-        micros.sort_by(f64::total_cmp);
-        micros[micros.len() / 2]
-    }
-}
-
-/// One way of making calls, and what it has cost so far.
-struct Subject {
-    tasks: u32,
-    calls_per_task: u32,
-    new_task: Box<dyn Fn() -> BoxFuture<'static, Result<()>>>,
-    rounds: Rounds,
-}
-
-impl Subject {
-    /// In each round, `tasks` tasks run `make_calls(callee, calls_per_task)` at the same time.
-    fn new<C, F>(tasks: u32, calls_per_task: u32, callee: C, make_calls: fn(C, u32) -> F) -> Self
-    where
-        C: Clone + 'static,
-        F: Future<Output = Result<()>> + Send + 'static,
-    {
-        Self {
-            tasks,
-            calls_per_task,
-            new_task: Box::new(move || Box::pin(make_calls(callee.clone(), calls_per_task))),
-            rounds: Rounds::default(),
-        }
-    }
-
-    async fn run_round(&mut self) -> Result<()> {
-        let time = CpuTime::of_all()?;
-        let tasks = (0..self.tasks).map(|_| tokio::spawn((self.new_task)()));
-        for result in try_join_all(tasks).await? {
-            result?;
-        }
-        let calls = f64::from(self.tasks * self.calls_per_task);
-        let micros = time.used()?.as_secs_f64() * 1e6;
-        self.rounds.micros.push(micros / calls);
-        Ok(())
-    }
-
-    fn report(&self, report: &mut Report, what: &str) {
-        report.figure(what, self.rounds.median(), "µs", Target::None);
-    }
-
-    /// Reports this subject's time as a multiple of another's.
-    fn compare(&self, report: &mut Report, what: &str, other: &Rounds, target: Target) {
-        let ratio = self.rounds.median() / other.median();
-        report.figure(what, ratio, "times", target);
-    }
 }

@@ -18,6 +18,7 @@ pub mod languages;
 pub mod lists;
 pub mod members;
 pub mod network;
+pub mod plugins;
 pub mod scale;
 pub mod scheduling;
 pub mod start;
@@ -29,5 +30,6 @@ mod load;
 mod objects;
 mod program;
 mod report;
+mod rounds;
 
 pub use report::{Report, Target};

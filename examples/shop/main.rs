@@ -120,7 +120,6 @@ async fn install(
         .grant("acme:shop/stock")
         .memory(128 << 20)
         .timeout(Duration::from_secs(2))
-        .without_fuel()
         .instances(Instances::Pooled)
         .replicas(3)
         .deploy()

@@ -1,7 +1,7 @@
 //! A host that uses wasmtime directly, without any limits on its guest.
 
 use anyhow::{Result, anyhow, ensure};
-use coracle::wasmtime::component::{Component, HasSelf, Linker, ResourceTable};
+use coracle::wasmtime::component::{Component, HasSelf, InstancePre, Linker, ResourceTable};
 use coracle::wasmtime::{self, Config, Enabled, Engine, PoolingAllocationConfig, Store};
 use wasmtime_wasi::{WasiCtx, WasiCtxView, WasiView};
 
@@ -11,7 +11,7 @@ use super::bindings::bench::calls::host;
 
 /// The data of a store.
 #[derive(Default)]
-struct State {
+pub(crate) struct State {
     wasi: WasiCtx,
     table: ResourceTable,
 }
@@ -38,7 +38,7 @@ pub(super) struct BareHost {
 
 impl BareHost {
     pub(super) fn new(library: &[u8]) -> Result<Self> {
-        let linked = link(library).map_err(plain)?;
+        let linked = link(library).and_then(LibraryPre::new).map_err(plain)?;
         Ok(Self { linked })
     }
 
@@ -77,7 +77,7 @@ impl BareHost {
     }
 }
 
-fn link(library: &[u8]) -> wasmtime::Result<LibraryPre<State>> {
+pub(crate) fn link(library: &[u8]) -> wasmtime::Result<InstancePre<State>> {
     let mut config = Config::new();
     config
         .wasm_component_model_async(false)
@@ -88,7 +88,7 @@ fn link(library: &[u8]) -> wasmtime::Result<LibraryPre<State>> {
     wasmtime_wasi::p2::add_to_linker_async(&mut linker)?;
     host::add_to_linker::<_, HasSelf<State>>(&mut linker, |state| state)?;
     let component = Component::new(&engine, library)?;
-    LibraryPre::new(linker.instantiate_pre(&component)?)
+    linker.instantiate_pre(&component)
 }
 
 /// Resets memories in place, as Coracle's pool does. With wasmtime's defaults, a new instance takes

@@ -13,7 +13,7 @@ use self::bindings::Numbered;
 use crate::program::output;
 use crate::report::{Report, Target, process_memory};
 
-mod bindings {
+pub(crate) mod bindings {
     coracle::bindgen!(Numbered {
         inline: "package bench:idle; world numbered { export number: func() -> u32; }",
     });
@@ -59,7 +59,7 @@ async fn bytes_per_plugin() -> Result<u64> {
     Ok(after.saturating_sub(before) / plugins.len() as u64)
 }
 
-async fn deploy_and_call(cluster: &Cluster, number: u32) -> Result<Plugin<Numbered>> {
+pub(crate) async fn deploy_and_call(cluster: &Cluster, number: u32) -> Result<Plugin<Numbered>> {
     let component = format!(
         r#"(component
     (core module $m (memory 1) (func (export "f") (result i32) (i32.const {number})))

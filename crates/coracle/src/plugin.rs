@@ -22,6 +22,7 @@
 //!         .plugin::<Pricing>("acme/pricing")
 //!         .wasm(PRICING)
 //!         .memory(32 << 20)
+//!         .fuel(1_000_000)
 //!         .deploy()
 //!         .await?;
 //!
@@ -181,7 +182,6 @@ impl<B: Bindings> Plugin<B> {
     ///     pricing
     ///         .call(async move |p, store| p.call_quote(store, &sku, 3).await)
     ///         .timeout(Duration::from_millis(200))
-    ///         .fuel(10_000_000)
     ///         .await
     /// }
     /// # fn main() {}

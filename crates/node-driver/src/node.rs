@@ -101,6 +101,19 @@ impl Nodes {
             .map(|(address, _)| *address)
     }
 
+    /// Tells a restarted node that a call is waiting for one of the pods that it has lost.
+    #[cfg(feature = "wasm")]
+    pub(crate) fn pod_called(&self, node: &str, pod: &coracle_api::Object) {
+        let is_lost = self.lost.borrow().is_outdated(pod);
+        if is_lost
+            && let Some(uid) = &pod.metadata().uid
+            && let Some(queue) = self.loops.read().get(node)
+        {
+            // Sending fails only if the node has stopped.
+            let _ = queue.send(NodeMessage::agent(node, Input::PodCalled(uid.clone())));
+        }
+    }
+
     /// Terminates a node's pods that have a claim, and waits for them to exit. Call it before the
     /// node's volumes stop, because many programs save their data only now.
     pub async fn stop_pods(&self, node: &str) {

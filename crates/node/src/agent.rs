@@ -5,6 +5,7 @@
 
 mod eviction;
 mod pods;
+mod restarts;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -226,6 +227,7 @@ impl NodeAgent {
             }
             Input::Resolver(resolver) => self.shared.config.resolver = resolver,
             Input::ImageChanged(name) => self.pods.image_changed(&name, now.mono),
+            Input::PodCalled(pod) => self.pods.begin_restart(&pod, now.mono),
             Input::ClockJumped => self.pods.clock_jumped(now),
             Input::ClusterRecovered => {
                 self.shared.objects.cluster_recovered();
@@ -417,7 +419,9 @@ impl NodeAgent {
     }
 
     fn may_checkpoint(&self) -> bool {
-        self.pods.has_begun() && self.saving.is_none()
+        // Encoding thousands of pods would delay the first calls after a restart.
+        let can_wait = self.pods.has_just_queued_restarts() && self.shared.unsaved.is_empty();
+        self.pods.has_begun() && self.saving.is_none() && !can_wait
     }
 
     fn checkpoint(&mut self, now: Now, out: &mut Vec<Output>) {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use coracle_api::{GroupResource, Response, WatchEvent};
+use coracle_api::{GroupResource, Response, Uid, WatchEvent};
 use coracle_runtime::{Resolver, RuntimeEvent};
 use serde::{Deserialize, Serialize};
 
@@ -48,6 +48,8 @@ pub enum Input {
     /// The image with this canonical name was imported or has a new copy. Containers that are
     /// waiting for it retry their pull immediately.
     ImageChanged(String),
+    /// A call is waiting for this pod. After a restart of the node, it goes before the others.
+    PodCalled(Uid),
     /// The machine slept, or its wall clock was set.
     ClockJumped,
     /// The cluster was recovered or restored, and may have lost its latest writes. The watch events

@@ -303,6 +303,15 @@ impl PodWorker {
             .find_map(|container| container.outdated_instance(&self.pod))
     }
 
+    pub(crate) fn is_preparing(&self) -> bool {
+        self.step == Step::Preparing
+    }
+
+    /// Returns whether this is a pod of libraries that was running until the node restarted.
+    pub(crate) fn is_lost_library(&self) -> bool {
+        self.is_preparing() && self.pod.has_only_libraries() && self.outdated_instance().is_some()
+    }
+
     pub(crate) fn pod(&self) -> &PodView {
         &self.pod
     }

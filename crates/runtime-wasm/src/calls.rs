@@ -14,6 +14,7 @@ pub(crate) mod library;
 pub(crate) mod options;
 mod pool;
 pub(crate) mod run;
+mod stalls;
 pub(crate) mod start_record;
 pub(crate) mod stub;
 pub(crate) mod usage;

@@ -7,6 +7,9 @@
 //! with. Under virtual time, Winch compiles every image that it can, and its code is never
 //! replaced. All such runtimes of a process share their commands and services (`process.rs`).
 //!
+//! A process that compiles by itself keeps the functions of large images (`function_cache.rs`). An
+//! image that consists of those needs no quick code.
+//!
 //! An image from `coracle dev` starts on quick code whatever its size.
 //!
 //! Outside virtual time, a state directory stores only optimized code. A cache stores quick code
@@ -27,6 +30,7 @@ pub(crate) mod compiled;
 pub(crate) mod engine;
 pub(crate) mod error;
 mod footprint;
+mod function_cache;
 mod job;
 mod machine_code;
 mod nesting;
@@ -58,6 +62,7 @@ use self::child::{CancelOnDrop, CompilerCommand, Supervisor};
 use self::compiled::Compiled;
 use self::error::{CompileError, EngineError, MemoryShortage};
 use self::footprint::Footprint;
+use self::function_cache::FunctionCache;
 use self::job::Job;
 use self::machine_code::MachineCode;
 use self::program_cache::{Delay, Entry, Namespace, ProgramCache};
@@ -108,6 +113,7 @@ const BACKGROUND_SLOTS: Resource = Resource::counted("optimizer slots");
 #[derive(Debug)]
 pub(crate) struct Compiler {
     store: Arc<CodeStore>,
+    functions: FunctionCache,
     unloader: Arc<Unloader>,
     images: Arc<ImageStore>,
     engines: Arc<Engines>,
@@ -165,8 +171,8 @@ type Compile = fn(&Compiler, &Job, &Supervisor) -> Result<Arc<Program>, CompileE
 type Choice = fn(&Engines, Metering, Calls) -> Result<Arc<Flavor>, EngineError>;
 
 impl Compiler {
-    /// Creates a compiler that stores code in `dir`, and saves the code of idle libraries in
-    /// `unloaded_dir`.
+    /// Creates a compiler that stores code in `dir`, and saves the code of idle libraries and of
+    /// single functions in `unloaded_dir`.
     pub(crate) fn new(
         dir: Option<PathBuf>,
         unloaded_dir: Option<PathBuf>,
@@ -180,6 +186,7 @@ impl Compiler {
         let code_dir = dir.clone().or_else(|| options.code_cache.clone());
         let store = Arc::new(CodeStore::new(dir, options.code_cache.as_deref()));
         Self {
+            functions: FunctionCache::new(unloaded_dir.clone().filter(|_| !is_inline)),
             unloader: Arc::new(Unloader::new(unloaded_dir, Arc::clone(&store), options)),
             store,
             images,
@@ -263,7 +270,7 @@ impl Compiler {
     }
 
     /// Compiles an imported image before a container needs it. This skips libraries, because only
-    /// their pod says whether they count fuel, and they often do.
+    /// their pod says whether they count fuel.
     pub(crate) async fn compile_ahead(self: &Arc<Self>, image: &Image, metering: Metering) {
         if self.program_cache.lock().has(&image.digest) {
             return;
@@ -601,7 +608,8 @@ impl Compiler {
                 Ok(program)
             }
         };
-        let wants_quick_code = job.cost >= QUICK_FROM || is_dev_image(&image.name);
+        let takes_long = job.cost >= QUICK_FROM && !job.has_cached_functions;
+        let wants_quick_code = takes_long || is_dev_image(&image.name);
         // Metered guests never switch compilers, because their instruction count must not depend on
         // when they started.
         if self.quick_start && metering == Metering::Off && wants_quick_code {
@@ -716,6 +724,8 @@ impl Compiler {
         };
         let flavor = engine(&self.engines, metering, calls)?;
         let stored_code = self.store.load(&flavor, &key);
+        let has_cached_functions =
+            stored_code.is_none() && self.functions.covers(&flavor.compatibility, &bytes);
         let footprint = Footprint::of(&bytes, machine_code::threads_for(&bytes));
         Ok((
             Job {
@@ -726,6 +736,7 @@ impl Compiler {
                 calls,
                 cost: code_size(&bytes),
                 footprint,
+                has_cached_functions,
                 has_gc_heap: has_gc_heap(&bytes),
                 has_line_numbers: has_line_numbers(&bytes),
                 imports,
@@ -764,10 +775,17 @@ impl Compiler {
         supervisor: &Supervisor,
     ) -> Result<MachineCode, CompileError> {
         let image = self.binary(&job.digest)?;
-        match &self.command {
-            Some(command) => supervisor.compile(command, flavor.settings, image, niceness),
-            None => MachineCode::compile(flavor.settings, &image, niceness),
+        if let Some(command) = &self.command {
+            return supervisor.compile(command, flavor.settings, image, niceness);
         }
+        // Winch has no such cache, and small images would only displace the expensive functions.
+        let is_cached = job.cost >= LARGE && !flavor.settings.is_quick;
+        let functions = is_cached.then(|| self.functions.open()).flatten();
+        let code = MachineCode::compile(flavor.settings, &image, niceness, functions.clone())?;
+        if let Some(functions) = functions {
+            functions.record(&flavor.compatibility, &image);
+        }
+        Ok(code)
     }
 
     fn quick_program(

@@ -236,7 +236,6 @@ async fn an_initialized_rust_plugin_keeps_its_heap_but_cannot_keep_a_stream() {
     let deploy_after = |what: &'static str| {
         let subject = String::from("first");
         tenant(&cluster, "tenant")
-            .without_fuel()
             .initialize(async move |p, store| p.call_attempt(store, what, &subject).await.map(drop))
             .deploy()
     };
@@ -323,18 +322,18 @@ async fn a_call_that_traps_or_exceeds_a_limit_fails_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fuel_is_counted_unless_the_host_opts_out() {
+async fn fuel_is_counted_only_if_the_host_asks_for_it() {
     let cluster = virtual_cluster(1).await;
     let plugin = pricing(&cluster, priced(2)).deploy().await.unwrap();
     let fuel = async || {
         let call = plugin.call(async |p, store| p.call_quote(store, 1).await);
         call.metered().await.unwrap().usage.fuel
     };
-    assert!(fuel().await > Some(0));
-
-    let uncounted = pricing(&cluster, priced(2)).without_fuel();
-    uncounted.deploy().await.unwrap();
     assert_eq!(fuel().await, None);
+
+    let counted = pricing(&cluster, priced(2)).fuel(u64::MAX);
+    counted.deploy().await.unwrap();
+    assert!(fuel().await > Some(0));
     cluster.shutdown().await;
 }
 

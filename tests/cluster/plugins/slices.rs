@@ -73,13 +73,38 @@ async fn random_bytes_are_limited_by_a_plugins_time_slice_and_its_memory() {
 #[tokio::test]
 async fn an_instance_with_a_large_memory_does_not_run_on_the_callers_thread() {
     let cluster = host().start().await.unwrap();
-    let builder = pricing(&cluster, growing()).grant(STOCK);
+    let builder = pricing(&cluster, growing()).grant(STOCK).memory(256 << 20);
     let plugin = builder.instances(Instances::Shared).deploy().await.unwrap();
     let has_stayed = async || stays_on_caller(&plugin, 0).await.then_some(());
     eventually("a small instance stays", TIMEOUT, has_stayed).await;
 
     assert!(!stays_on_caller(&plugin, 100).await);
+    eventually("a reused instance comes back", TIMEOUT, has_stayed).await;
+
+    assert!(!stays_on_caller(&plugin, 1_000).await);
     for _ in 0..20 {
+        assert!(!stays_on_caller(&plugin, 0).await);
+    }
+    cluster.shutdown().await;
+}
+
+#[tokio::test]
+async fn a_reused_instance_that_has_stalled_its_caller_keeps_away() {
+    let cluster = host().start().await.unwrap();
+    let builder = pricing(&cluster, growing()).grant(STOCK);
+    let plugin = builder.instances(Instances::Shared).deploy().await.unwrap();
+    quote(&plugin, 100).await.unwrap();
+    let here = std::thread::current().id();
+    let has_stalled = async || {
+        let call = plugin.call(async |_, _| {
+            std::hint::black_box(vec![1_u8; 256 << 20]);
+            Ok(std::thread::current().id())
+        });
+        (call.await.unwrap() == here).then_some(())
+    };
+    eventually("a call stalls its caller", TIMEOUT, has_stalled).await;
+
+    for _ in 0..5 {
         assert!(!stays_on_caller(&plugin, 0).await);
     }
     cluster.shutdown().await;

@@ -22,7 +22,7 @@ use crate::Cluster;
 /// | --- | --- |
 /// | 64 MiB of memory for each call | [`memory`](Self::memory) |
 /// | ten seconds for each call | [`timeout`](Self::timeout) |
-/// | counted but unlimited fuel | [`fuel`](Self::fuel), [`without_fuel`](Self::without_fuel) |
+/// | no counting of fuel | [`fuel`](Self::fuel) |
 /// | a new instance for each call | [`instances`](Self::instances) |
 /// | as many calls at once as memory allows, up to 500 | [`concurrency`](Self::concurrency) |
 /// | one replica, preferably on this member | [`replicas`](Self::replicas) |
@@ -144,15 +144,11 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
 
     /// Limits the fuel of one call. A unit of fuel is roughly one WebAssembly instruction.
     /// [`Call::fuel`](crate::component::Call::fuel) can lower this for a single call.
+    ///
+    /// Only with this setting do calls report their fuel or take a budget, because counting slows
+    /// the plugin down. Pass `u64::MAX` to count without a limit.
     pub fn fuel(mut self, fuel: u64) -> Self {
         self.settings.fuel = Some(fuel);
-        self
-    }
-
-    /// Turns off the counting of fuel, which makes the plugin's code faster. Calls then report no
-    /// fuel and cannot have a fuel budget, but the timeout still stops them.
-    pub fn without_fuel(mut self) -> Self {
-        self.settings.fuel = None;
         self
     }
 

@@ -79,7 +79,7 @@ impl Default for Settings {
         Self {
             memory: MEMORY_DEFAULT,
             timeout: TIMEOUT_DEFAULT,
-            fuel: Some(FUEL_UNLIMITED),
+            fuel: None,
             instances: InstanceReuse::PerCall,
             replicas: 1,
             concurrency: CONCURRENCY_MAX,

@@ -198,7 +198,7 @@ async fn run(attempts: &mut Attempts<'_>, mut job: Job) -> Result<Metered<Output
 /// Returns the stub for a pod on another member. Fetching the signature runs no guest code, so a
 /// lost response counts as a refusal and another pod can be tried.
 async fn stub(attempts: &Attempts<'_>) -> Result<Arc<Stub>, Attempt<Output>> {
-    let stubs = &attempts.context().libraries.stubs;
+    let stubs = &attempts.context().nodes.libraries.stubs;
     let key = (
         attempts.pod().pod.clone(),
         attempts.target.container.clone(),
@@ -224,7 +224,7 @@ async fn run_on_stub(
     stub: &Stub,
     job: Job,
 ) -> Result<Metered<Output>, CallError> {
-    let libraries = Arc::clone(&attempts.context().libraries);
+    let libraries = Arc::clone(&attempts.context().nodes.libraries);
     let key = (
         attempts.pod().pod.clone(),
         attempts.target.container.clone(),

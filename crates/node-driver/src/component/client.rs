@@ -12,9 +12,9 @@ use coracle_runtime_wasm::wasmtime::component::{Instance, Val};
 use coracle_runtime_wasm::{CallStore, Invocation, Job, Output, Value, wasmtime};
 use parking_lot::RwLock;
 
-use super::Libraries;
 use super::attempts::Target;
 use super::call::{Call, Request};
+use crate::node::Nodes;
 
 /// Why the target of a [`ComponentClient`] is invalid.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +31,7 @@ pub enum InvalidTarget {
 #[derive(Clone, Debug)]
 pub struct CallContext {
     pub plane: Arc<DataPlane>,
-    pub libraries: Arc<Libraries>,
+    pub nodes: Arc<Nodes>,
 }
 
 /// A client for the functions exported by the components of a Service, workload or pod. It is cheap

@@ -131,7 +131,7 @@ pub(super) fn library<T>(
     pod: &CalleePod,
     container: Option<&str>,
 ) -> Result<LibraryContainer, Attempt<T>> {
-    let runtime = context.libraries.runtime(&pod.node);
+    let runtime = context.nodes.libraries.runtime(&pod.node);
     let runtime =
         runtime.ok_or_else(|| refused(format!("node {:?} runs no containers now", pod.node)))?;
     if pod.while_terminating == WhileTerminating::Refuse
@@ -139,7 +139,14 @@ pub(super) fn library<T>(
     {
         return Err(refused("the pod is terminating".into()));
     }
-    runtime.library(&pod.pod, container)
+    let found = runtime.library(&pod.pod, container);
+    if matches!(found, Err(Attempt::Refused((), Refusal::NotRunning))) {
+        let view = context.plane.views.borrow().clone();
+        if let Some(object) = view.by_uid(&pod.pod) {
+            context.nodes.pod_called(&pod.node, object);
+        }
+    }
+    found
 }
 
 /// Fetches the signature of the current pod, which runs on another member.

@@ -11,6 +11,7 @@ use coracle_api::{Object, ObjectKey, Response, Uid};
 use coracle_base::{DelayQueue, Instant, Now};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeCommand, RuntimeEvent};
 
+use super::restarts::Restarts;
 use crate::context::Context;
 use crate::objects::Objects;
 use crate::pod_worker::PodWorker;
@@ -31,6 +32,7 @@ pub(super) struct Pods {
     timers: DelayQueue<Uid>,
     /// The pods to advance at the end of this step or later ones.
     touched: Touched,
+    restarts: Restarts,
     readers: Readers,
     /// The pods' total requests.
     ledger: admission::Ledger,
@@ -124,6 +126,7 @@ impl Pods {
             workers: BTreeMap::new(),
             timers: DelayQueue::default(),
             touched: Touched::default(),
+            restarts: Restarts::default(),
             readers: Readers::default(),
             ledger: admission::Ledger::default(),
             deferred: Vec::new(),
@@ -162,6 +165,11 @@ impl Pods {
     /// removing them.
     pub(super) fn is_starting(&self) -> bool {
         !self.is_clean() && self.now < self.offline_at
+    }
+
+    /// Returns whether the agent has only just started, and pods wait for their turn to restart.
+    pub(super) fn has_just_queued_restarts(&self) -> bool {
+        self.restarts.has_queued() && self.now < self.offline_at
     }
 
     /// Returns whether a node that was unreachable should wait for its deleted pods to stop before
@@ -259,7 +267,8 @@ impl Pods {
     }
 
     pub(super) fn next_wakeup(&self) -> Option<Instant> {
-        let backlog = (!self.touched.waiting.is_empty()).then_some(self.now);
+        let has_backlog = !self.touched.waiting.is_empty() || self.restarts.due().is_some();
+        let backlog = has_backlog.then_some(self.now);
         let may_admit = self.existing.is_some() && self.shutdown.is_none();
         let offline = (may_admit && !self.saved.is_empty()).then_some(self.offline_at);
         let started = self.is_starting().then_some(self.offline_at);
@@ -432,10 +441,14 @@ impl Pods {
             let uid = pod.uid.clone();
             let mut worker = PodWorker::new(pod, Some(saved), existing, context);
             self.readers.add(&worker);
+            if worker.is_lost_library() {
+                self.restarts.enqueue(uid.clone());
+            } else {
+                self.touched.insert(uid.clone());
+            }
             // Most of these pods wait many steps for their turn.
             rest(&mut worker, &mut self.ledger);
-            self.workers.insert(uid.clone(), Box::new(worker));
-            self.touched.insert(uid);
+            self.workers.insert(uid, Box::new(worker));
         }
         if !self.synced || (self.compared && self.arrived.is_empty()) {
             return;
@@ -696,7 +709,7 @@ impl Pods {
             self.touched.insert(uid);
         }
         for _ in 0..ADVANCED_MAX {
-            let Some(uid) = self.touched.waiting.pop_first() else {
+            let Some(uid) = self.next_to_advance() else {
                 return;
             };
             if self
@@ -712,6 +725,9 @@ impl Pods {
                 continue;
             };
             worker.advance(context);
+            if !worker.is_restarting() {
+                self.restarts.remove(&uid);
+            }
             context.leave_pulls(&uid, |pull| worker.awaits_image(pull));
             if worker.is_over() {
                 self.readers.remove(worker);
@@ -728,6 +744,28 @@ impl Pods {
                 None => self.timers.remove(&uid),
             }
             rest(worker, &mut self.ledger);
+        }
+    }
+
+    fn next_to_advance(&mut self) -> Option<Uid> {
+        if let Some(uid) = self.restarts.due() {
+            self.begin_restart(&uid, self.now);
+        }
+        // A pod that has to stop does not wait for its turn.
+        let is_held = |uid: &Uid| {
+            self.restarts.is_queued(uid)
+                && self
+                    .workers
+                    .get(uid)
+                    .is_some_and(|worker| worker.is_preparing())
+        };
+        std::iter::from_fn(|| self.touched.waiting.pop_first()).find(|uid| !is_held(uid))
+    }
+
+    /// Restarts a pod now, if it is waiting for its turn.
+    pub(super) fn begin_restart(&mut self, uid: &Uid, now: Instant) {
+        if self.restarts.begin(uid) {
+            self.with(uid, |worker| worker.begin_restart(now));
         }
     }
 

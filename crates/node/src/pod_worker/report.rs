@@ -19,6 +19,8 @@ use crate::status::{Condition, RESIZE_CONDITIONS, StatusParts};
 /// The initial and maximum backoff between attempts to reach the API server.
 const RETRY_INITIAL: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(30);
+/// How long a pod of libraries may take to restart before it reports that it is not ready.
+const RESTART_WAIT: Duration = Duration::from_secs(1);
 
 /// The only field that is read from a response.
 const VERSION: Fields = Fields::Only(&[(
@@ -76,6 +78,8 @@ pub(super) struct Report {
     backoff: Backoff,
     /// When the next patch is due: once no other input is waiting, or after a backoff.
     due: Option<Instant>,
+    /// Whether `due` is the end of [`RESTART_WAIT`].
+    awaits_restart: bool,
     /// Whether the API server has an earlier agent's status, and this one has nothing to add.
     inherited: bool,
     /// The pod, if its status was already final when the agent started. That status never changes.
@@ -128,6 +132,7 @@ impl Report {
             outdated: false,
             backoff: Backoff::new(RETRY_INITIAL, RETRY_MAX),
             due: None,
+            awaits_restart: false,
             inherited: status.start_time().is_some(),
             frozen: None,
             deleted: false,
@@ -198,9 +203,30 @@ impl PodWorker {
         self.report.inherited = false;
     }
 
+    /// Holds the status back until the pod is ready again. Each status in between would change its
+    /// ReplicaSet and Deployment too, and make its calls wait for one more write.
+    pub(crate) fn begin_restart(&mut self, now: Instant) {
+        self.report.awaits_restart = true;
+        self.report.due = Some(now + RESTART_WAIT);
+    }
+
+    pub(crate) fn is_restarting(&self) -> bool {
+        self.report.awaits_restart
+    }
+
+    fn is_restart_over(&self, now: Instant) -> bool {
+        !matches!(self.step, Step::Preparing | Step::Running)
+            || self.main_containers().all(Container::is_ready)
+            || self.report.due.is_none_or(|due| due <= now)
+    }
+
     /// Sends all gathered changes in one patch, once no input waits and no request is in flight.
     pub(super) fn report(&mut self, context: &mut Context<'_>) {
         let now = context.now;
+        if self.is_restarting() && self.is_restart_over(now.mono) {
+            self.report.awaits_restart = false;
+            self.report.due = None;
+        }
         self.report.outdated = self.report.in_flight.is_some();
         if self.gone || self.report.deleted || self.report.in_flight.is_some() {
             return;

@@ -364,14 +364,18 @@ impl PodView {
             .is_some_and(|priority| priority >= CRITICAL_PRIORITY)
     }
 
+    /// Returns whether the pod does nothing unless it is called.
+    pub(crate) fn has_only_libraries(&self) -> bool {
+        Capability::EntryPoints.is_denied_by(self.annotations().get(DENIED_CAPABILITIES))
+    }
+
     /// Returns whether this is a pod of libraries that a node under this pressure condition admits
     /// and keeps. Its calls use only memory that the runtime can recall, and it has no processes.
     pub(crate) fn is_immune_to(&self, condition: &str) -> bool {
         let denied = self.annotations().get(DENIED_CAPABILITIES);
-        let has_only_libraries = Capability::EntryPoints.is_denied_by(denied);
         let has_no_disk =
             Capability::Files.is_denied_by(denied) && self.spec().volumes().next().is_none();
-        has_only_libraries && (has_no_disk || condition != Signal::NodeDisk.condition())
+        self.has_only_libraries() && (has_no_disk || condition != Signal::NodeDisk.condition())
     }
 
     /// Returns whether the pod's phase in the API is terminal.

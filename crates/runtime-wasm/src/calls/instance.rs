@@ -100,7 +100,6 @@ pub(super) async fn enter(start: Start, work: Work) -> wasmtime::Result<Done> {
     if live.has_files {
         slices::has_files().await;
     }
-    slices::leave_caller_if_large(live.held_bytes).await;
 
     let mut store = Arc::clone(&live.store.0).try_lock_owned()?;
     store.data_mut().set_call(Some(scope));
@@ -168,6 +167,7 @@ async fn instantiate(
     charge_fuel(store.as_context_mut())?;
     let first_bytes = store.data().memory.instance.held();
     drop(store);
+    slices::leave_caller_if_large(first_bytes).await;
     Ok(LiveInstance {
         store: shared_store,
         instance,

@@ -25,6 +25,7 @@ use crate::calls::error::{CallError, CallErrorKind};
 use crate::calls::instance::{LiveInstance, NewInstance, Start, Work};
 use crate::calls::pool::{CALLS_MAX, Capacity, Pool};
 use crate::calls::run::{self, Killed, TimeLimit, TimedOut};
+use crate::calls::stalls::Stalls;
 use crate::calls::start_record::StartRecord;
 use crate::container::termination::TerminationRequest;
 use crate::container::{Container, exit, termination_requested};
@@ -71,6 +72,7 @@ pub(crate) struct Deferred {
 pub(crate) struct Library {
     pub(super) settings: CallSettings,
     pub(super) pool: Pool<LiveInstance>,
+    pub(super) stalls: Stalls,
     startup: Startup,
     /// Notified by a call that has to wait.
     pub(super) is_called: Notify,
@@ -102,6 +104,7 @@ impl Library {
         Self {
             settings,
             pool: Pool::new(),
+            stalls: Stalls::default(),
             startup,
             is_called: Notify::new(),
             instances: OnceLock::new(),

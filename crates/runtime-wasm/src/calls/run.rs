@@ -203,9 +203,9 @@ pub(super) async fn call(
     }
     let task = match try_admit(shared, container) {
         Ok(admitted) => {
+            let may_stay = admitted.may_run_on_caller();
             let (running, mut guest) = admitted.begin(shared, request);
-            let outcome = shared.services.enter(|| guest.run_on_caller());
-            if let Some(outcome) = outcome {
+            if may_stay && let Some(outcome) = running.run_on_caller(shared, &mut guest) {
                 let result = running.finish(shared, outcome);
                 slices::yield_after_a_slice().await;
                 return Attempt::Ended(result);
@@ -295,6 +295,14 @@ async fn admit(
 }
 
 impl Admitted {
+    fn may_run_on_caller(&self) -> bool {
+        match &self.start {
+            Start::Idle(idle) => library(&self.slot.container).stalls.allow(idle.held_bytes),
+            // It leaves by itself once it is large.
+            Start::New(_) => true,
+        }
+    }
+
     fn begin(self, shared: &Shared, request: Request) -> (Running, Guest) {
         let container = &self.slot.container;
         let settings = &library(container).settings;
@@ -334,6 +342,13 @@ impl Admitted {
 }
 
 impl Running {
+    fn run_on_caller(&self, shared: &Shared, guest: &mut Guest) -> Option<wasmtime::Result<Done>> {
+        let outcome = shared.services.enter(|| guest.run_on_caller());
+        let stalls = &library(&self.slot.container).stalls;
+        stalls.record(self.meter.cpu_time());
+        outcome
+    }
+
     async fn continue_with(self, shared: Arc<Shared>, guest: Guest) -> Attempt<Output, Job> {
         let container = &self.slot.container;
         let outcome = supervise(&shared, container, guest, &self.meter, self.limit).await;

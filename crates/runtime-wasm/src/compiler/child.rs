@@ -177,7 +177,7 @@ fn compile_input() -> Result<MachineCode, CompileError> {
         let _ = abandoned.send(Err(CompileError::Spawn(io::ErrorKind::BrokenPipe.into())));
     })?;
     start(move || {
-        let compile = || MachineCode::compile(request.settings, &image, request.niceness);
+        let compile = || MachineCode::compile(request.settings, &image, request.niceness, None);
         let panicked = |panic: coracle_base::Panic| CompileError::Panicked(panic.to_string());
         let _ = finished.send(coracle_base::caught(compile).map_err(panicked).flatten());
     })?;

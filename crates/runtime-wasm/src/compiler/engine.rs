@@ -69,7 +69,7 @@ pub(super) struct Settings {
     metering: Metering,
     calls: Calls,
     /// Whether Winch compiles, instead of Cranelift.
-    is_quick: bool,
+    pub(super) is_quick: bool,
     is_virtual: bool,
     stack_bytes: usize,
 }

@@ -22,6 +22,8 @@ pub(super) struct Job {
     pub(super) calls: Calls,
     pub(super) cost: u64,
     pub(super) footprint: Footprint,
+    /// Whether Cranelift will find nearly all functions in its cache.
+    pub(super) has_cached_functions: bool,
     pub(super) has_gc_heap: bool,
     pub(super) has_line_numbers: bool,
     pub(super) imports: Vec<String>,

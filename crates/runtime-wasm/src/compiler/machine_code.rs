@@ -4,6 +4,7 @@
 use std::fs;
 use std::io::{self, BufRead, BufReader};
 use std::path::Path;
+use std::sync::Arc;
 
 use coracle_images::WasmError;
 use rayon_core::{ThreadBuilder, ThreadPoolBuilder};
@@ -15,6 +16,7 @@ use crate::compiler::binary::{has_line_numbers, is_component};
 use crate::compiler::compiled::Compiled;
 use crate::compiler::engine::Settings;
 use crate::compiler::error::CompileError;
+use crate::compiler::function_cache::Functions;
 use crate::compiler::nesting;
 use crate::cpu::priority;
 
@@ -35,6 +37,7 @@ impl MachineCode {
         settings: Settings,
         image: &[u8],
         niceness: i32,
+        functions: Option<Arc<Functions>>,
     ) -> Result<Self, CompileError> {
         if nesting::expands_too_far(image) {
             return Err(CompileError::Nesting);
@@ -46,6 +49,9 @@ impl MachineCode {
             config.generate_address_map(true);
         }
         let compile = || {
+            if let Some(functions) = functions {
+                config.enable_incremental_compilation(functions)?;
+            }
             // Use a temporary engine, because an engine keeps its compiler's buffers, sized for the
             // largest function, for as long as it lives.
             let engine = Engine::new(&config)?;

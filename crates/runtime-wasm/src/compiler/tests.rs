@@ -422,6 +422,7 @@ fn a_trap_in_quick_code_names_its_functions() {
         flavor.settings,
         &compiler.contents(&traps.digest).unwrap().0,
         0,
+        None,
     )
     .unwrap();
     let Ok(Compiled::Module(module)) = code.load(&flavor.engine) else {

@@ -26,7 +26,7 @@
 //! - The number of spinning threads is limited. Beyond the limit, guests take turns.
 //! - Services and commands run on separate threads.
 //! - A call runs its first slice on the caller's task, and has a higher priority while it spins.
-//!   An instance with a large memory does not stay there ([`leave_caller_if_large`]).
+//!   An instance that gets a large memory does not stay there ([`leave_caller_if_large`]).
 //! - A reused instance that wakes itself continues immediately, because tokio would otherwise wake
 //!   another thread (`wakes.rs`, `reuse.rs`).
 //! - A reused instance with several requests lets its connections read more, and then responds to
@@ -86,8 +86,9 @@ const TURN: Duration = Duration::from_millis(10);
 /// The maximum number of guests with files that run at once. Each has a thread that may block on a
 /// disk, or forever on a pipe, so this limit exceeds a node's default number of pods.
 pub(crate) const WITH_FILES_MAX: usize = 512;
-/// The most memory that an instance may have while it runs on its caller's task.
-const ON_CALLER_BYTES_MAX: u64 = 4 << 20;
+/// The most memory that a new or growing instance may have on its caller's task. For reused
+/// instances, see `calls/stalls.rs`.
+pub(crate) const ON_CALLER_BYTES_MAX: u64 = 4 << 20;
 
 thread_local! {
     /// The slice state of the guest that runs on this thread.

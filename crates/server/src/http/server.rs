@@ -88,7 +88,7 @@ impl HttpServer {
     pub fn reach(&self) -> coracle_node_driver::component::CallContext {
         coracle_node_driver::component::CallContext {
             plane: Arc::clone(&self.api.data_plane),
-            libraries: Arc::clone(&self.api.nodes.libraries),
+            nodes: Arc::clone(&self.api.nodes),
         }
     }
 

@@ -498,3 +498,43 @@ fn an_earlier_agents_final_status_is_sent_again_if_a_recovery_loses_it() {
         assert_eq!(h.starts(), 1);
     }
 }
+
+/// Restarts a node with pods of libraries, `p10` to `p39`. Each container has the name of its pod.
+fn restarted_with_libraries() -> Harness {
+    let mut h = Harness::new();
+    for number in 10..40 {
+        let name = format!("p{number}");
+        let mut pod = pod(&name);
+        pod["metadata"]["annotations"] = json!({"coracle.dev/denied-capabilities": "entry-points"});
+        pod["spec"]["containers"][0]["name"] = name.into();
+        h.apply(pod);
+    }
+    h.advance(secs(100));
+    h.restart();
+    h
+}
+
+#[test]
+fn a_library_that_is_called_after_a_restart_overtakes_the_waiting_ones() {
+    let mut h = restarted_with_libraries();
+    while h.starts_of("p10") == 1 {
+        assert!(h.turn());
+    }
+    h.step(Input::PodCalled("uid-p39".into()));
+    while h.starts_of("p39") == 1 {
+        assert!(h.turn());
+    }
+    assert_eq!(h.starts_of("p30"), 1);
+    h.advance(secs(10));
+    assert_eq!(h.running(), 30);
+}
+
+#[test]
+fn libraries_that_cannot_restart_say_so_and_make_room_for_the_others() {
+    let mut h = restarted_with_libraries();
+    h.sandboxes_wait();
+    h.run_until_idle();
+    assert_eq!(h.status("p10")["containerStatuses"][0]["ready"], true);
+    h.advance(secs(10));
+    assert_eq!(h.status("p39")["containerStatuses"][0]["ready"], false);
+}
