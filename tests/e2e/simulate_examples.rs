@@ -54,7 +54,10 @@ fn the_todo_list_survives_faults_and_a_failover_replays_exactly() {
     let pods = timeline.lines().find(|line| line.contains("pods: "));
     let mut pods = pods.expect("the pods are listed").split(", ");
     let client = pods.find(|pod| pod.contains("verify-"));
-    assert!(!client.expect("it runs").ends_with("coracle-1"), "{timeline}");
+    assert!(
+        !client.expect("it runs").ends_with("coracle-1"),
+        "{timeline}"
+    );
     assert!(timeline.contains("\" failed: "), "{timeline}");
     assert_eq!(user.coracle(&arguments).ok(), timeline);
 }

@@ -15,6 +15,7 @@ pub(crate) mod options;
 mod pool;
 pub(crate) mod run;
 pub(crate) mod snapshot;
+mod stalls;
 pub(crate) mod start_record;
 pub(crate) mod stub;
 pub(crate) mod usage;

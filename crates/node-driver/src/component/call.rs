@@ -224,7 +224,7 @@ async fn run(
 /// Returns the stub for a pod on another member. Fetching the signature runs no guest code, so a
 /// lost response counts as a refusal and another pod can be tried.
 async fn stub(attempts: &Attempts<'_>) -> Result<Arc<Stub>, Attempt<Output>> {
-    let stubs = &attempts.context().libraries.stubs;
+    let stubs = &attempts.context().nodes.libraries.stubs;
     let key = (
         attempts.pod().pod.clone(),
         attempts.target.container.clone(),
@@ -250,7 +250,7 @@ async fn run_on_stub(
     stub: &Stub,
     job: Closure<'_>,
 ) -> Result<Metered<Output>, CallError> {
-    let libraries = Arc::clone(&attempts.context().libraries);
+    let libraries = Arc::clone(&attempts.context().nodes.libraries);
     let key = (
         attempts.pod().pod.clone(),
         attempts.target.container.clone(),
