@@ -78,8 +78,10 @@ fn no_requirement_pins_a_version() {
             );
             // The patch releases of wasmtime harden the sandbox.
             let is_sandbox = name.starts_with("wasmtime") || name == "wiggle";
+            // With an earlier release, a volume's checkpoints could miss changes.
+            let guards_data = name == "imbl";
             assert!(
-                is_sandbox || requirement.split('.').count() < 3,
+                is_sandbox || guards_data || requirement.split('.').count() < 3,
                 "{what}: leave out the patch release"
             );
         }
