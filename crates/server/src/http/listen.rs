@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -21,6 +22,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_util::task::TaskTracker;
 
 use super::connections::{Connections, Reserved};
 use super::faults::TestClientInfo;
@@ -44,6 +46,8 @@ const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of streams per HTTP/2 connection. client-go runs one watch per kind over a
 /// single connection.
 const STREAMS_MAX: u32 = 1000;
+/// How long requests in flight may take once the member is stopping.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 /// Binds the address, or explains in one line why that failed.
 pub async fn bind(address: SocketAddr) -> Result<TcpListener, Error> {
@@ -81,10 +85,11 @@ pub async fn serve(server: Arc<HttpServer>, listener: TcpListener, endpoints: En
     #[cfg(not(unix))]
     let descriptors = None;
     let connections = Connections::new(server.access.requests.limits(), descriptors);
+    let tasks = TaskTracker::new();
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = server.replica.shutdown.cancelled() => return,
+            () = server.replica.shutdown.cancelled() => break,
         };
         let (stream, from) = match accepted {
             Ok(accepted) => accepted,
@@ -102,12 +107,19 @@ pub async fn serve(server: Arc<HttpServer>, listener: TcpListener, endpoints: En
         };
         let endpoints = endpoints.clone();
         let server = Arc::clone(&server);
-        coracle_network::task::spawn(async move {
+        coracle_network::task::spawn(tasks.track_future(async move {
             tokio::select! {
                 () = connection(&server, endpoints, stream, from, guard.reserved.clone()) => {}
                 () = guard.displaced() => {}
             }
-        });
+        }));
+    }
+    drop(listener);
+    // The process is about to exit, and the request that has removed this member may still be
+    // waiting for its response.
+    if server.supervisor.removed.load(Ordering::Relaxed) {
+        tasks.close();
+        let _ = tokio::time::timeout(SHUTDOWN_GRACE, tasks.wait()).await;
     }
 }
 
@@ -260,7 +272,7 @@ async fn connection(
     }
     // The member is stopping. Give requests in flight a moment to finish.
     connection.as_mut().graceful_shutdown();
-    let _ = tokio::time::timeout(Duration::from_secs(2), connection).await;
+    let _ = tokio::time::timeout(SHUTDOWN_GRACE, connection).await;
 }
 
 /// Completes when one of the connection's response bodies stalls.
