@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coracle_runtime::budget::SpareMemory;
-use coracle_runtime::{ByteStream, ProbeAction, ProbeResult};
+use coracle_runtime::{ByteStream, ContainerId, ProbeAction, ProbeResult};
 use coracle_runtime_wasm::{NodeMemory, WasmOptions};
 use coracle_test_targets::needs_wasm_targets;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -19,14 +19,23 @@ struct Stalled {
     _stream: Compat<ByteStream>,
 }
 
-fn ask(world: &World) -> Stalled {
-    let mut stream = world.open(8080).unwrap().compat();
+fn ask(world: &World, id: &ContainerId) -> Stalled {
+    let mut stream = match world.open(8080) {
+        Ok(stream) => stream.compat(),
+        Err(error) => panic!("{error}; the log: {}", world.log(id, "stderr")),
+    };
     let mut head = [0; "HTTP/1.1 200".len()];
-    block_on(async {
+    let answered = block_on(async {
         let request = b"GET / HTTP/1.1\r\nhost: web\r\n\r\n";
-        stream.write_all(request).await.unwrap();
-        stream.read_exact(&mut head).await.unwrap();
+        stream.write_all(request).await?;
+        stream.read_exact(&mut head).await
     });
+    if let Err(error) = answered {
+        panic!("{error}; the log: {}", world.log(id, "stderr"));
+    }
+    // An instance ends only after it has responded. On a busy machine, several could otherwise
+    // overlap, and exceed the limit together.
+    while world.usage().memory_bytes >= MIB {}
     Stalled {
         status: String::from_utf8_lossy(&head[9..]).into_owned(),
         _stream: stream,
@@ -47,11 +56,11 @@ fn unread_responses_outlive_their_instances_only_up_to_the_containers_limit() {
     };
     while world.probe(probe()) != ProbeResult::Success {}
 
-    let mut clients = vec![ask(&world)];
+    let mut clients = vec![ask(&world, &id)];
     assert!(spare.lent() > MIB);
     // On a slow machine, the first clients are disconnected before the memory is full.
     while clients.len() < 100 && clients.last().unwrap().status == "200" {
-        clients.push(ask(&world));
+        clients.push(ask(&world, &id));
         assert!(spare.lent() < 30 * MIB);
     }
     if clients.last().unwrap().status == "507" {
@@ -59,7 +68,7 @@ fn unread_responses_outlive_their_instances_only_up_to_the_containers_limit() {
         assert!(log.contains("requests use all 16.0 MiB"), "{log}");
     }
     // The stalled clients make room for one that reads.
-    while ask(&world).status != "200" {}
+    while ask(&world, &id).status != "200" {}
 
     drop(clients);
     while spare.lent() > 0 {
