@@ -93,8 +93,10 @@ async fn python(report: &mut Report, wanted: impl Fn(&str) -> bool, scratch: &Pa
     let first = cost_of(deploy(pooled(&cluster, "first", &component))).await?;
     let bare = cost_of(async { Bare::new(&component) }).await?;
 
+    // The slow first call keeps the instance off its caller's task for about half a second. The
+    // rounds are long enough that this does not decide their median.
     for (part, function, calls, ratio_max) in [
-        ("plugins-reused", Function::Transform, 500, 1.6),
+        ("plugins-reused", Function::Transform, 4_000, 1.6),
         ("plugins-echo", Function::Echo, 10_000, 4.0),
     ] {
         if wanted(part) {
