@@ -252,8 +252,15 @@ impl ClaimRun<'_> {
     fn lose_the_cluster(&mut self) {
         // The backup catches a claim at any stage of its creation.
         self.create_claim_anywhere();
+        let acknowledged = self.run.c.view().revision();
         self.run_some_revisions();
         let leader = self.run.c.who(Who::Leader);
+        // A follower may acknowledge a write that the leader has yet to apply. A real backup waits
+        // for it at the read barrier.
+        self.wait_until("the leader has the acknowledged writes", |c| {
+            let plane = c.world.members[c.world.index_of(leader)].plane();
+            plane.is_some_and(|plane| plane.view().revision() >= acknowledged)
+        });
         let backup = self.run.c.back_up(leader);
         self.lose_power();
         let name = if self.run.coin() {
