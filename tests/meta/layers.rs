@@ -19,10 +19,9 @@ const PURE: &[&str] = &[
     "coracle-routes",
     "coracle-runtime",
     "coracle-scheduler",
-    "coracle-sim",
+    "coracle-swarm",
     "coracle-store",
     "coracle-volume",
-    "coracle-volume-swarm",
     "coracle-why",
 ];
 
@@ -45,7 +44,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "os",
             "peers",
             "raft",
-            "replica",
+            "member-handle",
             "routes",
             "runtime",
             "runtime-function",
@@ -53,7 +52,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "server",
             "simulation",
             "store",
-            "testing",
+            "search",
             "why",
         ],
     ),
@@ -67,7 +66,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "coracle-cli",
         &[
-            "base", "coracle", "disk", "os", "outbound", "routes", "spin", "testing", "volume",
+            "base", "coracle", "disk", "os", "outbound", "routes", "spin", "search", "volume",
         ],
     ),
     (
@@ -85,7 +84,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "os",
             "outbound",
             "raft",
-            "replica",
+            "member-handle",
             "store",
         ],
     ),
@@ -125,7 +124,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-kinds", &["api", "base", "cel", "store"]),
     (
         "coracle-manifest",
-        &["api", "os", "replica", "routes", "store", "why"],
+        &["api", "os", "member-handle", "routes", "store", "why"],
     ),
     (
         "coracle-member",
@@ -143,7 +142,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "os",
             "peers",
             "raft",
-            "replica",
+            "member-handle",
             "runtime",
             "runtime-docker",
             "runtime-function",
@@ -188,7 +187,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "outbound",
             "peers",
             "raft",
-            "replica",
+            "member-handle",
             "routes",
             "runtime",
             "runtime-docker",
@@ -218,7 +217,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "os",
             "outbound",
             "raft",
-            "replica",
+            "member-handle",
             "routes",
             "runtime",
             "store",
@@ -228,7 +227,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-probe", &["http", "outbound", "runtime"]),
     ("coracle-raft", &["base"]),
     (
-        "coracle-replica",
+        "coracle-member-handle",
         &[
             "api",
             "apiserver",
@@ -300,7 +299,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "os",
             "peers",
             "raft",
-            "replica",
+            "member-handle",
             "routes",
             "runtime",
             "sqlite",
@@ -311,7 +310,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     (
-        "coracle-sim",
+        "coracle-swarm",
         &[
             "api",
             "apiserver",
@@ -324,7 +323,6 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "scheduler",
             "store",
             "volume",
-            "volume-swarm",
         ],
     ),
     (
@@ -336,7 +334,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "member",
             "node-driver",
             "os",
-            "replica",
+            "member-handle",
             "runtime",
             "server",
             "store",
@@ -364,7 +362,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-store", &["api", "base", "raft"]),
     ("coracle-telemetry", &["outbound", "runtime"]),
     (
-        "coracle-testing",
+        "coracle-search",
         &[
             "api",
             "apiserver",
@@ -372,7 +370,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "manifest",
             "member",
             "os",
-            "replica",
+            "member-handle",
             "server",
             "store",
         ],
@@ -381,11 +379,19 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "coracle-volume-driver",
         &[
-            "api", "base", "disk", "engine", "peers", "raft", "replica", "routes", "runtime",
-            "store", "volume",
+            "api",
+            "base",
+            "disk",
+            "engine",
+            "peers",
+            "raft",
+            "member-handle",
+            "routes",
+            "runtime",
+            "store",
+            "volume",
         ],
     ),
-    ("coracle-volume-swarm", &["base", "raft", "volume"]),
     (
         "coracle-why",
         &["api", "base", "controllers", "store", "volume"],
@@ -462,16 +468,16 @@ const PRODUCTION_DRIVER: &[&str] = &[
     "member",
     "node-driver",
     "peers",
-    "replica",
+    "member-handle",
     "server",
     "simulation",
-    "testing",
+    "search",
     "volume-driver",
 ];
 
 /// The two drivers, and the state machines that each must step, so that the simulator tests the
 /// same decisions that ship.
-const DRIVERS: [&[&str]; 2] = [PRODUCTION_DRIVER, &["sim"]];
+const DRIVERS: [&[&str]; 2] = [PRODUCTION_DRIVER, &["swarm"]];
 const SHARED_MACHINES: &[&str] = &[
     "ControlPlane",
     "InboxOrder",
@@ -710,7 +716,7 @@ fn pure_crates_use_values_and_codecs_of_the_registry_only() {
         .filter(|package| PURE.contains(&package.name.as_str()))
     {
         for dependency in package.normal_dependencies() {
-            let for_sim = package.name == "coracle-sim"
+            let for_sim = package.name == "coracle-swarm"
                 && SIM_DEPENDENCIES.contains(&dependency.name.as_str());
             assert!(
                 dependency.name.starts_with("coracle-")

@@ -157,7 +157,7 @@ fn the_tests_rebuild_no_third_party_crate_after_the_readmes_first_command() {
     let with_more_features = [
         "coracle v",
         "coracle-manifest v",
-        "coracle-testing v",
+        "coracle-search v",
         "coracle-cli v",
     ];
     twice.retain(|line| !with_more_features.iter().any(|name| line.starts_with(name)));

@@ -21,14 +21,14 @@ pub use coracle_member::recovery::Recovery;
 #[cfg(feature = "docker")]
 pub use coracle_member::recovery::delete_container_files;
 pub use coracle_member::stand_in::StandIn;
+pub use coracle_member_handle::clock::Clock;
+pub use coracle_member_handle::member_file::{last_address, last_members};
 pub use coracle_node_driver::backup::claim_in_backup;
 pub use coracle_node_driver::claims::{LocalVolume, local_volumes, shell_word};
 pub use coracle_node_driver::images::{Image, ImageDirectory};
 #[cfg(feature = "registry")]
 pub use coracle_node_driver::registries::push_image;
 pub use coracle_node_driver::volumes::save_archive;
-pub use coracle_replica::clock::Clock;
-pub use coracle_replica::member_file::{last_address, last_members};
 #[cfg(feature = "wasm")]
 pub use coracle_runtime_wasm::{CompilerCommand, compile_for_parent};
 

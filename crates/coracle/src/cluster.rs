@@ -23,8 +23,8 @@ use coracle_api::{Request, Response};
 use coracle_base::Timestamp;
 use coracle_engine::Input;
 use coracle_member::member_set::MemberSet;
+use coracle_member_handle::supervisor::MemberCommand;
 use coracle_raft::MemberId;
-use coracle_replica::supervisor::MemberCommand;
 use coracle_server::http::HttpServer;
 
 pub use self::images::ImageSummary;

@@ -124,23 +124,23 @@ pub use coracle_manifest::report::{Applied, ApplyOutcome};
 pub use coracle_manifest::{IntoManifest, Manifest};
 pub use coracle_member::config::ClusterClock;
 pub use coracle_member::recovery::{Recovered, delete_data, recover, rotate_keys};
+pub use coracle_member_handle::{ClusterResult, Error, ErrorKind, Location};
 pub use coracle_node_driver::backup::{BackupSummary, inspect_backup, restore_backup};
 #[cfg(feature = "wasm")]
 pub use coracle_node_driver::registries::Registries;
 pub use coracle_node_driver::trace::{Trace, TraceEntry, TraceKind};
 pub use coracle_os::task::block_on;
-pub use coracle_replica::{ClusterResult, Error, ErrorKind, Location};
+#[cfg(feature = "client")]
+pub use coracle_search::client::ClientRequest;
+#[cfg(feature = "client")]
+pub use coracle_search::client::TestClient;
+#[cfg(feature = "client")]
+pub use coracle_search::objects::Objects;
+#[cfg(feature = "client")]
+pub use coracle_search::search::{SearchFailure, SearchSummary};
 pub use coracle_server::audit::AuditOptions;
 pub use coracle_server::fault::{Effect, Fault};
 pub use coracle_server::limits::Limits;
-#[cfg(feature = "client")]
-pub use coracle_testing::client::ClientRequest;
-#[cfg(feature = "client")]
-pub use coracle_testing::client::TestClient;
-#[cfg(feature = "client")]
-pub use coracle_testing::objects::Objects;
-#[cfg(feature = "client")]
-pub use coracle_testing::search::{SearchFailure, SearchSummary};
 #[cfg(feature = "client")]
 pub use search::Search;
 

@@ -1,18 +1,18 @@
-//! The fault search that finds bugs in a controller. `coracle-testing` makes its runs.
+//! The fault search that finds bugs in a controller. `coracle-search` makes its runs.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_manifest::run::Verb;
-use coracle_testing::client::boxed;
-use coracle_testing::compare::Ignored;
-use coracle_testing::controller::Account;
-use coracle_testing::objects::Objects;
-use coracle_testing::pace::Pace;
-use coracle_testing::report::Origin;
-use coracle_testing::run::{Invariant, Scenario, StartCluster, Step, StepResult};
-use coracle_testing::search::{self, SearchFailure, SearchSummary};
+use coracle_search::client::boxed;
+use coracle_search::compare::Ignored;
+use coracle_search::controller::Account;
+use coracle_search::objects::Objects;
+use coracle_search::pace::Pace;
+use coracle_search::report::Origin;
+use coracle_search::run::{Invariant, Scenario, StartCluster, Step, StepResult};
+use coracle_search::search::{self, SearchFailure, SearchSummary};
 use futures_util::FutureExt as _;
 
 use crate::{Cluster, ClusterBuilder, ClusterClock, Error, Fault, IntoManifest, Manifest};

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use coracle_disk::{DataDirectory, Life, MARK, Remedy};
 use coracle_engine::PublicKeys;
 use coracle_engine::credentials::{Keys, NextKeys};
-use coracle_replica::{Error, ErrorKind};
+use coracle_member_handle::{Error, ErrorKind};
 use serde::{Deserialize, Serialize};
 
 use crate::tls::{CertificateAuthority, LINKS_MAX, ca_hash, random_token};

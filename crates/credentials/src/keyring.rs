@@ -13,8 +13,8 @@ use coracle_disk::DataDirectory;
 pub use coracle_engine::credentials::{Credential, Holder};
 use coracle_engine::credentials::{Keys as _, revoked};
 use coracle_engine::update::Guard;
+use coracle_member_handle::Error;
 use coracle_os::watch;
-use coracle_replica::Error;
 use coracle_store::{Transaction, View};
 use parking_lot::Mutex;
 

@@ -10,8 +10,8 @@ use base64::prelude::BASE64_STANDARD;
 use coracle_api::Revision;
 use coracle_apiserver::{X509Error, X509Parser};
 use coracle_engine::member_controller::{DriverError, Issue, Requested, Signer, TokenSecrets};
-use coracle_replica::reconciler::Reconciler;
-use coracle_replica::replica::Replica;
+use coracle_member_handle::reconciler::Reconciler;
+use coracle_member_handle::replica::Replica;
 use futures_util::stream;
 use serde_json::Value;
 use x509_parser::prelude::{FromDer as _, GeneralName, ParsedExtension, X509CertificationRequest};
@@ -27,7 +27,7 @@ enum SignerError {
     #[error("x509: {0}")]
     Signature(x509_parser::error::X509Error),
     #[error(transparent)]
-    Sign(coracle_replica::Error),
+    Sign(coracle_member_handle::Error),
 }
 
 /// The parser that the API server uses for validation.

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use coracle_api::{Revision, UserInfo};
 use coracle_base::Timestamp;
+use coracle_member_handle::Error;
 pub use coracle_outbound::provider;
-use coracle_replica::Error;
 use parking_lot::Mutex;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
@@ -761,7 +761,8 @@ mod tests {
         )
         .unwrap();
         let after = |days: u64| {
-            coracle_replica::clock::Clock::system().now().wall + Duration::from_hours(24 * days)
+            coracle_member_handle::clock::Clock::system().now().wall
+                + Duration::from_hours(24 * days)
         };
         assert_eq!(
             [29, 31].map(|days| certificate.is_due(after(days))),

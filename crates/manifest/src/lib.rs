@@ -20,7 +20,7 @@ use coracle_api::codec::yaml::{self, Outline, Position, Source};
 use coracle_api::json::text;
 use coracle_api::name::path_segment_name;
 use coracle_api::{GroupVersion, Registry, Status};
-use coracle_replica::{Error, ErrorKind, Location};
+use coracle_member_handle::{Error, ErrorKind, Location};
 use serde::Serialize;
 use serde_json::Value;
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use coracle_api::Status;
-use coracle_replica::{Error, ErrorKind, Location};
+use coracle_member_handle::{Error, ErrorKind, Location};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use coracle_apiserver::{Ranges, ServerOptions};
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_node::Capacity;
 use coracle_node::fake::Script;
 use coracle_node_driver::images::Image;
 use coracle_peers::join::JoinOptions;
-use coracle_replica::{Error, ErrorKind};
 use coracle_runtime::canonical_image_name;
 use coracle_runtime_function::Function;
 use coracle_server::audit::AuditOptions;

@@ -18,13 +18,13 @@ use coracle_engine::{
     ControlPlane, Input, Interrupted, MEMBERS, Output, PeerMessage, ProposalId, ProposalOutcome,
     clock_jumped,
 };
+use coracle_member_handle::clock::Clock;
+use coracle_member_handle::inbox::{Inbox, Message, SentSnapshot};
+use coracle_member_handle::replica::Publisher;
+use coracle_member_handle::supervisor::Supervisor;
 use coracle_os::task::spawn_blocking;
 use coracle_peers::Peers;
 use coracle_raft::{MemberId, Membership, PersistId, ReadId, SnapshotMark};
-use coracle_replica::clock::Clock;
-use coracle_replica::inbox::{Inbox, Message, SentSnapshot};
-use coracle_replica::replica::Publisher;
-use coracle_replica::supervisor::Supervisor;
 use coracle_server::api_server::ApiServer;
 use coracle_store::{Store, StoreOptions, View};
 use tokio::sync::oneshot;

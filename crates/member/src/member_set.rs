@@ -26,9 +26,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 pub use self::connector::{Connector, TestListener};
+use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_node_driver::node::NodeMessage;
 use coracle_peers::presence;
-use coracle_replica::{ClusterResult, Error, ErrorKind};
 use coracle_server::http::HttpServer;
 
 use self::faults::ActiveFaults;

@@ -13,10 +13,10 @@ use coracle_credentials::tls::random_token;
 use coracle_disk::{DataDirectory, LogFile, MARK, Remedy, lock, reset_to_snapshot};
 use coracle_engine::recovery::{self, NewCluster, SurvivorId, UnreadableEntry};
 use coracle_engine::{MemberRecord, Restored};
+use coracle_member_handle::clock::Clock;
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_node_driver::volumes;
 use coracle_raft::MemberId;
-use coracle_replica::clock::Clock;
-use coracle_replica::{Error, ErrorKind};
 use coracle_store::{StoreOptions, View};
 use coracle_volume::ReplicatedVolume;
 
@@ -121,7 +121,7 @@ impl Recovery {
             let message = format!("{} is not a cluster's data directory", directory.display());
             return Err(Error::new(ErrorKind::Invalid, message));
         }
-        coracle_replica::member_file::MemberFile::check_is_full(
+        coracle_member_handle::member_file::MemberFile::check_is_full(
             directory,
             "it has no state to recover",
         )?;

@@ -2,8 +2,8 @@
 
 use coracle_disk::{DataDirectory, Found, LogFile, Remedy};
 use coracle_engine::Restored;
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_raft::{EntryKind, MemberId};
-use coracle_replica::{Error, ErrorKind};
 use coracle_store::{Entry, Store, StoreOptions};
 
 /// An opened log with its member's stored state.

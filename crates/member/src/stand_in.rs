@@ -8,7 +8,7 @@ use std::sync::Arc;
 use coracle_api::UserInfo;
 use coracle_apiserver::{Components, ServerOptions};
 use coracle_credentials::tls::{self, CertificateAuthority};
-use coracle_replica::{Error, ErrorKind};
+use coracle_member_handle::{Error, ErrorKind};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};

@@ -15,14 +15,14 @@ use coracle_credentials::tls::random_token;
 use coracle_disk::{DataDirectory, Life, has_log};
 use coracle_engine::settings::ChangeSettings;
 use coracle_engine::{FEATURE_LEVEL, MemberRecord, PREBUILT_AT, prebuilt_store, small_members};
+use coracle_member_handle::clock::Clock;
+use coracle_member_handle::member_file::MemberFile;
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_network::faults::NetworkFaults;
 #[cfg(all(feature = "daemon", target_os = "linux"))]
 use coracle_network::host_network::Privileged;
 use coracle_os::task::InlineGuard;
 use coracle_raft::MemberId;
-use coracle_replica::clock::Clock;
-use coracle_replica::member_file::MemberFile;
-use coracle_replica::{Error, ErrorKind};
 use coracle_runtime::activity::ActivityFeed;
 use coracle_sandbox::virtual_disk::VirtualDisks;
 use coracle_server::audit::AuditLog;

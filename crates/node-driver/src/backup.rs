@@ -21,9 +21,9 @@ use coracle_disk::{
 };
 use coracle_engine::ClusterRecord;
 use coracle_engine::recovery::{self, NewCluster};
+use coracle_member_handle::clock::Clock;
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_raft::SnapshotMark;
-use coracle_replica::clock::Clock;
-use coracle_replica::{Error, ErrorKind};
 use coracle_store::{Entry, Store, StoreOptions, Transaction, View, Write};
 use coracle_volume::await_import;
 use serde_json::Value;

@@ -7,7 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
-use coracle_replica::Error;
+use coracle_member_handle::Error;
 use coracle_volume_driver::{COPIES_DIRECTORY, claim_of_copy};
 
 /// The subdirectory of a data directory that holds the volumes.

@@ -28,9 +28,9 @@ use coracle_engine::member_controller::{
 use coracle_engine::update::Guarded;
 use coracle_engine::worker::Call;
 use coracle_engine::{Published as _, unavailable};
+use coracle_member_handle::reconciler::Reconciler;
 use coracle_os::task::spawn_blocking;
 use coracle_peers::transfer::{self, Chunks, Link};
-use coracle_replica::reconciler::Reconciler;
 use coracle_routes::table::{OfferImage, ReadImage};
 use coracle_routes::types::TransferParameters;
 use coracle_runtime::budget::{Budget, Budgets, Ledger as _, Owner, Resource, limit_with_share};

@@ -100,7 +100,7 @@ mod wasm {
 
     use bytes::Bytes;
     use coracle_images::{ImageStore, Registries};
-    use coracle_replica::{Error, ErrorKind};
+    use coracle_member_handle::{Error, ErrorKind};
     use coracle_runtime::{FaultTarget, RuntimeHost, canonical_image_name};
     use coracle_runtime_wasm::{Interface, NodeMemory, Placement, WasmOptions, WasmRuntime};
     use coracle_sandbox::virtual_disk::NodeDisk;
@@ -693,11 +693,11 @@ impl ImageDirectory {
     ///
     /// Fails if the directory is unusable, or if this build has no runtime that stores images.
     #[cfg(feature = "wasm")]
-    pub fn open(data_dir: &std::path::Path) -> Result<Self, coracle_replica::Error> {
+    pub fn open(data_dir: &std::path::Path) -> Result<Self, coracle_member_handle::Error> {
         let directory = data_dir.join("wasm").join("images");
         let failed = |source| {
-            coracle_replica::Error::new(
-                coracle_replica::ErrorKind::DataDirectory,
+            coracle_member_handle::Error::new(
+                coracle_member_handle::ErrorKind::DataDirectory,
                 "the images cannot be opened",
             )
             .because(source)
@@ -716,7 +716,7 @@ impl ImageDirectory {
     ///
     /// Always fails, because this build has no runtime that stores images.
     #[cfg(not(feature = "wasm"))]
-    pub fn open(_data_dir: &std::path::Path) -> Result<Self, coracle_replica::Error> {
+    pub fn open(_data_dir: &std::path::Path) -> Result<Self, coracle_member_handle::Error> {
         Err(no_store().into())
     }
 
@@ -726,7 +726,11 @@ impl ImageDirectory {
     /// # Errors
     ///
     /// Fails if the name is invalid, the bytes are not WebAssembly, or a disk error occurs.
-    pub fn import(&self, name: &str, bytes: &[u8]) -> Result<ImageRecord, coracle_replica::Error> {
+    pub fn import(
+        &self,
+        name: &str,
+        bytes: &[u8],
+    ) -> Result<ImageRecord, coracle_member_handle::Error> {
         if is_for_docker(bytes) {
             return Err(no_docker(name).into());
         }
@@ -751,7 +755,11 @@ impl ImageDirectory {
     /// # Errors
     ///
     /// Fails if the name is invalid, the bytes are not WebAssembly, or a disk error occurs.
-    pub fn restore(&self, name: &str, bytes: &[u8]) -> Result<ImageRecord, coracle_replica::Error> {
+    pub fn restore(
+        &self,
+        name: &str,
+        bytes: &[u8],
+    ) -> Result<ImageRecord, coracle_member_handle::Error> {
         #[cfg(feature = "wasm")]
         {
             let restored = self.store.restore(name, bytes);
@@ -767,7 +775,7 @@ impl ImageDirectory {
     /// # Errors
     ///
     /// Fails if no image has this name, or if it cannot be read.
-    pub fn inspect(&self, name: &str) -> Result<ImageDetails, coracle_replica::Error> {
+    pub fn inspect(&self, name: &str) -> Result<ImageDetails, coracle_member_handle::Error> {
         #[cfg(feature = "wasm")]
         return Ok(wasm::details(
             name,
@@ -786,7 +794,7 @@ impl ImageDirectory {
     /// # Errors
     ///
     /// Fails if this build has no runtime that stores images.
-    pub fn list(&self) -> Result<Vec<ImageRecord>, coracle_replica::Error> {
+    pub fn list(&self) -> Result<Vec<ImageRecord>, coracle_member_handle::Error> {
         #[cfg(feature = "wasm")]
         return Ok(self.store.list().into_iter().map(wasm::record).collect());
         #[cfg(not(feature = "wasm"))]
@@ -798,7 +806,7 @@ impl ImageDirectory {
     /// # Errors
     ///
     /// Fails if no image has this name, or if a disk error occurs.
-    pub fn remove(&self, name: &str) -> Result<(), coracle_replica::Error> {
+    pub fn remove(&self, name: &str) -> Result<(), coracle_member_handle::Error> {
         #[cfg(feature = "wasm")]
         return Ok(wasm::removed(name, self.store.remove(name))?);
         #[cfg(not(feature = "wasm"))]

@@ -19,7 +19,7 @@ use coracle_apiserver::ServerOptions;
 use coracle_credentials::keyring::Client;
 use coracle_engine::update::Guarded;
 use coracle_key_value::{Bucket, Prepared, Rows, WriteKeys, Writer};
-use coracle_replica::replica::Replica;
+use coracle_member_handle::replica::Replica;
 use coracle_runtime::{KeyValueCall, KeyValueError, KeyValueResponse};
 use coracle_store::View;
 use parking_lot::Mutex;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_outbound::{BundleError, CaCertificates, IdentityError, Pem};
-use coracle_replica::{Error, ErrorKind};
 use coracle_runtime::Login;
 use serde::Deserialize;
 

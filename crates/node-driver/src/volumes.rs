@@ -21,8 +21,8 @@ use coracle_disk::remove_durably;
 use coracle_engine::member_controller::{
     DirectoryCall, DriverError, Found, MoveCall, VolumeDirectories, VolumeMoves,
 };
+use coracle_member_handle::reconciler::Reconciler;
 use coracle_peers::transfer::{self, Chunks, Link, TransferError, blocking};
-use coracle_replica::reconciler::Reconciler;
 use coracle_routes::table::{ReadVolume, UploadVolume};
 use coracle_routes::types::{TransferParameters, UploadParameters};
 use coracle_sandbox::virtual_disk::NodeDisk;

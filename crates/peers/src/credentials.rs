@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use coracle_credentials::tls::{self, CertificateAuthority, provider};
 use coracle_disk::DataDirectory;
+use coracle_member_handle::member_file::WorkerCertificates;
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_raft::MemberId;
-use coracle_replica::member_file::WorkerCertificates;
-use coracle_replica::{Error, ErrorKind};
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, KeyPair, PublicKeyData, SanType};
 use rustls::CipherSuite;
 use rustls::crypto::CryptoProvider;

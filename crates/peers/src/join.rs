@@ -10,8 +10,8 @@ pub use client::{JoinOptions, join};
 
 use coracle_credentials::identity::IdentityFiles;
 use coracle_engine::MemberRecord;
+use coracle_member_handle::member_file::WorkerCertificates;
 use coracle_raft::MemberId;
-use coracle_replica::member_file::WorkerCertificates;
 use serde::{Deserialize, Serialize};
 
 /// A machine's request to join.

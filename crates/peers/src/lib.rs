@@ -40,10 +40,10 @@ use std::time::Duration;
 
 use coracle_apiserver::NodeUsage;
 use coracle_engine::{Input, PeerMessage};
+use coracle_member_handle::inbox::{Message, SentSnapshot};
 use coracle_network::traffic::{Requests, ServiceTraffic};
 use coracle_os::watch;
 use coracle_raft::{MemberId, Membership, Status};
-use coracle_replica::inbox::{Message, SentSnapshot};
 use coracle_store::View;
 use futures_util::future::join_all;
 use parking_lot::RwLock;

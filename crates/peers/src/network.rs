@@ -13,11 +13,11 @@ use std::time::Duration;
 
 use coracle_engine::membership::{HandshakeResponse, PeerTable, Rejection, Verdict};
 use coracle_engine::{Input, PEER_MESSAGE_BYTES_MAX, PeerMessage};
+use coracle_member_handle::metrics::PeerTraffic;
+use coracle_member_handle::supervisor::watched;
 use coracle_os::watch;
 use coracle_raft::MemberId;
 use coracle_raft::link::{Assembler, Fragment};
-use coracle_replica::metrics::PeerTraffic;
-use coracle_replica::supervisor::watched;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use serde::{Deserialize, Serialize};

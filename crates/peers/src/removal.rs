@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use coracle_engine::member_controller::RemovedNodes;
 use coracle_engine::membership::removed_node;
-use coracle_replica::reconciler::Reconciler;
-use coracle_replica::replica::Replica;
+use coracle_member_handle::reconciler::Reconciler;
+use coracle_member_handle::replica::Replica;
 use futures_util::stream;
 
 /// How long `coracle members remove` waits for the deletion of the Node and its pods.

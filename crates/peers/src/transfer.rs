@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use coracle_api::Status;
-use coracle_replica::replica::Replica;
+use coracle_member_handle::replica::Replica;
 use coracle_routes::Operation;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};

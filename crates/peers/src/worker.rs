@@ -19,12 +19,12 @@ use coracle_engine::worker::{
     CALL_WAIT, Call, Links, Mirror, RETRY_WAIT, SILENCE_MAX, SavedObjects, VERSION,
 };
 use coracle_engine::{Input, PeerMessage, Published as _, unavailable};
+use coracle_member_handle::inbox::{Inbox, Message};
+use coracle_member_handle::replica::{Publisher, Replica};
+use coracle_member_handle::supervisor::Supervisor;
 use coracle_network::CallFailure;
 use coracle_os::watch;
 use coracle_raft::MemberId;
-use coracle_replica::inbox::{Inbox, Message};
-use coracle_replica::replica::{Publisher, Replica};
-use coracle_replica::supervisor::Supervisor;
 use coracle_store::View;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};

@@ -17,6 +17,7 @@ use coracle_engine::worker::{Call, is_own_pod};
 use coracle_engine::{
     Published, QuorumLoss, Readiness, Reply, RequestHandler, Requester, Step, Waited,
 };
+use coracle_member_handle::replica::{Replica, no_calls};
 use coracle_network::DataPlane;
 use coracle_network::traffic::ServiceTraffic;
 use coracle_node_driver::image_copies::ImageReplicator;
@@ -26,7 +27,6 @@ use coracle_node_driver::volumes::Volumes;
 use coracle_peers::Peers;
 use coracle_peers::transfer::Link;
 use coracle_raft::{MemberId, Membership};
-use coracle_replica::replica::{Replica, no_calls};
 use coracle_routes::types::VolumeList;
 use coracle_store::View;
 use coracle_volume_driver::{VolumeHost, list_volumes};

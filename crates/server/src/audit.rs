@@ -9,7 +9,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use coracle_apiserver::audit::Policy;
-use coracle_replica::{Error, ErrorKind};
+use coracle_member_handle::{Error, ErrorKind};
 use tokio::sync::mpsc;
 
 /// The capacity of the event queue.

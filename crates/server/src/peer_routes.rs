@@ -11,6 +11,9 @@ use bytes::Bytes;
 use coracle_api::Uid;
 use coracle_engine::worker::may_dial;
 use coracle_http::headers::set_upgrade;
+use coracle_member_handle::inbox::SentSnapshot;
+use coracle_member_handle::replica::Replica;
+use coracle_member_handle::supervisor::Supervisor;
 use coracle_network::dialer::{self, PodPort};
 use coracle_peers::bulk::{
     BODY_BYTES_MAX, ChunkHeader, Complete, DATABASES, Dial, HEAD_WAIT, HandlerResult, PASSAGE,
@@ -19,9 +22,6 @@ use coracle_peers::bulk::{
 use coracle_peers::snapshot::{CHUNK_BYTES, StateId};
 use coracle_peers::{MemberReport, Network, tunnel, worker};
 use coracle_raft::{MemberId, Message as RaftMessage};
-use coracle_replica::inbox::SentSnapshot;
-use coracle_replica::replica::Replica;
-use coracle_replica::supervisor::Supervisor;
 use coracle_runtime::ByteStream;
 use futures_util::future::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, StatusCode, header};

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
-use coracle_replica::{Error, ErrorKind};
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_why::pluralize;
 
 use crate::exercise::Exercise;

@@ -14,7 +14,7 @@ use coracle_api::resources::PODS;
 use coracle_api::{ObjectKey, UserInfo};
 use coracle_base::caught;
 use coracle_member::member_set::MemberSet;
-use coracle_replica::{Error, ErrorKind};
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_runtime::{FaultTarget, canonical_image_name};
 use coracle_store::View;
 use futures_util::FutureExt as _;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use coracle_manifest::Manifest;
 use coracle_member::member_set::MemberSet;
-use coracle_replica::ClusterResult;
+use coracle_member_handle::ClusterResult;
 use futures_util::future::LocalBoxFuture;
 
 use crate::disruption::Disruption;

@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use coracle_replica::reconciler::Reconciler;
+use coracle_member_handle::reconciler::Reconciler;
 use coracle_volume::Volumes;
 use parking_lot::{Mutex, RwLock};
 use tempfile::TempDir;

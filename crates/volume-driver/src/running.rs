@@ -20,9 +20,9 @@ use coracle_base::caught;
 use coracle_base::{Instant, Rng};
 use coracle_disk::volume::{CopyStore, OpenedCopy};
 use coracle_engine::member_controller::PlacedVolume;
+use coracle_member_handle::clock::Clock;
 use coracle_raft::MemberId;
 use coracle_raft::link::Traffic;
-use coracle_replica::clock::Clock;
 use coracle_runtime::budget::{Guard, Loan};
 use coracle_volume::copy::{
     Input, Limits, Message, Output, Saved, SessionId, StartError, SubmitError, VolumeCopy, WaitId,

@@ -17,8 +17,8 @@ use std::time::Duration;
 use coracle_api::ObjectKey;
 use coracle_api::resources::PERSISTENT_VOLUMES;
 use coracle_engine::member_controller::{CopyCall, CopyOutcome, VolumeCopies};
+use coracle_member_handle::reconciler::Reconciler;
 use coracle_raft::MemberId;
-use coracle_replica::reconciler::Reconciler;
 use coracle_volume::copy::UNREACHABLE_TIME;
 use coracle_volume::placement::{
     CopyState, Identity, PlacedCopy, Placement, Report, Roster, StoreId,

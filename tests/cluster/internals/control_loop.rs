@@ -1,8 +1,8 @@
 //! The control loop's handling of its log and of snapshots.
 
 use bytes::Bytes;
+use coracle_member_handle::inbox::SentSnapshot;
 use coracle_raft::{MemberId, SnapshotMark};
-use coracle_replica::inbox::SentSnapshot;
 use serde_json::json;
 
 use super::Internals as _;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use coracle::Effect;
-use coracle_testing::search::{RUNS_MAX, SECOND_FAULTS_MAX};
+use coracle_search::search::{RUNS_MAX, SECOND_FAULTS_MAX};
 
 use super::{ParseError, seconds};
 

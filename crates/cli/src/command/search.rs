@@ -7,12 +7,12 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail};
 use coracle::Manifest;
 use coracle::cli::{self, Verb};
-use coracle_testing::compare::Ignored;
-use coracle_testing::controller::Account;
-use coracle_testing::program::Program;
-use coracle_testing::report::Origin;
-use coracle_testing::run::{Scenario, Step};
-use coracle_testing::search::{CANNOT_RUN, Search, SearchResult};
+use coracle_search::compare::Ignored;
+use coracle_search::controller::Account;
+use coracle_search::program::Program;
+use coracle_search::report::Origin;
+use coracle_search::run::{Scenario, Step};
+use coracle_search::search::{CANNOT_RUN, Search, SearchResult};
 
 use crate::args::search::Search as Options;
 use crate::failure::WithExitCode;

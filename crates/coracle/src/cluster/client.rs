@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::fmt;
 
 use coracle_raft::MemberId;
-use coracle_testing::client::{TestClient, boxed};
+use coracle_search::client::{TestClient, boxed};
 
 use super::{Cluster, ClusterMember, ClusterResult};
 

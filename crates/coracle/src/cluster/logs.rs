@@ -11,7 +11,7 @@ use coracle_api::typed::Pod;
 use coracle_api::{Object, ObjectKey, Response};
 use coracle_base::Timestamp;
 use coracle_member::member_set::Connector;
-use coracle_replica::{ClusterResult, Error, ErrorKind};
+use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, SelectAll};
 use futures_util::{Stream, StreamExt as _};

@@ -9,7 +9,7 @@ use coracle_api::json::{items, text};
 use coracle_api::{Method, Object, Quantity, Request, UserInfo};
 use coracle_base::Timestamp;
 use coracle_member::member_set::Connector;
-use coracle_replica::ClusterResult;
+use coracle_member_handle::ClusterResult;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 

@@ -1,6 +1,6 @@
 //! The entry points to [plugins](crate::plugin).
 
-use coracle_replica::ClusterResult;
+use coracle_member_handle::ClusterResult;
 
 use super::Cluster;
 use crate::plugin::{Bindings, Plugin, PluginBuilder, PluginError, PluginStatus, status};

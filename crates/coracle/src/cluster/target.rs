@@ -8,7 +8,7 @@ use coracle_api::resources::{
 };
 use coracle_api::{GroupResource, Object, ObjectKey, Registry, Resource};
 use coracle_member::member_set::Connector;
-use coracle_replica::{ClusterResult, Error, ErrorKind};
+use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_store::View;
 
 /// The resources that own pods, directly or through ReplicaSets or Jobs.

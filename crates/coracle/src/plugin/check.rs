@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_node_driver::images::{is_archive, is_invalid_program};
 use coracle_os::task::spawn_blocking;
-use coracle_replica::{Error, ErrorKind};
 use coracle_runtime_wasm::{
     CheckedLibrary, FuelCounting, LibraryError, Mismatch, WasmRuntime, check_world,
 };

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use coracle_api::Status;
-use coracle_replica::Error;
+use coracle_member_handle::Error;
 
 /// The category of a [`PluginError`].
 ///

@@ -7,7 +7,7 @@ use coracle_api::Revision;
 use coracle_api::typed::{Pod, Workload};
 use coracle_api::workload::plain_template;
 use coracle_manifest::caller::Caller;
-use coracle_replica::ClusterResult;
+use coracle_member_handle::ClusterResult;
 use coracle_store::View;
 use serde_json::Value;
 use tokio::time::Instant;

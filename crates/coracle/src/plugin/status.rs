@@ -4,7 +4,7 @@ use coracle_api::resources::DEPLOYMENTS;
 use coracle_api::typed::Workload;
 use coracle_manifest::caller::Caller;
 use coracle_member::member_set::Connector;
-use coracle_replica::ClusterResult;
+use coracle_member_handle::ClusterResult;
 use coracle_store::View;
 
 use super::api::Api;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use coracle_api::Status;
 use coracle_engine::Published as _;
 use coracle_engine::credentials::Keys as _;
+use coracle_member_handle::replica::Replica;
 use coracle_os::task::spawn_blocking;
 use coracle_raft::MemberId;
-use coracle_replica::replica::Replica;
 
 use super::Keyring;
 

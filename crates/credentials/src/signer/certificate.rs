@@ -7,7 +7,7 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use coracle_api::Revision;
-use coracle_replica::Error;
+use coracle_member_handle::Error;
 use rcgen::{KeyPair, PKCS_ED25519, SigningKey as _};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use coracle_api::resources::{PODS, REPLICA_SETS, SERVICES};
 use coracle_api::typed::{Pod, Service, Workload};
 use coracle_api::{Fields, LabelSelector, Object, ObjectKey, Uid};
-use coracle_replica::lost_containers::LostContainers;
+use coracle_member_handle::lost_containers::LostContainers;
 use coracle_store::View;
 use serde::Deserialize;
 use serde_json::Value;

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use coracle_credentials::tls;
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_network::ingress::{self, IngressOptions, IngressTls};
 use coracle_network::{ListenPolicy, dns, services};
-use coracle_replica::{Error, ErrorKind};
 
 use crate::member::{Member, Process};
 

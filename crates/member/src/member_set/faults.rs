@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_network::dialer::is_fake;
 use coracle_network::faults::{NetworkFaults, link_of};
 use coracle_raft::MemberId;
-use coracle_replica::{ClusterResult, Error, ErrorKind};
 use coracle_runtime::{FaultId, FaultTarget, Link, WorkloadFault};
 
 use super::MemberSet;

@@ -6,8 +6,8 @@
 use coracle_api::ObjectKey;
 use coracle_api::resources::PODS;
 use coracle_api::typed::Pod;
+use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_raft::MemberId;
-use coracle_replica::{ClusterResult, Error, ErrorKind};
 use coracle_runtime::{FaultId, FaultScope, FaultTarget, WorkloadFault, canonical_image_name};
 use serde_json::Value;
 

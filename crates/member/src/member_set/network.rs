@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_member_handle::{ClusterResult, Error, ErrorKind};
 use coracle_network::dialer::dial_from_host;
-use coracle_replica::{ClusterResult, Error, ErrorKind};
 use coracle_runtime::Destination;
 use coracle_runtime_function::{Connection, connection};
 use futures_util::future::BoxFuture;

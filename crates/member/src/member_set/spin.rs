@@ -9,7 +9,7 @@ use std::fmt::Write as _;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use coracle_replica::clock::Clock;
+use coracle_member_handle::clock::Clock;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 

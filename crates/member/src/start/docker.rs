@@ -7,10 +7,10 @@ use std::sync::Arc;
 use coracle_api::ObjectKey;
 use coracle_api::resources::NODES;
 use coracle_credentials::identity::Identity;
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_network::host_network::{Helpers, SourceNat, Starting};
 use coracle_node::{NodeConfig, RuntimeFeature, RuntimeInfo};
 use coracle_node_driver::node::{Part, Runtimes, SharedState};
-use coracle_replica::{Error, ErrorKind};
 use coracle_runtime::{ByteStream, Runtime, RuntimeKind};
 use coracle_runtime_docker::{
     Connector, DockerOptions, DockerRuntime, HelperOptions, check_fuse, start_helper,

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 
 use coracle_api::cluster::fake_node::{self, FakeState};
 use coracle_engine::FAKE_CAPACITY;
+use coracle_member_handle::Error;
 use coracle_node::NodeConfig;
-use coracle_replica::Error;
 use coracle_server::api_server::ApiServer;
 use futures_util::future::try_join_all;
 

@@ -8,12 +8,12 @@ use std::sync::{Arc, OnceLock};
 use coracle_api::annotations::interfaces;
 use coracle_api::cluster::overflow::Overflow;
 use coracle_disk::DataDirectory;
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_node::{Capacity, NodeAgent, NodeConfig, RuntimeFeature, RuntimeInfo};
 #[cfg(feature = "wasm")]
 use coracle_node_driver::images;
 use coracle_node_driver::key_values::pods::Pods;
 use coracle_node_driver::node::{CheckpointStore, Host, NewNode, NodeMessage};
-use coracle_replica::{Error, ErrorKind};
 use coracle_runtime::{Runtime, RuntimeHost, RuntimeKind};
 use coracle_runtime_function::{FunctionOptions, FunctionRuntime};
 #[cfg(feature = "wasm")]

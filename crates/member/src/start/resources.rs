@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_node::{Availability, Measurements, NodeConfig, Signal};
 use coracle_node_driver::images::Images;
 use coracle_node_driver::node::NodeMessage;
 use coracle_os::{Amount, disk, machine};
-use coracle_replica::{Error, ErrorKind};
 #[cfg(feature = "wasm")]
 use coracle_runtime_wasm::NodeMemory;
 use tokio::sync::mpsc;

@@ -15,7 +15,7 @@ use coracle_engine::member_controller::{
     prunable_imports,
 };
 use coracle_engine::update::Guarded;
-use coracle_replica::reconciler::Reconciler;
+use coracle_member_handle::reconciler::Reconciler;
 use coracle_runtime::canonical_image_name;
 use coracle_store::Precondition;
 use futures_util::stream;

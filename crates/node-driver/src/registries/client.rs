@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use coracle_member_handle::{Error, ErrorKind};
 use coracle_node::Keyring;
-use coracle_replica::{Error, ErrorKind};
 use coracle_runtime::{Login, canonical_image_name};
 use docker_credential::{CredentialRetrievalError, DockerCredential};
 

@@ -11,11 +11,11 @@ use coracle_credentials::tls::{CertificateAuthority, ServerCertificate};
 use coracle_disk::DataDirectory;
 use coracle_engine::MemberRecord;
 use coracle_engine::worker::Call;
+use coracle_member_handle::Error;
+use coracle_member_handle::member_file::MemberFile;
+use coracle_member_handle::replica::Replica;
 use coracle_os::watch;
 use coracle_raft::MemberId;
-use coracle_replica::Error;
-use coracle_replica::member_file::MemberFile;
-use coracle_replica::replica::Replica;
 use coracle_store::View;
 use rcgen::SanType;
 

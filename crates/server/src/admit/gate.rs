@@ -3,9 +3,9 @@
 use coracle_api::{Reason, Status};
 use coracle_engine::MemberRecord;
 use coracle_engine::membership::admission::{Admit, Admitted};
+use coracle_member_handle::member_file::WorkerCertificates;
 use coracle_peers::credentials;
 use coracle_peers::join::{Admission, Application, Grant};
-use coracle_replica::member_file::WorkerCertificates;
 use rcgen::{CertificateSigningRequestParams, PublicKey};
 use tokio::sync::Semaphore;
 

@@ -14,9 +14,9 @@ use coracle_engine::membership::role_change::{
 };
 use coracle_engine::worker::secrets_of;
 use coracle_engine::{ClusterRecord, Input, MemberRecord, Wants};
+use coracle_member_handle::supervisor::MemberCommand;
 use coracle_peers::removal;
 use coracle_raft::MemberId;
-use coracle_replica::supervisor::MemberCommand;
 use coracle_routes::Operation as _;
 use coracle_routes::table::{Shutdown, StopMember};
 use coracle_routes::types::{
@@ -49,7 +49,7 @@ async fn statistics(server: &HttpServer) -> Option<coracle_engine::Statistics> {
     server
         .replica
         .control_loop
-        .try_send(coracle_replica::inbox::Message::Statistics(reply));
+        .try_send(coracle_member_handle::inbox::Message::Statistics(reply));
     tokio::time::timeout(STATISTICS_WAIT, statistics)
         .await
         .ok()?
@@ -59,7 +59,7 @@ async fn statistics(server: &HttpServer) -> Option<coracle_engine::Statistics> {
 pub(super) async fn metrics(server: &HttpServer, parts: &Parts) -> coracle_api::Response {
     let plane = statistics(server).await;
     let peers = server.api.peers.network().map(|network| &network.traffic);
-    let mut registry = coracle_replica::metrics::Registry::default();
+    let mut registry = coracle_member_handle::metrics::Registry::default();
     if let Some(host) = server.api.volume_host() {
         host.register_metrics(&mut registry);
     }
@@ -68,7 +68,7 @@ pub(super) async fn metrics(server: &HttpServer, parts: &Parts) -> coracle_api::
         .metrics
         .text(registry, &server.api.options, &view, plane, peers);
     let text = super::requests::add_ingress_metrics(server, text);
-    coracle_replica::metrics::negotiate(text, super::accept(&parts.headers).as_deref())
+    coracle_member_handle::metrics::negotiate(text, super::accept(&parts.headers).as_deref())
 }
 
 /// Admits a joining machine. Returns its `Admission` as JSON.

@@ -5,7 +5,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use coracle_api::Request;
-use coracle_replica::Error;
+use coracle_member_handle::Error;
 use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 

@@ -1,4 +1,4 @@
-//! Tests of three copies whose disks and links take no time. The faults are in `volume-swarm`.
+//! Tests of three copies whose disks and links take no time. The faults are in `coracle-swarm`.
 
 mod outages;
 

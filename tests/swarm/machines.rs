@@ -1,0 +1,101 @@
+//! Members and workers on separate machines: failover, removal, recovery and restore.
+
+use coracle_api::ObjectKey;
+use coracle_api::resources::SECRETS;
+use coracle_swarm::{Class, MemberId, Outcome, Side, TestCluster, Wants};
+
+use crate::{mins, ready_pods, secs};
+
+/// Three members, a worker that follows one of them, and a StatefulSet with a pod on each machine.
+fn cluster_with_a_worker() -> (TestCluster, MemberId) {
+    let mut c = TestCluster::members(3).build();
+    c.install_machines();
+    let worker = c.join_machine(Wants::Worker);
+    c.run_for(secs(5));
+    c.apply("statefulset/db replicas=4");
+    c.run_until_within(mins(1), |c| ready_pods(c) == 4);
+    c.run_for(secs(5));
+    assert_eq!(c.running_containers("worker-4"), 1);
+    (c, worker)
+}
+
+fn node_names(c: &TestCluster) -> Vec<String> {
+    let name = |node: &serde_json::Value| node["metadata"]["name"].as_str().unwrap().to_owned();
+    c.list("nodes").iter().map(name).collect()
+}
+
+/// Waits until only these nodes exist, and they run all four pods.
+#[track_caller]
+fn expect_pods_on(c: &mut TestCluster, nodes: &[&str]) {
+    c.run_for(mins(1));
+    assert_eq!(node_names(c), nodes);
+    let running: usize = nodes.iter().map(|node| c.running_containers(node)).sum();
+    assert_eq!((ready_pods(c), running), (4, 4));
+}
+
+#[test]
+fn a_worker_fails_over_to_another_member_and_gets_only_the_secrets_of_its_pods() {
+    let (mut c, worker) = cluster_with_a_worker();
+    let first = c.upstream_of(worker).unwrap();
+    c.cut_machines(worker, first);
+    c.apply(
+        r#"secret/needed data.key=eA==
+           secret/other data.key=eA==
+           pod/reader spec.containers=[{"name":"c","image":"v1","envFrom":[{"secretRef":{"name":"needed"}}]}] nodeName=worker-4"#,
+    );
+
+    c.run_until_within(secs(15), |c| ready_pods(c) == 5);
+    assert_ne!(c.upstream_of(worker), Some(first));
+    let mirror = c.mirror_of(worker).unwrap();
+    let has = |name| {
+        let key = ObjectKey::new(SECRETS, "default", name);
+        mirror.object(&key).is_some()
+    };
+    assert!(has("needed") && !has("other"));
+}
+
+#[test]
+fn a_removed_worker_exits_and_its_pod_runs_elsewhere() {
+    let (mut c, worker) = cluster_with_a_worker();
+    c.want(worker, Wants::Removed);
+    expect_pods_on(&mut c, &["member-1", "member-2", "member-3"]);
+    assert!(!c.is_on(worker));
+}
+
+#[test]
+fn a_survivor_keeps_the_worker_and_replaces_the_pods_of_the_lost_members() {
+    let (mut c, worker) = cluster_with_a_worker();
+    let survivor = MemberId(2);
+    c.member_ids().into_iter().for_each(|id| c.power_off(id));
+    c.recover(survivor);
+    c.power_on(survivor);
+    expect_pods_on(&mut c, &["member-2", "worker-4"]);
+    assert_eq!(c.upstream_of(worker), Some(survivor));
+}
+
+#[test]
+fn a_restore_replaces_the_pods_of_all_old_machines() {
+    let (mut c, _) = cluster_with_a_worker();
+    let backup = c.back_up(MemberId(3));
+    c.restore_on_machine(&backup, "new");
+    expect_pods_on(&mut c, &["new"]);
+}
+
+#[test]
+fn a_recovered_laptop_neither_stops_the_majority_nor_takes_its_worker() {
+    let (mut c, worker) = cluster_with_a_worker();
+    let laptop = MemberId(3);
+    c.cut(laptop, Side::All);
+    c.power_off(laptop);
+    c.recover_beside_majority(laptop);
+    c.power_on(laptop);
+    c.heal();
+    c.run_for(secs(15));
+    assert!(c.totals().of(Class::SeparateGreetings) > 0);
+    assert_eq!(c.running_members(), [MemberId(1), MemberId(2)]);
+    assert!(matches!(c.put("a", 1), Outcome::Acknowledged(_)));
+
+    c.member_ids().into_iter().for_each(|id| c.power_off(id));
+    c.run_for(mins(1));
+    assert_eq!(c.upstream_of(worker), None);
+}

@@ -1,0 +1,202 @@
+//! The controllers that run on every member, under crashes and partitions.
+
+use coracle_swarm::{Class, MemberId, Side, TestCluster, Wants};
+
+use crate::{mins, secs};
+
+const FIRST: MemberId = MemberId(1);
+const SECOND: MemberId = MemberId(2);
+const THIRD: MemberId = MemberId(3);
+
+#[test]
+fn the_node_of_a_removed_member_is_deleted_although_all_members_crash_after_the_removal() {
+    let mut c = TestCluster::members(3).build();
+    let leaving = c.join(Wants::Auto);
+    c.apply("node/member-4");
+    c.run_until_members_agree();
+
+    c.request_role(MemberId(1), leaving, Wants::Removed);
+    c.run_until(|c| c.wanted(leaving) == Some(Wants::Removed));
+    let running = c.running_members();
+    for member in &running {
+        c.crash(*member);
+    }
+    assert!(c.get("node/member-4").is_some());
+    for member in &running {
+        c.restart(*member);
+    }
+
+    c.run_until_within(secs(60), |c| c.get("node/member-4").is_none());
+}
+
+/// Three members with nodes, and the claim `notes` with some records. Returns the member that has
+/// its volume, and another one.
+fn cluster_with_a_volume() -> (TestCluster, MemberId, MemberId) {
+    let mut c = TestCluster::members(3).member_nodes().build();
+    c.apply(&TestCluster::writer("notes"));
+    c.run_until(|c| c.totals().of(Class::VolumeWrites) >= 5);
+    let source = c.member_with_volume("notes").unwrap();
+    let target = if source == FIRST { SECOND } else { FIRST };
+    (c, source, target)
+}
+
+#[test]
+fn a_move_keeps_the_records_restarts_the_pod_and_removes_the_old_directory() {
+    let (mut c, source, target) = cluster_with_a_volume();
+    let before = c.records(source, "notes").unwrap().to_vec();
+
+    c.move_volume(source, "notes", target);
+    c.run_until_within(mins(1), |c| c.records(source, "notes").is_none());
+    assert_eq!(c.member_with_volume("notes"), Some(target));
+    let moved = c.records(target, "notes").unwrap().to_vec();
+    assert!(moved.starts_with(&before));
+
+    c.run_until_within(mins(1), |c| {
+        c.records(target, "notes").unwrap().len() > moved.len()
+    });
+}
+
+#[test]
+fn a_target_that_crashes_with_the_files_in_place_finishes_the_move_after_its_restart() {
+    let (mut c, source, target) = cluster_with_a_volume();
+    c.move_volume(source, "notes", target);
+    c.run_until(|c| c.records(target, "notes").is_some());
+    c.crash(target);
+    c.advance(secs(5));
+    assert_eq!(c.member_with_volume("notes"), Some(source));
+
+    c.restart(target);
+    c.run_until_within(mins(1), |c| c.member_with_volume("notes") == Some(target));
+}
+
+#[test]
+fn a_move_between_members_that_cannot_reach_each_other_fails_and_the_pod_runs_again() {
+    let (mut c, source, target) = cluster_with_a_volume();
+    let mut others = c.member_ids().into_iter();
+    let bystander = others.find(|id| ![source, target].contains(id)).unwrap();
+    c.transfer_lead(bystander);
+    c.run_until(|c| c.leader_of(Side::All) == Some(bystander));
+    c.cut(source, Side::One(target));
+
+    c.move_volume(bystander, "notes", target);
+    c.run_until_within(mins(1), |c| c.totals().of(Class::FailedMoves) == 1);
+    let records = c.records(source, "notes").unwrap().len();
+    c.run_until_within(mins(1), |c| {
+        c.records(source, "notes").unwrap().len() > records
+    });
+}
+
+/// Three members with nodes, of which the first two have the image `filter`.
+fn cluster_with_an_image() -> TestCluster {
+    let mut c = TestCluster::members(3).member_nodes().build();
+    c.import_image(FIRST, "filter");
+    c.run_until_images_are_copied();
+    assert!(c.stored_image(SECOND, "filter").is_some());
+    assert_eq!(c.stored_image(THIRD, "filter"), None);
+    c
+}
+
+#[test]
+fn another_node_copies_an_image_when_a_holder_is_lost() {
+    let mut c = cluster_with_an_image();
+    c.destroy_data(FIRST);
+    c.run_until_within(mins(2), |c| c.stored_image(THIRD, "filter").is_some());
+    assert_eq!(
+        c.stored_image(THIRD, "filter"),
+        c.stored_image(SECOND, "filter")
+    );
+}
+
+#[test]
+fn a_holder_that_was_down_during_a_removal_removes_its_copy_when_it_returns() {
+    let mut c = cluster_with_an_image();
+    c.crash(SECOND);
+    c.advance(secs(5));
+    c.remove_image(THIRD, "filter");
+    c.run_until_within(mins(1), |c| c.stored_image(FIRST, "filter").is_none());
+
+    c.restart(SECOND);
+    c.run_until_images_are_copied();
+    assert_eq!(c.stored_image(SECOND, "filter"), None);
+}
+
+#[test]
+fn a_restarted_holder_replaces_its_damaged_copy() {
+    let mut c = cluster_with_an_image();
+    c.crash(SECOND);
+    c.damage_image(SECOND, "filter");
+    assert_eq!(c.stored_image(SECOND, "filter"), None);
+
+    c.restart(SECOND);
+    c.run_until_within(mins(1), |c| c.stored_image(SECOND, "filter").is_some());
+}
+
+#[test]
+fn an_unused_plugin_image_is_removed_after_its_grace_period_whatever_the_wall_clock_says() {
+    let unused = "plugins.coracle.dev/default/pricing:0a";
+    let in_use = "plugins.coracle.dev/default/stock:0b";
+    let mut c = cluster_with_an_image();
+    c.import_image(FIRST, unused);
+    c.import_image(FIRST, in_use);
+    c.apply(&format!("deployment/stock replicas=0 image={in_use}"));
+    c.run_until_images_are_copied();
+    // The host that imported the plugins is gone for good.
+    c.crash(FIRST);
+
+    c.advance(mins(6));
+    c.set_wall_clock(mins(120));
+    c.advance(mins(3));
+    assert!(c.stored_image(SECOND, unused).is_some());
+
+    c.set_wall_clock(secs(0));
+    c.run_until_within(mins(12), |c| {
+        c.stored_image(SECOND, unused).is_none() && c.stored_image(THIRD, unused).is_none()
+    });
+    assert!(c.stored_image(SECOND, in_use).is_some());
+    assert!(c.stored_image(SECOND, "filter").is_some());
+}
+
+/// Imports `filter` on the first member, and crashes the second one when it has stored its copy but
+/// not listed it.
+fn crash_with_an_unlisted_copy(c: &mut TestCluster) {
+    let before = c.stored_image(SECOND, "filter").map(str::to_owned);
+    c.import_image(FIRST, "filter");
+    c.run_until_within(mins(1), |c| {
+        c.stored_image(SECOND, "filter") != before.as_deref()
+    });
+    c.crash(SECOND);
+    c.run_until_images_are_copied();
+}
+
+#[test]
+fn a_copy_that_a_crash_left_unlisted_does_not_undo_a_later_import() {
+    let mut c = cluster_with_an_image();
+    crash_with_an_unlisted_copy(&mut c);
+    c.import_image(FIRST, "filter");
+    c.run_until_within(mins(1), |c| {
+        c.stored_image(FIRST, "filter") != c.stored_image(SECOND, "filter")
+    });
+    c.run_until_images_are_copied();
+    let newest = c.stored_image(FIRST, "filter").map(str::to_owned);
+
+    c.restart(SECOND);
+    c.run_until_within(mins(2), |c| {
+        c.stored_image(SECOND, "filter") == c.stored_image(FIRST, "filter")
+    });
+    assert_eq!(c.stored_image(FIRST, "filter"), newest.as_deref());
+}
+
+#[test]
+fn a_copy_that_a_crash_left_unlisted_does_not_undo_a_later_removal() {
+    let mut c = TestCluster::members(3).member_nodes().build();
+    crash_with_an_unlisted_copy(&mut c);
+    c.remove_image(FIRST, "filter");
+    c.run_until_within(mins(1), |c| c.stored_image(FIRST, "filter").is_none());
+    c.run_until_images_are_copied();
+
+    c.restart(SECOND);
+    c.run_until_within(mins(2), |c| {
+        c.stored_image(SECOND, "filter") == c.stored_image(FIRST, "filter")
+    });
+    assert_eq!(c.stored_image(FIRST, "filter"), None);
+}
