@@ -1,7 +1,9 @@
 //! Nodes die, are cut off, and come back.
 
 use coracle_swarm::{Script, TestCluster};
+use coracle_api::{Method, Request, Response, UserInfo};
 use expect_test::expect;
+use serde_json::json;
 
 use crate::{mins, ready_pods, secs};
 
@@ -205,4 +207,30 @@ fn a_pod_that_must_not_restart_runs_at_most_once_whenever_its_node_dies() {
         runs.push(c.show("pod/once timeline").matches("started").count());
     }
     assert_eq!(runs.iter().max(), Some(&1), "{runs:?}");
+}
+
+fn set_phase(c: &mut TestCluster, user: UserInfo, pod: &str, phase: &str) -> Response {
+    let path = format!("/api/v1/namespaces/default/pods/{pod}/status");
+    let request = Request::new(Method::Patch, path, user)
+        .content_type("application/merge-patch+json")
+        .json(json!({"status": {"phase": phase}}));
+    c.request(request)
+}
+
+#[test]
+fn a_pod_that_another_writer_has_ended_stops_and_no_late_report_revives_it() {
+    for phase in ["Failed", "Succeeded"] {
+        let mut c = TestCluster::members(1).nodes(1).seed(1).build();
+        c.apply("pod/web image=v1");
+        c.run_until(|c| ready_pods(c) == 1);
+        assert!(set_phase(&mut c, UserInfo::admin(), "web", phase).is_success());
+
+        let late = set_phase(&mut c, UserInfo::node("node-1"), "web", "Running");
+        assert_eq!(late.status, 409);
+        c.advance(mins(1));
+        assert_eq!(c.running_containers("node-1"), 0);
+        let status = &c.get("pod/web").unwrap()["status"];
+        assert_eq!(status["phase"], phase);
+        assert!(status["containerStatuses"][0]["state"]["terminated"].is_object());
+    }
 }

@@ -441,6 +441,10 @@ impl PodWorker {
         self.objects_changed |=
             (is_held || volume::uses_downward_api(&pod)) && !pod.exposes_same_metadata(&before);
         self.report.compare(pod.revision, pod.status());
+        // Another writer has ended the pod, so its controller is about to replace it.
+        if pod.is_terminal() && matches!(self.step, Step::Preparing | Step::Running) {
+            self.begin_stop(pod.grace(), context);
+        }
         let crash_loop_max = context.shared.config.crash_loop_max;
         // Any additional containers are ephemeral containers, which can only be appended.
         for (role, spec) in pod.containers().skip(self.containers.len()) {

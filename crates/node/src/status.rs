@@ -67,6 +67,12 @@ pub(crate) struct StatusParts<'a> {
 impl StatusParts<'_> {
     /// Computes `status.phase`.
     pub(crate) fn phase(&self) -> &'static str {
+        // A terminal phase is final, also if a controller has written it.
+        match self.pod.status().phase() {
+            "Failed" => return "Failed",
+            "Succeeded" => return "Succeeded",
+            _ => {}
+        }
         let main_containers = || {
             self.containers
                 .iter()

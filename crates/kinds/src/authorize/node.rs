@@ -8,6 +8,7 @@ use std::sync::LazyLock;
 
 use coracle_api::json::items;
 use coracle_api::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES, PODS};
+use coracle_api::typed::Pod;
 use coracle_api::{Fields, Object, ObjectKey, Status, UserInfo, storage};
 use coracle_store::View;
 use serde_json::Value;
@@ -198,7 +199,7 @@ pub(crate) fn check_created_lease(user: &UserInfo, name: &str) -> Result<(), Sta
 }
 
 /// Checks that a node changes neither a pod's labels, which Services select on, nor the status of
-/// its resource claims.
+/// its resource claims, nor a terminal phase.
 pub(crate) fn check_pod_status(user: &UserInfo, new: &Value, old: &Value) -> Result<(), Status> {
     let Some(node) = name_of(user) else {
         return Ok(());
@@ -208,15 +209,22 @@ pub(crate) fn check_pod_status(user: &UserInfo, new: &Value, old: &Value) -> Res
         // "statues" is misspelled in Kubernetes too.
         ("status", "resourceClaimStatuses", "resource claim statues"),
     ];
+    let name = Pod(old).metadata().name();
     for (part, field, what) in retained {
         if !same(&new[part][field], &old[part][field]) {
-            let name = old["metadata"]["name"].as_str().unwrap_or_default();
             return Err(Status::forbidden(
                 &PODS,
                 name,
                 format!("node {node:?} cannot update {what}"),
             ));
         }
+    }
+    // A controller may have failed and replaced the pod while this report was on its way. In
+    // Kubernetes only the kubelet has this rule, which suffices because it patches just the fields
+    // that it has changed. Coracle's agent sends its whole status.
+    if Pod(old).is_terminal() && Pod(new).status().phase() != Pod(old).status().phase() {
+        let reason = format!("node {node:?} cannot change a terminal phase");
+        return Err(Status::conflict(&PODS, name, reason));
     }
     Ok(())
 }

@@ -343,8 +343,8 @@ impl PodWorker {
         self.report.in_flight = Some((id, Sent::Delete));
     }
 
-    /// Handles the API server's response. A 404 or 409 means that the pod was deleted or replaced,
-    /// which the watch will report.
+    /// Handles the API server's response. A 404 or 409 means that the pod was deleted, replaced
+    /// or ended by another writer, which the watch will report.
     pub(crate) fn handle_response(
         &mut self,
         id: RequestId,
