@@ -80,12 +80,12 @@ impl CpuTime {
 
     /// The CPU time of the threads that run guests and nothing else.
     pub(crate) fn of_guests() -> anyhow::Result<Self> {
-        Self::of(|name| matches!(name, "coracle-service" | "coracle-guest" | "coracle-spins"))
+        Self::of(|name| matches!(name, "coracle-service" | "coracle-guest" | "coracle-busy"))
     }
 
     /// The CPU time of all threads but those of spinning guests.
     pub(crate) fn without_spinning_guests() -> anyhow::Result<Self> {
-        Self::of(|name| name != "coracle-spins")
+        Self::of(|name| name != "coracle-busy")
     }
 
     fn of(counts: fn(&str) -> bool) -> anyhow::Result<Self> {

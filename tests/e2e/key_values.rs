@@ -160,7 +160,7 @@ fn a_redis_server_passes_the_suite_and_holds_more() {
         output.starts_with("open Error::Other") && output.contains("certificate"),
         "{output}"
     );
-    let trusting = json!({SERVER: "secure", "coracle.dev/tls-authorities": "configmap/redis"});
+    let trusting = json!({SERVER: "secure", "coracle.dev/tls-ca-certificates": "configmap/redis"});
     assert_eq!(
         call(&cluster, &trusting, "stock get n"),
         "get n Ok(Some(\"120\"))\n"

@@ -28,7 +28,7 @@ fn volume(cluster: &Cluster) -> Value {
 
 fn directory(cluster: &Cluster) -> PathBuf {
     let volume = volume(cluster);
-    let path = &volume["metadata"]["annotations"]["coracle.dev/folder"];
+    let path = &volume["metadata"]["annotations"]["coracle.dev/directory"];
     path.as_str().unwrap().into()
 }
 

@@ -30,7 +30,7 @@ const NAMES: [&str; 3] = ["desk", "laptop", "kitchen"];
 /// A reader repeats these commands until the cluster has done its work.
 const REPEATED: [&str; 10] = [
     DEV,
-    "coracle image ls",
+    "coracle image list",
     "coracle logs",
     "coracle members",
     "coracle volume list",

@@ -40,7 +40,7 @@ fn mounting(image: &str, read_only: bool) -> Value {
 
 fn directory(cluster: &Cluster) -> PathBuf {
     let volumes = cluster.get("/api/v1/persistentvolumes");
-    volumes["items"][0]["metadata"]["annotations"]["coracle.dev/folder"]
+    volumes["items"][0]["metadata"]["annotations"]["coracle.dev/directory"]
         .as_str()
         .expect("the node created a directory")
         .into()
@@ -109,7 +109,7 @@ fn the_files_of_a_deleted_claim_do_not_return_after_a_power_cut() {
     cluster.wait(
         "the directory exists",
         "/api/v1/persistentvolumes",
-        |list| list["items"][0]["metadata"]["annotations"]["coracle.dev/folder"].is_string(),
+        |list| list["items"][0]["metadata"]["annotations"]["coracle.dev/directory"].is_string(),
     );
     let directory = directory(&cluster);
     fs::File::create(directory.join("secret"))
@@ -202,7 +202,7 @@ fn claim_on(cluster: &Cluster, node: &str) -> PathBuf {
     cluster.wait(
         "the directory exists",
         "/api/v1/persistentvolumes",
-        |list| list["items"][0]["metadata"]["annotations"]["coracle.dev/folder"].is_string(),
+        |list| list["items"][0]["metadata"]["annotations"]["coracle.dev/directory"].is_string(),
     );
     directory(cluster)
 }

@@ -119,7 +119,7 @@ fn volume(cluster: &Cluster) -> Value {
 }
 
 fn directory(cluster: &Cluster) -> PathBuf {
-    volume(cluster)["metadata"]["annotations"]["coracle.dev/folder"]
+    volume(cluster)["metadata"]["annotations"]["coracle.dev/directory"]
         .as_str()
         .unwrap()
         .into()
@@ -391,7 +391,7 @@ fn pods_wait_for_the_restore_of_a_deleted_claim_also_after_it_has_failed() {
         |list| {
             let volume = &list["items"][0];
             volume["status"]["phase"] == "Bound"
-                && volume["metadata"]["annotations"]["coracle.dev/folder"].is_string()
+                && volume["metadata"]["annotations"]["coracle.dev/directory"].is_string()
         },
     );
     fs::write(directory(&cluster).join("note"), "monday").unwrap();

@@ -1,7 +1,7 @@
 //! Nodes die, are cut off, and come back.
 
-use coracle_swarm::{Script, TestCluster};
 use coracle_api::{Method, Request, Response, UserInfo};
+use coracle_swarm::{Script, TestCluster};
 use expect_test::expect;
 use serde_json::json;
 

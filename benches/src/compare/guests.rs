@@ -59,7 +59,7 @@ pub async fn measure(report: &mut Report, scratch: &Path) -> anyhow::Result<()> 
         node.api.json("POST", "/api/v1/namespaces/default/configmaps", &authority).await?;
         let (server, annotations) = match side {
             Side::Measured => {
-                (format!("https://{secure}"), json!({"coracle.dev/tls-authorities": "configmap/authority"}))
+                (format!("https://{secure}"), json!({"coracle.dev/tls-ca-certificates": "configmap/authority"}))
             }
             Side::Baseline => (format!("http://{plain}"), json!({})),
         };

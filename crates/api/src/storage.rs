@@ -35,7 +35,7 @@ pub const FEATURE_REPLICATED_VOLUMES: &str = "CoracleReplicatedVolumes";
 pub const FEATURE_FUSE_VOLUMES: &str = "CoracleFuseVolumes";
 /// On a local volume, both the annotation with the directory's absolute path and the finalizer that
 /// keeps the volume until the directory is deleted.
-pub const DIRECTORY: &str = "coracle.dev/folder";
+pub const DIRECTORY: &str = "coracle.dev/directory";
 /// The `status.reason` of a local volume whose node cannot create, find or remove its directory.
 /// `status.message` has the details.
 pub const DIRECTORY_FAILED: &str = "FolderFailed";
@@ -51,7 +51,7 @@ pub const MOVED_FROM: &str = "coracle.dev/moved-from";
 /// The annotation on a local volume that was created for a restore. No pod starts with the volume
 /// until a restore has filled it. A new volume inherits the annotation from its claim, so it is
 /// protected from the start.
-pub const AWAITS_RESTORE: &str = "coracle.dev/awaits-restore";
+pub const RESTORE_PENDING: &str = "coracle.dev/restore-pending";
 /// The key in a replicated volume's `volumeAttributes` that names the node whose local directory
 /// still has the files. Only such a volume can become a local one again.
 pub const CONVERTING_FROM: &str = "convertingFrom";
@@ -250,7 +250,7 @@ impl<'a> PersistentVolume<'a> {
     /// Whether the volume is empty because the restore that it was created for has not succeeded
     /// yet.
     pub fn awaits_restore(self) -> bool {
-        self.metadata().annotations().get(AWAITS_RESTORE).is_some()
+        self.metadata().annotations().get(RESTORE_PENDING).is_some()
     }
 
     /// Explains why no pod may start with the volume right now. The message completes a sentence

@@ -686,14 +686,14 @@ pub(crate) enum ImageCommand {
         selector: ClusterSelector,
     },
     /// List the images
-    #[command(alias = "list")]
-    Ls {
+    #[command(alias = "ls")]
+    List {
         #[command(flatten)]
         selector: ClusterSelector,
     },
     /// Remove an image
-    #[command(alias = "remove")]
-    Rm {
+    #[command(alias = "rm")]
+    Remove {
         /// The image's name
         name: String,
         #[command(flatten)]

@@ -107,7 +107,7 @@ impl Controller for RootCaPublisher {
         let mut actions = Vec::from_iter(root_ca(
             context.view,
             key,
-            keys["authority"].as_str().unwrap_or(&self.certificate),
+            keys["ca"].as_str().unwrap_or(&self.certificate),
         ));
         if &*key.name == SYSTEM && !keys.is_null() {
             actions.extend(authentication(context.view, &keys));
@@ -120,7 +120,8 @@ impl Controller for RootCaPublisher {
 /// they differ.
 fn authentication(view: &View, keys: &Value) -> Option<Action> {
     let (object, stored) = read(view, &ObjectKey::new(CONFIG_MAPS, SYSTEM, AUTHENTICATION))?;
-    let data = json!({"client-ca-file": keys["authority"], "requestheader-client-ca-file": keys["frontProxyAuthority"]});
+    let data =
+        json!({"client-ca-file": keys["ca"], "requestheader-client-ca-file": keys["frontProxyCa"]});
     let differs = data
         .as_object()?
         .iter()

@@ -75,9 +75,7 @@ pub struct Identity {
 pub struct Replacement {
     /// The number of replacements, this one included.
     pub(crate) generation: u64,
-    #[serde(rename = "authority")]
     ca: CertificateAuthority,
-    #[serde(rename = "frontProxyAuthority")]
     front_proxy_ca: CertificateAuthority,
     /// The signing key for ServiceAccount tokens, in PEM format.
     token_key: String,

@@ -41,10 +41,8 @@ pub struct ClusterRecord {
 #[serde(rename_all = "camelCase")]
 pub struct PublicKeys {
     /// The CA certificate for the API server and its users, in PEM.
-    #[serde(rename = "authority")]
     pub ca: String,
     /// The front proxy's CA certificate, in PEM.
-    #[serde(rename = "frontProxyAuthority")]
     pub front_proxy_ca: String,
     /// The keys of ServiceAccount tokens: a JSON Web Key Set (RFC 7517).
     pub token_keys: String,

@@ -79,9 +79,8 @@ pub struct ImageFiles {
     /// The digests of other programs that containers have selected, by relative path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) chosen: BTreeMap<PathBuf, String>,
-    /// The digest of all files and symlinks, or `None` if version 0.1.0 unpacked them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) checksum: Option<String>,
+    /// The digest of all files and symlinks.
+    pub(crate) checksum: String,
 }
 
 /// An image's unpacked files, ready to be moved into the store.
@@ -153,7 +152,7 @@ impl Unpacked {
         // Hash the whole descriptors, because a layer's annotation can determine its file name.
         let named = serde_json::to_vec(layers).map_err(|error| UnpackError::Io(error.into()))?;
         let id = digest(&named).replace(':', "-");
-        let checksum = Some(digest_of_tree(top).map_err(UnpackError::Io)?);
+        let checksum = digest_of_tree(top).map_err(UnpackError::Io)?;
         let files = ImageFiles {
             id,
             size,

@@ -195,8 +195,8 @@ impl ImageStore {
         self.add(name, bytes, validate, on_readable)
     }
 
-    /// Imports an image from a backup, without validating its program. Earlier versions accepted
-    /// invalid programs, and one of them must not prevent a restore.
+    /// Imports an image from a backup, without validating its program. The version that wrote the
+    /// backup may have accepted more programs, and one of them must not prevent a restore.
     pub fn restore(&self, name: &str, bytes: &[u8]) -> Result<Image, Error> {
         self.add(name, bytes, |_| Ok(()), |_| ())
     }

@@ -45,10 +45,8 @@ pub struct MemberFile {
 pub struct WorkerCertificates {
     /// The certificate that the worker presents to its peers.
     pub own: String,
-    #[serde(rename = "peer_authority")]
     pub peer_ca: String,
     /// The CA that the worker's join token pinned.
-    #[serde(rename = "authority")]
     pub ca: String,
     /// The cluster's name in multicast DNS.
     pub short_name: String,

@@ -69,7 +69,7 @@ const REPLY_BYTES_MAX: usize = 4 << 20;
 /// The maximum length of the version string that a member reports.
 const VERSION_CHARS_MAX: usize = 40;
 /// The protocol that a connection to a pod upgrades to. See [`crate::tunnel`].
-pub const PASSAGE: &str = "coracle-passage";
+pub const TUNNEL_PROTOCOL: &str = "coracle-tunnel";
 /// The path of a stream for sessions with databases.
 pub const DATABASES: &str = "/databases";
 
@@ -104,7 +104,6 @@ pub struct Dial {
     pub pod: String,
     pub port: u16,
     pub protocol: Protocol,
-    #[serde(rename = "while_ending")]
     pub while_terminating: WhileTerminating,
     /// The client's address, as the pod sees it.
     pub from: Option<SocketAddr>,
@@ -276,7 +275,7 @@ impl Network {
             })?;
             let mut put = request(Method::PUT, "/state", Body::from(bytes));
             put.headers_mut().insert(
-                "coracle-piece",
+                "coracle-chunk",
                 HeaderValue::from_str(&chunk_header).map_err(io::Error::other)?,
             );
             let began = tokio::time::Instant::now();
@@ -387,7 +386,10 @@ impl Network {
         let dialing = async {
             let mut sender = self.bulk(to).await.map_err(|error| failed(&error))?;
             let mut request = request(Method::POST, path, Body::from(body));
-            set_upgrade(request.headers_mut(), HeaderValue::from_static(PASSAGE));
+            set_upgrade(
+                request.headers_mut(),
+                HeaderValue::from_static(TUNNEL_PROTOCOL),
+            );
             let mut response = sender
                 .send_request(request)
                 .await

@@ -77,7 +77,7 @@ impl PodNetwork {
     fn enter<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
         std::thread::scope(|scope| {
             let thread = std::thread::Builder::new()
-                .name("coracle-inside".into())
+                .name("coracle-netns".into())
                 .spawn_scoped(scope, || {
                     join(&self.0)?;
                     work()

@@ -17,7 +17,7 @@ const state = (tone, text) => ({ tone, text });
 let away = new Set();
 
 export function setMembers(members) {
-  away = new Set(members?.items.filter(({ role }) => role === 'Away').map(({ name }) => name));
+  away = new Set(members?.items.filter(({ role }) => role === 'Unreachable').map(({ name }) => name));
 }
 
 function pod(object, cells) {

@@ -32,7 +32,7 @@ export function overviewPage(scope, namespace) {
     ];
     return [
       h('div.hero', {}, h('h1', {}, headline(pods, nodes, members, failing)), quiet(totals.filter(Boolean).join(' ')), pending(pods)),
-      unhealthy.length > 0 && section('Pods that are not healthy', trouble(pods, unhealthy, status.value?.pods?.unwell ?? [])),
+      unhealthy.length > 0 && section('Pods that are not healthy', trouble(pods, unhealthy, status.value?.pods?.unhealthy ?? [])),
       failing.length > 0 && section('Failing workloads and Services', failures(failing)),
       (members || nodes.rows.length > 0) && section('Members and nodes', machines(members?.items ?? [], nodes, pods)),
       replicated.length + risks.length > 0 && section('Volumes', h('div', {}, risks.map((risk) => h('p', {}, quiet(risk))), replicated.length > 0 && copies(replicated))),
@@ -44,7 +44,7 @@ export function overviewPage(scope, namespace) {
 function headline(pods, nodes, members, failing) {
   if (members && members.leader == null) return 'The cluster has no leader.';
   const worst = [
-    [members?.items.filter(({ role }) => role === 'Away') ?? [], 'member', 'away'],
+    [members?.items.filter(({ role }) => role === 'Unreachable') ?? [], 'member', 'away'],
     [withTone(nodes, 'bad'), 'node', 'not ready'],
     [withTone(pods, 'bad'), 'pod', 'failing'],
     [failing.filter(({ subject }) => !subject.startsWith('service/')), 'workload', 'failing'],
@@ -104,8 +104,8 @@ function machines(members, nodes, pods) {
     const member = members.find((found) => found.name === name);
     const node = nodesByName.get(name);
     const own = podsByNode.get(name) ?? [];
-    const { tone, text } = member?.role === 'Away'
-      ? { tone: 'bad', text: member.awaySince ? `Silent for ${age(member.awaySince)}` : 'Silent' }
+    const { tone, text } = member?.role === 'Unreachable'
+      ? { tone: 'bad', text: member.unreachableSince ? `Silent for ${age(member.unreachableSince)}` : 'Silent' }
       : node ? health(nodes, node) : { tone: 'good' };
     return h('div.card.machine', { 'data-key': name },
       h('div.head', {},

@@ -187,7 +187,7 @@ impl HttpServer {
         } = &self.origin;
         let (disk_free_bytes, disk_bytes) = data_dir.as_deref().and_then(disk_space).unzip();
         let expiries = [
-            ("authority", self.api.keyring.identity().ca.expires()),
+            ("CA", self.api.keyring.identity().ca.expires()),
             ("server", certificate.get().and_then(|own| own.expires())),
         ];
         let certificates = expiries.into_iter().filter_map(|(name, end)| {

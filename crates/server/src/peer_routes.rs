@@ -16,8 +16,8 @@ use coracle_member_handle::replica::Replica;
 use coracle_member_handle::supervisor::Supervisor;
 use coracle_network::dialer::{self, PodPort};
 use coracle_peers::bulk::{
-    BODY_BYTES_MAX, ChunkHeader, Complete, DATABASES, Dial, HEAD_WAIT, HandlerResult, PASSAGE,
-    PeerHandler, USER, user_of,
+    BODY_BYTES_MAX, ChunkHeader, Complete, DATABASES, Dial, HEAD_WAIT, HandlerResult, PeerHandler,
+    TUNNEL_PROTOCOL, USER, user_of,
 };
 use coracle_peers::snapshot::{CHUNK_BYTES, StateId};
 use coracle_peers::{MemberReport, Network, tunnel, worker};
@@ -103,7 +103,7 @@ async fn answer(
         (Method::PUT, "/state") => {
             let head = request
                 .headers()
-                .get("coracle-piece")
+                .get("coracle-chunk")
                 .and_then(|value| value.to_str().ok())
                 .unwrap_or_default();
             let ChunkHeader { state, offset } = serde_json::from_str(head).map_err(bad)?;
@@ -284,9 +284,9 @@ fn upgrade_of(request: &mut Request<Body>) -> Result<OnUpgrade, (StatusCode, Str
     let is_tunnel = request
         .headers()
         .get(header::UPGRADE)
-        .is_some_and(|protocol| protocol == PASSAGE);
+        .is_some_and(|protocol| protocol == TUNNEL_PROTOCOL);
     let upgrade = request.extensions_mut().remove().filter(|_| is_tunnel);
-    upgrade.ok_or_else(|| bad(format!("the request must upgrade to {PASSAGE}")))
+    upgrade.ok_or_else(|| bad(format!("the request must upgrade to {TUNNEL_PROTOCOL}")))
 }
 
 /// Upgrades a request's connection to a [`tunnel`] that carries `stream`.
@@ -300,7 +300,10 @@ fn switch_protocols(upgrade: OnUpgrade, stream: ByteStream) -> Response<Body> {
     });
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    set_upgrade(response.headers_mut(), HeaderValue::from_static(PASSAGE));
+    set_upgrade(
+        response.headers_mut(),
+        HeaderValue::from_static(TUNNEL_PROTOCOL),
+    );
     response
 }
 

@@ -6,8 +6,8 @@ mod example;
 use std::collections::BTreeMap;
 
 use coracle_api::storage::{
-    AWAITS_RESTORE, DIRECTORY, FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM,
-    PLACEMENT, RELEASE_COPIES, attribute,
+    DIRECTORY, FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM, PLACEMENT,
+    RELEASE_COPIES, RESTORE_PENDING, attribute,
 };
 use coracle_api::typed::{Node, PersistentVolume};
 use coracle_api::well_known::WORKER_ROLE;
@@ -181,7 +181,7 @@ pub fn await_import(volume: &mut Value) {
         source.remove("volumeAttributes");
     }
     let annotations = &mut volume["metadata"]["annotations"];
-    annotations[AWAITS_RESTORE] = "true".into();
+    annotations[RESTORE_PENDING] = "true".into();
     if let Some(annotations) = annotations.as_object_mut() {
         for outdated in [DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM] {
             annotations.remove(outdated);

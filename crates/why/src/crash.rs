@@ -22,12 +22,9 @@ const TRAP_REPORTS: [&str; 3] = [
 ];
 /// The node's log line for a request that a trap aborted contains one of these, after the method
 /// and the path.
-const FAILED_REQUESTS: [&str; 4] = [
+const FAILED_REQUESTS: [&str; 2] = [
     ": the guest exited without a response",
     ": the response was truncated: ",
-    // The same from a node that runs an older version.
-    ": the guest ended without an answer",
-    ": the answer broke off: ",
 ];
 /// componentize-py prints a Python exception, and then panics with this message in its own Rust
 /// code.

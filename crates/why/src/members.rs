@@ -23,7 +23,6 @@ pub enum Role {
     /// The member only runs pods and is not part of the Raft group.
     Worker,
     /// The member is not responding.
-    #[serde(rename = "Away")]
     Unreachable,
 }
 
@@ -45,7 +44,6 @@ pub struct Member {
     pub version: Option<String>,
     /// When the observer lost contact with the member, in RFC 3339 format. This is also `None` if
     /// the member was already unreachable when the observer started.
-    #[serde(rename = "awaySince")]
     pub unreachable_since: Option<String>,
     /// How many seconds the member's clock is ahead of the observer's (negative if it is behind),
     /// if it was queried and responded.

@@ -107,7 +107,7 @@ pub struct Holder {
 /// The expiry of a certificate.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Certificate {
-    /// `authority` for the CA certificate, or `server` for the server certificate.
+    /// `CA` for the CA certificate, or `server` for the server certificate.
     pub name: String,
     /// When the certificate expires, in RFC 3339 format.
     pub expires: String,
@@ -119,10 +119,8 @@ pub struct HealthSummary {
     /// The number of objects.
     pub total: usize,
     /// The number of healthy objects.
-    #[serde(rename = "well")]
     pub healthy: usize,
     /// The first ten unhealthy objects.
-    #[serde(rename = "unwell")]
     pub unhealthy: Vec<UnhealthyObject>,
 }
 

@@ -140,7 +140,7 @@ async fn a_call_starts_on_its_callers_thread_and_keeps_its_span_and_priority_whe
     let observed = Arc::clone(&seen);
     let busy = client.call(async move |mut store, instance| {
         let plugin = Plugin::new(&mut store, &instance)?;
-        while last_sight(&observed).thread.name() != Some("coracle-spins") {
+        while last_sight(&observed).thread.name() != Some("coracle-busy") {
             plugin.call_act(&mut store, "look", 0).await?;
         }
         Ok(())

@@ -3,8 +3,8 @@
 /// A comma-separated list of the [`Capability`] names that the pod's guests do not get.
 pub const DENIED_CAPABILITIES: &str = "coracle.dev/denied-capabilities";
 
-/// The label of a Node that runs WebAssembly and enforces [`DENIED_CAPABILITIES`]. Earlier versions
-/// ignore the annotation, so a pod that relies on it selects this label. The prefix is that of
+/// The label of a Node that runs WebAssembly and enforces [`DENIED_CAPABILITIES`]. Other nodes
+/// cannot run such a pod, so a plugin's pods select this label. The prefix is that of
 /// interfaces, because workers may set such labels and nodes remove the stale ones.
 pub const ENFORCEMENT_LABEL: &str = "interfaces.coracle.dev/denied-capabilities";
 

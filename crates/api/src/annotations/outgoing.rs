@@ -9,7 +9,7 @@ use crate::{ObjectKey, name};
 /// The only hosts that the pod's guests may call. Parsed by [`AllowedHosts::parse`].
 pub const ALLOWED_HOSTS: &str = "coracle.dev/allowed-hosts";
 /// The objects whose `ca.crt` holds additional CAs for HTTPS requests. Parsed by [`parse_tls_cas`].
-pub const TLS_CAS: &str = "coracle.dev/tls-authorities";
+pub const TLS_CAS: &str = "coracle.dev/tls-ca-certificates";
 /// The name of the Secret whose `tls.crt` and `tls.key` the node presents to HTTPS servers.
 pub const CLIENT_CERTIFICATE: &str = "coracle.dev/tls-client-certificate";
 /// The name of the Secret whose `url` points to the Valkey or Redis server that stores the guests'

@@ -20,7 +20,7 @@ pub const IMAGES: GroupResource = GroupResource::builtin("coracle.dev", "images"
 pub const IMAGES_MAX: usize = 20_000;
 /// The advice in the errors for [`IMAGES_MAX`].
 pub const REMOVE_IMAGES: &str = "remove the unused ones with `coracle image prune` or \
-    `Cluster::prune_images`, or any one with `coracle image rm` or `Cluster::remove_image`";
+    `Cluster::prune_images`, or any one with `coracle image remove` or `Cluster::remove_image`";
 /// The Node annotation that holds [`ContainerImages`] as JSON.
 pub const CONTAINER_IMAGES: &str = "coracle.dev/container-images";
 /// The entry in a Node's `status.runtimeHandlers` that indicates support for containers.

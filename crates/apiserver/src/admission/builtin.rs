@@ -44,7 +44,7 @@ pub(crate) fn validate(
         }
     }
     // These rules are Coracle's own, so no set of plugins turns them off.
-    namespace_images::admit(context, object, old)?;
+    namespace_images::admit(context, object)?;
     external_ips::admit(context, object, old)
 }
 

@@ -276,7 +276,7 @@ fn no_write_changes_the_annotations_about_a_pods_outgoing_connections() {
     );
     for annotations in [
         json!({"coracle.dev/allowed-hosts": null}),
-        json!({"coracle.dev/tls-authorities": "secret/a"}),
+        json!({"coracle.dev/tls-ca-certificates": "secret/a"}),
         json!({"coracle.dev/tls-client-certificate": "a"}),
     ] {
         for path in ["p", "p/status"] {

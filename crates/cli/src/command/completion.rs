@@ -161,7 +161,8 @@ fn source(before: &[String], typed: &str) -> Option<Source> {
             members(args.selector)
         }
         Command::Image(Image {
-            command: ImageCommand::Inspect { name, selector } | ImageCommand::Rm { name, selector },
+            command:
+                ImageCommand::Inspect { name, selector } | ImageCommand::Remove { name, selector },
         }) if name == CURSOR => own(selector, ListImages.target(&()), ["/images", "/name"]),
         Command::Token(Token {
             command: TokenCommand::Revoke { token, selector },

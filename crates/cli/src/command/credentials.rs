@@ -59,7 +59,7 @@ pub(crate) async fn run(args: Credentials) -> Result<()> {
     let keys = connection::key_dir()
         .context("this user has no configuration directory to store the CA certificate in")?;
     let file = keys.with_file_name(format!(
-        "authority-{}.crt",
+        "ca-{}.crt",
         fingerprint(entry.ca_certificate.as_bytes())
     ));
     kubeconfig::write_private(&file, &entry.ca_certificate)?;

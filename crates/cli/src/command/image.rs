@@ -51,7 +51,7 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
             print_details(&found);
             Ok(())
         }
-        ImageCommand::Ls { selector } => {
+        ImageCommand::List { selector } => {
             let images = match try_connect(&selector).await? {
                 Some(connection) => stored(&connection).await?,
                 None => store(&selector)?.list()?,
@@ -59,7 +59,7 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
             list(&images);
             Ok(())
         }
-        ImageCommand::Rm { name, selector } => {
+        ImageCommand::Remove { name, selector } => {
             match try_connect(&selector).await? {
                 Some(connection) => remove(&connection, &name).await?,
                 None => store(&selector)?.remove(&name)?,

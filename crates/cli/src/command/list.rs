@@ -119,7 +119,7 @@ async fn verdicts(connection: &Connection, namespace: &str) -> Vec<ObjectVerdict
             }
             verdicts.items
         }
-        // An older member lacks the route.
+        // The list is of use without the verdicts.
         Err(error) => {
             note(&format!("The workloads' health is not shown: {error:#}"));
             Vec::new()

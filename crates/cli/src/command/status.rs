@@ -117,10 +117,7 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         let budgets: Vec<_> = machine.budgets.iter().map(budget_row).collect();
         section("Budgets", columns(&budgets));
         let expiries = machine.certificates.iter().map(|certificate| {
-            let name = match certificate.name.as_str() {
-                "authority" => "CA",
-                other => other,
-            };
+            let name = &certificate.name;
             format!("{name} expires {}", relative(&certificate.expires, &now))
         });
         section("Certificates", [expiries.collect::<Vec<_>>().join(", ")]);

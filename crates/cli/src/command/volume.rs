@@ -11,8 +11,8 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use coracle::api::storage::{
-    AWAITS_RESTORE, DATABASE, DIRECTORY, FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM,
-    Move, SELECTED_NODE,
+    DATABASE, DIRECTORY, FEATURE_REPLICATED_VOLUMES, MOVE, MOVE_FAILED, MOVED_FROM, Move,
+    RESTORE_PENDING, SELECTED_NODE,
 };
 use coracle::api::typed::{Node, PersistentVolume, PersistentVolumeClaim};
 use coracle_routes::table::{UPLOAD_PIECE_BYTES_MAX, UploadVolume};
@@ -212,10 +212,6 @@ async fn restore(
         }
         return Ok(());
     }
-    if PersistentVolume(&volume).awaits_restore() {
-        // A node running an older version does not know the annotation and leaves it in place.
-        annotate(&connection, &volume, json!({AWAITS_RESTORE: null})).await?;
-    }
     print_line(&format!(
         "The claim {} is restored on node {}, and its files are verified.",
         claim.name, transfer.to
@@ -246,7 +242,7 @@ async fn bind(
     node: &str,
 ) -> Result<()> {
     let mut object =
-        json!({"metadata": {"annotations": {SELECTED_NODE: node, AWAITS_RESTORE: "true"}}});
+        json!({"metadata": {"annotations": {SELECTED_NODE: node, RESTORE_PENDING: "true"}}});
     if exists {
         connection
             .json(Method::PATCH, &claim_path(claim), MERGE, &object)
@@ -282,7 +278,7 @@ async fn bind(
             {
                 // The volume has inherited the annotation. Remove it from the claim, so that a copy
                 // of the claim's manifest does not wait for a restore.
-                let patch = json!({"metadata": {"annotations": {AWAITS_RESTORE: null}}});
+                let patch = json!({"metadata": {"annotations": {RESTORE_PENDING: null}}});
                 return connection
                     .json(Method::PATCH, &claim_path(claim), MERGE, &patch)
                     .await

@@ -78,7 +78,7 @@ impl Cluster {
     }
 
     /// Lists the imported images of all members, and the pulled, built-in and container images of
-    /// this process, as `coracle image ls` does. WebAssembly images come first, ordered by name.
+    /// this process, as `coracle image list` does. WebAssembly images come first, ordered by name.
     ///
     /// # Errors
     ///
@@ -89,7 +89,7 @@ impl Cluster {
         Ok(records.into_iter().map(summary).collect())
     }
 
-    /// Removes an image and its compiled code from all nodes, as `coracle image rm` does. Other
+    /// Removes an image and its compiled code from all nodes, as `coracle image remove` does. Other
     /// machines follow shortly, or when they are back.
     ///
     /// This does not check whether the image is in use: a pod that still needs it cannot start

@@ -86,7 +86,7 @@ fn recorded_path(volume: &Value, tail: &Path) -> Option<PathBuf> {
 }
 
 impl MemberController for VolumeDirectories {
-    const NAME: &'static str = "volume-folders";
+    const NAME: &'static str = "volume-directories";
     type Call = DirectoryCall;
     type CallResult = Result<Found, DriverError>;
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use coracle_api::resources::{PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{
-    self, AWAITS_RESTORE, DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM, Move, attribute,
+    self, DIRECTORY, MOVE, MOVE_FAILED, MOVED_FROM, Move, RESTORE_PENDING, attribute,
 };
 use coracle_api::typed::PersistentVolume;
 use coracle_api::{Method, Object, ObjectKey, Request, Uid, UserInfo};
@@ -286,7 +286,7 @@ impl VolumeMoves {
             Some(from.as_str()).filter(|_| !move_spec.restores),
         );
         if awaits_restore && move_spec.restores {
-            switch["metadata"]["annotations"][AWAITS_RESTORE] = Value::Null;
+            switch["metadata"]["annotations"][RESTORE_PENDING] = Value::Null;
         }
         Step::request(patch_request(&volume, switch), move |_, _, response| {
             if response.is_success() {

@@ -17,7 +17,7 @@ use crate::error::Error;
 const INDEX: &str = "index.json";
 const JOURNAL: &str = "index.journal";
 /// The journal has at most one line for this many images. The next change rewrites `index.json`, so
-/// a smaller store has no journal, and version 0.1.0 can read all of it.
+/// a smaller store has no journal.
 const IMAGES_PER_LINE: usize = 64;
 
 /// The images by canonical name. It dereferences to that map, and only [`Self::set`] changes it.

@@ -87,15 +87,8 @@ pub(super) fn read_checked(path: &Path, expected: &str) -> Result<Bytes, Error> 
 
 /// Checks the directory with an image's files.
 pub(super) fn check_tree(top: &Path, files: &ImageFiles) -> Result<(), Error> {
-    let Some(expected) = &files.checksum else {
-        // Version 0.1.0 recorded only the digests of programs.
-        return files
-            .chosen
-            .iter()
-            .try_for_each(|(path, digest)| check_file(&top.join(path), digest));
-    };
     let found = digest_of_tree(top).map_err(Error::io("read", top))?;
-    compare(top, &found, expected)
+    compare(top, &found, &files.checksum)
 }
 
 fn check_file(path: &Path, expected: &str) -> Result<(), Error> {

@@ -34,16 +34,11 @@ struct Request {
     query: Query,
 }
 
-/// A request to a container. A member of an earlier version knows only the plain queries, and
-/// answers any other with [`Reply::PlainRefused`].
+/// A request to a container.
 #[derive(Debug, Serialize, Deserialize)]
 enum Query {
-    PlainSignature,
-    PlainCall(Invocation),
     Signature,
-    Call(Invocation, SentOptions),
-    /// A call with its caller's `traceparent`. A member that cannot read it gets a [`Self::Call`].
-    TracedCall(Invocation, SentOptions, String),
+    Call(Invocation, Box<SentOptions>),
 }
 
 /// The form of [`CallOptions`] between members.
@@ -57,18 +52,17 @@ struct SentOptions {
     /// The name and the ID of the caller's tracing span.
     span_name: Option<String>,
     span_id: Option<u64>,
+    traceparent: Option<String>,
 }
 
-/// The response from the container's member. A plain query gets a signature or a plain reply.
+/// The response from the container's member.
 #[derive(Debug, Serialize, Deserialize)]
 enum Reply {
-    Signature(Signature),
-    PlainEnded(Result<Option<Value>, CallError>),
-    PlainRefused(String),
-    Ended(Result<Option<Value>, CallError>, CallUsage),
+    /// A member that cannot read a request sends this, so later versions must keep its bytes.
     Refused(Refusal),
-    /// Like `Ended`, with [`CallUsage::shared_instance`].
-    EndedShared(Result<Option<Value>, CallError>, CallUsage, u64),
+    Signature(Signature),
+    Returned(Option<Value>, CallUsage),
+    Failed(CallError),
 }
 
 type Outcome = Attempt<Option<Value>>;
@@ -76,26 +70,9 @@ type Outcome = Attempt<Option<Value>>;
 impl Reply {
     fn new(outcome: Outcome) -> Self {
         match outcome {
-            Attempt::Ended(Ok(result)) => Self::ended(Ok(result.value), result.usage),
-            Attempt::Ended(Err(error)) => {
-                let usage = error.usage();
-                Self::ended(Err(error), usage)
-            }
+            Attempt::Ended(Ok(result)) => Self::Returned(result.value, result.usage),
+            Attempt::Ended(Err(error)) => Self::Failed(error),
             Attempt::Refused((), refusal) => Self::Refused(refusal),
-        }
-    }
-
-    fn ended(result: Result<Option<Value>, CallError>, usage: CallUsage) -> Self {
-        match usage.shared_instance {
-            Some(instance) => Self::EndedShared(result, usage, instance),
-            None => Self::Ended(result, usage),
-        }
-    }
-
-    fn plain(outcome: Outcome) -> Self {
-        match outcome {
-            Attempt::Ended(result) => Self::PlainEnded(result.map(|result| result.value)),
-            Attempt::Refused((), refusal) => Self::PlainRefused(refusal.to_string()),
         }
     }
 
@@ -104,14 +81,8 @@ impl Reply {
             Self::Signature(_) => failed(CallError::unknown(
                 "the pod's member sent an unexpected reply",
             )),
-            Self::PlainEnded(result) => Self::Ended(result, CallUsage::default()).into_outcome(),
-            Self::EndedShared(result, mut usage, instance) => {
-                usage.shared_instance = Some(instance);
-                Self::Ended(result, usage).into_outcome()
-            }
-            Self::PlainRefused(reason) => refused(reason),
-            Self::Ended(Ok(value), usage) => Attempt::Ended(Ok(Metered { value, usage })),
-            Self::Ended(Err(error), usage) => failed(error.with_usage(usage)),
+            Self::Returned(value, usage) => Attempt::Ended(Ok(Metered { value, usage })),
+            Self::Failed(error) => failed(error),
             Self::Refused(refusal) => Attempt::Refused((), refusal),
         }
     }
@@ -151,16 +122,11 @@ pub(super) fn library<T>(
 
 /// Fetches the signature of the current pod, which runs on another member.
 pub(super) async fn signature<T>(attempts: &Attempts<'_>) -> Result<Signature, Attempt<T>> {
-    let mut reply = exchange(attempts, Query::Signature).await?;
-    if matches!(reply, Reply::PlainRefused(_)) {
-        reply = exchange(attempts, Query::PlainSignature).await?;
-    }
-    match reply {
+    match exchange(attempts, Query::Signature).await? {
         Reply::Signature(signature) => Ok(signature),
-        Reply::PlainEnded(Err(error)) | Reply::Ended(Err(error), _) => Err(failed(error)),
+        Reply::Failed(error) => Err(failed(error)),
         Reply::Refused(refusal) => Err(Attempt::Refused((), refusal)),
-        Reply::PlainRefused(reason) => Err(refused(reason)),
-        Reply::PlainEnded(Ok(_)) | Reply::Ended(Ok(_), _) | Reply::EndedShared(..) => Err(refused(
+        Reply::Returned(..) => Err(refused(
             "the pod's member sent an unexpected reply".to_owned(),
         )),
     }
@@ -200,27 +166,9 @@ async fn call_remote(attempts: &Attempts<'_>, invocation: &Invocation) -> Result
         caller_node: attempts.context().plane.node.clone(),
         span_name: span.metadata().map(|span| span.name().to_owned()),
         span_id: span.id().map(|id| id.into_u64()),
+        traceparent: options.trace.map(|trace| trace.traceparent().to_owned()),
     };
-    if let Some(trace) = &options.trace {
-        let traceparent = trace.traceparent().to_owned();
-        let query = Query::TracedCall(invocation.clone(), sent.clone(), traceparent);
-        let reply = exchange(attempts, query).await?;
-        if !matches!(reply, Reply::PlainRefused(_)) {
-            return Ok(reply.into_outcome());
-        }
-    }
-    let reply = exchange(attempts, Query::Call(invocation.clone(), sent)).await?;
-    if !matches!(reply, Reply::PlainRefused(_)) {
-        return Ok(reply.into_outcome());
-    }
-
-    if options.fuel.is_some() || options.context.is_some() {
-        return Err(refused(format!(
-            "node {:?} runs an earlier version, which takes no fuel budget and no context",
-            attempts.pod().node
-        )));
-    }
-    let reply = exchange(attempts, Query::PlainCall(invocation.clone())).await?;
+    let reply = exchange(attempts, Query::Call(invocation.clone(), Box::new(sent))).await?;
     Ok(reply.into_outcome())
 }
 
@@ -278,9 +226,9 @@ async fn exchange<T>(attempts: &Attempts<'_>, query: Query) -> Result<Reply, Att
 pub async fn answer(context: &CallContext, bytes: &[u8]) -> Bytes {
     let reply = match wire::strip_version(VERSION, bytes).and_then(wire::decode) {
         Ok(request) => reply_to(context, request, bytes.len()).await,
-        Err(cause) => {
-            Reply::PlainRefused(format!("the pod's member cannot read the call: {cause}"))
-        }
+        Err(cause) => Reply::new(refused(format!(
+            "the pod's member cannot read the call: {cause}"
+        ))),
     };
     wire::encode(&reply).into()
 }
@@ -293,27 +241,13 @@ async fn reply_to(context: &CallContext, request: Request, bytes: usize) -> Repl
     };
     let library = library(context, &pod, request.container.as_deref());
     match (request.query, library) {
-        (Query::Signature | Query::Call(..) | Query::TracedCall(..), Err(outcome)) => {
-            Reply::new(outcome)
-        }
-        (Query::PlainSignature | Query::PlainCall(_), Err(outcome)) => Reply::plain(outcome),
+        (_, Err(outcome)) => Reply::new(outcome),
         (Query::Signature, Ok(library)) => {
             let signature = library.signature().await;
             signature.map_or_else(Reply::new, Reply::Signature)
         }
-        (Query::PlainSignature, Ok(library)) => {
-            let signature = library.signature().await;
-            signature.map_or_else(Reply::plain, Reply::Signature)
-        }
-        (Query::PlainCall(invocation), Ok(library)) => {
-            Reply::plain(invoke(&library, invocation, CallOptions::default(), bytes).await)
-        }
         (Query::Call(invocation, sent), Ok(library)) => {
-            continue_call(&library, invocation, sent, None, bytes).await
-        }
-        (Query::TracedCall(invocation, sent, traceparent), Ok(library)) => {
-            let trace = TraceContext::new(&traceparent);
-            continue_call(&library, invocation, sent, trace, bytes).await
+            continue_call(&library, invocation, *sent, bytes).await
         }
     }
 }
@@ -323,7 +257,6 @@ async fn continue_call(
     library: &LibraryContainer,
     invocation: Invocation,
     sent: SentOptions,
-    trace: Option<TraceContext>,
     bytes: usize,
 ) -> Reply {
     // A span of the `tracing` crate cannot leave its process, so this one says which it continues.
@@ -333,6 +266,7 @@ async fn continue_call(
         caller.span = sent.span_name,
         caller.span_id = sent.span_id,
     );
+    let trace = sent.traceparent.as_deref().and_then(TraceContext::new);
     let options = CallOptions {
         timeout: sent.timeout,
         fuel: sent.fuel,
@@ -407,6 +341,7 @@ mod tests {
         usage.fuel = Some(7);
         usage.cpu_time = Duration::new(1, 2);
         usage.peak_memory = 9;
+        usage.shared_instance = Some(3);
         usage
     }
 
@@ -422,27 +357,8 @@ mod tests {
     }
 
     #[test]
-    fn plain_messages_have_the_bytes_of_the_earlier_version() {
-        assert_query(Query::PlainSignature, b"\x00");
-        assert_query(Query::PlainCall(wave()), b"\x01\x01\x03f()");
-        // `Flags` was the last kind of value.
-        let values = vec![Value::Bool(true), Value::Flags(vec!["a".into()])];
-        assert_query(
-            Query::PlainCall(Invocation::Values("f".into(), values)),
-            b"\x01\x00\x01f\x02\x00\x01\x15\x01\x01a",
-        );
-
-        let signature: Signature = wire::decode(b"\x01t\x01\x01f\x00").unwrap();
-        assert_reply(&Reply::Signature(signature), b"\x00\x01t\x01\x01f\x00");
-        assert_reply(&Reply::plain(returned()), b"\x01\x00\x01\x06\x05");
-        assert_reply(&Reply::plain(trapped()), b"\x01\x01\x03\x01x");
-        assert_reply(&Reply::plain(refused("x".into())), b"\x02\x01x");
-    }
-
-    /// The earlier version cannot read these, because it has only two queries and three replies.
-    #[test]
-    fn messages_with_options_and_usage_keep_their_bytes() {
-        assert_query(Query::Signature, b"\x02");
+    fn queries_keep_their_bytes() {
+        assert_query(Query::Signature, b"\x00");
         let options = SentOptions {
             timeout: Some(Duration::new(1, 2)),
             fuel: Some(7),
@@ -450,22 +366,33 @@ mod tests {
             caller_node: "m".into(),
             span_name: Some("s".into()),
             span_id: Some(9),
+            traceparent: Some("t".into()),
         };
         assert_query(
-            Query::Call(wave(), options),
-            b"\x03\x01\x03f()\x01\x01\x02\x01\x07\x01\x014\x01m\x01\x01s\x01\x09",
+            Query::Call(wave(), Box::new(options)),
+            b"\x01\x01\x03f()\x01\x01\x02\x01\x07\x01\x014\x01m\x01\x01s\x01\x09\x01\x01t",
         );
+        let values = vec![Value::Bool(true), Value::Flags(vec!["a".into()])];
+        assert_eq!(
+            wire::encode(&Invocation::Values("f".into(), values)),
+            b"\x00\x01f\x02\x00\x01\x15\x01\x01a",
+        );
+    }
 
+    #[test]
+    fn replies_keep_their_bytes() {
+        assert_reply(&Reply::Refused(Refusal::NotRunning), b"\x00\x00");
+        assert_reply(&Reply::Refused(Refusal::Busy("x".into())), b"\x00\x01\x01x");
+        assert_reply(&Reply::new(refused("x".into())), b"\x00\x02\x01x");
+        let signature: Signature = wire::decode(b"\x01t\x01\x01f\x00").unwrap();
+        assert_reply(&Reply::Signature(signature), b"\x01\x01t\x01\x01f\x00");
         assert_reply(
             &Reply::new(returned()),
-            b"\x03\x00\x01\x06\x05\x01\x07\x01\x02\x09",
+            b"\x02\x01\x06\x05\x01\x07\x01\x02\x09\x01\x03",
         );
         assert_reply(
             &Reply::new(trapped()),
-            b"\x03\x01\x03\x01x\x01\x07\x01\x02\x09",
+            b"\x03\x03\x01x\x01\x07\x01\x02\x09\x01\x03",
         );
-        assert_reply(&Reply::Refused(Refusal::NotRunning), b"\x04\x00");
-        assert_reply(&Reply::Refused(Refusal::Busy("x".into())), b"\x04\x01\x01x");
-        assert_reply(&Reply::new(refused("x".into())), b"\x04\x02\x01x");
     }
 }

@@ -59,7 +59,7 @@ pub enum ImportWarning {
         error: ReplicationError,
     },
     #[error(
-        "only node {node} has the image so far: `coracle image ls` shows when another has a copy"
+        "only node {node} has the image so far: `coracle image list` shows when another has a copy"
     )]
     CopyIsLate { node: String },
     #[error("only node {node} has the image so far: no other node that answers can run it")]

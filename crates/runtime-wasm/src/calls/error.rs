@@ -38,8 +38,6 @@ pub enum CallErrorKind {
 pub struct CallError {
     kind: CallErrorKind,
     message: String,
-    /// Sent beside the error, because members of earlier versions don't expect it here.
-    #[serde(skip)]
     usage: CallUsage,
 }
 

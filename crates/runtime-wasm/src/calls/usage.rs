@@ -24,8 +24,6 @@ pub struct CallUsage {
     pub peak_memory: u64,
     /// Identifies the instance that ran the call, if calls share one. A number that differs from an
     /// earlier call's means another instance, which lacks the state that the earlier call has left.
-    // A reply to another member carries this separately, so that other replies keep their bytes.
-    #[serde(skip)]
     pub shared_instance: Option<u64>,
 }
 

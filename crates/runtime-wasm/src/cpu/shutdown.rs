@@ -56,7 +56,7 @@ mod tests {
         let (sender, receiver) = mpsc::channel();
         let (allows, allowed) = mpsc::channel::<()>();
         let guest = poll_fn(move |cx| {
-            if std::thread::current().name() == Some("coracle-spins") {
+            if std::thread::current().name() == Some("coracle-busy") {
                 sender.send("spins").unwrap();
                 allowed.recv().unwrap();
                 assert!(timeout(long, pending::<()>()).now_or_never().is_none());

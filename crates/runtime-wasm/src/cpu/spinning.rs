@@ -41,7 +41,7 @@ impl Threads {
             Entry::Vacant(vacant) => {
                 let mut pool = Builder::new_current_thread();
                 pool.max_blocking_threads(self.at_once)
-                    .thread_name("coracle-spins");
+                    .thread_name("coracle-busy");
                 vacant.insert(
                     pool.on_thread_start(move || priority::for_spinning(niceness))
                         .build()?,

@@ -1,7 +1,5 @@
 //! Admission of the images that belong to a namespace: no other namespace may run or mount them.
 
-use std::collections::BTreeSet;
-
 use coracle_api::Status;
 use coracle_api::cluster::images::namespace_of_image;
 use coracle_api::workload::pod;
@@ -13,26 +11,15 @@ use crate::context::Context;
 ///
 /// # Errors
 ///
-/// Returns 403 if the object gains an image of another namespace. The error does not depend on
+/// Returns 403 if the object names an image of another namespace. The error does not depend on
 /// whether that image exists.
-pub(super) fn admit(
-    context: &Context<'_>,
-    object: &Value,
-    old: Option<&Value>,
-) -> Result<(), Status> {
+pub(super) fn admit(context: &Context<'_>, object: &Value) -> Result<(), Status> {
     let Some(template) = context.strategy.pod_template else {
         return Ok(());
     };
     let own = context.path.namespace.as_str();
     let is_foreign = |image: &&str| namespace_of_image(image).is_some_and(|of| of != own);
-    // An object that an earlier version has admitted must still be able to lose its finalizers.
-    let admitted: BTreeSet<&str> = old
-        .into_iter()
-        .flat_map(|old| images(old, template))
-        .filter(is_foreign)
-        .collect();
-    let mut foreign = images(object, template).filter(is_foreign);
-    let Some(image) = foreign.find(|image| !admitted.contains(image)) else {
+    let Some(image) = images(object, template).find(is_foreign) else {
         return Ok(());
     };
     let name = object["metadata"]["name"].as_str().unwrap_or_default();

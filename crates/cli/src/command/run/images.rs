@@ -182,7 +182,7 @@ pub(super) async fn undo_import(connection: &Connection, name: &str) {
         Ok(removed) if removed.is_empty() => {}
         Ok(_) => print_line(&format!("image {name} removed")),
         Err(error) => note(&format!(
-            "The image stays ({error}); remove it with: coracle image rm {name}"
+            "The image stays ({error}); remove it with: coracle image remove {name}"
         )),
     }
 }

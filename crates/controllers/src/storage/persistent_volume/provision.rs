@@ -3,7 +3,7 @@
 
 use coracle_api::resources::{NODES, PERSISTENT_VOLUMES, PODS};
 use coracle_api::storage::{
-    AWAITS_RESTORE, LOCAL_DRIVER, NO_PROVISIONER, REPLICATED_DRIVER, SELECTED_NODE, affinity_to,
+    LOCAL_DRIVER, NO_PROVISIONER, REPLICATED_DRIVER, RESTORE_PENDING, SELECTED_NODE, affinity_to,
     attribute,
 };
 use coracle_api::typed::{Node, PersistentVolume, PersistentVolumeClaim, StorageClass};
@@ -153,8 +153,8 @@ fn new_volume(claim: PersistentVolumeClaim<'_>, class: StorageClass<'_>) -> Valu
             "storageClassName": class.metadata().name(),
         },
     });
-    if let Some(value) = claim.metadata().annotations().get(AWAITS_RESTORE) {
-        volume["metadata"]["annotations"][AWAITS_RESTORE] = value.into();
+    if let Some(value) = claim.metadata().annotations().get(RESTORE_PENDING) {
+        volume["metadata"]["annotations"][RESTORE_PENDING] = value.into();
     }
     volume
 }

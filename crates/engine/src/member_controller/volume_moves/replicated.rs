@@ -1,7 +1,7 @@
 //! Fills a replicated volume with the files of a backup, or of the local volume that it was.
 //!
 //! The node becomes the volume's writer and writes the files like any other user. Meanwhile the
-//! volume has the annotation [`AWAITS_RESTORE`], so that no pod sees a part of them. A conversion
+//! volume has the annotation [`RESTORE_PENDING`], so that no pod sees a part of them. A conversion
 //! keeps the local directory until the files are verified and durable, and returns to it after a
 //! failure.
 
@@ -10,8 +10,8 @@ use std::sync::Arc;
 use coracle_api::json::items;
 use coracle_api::resources::{NODES, STORAGE_CLASSES};
 use coracle_api::storage::{
-    self, AWAITS_RESTORE, CONVERTING_FROM, DIRECTORY, FEATURE_REPLICATED_VOLUMES, LOCAL_DRIVER,
-    MOVE, MOVE_FAILED, MOVED_FROM, Move, REPLICATED_CLASS, REPLICATED_DRIVER,
+    self, CONVERTING_FROM, DIRECTORY, FEATURE_REPLICATED_VOLUMES, LOCAL_DRIVER, MOVE, MOVE_FAILED,
+    MOVED_FROM, Move, REPLICATED_CLASS, REPLICATED_DRIVER, RESTORE_PENDING,
 };
 use coracle_api::typed::PersistentVolume;
 use coracle_api::workload::pod::is_declared;
@@ -178,7 +178,7 @@ impl VolumeMoves {
             }
             Stage::SavedAside if !is_closed => patch(
                 &volume,
-                json!({"metadata": {"annotations": {AWAITS_RESTORE: "true"}}}),
+                json!({"metadata": {"annotations": {RESTORE_PENDING: "true"}}}),
             ),
             Stage::Mounted | Stage::SavedAside => {
                 let source = ImportSource::of(request);
@@ -231,7 +231,7 @@ pub(super) fn start_conversion(volume: &Value, node: &str) -> Value {
         .collect();
     let attributes = json!({"node": null, CONVERTING_FROM: node});
     json!({
-        "metadata": {"annotations": {AWAITS_RESTORE: "true"}, "finalizers": finalizers},
+        "metadata": {"annotations": {RESTORE_PENDING: "true"}, "finalizers": finalizers},
         "spec": {"csi": {"driver": REPLICATED_DRIVER, "volumeAttributes": attributes}, "nodeAffinity": null},
     })
 }
@@ -241,14 +241,15 @@ pub(super) fn start_conversion(volume: &Value, node: &str) -> Value {
 fn abandon_conversion(node: &str) -> Value {
     let attributes = json!({"node": node, CONVERTING_FROM: null});
     json!({
-        "metadata": {"annotations": {AWAITS_RESTORE: null}},
+        "metadata": {"annotations": {RESTORE_PENDING: null}},
         "spec": {"csi": {"driver": LOCAL_DRIVER, "volumeAttributes": attributes}, "nodeAffinity": storage::affinity_to(node)},
     })
 }
 
 /// Builds the patch that opens a filled volume to pods.
 fn completion(volume: PersistentVolume<'_>, request: &Move) -> Value {
-    let annotations = json!({MOVE: null, MOVE_FAILED: null, AWAITS_RESTORE: null, DIRECTORY: null});
+    let annotations =
+        json!({MOVE: null, MOVE_FAILED: null, RESTORE_PENDING: null, DIRECTORY: null});
     let mut patch = json!({"metadata": {"annotations": annotations}});
     // A restore also ends a conversion whose node was lost, but it never deletes that node's files.
     if volume.converting_from().is_some() {

@@ -105,7 +105,7 @@ fn a_changed_byte_of_a_sparse_file_is_noticed() {
     );
 }
 
-/// Backups and members of version 0.1.0 compute this checksum.
+/// Backups store this checksum, so it must not change.
 #[test]
 fn the_checksum_of_a_volume_without_holes_stays_as_it_is() {
     let volume = tempfile::tempdir().unwrap();

@@ -120,7 +120,7 @@ impl World {
         });
     }
 
-    /// Removes an image from the cluster, as `coracle image rm` does.
+    /// Removes an image from the cluster, as `coracle image remove` does.
     pub(crate) fn remove_image(&mut self, m: usize, name: String) {
         let process = self.process(m);
         self.storage.image_versions.removal_requested(&name);
