@@ -11,7 +11,7 @@ use anyhow::{Context as _, anyhow, ensure};
 use coracle::api::Uid;
 use coracle_runtime::{
     Connecting, ContainerId, ContainerSpec, Destination, LogStream, OpenError, Resolving,
-    Runtime as _, RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox,
+    Runtime as _, RuntimeCommand, RuntimeEvent, RuntimeKind, Sandbox, TestHost,
 };
 use coracle_runtime_wasm::{WasmOptions, WasmRuntime};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -57,7 +57,7 @@ impl Host {
     }
 }
 
-impl RuntimeHost for Host {
+impl TestHost for Host {
     fn event(&self, event: RuntimeEvent) {
         let pod = match &event {
             RuntimeEvent::SandboxCreated { pod, .. } => pod.clone(),

@@ -852,7 +852,7 @@ mod tests {
 
         use coracle_api::Uid;
         use coracle_runtime::{
-            Connecting, ContainerId, Destination, LogStream, Resolving, RuntimeEvent, RuntimeHost,
+            Connecting, ContainerId, Destination, LogStream, Resolving, RuntimeEvent, TestHost,
         };
         use coracle_runtime_wasm::{WasmOptions, WasmRuntime};
 
@@ -861,7 +861,7 @@ mod tests {
         #[derive(Debug)]
         struct NoPods;
 
-        impl RuntimeHost for NoPods {
+        impl TestHost for NoPods {
             fn event(&self, _: RuntimeEvent) {}
 
             fn log(&self, _: &ContainerId, _: LogStream, _: &[u8]) {}

@@ -6,8 +6,7 @@ use std::sync::{Arc, Mutex};
 use bollard::Docker;
 use coracle_api::Uid;
 use coracle_runtime::{
-    Connecting, ContainerId, Destination, LogStream, OpenError, Resolving, RuntimeEvent,
-    RuntimeHost,
+    Connecting, ContainerId, Destination, LogStream, OpenError, Resolving, RuntimeEvent, TestHost,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{UnixListener, UnixStream};
@@ -110,7 +109,7 @@ pub(crate) struct FakeHost {
     pub(crate) logs: Mutex<[String; 2]>,
 }
 
-impl RuntimeHost for FakeHost {
+impl TestHost for FakeHost {
     fn event(&self, _event: RuntimeEvent) {}
 
     fn log(&self, _container: &ContainerId, stream: LogStream, bytes: &[u8]) {

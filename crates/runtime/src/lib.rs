@@ -32,6 +32,7 @@ mod responder;
 mod session;
 mod spec;
 mod storage;
+mod test_host;
 
 pub use database::{
     DatabaseConnection, DatabaseError, DatabaseFuture, DatabaseHost, SqlCounters, SqlRows, SqlValue,
@@ -59,6 +60,8 @@ pub use spec::{
     Security, SharedLimits, Terminal, VolumeFile, VolumeSource, check_memory_limit,
 };
 pub use storage::{ClaimsUsage, Footprint, GUEST_ROOT_BYTES_MAX, StorageLimits, StorageUsage};
+#[doc(hidden)]
+pub use test_host::TestHost;
 
 /// The Node annotation that lists the host's functions, as comma-separated canonical image names.
 pub const FUNCTIONS_ANNOTATION: &str = "coracle.dev/functions";
@@ -668,97 +671,54 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
 
     /// Returns the budgets that the runtime shares with the rest of the process. A runtime asks
     /// once for each budget.
-    fn budgets(&self) -> budget::Budgets {
-        budget::Budgets::default()
-    }
+    fn budgets(&self) -> budget::Budgets;
 
     /// Stores a container's output, which need not consist of whole lines.
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]);
 
     /// Like [`Self::log`], but with the time when the output was written. The last line may be
     /// incomplete.
-    fn log_at(&self, container: &ContainerId, stream: LogStream, at: Timestamp, bytes: &[u8]) {
-        let _ = at;
-        self.log(container, stream, bytes);
-    }
+    fn log_at(&self, container: &ContainerId, stream: LogStream, at: Timestamp, bytes: &[u8]);
 
     /// Returns the time of a stream's last stored output. The runtime resumes an adopted
     /// container's log from there.
-    fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {
-        let _ = (container, stream);
-        None
-    }
+    fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp>;
 
     /// Opens a TCP connection for a pod's guest. The host's dialer decides where it goes.
     fn connect(&self, from: &Uid, to: Destination) -> Connecting;
 
     /// Opens a connection for a guest's HTTP requests. With `is_tls`, the host handles TLS and
     /// verifies the server.
-    fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp {
-        if is_tls {
-            return Box::pin(std::future::ready(Err(HttpConnectError::Configuration(
-                "this host has no TLS".into(),
-            ))));
-        }
-        let connecting = self.connect(from, to);
-        Box::pin(async move {
-            Ok(HttpConnection {
-                stream: connecting.await?,
-                is_http2: false,
-                is_reusable: false,
-            })
-        })
-    }
+    fn connect_http(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingHttp;
 
     /// Like [`Self::connect_http`], for another protocol. It never goes through a proxy.
-    fn connect_stream(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingStream {
-        let connecting = self.connect_http(from, to, is_tls);
-        Box::pin(async move { Ok(connecting.await?.stream) })
-    }
+    fn connect_stream(&self, from: &Uid, to: Destination, is_tls: bool) -> ConnectingStream;
 
     /// Returns the registry logins of the user who runs the node. The runtime only asks when it has
     /// to pull, and tries them after the pod's own.
-    fn logins(&self, image: &str) -> LoginsFuture {
-        let _ = image;
-        Box::pin(std::future::ready(Vec::new()))
-    }
+    fn logins(&self, image: &str) -> LoginsFuture;
 
     /// Performs a guest's call on one of the key-value buckets of the pod's ServiceAccount. A read
     /// sees every write that was acknowledged before it, anywhere in the cluster.
-    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
-        let _ = (from, bucket, call);
-        Box::pin(std::future::ready(Err(KeyValueError::Other(
-            "there is no key-value store here".into(),
-        ))))
-    }
+    fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture;
 
     /// Returns the node's access to SQLite databases.
     ///
     /// # Errors
     ///
     /// Says why the node has none.
-    fn databases(&self) -> Result<std::sync::Arc<dyn DatabaseHost>, DatabaseError> {
-        Err(DatabaseError::NotBuilt)
-    }
+    fn databases(&self) -> Result<std::sync::Arc<dyn DatabaseHost>, DatabaseError>;
 
     /// Checks that a pod may import these host interfaces, whose names include their versions.
     ///
     /// # Errors
     ///
     /// Returns a message for the container's status.
-    fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), RuntimeError> {
-        let _ = (pod, interfaces);
-        Err(RuntimeError::new("this host grants no interfaces"))
-    }
+    fn check_imports(&self, pod: &Uid, interfaces: &[String]) -> Result<(), RuntimeError>;
 
     /// Opens a channel for a guest's UDP datagrams from its local `port`, framed as for
     /// [`StreamSpec::Datagrams`].
-    fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting {
-        let _ = (from, port);
-        Box::pin(std::future::ready(Err(OpenError::unreachable(format!(
-            "dial udp {to}: no route to host"
-        )))))
-    }
+    fn datagrams(&self, from: &Uid, port: u16, to: SocketAddr) -> Connecting;
 
     /// Resolves a name for a pod's guest.
     fn resolve(&self, from: &Uid, name: &str) -> Resolving;
@@ -770,28 +730,17 @@ pub trait RuntimeHost: fmt::Debug + Send + Sync {
     ///
     /// Fails if the socket cannot be bound, because the port is in use or the network does not
     /// exist here.
-    fn open_port(&self, pod: &Uid, at: SocketAddr, datagrams: bool) -> std::io::Result<OpenPort> {
-        let _ = (pod, at, datagrams);
-        Err(std::io::ErrorKind::Unsupported.into())
-    }
+    fn open_port(&self, pod: &Uid, at: SocketAddr, datagrams: bool) -> std::io::Result<OpenPort>;
 
     /// Reports that a pod's sandbox has exited, so other runtimes' containers in it have lost their
     /// network.
-    fn network_lost(&self, pod: &Uid) {
-        let _ = pod;
-    }
+    fn network_lost(&self, pod: &Uid);
 
     /// Returns `None` if a pod's guests may run. Otherwise a fault has paused the pod or its node,
     /// and the runtime asks again when the future completes. It only asks under virtual time.
-    fn paused(&self, pod: &FaultTarget) -> Option<FaultChange> {
-        let _ = pod;
-        None
-    }
+    fn paused(&self, pod: &FaultTarget) -> Option<FaultChange>;
 
     /// Returns how far faults have set the wall clock of a pod's guests ahead, or back if the
     /// number is negative. The runtime only asks under virtual time.
-    fn clock_skew_millis(&self, pod: &FaultTarget) -> i64 {
-        let _ = pod;
-        0
-    }
+    fn clock_skew_millis(&self, pod: &FaultTarget) -> i64;
 }

@@ -11,8 +11,8 @@ use coracle_runtime::budget::Budgets;
 use coracle_runtime::{
     Connecting, ConnectingHttp, ConnectingStream, ContainerId, DatabaseError, DatabaseHost,
     Destination, FaultChange, FaultTarget, KeyValueCall, KeyValueError, KeyValueFuture,
-    LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, Resolving, RuntimeError, RuntimeEvent,
-    RuntimeHost,
+    LOG_TAIL_BYTES, LOG_TAIL_LINES, LogStream, OpenError, OpenPort, Resolving, RuntimeError,
+    RuntimeEvent, RuntimeHost,
 };
 use coracle_runtime_function::FunctionRuntime;
 use tokio::sync::mpsc;
@@ -161,6 +161,19 @@ impl RuntimeHost for Host {
         let image = image.to_owned();
         Box::pin(async move { crate::registries::user_logins(&image).await })
     }
+
+    #[cfg(not(feature = "registry"))]
+    fn logins(&self, _image: &str) -> coracle_runtime::LoginsFuture {
+        Box::pin(std::future::ready(Vec::new()))
+    }
+
+    /// Only a node with several runtimes shares sandboxes, and its `Part`s handle this themselves.
+    fn open_port(&self, _: &Uid, _: SocketAddr, _datagrams: bool) -> std::io::Result<OpenPort> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+
+    /// As for [`Self::open_port`].
+    fn network_lost(&self, _pod: &Uid) {}
 
     fn key_value(&self, from: &Uid, bucket: &str, call: KeyValueCall) -> KeyValueFuture {
         let store = Arc::clone(&self.key_values);

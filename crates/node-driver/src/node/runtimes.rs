@@ -90,8 +90,6 @@ pub struct Part {
     pub known: Arc<SharedState>,
 }
 
-// The trait's defaults serve the hosts of tests. Here, one would hide the node's own method.
-#[deny(clippy::missing_trait_methods)]
 impl RuntimeHost for Part {
     fn event(&self, event: RuntimeEvent) {
         let filtered = match self.runtime {

@@ -69,7 +69,7 @@ struct Recorded {
 
 type LogStreamName = &'static str;
 
-impl RuntimeHost for Host {
+impl coracle_runtime::TestHost for Host {
     fn event(&self, event: RuntimeEvent) {
         self.recorded.lock().unwrap().events.push(event);
         self.changed.notify_all();

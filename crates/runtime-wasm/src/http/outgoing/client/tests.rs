@@ -27,7 +27,7 @@ struct Servers {
     open: Arc<()>,
 }
 
-impl RuntimeHost for Servers {
+impl coracle_runtime::TestHost for Servers {
     fn event(&self, _: RuntimeEvent) {}
 
     fn log(&self, _: &ContainerId, _: LogStream, _: &[u8]) {}
