@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # record-release.sh BINARY: saves a data directory and a backup of that release in tests/releases.
-# `tests/e2e/upgrade.rs` starts each later version on both.
+# `tests/e2e/membership/upgrade.rs` starts each later version on both.
 #
 # The archive has the keys of a cluster that never served anybody. The cluster runs in a network namespace, so it stores no address of this machine.
 set -euo pipefail

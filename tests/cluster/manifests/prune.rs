@@ -1,4 +1,4 @@
-//! Pruning with an ApplySet. `tests/e2e/kubectl_apply.rs` shares a set with kubectl.
+//! Pruning with an ApplySet. `tests/e2e/api/kubectl_apply.rs` shares a set with kubectl.
 
 use super::*;
 

@@ -15,7 +15,7 @@ use super::greedy::Hog;
 use super::shared::{JSON, Phase, Server, Shared};
 use crate::harness::Guest;
 use crate::harness::http::HttpResponse;
-use crate::sessions::PROGRAM;
+use crate::workloads::sessions::PROGRAM;
 
 const PODS: &str = "/api/v1/namespaces/default/pods";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";

@@ -1,4 +1,4 @@
-//! Translates models as `docker compose config` prints them. `tests/e2e/compose.rs` uses the tool.
+//! Translates models as `docker compose config` prints them. `tests/e2e/command_line/compose.rs` uses the tool.
 
 use std::collections::BTreeSet;
 use std::fs;

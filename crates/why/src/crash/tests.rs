@@ -1,4 +1,4 @@
-//! The files in `data` are complete logs of real guests on a node. `tests/e2e/language_jobs.rs`
+//! The files in `data` are complete logs of real guests on a node. `tests/e2e/guests/language_jobs.rs`
 //! compiles and crashes more programs.
 
 use super::*;

@@ -1,0 +1,19 @@
+//! The binary's everyday commands, and its dashboard.
+
+pub(crate) mod cli;
+pub(crate) mod compose;
+pub(crate) mod dashboard;
+pub(crate) mod develop;
+pub(crate) mod diagnosis;
+pub(crate) mod everyday;
+pub(crate) mod starts;
+
+pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
+    cli::TESTS,
+    compose::TESTS,
+    dashboard::TESTS,
+    develop::TESTS,
+    diagnosis::TESTS,
+    everyday::TESTS,
+    starts::TESTS,
+];

@@ -1,0 +1,262 @@
+//! Compose files, as the real Docker Compose reads them. `shell_guides.rs` has three machines.
+
+use std::fs;
+use std::net::TcpListener;
+
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::command_line::develop::{Dev, until_contains};
+use crate::harness::{Cluster, Docker, Guest, IMAGE, Options, User, eventually, http_get};
+use crate::tests;
+
+tests! {
+    variables_overrides_and_profiles_work_as_in_docker_compose: [Compose],
+    a_refusal_names_the_file_and_the_line_before_a_cluster_starts: [Compose],
+    applying_again_changes_only_what_has_changed_and_keeps_volumes: [Compose],
+    a_failed_dependency_holds_back_its_dependents_and_runs_again: [Compose],
+    dev_applies_each_change_and_outlasts_a_broken_file: [Compose],
+    a_container_gets_its_user_its_files_and_a_filled_volume: [Compose, Docker, Fuse],
+}
+
+/// The keys of a service that runs the built-in WebAssembly server on port 3000.
+const SERVER: &str = "image: 'coracle.dev/examples/web:v1', expose: [3000], deploy: {update_config: {order: stop-first}}, \
+    environment: {DB_HOST: db, DB_USER: express, DB_PASSWORD: correct-horse, GREETING: '${GREETING:-Hello}'}";
+const APPLY: [&str; 4] = ["apply", "-f", "compose.yaml", "--wait"];
+
+/// Writes a project whose name, and so its namespace, is `default`.
+fn write_project(user: &User, services: &[&str]) {
+    let services = services.join(", ");
+    user.write(
+        "compose.yaml",
+        &format!("name: default\nvolumes: {{data: }}\nservices: {{{services}}}"),
+    );
+}
+
+/// Returns a service that publishes [`SERVER`] on a free port, and that port's address.
+fn published_server(cluster: &Cluster) -> (String, String) {
+    let address = TcpListener::bind((cluster.ip(), 0))
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    let service = format!(
+        "web: {{{SERVER}, ports: ['127.0.0.1:{}:3000']}}",
+        address.port()
+    );
+    (service, address.to_string())
+}
+
+#[track_caller]
+fn until_page_has(address: &str, path: &str, text: &str) {
+    eventually(&format!("the page says {text}"), || {
+        let page = http_get(address, path)?;
+        if page.contains(text) {
+            Ok(())
+        } else {
+            Err(page)
+        }
+    });
+}
+
+fn variables_overrides_and_profiles_work_as_in_docker_compose() {
+    let user = User::new();
+    let web = "web: {image: 'coracle.test/web:${TAG}', env_file: web.env}";
+    write_project(
+        &user,
+        &[web, "debug: {image: coracle.test/debug, profiles: [tools]}"],
+    );
+    user.write(".env", "TAG=1");
+    user.write("other.env", "TAG=2");
+    user.write("web.env", "COLOR=red");
+    user.write(
+        "compose.override.yaml",
+        "services: {web: {environment: {COLOR: blue}}}",
+    );
+    let containers = |options: &str| {
+        let line = format!("apply -o json {options}");
+        let output = user.coracle(&line.split(' ').collect::<Vec<_>>()).ok();
+        let objects = serde_json::Deserializer::from_str(&output).into_iter::<Value>();
+        let describe = |object: Value| {
+            let container = object.pointer("/spec/template/spec/containers/0")?;
+            let color = container["env"][0]["value"].as_str().unwrap_or("none");
+            Some(format!("{} {color}", container["image"].as_str()?))
+        };
+        objects
+            .map(Result::unwrap)
+            .filter_map(describe)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(containers("-f compose.yaml"), ["coracle.test/web:1 red"]);
+    assert_eq!(containers("-f ."), ["coracle.test/web:1 blue"]);
+    assert_eq!(
+        containers("-f compose.yaml -f compose.override.yaml --profile tools --env-file other.env"),
+        ["coracle.test/debug none", "coracle.test/web:2 blue"]
+    );
+}
+
+fn a_refusal_names_the_file_and_the_line_before_a_cluster_starts() {
+    let user = User::new();
+    write_project(&user, &["web: {image: web, pids_limit: 9}"]);
+    user.write(
+        "more.yaml",
+        "services:\n  web:\n    ports: !reset []\n    devices: [/dev/dri]",
+    );
+    let error = user
+        .coracle(&["up", "--memory", "-f", "compose.yaml", "-f", "more.yaml"])
+        .fails();
+    assert!(
+        error.contains("compose.yaml:3: services.web.pids_limit: "),
+        "{error}"
+    );
+    assert!(
+        error.contains("more.yaml:4: services.web.devices: "),
+        "{error}"
+    );
+}
+
+fn applying_again_changes_only_what_has_changed_and_keeps_volumes() {
+    let cluster = Cluster::up();
+    let (web, address) = published_server(&cluster);
+    let store =
+        format!("store: {{{SERVER}, container_name: shop-store, volumes: ['data:/data:nocopy']}}");
+    let tool = format!("tool: {{{SERVER}, profiles: [tools]}}");
+    write_project(&cluster, &[&web, &store, &tool]);
+    cluster
+        .coracle(&[&APPLY[..], &["--profile", "tools"]].concat())
+        .ok();
+    until_page_has(&address, "/fetch?shop-store:3000", "served by store");
+    assert_eq!(
+        cluster.field("pvc/data", "/spec/storageClassName"),
+        "replicated"
+    );
+
+    let again = cluster.coracle(&APPLY).ok();
+    let mut objects = again.lines().filter(|line| line.contains('/'));
+    assert!(objects.all(|line| line.ends_with(" unchanged")), "{again}");
+    let error = cluster
+        .coracle(&[&APPLY[..], &["-n", "second"]].concat())
+        .fails();
+    assert!(error.contains("web cannot publish TCP port"), "{error}");
+
+    let web = web.replace("deploy: {", "deploy: {endpoint_mode: vip, ");
+    write_project(&cluster, &[&web, &tool]);
+    cluster.coracle(&["apply", "-f", ".", "--dry-run"]).ok();
+    assert_eq!(cluster.names("deployments"), ["store", "tool", "web"]);
+    cluster.coracle(&APPLY).ok();
+    assert_eq!(cluster.names("deployments"), ["tool", "web"]);
+    assert_ne!(cluster.field("service/web", "/spec/clusterIP"), "None");
+
+    cluster.coracle(&["delete", "-f", "compose.yaml"]).ok();
+    assert_eq!(cluster.names("services"), ["kubernetes"]);
+    assert!(cluster.names("pods").is_empty());
+    assert_eq!(cluster.field("pvc/data", "/metadata/deletionTimestamp"), "");
+
+    cluster.create_deployment("web", "coracle.dev/examples/web:v1");
+    let error = cluster.coracle(&APPLY).fails();
+    assert!(
+        error.contains("deployment/web exists, and is not part of"),
+        "{error}"
+    );
+}
+
+fn a_failed_dependency_holds_back_its_dependents_and_runs_again() {
+    let cluster = Cluster::up();
+    let web = format!(
+        "web: {{{SERVER}, depends_on: {{migrate: {{condition: service_completed_successfully}}}}}}"
+    );
+    write_project(
+        &cluster,
+        &[&web, "migrate: {image: 'coracle.test/migrate:1'}"],
+    );
+    cluster.import("coracle.test/migrate:1", &Guest::new().exit(7).wat());
+    let error = cluster.coracle(&APPLY).fails();
+    assert!(
+        error.contains("the service migrate is not ready"),
+        "{error}"
+    );
+    assert!(cluster.names("deployments").is_empty());
+
+    cluster.import("coracle.test/migrate:1", &Guest::new().exit(0).wat());
+    let data_dir = cluster.data_dir();
+    cluster
+        .coracle(&[
+            "up",
+            "-f",
+            "compose.yaml",
+            "--data-dir",
+            data_dir.to_str().unwrap(),
+        ])
+        .ok();
+    assert_eq!(
+        cluster.field("deployment/web", "/status/readyReplicas"),
+        "1"
+    );
+}
+
+fn dev_applies_each_change_and_outlasts_a_broken_file() {
+    let cluster = Cluster::up();
+    let (web, address) = published_server(&cluster);
+    let project = format!("services: {{{web}}}");
+    fs::create_dir(cluster.path("project")).unwrap();
+    cluster.write("project/compose.yaml", &project);
+    let dev = Dev::in_project(&cluster, &[]);
+    until_page_has(&address, "/", "Hello");
+
+    cluster.write("project/compose.yaml", "services: [");
+    until_contains("Docker Compose rejects", || dev.output());
+    cluster.write("project/compose.yaml", &project);
+    cluster.write("project/.env", "GREETING=Ahoy");
+    until_page_has(&address, "/", "Ahoy");
+
+    let deployments = "/apis/apps/v1/namespaces/project-dev/deployments";
+    assert_eq!(cluster.names(deployments), ["web"]);
+    dev.leaves_nothing_after(Signal::INT);
+    assert!(cluster.names(deployments).is_empty());
+}
+
+fn a_container_gets_its_user_its_files_and_a_filled_volume() {
+    let docker = Docker::new();
+    let arguments = ["--name", &docker.node, "--docker", docker.socket()];
+    let cluster = Cluster::with(&Options {
+        arguments: &arguments,
+        ..Options::default()
+    });
+    let image = format!("coracle.test/{}", docker.node);
+    let project = format!(
+        r#"
+name: default
+services:
+  task:
+    image: {image}
+    build:
+      context: shared
+      args: [WORD=built]
+      dockerfile_inline: |
+        FROM {IMAGE}
+        ARG WORD
+        RUN mkdir /data && echo $$WORD >/data/seed && echo www:x:33:34::/: >/etc/passwd
+    restart: "no"
+    user: www
+    command: [sh, -c, 'echo $$(id -u) $$(cat /data/seed /run/secrets/key /motto /app.conf /shared/file)']
+    volumes: ["data:/data", "./app.conf:/app.conf:ro", "./shared:/shared"]
+    secrets: [key]
+    configs: [motto]
+volumes: {{data: }}
+secrets: {{key: {{environment: KEY}}}}
+configs: {{motto: {{content: "inline "}}}}
+"#
+    );
+    cluster.write("compose.yaml", &project);
+    cluster.write(".env", "KEY='pa$$word '");
+    cluster.write("app.conf", "copied\n");
+    fs::create_dir(cluster.path("shared")).unwrap();
+    cluster.write("shared/file", "mounted\n");
+    let applied = cluster.coracle(&APPLY);
+    docker.run(&["image", "rm", &image]);
+    let pinned = format!("pins task to this machine ({})", docker.node);
+    assert!(applied.stderr.contains(&pinned), "{applied:?}");
+    applied.ok();
+    let log = cluster.logs(&cluster.names("pods")[0]);
+    assert_eq!(log, "33 built pa$$word inline copied mounted\n");
+    cluster.coracle(&["delete", "-f", "compose.yaml"]).ok();
+}

@@ -1,0 +1,21 @@
+//! Claims, databases and the key-value store.
+
+#[cfg(target_os = "linux")]
+pub(crate) mod fuse;
+pub(crate) mod key_values;
+pub(crate) mod replicated_backups;
+pub(crate) mod replicated_claims;
+pub(crate) mod sqlite;
+pub(crate) mod storage;
+pub(crate) mod volume_moves;
+
+pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
+    #[cfg(target_os = "linux")]
+    fuse::TESTS,
+    key_values::TESTS,
+    replicated_backups::TESTS,
+    replicated_claims::TESTS,
+    sqlite::TESTS,
+    storage::TESTS,
+    volume_moves::TESTS,
+];

@@ -1,0 +1,17 @@
+//! Containers on Docker Engine.
+
+pub(crate) mod container_abuse;
+pub(crate) mod containers;
+pub(crate) mod engines;
+pub(crate) mod mixed_pods;
+pub(crate) mod pod_features;
+pub(crate) mod without_root;
+
+pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
+    container_abuse::TESTS,
+    containers::TESTS,
+    engines::TESTS,
+    mixed_pods::TESTS,
+    pod_features::TESTS,
+    without_root::TESTS,
+];

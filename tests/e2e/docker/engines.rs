@@ -1,0 +1,201 @@
+//! Tests of Docker Engine itself: an Engine that stops and restarts, one that two clusters share,
+//! and the leftovers of killed clusters.
+
+use serde_json::{Value, json};
+
+use crate::docker::containers::{PODS, container, create, is_ready, logs, phase, pod, wait};
+use crate::harness::{Cluster, Docker, Engine, Guest, Options, User, eventually};
+use crate::tests;
+
+tests! {
+    a_restarted_engine_gets_its_pods_back_and_wasm_is_unaffected: [Docker, OwnDocker],
+    clusters_share_an_engine_and_clean_up_after_a_killed_in_memory_cluster: [Docker, OwnDocker, Members(3)],
+}
+
+fn condition<'a>(node: &'a Value, kind: &str) -> Option<&'a Value> {
+    node["status"]["conditions"]
+        .as_array()?
+        .iter()
+        .find(|condition| condition["type"] == kind)
+}
+
+/// Waits until the node reports whether its Engine is usable. The node stays Ready throughout.
+#[track_caller]
+fn engine_is_there(cluster: &User, node: &str, is_there: bool) -> Value {
+    let unhealthy = if is_there { "False" } else { "True" };
+    let path = format!("/api/v1/nodes/{node}");
+    let found = cluster.wait("the node reports the state of its Engine", &path, |node| {
+        condition(node, "ContainerRuntimeUnhealthy")
+            .map_or(is_there, |condition| condition["status"] == unhealthy)
+    });
+    assert_eq!(
+        condition(&found, "Ready").map(|ready| &ready["status"]),
+        Some(&json!("True")),
+        "{found}"
+    );
+    found
+}
+
+fn a_restarted_engine_gets_its_pods_back_and_wasm_is_unaffected() {
+    let mut engine = Engine::new(None);
+    let docker = Docker::at(&engine.host());
+    let arguments = ["--name", &docker.node, "--docker", docker.socket()];
+    let mut cluster = Cluster::with(&Options {
+        arguments: &arguments,
+        memory: true,
+        ..Options::default()
+    });
+    let beats = Guest::new().print("beat\n").sleep(100).forever().wat();
+    cluster.import("coracle.test/beats:1", &beats);
+    cluster.import("coracle.test/seven:1", &Guest::new().exit(7).wat());
+    let wasm = |image: &str| json!({"image": image, "command": []});
+    let never = json!({"restartPolicy": "Never"});
+    let probe = json!({"readinessProbe": {"exec": {"command": ["test", "-d", "/bin"]}, "periodSeconds": 1}});
+    create(
+        &cluster,
+        &pod("beats", "", &json!({}), &wasm("coracle.test/beats:1")),
+    );
+    create(
+        &cluster,
+        &pod("always", "echo up; exec sleep 100000", &json!({}), &probe),
+    );
+    create(
+        &cluster,
+        &pod("never", "echo up; exec sleep 100000", &never, &json!({})),
+    );
+    for name in ["beats", "always", "never"] {
+        wait(&cluster, name, "is ready", is_ready);
+    }
+
+    for (round, signal) in ["TERM", "KILL"].into_iter().enumerate() {
+        let restarts =
+            container(&cluster.get(&format!("{PODS}/always"))["status"])["restartCount"].as_u64();
+        engine.stop(signal);
+        let node = engine_is_there(&cluster, &docker.node, false);
+        let message =
+            condition(&node, "ContainerRuntimeUnhealthy").expect("it was waited for")["message"]
+                .as_str();
+        assert!(
+            message.is_some_and(|message| message.contains("docker.sock")),
+            "{message:?}"
+        );
+        // Old and new WebAssembly pods run, while containers wait and report the reason.
+        let seven = format!("seven-{round}");
+        create(
+            &cluster,
+            &pod(&seven, "", &never, &wasm("coracle.test/seven:1")),
+        );
+        wait(&cluster, &seven, "has failed", |status| {
+            phase(status, "Failed")
+        });
+        let late = format!("late-{round}");
+        create(
+            &cluster,
+            &pod(&late, "echo up; exec sleep 100000", &json!({}), &json!({})),
+        );
+        engine.start();
+        engine_is_there(&cluster, &docker.node, true);
+        wait(&cluster, "always", "was restarted and is ready", |status| {
+            container(status)["restartCount"].as_u64() > restarts && is_ready(status)
+        });
+        wait(&cluster, &late, "is ready", is_ready);
+        let ended = wait(&cluster, "never", "has failed", |status| {
+            phase(status, "Failed")
+        });
+        assert_eq!(
+            container(&ended["status"])["restartCount"],
+            0,
+            "it is not started again: {ended}"
+        );
+        assert_ne!(
+            container(&ended["status"])["state"]["terminated"]["exitCode"],
+            0,
+            "{ended}"
+        );
+    }
+    let beats = cluster.get(&format!("{PODS}/beats"));
+    assert!(
+        is_ready(&beats["status"]) && container(&beats["status"])["restartCount"] == 0,
+        "{beats}"
+    );
+    assert!(cluster.signal("INT").success());
+    assert_eq!(docker.leftovers(), Vec::<String>::new());
+}
+
+fn clusters_share_an_engine_and_clean_up_after_a_killed_in_memory_cluster() {
+    // Use a private Engine, because on the machine's Engine other tests' clusters would clean up
+    // too.
+    let engine = Engine::new(None);
+    let docker = Docker::at(&engine.host());
+    let others = [(); 3].map(|()| docker.beside());
+    let [living_node, kept_node, next_node] = &others;
+    let up = |docker: &Docker, memory: bool| {
+        let arguments = ["--name", &docker.node, "--docker", docker.socket()];
+        Cluster::with(&Options {
+            arguments: &arguments,
+            memory,
+            ..Options::default()
+        })
+    };
+    let mut killed = up(&docker, true);
+    let living = up(living_node, true);
+    let mut kept = up(kept_node, false);
+    let volume = json!({"volumes": [{"name": "m", "emptyDir": {"medium": "Memory"}}]});
+    let mount = json!({"volumeMounts": [{"name": "m", "mountPath": "/m"}]});
+    let mut ranges = Vec::new();
+    for (cluster, docker) in [
+        (&killed, &docker),
+        (&living, living_node),
+        (&kept, kept_node),
+    ] {
+        create(
+            cluster,
+            &pod("web", "echo up; exec sleep 100000", &volume, &mount),
+        );
+        wait(cluster, "web", "is ready", is_ready);
+        ranges.push(
+            cluster.get(&format!("/api/v1/nodes/{}", docker.node))["spec"]["podCIDR"].to_string(),
+        );
+    }
+    ranges.sort();
+    ranges.dedup();
+    assert_eq!(
+        ranges.len(),
+        3,
+        "clusters of one Engine have ranges of their own: {ranges:?}"
+    );
+
+    let before = [living_node, kept_node].map(Docker::leftovers);
+    killed.signal("KILL");
+    kept.signal("KILL");
+    assert!(
+        docker.leftovers().len() >= 5,
+        "containers, a volume and a network are left: {:?}",
+        docker.leftovers()
+    );
+    let next = up(next_node, true);
+    eventually("what the killed cluster left is gone", || {
+        let left = docker.leftovers();
+        if left.is_empty() { Ok(()) } else { Err(left) }
+    });
+    assert_eq!(
+        [living_node, kept_node].map(Docker::leftovers),
+        before,
+        "nothing of any other was touched"
+    );
+    let web = living.get(&format!("{PODS}/web"));
+    assert!(
+        is_ready(&web["status"]) && container(&web["status"])["restartCount"] == 0,
+        "{web}"
+    );
+    // A durable cluster adopts its containers.
+    kept.start(&["--docker", kept_node.socket()]);
+    let web = wait(&kept, "web", "is ready again", is_ready);
+    assert_eq!(container(&web["status"])["restartCount"], 0);
+    logs(&kept, "web", |text| text == "up\n");
+    // The pod ignores SIGTERM, so its container outlives the API's socket by the node's grace
+    // period.
+    kept.coracle(&["down", "--data-dir", "data"]).ok();
+    assert_eq!(kept_node.leftovers(), Vec::<String>::new());
+    drop((next, living));
+}

@@ -1,0 +1,25 @@
+//! Clusters of several members: joining, failing, recovering and upgrading.
+
+pub(crate) mod backup;
+pub(crate) mod disasters;
+pub(crate) mod host_environment;
+pub(crate) mod hosts;
+pub(crate) mod kill_loop;
+pub(crate) mod machines;
+pub(crate) mod members;
+pub(crate) mod revocation;
+pub(crate) mod upgrade;
+pub(crate) mod workers;
+
+pub(crate) const MODULES: &[&[crate::harness::Test]] = &[
+    backup::TESTS,
+    disasters::TESTS,
+    host_environment::TESTS,
+    hosts::TESTS,
+    kill_loop::TESTS,
+    machines::TESTS,
+    members::TESTS,
+    revocation::TESTS,
+    upgrade::TESTS,
+    workers::TESTS,
+];
