@@ -141,3 +141,11 @@ fn a_client_repeats_an_apply_that_an_election_lost() {
 fn a_run_of_a_cron_job_starts_once_although_the_next_leaders_clock_is_behind() {
     run(&[18705, 19608]);
 }
+
+#[test]
+#[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
+fn a_late_status_does_not_revive_a_pod_that_a_failover_has_replaced() {
+    for seed in [449, 467] {
+        seeds::Plan::claims(seed).run();
+    }
+}

@@ -223,7 +223,7 @@ fn a_pod_that_another_writer_has_ended_stops_and_no_late_report_revives_it() {
         let mut c = TestCluster::members(1).nodes(1).seed(1).build();
         c.apply("pod/web image=v1");
         c.run_until(|c| ready_pods(c) == 1);
-        assert!(set_phase(&mut c, UserInfo::admin(), "web", phase).is_success());
+        assert!(set_phase(&mut c, UserInfo::admin("admin"), "web", phase).is_success());
 
         let late = set_phase(&mut c, UserInfo::node("node-1"), "web", "Running");
         assert_eq!(late.status, 409);

@@ -283,6 +283,9 @@ impl NodeSet {
             self.step_agent(&name, input);
         }
         self.step_agent(&name, Input::HeartbeatEvery(self.heartbeat_interval));
+        if let Some(incarnation) = self.incarnation.clone() {
+            self.step_agent(&name, Input::Incarnation(incarnation));
+        }
         name
     }
 
@@ -353,16 +356,16 @@ impl NodeSet {
         self.step_all(|| Input::HeartbeatEvery(interval));
     }
 
-    /// Tells the agents of a recovery, which a worker's node outlives.
+    /// Passes a changed incarnation to the agents, which thereby learn of a recovery.
     fn read_incarnation(&mut self, view: &View) {
         let changed = view.last_change(&CLUSTERS);
         if !has_state(view) || self.incarnation_seen.replace(changed) == Some(changed) {
             return;
         }
         let current = ClusterRecord::of(view).incarnation;
-        let previous = self.incarnation.replace(current);
-        if previous.is_some() && previous != self.incarnation {
-            self.step_all(|| Input::ClusterRecovered);
+        if self.incarnation.as_ref() != Some(&current) {
+            self.step_all(|| Input::Incarnation(current.clone()));
+            self.incarnation = Some(current);
         }
     }
 

@@ -75,6 +75,7 @@ impl NodeAgent {
             config,
             pressure: BTreeMap::new(),
             objects,
+            incarnation: checkpoint.incarnation,
             quiet: false,
             is_returning: false,
             is_unready: false,
@@ -174,7 +175,7 @@ impl NodeAgent {
     /// driver must save it after any earlier checkpoint, and must not call `step` again.
     pub fn final_checkpoint(&self, now: Now) -> Option<Checkpoint> {
         let mut checkpoint = (self.shared.config.checkpoints && self.pods.has_begun())
-            .then(|| self.pods.checkpoint(now, &self.shared.objects))?;
+            .then(|| self.pods.checkpoint(now, &self.shared))?;
         // These containers never started.
         for id in self
             .shared
@@ -229,10 +230,13 @@ impl NodeAgent {
             Input::ImageChanged(name) => self.pods.image_changed(&name, now.mono),
             Input::PodCalled(pod) => self.pods.begin_restart(&pod, now.mono),
             Input::ClockJumped => self.pods.clock_jumped(now),
-            Input::ClusterRecovered => {
-                self.shared.objects.cluster_recovered();
-                self.node.cluster_recovered();
-                self.pods.cluster_recovered();
+            Input::Incarnation(current) => {
+                let previous = self.shared.incarnation.replace(current);
+                if previous.is_some() && previous != self.shared.incarnation {
+                    self.shared.objects.cluster_recovered();
+                    self.node.cluster_recovered();
+                    self.pods.cluster_recovered();
+                }
             }
             Input::TokenKeyReplaced => self.pods.renew_tokens(now.mono),
             Input::Measured(measurements) => {
@@ -432,7 +436,7 @@ impl NodeAgent {
             return;
         }
         self.checkpoint_due = None;
-        let checkpoint = self.pods.checkpoint(now, &self.shared.objects);
+        let checkpoint = self.pods.checkpoint(now, &self.shared);
         let changed = self
             .last_checkpoint
             .as_ref()

@@ -146,6 +146,9 @@ pub struct Checkpoint {
     pub pods: Vec<PodCheckpoint>,
     /// The ConfigMaps, Secrets and Services that they read.
     pub objects: Vec<ObjectCheckpoint>,
+    /// The last [`Input::Incarnation`](crate::Input::Incarnation), so that the next agent notices a
+    /// recovery that happened while the node was down.
+    pub incarnation: Option<String>,
 }
 
 /// Why the driver could not save a checkpoint.

@@ -34,6 +34,8 @@ pub(crate) struct Shared {
     /// The types of the Node's pressure conditions that are true, each with the amounts that caused it.
     pub(crate) pressure: BTreeMap<&'static str, String>,
     pub(crate) objects: Objects,
+    /// The history that the revisions of the objects and pods belong to, once it is known.
+    pub(crate) incarnation: Option<String>,
     /// Whether no other input is waiting, so that accumulated status changes can be sent.
     pub(crate) quiet: bool,
     /// Whether the node is waiting for its deleted pods to stop before it reports Ready.

@@ -52,9 +52,10 @@ pub enum Input {
     PodCalled(Uid),
     /// The machine slept, or its wall clock was set.
     ClockJumped,
-    /// The cluster was recovered or restored, and may have lost its latest writes. The watch events
-    /// that follow may have lower revisions than earlier ones.
-    ClusterRecovered,
+    /// The ID of the cluster's history. If it differs from the last one, the cluster was recovered or
+    /// restored, and may have lost its latest writes. The watch events that follow may then have
+    /// lower revisions than earlier ones.
+    Incarnation(String),
     /// The cluster has a new key for ServiceAccount tokens, and refuses all earlier tokens.
     TokenKeyReplaced,
     /// A measurement of the machine, expected at least every two seconds. A node that receives none

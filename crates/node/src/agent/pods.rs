@@ -12,8 +12,7 @@ use coracle_base::{DelayQueue, Instant, Now};
 use coracle_runtime::{ContainerId, ExistingContainer, RuntimeCommand, RuntimeEvent};
 
 use super::restarts::Restarts;
-use crate::context::Context;
-use crate::objects::Objects;
+use crate::context::{Context, Shared};
 use crate::pod_worker::PodWorker;
 use crate::spec::pod_spec::PodView;
 use crate::{Checkpoint, CheckpointError, Output, PodCheckpoint, RequestId, admission, reasons};
@@ -804,7 +803,7 @@ impl Pods {
     }
 
     /// Builds a checkpoint of the pods and the objects that they need.
-    pub(super) fn checkpoint(&self, now: Now, objects: &Objects) -> Checkpoint {
+    pub(super) fn checkpoint(&self, now: Now, shared: &Shared) -> Checkpoint {
         let is_needed = |key: &ObjectKey| {
             [PERSISTENT_VOLUMES, RUNTIME_CLASSES, SERVICES].contains(&key.resource)
                 || self.readers.of(key).next().is_some()
@@ -815,7 +814,8 @@ impl Pods {
                 .values()
                 .filter_map(|worker| worker.checkpoint(now))
                 .collect(),
-            objects: objects.checkpoint(is_needed),
+            objects: shared.objects.checkpoint(is_needed),
+            incarnation: shared.incarnation.clone(),
         }
     }
 }

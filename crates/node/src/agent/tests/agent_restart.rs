@@ -465,7 +465,7 @@ fn an_earlier_agents_status_is_sent_again_if_a_recovery_loses_it() {
 
     h.restore(backup);
     assert_ne!(h.status("web")["phase"], "Running");
-    // An agent that has only its checkpoint is not told of the recovery, so the listing must do.
+    // This agent has never seen an incarnation, so only the listing shows the recovery.
     h.resync();
     h.advance(secs(10));
     assert_eq!(h.status("web")["phase"], "Running");
@@ -488,7 +488,8 @@ fn an_earlier_agents_final_status_is_sent_again_if_a_recovery_loses_it() {
         h.advance(secs(10));
 
         h.restore(backup);
-        h.step(Input::ClusterRecovered);
+        h.step(Input::Incarnation("first".into()));
+        h.step(Input::Incarnation("second".into()));
         if is_changed_since {
             h.pod_condition("job", "Ready", "False");
         }
@@ -496,6 +497,29 @@ fn an_earlier_agents_final_status_is_sent_again_if_a_recovery_loses_it() {
         h.advance(secs(10));
         assert_eq!(h.status("job"), last);
         assert_eq!(h.starts(), 1);
+    }
+}
+
+#[test]
+fn a_config_map_goes_back_after_a_recovery_that_the_node_missed_but_not_for_a_lagging_member() {
+    for (incarnation, expected) in [("first", "mode=fast"), ("second", "mode=slow")] {
+        let mut h = Harness::new();
+        h.step(Input::Incarnation("first".into()));
+        h.config_map("settings", json!({"mode": "slow"}));
+        let mut pod = pod("web");
+        pod["spec"]["volumes"] = json!([{"name": "conf", "configMap": {"name": "settings"}}]);
+        h.apply(pod);
+        h.advance(secs(10));
+        let backup = h.backup();
+        h.config_map("settings", json!({"mode": "fast"}));
+        h.advance(secs(60));
+
+        h.restore(backup);
+        h.restart_agent();
+        h.step(Input::Incarnation(incarnation.into()));
+        h.resync();
+        h.advance(secs(10));
+        assert_eq!(h.volume("conf"), [expected]);
     }
 }
 
