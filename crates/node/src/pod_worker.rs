@@ -426,7 +426,7 @@ impl PodWorker {
         };
         self.report.compare(pod.revision, Pod(&outline).status());
         self.pod = Arc::new(pod);
-        self.report.is_current()
+        self.report.is_current() && !Pod(&outline).is_terminal()
     }
 
     /// Handles a change to the pod in the API.

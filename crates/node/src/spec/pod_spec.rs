@@ -87,7 +87,10 @@ pub(crate) const ANNOTATIONS: Fields = Fields::Only(&[ANNOTATIONS_FIELD]);
 /// The fields to decode when a pod's spec has not changed.
 const OUTLINE: Fields = Fields::Only(&[
     ANNOTATIONS_FIELD,
-    ("status", Fields::Only(&[("conditions", CONDITION)])),
+    (
+        "status",
+        Fields::Only(&[("conditions", CONDITION), ("phase", Fields::All)]),
+    ),
 ]);
 const CONDITION: Fields = Fields::Only(&[("type", Fields::All), ("status", Fields::All)]);
 
@@ -141,7 +144,7 @@ impl PodView {
     }
 
     /// Returns a view of a later revision of this pod if only its status differs, along with an
-    /// outline that holds the types and statuses of its conditions.
+    /// outline that holds its phase, and the types and statuses of its conditions.
     pub(crate) fn with_status_of(&self, object: &Arc<Object>) -> Option<(Self, Value)> {
         // An unchanged generation proves that the spec is unchanged, unless the pod has no
         // generation at all.
