@@ -1,15 +1,37 @@
-//! The README's samples for embedding. Each is a file here, so it compiles and runs.
+//! The samples of the README and the embedding guide. Each is a file here, so it compiles and runs.
 
+#[expect(clippy::print_stdout, reason = "the sample prints its result")]
+mod plugin;
 #[expect(clippy::print_stdout, reason = "the sample prints its result")]
 mod program;
 mod synchronous;
 mod test;
 
+use std::process::Command;
+
+use tempfile::TempDir;
+
+const README: &str = include_str!("../../README.md");
+
+/// Builds the tour's server, which is the README's first sample.
+fn directory_with_hello_wasm() -> TempDir {
+    let mut blocks = README.split("```");
+    let server = blocks.find_map(|block| block.strip_prefix("rust\n"));
+    let directory = tempfile::tempdir().unwrap();
+    let source = directory.path().join("hello.rs");
+    std::fs::write(&source, server.unwrap()).unwrap();
+    let status = Command::new("rustc")
+        .args(["--target", "wasm32-wasip2", "-O", "--out-dir"])
+        .args([directory.path(), &source])
+        .status()
+        .unwrap();
+    assert!(status.success(), "the server does not build");
+    directory
+}
+
 #[test]
 fn the_readme_has_these_samples_word_for_word() {
-    let (_, section) = include_str!("../../README.md")
-        .split_once("\n## In your program\n")
-        .unwrap();
+    let (_, section) = README.split_once("\n## In your program\n").unwrap();
     let samples: Vec<&str> = section
         .split("```")
         .filter_map(|block| block.strip_prefix("rust\n"))
@@ -17,7 +39,7 @@ fn the_readme_has_these_samples_word_for_word() {
     // Each file has a header before the sample, and the program also has a test after it.
     let files = [
         include_str!("readme/program.rs")
-            .split("\n#[test]")
+            .split("\n#[coracle_test_targets")
             .next()
             .unwrap(),
         include_str!("readme/test.rs"),
@@ -27,11 +49,11 @@ fn the_readme_has_these_samples_word_for_word() {
 }
 
 #[test]
-fn the_embedding_guide_starts_with_the_same_program_of_under_25_lines() {
+fn the_embedding_guide_starts_with_a_tested_program_of_under_25_lines() {
     let guide = include_str!("../../docs/guides/embedding.md");
     let (_, rest) = guide.split_once("```rust,ignore\n").unwrap();
     let (first, _) = rest.split_once("```").unwrap();
-    assert!(include_str!("readme/program.rs").contains(first));
+    assert!(include_str!("readme/plugin.rs").contains(first));
     assert!(first.contains("fn main") && first.lines().count() < 25);
 }
 

@@ -1,30 +1,55 @@
 //! The README's program.
 
-coracle::bindgen!(Pricing {
-    inline: "package acme:shop; world pricing { export quote: func(count: u32) -> u32; }",
-});
+use std::time::Duration;
 
-// A component in any language works. This one charges 150 cents a piece.
-const PRICING: &str = r#"(component
-    (core module $m
-        (func (export "f") (param i32) (result i32) (i32.mul (local.get 0) (i32.const 150))))
-    (core instance $i (instantiate $m))
-    (func (export "quote") (param "count" u32) (result u32) (canon lift (core func $i "f"))))"#;
+use coracle::{Cluster, Condition};
+
+const POD: &str = "
+apiVersion: v1
+kind: Pod
+metadata:
+  name: hello
+spec:
+  containers:
+    - name: hello
+      image: hello
+      ports: [{containerPort: 8080}]
+";
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let cluster = coracle::Cluster::builder().start().await?;
-    let plugin = cluster.plugin::<Pricing>("acme/pricing").wasm(PRICING);
-    let pricing = plugin.deploy().await?;
+    let program = std::fs::read("hello.wasm")?;
+    let cluster = Cluster::builder().image("hello", program).start().await?;
 
-    let quote = pricing.call(async |p, store| p.call_quote(store, 3).await);
-    println!("{} cents", quote.await?);
+    cluster.apply(POD).await?;
+    let ready = cluster.wait_for("pod/hello", Condition::Ready, Duration::from_mins(2));
+    ready.await?;
+
+    let client = cluster.http_client();
+    let response = client.get("http://hello.default.pod:8080").await?;
+    print!("{}", str::from_utf8(response.body())?); // Hello from hello
 
     cluster.shutdown().await;
     Ok(())
 }
 
+#[coracle_test_targets::needs_wasm_targets]
 #[test]
-fn the_program_runs() {
-    main().unwrap();
+fn the_program_prints_the_greeting_of_the_tours_server() {
+    // The program reads its working directory and prints, so it gets a process of its own.
+    const IN_CHILD: &str = "CORACLE_TEST_README_CHILD";
+    if std::env::var_os(IN_CHILD).is_some() {
+        return main().unwrap();
+    }
+    let directory = super::directory_with_hello_wasm();
+    let name = "readme::program::the_program_prints_the_greeting_of_the_tours_server";
+    let run = std::process::Command::new(std::env::current_exe().unwrap())
+        .args([name, "--exact", "--nocapture"])
+        .env(IN_CHILD, "1")
+        .current_dir(&directory)
+        .output()
+        .unwrap();
+    assert!(run.status.success(), "{run:?}");
+    let printed = String::from_utf8_lossy(&run.stdout);
+    assert!(printed.contains("Hello from hello\n"), "{run:?}");
 }
