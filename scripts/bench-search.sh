@@ -15,7 +15,7 @@ cp "$TOP/examples/operator.rs" examples/search_test/
 cp -rT examples/search_test examples/search_test_mimalloc
 grep -o '#\[global_allocator\][^`]*' "$TOP/docs/guides/testing.md" >>examples/search_test_mimalloc/main.rs
 cargo add --quiet --dev mimalloc
-cargo build --package coracle-cli --package coracle-examples --examples
+cargo build --examples
 SEARCH=${CARGO_TARGET_DIR:-target}/debug/examples/search_test
 
 ADDRESS=127.42.0.1
