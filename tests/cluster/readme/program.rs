@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coracle::{Cluster, Condition};
+use coracle::Cluster;
 
 const POD: &str = "
 apiVersion: v1
@@ -22,8 +22,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let cluster = Cluster::builder().image("hello", program).start().await?;
 
     cluster.apply(POD).await?;
-    let ready = cluster.wait_for("pod/hello", Condition::Ready, Duration::from_mins(2));
-    ready.await?;
+    let timeout = Duration::from_mins(2);
+    cluster.wait_for("pod/hello", "Ready", timeout).await?;
 
     let client = cluster.http_client();
     let response = client.get("http://hello.default.pod:8080").await?;
