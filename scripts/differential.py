@@ -249,7 +249,19 @@ def places(node, sent, before, real, ours):
 
 def causes(refusal):
     """At least one cause, so that a refusal without any is never explained."""
-    return refusal.get("details", {}).get("causes") or [{"field": "", "message": ""}]
+    listed = refusal.get("details", {}).get("causes") or []
+    # This remark only follows from the other causes.
+    listed = [cause for cause in listed if "some validation rules were not checked" not in cause["message"]]
+    return listed or [{"field": "", "message": ""}]
+
+
+def way_to(cause, spec, *objects):
+    """The schema and each object's value at every step from `spec` to a cause's field."""
+    node = {"properties": {"spec": spec}}
+    for key in re.findall(r"\w+", cause.get("field", "")):
+        key = int(key) if key.isdigit() else key
+        node, objects = child(node, key), [below(value, key) for value in objects]
+        yield node, *objects
 
 
 def applies_differ_only(difference, is_known):
@@ -259,9 +271,13 @@ def applies_differ_only(difference, is_known):
     return all(is_known(*place) for place in places(difference.spec, difference.sent, *values))
 
 
+def had_content(node, before):
+    return isinstance(before, (dict, list)) and len(before) > 0 and not node.get("nullable")
+
+
 def is_emptied(node, before, ours):
     """Whether an apply has emptied a map or a list that cannot be null. Kubernetes 1.34 then defaults it or drops it."""
-    return is_empty(node, ours) and isinstance(before, (dict, list)) and len(before) > 0 and not node.get("nullable")
+    return is_empty(node, ours) and had_content(node, before)
 
 
 def emptied_map(difference):
@@ -273,15 +289,25 @@ def emptied_map(difference):
 
 def emptied_map_with_invalid_default(difference):
     def is_known(cause):
-        node, before, ours = {"properties": {"spec": difference.spec}}, difference.before, difference.ours
-        for key in re.findall(r"\w+", cause.get("field", "")):
-            key = int(key) if key.isdigit() else key
-            node, before, ours = child(node, key), below(before, key), below(ours, key)
-            if "default" in node and is_emptied(node, before, ours):
-                return True
-        return False
+        way = way_to(cause, difference.spec, difference.before, difference.ours)
+        return any("default" in node and is_emptied(node, before, ours) for node, before, ours in way)
 
     return difference.title.startswith("apply: Kubernetes 422, Coracle 200") and all(map(is_known, causes(difference.real)))
+
+
+def emptied_map_that_needs_fields(difference):
+    def is_known(cause):
+        way = list(way_to(cause, difference.spec, {"spec": difference.sent}, difference.before, difference.real))
+        if cause.get("reason") == "FieldValueRequired":
+            way = way[:-1]  # The cause names the missing field.
+        elif not re.search(r"should have at least \d+ properties", cause["message"]):
+            return False
+        if not way:
+            return False
+        node, sent, before, real = way[-1]
+        return sent in (ABSENT, {}) and had_content(node, before) and real == defaulted(node, node.get("default", ABSENT))
+
+    return difference.title.startswith("apply: Kubernetes 200, Coracle 422") and all(map(is_known, causes(difference.ours)))
 
 
 def applied_null(difference):
@@ -319,6 +345,29 @@ def null_in_default(difference):
     return ours < real and all(map(is_known, real - ours))
 
 
+def with_defaults_for_nulls(node, value):
+    if value is None and not node.get("nullable"):
+        value = node.get("default")
+    if isinstance(value, list):
+        return [with_defaults_for_nulls(child(node, 0), item) for item in value]
+    if isinstance(value, dict):
+        return {key: with_defaults_for_nulls(child(node, key), field) for key, field in value.items()}
+    return value
+
+
+def refused_null_in_default(difference):
+    def is_known(cause):
+        filled = with_defaults_for_nulls(difference.spec, difference.sent)
+        way = list(way_to(cause, difference.spec, {"spec": difference.sent}, {"spec": filled}, difference.ours))
+        if not way:
+            return False
+        _node, sent, default, ours = way[-1]
+        return sent is ABSENT and default is None and ours is ABSENT
+
+    is_write = re.match(r"(create|update|merge|apply): Kubernetes 422, Coracle 20", difference.title)
+    return is_write and all(map(is_known, causes(difference.real)))
+
+
 def only_kubernetes_refuses(difference, is_known):
     """`is_known` gets each cause's message, the schemas on the way to its field, and the steps between them."""
     if not difference.title.startswith("CRD: Kubernetes 422, Coracle 201"):
@@ -340,6 +389,14 @@ def default_in_items(difference):
     return only_kubernetes_refuses(difference, is_known)
 
 
+def old_self_in_items(difference):
+    def is_known(message, way, steps):
+        in_items = any(node.get("type") == "object" and step == "items" for node, step in zip(way, steps))
+        return in_items and "oldSelf cannot be used on the uncorrelatable portion" in message
+
+    return only_kubernetes_refuses(difference, is_known)
+
+
 def costly_comparison(difference):
     def is_known(message, way, _steps):
         if not way[1:]:
@@ -354,9 +411,12 @@ def costly_comparison(difference):
 RARE = {
     emptied_map: "an apply that empties a map or a list leaves its default or nothing in 1.34, but not in 1.36.0",
     emptied_map_with_invalid_default: "1.34 gives an emptied map its default, and then refuses the apply if that default is invalid",
+    emptied_map_that_needs_fields: "Coracle refuses an apply that empties a map with `required` or `minProperties`; 1.34 defaults or drops the map",
     applied_null: "an applied null removes a nullable object with an unowned field in 1.34; Coracle keeps null",
     null_in_default: "both drop a null in a map's default, but 1.34 records a manager for it",
+    refused_null_in_default: "1.34 refuses a null inside a default that has replaced the client's null; Coracle drops it",
     default_in_items: "Kubernetes checks a default in the `items` of an object, which no value can get",
+    old_self_in_items: "Kubernetes refuses `oldSelf` in the `items` of an object, where no rule can run",
     costly_comparison: "1.34 finds `self == oldSelf` too costly on a string below `additionalProperties: true`",
 }
 
