@@ -230,7 +230,7 @@ routes! {
     /// Removes an image and its compiled code from all nodes.
     RemoveImage: DELETE "/images" (NameParameters, NoBody) -> Json<Empty> {}
     /// Removes the imported images that no pod and no pod template refers to.
-    PruneImages: DELETE "/images/unused" ((), NoBody) -> Json<PrunedImages> {
+    PruneImages: DELETE "/images/unused" (PruneParameters, NoBody) -> Json<PrunedImages> {
         slot: Slot::Stream,
     }
     /// Lists the images that belong to a namespace.

@@ -5,13 +5,14 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, Guest, eventually, finish, http_get, program};
+use crate::harness::{Cluster, Embedded, Guest, eventually, finish, http_get, program};
 use crate::tests;
 
 tests! {
     why_status_and_logs_find_the_crash_of_a_deployment: [],
     the_status_gives_no_address_for_the_port_of_another_program: [],
     a_cluster_in_the_background_serves_a_file_and_explains_a_failure: [],
+    a_run_removes_only_the_unused_images_of_its_own_program: [],
 }
 
 /// Stops the background process on drop, even after a failed assertion.
@@ -153,4 +154,23 @@ fn the_status_gives_no_address_for_the_port_of_another_program() {
         }
     });
     assert!(status.contains("has not opened port 30123"), "{status}");
+}
+
+fn a_run_removes_only_the_unused_images_of_its_own_program() {
+    let cluster = Embedded::up();
+    let program = Guest::new().sleep(1_000).forever().wat();
+    for name in ["idle:unused", "idle:template", "other:unused"] {
+        cluster.import(&format!("coracle.local/{name}"), &program);
+    }
+    cluster.apply(
+        "---\n{apiVersion: v1, kind: PodTemplate, metadata: {name: later},
+        template: {spec: {containers: [{name: c, image: 'coracle.local/idle:template'}]}}}",
+    );
+    cluster.write("idle.wat", &program);
+    cluster.coracle(&["run", "idle.wat", "--no-service"]).ok();
+
+    let images = cluster.coracle(&["image", "ls"]).ok();
+    assert!(!images.contains("idle:unused"), "{images}");
+    assert!(images.contains("idle:template"), "{images}");
+    assert!(images.contains("other:unused"), "{images}");
 }

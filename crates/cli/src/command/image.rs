@@ -7,8 +7,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use coracle_routes::table::{ImportImage, InspectImage, ListImages, PruneImages, RemoveImage};
-use coracle_routes::types::{ImageDetails, ImageRecord, NameParameters};
-use http::StatusCode;
+use coracle_routes::types::{ImageDetails, ImageRecord, NameParameters, PruneParameters};
 
 use crate::args::{ClusterSelector, ImageCommand};
 use crate::connection::{self, Connection};
@@ -70,7 +69,8 @@ pub(crate) async fn run(command: ImageCommand) -> Result<()> {
         ImageCommand::Prune { selector } => {
             // Only a running cluster knows which images are in use.
             let connection = connection::connect(&selector).await?;
-            let pruned = connection.call(PruneImages, &(), &()).await?;
+            let all = PruneParameters::default();
+            let pruned = connection.call(PruneImages, &all, &()).await?;
             if pruned.removed.is_empty() {
                 print_line("no image to remove");
             }
@@ -135,17 +135,6 @@ pub(super) async fn stored(connection: &Connection) -> Result<Vec<ImageRecord>> 
 async fn remove(connection: &Connection, name: &str) -> Result<()> {
     connection.call(RemoveImage, &named(name), &()).await?;
     Ok(())
-}
-
-/// Like [`remove`], but also succeeds if another command has already removed the image.
-pub(super) async fn remove_if_present(connection: &Connection, name: &str) -> Result<()> {
-    let response = connection
-        .call_unchecked(RemoveImage, &named(name), &())
-        .await?;
-    if response.status() == StatusCode::NOT_FOUND {
-        return Ok(());
-    }
-    connection::check(&response)
 }
 
 fn named(name: &str) -> NameParameters {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use coracle_outbound::TlsClient;
-use http::{HeaderMap, StatusCode};
+use http::HeaderMap;
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -20,11 +20,6 @@ pub(crate) struct Recorder {
 impl Recorder {
     /// Starts a server that responds to every request with `body`.
     pub(crate) async fn start(body: Value) -> Self {
-        Self::with_deletion_status(body, StatusCode::OK).await
-    }
-
-    /// Like [`Self::start`], but the response to a DELETE has the status `deletion`.
-    pub(crate) async fn with_deletion_status(body: Value, deletion: StatusCode) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = Endpoint {
             url: format!("http://{}", listener.local_addr().unwrap()),
@@ -36,12 +31,7 @@ impl Recorder {
         let recorded = Arc::clone(&targets);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve(
-                    stream,
-                    body.to_string(),
-                    deletion,
-                    Arc::clone(&recorded),
-                ));
+                tokio::spawn(serve(stream, body.to_string(), Arc::clone(&recorded)));
             }
         });
         Self {
@@ -55,26 +45,15 @@ impl Recorder {
     }
 }
 
-async fn serve(
-    stream: TcpStream,
-    body: String,
-    deletion: StatusCode,
-    targets: Arc<Mutex<Vec<String>>>,
-) {
+async fn serve(stream: TcpStream, body: String, targets: Arc<Mutex<Vec<String>>>) {
     let length = body.len();
-    let mut status = StatusCode::OK;
     let (reader, mut writer) = stream.into_split();
     let mut lines = BufReader::new(reader).lines();
     while let Ok(Some(line)) = lines.next_line().await {
         if line.is_empty() {
-            let response = format!("HTTP/1.1 {status}\r\ncontent-length: {length}\r\n\r\n{body}");
+            let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{body}");
             writer.write_all(response.as_bytes()).await.unwrap();
         } else if line.ends_with(" HTTP/1.1") {
-            status = if line.starts_with("DELETE ") {
-                deletion
-            } else {
-                StatusCode::OK
-            };
             let target = line.split(' ').nth(1).unwrap();
             targets.lock().push(target.to_owned());
         }

@@ -141,7 +141,7 @@ impl Cluster {
     /// Fails on a worker, without a leader, and if a disk error keeps a node of this process from
     /// deleting a copy. Some images may have been removed by then.
     pub async fn prune_images(&self) -> ClusterResult<Vec<ImageSummary>> {
-        let prune = self.server().prune_images(None);
+        let prune = self.server().prune_images(None, None);
         let records = prune.await?;
         Ok(records.into_iter().map(summary).collect())
     }

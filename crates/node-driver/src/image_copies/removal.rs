@@ -66,19 +66,27 @@ impl ImageRemover {
     }
 
     /// Removes the imported images that no pod and no pod template refers to, and returns them.
-    pub async fn prune(&self) -> Result<Vec<ImageRecord>, Status> {
+    ///
+    /// A caller that gives the name of the `only` image to consider has finished with that image,
+    /// so the prune does not wait for a workload to follow.
+    pub async fn prune(&self, only: Option<&str>) -> Result<Vec<ImageRecord>, Status> {
         let replica = &self.copies.link.replica;
         replica.check_is_full()?;
         replica.read().await?;
         let stored = self.import_times().await?;
-        let unused = prunable_imports(&replica.view(), &stored, replica.now().wall);
+        let only = only.map(canonical_image_name).transpose();
+        let only = only.map_err(|error| Status::bad_request(error.to_string()))?;
+        let mut unused = prunable_imports(&replica.view(), &stored, replica.now().wall);
+        unused.retain(|name, _| only.as_ref().is_none_or(|only| name == only));
         if unused.is_empty() {
             return Ok(Vec::new());
         }
         // A process without a node has no store to list.
         let local = self.with_images(Images::list).await?.unwrap_or_default();
         let mut records = with_imported(local, self.copies.list());
-        tokio::time::sleep(PRUNE_WAIT).await;
+        if only.is_none() {
+            tokio::time::sleep(PRUNE_WAIT).await;
+        }
         let removed = self.remove_unused(unused).await?;
         records.retain(|record| {
             canonical_image_name(&record.name).is_ok_and(|name| removed.contains(&name))

@@ -76,6 +76,14 @@ pub struct NamespaceImageParameters {
     pub name: String,
 }
 
+/// Selects the images of a prune.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PruneParameters {
+    /// The only image to consider. The prune then does not wait for a workload that may follow.
+    pub name: Option<String>,
+}
+
 /// The result of a prune.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PrunedImages {

@@ -74,13 +74,14 @@ impl HttpServer {
         Box::pin(async move { remover.remove(name, Some(precondition)).await })
     }
 
-    /// Removes the unused imported images from all nodes, and returns them.
+    /// Removes the unused imported images from all nodes, or only the named one, and returns them.
     pub fn prune_images(
         &self,
         credential: Option<&Credential>,
+        name: Option<String>,
     ) -> BoxFuture<'static, Result<Vec<ImageRecord>, Status>> {
         let remover = self.image_remover(credential);
-        Box::pin(async move { remover.prune().await })
+        Box::pin(async move { remover.prune(name.as_deref()).await })
     }
 
     pub fn image_remover(&self, credential: Option<&Credential>) -> ImageRemover {

@@ -413,8 +413,9 @@ impl<'a> Incoming<'a> {
                 reply(RemoveImage, &Empty {})
             }
             RouteId::PruneImages => {
-                self.refuse_parameters_except("this path", &[])?;
-                let removed = server.prune_images(credential).await?;
+                self.refuse_parameters_except("this path", &["name"])?;
+                let name = self.parameters(PruneImages).name;
+                let removed = server.prune_images(credential, name).await?;
                 reply(PruneImages, &PrunedImages { removed })
             }
             RouteId::ListVolumes => reply(ListVolumes, &server.api.list_volumes().await),

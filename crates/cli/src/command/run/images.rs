@@ -7,7 +7,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use coracle::api::json::items;
-use coracle_routes::types::ImageRecord;
+use coracle_routes::table::PruneImages;
+use coracle_routes::types::{ImageRecord, PruneParameters};
 use tokio::time::Instant;
 
 use super::name_of;
@@ -18,18 +19,6 @@ use crate::docker::{self, Build, LocalImage};
 use crate::manifest::fingerprint;
 use crate::terminal::{note, print_line};
 
-/// The collections whose objects may refer to an image.
-const WORKLOADS: [&str; 9] = [
-    "/apis/apps/v1/deployments",
-    "/apis/apps/v1/replicasets",
-    "/apis/apps/v1/statefulsets",
-    "/apis/apps/v1/daemonsets",
-    "/apis/apps/v1/controllerrevisions",
-    "/apis/batch/v1/cronjobs",
-    "/apis/batch/v1/jobs",
-    "/api/v1/replicationcontrollers",
-    "/api/v1/pods",
-];
 /// How long the pods of a deleted workload may take to go. Most have a grace period of 30 seconds.
 const DELETION_WAIT: Duration = Duration::from_secs(40);
 const DELETION_INTERVAL: Duration = Duration::from_millis(100);
@@ -234,26 +223,17 @@ pub(super) fn is_in(repository: &str, image: &str) -> bool {
         .is_some_and(|tag| tag.starts_with(':'))
 }
 
-/// Removes those of the images that no workload refers to, and returns their names.
+/// Asks the server to remove those of the images that are unused, and returns their names.
 async fn remove_if_unused(connection: &Connection, images: Vec<String>) -> Result<Vec<String>> {
-    let mut unused = images;
-    for path in WORKLOADS {
-        if unused.is_empty() {
-            break;
-        }
-        // Each kind nests its images differently, so search the JSON text. A false match only keeps
-        // an image.
-        let objects = connection.get(path).await?.to_string();
-        unused.retain(|image| !objects.contains(image));
-    }
-    for image in &unused {
-        let record = find(connection, image).await.ok().flatten();
-        image::remove_if_present(connection, image).await?;
-        if let Some(record) = record {
+    let mut removed = Vec::new();
+    for name in images {
+        let only = PruneParameters { name: Some(name) };
+        for record in connection.call(PruneImages, &only, &()).await?.removed {
             untag_if_held(&record).await;
+            removed.push(record.name);
         }
     }
-    Ok(unused)
+    Ok(removed)
 }
 
 /// Removes a pinned image from the Engine that built it, which the cluster never does. One that no
@@ -261,28 +241,5 @@ async fn remove_if_unused(connection: &Connection, images: Vec<String>) -> Resul
 pub(crate) async fn untag_if_held(image: &ImageRecord) {
     if image.runtime == "docker" && !image.nodes.is_empty() {
         docker::untag(&image.name).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use http::StatusCode;
-    use serde_json::json;
-
-    use super::*;
-    use crate::connection::testing::Recorder;
-
-    #[tokio::test]
-    async fn an_image_that_another_command_has_removed_is_no_failure() {
-        let images = vec!["coracle.local/task:1".to_owned()];
-        let server = Recorder::with_deletion_status(json!({}), StatusCode::NOT_FOUND).await;
-        remove_if_unused(&server.connection, images.clone())
-            .await
-            .unwrap();
-
-        let server = Recorder::with_deletion_status(json!({}), StatusCode::FORBIDDEN).await;
-        remove_if_unused(&server.connection, images)
-            .await
-            .unwrap_err();
     }
 }
