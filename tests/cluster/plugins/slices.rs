@@ -59,9 +59,13 @@ async fn random_bytes_are_limited_by_a_plugins_time_slice_and_its_memory() {
         assert_eq!(quote(&plugin, 8).await.unwrap(), 7);
 
         // The guest would trap if it received these bytes, because its memory does not grow.
-        let call = plugin.call(async |p, store| p.call_quote(store, 64 << 20).await);
-        let error = call.timeout(Duration::from_millis(20)).await.unwrap_err();
-        assert_ne!(error.kind(), CallErrorKind::Trap, "{error}");
+        let error = eventually("the call begins before its timeout", TIMEOUT, async || {
+            let call = plugin.call(async |p, store| p.call_quote(store, 64 << 20).await);
+            let error = call.timeout(Duration::from_millis(20)).await.unwrap_err();
+            (error.kind() != CallErrorKind::Unavailable).then_some(error)
+        })
+        .await;
+        assert_eq!(error.kind(), CallErrorKind::Timeout, "{error}");
 
         assert_eq!(quote(&plugin, 200_001).await.unwrap(), 7);
         let error = quote(&plugin, 65 << 20).await.unwrap_err();
