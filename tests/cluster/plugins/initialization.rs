@@ -123,3 +123,24 @@ async fn a_forbidden_or_unmountable_directory_fails_promptly_with_its_cause() {
         cluster.shutdown().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_initialization_survives_a_mount_that_fails_only_briefly() {
+    const SECRET: &str = "{apiVersion: v1, kind: Secret, metadata: {name: keys, namespace: acme}}";
+    const MOUNT: &str = "{apiVersion: apps/v1, kind: Deployment,
+        metadata: {name: pricing, namespace: acme},
+        spec: {template: {spec: {volumes: [{name: keys, secret: {secretName: keys}}]}}}}";
+
+    let cluster = virtual_cluster(1).await;
+    let builder = after_call(pricing(&cluster, priced(1)), 0);
+    let plugin = builder.disk(1 << 20).deploy().await.unwrap();
+    cluster.apply(MOUNT).await.unwrap();
+    let late_secret = async {
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        cluster.apply(SECRET).await.unwrap();
+    };
+    let (updated, ()) = tokio::join!(plugin.update(priced(2)), late_secret);
+    updated.unwrap();
+    assert_eq!(quote(&plugin, CALLS).await, Ok(2));
+    cluster.shutdown().await;
+}

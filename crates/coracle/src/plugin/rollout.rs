@@ -17,7 +17,7 @@ use super::name::PluginName;
 use super::objects::{Objects, crash, is_being_removed};
 
 /// How long a rollout may take. Another member may have to fetch and compile a large component.
-pub(super) const ROLLOUT_MAX: Duration = Duration::from_mins(10);
+const ROLLOUT_MAX: Duration = Duration::from_mins(10);
 /// How long a pod may be rejected, unschedulable or unable to start. Such a state can be brief, for
 /// example while another pod on a full node terminates.
 const STUCK_MAX: Duration = Duration::from_secs(5);
@@ -33,14 +33,14 @@ pub(super) struct Rollout {
 #[derive(Clone)]
 pub(super) enum Outcome {
     Complete,
-    /// The Deployment is gone, or has another template.
+    /// The awaited object is gone, or has another template.
     Superseded,
     /// A pod does not start, for this reason.
     Failed(String),
 }
 
 #[derive(Clone)]
-enum Progress {
+pub(super) enum Progress {
     Starting,
     /// A pod is waiting for this reason, which may pass.
     Stuck(String),
@@ -51,6 +51,36 @@ enum Progress {
 struct Assessment {
     revisions: Vec<Revision>,
     progress: Progress,
+}
+
+/// Waits until pods have started, have failed, or have been stuck for too long.
+pub(super) async fn wait_for_outcome(
+    api: &Api,
+    mut assess: impl FnMut(&Caller, &View) -> Progress,
+) -> ClusterResult<Outcome> {
+    let start = Instant::now();
+    let mut progress = Progress::Starting;
+    loop {
+        let left = ROLLOUT_MAX.saturating_sub(start.elapsed());
+        let patience = match &progress {
+            Progress::Starting => left,
+            Progress::Stuck(_) => left.min(STUCK_MAX),
+            Progress::Ended(outcome) => return Ok(outcome.clone()),
+        };
+        let stage = discriminant(&progress);
+        let next = api.until(patience, |caller, view| {
+            let next = assess(caller, view);
+            (discriminant(&next) != stage).then_some(next)
+        });
+        progress = match (next.await?, progress) {
+            (Some(next), _) => next,
+            (None, Progress::Stuck(reason)) => Progress::Ended(Outcome::Failed(reason)),
+            (None, _) => Progress::Ended(Outcome::Failed(format!(
+                "it is not ready after {} s",
+                ROLLOUT_MAX.as_secs()
+            ))),
+        };
+    }
 }
 
 impl Rollout {
@@ -64,30 +94,11 @@ impl Rollout {
     }
 
     pub(super) async fn outcome(&self, api: &Api, name: &PluginName) -> ClusterResult<Outcome> {
-        let start = Instant::now();
         let mut last = None;
-        let mut progress = Progress::Starting;
-        loop {
-            let left = ROLLOUT_MAX.saturating_sub(start.elapsed());
-            let patience = match &progress {
-                Progress::Starting => left,
-                Progress::Stuck(_) => left.min(STUCK_MAX),
-                Progress::Ended(outcome) => return Ok(outcome.clone()),
-            };
-            let stage = discriminant(&progress);
-            let next = api.until(patience, |caller, view| {
-                let next = self.progress(caller, view, name, &mut last);
-                (discriminant(&next) != stage).then_some(next)
-            });
-            progress = match (next.await?, progress) {
-                (Some(next), _) => next,
-                (None, Progress::Stuck(reason)) => Progress::Ended(Outcome::Failed(reason)),
-                (None, _) => Progress::Ended(Outcome::Failed(format!(
-                    "it is not ready after {} s",
-                    ROLLOUT_MAX.as_secs()
-                ))),
-            };
-        }
+        wait_for_outcome(api, |caller, view| {
+            self.progress(caller, view, name, &mut last)
+        })
+        .await
     }
 
     fn progress(

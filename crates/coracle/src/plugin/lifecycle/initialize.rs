@@ -15,6 +15,7 @@ use coracle_api::typed::Pod;
 use coracle_os::task::spawn_blocking;
 use coracle_runtime::budget::Owner;
 use coracle_runtime_wasm::{InitializedState, Instrumented, Job};
+use coracle_store::View;
 use serde_json::Value;
 
 use super::{DRAIN_SLACK, Lifecycle, retrying};
@@ -23,7 +24,7 @@ use crate::plugin::api::joined;
 use crate::plugin::check;
 use crate::plugin::error::{PluginError, PluginErrorKind};
 use crate::plugin::objects::{Objects, Obsolete, crash, is_part_of, obstacle};
-use crate::plugin::rollout::ROLLOUT_MAX;
+use crate::plugin::rollout::{Outcome, Progress, wait_for_outcome};
 use crate::plugin::spec::{Settings, is_initialized};
 
 /// Creates the job that initializes one version.
@@ -109,18 +110,11 @@ impl Lifecycle {
     ) -> Result<InitializedState, PluginError> {
         // The wait must see the pod's creation.
         self.api.current_view().await?;
-        let started = self.api.until(ROLLOUT_MAX, |_, view| {
-            let Some(object) = view.object(key) else {
-                return Some(Err(self.superseded()));
-            };
-            let pod = object.value(None);
-            match crash(Pod(&pod)).or_else(|| obstacle(object, view)) {
-                Some(reason) => Some(Err(self.failure(reason))),
-                None => Pod(&pod).is_ready().then_some(Ok(())),
-            }
-        });
-        let started = started.await?;
-        started.ok_or_else(|| self.failure("it has not started in time"))??;
+        match wait_for_outcome(&self.api, |_, view| progress_of(key, view)).await? {
+            Outcome::Complete => {}
+            Outcome::Superseded => return Err(self.superseded()),
+            Outcome::Failed(reason) => return Err(self.failure(reason)),
+        }
 
         let server = self.api.server();
         let target = format!("{}/pod/{}", key.namespace, key.name);
@@ -150,6 +144,20 @@ impl Lifecycle {
     fn failure(&self, reason: impl Display) -> PluginError {
         let message = format!("cannot initialize the plugin {}: {reason:#}", self.name);
         PluginError::new(PluginErrorKind::InitializationFailed, message)
+    }
+}
+
+fn progress_of(pod: &ObjectKey, view: &View) -> Progress {
+    let Some(object) = view.object(pod) else {
+        return Progress::Ended(Outcome::Superseded);
+    };
+    let pod = object.value(None);
+    if Pod(&pod).is_ready() {
+        return Progress::Ended(Outcome::Complete);
+    }
+    match crash(Pod(&pod)) {
+        Some(reason) => Progress::Ended(Outcome::Failed(reason)),
+        None => obstacle(object, view).map_or(Progress::Starting, Progress::Stuck),
     }
 }
 
