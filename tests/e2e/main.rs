@@ -23,6 +23,7 @@ mod membership;
 mod networking;
 mod resources;
 mod testing;
+mod what_works_where;
 mod workloads;
 
 use resources::budgets::small_machine;
@@ -43,6 +44,7 @@ fn main() -> ExitCode {
     match std::env::args().nth(1).as_deref() {
         Some(endurance::COMMAND) => return endurance::run(),
         Some(small_machine::COMMAND) => return small_machine::run(),
+        Some(what_works_where::COMMAND) => return what_works_where::run_column(),
         _ => {}
     }
     let subjects = [
@@ -58,7 +60,7 @@ fn main() -> ExitCode {
         resources::MODULES,
         testing::MODULES,
         workloads::MODULES,
-        &[harness::mask::TESTS],
+        &[what_works_where::TESTS, harness::mask::TESTS],
     ];
     harness::run(&subjects.concat(), SMOKE_TESTS)
 }

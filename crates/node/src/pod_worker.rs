@@ -16,6 +16,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coracle_api::annotations::outgoing::{KEY_VALUE_SCOPE, KEY_VALUE_SERVER};
 use coracle_api::events::EventType;
 use coracle_api::typed::{Pod, seconds};
 use coracle_api::{Object, ObjectKey};
@@ -873,6 +874,26 @@ impl PodWorker {
         let pod = Arc::clone(&self.pod);
         if let Some(container) = self.container(&id.container) {
             container.start_finished(&pod, id, address, result, context);
+        }
+        self.warn_of_unreachable_store(context);
+    }
+
+    /// Warns if the pod configures the key-value store, but has only Linux containers. That is
+    /// known only once the node has all of its images.
+    fn warn_of_unreachable_store(&self, context: &mut Context<'_>) {
+        let mut runtimes = self.containers.iter().map(|container| container.runtime);
+        if !runtimes.all(|runtime| runtime == Some(RuntimeKind::Container)) {
+            return;
+        }
+        for annotation in [KEY_VALUE_SCOPE, KEY_VALUE_SERVER] {
+            if self.pod.annotations().get(annotation).is_some() {
+                let message = format!(
+                    "The annotation {annotation} has no effect: only WebAssembly can import the \
+                     key-value store"
+                );
+                let reason = reasons::SETTING_IGNORED;
+                context.event(&self.pod, None, EventType::Warning, reason, message);
+            }
         }
     }
 

@@ -29,7 +29,7 @@ use crate::reasons::Refusal;
 const AFFINITY: &str = "node(s) didn't match PersistentVolume's node affinity";
 const NO_VOLUME: &str = "node(s) didn't find available persistent volumes to bind";
 const NO_COPIES: &str =
-    "node(s) didn't support replicated claims, which need a full member on the real clock";
+    "node(s) didn't support replicated claims, which need a full member with a disk";
 
 /// Why a claim keeps a pod from running on any node.
 #[derive(Debug, thiserror::Error)]

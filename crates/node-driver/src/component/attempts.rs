@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use coracle_api::annotations::scale_to_zero::Scaled;
+use coracle_api::resources::DEPLOYMENTS;
 use coracle_api::{Object, ObjectKey};
 use coracle_network::dialer::{CallRoute, Callee, CalleePod, OpenCall, Outlook};
 use coracle_network::scale_to_zero::HeldCall;
@@ -333,12 +335,15 @@ impl<'a> Attempts<'a> {
             return CallError::new(CallErrorKind::Unavailable, "the cluster has stopped");
         }
         let object = plane.views.borrow().object(&self.target.key).cloned();
-        if object.is_none_or(|object| !(self.target.is_meant)(&object)) {
+        let Some(object) = object.filter(|object| (self.target.is_meant)(object)) else {
             let message = match &self.target.description {
                 Some(description) => format!("{description} does not exist"),
                 None => format!("{resource} {name:?} not found in namespace {namespace:?}"),
             };
             return CallError::new(CallErrorKind::NotFound, message);
+        };
+        if *resource == DEPLOYMENTS && Scaled::of(&object).is_some_and(|it| it.replicas == 0) {
+            return self.unavailable("it has scaled to zero, and only its Service can start it");
         }
         match (&self.refusal, &self.route.unroutable) {
             (Some(refusal), _) => self.unavailable(refusal),

@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coracle_api::Uid;
+use coracle_api::typed::Pod;
 use coracle_base::wire;
 use coracle_network::CallFailure;
 use coracle_network::dialer::{CalleePod, WhileTerminating, is_terminating};
+use coracle_node::RuntimeInfo;
 use coracle_routes::table::CALL_BYTES_MAX;
 use coracle_runtime_wasm::{
     Attempt, CallError, CallErrorKind, CallOptions, CallUsage, ContextValue, Invocation,
@@ -114,10 +116,27 @@ pub(super) fn library<T>(
     if matches!(found, Err(Attempt::Refused((), Refusal::NotRunning))) {
         let view = context.plane.views.borrow().clone();
         if let Some(object) = view.by_uid(&pod.pod) {
+            // Otherwise the caller would wait for a library to start.
+            if runs_without_wasm(Pod(&object.value(None))) {
+                return Err(refused(
+                    "only WebAssembly takes calls, and the pod runs none".into(),
+                ));
+            }
             context.nodes.pod_called(&pod.node, object);
         }
     }
     found
+}
+
+/// Returns whether other runtimes have created all of a pod's containers.
+fn runs_without_wasm(pod: Pod<'_>) -> bool {
+    let wasm = RuntimeInfo::wasm().scheme;
+    let is_other = |id: &str| {
+        id.split_once("://")
+            .is_some_and(|(scheme, _)| scheme != wasm)
+    };
+    let mut statuses = pod.status().init_and_main_statuses().peekable();
+    statuses.peek().is_some() && statuses.all(|status| is_other(status.container_id()))
 }
 
 /// Fetches the signature of the current pod, which runs on another member.

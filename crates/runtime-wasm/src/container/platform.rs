@@ -382,10 +382,14 @@ impl ContainerHandle {
         let platform = &self.0.platform;
         let component = platform.hosts.component.as_ref();
         let denied = self.annotations().get(DENIED_CAPABILITIES);
-        if Capability::Databases.is_denied_by(denied)
-            || Capability::KeyValue.is_denied_by(denied)
-            || component.is_some_and(|component| !component.databases.contains(label))
-        {
+        if Capability::Databases.is_denied_by(denied) || Capability::KeyValue.is_denied_by(denied) {
+            // The guest's error carries no message.
+            platform.log.line(&format!(
+                "coracle: the pod's annotation {DENIED_CAPABILITIES} denies databases"
+            ));
+            return Err(DatabaseError::AccessDenied);
+        }
+        if component.is_some_and(|component| !component.databases.contains(label)) {
             return Err(DatabaseError::AccessDenied);
         }
         let account = self.0.account.upgrade();

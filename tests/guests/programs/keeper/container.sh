@@ -1,0 +1,18 @@
+# Does what service.rs does, with busybox, for the places that a container has.
+mkdir -p /tmp/cgi-bin
+cat > /tmp/cgi-bin/keep <<'END'
+#!/bin/sh
+printf 'Content-Type: text/plain\r\n\r\n'
+given=${QUERY_STRING#*=}
+case ${QUERY_STRING%%=*} in
+    memory) printf %s "$given" ;;
+    variable) printf %s "$value" ;;
+    file)
+        [ -e /data/value ] || printf %s "$given" > /data/value
+        cat /data/value
+        ;;
+    *) printf 'a container has no such interface' ;;
+esac
+END
+busybox chmod +x /tmp/cgi-bin/keep
+exec httpd -f -p 8080 -h /tmp
