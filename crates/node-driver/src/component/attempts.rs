@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use coracle_api::annotations::scale_to_zero::Scaled;
+use coracle_api::annotations::scale_to_zero;
 use coracle_api::resources::DEPLOYMENTS;
+use coracle_api::typed::Workload;
 use coracle_api::{Object, ObjectKey};
 use coracle_network::dialer::{CallRoute, Callee, CalleePod, OpenCall, Outlook};
 use coracle_network::scale_to_zero::HeldCall;
@@ -342,7 +343,7 @@ impl<'a> Attempts<'a> {
             };
             return CallError::new(CallErrorKind::NotFound, message);
         };
-        if *resource == DEPLOYMENTS && Scaled::of(&object).is_some_and(|it| it.replicas == 0) {
+        if *resource == DEPLOYMENTS && has_scaled_to_zero(&object) {
             return self.unavailable("it has scaled to zero, and only its Service can start it");
         }
         match (&self.refusal, &self.route.unroutable) {
@@ -365,4 +366,11 @@ impl<'a> Attempts<'a> {
         let message = format!("no pod took the call of {callee}: {reason}");
         CallError::new(CallErrorKind::Unavailable, message)
     }
+}
+
+fn has_scaled_to_zero(deployment: &Object) -> bool {
+    let value = deployment.value(None);
+    let deployment = Workload(&value);
+    let annotations = deployment.metadata().annotations();
+    annotations.get(scale_to_zero::ANNOTATION).is_some() && deployment.spec().replicas() == Some(0)
 }
