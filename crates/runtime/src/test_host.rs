@@ -110,7 +110,7 @@ pub trait TestHost: fmt::Debug + Send + Sync {
 
 impl<T: TestHost> RuntimeHost for T {
     fn event(&self, event: RuntimeEvent) {
-        TestHost::event(self, event)
+        TestHost::event(self, event);
     }
 
     fn budgets(&self) -> budget::Budgets {
@@ -118,11 +118,11 @@ impl<T: TestHost> RuntimeHost for T {
     }
 
     fn log(&self, container: &ContainerId, stream: LogStream, bytes: &[u8]) {
-        TestHost::log(self, container, stream, bytes)
+        TestHost::log(self, container, stream, bytes);
     }
 
     fn log_at(&self, container: &ContainerId, stream: LogStream, at: Timestamp, bytes: &[u8]) {
-        TestHost::log_at(self, container, stream, at, bytes)
+        TestHost::log_at(self, container, stream, at, bytes);
     }
 
     fn logged_until(&self, container: &ContainerId, stream: LogStream) -> Option<Timestamp> {
@@ -170,7 +170,7 @@ impl<T: TestHost> RuntimeHost for T {
     }
 
     fn network_lost(&self, pod: &Uid) {
-        TestHost::network_lost(self, pod)
+        TestHost::network_lost(self, pod);
     }
 
     fn paused(&self, pod: &FaultTarget) -> Option<FaultChange> {
