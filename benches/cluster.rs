@@ -15,6 +15,8 @@
 //! against etcd with kube-apiserver, and runs only when it is named. The part scale runs only as
 //! the first argument, and has options of its own. Times are real, on this machine as it is now:
 //! the figures of a busy one are worse, the CPU times less so.
+//!
+//! The part api-requests is run like envtest, and api-watches like compare.
 
 use std::process::ExitCode;
 
@@ -136,6 +138,12 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         }
         if parts.iter().any(|name| name == "compare-guests") {
             compare::guests::measure(&mut report, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
+        }
+        if parts.iter().any(|name| name == "api-requests") {
+            compare::api::requests(&mut report).await?;
+        }
+        if parts.iter().any(|name| name == "api-watches") {
+            compare::api::watches(&mut report).await?;
         }
         if parts.iter().any(|name| name == "dev") {
             dev::measure(&mut report).await?;

@@ -16,6 +16,7 @@ use crate::report::process_cpu;
 use crate::scale::{Fleet, progress};
 use crate::{Report, Target};
 
+pub mod api;
 pub mod envtest;
 pub(crate) mod etcd;
 pub mod guests;

@@ -1,5 +1,6 @@
 //! A write load generator that records latencies. Each client has its own connection.
 
+use std::io::BufRead as _;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -203,6 +204,19 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
+    /// Waits for a number of events without decoding them.
+    pub(crate) async fn skip(&mut self, mut events: usize) -> anyhow::Result<()> {
+        while events > 0 {
+            let length = (&self.read[..]).skip_until(b'\n')?;
+            if self.read.split_to(length).ends_with(b"\n") {
+                events -= 1;
+            } else {
+                self.receive().await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the object of the next event.
     pub(crate) async fn next(&mut self) -> anyhow::Result<Value> {
         loop {
@@ -210,9 +224,15 @@ impl Watch {
                 let mut event: Value = serde_json::from_slice(&self.read.split_to(end + 1))?;
                 return Ok(event["object"].take());
             }
-            let frame = self.body.frame().await.context("the watch has ended")??;
-            self.read.extend(frame.into_data().unwrap_or_default());
+            self.receive().await?;
         }
+    }
+
+    async fn receive(&mut self) -> anyhow::Result<()> {
+        let frame = self.body.frame().await.context("the watch has ended")??;
+        self.read
+            .extend_from_slice(&frame.into_data().unwrap_or_default());
+        Ok(())
     }
 }
 
@@ -229,6 +249,16 @@ impl ApiConnection {
         } else {
             body.to_string()
         };
+        self.text(method, path, text).await
+    }
+
+    /// Like `bytes`, for a body that is already encoded.
+    pub(crate) async fn text(
+        &mut self,
+        method: &str,
+        path: &str,
+        text: String,
+    ) -> anyhow::Result<Bytes> {
         let (status, reply) = self.send(method, path, text).await?;
         ensure!(
             status.is_success(),
@@ -255,8 +285,12 @@ impl ApiConnection {
         path: &str,
         body: impl Into<Bytes>,
     ) -> anyhow::Result<http::Response<Incoming>> {
+        let content_type = match method {
+            "PATCH" => "application/merge-patch+json",
+            _ => "application/json",
+        };
         let request = client::request(&self.order, Version::Http1, method, path)
-            .header("content-type", "application/json")
+            .header("content-type", content_type)
             .header("accept", "application/json")
             .body(Full::new(body.into()))?;
         self.sender.ready().await?;

@@ -34,12 +34,17 @@ const PAUSES: [(&str, Duration); 2] = [
     ),
 ];
 
+/// Returns the directory with the real binaries.
+pub(super) fn real_assets() -> anyhow::Result<PathBuf> {
+    let real = std::env::var_os(REAL).map(PathBuf::from);
+    real.with_context(|| {
+        format!("set {REAL} to the absolute path of a directory with etcd and kube-apiserver")
+    })
+}
+
 /// Alternates between the two directories. Each reported ratio is the median over all rounds.
 pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
-    let real = std::env::var_os(REAL).map(PathBuf::from);
-    let real = real.with_context(|| {
-        format!("set {REAL} to the absolute path of a directory with etcd and kube-apiserver")
-    })?;
+    let real = real_assets()?;
     let own = tempfile::tempdir()?;
     program::output(
         Command::new(program::named(program::MEASURED)?)
@@ -74,61 +79,106 @@ pub async fn measure(report: &mut Report) -> anyhow::Result<()> {
 }
 
 async fn start(assets: &Path, pause: Duration) -> anyhow::Result<Duration> {
-    let directory = tempfile::tempdir()?;
-    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
-    let certificate = rcgen::CertificateParams::new(["127.0.0.1".into()])?
-        .self_signed(&key)?
-        .pem();
-    std::fs::write(directory.path().join("apiserver.crt"), &certificate)?;
-    std::fs::write(directory.path().join("apiserver.key"), key.serialize_pem())?;
-    let store = free_address()?;
-    let peers = free_address()?;
-    let address = free_address()?;
-    let run = |name: &str, flags: &str| {
-        let command = || Command::new(assets.join(name));
-        command()
-            .arg("--help")
-            .output()
-            .with_context(|| format!("{} has no {name}", assets.display()))?;
-        let mut command = command();
-        command
-            .args(flags.split(' '))
-            .current_dir(directory.path())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        anyhow::Ok(Process(command.spawn()?))
-    };
+    Ok(Servers::start(assets, Usage::Test, pause).await?.startup)
+}
 
-    let began = Instant::now();
-    let flags = format!(
-        "--advertise-client-urls=http://{store} --listen-client-urls=http://{store} --listen-peer-urls=http://{peers} \
-         --data-dir=etcd --unsafe-no-fsync=true"
-    );
-    let mut etcd = run("etcd", &flags)?;
-    until_healthy(&mut etcd, pause, async || {
-        is_healthy(store).await.unwrap_or(false)
-    })
-    .await
-    .context("etcd")?;
-    let flags = format!(
-        "--allow-privileged=true --authorization-mode=RBAC --bind-address=127.0.0.1 --secure-port={} --cert-dir=. \
-         --client-ca-file=apiserver.crt --disable-admission-plugins=ServiceAccount --etcd-servers=http://{store} \
-         --service-account-issuer=https://{address}/ --service-account-key-file=apiserver.crt \
-         --service-account-signing-key-file=apiserver.key --service-cluster-ip-range=10.0.0.0/24 --advertise-address=192.0.2.1",
-        address.port()
-    );
-    let mut server = run("kube-apiserver", &flags)?;
-    // Without a token the client is anonymous.
-    let api = Api {
-        address,
-        token: String::new(),
-        ca_certificate: certificate,
-    };
-    let is_ready = async || api.bytes("GET", "/healthz", &Value::Null).await.is_ok();
-    until_healthy(&mut server, pause, is_ready)
+/// What etcd and kube-apiserver are configured for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Usage {
+    /// Nothing is synced, and the client is anonymous.
+    Test,
+    /// Writes are durable, and the client is an administrator.
+    Cluster,
+}
+
+/// etcd and kube-apiserver, which are killed on drop.
+pub(super) struct Servers {
+    pub(super) api: Api,
+    startup: Duration,
+    processes: [Process; 2],
+    _directory: tempfile::TempDir,
+}
+
+impl Servers {
+    pub(super) fn pids(&self) -> [u32; 2] {
+        self.processes.each_ref().map(|process| process.0.id())
+    }
+
+    /// Starts both, and checks their health after each `pause`.
+    pub(super) async fn start(
+        assets: &Path,
+        usage: Usage,
+        pause: Duration,
+    ) -> anyhow::Result<Self> {
+        let directory = tempfile::tempdir()?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let certificate = rcgen::CertificateParams::new(["127.0.0.1".into()])?
+            .self_signed(&key)?
+            .pem();
+        std::fs::write(directory.path().join("apiserver.crt"), &certificate)?;
+        std::fs::write(directory.path().join("apiserver.key"), key.serialize_pem())?;
+        let store = free_address()?;
+        let peers = free_address()?;
+        let address = free_address()?;
+        let run = |name: &str, flags: &str| {
+            let command = || Command::new(assets.join(name));
+            command()
+                .arg("--help")
+                .output()
+                .with_context(|| format!("{} has no {name}", assets.display()))?;
+            let mut command = command();
+            command
+                .args(flags.split(' '))
+                .current_dir(directory.path())
+                .stdout(Stdio::null())
+                .stderr(Stdio::null());
+            anyhow::Ok(Process(command.spawn()?))
+        };
+
+        let began = Instant::now();
+        let flags = format!(
+            "--advertise-client-urls=http://{store} --listen-client-urls=http://{store} --listen-peer-urls=http://{peers} \
+             --data-dir=etcd --unsafe-no-fsync={}",
+            usage == Usage::Test
+        );
+        let mut etcd = run("etcd", &flags)?;
+        until_healthy(&mut etcd, pause, async || {
+            is_healthy(store).await.unwrap_or(false)
+        })
         .await
-        .context("kube-apiserver")?;
-    Ok(began.elapsed())
+        .context("etcd")?;
+        let mut flags = format!(
+            "--allow-privileged=true --authorization-mode=RBAC --bind-address=127.0.0.1 --secure-port={} --cert-dir=. \
+             --client-ca-file=apiserver.crt --disable-admission-plugins=ServiceAccount --etcd-servers=http://{store} \
+             --service-account-issuer=https://{address}/ --service-account-key-file=apiserver.crt \
+             --service-account-signing-key-file=apiserver.key --service-cluster-ip-range=10.0.0.0/24 --advertise-address=192.0.2.1",
+            address.port()
+        );
+        let mut token = String::new();
+        if usage == Usage::Cluster {
+            token.push_str("bench");
+            let users = format!("{token},admin,admin,system:masters");
+            std::fs::write(directory.path().join("tokens.csv"), users)?;
+            flags.push_str(" --token-auth-file=tokens.csv");
+        }
+        let mut server = run("kube-apiserver", &flags)?;
+        // Without a token the client is anonymous.
+        let api = Api {
+            address,
+            token,
+            ca_certificate: certificate,
+        };
+        let is_ready = async || api.bytes("GET", "/healthz", &Value::Null).await.is_ok();
+        until_healthy(&mut server, pause, is_ready)
+            .await
+            .context("kube-apiserver")?;
+        Ok(Self {
+            api,
+            startup: began.elapsed(),
+            processes: [server, etcd],
+            _directory: directory,
+        })
+    }
 }
 
 async fn until_healthy(

@@ -138,6 +138,10 @@ impl Inbox {
         )
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.urgent.is_empty() && self.ordinary.is_empty()
+    }
+
     /// Returns the next message without waiting.
     pub fn try_recv(&mut self) -> Option<Message> {
         self.order.next(|priority| match priority {

@@ -106,7 +106,7 @@ impl Reconciler {
                 Some(result) = jobs.next() => result,
                 Some(key) = wanted.next() => Input::Wanted(key),
                 Ok(()) = leads.changed() => Input::Wake,
-                true = async { views.wait_for(has_changes).await.is_ok() }, if is_watching => Input::Wake,
+                Ok(()) = views.wake_when(has_changes), if is_watching => Input::Wake,
                 () = tokio::time::sleep(wait.unwrap_or_default()), if wait.is_some() => Input::Wake,
             };
         }

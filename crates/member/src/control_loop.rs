@@ -129,8 +129,12 @@ impl ControlLoop {
                         self.take(message);
                     }
                     self.report_written();
-                    // The tasks that send to other members run on this thread.
-                    tokio::task::yield_now().await;
+                    // The tasks that send to other members run on this thread, and under virtual
+                    // time so do the clients. Otherwise the wait for the next input lets them run,
+                    // which takes fewer system calls.
+                    if !self.inputs.is_empty() || self.clock.is_virtual() {
+                        tokio::task::yield_now().await;
+                    }
                 }
             }
         }

@@ -396,6 +396,7 @@ impl Process {
                 sessions: http::dashboard::Sessions::default(),
                 is_envtest: self.settings.stand_in.is_some(),
                 requests: PriorityLevels::new(&self.settings.limits),
+                watches: http::WatchPacer::default(),
                 image_uploads: http::upload_slots(&self.nodes.budgets),
                 audit: self.audit.clone(),
                 gate: self.gate(),

@@ -103,7 +103,7 @@ pub async fn stay_disabled(plane: Arc<DataPlane>) {
             .await;
         drop(view);
         tokio::select! {
-            changed = views.wait_for(|view| policy_rules::changes(view) != seen) => if changed.is_err() { return },
+            changed = views.wake_when(move |view| policy_rules::changes(view) != seen) => if changed.is_err() { return },
             () = plane.shutdown.cancelled() => return,
         }
     }
@@ -310,7 +310,7 @@ impl HostNetwork {
             );
             self.report(true, "Held", message).await;
             tokio::select! {
-                changed = views.wait_for(|view| changes(view) != seen) => if changed.is_err() { return Ok(()) },
+                changed = views.wake_when(move |view| changes(view) != seen) => if changed.is_err() { return Ok(()) },
                 () = sleep_until(check) => {}
                 () = closed.cancelled() => return Ok(()),
             }

@@ -149,7 +149,7 @@ impl Ingresses {
             let retry = Instant::now() + RETRY_AFTER;
             let is_incomplete = self.open.values().any(Option::is_none);
             tokio::select! {
-                changed = views.wait_for(|view| changes(view) != seen) => if changed.is_err() { return },
+                changed = views.wake_when(move |view| changes(view) != seen) => if changed.is_err() { return },
                 changed = leads.changed() => if changed.is_err() { return },
                 () = sleep_until(retry), if is_incomplete => {}
                 () = plane.shutdown.cancelled() => return,

@@ -163,7 +163,7 @@ impl Ports {
                 .iter()
                 .any(|(host_port, slot)| slot.open.is_none() || host_port.address != self.address);
             tokio::select! {
-                changed = views.wait_for(|view| view.last_change(&SERVICES) != seen) => if changed.is_err() { return },
+                changed = views.wake_when(move |view| view.last_change(&SERVICES) != seen) => if changed.is_err() { return },
                 () = sleep_until(retry), if may_change => {}
                 changed = leads.changed() => if changed.is_err() { return },
                 () = plane.shutdown.cancelled() => return,

@@ -2,14 +2,16 @@
 //!
 //! tokio's channel wakes its receivers in a random order, from a generator that stable tokio does
 //! not let a program seed. This one wakes them in the order in which they began to wait, so that a
-//! run under virtual time can be replayed.
+//! run under virtual time can be replayed. Those in [`Receiver::wake_when`] come after the others.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use parking_lot::{RwLock, RwLockReadGuard};
-use tokio::sync::Notify;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use tokio::sync::{Notify, oneshot};
 use tokio::task::coop::cooperative;
 
 /// A reference to the value. Senders wait until it is dropped.
@@ -37,6 +39,37 @@ struct Shared<T> {
     senders: AtomicUsize,
     /// Notified after each change, and when the last sender is dropped.
     wakes: Notify,
+    /// Whoever needs both locks takes that of the value first.
+    waiters: Mutex<Waiters<T>>,
+}
+
+/// The pending calls of [`Receiver::wake_when`].
+struct Waiters<T> {
+    by_id: BTreeMap<u64, Waiter<T>>,
+    next_id: u64,
+}
+
+struct Waiter<T> {
+    condition: Box<dyn Fn(&T) -> bool + Send>,
+    satisfied: oneshot::Sender<()>,
+}
+
+impl<T> fmt::Debug for Waiters<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.by_id.keys()).finish()
+    }
+}
+
+/// Removes a [`Waiter`] when its future is dropped.
+struct WaiterGuard<'a, T> {
+    shared: &'a Shared<T>,
+    id: u64,
+}
+
+impl<T> Drop for WaiterGuard<'_, T> {
+    fn drop(&mut self) {
+        self.shared.waiters.lock().by_id.remove(&self.id);
+    }
 }
 
 impl<T> Shared<T> {
@@ -46,6 +79,24 @@ impl<T> Shared<T> {
 
     fn is_closed(&self) -> bool {
         self.senders.load(Ordering::SeqCst) == 0
+    }
+
+    fn add_waiter(&self, waiter: Waiter<T>) -> Result<WaiterGuard<'_, T>, Closed> {
+        let mut waiters = self.waiters.lock();
+        // The last sender takes this lock after it has closed the channel, so no waiter is left.
+        if self.is_closed() {
+            return Err(Closed);
+        }
+        let id = waiters.next_id;
+        waiters.next_id += 1;
+        waiters.by_id.insert(id, waiter);
+        Ok(WaiterGuard { shared: self, id })
+    }
+
+    fn take_satisfied_waiters(&self, value: &T) -> Vec<Waiter<T>> {
+        let by_id = &mut self.waiters.lock().by_id;
+        let satisfied = by_id.extract_if(.., |_, waiter| (waiter.condition)(value));
+        satisfied.map(|(_, waiter)| waiter).collect()
     }
 
     /// Waits until the version differs from `seen`.
@@ -84,6 +135,10 @@ impl<T> Sender<T> {
             version: AtomicU64::new(0),
             senders: AtomicUsize::new(1),
             wakes: Notify::new(),
+            waiters: Mutex::new(Waiters {
+                by_id: BTreeMap::new(),
+                next_id: 0,
+            }),
         }))
     }
 
@@ -106,8 +161,14 @@ impl<T> Sender<T> {
             return false;
         }
         self.0.version.fetch_add(1, Ordering::SeqCst);
+        let value = RwLockWriteGuard::downgrade(value);
+        let waiters = self.0.take_satisfied_waiters(&value);
         drop(value);
         self.0.wakes.notify_waiters();
+        for waiter in waiters {
+            // The receiver may have just stopped waiting.
+            let _ = waiter.satisfied.send(());
+        }
         true
     }
 
@@ -142,6 +203,8 @@ impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
         if self.0.senders.fetch_sub(1, Ordering::SeqCst) == 1 {
             self.0.wakes.notify_waiters();
+            let waiters = std::mem::take(&mut self.0.waiters.lock().by_id);
+            drop(waiters);
         }
     }
 }
@@ -213,6 +276,32 @@ impl<T> Receiver<T> {
         })
         .await
     }
+
+    /// Like [`Self::wait_for`], but the sender checks the condition, so that other values do not
+    /// wake the task. The condition must be quick and must not use this channel. The value is not
+    /// marked as seen.
+    pub async fn wake_when(
+        &self,
+        condition: impl Fn(&T) -> bool + Send + 'static,
+    ) -> Result<(), Closed> {
+        cooperative(async {
+            let (satisfied, woken) = oneshot::channel();
+            // The value stays locked until the waiter is added, so that no change is missed.
+            let _guard = {
+                let value = self.shared.value.read();
+                if condition(&value) {
+                    return Ok(());
+                }
+                let condition = Box::new(condition);
+                self.shared.add_waiter(Waiter {
+                    condition,
+                    satisfied,
+                })?
+            };
+            woken.await.map_err(|_| Closed)
+        })
+        .await
+    }
 }
 
 impl<T> Clone for Receiver<T> {
@@ -226,9 +315,44 @@ impl<T> Clone for Receiver<T> {
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Wake, Waker};
+
     use tokio::sync::mpsc;
 
     use super::*;
+
+    #[derive(Default)]
+    struct WakeCount(AtomicUsize);
+
+    impl Wake for WakeCount {
+        fn wake(self: Arc<Self>) {
+            self.0.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    #[tokio::test]
+    async fn only_a_matching_value_or_the_close_wakes_a_receiver_with_a_condition() {
+        let (sender, receiver) = channel(0);
+        let count = Arc::new(WakeCount::default());
+        let waker = Waker::from(Arc::clone(&count));
+        let [matching, abandoned, unmatched] = [2, 3, 4].map(|wanted| {
+            let mut wait = Box::pin(receiver.wake_when(move |value| *value == wanted));
+            let polled = wait.as_mut().poll(&mut Context::from_waker(&waker));
+            assert!(polled.is_pending());
+            wait
+        });
+        sender.send_replace(1);
+        assert_eq!(count.0.load(Ordering::Relaxed), 0);
+        sender.send_replace(2);
+        assert_eq!(count.0.load(Ordering::Relaxed), 1);
+        assert_eq!(matching.await, Ok(()));
+        drop(abandoned);
+        assert_eq!(sender.0.waiters.lock().by_id.len(), 1);
+        drop(sender);
+        assert_eq!(unmatched.await, Err(Closed));
+        assert_eq!(receiver.wake_when(|value| *value == 2).await, Ok(()));
+        assert_eq!(receiver.wake_when(|value| *value == 3).await, Err(Closed));
+    }
 
     #[tokio::test]
     async fn receivers_wake_in_the_order_in_which_they_began_to_wait() {

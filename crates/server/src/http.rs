@@ -46,6 +46,7 @@ pub mod fair;
 pub mod faults;
 mod images;
 pub mod listen;
+mod repoll;
 pub mod request_body;
 pub(crate) mod requests;
 mod routes;
@@ -58,6 +59,7 @@ pub mod websocket;
 pub use server::{Access, HttpServer};
 
 pub use upload::upload_slots;
+pub use watch::pacer::WatchPacer;
 
 /// The headers that the API server may read, in addition to those with a field of their own.
 const PASSED_HEADERS: [&str; 4] = [

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use coracle_api::{ObjectKey, Request, Response, Revision};
 use coracle_base::{Backoff, Instant};
-use coracle_controllers::{Queue, QueueStatistics, Watch};
+use coracle_controllers::{Queue, QueueStatistics, Watch, Watched};
 use coracle_store::View;
 use tracing::Span;
 
@@ -61,7 +62,7 @@ enum Waiting<C: MemberController> {
 /// Runs a controller. All keys are reconciled again when the member's leadership changes.
 pub struct MemberManager<C: MemberController> {
     controller: C,
-    watches: Vec<Watch>,
+    watches: Arc<[Watch]>,
     queue: Queue,
     /// The revision and the leadership of the last step.
     seen: Option<(Revision, bool)>,
@@ -73,7 +74,7 @@ impl<C: MemberController> MemberManager<C> {
     pub fn new(controller: C) -> Self {
         Self {
             controller,
-            watches: C::watches(),
+            watches: C::watches().into(),
             queue: Queue::default(),
             seen: None,
             running: BTreeMap::new(),
@@ -193,12 +194,14 @@ impl<C: MemberController> MemberManager<C> {
     }
 
     /// Returns a predicate for views in which a watched resource has changed since the last step.
-    pub fn change_filter(&self) -> impl Fn(&View) -> bool + Send + Sync {
-        let watches = &self.watches;
+    pub fn change_filter(&self) -> impl Fn(&View) -> bool + Send + Sync + use<C> {
+        let watches = Arc::clone(&self.watches);
         let (seen, _) = self.seen.unwrap_or_default();
         move |view| {
-            view.changed_after(seen)
-                .any(|resource| watches.iter().any(|watch| watch.on.includes(resource)))
+            watches.iter().any(|watch| match &watch.on {
+                Watched::Resource(resource) => view.last_change(resource) > seen,
+                Watched::Every => view.revision() > seen,
+            })
         }
     }
 

@@ -26,6 +26,7 @@ use tokio_util::task::TaskTracker;
 
 use super::connections::{Connections, Reserved};
 use super::faults::TestClientInfo;
+use super::repoll::repoll;
 use super::request_body::WINDOW_BYTES;
 use super::stall::{StallTracker, Watched};
 use super::{CertificateUser, RemoteClient};
@@ -262,7 +263,7 @@ async fn connection(
     let mut connection = std::pin::pin!(connection);
     tokio::select! {
         () = stalled(&stall_tracker, stall) => return tracing::debug!("a client stopped reading its response"),
-        result = connection.as_mut() => {
+        result = repoll(connection.as_mut()) => {
             if let Err(error) = result {
                 tracing::debug!(error = %error, "connection ended");
             }

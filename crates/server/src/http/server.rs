@@ -47,6 +47,7 @@ pub struct Access {
     pub is_envtest: bool,
     /// The limits on requests.
     pub requests: PriorityLevels,
+    pub watches: super::WatchPacer,
     /// Limits the number of WebAssembly images in memory, which are too large for
     /// [`crate::limits::Limits::body_bytes`].
     pub image_uploads: coracle_runtime::budget::Budget,

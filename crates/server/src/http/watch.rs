@@ -1,6 +1,8 @@
 //! Serves a watch as a stream. The watcher pulls from the latest view at its own pace, so the
 //! control loop does not need to track it.
 
+pub(super) mod pacer;
+
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -25,6 +27,8 @@ struct State {
     watcher: Box<Watcher>,
     views: Receiver<View>,
     closed: bool,
+    /// The end of the pause that the pacer has asked for.
+    paused_until: Option<Instant>,
     /// Released when the stream ends.
     _permit: Option<Arc<StreamPermit>>,
 }
@@ -105,6 +109,7 @@ fn frames(
         watcher,
         views: server.replica.views.clone(),
         closed: false,
+        paused_until: None,
         _permit: permit,
     };
     let frames = stream::unfold(state, |mut state| async move {
@@ -122,13 +127,23 @@ fn frames(
 /// Returns the next batch of frames, or `None` when the watch ends.
 async fn next(state: &mut State) -> Option<Vec<Bytes>> {
     while !state.closed {
+        let clock = &state.server.replica.clock;
+        if let Some(end) = state.paused_until.take() {
+            clock.wake_at(Some(end)).await;
+        }
+        let now = clock.now();
         let view = state.views.borrow_and_update().clone();
-        let poll = state.watcher.poll(&view, state.server.replica.now());
+        let poll = state.watcher.poll(&view, now);
         let polled = state.watcher.last_change(&view);
         // Do not keep an old revision of the state alive while waiting.
         drop(view);
         state.closed = poll.closed;
         if !poll.frames.is_empty() {
+            let has_backlog = poll.wake_at.is_some_and(|at| at <= now.mono);
+            // Work takes no virtual time, so every burst would look like a busy interval.
+            if !has_backlog && !clock.is_virtual() {
+                state.paused_until = state.server.access.watches.count_write(now.mono);
+            }
             return Some(poll.frames);
         }
         if state.closed {
