@@ -40,6 +40,7 @@ mod host;
 mod machine_faults;
 #[cfg(feature = "docker")]
 mod runtimes;
+mod views;
 
 pub use checkpoint::CheckpointStore;
 pub use host::Host;
@@ -346,7 +347,7 @@ impl NodeLoop {
 
     async fn work(&mut self) -> Option<()> {
         let replica = Arc::clone(self.effects.api.replica());
-        let mut views = replica.views.clone();
+        let mut views = views::PacedViews::new(replica.views.clone(), replica.clock.clone());
         let mut leads = replica.leads.clone();
         let mut address = self.address.clone();
         let mut trust = self.effects.api.keyring().subscribe();
