@@ -42,6 +42,8 @@ struct Order {
 pub(crate) struct Extras {
     /// Whether to open node ports on the loopback interface.
     pub(crate) node_ports: bool,
+    /// Where to open them instead.
+    pub(crate) node_port_address: Option<Ipv4Addr>,
     /// The address on which to serve DNS.
     pub(crate) dns: Option<SocketAddr>,
     /// The address on which to serve Ingresses over HTTP.
@@ -123,6 +125,7 @@ pub fn main() -> anyhow::Result<()> {
         } else {
             Ipv4Addr::new(127, 0, 0, 2)
         };
+        let ports_at = order.extras.node_port_address.unwrap_or(ports_at);
         builder = builder.node_port_address(ports_at.into());
         if let Some(address) = order.extras.dns {
             builder = builder.dns_address(address);

@@ -60,7 +60,7 @@ pub async fn measure(
         (SQLITE_IMAGE.into(), sqlite),
     ];
     let extras = [0, 1, 2].map(|number| Extras {
-        node_ports: number == 0,
+        node_port_address: Some(node_port_address(number)),
         wasm: Some(WasmNode {
             pods: 110,
             images: images.clone(),
@@ -74,7 +74,7 @@ pub async fn measure(
             "volumes-idle" => idle(report, &members[0]).await?,
             "volumes-files" => large_file(report, &members[0].api()).await?,
             "volumes-costs" => costs(report, &members).await?,
-            _ => commits(report, &members[0], directory.path()).await?,
+            _ => commits(report, &members, directory.path()).await?,
         }
     }
     Ok(())
@@ -274,45 +274,120 @@ struct Round {
 const ROUNDS: [Round; 2] = [
     Round {
         clients: 1,
-        writes: 2_000,
+        writes: 500,
         ratio_min: 0.7,
     },
     Round {
         clients: 32,
-        writes: 20_000,
+        writes: 6_000,
         ratio_min: 1.0,
     },
 ];
 
-async fn commits(report: &mut Report, member: &Member, directory: &Path) -> anyhow::Result<()> {
-    let api = member.api();
+/// How often SQLite and etcd take turns with each number of clients.
+const TURNS: usize = 4;
+
+fn node_port_address(member: usize) -> Ipv4Addr {
+    Ipv4Addr::new(127, 0, 1, 1 + member as u8)
+}
+
+/// Runs the guest `sqlite` on a member. All such pods share one database.
+async fn sql_service(members: &[Member], number: usize) -> anyhow::Result<SqlService> {
+    let member = &members[number];
     let container = json!({
         "name": "main", "image": SQLITE_IMAGE, "ports": [{"containerPort": 8080}],
     });
+    let name = format!("sqlite-{number}");
     let pod = json!({
         "apiVersion": "v1", "kind": "Pod",
-        "metadata": {"name": "sqlite", "labels": {"app": "sqlite"}},
+        "metadata": {"name": name, "labels": {"app": name}},
         "spec": {"nodeName": member.name, "containers": [container]},
     });
-    serve_pod(&api, &pod, NODE_PORTS.start).await?;
-    let service = SqlService((Ipv4Addr::LOCALHOST, NODE_PORTS.start).into());
+    let port = NODE_PORTS.start + number as u16;
+    serve_pod(&members[0].api(), &pod, port).await?;
+    let service = SqlService((node_port_address(number), port).into());
     let table = "CREATE TABLE IF NOT EXISTS items (name TEXT, value BLOB)";
     until("the database has its table", async || {
         service.open().await.ok()?.run(table.into()).await.ok()
     })
     .await?;
+    Ok(service)
+}
+
+/// Returns the index of the member that writes to the only volume.
+async fn writer(members: &[Member]) -> anyhow::Result<usize> {
+    let api = members[0].api();
     until_replicated(&api, 1).await?;
+    until("the volume has a writer", async || {
+        let list = api
+            .json("GET", "/coracle/v1/volumes", &Value::Null)
+            .await
+            .ok()?;
+        let writer = &list["volumes"][0]["writer"];
+        members.iter().position(|member| *writer == member.name)
+    })
+    .await
+}
+
+/// What the writes to one target have taken in all turns.
+#[derive(Default)]
+struct Total {
+    writes: f64,
+    seconds: f64,
+    /// That of Coracle's members.
+    cpu: Duration,
+}
+
+impl Total {
+    async fn add(
+        &mut self,
+        target: &impl Load,
+        round: &Round,
+        members: &[Member],
+    ) -> anyhow::Result<()> {
+        let cpu = || -> anyhow::Result<Duration> { members.iter().map(Member::cpu).sum() };
+        let name = format!("bench-{}-{}", round.clients, self.writes);
+        let before = cpu()?;
+        let measured = load::run(target, &name, round.clients, round.writes).await?;
+        self.cpu += cpu()?.saturating_sub(before);
+        self.writes += round.writes as f64;
+        self.seconds += round.writes as f64 / measured.rate;
+        Ok(())
+    }
+
+    fn rate(&self) -> f64 {
+        self.writes / self.seconds
+    }
+}
+
+/// The clients of etcd talk to its leader. Those of SQLite talk to a pod on the writer's node, and
+/// to one whose statements have to cross the network.
+async fn commits(report: &mut Report, members: &[Member], directory: &Path) -> anyhow::Result<()> {
+    let mut services = Vec::new();
+    for number in 0..members.len() {
+        services.push(sql_service(members, number).await?);
+    }
+    services.rotate_left(writer(members).await?);
     let etcd = crate::compare::etcd::three(directory).await?;
-    for round in ROUNDS {
-        let name = format!("bench-{}", round.clients);
-        let ours = load::run(&service, &name, round.clients, round.writes).await?;
-        let theirs = load::run(&etcd.leader, &name, round.clients, round.writes).await?;
-        let what = format!("commits of a 1 KiB row, {} clients", round.clients);
-        report.figure(&what, ours.rate, "/s", Target::None);
-        report.figure("  three members of etcd", theirs.rate, "/s", Target::None);
-        let ratio = ours.rate / theirs.rate;
-        report.figure("  ratio", ratio, "", Target::AtLeast(round.ratio_min));
-        report.time("  99 % within", ours.quantile(0.99), Target::None);
+    for round in &ROUNDS {
+        let mut near = Total::default();
+        let mut far = Total::default();
+        let mut theirs = Total::default();
+        for _ in 0..TURNS {
+            near.add(&services[0], round, members).await?;
+            far.add(&services[1], round, members).await?;
+            theirs.add(&etcd.leader, round, members).await?;
+        }
+        let what = format!("etcd's writes of 1 KiB, {} clients", round.clients);
+        report.figure(&what, theirs.rate(), "/s", Target::None);
+        for (node, ours) in [("the writer's node", near), ("another node", far)] {
+            let what = format!("  SQLite's commits, from {node}");
+            report.figure(&what, ours.rate(), "/s", Target::None);
+            let ratio = ours.rate() / theirs.rate();
+            report.figure("    ratio", ratio, "", Target::AtLeast(round.ratio_min));
+            let micros = ours.cpu.as_secs_f64() * 1e6 / ours.writes;
+            report.figure("    CPU time of all members", micros, "µs", Target::None);
+        }
     }
     Ok(())
 }

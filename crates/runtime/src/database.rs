@@ -111,6 +111,10 @@ pub trait DatabaseConnection: Debug + Send {
     /// Runs one statement. Dropping the future cancels it, and rolls back the open transaction.
     fn execute(&mut self, sql: String, parameters: Vec<SqlValue>) -> DatabaseFuture<'_, SqlRows>;
 
+    /// Waits until the commits that the open transaction has seen are durable. Before that, the
+    /// counters about rows may be zero.
+    fn confirm_counters(&mut self) -> DatabaseFuture<'_, ()>;
+
     /// Returns the counters as of the last statement.
     fn counters(&self) -> SqlCounters;
 }

@@ -1,18 +1,21 @@
 //! Runs SQLite on the volumes that this process writes to.
 //!
-//! A database exists in memory only while it has sessions, and uses a thread only while one of
-//! their requests runs.
+//! A database exists in memory only while it has sessions, and uses threads only while they have
+//! requests: one for all writers, one for all confirmations, and one for each running reader.
 
+mod confirmations;
 mod context;
 mod counters;
 mod database;
 mod files;
 mod functions;
+mod handle;
 mod import;
 mod memory;
 mod pace;
 mod pending;
 mod policy;
+mod queue;
 mod session;
 mod temporary;
 #[cfg(test)]
@@ -32,6 +35,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::database::Database;
+pub(crate) use self::handle::SessionHandle;
 use self::memory::Budget;
 pub(crate) use self::memory::RECALLED;
 use self::pace::CpuLimit;
@@ -39,7 +43,6 @@ pub(crate) use self::pace::STATEMENT_TIMEOUT;
 pub(crate) use self::session::Session;
 use self::temporary::ClientFiles;
 pub(crate) use self::temporary::TemporaryStorage;
-pub(crate) use self::threads::run_statement;
 pub use self::virtual_time::VirtualTime;
 
 /// The maximum number of requests that run at a time in one process, and for one client.
@@ -172,11 +175,6 @@ impl Client {
             ))
         })
     }
-}
-
-async fn acquire(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
-    let permit = Arc::clone(semaphore).acquire_owned().await;
-    permit.expect("the semaphore is never closed")
 }
 
 fn is_allocator_installed() -> bool {

@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt as _};
 
 /// The version of the messages.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// The maximum size in bytes of a request that opens a session.
 pub(crate) const OPEN_BYTES_MAX: usize = 4 << 10;
 /// The maximum size in bytes of any other request: the SQL with its parameters.
@@ -116,7 +116,7 @@ impl Parameters {
 pub(crate) enum Reply {
     /// The session has begun or ended.
     Done,
-    /// The request ran, and what it wrote or saw is durable.
+    /// The request ran, and what it committed or returns is durable.
     Ran(Ran),
     Chunk(Bytes),
     /// The request failed without a change to the session.
@@ -140,6 +140,8 @@ pub(crate) struct Ran {
     /// The result of each statement that has columns.
     pub(crate) result: Result<Vec<SqlRows>, DatabaseError>,
     pub(crate) counters: SqlCounters,
+    /// If not, the row counters are zero, because they could reveal a commit that is not durable.
+    pub(crate) is_confirmed: bool,
     pub(crate) in_transaction: bool,
     /// The settings that the request changed.
     pub(crate) settings: Settings,

@@ -39,11 +39,13 @@ impl Guest for Library {
     async fn report() -> String {
         let first = Connection::open("default").unwrap();
         first.execute("CREATE TABLE t (a)", &[]).unwrap();
+        first.execute("BEGIN", &[]).unwrap();
         let values = [Value::Integer(5), Value::Integer(6)];
         first
             .execute("INSERT INTO t VALUES (?), (?)", &values)
             .unwrap();
         let mut numbers = vec![first.changes() as i64, first.last_insert_rowid()];
+        first.execute("COMMIT", &[]).unwrap();
 
         let second = Connection::open_async("default".into()).await.unwrap();
         let insert =

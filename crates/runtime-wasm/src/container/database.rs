@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use coracle_api::Uid;
-use coracle_runtime::{DatabaseConnection, DatabaseError, DatabaseHost, SqlRows, SqlValue};
+use coracle_runtime::{
+    DatabaseConnection, DatabaseError, DatabaseHost, SqlCounters, SqlRows, SqlValue,
+};
 use tokio::sync::Mutex;
 
 use crate::cpu::account::Account;
@@ -92,12 +94,19 @@ impl Database {
 
     /// Returns the number of rows that the last `INSERT`, `UPDATE` or `DELETE` changed.
     pub async fn changes(&self) -> u64 {
-        self.0.connection.lock().await.counters().changes
+        self.counters().await.changes
     }
 
     /// Returns the row ID of the last successful `INSERT`, or 0 if there was none.
     pub async fn last_insert_rowid(&self) -> i64 {
-        self.0.connection.lock().await.counters().last_insert_rowid
+        self.counters().await.last_insert_rowid
+    }
+
+    async fn counters(&self) -> SqlCounters {
+        let mut connection = self.0.connection.lock().await;
+        // If the transaction is lost, it has changed no row, and its next statement reports that.
+        let _ = connection.confirm_counters().await;
+        connection.counters()
     }
 }
 

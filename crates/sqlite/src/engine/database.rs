@@ -11,7 +11,9 @@ use rusqlite::limits::Limit;
 use rusqlite::{Connection, OpenFlags};
 use tokio::sync::Semaphore;
 
+use super::confirmations::Confirmations;
 use super::files::{Files, Role};
+use super::queue::Queue;
 use super::session::Failure;
 use super::{functions, vfs};
 
@@ -40,9 +42,10 @@ const CACHE_BYTES_DEFAULT: usize = 2000 << 10;
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(super) files: Arc<Files>,
-    /// Has one permit, which a session holds along with SQLite's write lock. Unlike that lock, it
-    /// is granted in the order of arrival.
-    pub(super) writers: Arc<Semaphore>,
+    /// A session holds this queue's turn along with SQLite's write lock. Unlike that lock, it is
+    /// granted in the order of arrival.
+    pub(super) writers: Arc<Queue>,
+    pub(super) confirmations: Arc<Confirmations>,
     /// Has one permit, because all imports use the same file.
     pub(super) importers: Arc<Semaphore>,
     /// Held while a connection checks or sets the journal mode.
@@ -54,8 +57,9 @@ pub(crate) struct Database {
 impl Database {
     pub(super) fn new(volume: Arc<dyn FileSystem>) -> Self {
         Self {
+            confirmations: Arc::new(Confirmations::new(Arc::clone(&volume))),
             files: Arc::new(Files::new(volume)),
-            writers: Arc::new(Semaphore::new(1)),
+            writers: Arc::default(),
             importers: Arc::new(Semaphore::new(1)),
             setup: Mutex::default(),
             wal_stuck_at: AtomicU64::new(0),

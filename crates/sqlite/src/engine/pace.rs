@@ -5,6 +5,7 @@
 //! number of those calls takes the place of the machine's clocks.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use coracle_os::thread::cpu_nanos;
@@ -51,7 +52,11 @@ pub(super) struct Pace {
     pub(super) cancel: CancellationToken,
     pub(super) virtual_time: Option<Arc<VirtualTime>>,
     limit: Arc<CpuLimit>,
-    /// `None` between requests.
+    /// When the latest request arrived.
+    began: Mutex<Instant>,
+    /// The CPU time of its finished steps.
+    used_nanos: AtomicU64,
+    /// `None` between steps.
     running: Mutex<Option<Running>>,
 }
 
@@ -61,6 +66,8 @@ struct Running {
     charged_at: Instant,
     /// The thread's CPU time at that moment.
     cpu_nanos: u64,
+    /// The same when the step began.
+    first_cpu_nanos: u64,
 }
 
 impl Running {
@@ -72,7 +79,7 @@ impl Running {
     }
 }
 
-/// A request on the current thread. Dropping it charges the rest of its CPU time.
+/// A step of a request on the current thread. Dropping it charges the rest of its CPU time.
 pub(super) struct Paced(Arc<Pace>);
 
 impl Pace {
@@ -85,29 +92,38 @@ impl Pace {
             cancel,
             virtual_time: virtual_time.map(Arc::new),
             limit,
+            began: Mutex::new(Instant::now()),
+            used_nanos: AtomicU64::new(0),
             running: Mutex::default(),
         }
     }
 
-    pub(super) fn begin(self: &Arc<Self>) -> Paced {
+    pub(super) fn begin_request(&self) {
+        *self.began.lock() = Instant::now();
+        self.used_nanos.store(0, Ordering::Relaxed);
         if let Some(time) = &self.virtual_time {
             time.begin_request();
-            return Paced(Arc::clone(self));
         }
-        let now = Instant::now();
-        *self.running.lock() = Some(Running {
-            deadline: now + STATEMENT_TIMEOUT,
-            charged_at: now,
-            cpu_nanos: cpu_nanos(),
-        });
+    }
+
+    pub(super) fn begin_step(self: &Arc<Self>) -> Paced {
+        if self.virtual_time.is_none() {
+            let cpu_nanos = cpu_nanos();
+            *self.running.lock() = Some(Running {
+                deadline: *self.began.lock() + STATEMENT_TIMEOUT,
+                charged_at: Instant::now(),
+                cpu_nanos,
+                first_cpu_nanos: cpu_nanos,
+            });
+        }
         Paced(Arc::clone(self))
     }
 
-    /// Reads the clock that measures the CPU time of the current request.
+    /// Returns the CPU time of the current request's finished steps.
     pub(super) fn cpu_nanos(&self) -> u64 {
         match &self.virtual_time {
             Some(time) => time.cpu_time().as_nanos() as u64,
-            None => cpu_nanos(),
+            None => self.used_nanos.load(Ordering::Relaxed),
         }
     }
 
@@ -152,6 +168,8 @@ impl Drop for Paced {
     fn drop(&mut self) {
         if let Some(mut running) = self.0.running.lock().take() {
             self.0.limit.charge(running.lap());
+            let used = running.cpu_nanos.saturating_sub(running.first_cpu_nanos);
+            self.0.used_nanos.fetch_add(used, Ordering::Relaxed);
         }
     }
 }
@@ -171,7 +189,7 @@ mod tests {
             Some(time),
         ));
         for _ in 0..2 {
-            let _paced = pace.begin();
+            pace.begin_request();
             assert_eq!((0..400_000).find(|_| pace.should_stop()), Some(300_000));
         }
     }

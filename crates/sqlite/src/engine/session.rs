@@ -1,8 +1,9 @@
-//! One client's connection to a database. Every method blocks, unless it is async.
+//! One client's connection to a database.
 //!
-//! A commit only appends to the volume's pending changes, and the next writer starts at once. The
-//! reply then waits until the volume confirms them, so concurrent commits share a round trip.
+//! A request runs in blocking steps. A step never waits for other writers or for a confirmation. It
+//! ends with a [`Need`] instead, for which the [`SessionHandle`](super::SessionHandle) waits.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,6 @@ use rusqlite::types::ValueRef;
 use rusqlite::{
     Batch, Connection, ErrorCode, InterruptHandle, Statement, TransactionState, params_from_iter,
 };
-use tokio::runtime::Handle;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
@@ -30,13 +30,14 @@ use super::import::{Import, ImportError};
 use super::memory::{RECALLED, Reservation, STACK_BYTES_MAX};
 use super::pace::{Pace, STATEMENT_TIMEOUT};
 use super::policy::{self, Refusal, Verdict};
+use super::queue::Turn;
 use super::temporary::{TemporaryFiles, TemporaryStorage};
 use super::virtual_time::{self, VirtualTime};
-use super::{Client, acquire, initialize};
-use crate::protocol::{ImportStep, RESULT_BYTES_MAX, Ran, Reply, Request, Settings};
+use super::{Client, initialize};
+use crate::protocol::{ImportStep, Parameters, RESULT_BYTES_MAX, Ran, Reply, Request, Settings};
 
 /// How long a statement waits for the writers before it.
-const WRITER_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const WRITER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of SQLite's instructions between two checks for cancellation.
 pub(super) const INSTRUCTIONS_PER_CHECK: i32 = 1000;
 /// The maximum number of virtual tables. One can keep another open, and SQLite closes such a chain
@@ -66,6 +67,8 @@ pub(super) enum Failure {
         "out of memory: the pod's other statements leave no room for the result; a statement with RETURNING has still made its changes"
     )]
     NoRoomForResult,
+    #[error("out of memory: there is no room for the text of the statement")]
+    NoRoomForText,
     #[error("a call may have only one statement")]
     MultipleStatements,
     #[error("the statement has a NUL character")]
@@ -133,18 +136,46 @@ impl Supervision {
     }
 }
 
-/// A session's place in the queue of writers, and what it needs to wait there.
+/// What a request waits for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Need {
+    /// Its next step can run on any thread.
+    Thread,
+    /// Its next step must follow the earlier writers.
+    Turn,
+    /// It has a reply, which may be sent once all that it wrote or saw is durable, and was current.
+    Confirmation,
+    #[default]
+    Nothing,
+}
+
+/// Whether a session has become the writer since its last step.
 #[derive(Debug)]
-struct Turn {
-    database: Arc<Database>,
-    /// `None` under virtual time, where the thread must not block.
-    runtime: Option<Handle>,
-    /// Set if a statement has failed only because it could not wait.
-    would_block: bool,
-    cancel: CancellationToken,
-    permit: Option<OwnedSemaphorePermit>,
-    /// The size of the claim from which the connection's page limit was computed.
-    capacity: Option<u64>,
+pub(super) enum Admission {
+    Unchanged,
+    Granted(Turn),
+    /// It has waited too long, or was canceled.
+    Refused,
+}
+
+/// How a step has ended, if it has not failed.
+#[derive(Debug)]
+enum Progress {
+    Paused(Need),
+    Finished,
+    Exported(Bytes),
+}
+
+/// What a request keeps between its steps.
+#[derive(Debug, Default)]
+struct Call {
+    request: Option<Request>,
+    need: Need,
+    was_in_transaction: bool,
+    /// The length of the part of a script that has run, in bytes.
+    offset: usize,
+    results: Vec<SqlRows>,
+    reply: Option<Reply>,
 }
 
 /// The progress of an export.
@@ -159,10 +190,15 @@ pub(crate) struct Session {
     /// This is the first field, so that it releases SQLite's locks before `turn` admits the next
     /// writer.
     connection: Connection,
-    /// This precedes `turn`, so that its file is gone before the database can be opened anew.
+    /// This precedes `database`, so that its file is gone before that can be opened anew.
     import: Option<Import>,
-    turn: Turn,
-    context: Context,
+    /// Present while the session is the database's writer.
+    turn: Option<Turn>,
+    pub(super) database: Arc<Database>,
+    /// The size of the claim from which the connection's page limit was computed.
+    capacity: Cell<Option<u64>>,
+    call: Call,
+    pub(super) context: Context,
     supervision: Arc<Mutex<Supervision>>,
     /// Whether the volume has confirmed what the open transaction reads.
     is_snapshot_confirmed: bool,
@@ -174,13 +210,12 @@ pub(crate) struct Session {
     may_have_state: bool,
     /// Whether the next request is the first one of another of the client's connections.
     is_renewed: bool,
-    client: Arc<Client>,
+    pub(super) client: Arc<Client>,
     _slot: OwnedSemaphorePermit,
 }
 
 impl Session {
-    /// Opens a connection. `cancel` interrupts its requests. Call this on a blocking thread of
-    /// tokio.
+    /// Opens a connection. `cancel` interrupts its requests. This blocks.
     pub(crate) fn open(
         database: Arc<Database>,
         client: &Arc<Client>,
@@ -193,7 +228,7 @@ impl Session {
         let slot = client.admit_session()?;
         let temporary = TemporaryFiles::new(storage, Arc::clone(&client.temporary_files));
         let is_virtual = virtual_time.is_some();
-        let pace = Pace::new(cancel.clone(), Arc::clone(&client.cpu), virtual_time);
+        let pace = Pace::new(cancel, Arc::clone(&client.cpu), virtual_time);
         let context = Context {
             files: Arc::clone(&database.files),
             budget: Arc::clone(&client.budget),
@@ -219,14 +254,10 @@ impl Session {
         Ok(Self {
             connection,
             import: None,
-            turn: Turn {
-                database,
-                runtime: (!is_virtual).then(Handle::current),
-                would_block: false,
-                cancel,
-                permit: None,
-                capacity: None,
-            },
+            turn: None,
+            database,
+            capacity: Cell::new(None),
+            call: Call::default(),
             context,
             supervision,
             is_snapshot_confirmed: false,
@@ -240,9 +271,7 @@ impl Session {
         })
     }
 
-    /// Returns a handle that stops the running statement at its next loop, however slow its
-    /// instructions are.
-    pub(crate) fn interrupt_handle(&self) -> InterruptHandle {
+    pub(super) fn interrupt_handle(&self) -> InterruptHandle {
         self.connection.get_interrupt_handle()
     }
 
@@ -252,7 +281,7 @@ impl Session {
 
     /// Returns whether other writers have to wait for this session.
     pub(crate) fn is_writer(&self) -> bool {
-        self.turn.permit.is_some()
+        self.turn.is_some()
     }
 
     pub(crate) fn is_transferring(&self) -> bool {
@@ -273,8 +302,8 @@ impl Session {
     fn reset(&self) -> rusqlite::Result<()> {
         self.counters.reset(&self.connection);
         // SQLite notices a new schema when a statement runs, but one may not compile with the old.
-        self.connection
-            .execute_batch("SELECT 1 FROM main.sqlite_schema LIMIT 0")
+        let probe = "SELECT 1 FROM main.sqlite_schema LIMIT 0";
+        self.connection.prepare_cached(probe)?.exists([]).map(drop)
     }
 
     /// Stops charging the client for the last reply. Call this once the reply has been sent.
@@ -282,180 +311,264 @@ impl Session {
         self.result_memory.release();
     }
 
-    pub(crate) fn virtual_time(&self) -> Option<Arc<VirtualTime>> {
-        self.context.pace.virtual_time.clone()
-    }
-
-    /// Handles a request under virtual time. It runs in one instant, and its reply comes later.
-    pub(crate) async fn handle_inline(&mut self, request: Request, time: &VirtualTime) -> Reply {
-        // A script cannot be repeated once it has begun, so it waits in advance.
-        if matches!(request, Request::Script(_)) && !self.is_writer() {
-            self.turn.permit = self.turn.wait().await;
-        }
-        let repetition = (!matches!(request, Request::Script(_))).then(|| request.clone());
-        let mut reply = self.handle(request);
-        if std::mem::take(&mut self.turn.would_block)
-            && let Some(request) = repetition
-            && let Some(permit) = self.turn.wait().await
-        {
-            self.turn.permit = Some(permit);
-            reply = self.handle(request);
-        }
-        tokio::time::sleep(time.reply_delay()).await;
-        // The writer may have crashed after the commit.
-        match self.context.files.volume.usage() {
-            Err(error) if reply.continues_session() => Reply::Lost(error.to_string()),
-            _ => reply,
-        }
-    }
-
-    pub(crate) fn handle(&mut self, request: Request) -> Reply {
+    /// Accepts a request, without running any of it.
+    pub(super) fn begin(&mut self, mut request: Request) {
         self.release_result();
-        let _entered = self.context.enter();
-        // Nothing has run yet, so the client can safely try in another session.
-        if let Some(reason) = self.turn.database.end_reason() {
-            return Reply::Ended(reason);
-        }
+        self.context.pace.begin_request();
         *self.context.temporary.error.lock() = None;
-        if std::mem::take(&mut self.is_renewed)
-            && let Err(error) = self.reset()
-        {
-            return Reply::Ended(error.to_string());
-        }
         let was_in_transaction = self.in_transaction();
-        let is_script = matches!(request, Request::Script(_));
         *self.supervision.lock() = Supervision {
-            refuses_transactions: is_script && was_in_transaction,
+            refuses_transactions: matches!(request, Request::Script(_)) && was_in_transaction,
             ..Supervision::default()
         };
-        let _paced = self.context.pace.begin();
-        let began = self.context.pace.cpu_nanos();
-        let result = match request {
-            Request::Execute { sql, parameters } => match parameters.decode() {
-                Some(parameters) => self.execute(sql, &parameters),
-                None => Err(Failure::Parameters),
-            },
-            Request::Script(sql) => self.script(sql),
-            Request::Import(step) => self.import(step).map(|()| Vec::new()),
-            Request::Export => {
-                let chunk = self.export();
-                self.turn.release(&self.connection);
-                return chunk.map_or_else(
-                    |failure| Reply::Refused(describe(&failure, &self.context)),
-                    Reply::Chunk,
-                );
+        let mut need = Need::Thread;
+        if let Request::Execute { sql, .. } | Request::Script(sql) = &mut request {
+            // Without a NUL, SQLite copies the rest of a script for each of its statements.
+            sql.reserve_exact(1);
+            sql.push('\0');
+            if !self.is_writer() {
+                need = first_need(sql);
             }
+        }
+        self.call = Call {
+            request: Some(request),
+            need,
+            was_in_transaction,
+            ..Call::default()
+        };
+    }
+
+    pub(super) fn need(&self) -> Need {
+        self.call.need
+    }
+
+    /// Returns whether a request that needs another step may already have had an effect.
+    pub(super) fn has_run_statements(&self) -> bool {
+        self.call.offset > 0
+    }
+
+    /// Ends a request whose last need has been met.
+    pub(super) fn take_reply(&mut self) -> Reply {
+        let call = std::mem::take(&mut self.call);
+        if call.need == Need::Confirmation {
+            let state = self.connection.transaction_state(Some("main"));
+            self.is_snapshot_confirmed = state.is_ok_and(|state| state != TransactionState::None);
+        }
+        call.reply.expect("the last step leaves a reply")
+    }
+
+    /// Runs the request until it has to wait. Returns the turn if the next writer may have it.
+    pub(super) fn step(&mut self, admission: Admission) -> Option<Turn> {
+        let _entered = self.context.enter();
+        let is_refused = matches!(admission, Admission::Refused);
+        if let Admission::Granted(turn) = admission {
+            self.turn = Some(turn);
+        }
+        // Nothing has run yet, so the client can safely try in another session.
+        if !self.has_run_statements()
+            && let Some(reason) = self.prepare_connection()
+        {
+            self.call.need = Need::Nothing;
+            self.call.reply = Some(Reply::Ended(reason));
+            return self.turn.take_if(|_| !has_write_lock(&self.connection));
+        }
+        let request = self.call.request.take().expect("a request has begun");
+        let paced = self.context.pace.begin_step();
+        let progress = match &request {
+            _ if is_refused => Err(Failure::Locked),
+            Request::Execute { sql, parameters } => self.execute(sql, parameters),
+            Request::Script(sql) => self.script(sql),
+            Request::Import(step) => self.import(step).map(|()| Progress::Finished),
+            Request::Export => self.export(),
             Request::Open(_) | Request::Close | Request::Renew => Err(Failure::Unexpected),
         };
-        self.turn.release(&self.connection);
-        let counters = SqlCounters {
-            changes: self.counters.changes(&self.connection),
-            last_insert_rowid: self.connection.last_insert_rowid(),
-            cpu_nanos: self.context.pace.cpu_nanos().saturating_sub(began),
-        };
-        // An import has deleted the files under the request. Once that is durable, nothing that the
-        // request did remains, so the client may send it again.
-        if result.is_err() && self.context.files.is_replaced() {
-            return match self.context.files.volume.confirm() {
-                Ok(()) => Reply::Ended(REPLACED.into()),
-                Err(error) => Reply::Lost(error.to_string()),
-            };
-        }
-        // A transaction sees only its snapshot and its own writes, and its end is confirmed anyway.
-        // So it holds its locks for one round trip at most, and for none if it only writes.
-        let reveals_data = is_script || !result.as_ref().is_ok_and(Vec::is_empty);
+        let released = self.release_turn();
+        drop(paced);
+        self.may_have_state |= self.supervision.lock().may_leave_state;
         if !self.in_transaction() {
             self.is_snapshot_confirmed = false;
         }
-        if (reveals_data || !self.in_transaction())
-            && let Err(error) = self.confirm()
-        {
-            return Reply::Lost(error.to_string());
+        self.conclude_step(request, progress);
+        released
+    }
+
+    /// Prepares the connection for a request. Returns why the session has to end, if it has to.
+    fn prepare_connection(&mut self) -> Option<String> {
+        let reason = self.database.end_reason();
+        if reason.is_none() && std::mem::take(&mut self.is_renewed) {
+            return self.reset().err().map(|error| error.to_string());
         }
+        reason
+    }
+
+    /// Decides what the request needs next, and builds its reply if it is over.
+    fn conclude_step(&mut self, request: Request, progress: Result<Progress, Failure>) {
+        // A transaction sees only its snapshot and its own writes, and its end is confirmed anyway.
+        // So it holds its locks for one round trip at most, and for none if it only writes.
+        let reveals_nothing = matches!(progress, Ok(Progress::Finished))
+            && self.call.results.is_empty()
+            && !matches!(request, Request::Script(_));
+        self.call.need = if self.is_snapshot_confirmed || (reveals_nothing && self.in_transaction())
+        {
+            Need::Nothing
+        } else {
+            Need::Confirmation
+        };
+        let reply = match progress {
+            Ok(Progress::Paused(need)) => {
+                self.call.need = need;
+                self.call.request = Some(request);
+                return;
+            }
+            Ok(Progress::Exported(chunk)) => Reply::Chunk(chunk),
+            Ok(Progress::Finished) => {
+                let results = std::mem::take(&mut self.call.results);
+                self.reply(Ok(results))
+            }
+            Err(failure) if matches!(request, Request::Export) => {
+                Reply::Refused(describe(&failure, &self.context))
+            }
+            // An import has deleted the files under the request. Once that is durable, nothing that
+            // the request did remains, so the client may send it again.
+            Err(_) if self.context.files.is_replaced() => {
+                self.call.need = Need::Confirmation;
+                Reply::Ended(REPLACED.into())
+            }
+            Err(failure) => self.reply(Err(failure)),
+        };
+        self.call.reply = Some(reply);
+    }
+
+    fn reply(&self, result: Result<Vec<SqlRows>, Failure>) -> Reply {
         if let Err(Failure::Sqlite(error)) = &result
             && error.sqlite_error_code() == Some(ErrorCode::SystemIoFailure)
         {
             return Reply::Lost("the database's volume failed to read or write".into());
         }
         let mut supervision = std::mem::take(&mut *self.supervision.lock());
-        self.may_have_state |= supervision.may_leave_state;
         // SQLite ignores some settings inside a transaction, so those must not be repeated.
-        if was_in_transaction {
+        if self.call.was_in_transaction {
             supervision.settings.clear();
         }
         let result = result.map_err(|failure| match supervision.refusal {
             Some(refusal) => DatabaseError::Statement(refusal.to_string()),
             None => describe(&failure, &self.context),
         });
+        let mut counters = SqlCounters {
+            cpu_nanos: self.context.pace.cpu_nanos(),
+            ..SqlCounters::default()
+        };
+        let is_confirmed = self.is_snapshot_confirmed || self.call.need == Need::Confirmation;
+        if is_confirmed {
+            counters.changes = self.counters.changes(&self.connection);
+            counters.last_insert_rowid = self.connection.last_insert_rowid();
+        }
         Reply::Ran(Ran {
             result,
             counters,
+            is_confirmed,
             in_transaction: self.in_transaction(),
             settings: supervision.settings,
             is_reusable: self.can_look_new() && self.client.can_spare_a_session(),
         })
     }
 
-    /// Waits until everything that the session has committed or seen is durable, and was current.
-    fn confirm(&mut self) -> Result<(), FileError> {
-        if !self.is_snapshot_confirmed {
-            self.context.files.volume.confirm()?;
-            let state = self.connection.transaction_state(Some("main"));
-            self.is_snapshot_confirmed = state.is_ok_and(|state| state != TransactionState::None);
-        }
-        Ok(())
-    }
-
-    fn execute(&mut self, sql: String, parameters: &[SqlValue]) -> Result<Vec<SqlRows>, Failure> {
-        let sql = terminated(sql)?;
+    fn execute(&mut self, sql: &str, parameters: &Parameters) -> Result<Progress, Failure> {
+        let parameters = parameters.decode().ok_or(Failure::Parameters)?;
+        refuse_inner_nul(sql)?;
         // `Connection::prepare` would find further statements by recursion, which a client could
         // use to overflow the stack.
-        let mut batch = Batch::new(&self.connection, &sql);
+        let mut batch = Batch::new(&self.connection, sql);
         let Some(mut statement) = batch.next()? else {
-            return Ok(Vec::new());
+            return Ok(Progress::Finished);
         };
         if !matches!(batch.next(), Ok(None)) {
             return Err(Failure::MultipleStatements);
         }
-        if !statement.readonly() {
-            self.turn.take(&self.connection, &self.supervision)?;
+        if !statement.readonly() && !self.is_writer() {
+            return Ok(Progress::Paused(Need::Turn));
         }
-        limit_virtual_tables(&self.connection, &self.supervision)?;
-        let mut results = Results::new(&self.context, &mut self.result_memory);
-        results.run(&mut statement, parameters)?;
-        Ok(results.all)
+        self.apply_limits(&statement)?;
+        Results::new(
+            &self.context,
+            &mut self.call.results,
+            &mut self.result_memory,
+        )
+        .run(&mut statement, &parameters)?;
+        Ok(Progress::Finished)
     }
 
-    fn script(&mut self, sql: String) -> Result<Vec<SqlRows>, Failure> {
-        let sql = terminated(sql)?;
-        let mut batch = Batch::new(&self.connection, &sql);
-        let mut results = Results::new(&self.context, &mut self.result_memory);
+    fn script(&mut self, sql: &str) -> Result<Progress, Failure> {
+        if !self.has_run_statements() {
+            refuse_inner_nul(sql)?;
+        }
+        let mut batch = Batch::new(&self.connection, &sql[self.call.offset..]);
         while let Some(mut statement) = batch.next()? {
-            if !statement.readonly() {
-                self.turn.take(&self.connection, &self.supervision)?;
+            if !statement.readonly() && !self.is_writer() {
+                return Ok(Progress::Paused(Need::Turn));
             }
-            limit_virtual_tables(&self.connection, &self.supervision)?;
-            results.run(&mut statement, &[])?;
+            self.apply_limits(&statement)?;
+            // A batch does not tell its position. Only a statement without parameters can run here,
+            // so this is exactly the text that SQLite has consumed.
+            let text = statement.expanded_sql().ok_or(Failure::NoRoomForText)?;
+            Results::new(
+                &self.context,
+                &mut self.call.results,
+                &mut self.result_memory,
+            )
+            .run(&mut statement, &[])?;
+            self.call.offset += text.len();
             self.supervision.lock().new_virtual_table = NewVirtualTable::Unknown;
-            // A script that cannot wait for another turn keeps this one.
-            if self.turn.runtime.is_some() {
-                self.turn.release(&self.connection);
-            }
             if self.connection.is_autocommit() {
                 self.is_snapshot_confirmed = false;
             }
+            // The other writers get the turn and this thread between two transactions.
+            let rest = &sql[self.call.offset..];
+            if self.is_writer() && !has_write_lock(&self.connection) && rest.trim_start() != "\0" {
+                return Ok(Progress::Paused(first_need(rest)));
+            }
         }
-        Ok(results.all)
+        Ok(Progress::Finished)
     }
 
-    fn import(&mut self, step: ImportStep) -> Result<(), Failure> {
+    /// Limits what a statement that was just compiled may add to the database.
+    fn apply_limits(&self, statement: &Statement<'_>) -> Result<(), Failure> {
+        if !statement.readonly() {
+            // The claim may have grown since the last write.
+            let capacity = self.context.files.volume.usage()?.capacity;
+            if self.capacity.get() != Some(capacity) {
+                self.supervision.lock().is_trusted = true;
+                let limited = limit_pages(&self.connection, capacity);
+                self.supervision.lock().is_trusted = false;
+                limited?;
+                self.capacity.set(Some(capacity));
+            }
+        }
+        limit_virtual_tables(&self.connection, &self.supervision)
+    }
+
+    /// Gives up the turn, unless the session's transaction still holds SQLite's write lock.
+    fn release_turn(&mut self) -> Option<Turn> {
+        let turn = self.turn.take_if(|_| !has_write_lock(&self.connection))?;
+        if self.connection.is_autocommit()
+            && let Ok(usage) = self.context.files.volume.usage()
+        {
+            // The checkpoint's pragma must not keep the session from being reused.
+            self.supervision.lock().is_trusted = true;
+            self.database.limit_wal(&self.connection, usage);
+            self.supervision.lock().is_trusted = false;
+        }
+        Some(turn)
+    }
+
+    fn import(&mut self, step: &ImportStep) -> Result<(), Failure> {
         match (step, self.import.take()) {
             (ImportStep::Begin { length }, None) if !self.in_transaction() => {
                 self.may_have_state = true;
-                self.import = Some(Import::begin(&self.turn.database, length)?);
+                self.import = Some(Import::begin(&self.database, *length)?);
             }
             (ImportStep::Part(part), Some(mut import)) => {
-                import.append(&part)?;
+                import.append(part)?;
                 self.import = Some(import);
             }
             (ImportStep::Commit, Some(import)) => {
@@ -467,9 +580,11 @@ impl Session {
     }
 
     /// Returns the next part of the database's file.
-    fn export(&mut self) -> Result<Bytes, Failure> {
+    fn export(&mut self) -> Result<Progress, Failure> {
         let export = match self.export.take() {
             Some(export) => export,
+            None if self.in_transaction() => return Err(Failure::Unexpected),
+            None if !self.is_writer() => return Ok(Progress::Paused(Need::Turn)),
             None => self.begin_export()?,
         };
         let export = self.export.insert(export);
@@ -483,15 +598,11 @@ impl Session {
             versions.copy_from_slice(&FORMAT_WITHOUT_WAL);
         }
         export.offset += length as u64;
-        Ok(chunk.into())
+        Ok(Progress::Exported(chunk.into()))
     }
 
     /// Makes the database's file complete, and keeps it unchanged for the rest of the session.
-    fn begin_export(&mut self) -> Result<Export, Failure> {
-        if self.in_transaction() {
-            return Err(Failure::Unexpected);
-        }
-        self.turn.take(&self.connection, &self.supervision)?;
+    fn begin_export(&self) -> Result<Export, Failure> {
         if !truncate_wal(&self.connection)? {
             return Err(Failure::ExportBlocked);
         }
@@ -499,8 +610,6 @@ impl Session {
         // write to it. Writers go on in the WAL.
         self.connection
             .execute_batch("BEGIN; SELECT 1 FROM main.sqlite_schema")?;
-        self.turn.release(&self.connection);
-        self.context.files.volume.confirm()?;
         Ok(Export {
             file: self.context.files.open(Role::Database)?,
             offset: 0,
@@ -508,73 +617,38 @@ impl Session {
     }
 }
 
-impl Turn {
-    /// Waits for the earlier writers. Returns `None` after a timeout or a cancellation.
-    async fn wait(&self) -> Option<OwnedSemaphorePermit> {
-        let permit = self
-            .cancel
-            .run_until_cancelled(acquire(&self.database.writers));
-        tokio::time::timeout(WRITER_TIMEOUT, permit).await.ok()?
-    }
+fn has_write_lock(connection: &Connection) -> bool {
+    let state = connection.transaction_state(Some("main"));
+    matches!(state, Ok(TransactionState::Write))
+}
 
-    /// Waits until this session is the database's writer.
-    fn take(
-        &mut self,
-        connection: &Connection,
-        supervision: &Mutex<Supervision>,
-    ) -> Result<(), Failure> {
-        match &self.runtime {
-            Some(_) if self.permit.is_some() => return Ok(()),
-            Some(runtime) => self.permit = runtime.block_on(self.wait()),
-            // The session may have waited in advance.
-            None if self.permit.is_some() => {}
-            None => {
-                self.permit = Arc::clone(&self.database.writers).try_acquire_owned().ok();
-                self.would_block = self.permit.is_none();
-            }
-        }
-        if self.permit.is_none() {
-            return Err(Failure::Locked);
-        }
-
-        // The claim may have grown since the last write.
-        let capacity = self.database.files.volume.usage()?.capacity;
-        if self.capacity != Some(capacity) {
-            supervision.lock().is_trusted = true;
-            let limited = limit_pages(connection, capacity);
-            supervision.lock().is_trusted = false;
-            limited?;
-            self.capacity = Some(capacity);
-        }
-        Ok(())
-    }
-
-    /// Admits the next writer, unless this session's transaction still holds SQLite's write lock.
-    fn release(&mut self, connection: &Connection) {
-        let state = connection.transaction_state(Some("main"));
-        if self.permit.is_none() || matches!(state, Ok(TransactionState::Write)) {
-            return;
-        }
-        if connection.is_autocommit()
-            && let Ok(usage) = self.database.files.volume.usage()
-        {
-            self.database.limit_wal(connection, usage);
-        }
-        self.permit = None;
+/// Recognizes the usual writes by their first words. Any other write takes one more step, in which
+/// SQLite compiles it and finds that it needs the turn.
+fn first_need(sql: &str) -> Need {
+    let sql = sql.trim_ascii_start();
+    let begins_with = |words: &str| {
+        let start = sql.get(..words.len());
+        start.is_some_and(|start| start.eq_ignore_ascii_case(words))
+    };
+    let writes = ["INSERT", "UPDATE", "DELETE", "REPLACE", "BEGIN IMMEDIATE"];
+    if writes.into_iter().any(begins_with) {
+        Need::Turn
+    } else {
+        Need::Thread
     }
 }
 
 /// The results of one request.
 struct Results<'a> {
-    all: Vec<SqlRows>,
+    all: &'a mut Vec<SqlRows>,
     memory: &'a mut Reservation,
     limit: usize,
 }
 
 impl<'a> Results<'a> {
-    fn new(context: &Context, memory: &'a mut Reservation) -> Self {
+    fn new(context: &Context, all: &'a mut Vec<SqlRows>, memory: &'a mut Reservation) -> Self {
         Self {
-            all: Vec::new(),
+            all,
             memory,
             // The client holds a result several times over while it passes it to the guest.
             limit: RESULT_BYTES_MAX.min(context.budget.limit() / 4),
@@ -663,14 +737,13 @@ pub(super) fn count_virtual_tables(connection: &Connection) -> rusqlite::Result<
     Ok(count)
 }
 
-/// Appends a NUL. Without one, SQLite copies the rest of a script for each of its statements.
-fn terminated(mut sql: String) -> Result<String, Failure> {
-    // SQLite would silently ignore everything after an earlier NUL.
-    if sql.contains('\0') {
-        return Err(Failure::Nul);
+/// SQLite would silently ignore everything after a NUL that precedes the final one.
+fn refuse_inner_nul(sql: &str) -> Result<(), Failure> {
+    if sql.find('\0') == Some(sql.len() - 1) {
+        Ok(())
+    } else {
+        Err(Failure::Nul)
     }
-    sql.push('\0');
-    Ok(sql)
 }
 
 fn describe(failure: &Failure, context: &Context) -> DatabaseError {

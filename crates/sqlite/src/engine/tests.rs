@@ -4,6 +4,7 @@ mod import;
 mod resources;
 mod seeds;
 mod temporary;
+mod waiting;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
@@ -16,7 +17,8 @@ use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Account, CLIENT_RUNNING_MAX, Client, OpenDatabases, RUNNING_MAX, Session, TemporaryStorage,
+    Account, CLIENT_RUNNING_MAX, Client, OpenDatabases, RUNNING_MAX, Session, SessionHandle,
+    TemporaryStorage,
 };
 use crate::protocol::{Parameters, Reply, Request, Settings};
 
@@ -69,8 +71,7 @@ impl Node {
         client: &str,
         settings: &Settings,
         cancel: CancellationToken,
-    ) -> Result<Session, DatabaseError> {
-        let _runtime = RUNTIME.enter();
+    ) -> Result<SessionHandle, DatabaseError> {
         let client = self.client(client);
         Session::open(
             self.databases.database(&self.volume),
@@ -80,19 +81,27 @@ impl Node {
             cancel,
             None,
         )
+        .map(|session| SessionHandle::new(session, RUNTIME.handle().clone()))
     }
 
-    fn open(&self) -> Session {
+    fn open(&self) -> SessionHandle {
         self.try_open("pod", &Settings::new(), CancellationToken::new())
             .unwrap()
     }
 }
 
-fn execute(session: &mut Session, sql: &str, parameters: &[SqlValue]) -> Reply {
-    session.handle(Request::Execute {
-        sql: sql.into(),
-        parameters: Parameters::new(parameters),
-    })
+fn send(session: &mut SessionHandle, request: Request) -> Reply {
+    RUNTIME.block_on(session.run(request))
+}
+
+fn execute(session: &mut SessionHandle, sql: &str, parameters: &[SqlValue]) -> Reply {
+    send(
+        session,
+        Request::Execute {
+            sql: sql.into(),
+            parameters: Parameters::new(parameters),
+        },
+    )
 }
 
 /// Returns the values of a reply, separated by spaces, or its error.
@@ -115,8 +124,8 @@ fn text(reply: Reply) -> String {
     }
 }
 
-fn run(session: &mut Session, sql: &str) -> String {
-    text(session.handle(Request::Script(sql.into())))
+fn run(session: &mut SessionHandle, sql: &str) -> String {
+    text(send(session, Request::Script(sql.into())))
 }
 
 #[test]
@@ -149,6 +158,17 @@ fn a_call_has_exactly_one_statement() {
         text(execute(&mut session, "SELECT 1\0 WHERE 0", &[])),
         "error: the statement has a NUL character"
     );
+}
+
+#[test]
+fn a_script_runs_each_statement_once_whatever_stands_between_them() {
+    let script = ";; /* ż; */ CREATE TABLE t (a); ; -- ?;
+        PRAGMA synchronous = OFF; PRAGMA unknown; CREATE TABLE IF NOT EXISTS t (a);
+        CREATE TRIGGER g AFTER DELETE ON t BEGIN SELECT 1; SELECT 2; END;
+        SELECT 'ó;?';INSERT INTO t VALUES (1);;INSERT INTO t VALUES (2) ;
+        CREATE VIRTUAL TABLE f USING fts5(body); DROP TABLE IF EXISTS absent; REINDEX;
+        BEGIN; INSERT INTO t VALUES (3); COMMIT; DELETE FROM t RETURNING a -- done";
+    assert_eq!(run(&mut Node::new().open(), script), "ó;? 1 2 3");
 }
 
 #[test]
@@ -232,9 +252,9 @@ fn the_unsent_results_of_a_client_share_its_memory() {
     let node = Node::new();
     // Each result has 3.5 MB, so four fit in 16 MiB and five do not.
     let query = format!("{ENDLESS} SELECT zeroblob(10000) FROM n LIMIT 350");
-    let fits = |session: &mut Session| matches!(execute(session, &query, &[]), Reply::Ran(ran) if ran.result.is_ok());
+    let fits = |session: &mut SessionHandle| matches!(execute(session, &query, &[]), Reply::Ran(ran) if ran.result.is_ok());
     let mut fifth = node.open();
-    let mut sessions: Vec<Session> = (0..4).map(|_| node.open()).collect();
+    let mut sessions: Vec<SessionHandle> = (0..4).map(|_| node.open()).collect();
     assert!(sessions.iter_mut().all(fits));
     assert!(!fits(&mut fifth));
     sessions.pop();
@@ -465,7 +485,7 @@ fn an_export_is_a_plain_file_as_of_its_start_while_writers_go_on() {
     let mut exporter = node.open();
     let mut bytes = Vec::new();
     loop {
-        let Reply::Chunk(chunk) = exporter.handle(Request::Export) else {
+        let Reply::Chunk(chunk) = send(&mut exporter, Request::Export) else {
             panic!("the export failed");
         };
         if chunk.is_empty() {
@@ -535,8 +555,8 @@ fn a_small_commit_is_one_change_of_the_volume() {
     );
 }
 
-fn is_reusable_after(session: &mut Session, sql: &str) -> bool {
-    matches!(session.handle(Request::Script(sql.into())), Reply::Ran(ran) if ran.is_reusable)
+fn is_reusable_after(session: &mut SessionHandle, sql: &str) -> bool {
+    matches!(send(session, Request::Script(sql.into())), Reply::Ran(ran) if ran.is_reusable)
 }
 
 #[test]
@@ -559,11 +579,11 @@ fn a_session_with_state_of_its_own_is_never_reused() {
         let mut session = node.open();
         assert!(!is_reusable_after(&mut session, sql), "{sql}");
         assert!(!is_reusable_after(&mut session, "SELECT 1"), "{sql}");
-        assert!(!session.renew(), "{sql}");
+        assert!(!session.session().renew(), "{sql}");
     }
     let settings = Settings::from([("foreign_keys".into(), "OFF".into())]);
     let repeated = node.try_open("pod", &settings, CancellationToken::new());
-    assert!(!repeated.unwrap().renew());
+    assert!(!repeated.unwrap().session().renew());
 }
 
 #[test]
@@ -573,7 +593,7 @@ fn a_renewed_session_counts_from_zero() {
     let fill = "CREATE TABLE t (a); INSERT INTO t VALUES (1), (2), (3)";
     assert!(is_reusable_after(&mut session, fill));
     assert_eq!(run(&mut session, counters), "3 3 3");
-    assert!(session.renew());
+    assert!(session.session().renew());
     let Reply::Ran(ran) = execute(&mut session, "SELECT 1", &[]) else {
         panic!("the statement did not run");
     };
@@ -590,7 +610,7 @@ fn a_renewed_session_has_the_current_schema() {
     let mut session = node.open();
     run(&mut session, "CREATE TABLE t (a); INSERT INTO t VALUES (1)");
     run(&mut node.open(), "ALTER TABLE t ADD COLUMN b");
-    assert!(session.renew());
+    assert!(session.session().renew());
     assert_eq!(run(&mut session, "INSERT INTO t VALUES (1, 2)"), "");
 }
 

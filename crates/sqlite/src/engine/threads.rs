@@ -7,7 +7,6 @@ use std::sync::LazyLock;
 
 use coracle_os::thread::lower_priority;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::task::JoinHandle;
 
 /// The niceness of the threads, relative to the process. A thread gets about a tenth of the CPU
 /// share of an ordinary one.
@@ -22,14 +21,29 @@ static THREADS: LazyLock<Runtime> = LazyLock::new(|| {
         .expect("a runtime without drivers needs nothing of the system")
 });
 
-/// Runs blocking work at the low priority, in the context of a member's runtime.
-pub(crate) fn run_statement<T: Send + 'static>(
-    runtime: &Handle,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> JoinHandle<T> {
-    let runtime = runtime.clone();
-    THREADS.spawn_blocking(move || {
-        let _entered = runtime.enter();
-        work()
-    })
+/// Where blocking work runs, in the context of a member's runtime.
+#[derive(Clone, Debug)]
+pub(super) enum Threads {
+    LowPriority(Handle),
+    /// Under virtual time, work is a task of the runtime, so that its order is repeatable.
+    Inline(Handle),
+}
+
+impl Threads {
+    pub(super) fn spawn(&self, work: impl FnOnce() + Send + 'static) {
+        self.spawn_boxed(Box::new(work));
+    }
+
+    fn spawn_boxed(&self, work: Box<dyn FnOnce() + Send>) {
+        match self {
+            Self::LowPriority(runtime) => {
+                let runtime = runtime.clone();
+                THREADS.spawn_blocking(move || {
+                    let _entered = runtime.enter();
+                    work();
+                })
+            }
+            Self::Inline(runtime) => runtime.spawn(async move { work() }),
+        };
+    }
 }

@@ -24,6 +24,8 @@ pub struct Connection {
     link: Option<Link>,
     tracker: Tracker,
     counters: SqlCounters,
+    /// Set while the row counters are withheld, because they may reveal a commit that is not durable.
+    has_unconfirmed_counters: bool,
 }
 
 impl Connection {
@@ -44,6 +46,7 @@ impl Connection {
             link: Some(link),
             tracker: Tracker::default(),
             counters: SqlCounters::default(),
+            has_unconfirmed_counters: false,
         })
     }
 
@@ -123,6 +126,7 @@ impl Connection {
             self.link = reply.continues_session().then_some(link);
             if let Reply::Ran(ran) = &mut reply {
                 self.counters = ran.counters;
+                self.has_unconfirmed_counters = !ran.is_confirmed;
                 self.profile.settings.append(&mut ran.settings);
             }
             match self.tracker.replied(call, reply, began.elapsed()) {
@@ -141,6 +145,16 @@ impl DatabaseConnection for Connection {
             let request = Request::Execute { sql, parameters };
             let mut results = self.query(request, control).await?;
             Ok(results.pop().unwrap_or_default())
+        })
+    }
+
+    fn confirm_counters(&mut self) -> DatabaseFuture<'_, ()> {
+        Box::pin(async move {
+            if self.has_unconfirmed_counters && self.in_transaction() {
+                // Every reply with rows is confirmed, and a query changes no counter.
+                self.execute("SELECT 1".into(), Vec::new()).await?;
+            }
+            Ok(())
         })
     }
 

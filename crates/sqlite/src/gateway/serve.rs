@@ -9,8 +9,6 @@ use coracle_engine::worker::is_own_pod;
 use coracle_os::task::spawn_blocking_on;
 use coracle_runtime::{ByteStream, DatabaseError};
 use futures_util::future::BoxFuture;
-use rusqlite::InterruptHandle;
-use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -18,7 +16,7 @@ use super::Gateway;
 use super::limits::{account_of, granted_memory, user_disk};
 use super::link::{Link, Profile, Source};
 use super::pool::UNUSED_TIMEOUT;
-use crate::engine::{Client, Database, RECALLED, Session, TemporaryStorage, run_statement};
+use crate::engine::{Database, RECALLED, Session, SessionHandle, TemporaryStorage};
 use crate::protocol::{
     Channel, Frame, OPEN_BYTES_MAX, Open, REQUEST_BYTES_MAX, Reply, Request, Target, Writer,
 };
@@ -159,7 +157,7 @@ impl Backend {
     /// Returns how long the client may take to send its next request.
     fn patience(&self) -> Duration {
         let session = match self {
-            Self::Local(local) => local.session.as_ref(),
+            Self::Local(local) => local.handle.as_ref().map(SessionHandle::session),
             Self::Relay(_) => None,
         };
         match session {
@@ -171,7 +169,7 @@ impl Backend {
 
     async fn handle(&mut self, request: Request) -> Reply {
         match self {
-            Self::Local(local) => local.handle(request).await,
+            Self::Local(local) => local.handle().run(request).await,
             Self::Relay(relay) => relay.handle(request).await,
         }
     }
@@ -179,16 +177,14 @@ impl Backend {
     /// Returns `false` if the session cannot serve another connection.
     fn renew(&mut self) -> bool {
         match self {
-            Self::Local(local) => local.session.as_mut().is_some_and(Session::renew),
+            Self::Local(local) => local.handle().session().renew(),
             Self::Relay(_) => false,
         }
     }
 
     fn release_result(&mut self) {
-        if let Self::Local(local) = self
-            && let Some(session) = &mut local.session
-        {
-            session.release_result();
+        if let Self::Local(local) = self {
+            local.handle().session().release_result();
         }
     }
 
@@ -201,14 +197,10 @@ impl Backend {
 
 /// A session in this process.
 struct Local {
-    /// `None` while a blocking thread has it.
-    session: Option<Session>,
+    /// `None` only while this is dropped.
+    handle: Option<SessionHandle>,
     database: Arc<Database>,
-    client: Arc<Client>,
-    runtime: Handle,
-    /// These two stop the running request when this is dropped.
     cancel: CancellationToken,
-    interrupt: InterruptHandle,
 }
 
 impl Local {
@@ -265,63 +257,23 @@ impl Local {
                     .map_or(Reply::Refused(error), Reply::Ended)
             })?;
             Ok(Self {
-                interrupt: session.interrupt_handle(),
-                session: Some(session),
+                handle: Some(SessionHandle::new(session, runtime)),
                 database,
-                client,
-                runtime,
                 cancel,
             })
         });
         opening.await.map_err(ended)?
     }
 
-    async fn handle(&mut self, request: Request) -> Reply {
-        // The requests that have the threads may all be waiting for this writer to finish.
-        let thread = if self.session.as_ref().is_some_and(Session::is_writer) {
-            None
-        } else {
-            match self.client.thread().await {
-                Ok(thread) => Some(thread),
-                Err(error) => return ended(error),
-            }
-        };
-        if let Some(session) = &mut self.session
-            && let Some(time) = session.virtual_time()
-        {
-            return session.handle_inline(request, &time).await;
-        }
-        let Some(mut session) = self.session.take() else {
-            return ended("the previous request did not finish");
-        };
-        let running = run_statement(&self.runtime, move || {
-            let _thread = thread;
-            let reply = session.handle(request);
-            (session, reply)
-        });
-        match running.await {
-            Ok((session, reply)) => {
-                self.session = Some(session);
-                reply
-            }
-            Err(error) => Reply::Lost(error.to_string()),
-        }
+    fn handle(&mut self) -> &mut SessionHandle {
+        self.handle.as_mut().expect("the session is open")
     }
 }
 
 impl Drop for Local {
     fn drop(&mut self) {
-        self.cancel.cancel();
-        if self.session.is_none() {
-            self.interrupt.interrupt();
-        }
-        // Rolling back, abandoning an import and deleting temporary tables may all block.
-        if let Some(session) = self
-            .session
-            .take()
-            .filter(|session| !session.can_look_new())
-        {
-            spawn_blocking_on(&self.runtime, move || drop(session));
+        if let Some(handle) = self.handle.take() {
+            handle.close();
         }
     }
 }

@@ -23,12 +23,12 @@ fn file_of(script: &str) -> Vec<u8> {
     std::fs::read(path).unwrap()
 }
 
-fn step(session: &mut Session, step: ImportStep) -> String {
-    text(session.handle(Request::Import(step)))
+fn step(session: &mut SessionHandle, step: ImportStep) -> String {
+    text(send(session, Request::Import(step)))
 }
 
 /// Returns the first error, or an empty string.
-fn import(session: &mut Session, file: &[u8]) -> String {
+fn import(session: &mut SessionHandle, file: &[u8]) -> String {
     let length = file.len() as u64;
     let mut steps = vec![ImportStep::Begin { length }];
     let parts = file.chunks(50_000).map(Bytes::copy_from_slice);
@@ -42,7 +42,7 @@ fn export(node: &Node) -> Vec<u8> {
     let mut session = node.open();
     let mut file = Vec::new();
     loop {
-        match session.handle(Request::Export) {
+        match send(&mut session, Request::Export) {
             Reply::Chunk(chunk) if chunk.is_empty() => return file,
             Reply::Chunk(chunk) => file.extend_from_slice(&chunk),
             other => panic!("{other:?}"),

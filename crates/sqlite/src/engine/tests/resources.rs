@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::*;
 
 /// Keeps 100 kB for each row in the connection's cache.
-fn fill(session: &mut Session, rows: u32) -> String {
+fn fill(session: &mut SessionHandle, rows: u32) -> String {
     let rows = format!("{ENDLESS} SELECT randomblob(100000) FROM n LIMIT {rows}");
     let sql = format!("PRAGMA temp.cache_size = 100000; CREATE TEMP TABLE t AS {rows}");
     run(session, &sql)
@@ -78,7 +78,9 @@ fn statements_run_below_the_priority_of_the_process() {
         let fields = stat.rsplit_once(") ").unwrap().1;
         fields.split(' ').nth(16).unwrap().parse().unwrap()
     };
-    let running = crate::engine::run_statement(RUNTIME.handle(), niceness);
+    let (sender, running) = tokio::sync::oneshot::channel();
+    crate::engine::threads::Threads::LowPriority(RUNTIME.handle().clone())
+        .spawn(move || sender.send(niceness()).unwrap());
     let expected = niceness() + crate::engine::threads::NICENESS;
     assert_eq!(RUNTIME.block_on(running).unwrap(), expected.min(19));
 }

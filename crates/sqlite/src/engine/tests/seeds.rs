@@ -58,7 +58,7 @@ struct World {
     fault_percent: u64,
     volume: Arc<MemoryVolume>,
     node: Node,
-    session: Option<Session>,
+    session: Option<SessionHandle>,
     tracker: Tracker,
     last_number: u64,
 }
@@ -90,7 +90,7 @@ impl World {
     }
 
     /// Delivers one request. Returns `None` if the caller stops waiting for the reply.
-    fn exchange(&mut self, session: &mut Session, sql: &str) -> Option<Reply> {
+    fn exchange(&mut self, session: &mut SessionHandle, sql: &str) -> Option<Reply> {
         if self.rng.below(100) >= self.fault_percent {
             return Some(execute(session, sql, &[]));
         }
