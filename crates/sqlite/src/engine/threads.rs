@@ -1,5 +1,5 @@
-//! The threads that run statements. They have a low priority, so that the kernel prefers consensus
-//! and the rest of the member.
+//! The threads that run statements and wait for their confirmations. They have a low priority, so
+//! that the kernel prefers consensus and the rest of the member.
 //!
 //! They are not tokio's ordinary blocking threads, because a thread cannot raise its priority again.
 
