@@ -9,6 +9,8 @@
 //! volumes-idle, volumes-files, volumes-costs, volumes-commits), plugins (or plugins-new,
 //! plugins-reused, plugins-echo, plugins-deploy, plugins-restart); all of them without an argument.
 //!
+//! The part volumes-growth needs 25 GiB of disk space, and runs only when it is named.
+//!
 //! The part languages (or one example, as in languages-python) measures a given binary,
 //! and runs only when it is named. The parts compare, compare-guests and dev measure two given
 //! binaries against each other, and run only when they are named. The part envtest measures a given binary
@@ -117,7 +119,8 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         if wasm::PARTS.into_iter().any(of_wasm) {
             wasm::measure(&mut report, of_wasm, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
         }
-        let of_volumes = |part: &str| wanted("volumes") || wanted(part);
+        let of_volumes =
+            |part: &str| part != volumes::GROWTH && (wanted("volumes") || wanted(part));
         if volumes::PARTS.into_iter().any(of_volumes) {
             volumes::measure(
                 &mut report,
@@ -125,6 +128,10 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
                 env!("CARGO_TARGET_TMPDIR").as_ref(),
             )
             .await?;
+        }
+        if parts.iter().any(|name| name == volumes::GROWTH) {
+            let is_growth = |part: &str| part == volumes::GROWTH;
+            volumes::measure(&mut report, is_growth, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
         }
         let of_languages =
             |example: &str| wanted("languages") || wanted(&format!("languages-{example}"));

@@ -4,13 +4,15 @@ use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom, Write as _};
 
 const PAGE: usize = 4096;
-/// The pages of the file, which make 256 MiB.
+/// The pages of a large write, which make 256 MiB.
 const PAGES: u64 = 65_536;
 const PAGES_PER_WRITE: usize = 256;
 
+/// Appends to a file of whole pages.
 fn large(file: &mut File) -> io::Result<()> {
     let mut buffer = vec![0x5a; PAGES_PER_WRITE * PAGE];
-    for first in (0..PAGES).step_by(PAGES_PER_WRITE) {
+    let end = file.seek(SeekFrom::End(0))? / PAGE as u64;
+    for first in (end..end + PAGES).step_by(PAGES_PER_WRITE) {
         // Each page gets its own contents, so that no store can share blocks.
         for (page, bytes) in (first..).zip(buffer.chunks_mut(PAGE)) {
             bytes[..8].copy_from_slice(&page.to_le_bytes());
@@ -40,7 +42,7 @@ fn syncs(file: &mut File) -> io::Result<()> {
 }
 
 fn main() -> io::Result<()> {
-    let usage = || io::Error::other("usage: writes PATH nothing|large|scattered|syncs");
+    let usage = || io::Error::other("usage: writes PATH nothing|large|gibibyte|scattered|syncs");
     let arguments: Vec<String> = std::env::args().collect();
     let [.., path, workload] = arguments.as_slice() else {
         return Err(usage());
@@ -53,6 +55,7 @@ fn main() -> io::Result<()> {
     match workload.as_str() {
         "nothing" => {}
         "large" => large(&mut file)?,
+        "gibibyte" => (0..4).try_for_each(|_| large(&mut file))?,
         "scattered" => scattered(&mut file)?,
         "syncs" => syncs(&mut file)?,
         _ => return Err(usage()),

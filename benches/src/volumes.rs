@@ -1,6 +1,8 @@
 //! Replicated volumes on three members in three processes: a large file beside a `local` claim,
 //! the costs of writes, SQLite's commits beside etcd's writes, and the memory of idle volumes.
 
+mod costs;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
@@ -29,6 +31,8 @@ pub const PARTS: [&str; 4] = [
     "volumes-costs",
     "volumes-commits",
 ];
+/// A part that runs only when it is named, because it needs 25 GiB of disk space.
+pub const GROWTH: &str = "volumes-growth";
 
 const FILES_IMAGE: &str = "example.com/files:1";
 const WRITES_IMAGE: &str = "example.com/writes:1";
@@ -38,8 +42,6 @@ const FILE_MIB: u32 = 1024;
 const IDLE_VOLUMES: usize = 100;
 /// Idle threads exit after ten seconds, and the allocator then releases their memory.
 const MEMORY_RELEASE: Duration = Duration::from_secs(15);
-/// An unchanged volume takes its last checkpoint after 30 seconds.
-const LAST_CHECKPOINT: Duration = Duration::from_secs(35);
 
 /// Runs the selected parts, each on a new cluster. `target` is where the guests are built.
 pub async fn measure(
@@ -67,13 +69,18 @@ pub async fn measure(
         }),
         ..Extras::default()
     });
-    for part in PARTS.into_iter().filter(|part| wanted(part)) {
+    for part in PARTS
+        .into_iter()
+        .chain([GROWTH])
+        .filter(|part| wanted(part))
+    {
         let directory = tempfile::tempdir()?;
         let members = three(directory.path(), &extras).await?;
         match part {
             "volumes-idle" => idle(report, &members[0]).await?,
             "volumes-files" => large_file(report, &members[0].api()).await?,
-            "volumes-costs" => costs(report, &members).await?,
+            "volumes-costs" => costs::measure(report, &members).await?,
+            GROWTH => costs::growth(report, &members).await?,
             _ => commits(report, &members[0], directory.path()).await?,
         }
     }
@@ -185,83 +192,6 @@ async fn run_pod(
         bail!("the guest failed: {}", String::from_utf8_lossy(&log));
     }
     Ok(log)
-}
-
-/// What all members have used together.
-struct Cost {
-    cpu_seconds: f64,
-    written_bytes: f64,
-}
-
-impl Cost {
-    fn so_far(members: &[Member]) -> anyhow::Result<Self> {
-        let mut cost = Self {
-            cpu_seconds: 0.0,
-            written_bytes: 0.0,
-        };
-        for member in members {
-            cost.cpu_seconds += member.cpu()?.as_secs_f64();
-            cost.written_bytes += member.written()? as f64;
-        }
-        Ok(cost)
-    }
-
-    /// Runs a workload of the guest `writes`. The CPU time is that until its pod ends, so that idle
-    /// members do not dilute it. The bytes include the last checkpoint.
-    async fn of(members: &[Member], class: &str, workload: &str) -> anyhow::Result<Self> {
-        let container = json!({"image": WRITES_IMAGE, "args": ["/data/file", workload]});
-        let name = format!("{class}-{workload}");
-        let before = Self::so_far(members)?;
-        run_pod(&members[0].api(), &name, class, container).await?;
-        let cpu_seconds = Self::so_far(members)?.cpu_seconds - before.cpu_seconds;
-        if class == "replicated" {
-            tokio::time::sleep(LAST_CHECKPOINT).await;
-        }
-        let written_bytes = Self::so_far(members)?.written_bytes - before.written_bytes;
-        Ok(Self {
-            cpu_seconds,
-            written_bytes,
-        })
-    }
-}
-
-async fn costs(report: &mut Report, members: &[Member]) -> anyhow::Result<()> {
-    let api = members[0].api();
-    for class in ["local", "replicated"] {
-        api.json("POST", CLAIMS, &claim(class, class)).await?;
-        // This creates the volume and compiles the guest.
-        Cost::of(members, class, "nothing").await?;
-    }
-    let large = Cost::of(members, "replicated", "large").await?;
-    let scattered = Cost::of(members, "replicated", "scattered").await?;
-    let syncs = Cost::of(members, "replicated", "syncs").await?;
-    let local_large = Cost::of(members, "local", "large").await?;
-    let local_syncs = Cost::of(members, "local", "syncs").await?;
-    let per_copy = |cost: &Cost| cost.written_bytes / members.len() as f64;
-    let mut row = |what: &str, ratio: f64, ratio_max: f64| {
-        report.figure(what, ratio, "times", Target::AtMost(ratio_max));
-    };
-    row(
-        "bytes that a copy writes for 256 MiB",
-        per_copy(&large) / f64::from(256 << 20),
-        1.2,
-    );
-    row(
-        "  for 10,000 scattered pages",
-        per_copy(&scattered) / f64::from(10_000 * 4096),
-        4.0,
-    );
-    row(
-        "CPU time for 256 MiB, beside a local claim",
-        large.cpu_seconds / local_large.cpu_seconds,
-        6.0,
-    );
-    row(
-        "  for 2,000 small syncs",
-        syncs.cpu_seconds / local_syncs.cpu_seconds,
-        4.5,
-    );
-    Ok(())
 }
 
 /// A number of clients, their writes, and the least ratio to etcd's rate.

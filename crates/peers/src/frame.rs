@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use coracle_raft::link::Fragment;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -30,9 +30,11 @@ pub async fn write_fragment(
 ) -> io::Result<()> {
     let head = fragment.head();
     let length = (head.len() + fragment.bytes.len()) as u32;
-    stream.write_all(&length.to_be_bytes()).await?;
-    stream.write_all(&head).await?;
-    stream.write_all(&fragment.bytes).await
+    let length = length.to_be_bytes();
+    // With a single vectored write, a long fragment can bypass the stream's buffer.
+    let head = Buf::chain(&length[..], &head[..]);
+    let mut frame = Buf::chain(head, &fragment.bytes[..]);
+    stream.write_all_buf(&mut frame).await
 }
 
 pub async fn greet(

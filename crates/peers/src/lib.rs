@@ -53,7 +53,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 pub use network::{DiscoverError, Network, NoUpstream};
-pub use paths::Transport;
+pub use paths::{Transport, unbuffered};
 
 /// How long a member has to report its Raft status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);

@@ -45,6 +45,8 @@ const PROTOCOL: u32 = 1;
 const QUEUE_MAX: usize = 1024;
 /// The size of the read buffer for a connection to another member.
 const READ_AHEAD: usize = 32 << 10;
+/// The same for the one connection that carries the volumes of two members.
+const VOLUMES_READ_AHEAD: usize = 128 << 10;
 /// The timeouts for connecting to one address, and for the TLS handshake and greeting that follow.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const GREETING_WAIT: Duration = Duration::from_secs(3);
@@ -84,7 +86,7 @@ const AHEAD_MAX: usize = 16;
 const INBOUND_MAX: usize = 1024;
 
 pub(crate) type Stream = tokio_rustls::client::TlsStream<BufReader<Transport>>;
-pub(crate) type Accepted = tokio_rustls::server::TlsStream<Transport>;
+pub(crate) type Accepted = tokio_rustls::server::TlsStream<BufReader<Transport>>;
 
 /// The greeting of a connecting member.
 #[derive(Debug, Deserialize, Serialize)]
@@ -607,7 +609,12 @@ impl Network {
         protocol: &[u8],
     ) -> io::Result<Stream> {
         // rustls reads only 4 KiB at a time, so add a larger buffer.
-        let stream = BufReader::with_capacity(READ_AHEAD, stream);
+        let capacity = if protocol == VOLUMES {
+            VOLUMES_READ_AHEAD
+        } else {
+            READ_AHEAD
+        };
+        let stream = BufReader::with_capacity(capacity, stream);
         let name = credentials::server_name(to).map_err(io::Error::other)?;
         let connector = TlsConnector::from(self.credentials.client(protocol));
         let stream = timeout(GREETING_WAIT, connector.connect(name, stream))
@@ -661,7 +668,7 @@ impl Network {
             return;
         };
         if connection.alpn_protocol() != Some(CONTROL) {
-            if let Either::Left(socket) = stream.get_ref().0 {
+            if let Either::Left(socket) = stream.get_ref().0.get_ref() {
                 enable_keepalive(socket);
             }
             if connection.alpn_protocol() == Some(PATH) && verdict.may_connect() {
@@ -704,7 +711,7 @@ impl Network {
             return;
         }
         // Only a direct connection reveals the member's own address.
-        if matches!(stream.get_ref().0, Either::Left(_)) {
+        if matches!(stream.get_ref().0.get_ref(), Either::Left(_)) {
             self.peer_table
                 .record_address(id, SocketAddr::new(from.ip(), hello.port));
         }
@@ -735,10 +742,12 @@ impl Network {
         }
         let links = self.volume_links.of(self.me);
         let links = links.ok_or(io::ErrorKind::NotConnected)?;
-        if let Either::Left(socket) = stream.get_mut().0 {
+        if let Either::Left(socket) = stream.get_mut().0.get_mut() {
             // Otherwise every message would first wake a thread that serves the API.
             let _context = links.runtime.enter();
-            *socket = on_this_runtime(socket)?;
+            let transport = Either::Left(on_this_runtime(socket)?);
+            // The reader that this replaces is `unbuffered`, so it holds no bytes.
+            *stream.get_mut().0 = BufReader::with_capacity(VOLUMES_READ_AHEAD, transport);
         }
         let stream = Revocable::new(stream, from, &self.peer_table);
         links.accept(from, Box::new(stream));
@@ -753,7 +762,7 @@ impl Network {
         mut stream: Accepted,
     ) -> io::Result<()> {
         let mut callbacks = mpsc::channel(1).1;
-        if let Either::Left(socket) = stream.get_mut().0 {
+        if let Either::Left(socket) = stream.get_mut().0.get_mut() {
             *socket = on_this_runtime(socket)?;
             callbacks = self.paths.add_caller(from);
         }

@@ -1,7 +1,6 @@
 //! The [outbox of a connection](link::Outbox), with the clock that it needs.
 
-use bytes::Bytes;
-use coracle_raft::link::{self, Fragment, Traffic};
+use coracle_raft::link::{self, Fragment, Parts, Traffic};
 use tokio::time::Instant;
 
 #[derive(Debug)]
@@ -18,7 +17,7 @@ impl Outbox {
         }
     }
 
-    pub(crate) fn push(&mut self, group: &str, traffic: Traffic, message: Bytes) -> bool {
+    pub(crate) fn push(&mut self, group: &str, traffic: Traffic, message: Parts) -> bool {
         self.machine.push(group, traffic, message)
     }
 

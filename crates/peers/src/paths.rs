@@ -16,7 +16,7 @@ use coracle_raft::MemberId;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::io::{DuplexStream, duplex};
+use tokio::io::{BufReader, DuplexStream, duplex};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -43,6 +43,13 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// The byte stream beneath a connection's TLS: either a socket, or a stream nested in a callback or
 /// relay connection.
 pub type Transport = Either<TcpStream, DuplexStream>;
+
+/// Prepares an inbound connection for its TLS handshake. It can get a buffer once its peer and its
+/// protocol are known, and costs no memory until then.
+pub fn unbuffered(transport: Transport) -> BufReader<Transport> {
+    // tokio needs a capacity, but bypasses the buffer for every read that is at least as long.
+    BufReader::with_capacity(1, transport)
+}
 
 /// How this member reaches another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -331,7 +338,7 @@ impl Network {
         let greeted = async {
             frame::greet(&mut carrier, &Purpose::Callback).await?;
             TlsAcceptor::from(Arc::clone(&self.credentials.server))
-                .accept(Either::Right(self.contents(carrier)))
+                .accept(unbuffered(Either::Right(self.contents(carrier))))
                 .await
         };
         let stream = timeout(GREETING_WAIT, greeted)

@@ -15,7 +15,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use coracle_raft::MemberId;
-use coracle_raft::link::Traffic;
+use coracle_raft::link::{Parts, Traffic};
 use coracle_volume::copy::MESSAGE_BYTES_MAX;
 use parking_lot::{Mutex, RwLock};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -114,8 +114,8 @@ impl VolumeLinks {
     }
 
     /// Queues a message without waiting. Returns `false` if it is certainly lost.
-    pub fn send(&self, to: MemberId, volume: &str, traffic: Traffic, message: Bytes) -> bool {
-        if message.len() > MESSAGE_BYTES_MAX {
+    pub fn send(&self, to: MemberId, volume: &str, traffic: Traffic, message: Parts) -> bool {
+        if message.length() > MESSAGE_BYTES_MAX {
             return false;
         }
         let links = self.links.read();

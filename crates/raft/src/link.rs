@@ -12,10 +12,12 @@
 
 mod fragment;
 mod outbox;
+mod parts;
 mod window;
 
 pub use fragment::{Assembler, Fragment, InvalidFragment};
 pub use outbox::Outbox;
+pub use parts::Parts;
 
 use crate::MemberId;
 

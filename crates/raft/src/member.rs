@@ -7,6 +7,7 @@ mod io;
 mod mismatch;
 mod quiescence;
 mod ready;
+mod thrift;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -17,6 +18,7 @@ use raft::eraftpb::{self, Entry};
 use raft::{RawNode, SnapshotStatus, StateRole};
 
 use self::quiescence::Quiescence;
+use self::thrift::Thrift;
 use crate::log::Log;
 use crate::membership::Step;
 use crate::message::to_raft;
@@ -60,6 +62,7 @@ pub struct Member {
     /// The time since this leader last checked that it has a quorum.
     unchecked: Duration,
     quiescence: Quiescence,
+    thrift: Thrift,
     next_persist: PersistId,
     /// The raft crate's ready number for each batch in flight.
     persisting: VecDeque<(PersistId, u64)>,
@@ -134,6 +137,7 @@ impl Member {
             next_tick,
             unchecked: Duration::ZERO,
             quiescence: Quiescence::awake(now),
+            thrift: Thrift::default(),
             next_persist: PersistId(1),
             persisting: VecDeque::new(),
             awaited: None,
@@ -217,6 +221,7 @@ impl Member {
         } else if !self.is_alone() {
             [
                 Some(self.next_due()),
+                self.thrift.next_wakeup(),
                 self.reads.next_wakeup(self.config.heartbeat),
             ]
             .into_iter()
@@ -235,6 +240,7 @@ impl Member {
             self.collect();
         }
         self.advance_time(now, &input);
+        self.node.skip_bcast_commit(self.is_thrifty());
         match input {
             Input::Tick => {}
             Input::Message(from, message) => self.receive(now, from, message),
@@ -251,7 +257,8 @@ impl Member {
             Input::Gone(member) => self.gone(member),
             Input::LinksChanged => self.links_changed(now),
             Input::Persisted(id) => self.persisted(id),
-            Input::Propose(id, data) => self.propose(id, &data),
+            Input::Propose(id, data) => self.propose(id, data),
+            Input::ProposeThriftily(id, data) => self.propose_thriftily(id, data),
             Input::ChangeMembership(id, change) => self.change_membership(id, &change),
             Input::TransferLead(to) => {
                 if self.is_leader() {
@@ -279,9 +286,10 @@ impl Member {
         self.read(now);
         self.pin_election_timeout();
         self.watch_disk(now);
-        // These two inspect and edit the step's outgoing messages, so they must run after all
+        // These three inspect and edit the step's outgoing messages, so they must run after all
         // messages are collected.
         self.send_heartbeat_responses_early(now);
+        self.defer_appends(now);
         self.quiesce_or_wake(now);
         if self.node.store().take_snapshot_request() {
             self.out.push(Output::SnapshotWanted);
@@ -327,8 +335,19 @@ impl Member {
         }
     }
 
-    fn propose(&mut self, id: ProposalId, data: &bytes::Bytes) {
-        if !self.is_leader() || self.node.propose(Vec::new(), data.to_vec()).is_err() {
+    fn propose(&mut self, id: ProposalId, data: bytes::Bytes) {
+        // `RawNode::propose` does the same, but needs a copy of the data.
+        let entry = Entry {
+            data,
+            ..Entry::default()
+        };
+        let proposal = eraftpb::Message {
+            msg_type: eraftpb::MessageType::MsgPropose,
+            from: self.config.id.0,
+            entries: vec![entry].into(),
+            ..eraftpb::Message::default()
+        };
+        if !self.is_leader() || self.node.step(proposal).is_err() {
             self.out.push(Output::Dropped(id));
             return;
         }

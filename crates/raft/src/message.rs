@@ -128,6 +128,14 @@ impl Message {
         self.0.entries.iter().map(|entry| entry.data.len()).sum()
     }
 
+    /// The data of the message's only entry, so that it can travel without being encoded.
+    pub fn sole_entry_mut(&mut self) -> Option<&mut Bytes> {
+        match self.0.entries.as_mut_slice() {
+            [entry] if entry.get_entry_type() == EntryType::EntryNormal => Some(&mut entry.data),
+            _ => None,
+        }
+    }
+
     /// How the message waits for a link. An append without entries must not overtake the others,
     /// or the follower would reject it. A heartbeat may, because it refers only to entries that the
     /// follower has acknowledged.

@@ -22,7 +22,7 @@ use coracle_disk::volume::{CopyStore, OpenedCopy};
 use coracle_engine::member_controller::PlacedVolume;
 use coracle_member_handle::clock::Clock;
 use coracle_raft::MemberId;
-use coracle_raft::link::Traffic;
+use coracle_raft::link::{Parts, Traffic};
 use coracle_runtime::budget::{Guard, Loan};
 use coracle_volume::copy::{
     Input, Limits, Message, Output, Saved, SessionId, StartError, SubmitError, VolumeCopy, WaitId,
@@ -197,7 +197,7 @@ impl RunningCopy {
     }
 
     /// Handles a message from another member.
-    pub(crate) fn receive(self: &Arc<Self>, from: MemberId, bytes: &[u8]) {
+    pub(crate) fn receive(self: &Arc<Self>, from: MemberId, bytes: &Bytes) {
         // An empty message says that the sender's copy has ended.
         let decoded = (!bytes.is_empty()).then(|| Message::decode(bytes));
         let mut state = self.state.lock();
@@ -365,7 +365,12 @@ impl RunningCopy {
         state.disk.drop_tasks();
         for member in state.members.values() {
             let links = &self.host.threads.links;
-            links.send(*member, self.name.uid.as_str(), Traffic::Bulk, Bytes::new());
+            links.send(
+                *member,
+                self.name.uid.as_str(),
+                Traffic::Bulk,
+                Parts::default(),
+            );
         }
         self.rearm.notify_one();
         self.notify_host();
@@ -406,7 +411,7 @@ impl RunningCopy {
         match output {
             Output::Persist(id, batch) => state.disk.queue_batch(id, batch),
             Output::Task(task) => state.disk.queue_task(task),
-            Output::Send { node, message } => self.send(state, node, &message),
+            Output::Send { node, message } => self.send(state, node, message),
             Output::Report(report) => {
                 state.report = report;
                 self.notify_host();
@@ -436,7 +441,7 @@ impl RunningCopy {
         }
     }
 
-    fn send(self: &Arc<Self>, state: &mut State, node: String, message: &Message) {
+    fn send(self: &Arc<Self>, state: &mut State, node: String, message: Message) {
         let links = &self.host.threads.links;
         let Some(member) = state.members.get(&node).filter(|id| links.is_up(**id)) else {
             return;

@@ -81,14 +81,14 @@ impl StoredEntry {
         parts.concat().into()
     }
 
-    /// Returns the pages together with their slices of the entry's data.
-    pub(super) fn logged_pages(&self, data: &Bytes) -> Vec<LoggedPage> {
+    /// Returns the pages together with their offsets in the entry's data.
+    pub(super) fn logged_pages(&self) -> Vec<LoggedPage> {
         let mut end = 0;
         let locate = |segment: &Segment| {
             end += segment.before.len() + PAGE_BYTES;
             LoggedPage {
                 page: segment.page,
-                bytes: data.slice(end - PAGE_BYTES..end),
+                offset: end - PAGE_BYTES,
             }
         };
         self.segments.iter().map(locate).collect()

@@ -9,7 +9,7 @@ use coracle_volume::PAGE_BYTES;
 use coracle_volume::copy::page_offsets;
 
 use super::entry::{StoredEntries, StoredEntry, is_normal};
-use super::pages::{CONTENTS, Integrity, LoggedPage, Page, Pages};
+use super::pages::{CONTENTS, Integrity, LoggedEntry, Page, Pages};
 use super::{StoreError, failed_earlier};
 use crate::wal::{self, CommitError};
 use crate::{DataDirectory, Error, ErrorKind, LogFile};
@@ -29,7 +29,7 @@ pub struct CopyLog {
     directory: DataDirectory,
     pages: Arc<Pages>,
     /// The pages that the durable log names, by the index of their entry.
-    named: BTreeMap<u64, Vec<LoggedPage>>,
+    named: BTreeMap<u64, Arc<LoggedEntry>>,
     has_failed: bool,
 }
 
@@ -170,8 +170,8 @@ impl CopyLog {
                 dropped.extend(std::mem::replace(&mut self.named, kept).into_values());
             }
         }
-        for pages in &dropped {
-            self.pages.release_logged(pages);
+        for entry in &dropped {
+            self.pages.release_logged(entry);
         }
         // An idle volume drops its last entries after it has freed its blocks.
         if !dropped.is_empty() && self.named.is_empty() {
@@ -180,10 +180,12 @@ impl CopyLog {
     }
 
     fn name_pages(&mut self, entry: &LogEntry, stored: &StoredEntry) {
-        let pages = stored.logged_pages(&entry.data);
+        let pages = stored.logged_pages();
         if !pages.is_empty() {
-            self.pages.offer_logged(&pages);
-            self.named.insert(entry.index, pages);
+            let data = entry.data.clone();
+            let logged = Arc::new(LoggedEntry { data, pages });
+            self.pages.offer_logged(Arc::clone(&logged));
+            self.named.insert(entry.index, logged);
         }
     }
 

@@ -60,18 +60,25 @@ pub(super) struct Pages {
     /// Each read takes a handle of its own, because a handle has one position.
     readers: Mutex<Vec<Box<dyn File>>>,
     writer: Mutex<Writer>,
-    /// The pages of the log's entries, by the address of their bytes in memory.
-    logged: Mutex<BTreeMap<usize, LoggedPage>>,
+    /// The log's entries that have pages, by the address of their data in memory.
+    logged: Mutex<BTreeMap<usize, Arc<LoggedEntry>>>,
     /// No other lock is taken while this one is held.
     space: Mutex<Space>,
 }
 
-/// A page of an entry of the log.
-#[derive(Clone, Debug)]
+/// An entry of the log, and its pages in their order.
+#[derive(Debug)]
+pub(super) struct LoggedEntry {
+    /// While it exists, no other bytes can have its addresses.
+    pub(super) data: Bytes,
+    pub(super) pages: Vec<LoggedPage>,
+}
+
+#[derive(Debug)]
 pub(super) struct LoggedPage {
     pub(super) page: Page,
-    /// A slice of the entry. While it exists, no other bytes can have its address.
-    pub(super) bytes: Bytes,
+    /// Where it begins in the entry's data.
+    pub(super) offset: usize,
 }
 
 #[derive(Debug, Default)]
@@ -191,28 +198,26 @@ impl Pages {
         }
     }
 
-    /// Lets blocks share these pages until [`Self::release_logged`].
-    pub(super) fn offer_logged(&self, pages: &[LoggedPage]) {
-        let by_address = pages
-            .iter()
-            .map(|page| (page.bytes.as_ptr().addr(), page.clone()));
-        self.logged.lock().extend(by_address);
+    /// Lets blocks share an entry's pages until [`Self::release_logged`].
+    pub(super) fn offer_logged(&self, entry: Arc<LoggedEntry>) {
+        self.logged.lock().insert(entry.data.as_ptr().addr(), entry);
     }
 
     /// Adds a user to the page that the log has written from this very memory, if there is one.
     /// That needs neither a checksum nor a comparison.
     pub(super) fn share_logged(&self, bytes: &[u8; PAGE_BYTES]) -> Option<Page> {
         let logged = self.logged.lock();
-        let found = logged.get(&bytes.as_ptr().addr())?;
-        Some(self.share(found.page))
+        let address = bytes.as_ptr().addr();
+        let (start, entry) = logged.range(..=address).next_back()?;
+        let found = entry
+            .pages
+            .binary_search_by_key(&(address - start), |page| page.offset);
+        Some(self.share(entry.pages[found.ok()?].page))
     }
 
-    pub(super) fn release_logged(&self, pages: &[LoggedPage]) {
-        let mut logged = self.logged.lock();
-        for page in pages {
-            logged.remove(&page.bytes.as_ptr().addr());
-        }
-        self.release(pages.iter().map(|logged| logged.page));
+    pub(super) fn release_logged(&self, entry: &LoggedEntry) {
+        self.logged.lock().remove(&entry.data.as_ptr().addr());
+        self.release(entry.pages.iter().map(|logged| logged.page));
     }
 
     /// If much of the file is free, returns the slot at which it would end without gaps.

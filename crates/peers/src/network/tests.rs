@@ -42,7 +42,10 @@ async fn member_at(id: u64, ca: &CertificateAuthority, told: Option<u16>) -> Tes
     tokio::spawn(async move {
         let acceptor = TlsAcceptor::from(Arc::clone(&served.credentials.server));
         while let Ok((stream, from)) = listener.accept().await {
-            if let Ok(stream) = acceptor.accept(Either::Left(stream)).await {
+            if let Ok(stream) = acceptor
+                .accept(crate::unbuffered(Either::Left(stream)))
+                .await
+            {
                 tokio::spawn(Arc::clone(&served).accept(stream, from));
             }
         }
@@ -295,12 +298,12 @@ async fn full_members_exchange_the_messages_of_volumes_while_both_want_a_link() 
     assert!(
         dialer
             .links
-            .send(dialer.other, "v", Traffic::Bulk, long.clone())
+            .send(dialer.other, "v", Traffic::Bulk, long.clone().into())
     );
     assert!(
         acceptor
             .links
-            .send(acceptor.other, "v", Traffic::Bulk, "reply".into())
+            .send(acceptor.other, "v", Traffic::Bulk, b"reply".to_vec().into())
     );
     assert!(acceptor.messages.recv().await.unwrap() == long);
     assert_eq!(dialer.messages.recv().await.unwrap(), "reply");
@@ -309,7 +312,7 @@ async fn full_members_exchange_the_messages_of_volumes_while_both_want_a_link() 
     assert!(
         !dialer
             .links
-            .send(dialer.other, "v", Traffic::Bulk, "lost".into())
+            .send(dialer.other, "v", Traffic::Bulk, b"lost".to_vec().into())
     );
 }
 

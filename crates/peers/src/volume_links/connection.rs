@@ -25,6 +25,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// link would move its pods.
 const BUSY_SILENCE_MAX: Duration = Duration::from_secs(20);
 const BUSY_POLL: Duration = Duration::from_millis(100);
+/// The size of the buffer that collects short frames. A full fragment is longer, and bypasses it.
+const BUFFER_BYTES: usize = 32 << 10;
 /// The frame that acknowledges a fragment. It is too short to be one.
 const ACKNOWLEDGMENT: &[u8] = &[0];
 
@@ -46,7 +48,7 @@ async fn send(
     writer: impl AsyncWrite + Unpin,
     unacknowledged: &AtomicUsize,
 ) -> io::Result<Infallible> {
-    let mut writer = BufWriter::with_capacity(64 << 10, writer);
+    let mut writer = BufWriter::with_capacity(BUFFER_BYTES, writer);
     loop {
         frame::write(&mut writer, &[]).await?;
         writer.flush().await?;

@@ -6,12 +6,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use coracle_base::Instant;
 
 use super::fragment::{Fragment, LaneId};
 use super::window::{FRAGMENT_BYTES_MAX, Window};
-use super::{Position, Traffic};
+use super::{Parts, Position, Traffic};
 
 /// The queued bytes of one lane from which its further messages are dropped.
 const LANE_BYTES_MAX: usize = 64 << 20;
@@ -44,7 +43,7 @@ struct Lane {
 #[derive(Debug)]
 struct Queued {
     traffic: Traffic,
-    bytes: Bytes,
+    bytes: Parts,
     /// How many of the bytes have left.
     sent: usize,
 }
@@ -52,7 +51,7 @@ struct Queued {
 impl Outbox {
     /// Queues a message. Returns `false` if there is no room for it, or if the name of its group
     /// has more than 255 bytes.
-    pub fn push(&mut self, group: &str, traffic: Traffic, message: Bytes) -> bool {
+    pub fn push(&mut self, group: &str, traffic: Traffic, message: Parts) -> bool {
         if group.len() > usize::from(u8::MAX) {
             return false;
         }
@@ -68,7 +67,7 @@ impl Outbox {
         if lane.has(traffic, &message) {
             return true;
         }
-        let limit = if message.len() > FRAGMENT_BYTES_MAX {
+        let limit = if message.length() > FRAGMENT_BYTES_MAX {
             OUTBOX_BYTES_MAX
         } else {
             2 * OUTBOX_BYTES_MAX
@@ -77,8 +76,8 @@ impl Outbox {
             lanes.retain(|lane| !lane.messages.is_empty());
             return false;
         }
-        lane.bytes += message.len();
-        self.bytes += message.len();
+        lane.bytes += message.length();
+        self.bytes += message.length();
         lane.messages.push_back(Queued {
             traffic,
             bytes: message,
@@ -101,8 +100,12 @@ impl Outbox {
         };
         let mut lane = lanes.pop_front()?;
         let message = lane.messages.front_mut()?;
-        let length = message.bytes.len();
-        let end = length.min(message.sent + self.window.fragment_bytes());
+        let length = message.bytes.length();
+        let mut end = length.min(message.sent + self.window.fragment_bytes());
+        // The head of a long message leaves alone, so that no data is copied to join it.
+        if end < length && message.sent < message.bytes.head.len() {
+            end = end.min(message.bytes.head.len());
+        }
         let bytes = message.bytes.slice(message.sent..end);
         message.sent = end;
         if end == length {
@@ -151,7 +154,7 @@ impl Lane {
         let mut dropped = 0;
         self.messages.retain(|queued| match queued.traffic {
             Traffic::Entries(old) if queued.sent == 0 && is_replaced(old) => {
-                dropped += queued.bytes.len();
+                dropped += queued.bytes.length();
                 false
             }
             _ => true,
@@ -162,7 +165,7 @@ impl Lane {
 
     /// Whether a message only repeats one that is still here. Senders cannot tell a slow link from
     /// a loss, and their retries would fill it: a leader repeats its probe at every heartbeat.
-    fn has(&self, traffic: Traffic, message: &Bytes) -> bool {
+    fn has(&self, traffic: Traffic, message: &Parts) -> bool {
         let mut latest = self.messages.iter().rev().take(COMPARED_MESSAGES);
         match traffic {
             Traffic::Urgent => false,

@@ -10,7 +10,11 @@ use super::*;
 
 const LONG: usize = 1 << 20;
 
-fn long(byte: u8) -> Bytes {
+fn short(text: &str) -> Parts {
+    text.as_bytes().to_vec().into()
+}
+
+fn long(byte: u8) -> Parts {
     vec![byte; LONG].into()
 }
 
@@ -44,9 +48,9 @@ fn deliver(outbox: &mut Outbox, left: Vec<Fragment>) -> Vec<Bytes> {
 fn groups_take_turns_and_each_keeps_its_order() {
     let mut outbox = Outbox::default();
     outbox.push("a", Traffic::Bulk, long(1));
-    outbox.push("a", Traffic::Bulk, "next".into());
-    outbox.push("b", Traffic::Bulk, "short".into());
-    assert!(deliver(&mut outbox, Vec::new()) == ["short".into(), long(1), "next".into()]);
+    outbox.push("a", Traffic::Bulk, short("next"));
+    outbox.push("b", Traffic::Bulk, short("short"));
+    assert!(deliver(&mut outbox, Vec::new()) == ["short".into(), long(1).concat(), "next".into()]);
 }
 
 #[test]
@@ -54,9 +58,9 @@ fn a_heartbeat_leaves_while_the_entries_of_its_group_wait_for_the_link() {
     let mut outbox = Outbox::default();
     outbox.push("a", entries(1, 0), long(1));
     let mut left = burst(&mut outbox, Instant::ZERO);
-    outbox.push("a", Traffic::Urgent, "heartbeat".into());
+    outbox.push("a", Traffic::Urgent, short("heartbeat"));
     left.push(outbox.pop(Instant::ZERO).unwrap());
-    assert!(deliver(&mut outbox, left) == ["heartbeat".into(), long(1)]);
+    assert!(deliver(&mut outbox, left) == ["heartbeat".into(), long(1).concat()]);
 }
 
 #[test]
@@ -87,18 +91,18 @@ fn a_message_that_is_repeated_before_it_has_left_is_sent_once() {
         outbox.push("a", traffic, long(1));
         let left = burst(&mut outbox, Instant::ZERO);
         assert!(outbox.push("a", traffic, long(1)));
-        assert!(deliver(&mut outbox, left) == [long(1)]);
+        assert!(deliver(&mut outbox, left) == [long(1).concat()]);
     }
 }
 
 #[test]
 fn a_leader_that_goes_back_or_has_a_new_term_replaces_its_queued_entries() {
     let mut outbox = Outbox::default();
-    outbox.push("a", entries(1, 0), "old term".into());
-    outbox.push("a", entries(2, 1), "2".into());
-    outbox.push("a", entries(2, 2), "3".into());
-    outbox.push("a", entries(2, 3), "4".into());
-    outbox.push("a", entries(2, 2), "3 again".into());
+    outbox.push("a", entries(1, 0), short("old term"));
+    outbox.push("a", entries(2, 1), short("2"));
+    outbox.push("a", entries(2, 2), short("3"));
+    outbox.push("a", entries(2, 3), short("4"));
+    outbox.push("a", entries(2, 2), short("3 again"));
     assert_eq!(deliver(&mut outbox, Vec::new()), ["2", "3 again"]);
 }
 
@@ -111,7 +115,7 @@ fn full_queues_drop_large_messages_and_still_take_heartbeats() {
         (0..1000).take_while(is_taken).count() * LONG
     });
     assert_eq!(taken, [OUTBOX_BYTES_MAX / 2, OUTBOX_BYTES_MAX / 2, 0]);
-    assert!(outbox.push("a", Traffic::Urgent, "heartbeat".into()));
+    assert!(outbox.push("a", Traffic::Urgent, short("heartbeat")));
 }
 
 #[test]
@@ -127,4 +131,16 @@ fn a_fragment_that_contradicts_its_message_or_exceeds_the_limit_is_an_error() {
     assert_eq!(assembler.add(&first), Ok(None));
     assert_eq!(assembler.add(&first), Err(InvalidFragment::Mismatched));
     Fragment::decode(&Bytes::from_static(&[0, 0, 0, 0, 0, 0, 9, b'a'])).unwrap_err();
+}
+
+#[test]
+fn the_parts_of_a_message_arrive_joined() {
+    for length in [0, 1, 4092, 4093, 100_000] {
+        let head = Bytes::from_static(b"head");
+        let data: Bytes = (0..length).map(|number: usize| number as u8).collect();
+        let joined = [&head[..], &data].concat();
+        let mut outbox = Outbox::default();
+        outbox.push("a", Traffic::Bulk, Parts { head, data });
+        assert!(deliver(&mut outbox, Vec::new()) == [joined]);
+    }
 }

@@ -16,6 +16,10 @@ const PERIOD: Duration = Duration::from_millis(400);
 const WINDOW_BYTES_MIN: usize = 16 << 10;
 /// A window has several fragments, so that the link stays busy while one is acknowledged.
 const FRAGMENTS_PER_WINDOW: usize = 4;
+/// A large window needs no more acknowledgments than this, and each costs both sides a wake-up.
+const ACKNOWLEDGMENTS_PER_WINDOW: usize = 16;
+/// The most bytes between two requests for one. The receiver pauses at each to send its messages.
+const UNREQUESTED_BYTES_MAX: usize = 1 << 20;
 /// The range of the sizes into which messages are split.
 pub(super) const FRAGMENT_BYTES_MIN: usize = WINDOW_BYTES_MIN / FRAGMENTS_PER_WINDOW;
 pub(super) const FRAGMENT_BYTES_MAX: usize = 60 << 10;
@@ -59,7 +63,8 @@ impl Window {
     /// acknowledgment, so that most small writes cost no additional packet.
     pub(super) fn send(&mut self, bytes: usize) -> bool {
         self.unrequested += bytes;
-        if self.unrequested < self.fragment_bytes() {
+        let interval = self.delivered / ACKNOWLEDGMENTS_PER_WINDOW;
+        if self.unrequested < interval.clamp(self.fragment_bytes(), UNREQUESTED_BYTES_MAX) {
             return false;
         }
         let covered = std::mem::take(&mut self.unrequested);

@@ -119,6 +119,9 @@ pub enum Input {
     Persisted(PersistId),
     /// Appends data to the log, if this member is the leader.
     Propose(ProposalId, Bytes),
+    /// Like `Propose`, for an entry that only the leader waits for. It needs fewer messages, and
+    /// followers may apply it a heartbeat later.
+    ProposeThriftily(ProposalId, Bytes),
     /// Changes the group's membership, if this member is the leader.
     ChangeMembership(ProposalId, MembershipChange),
     /// Transfers leadership. This has no effect unless this member is the leader and the target is

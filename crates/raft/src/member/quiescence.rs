@@ -106,6 +106,7 @@ impl Member {
         let last = raft.raft_log.last_index();
         raft.raft_log.applied == last
             && self.persisting.is_empty()
+            && self.thrift.next_wakeup().is_none()
             && raft.lead_transferee.is_none()
             && raft.pending_read_count() == 0
             && raft

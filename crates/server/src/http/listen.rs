@@ -14,11 +14,12 @@ use coracle_credentials::tls::{CertificateAuthority, ServerCertificate};
 use coracle_member_handle::{Error, ErrorKind};
 use coracle_network::discard_unread;
 use coracle_peers::credentials::{CONTROL, is_peer};
-use coracle_peers::{Network, Transport};
+use coracle_peers::{Network, Transport, unbuffered};
 use futures_util::FutureExt as _;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use socket2::{SockRef, TcpKeepalive};
+use tokio::io::BufReader;
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -128,12 +129,14 @@ async fn tls_handshake(
     endpoints: Endpoints,
     authority: &CertificateAuthority,
     stream: TcpStream,
-) -> std::io::Result<(TlsStream<Transport>, Option<Arc<Network>>)> {
+) -> std::io::Result<(TlsStream<BufReader<Transport>>, Option<Arc<Network>>)> {
     // Peers and clients share the port but trust different CAs, so read the ClientHello before
     // choosing a configuration.
-    let start =
-        LazyConfigAcceptor::new(rustls::server::Acceptor::default(), Transport::Left(stream))
-            .await?;
+    let start = LazyConfigAcceptor::new(
+        rustls::server::Acceptor::default(),
+        unbuffered(Transport::Left(stream)),
+    )
+    .await?;
     let api = endpoints
         .stand_in
         .map_or_else(|| endpoints.certificate.config(authority), Ok);

@@ -96,7 +96,10 @@ impl Links {
 
     /// Queues a message, and returns `false` if there is no room for it.
     pub fn send(&mut self, now: Instant, route: Route, traffic: Traffic, message: Bytes) -> bool {
-        let is_queued = self.connection(route).outbox.push("", traffic, message);
+        let is_queued = self
+            .connection(route)
+            .outbox
+            .push("", traffic, message.into());
         self.drain(now, route);
         is_queued
     }

@@ -3,42 +3,49 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coracle_raft::link::Traffic;
+use coracle_raft::link::{Parts, Traffic};
 use coracle_runtime::budget::Loan;
 
 /// A copy may queue another message while it has queued fewer bytes, even if the node has no spare
 /// memory. So every volume keeps replicating.
 const GUARANTEED_BYTES: u64 = 1 << 20;
 
-/// A message that is charged until its last fragment has left.
+/// The head of a message, which keeps all of it charged while it is in the outbox.
 struct Queued {
-    message: Vec<u8>,
+    head: Bytes,
+    charged: u64,
     loan: Arc<Loan>,
 }
 
 impl AsRef<[u8]> for Queued {
     fn as_ref(&self) -> &[u8] {
-        &self.message
+        &self.head
     }
 }
 
 impl Drop for Queued {
     fn drop(&mut self) {
-        self.loan.shrink(self.message.len() as u64);
+        self.loan.shrink(self.charged);
     }
 }
 
 /// Returns `None` if there is no memory for a message. Raft tolerates its loss.
-pub(super) fn charge(loan: &Arc<Loan>, traffic: Traffic, message: Vec<u8>) -> Option<Bytes> {
-    let bytes = message.len() as u64;
+pub(super) fn charge(loan: &Arc<Loan>, traffic: Traffic, message: Parts) -> Option<Parts> {
+    let charged = message.length() as u64;
     // Urgent messages are small, and losing them would start an election.
     if matches!(traffic, Traffic::Urgent) || loan.bytes() < GUARANTEED_BYTES {
-        loan.overdraw(bytes);
+        loan.overdraw(charged);
     } else {
-        loan.try_grow(bytes).ok()?;
+        loan.try_grow(charged).ok()?;
     }
     let loan = Arc::clone(loan);
-    Some(Bytes::from_owner(Queued { message, loan }))
+    let Parts { head, data } = message;
+    let head = Bytes::from_owner(Queued {
+        head,
+        charged,
+        loan,
+    });
+    Some(Parts { head, data })
 }
 
 #[cfg(test)]
@@ -52,7 +59,7 @@ mod tests {
         let spare = SpareMemory::default();
         spare.set_limit(0);
         let loan = Arc::new(spare.loan(&Owner::claim("shop", "data")));
-        let queue = |traffic| charge(&loan, traffic, vec![0; 2 << 20]);
+        let queue = |traffic| charge(&loan, traffic, vec![0; 2 << 20].into());
         let first = queue(Traffic::Bulk).unwrap();
         assert!(queue(Traffic::Bulk).is_none() && queue(Traffic::Urgent).is_some());
         drop(first);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use coracle_base::wire::{self, WireError};
 use coracle_raft::SnapshotMark;
-use coracle_raft::link::Traffic;
+use coracle_raft::link::{Parts, Traffic};
 use serde::{Deserialize, Serialize};
 
 use crate::Block;
@@ -90,13 +90,31 @@ impl Message {
         }
     }
 
-    /// Encodes the message with a format version.
-    pub fn encode(&self) -> Vec<u8> {
-        wire::encode(&(FORMAT, self))
+    /// Encodes the message with a format version. Its data comes last, and is not copied.
+    pub fn encode(mut self) -> Parts {
+        let data = self.data_mut().map(std::mem::take).unwrap_or_default();
+        let head = wire::encode(&(FORMAT, self)).into();
+        Parts { head, data }
     }
 
-    /// Decodes the output of [`Self::encode`]. The bytes may be hostile.
-    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        wire::decode(wire::strip_version(FORMAT, bytes)?)
+    /// Decodes the joined output of [`Self::encode`], and shares its data. It may be hostile.
+    pub fn decode(bytes: &Bytes) -> Result<Self, WireError> {
+        let mut rest = wire::strip_version(FORMAT, bytes)?;
+        let mut message: Self = wire::take(&mut rest)?;
+        match message.data_mut() {
+            Some(data) if data.is_empty() => *data = bytes.slice_ref(rest),
+            None if rest.is_empty() => {}
+            _ => return Err("it has data in the wrong place".into()),
+        }
+        Ok(message)
+    }
+
+    /// The field that makes up most of a large message. A full batch is always alone in its append.
+    fn data_mut(&mut self) -> Option<&mut Bytes> {
+        match &mut self.body {
+            Body::Raft(message) => message.sole_entry_mut(),
+            Body::Chunk { bytes, .. } | Body::Block(bytes) => Some(bytes),
+            _ => None,
+        }
     }
 }

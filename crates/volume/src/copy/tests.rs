@@ -1,6 +1,7 @@
 //! Tests of three copies whose disks and links take no time. The faults are in `coracle-swarm`.
 
 mod outages;
+mod thrift;
 
 use std::collections::BTreeSet;
 
@@ -19,6 +20,8 @@ struct Disk {
     log: Restored,
     /// Whether writes to the log never finish.
     is_stuck: bool,
+    /// Whether they finish without being reported.
+    is_unconfirmed: bool,
     blocks: BTreeMap<Block, Bytes>,
     /// The number of blocks and batches that were written.
     block_writes: usize,
@@ -163,7 +166,9 @@ impl Group {
                     Output::Persist(id, batch) => {
                         self.disks[node].log.write(batch);
                         self.disks[node].log_writes += 1;
-                        inputs.push_back((node, Input::Persisted(id)));
+                        if !self.disks[node].is_unconfirmed {
+                            inputs.push_back((node, Input::Persisted(id)));
+                        }
                     }
                     Output::Task(task) => {
                         inputs.push_back((node, Input::Finished(task.run(&mut self.disks[node]))));
@@ -384,6 +389,7 @@ fn without_a_majority_writes_block_and_then_fail_but_may_commit_later() {
     );
     group.isolate(None);
     assert_eq!(group.call(0, session, Input::Sync), Ok(()));
+    group.advance(1);
     assert_eq!(group.version(2), 1 + accepted as u64);
 }
 
@@ -507,10 +513,10 @@ fn corrupted_messages_cause_no_panic() {
     let mut rng = Rng::seeded(1);
     for (from, to, message) in std::mem::take(&mut group.sent) {
         for _ in 0..4 {
-            let mut bytes = message.encode();
+            let mut bytes = message.clone().encode().concat().to_vec();
             let position = rng.below(bytes.len() as u64) as usize;
             bytes[position] = rng.next_u64() as u8;
-            if let Ok(message) = Message::decode(&bytes) {
+            if let Ok(message) = Message::decode(&bytes.into()) {
                 let node = from.to_string();
                 group.copies[to].step(group.now, Input::Message { node, message });
             }
@@ -553,5 +559,5 @@ fn other_bytes_need_a_new_format_version() {
             is_complete: true,
         },
     };
-    assert_eq!(message.encode(), [1, 2, 3, 4, 9, 5, 6, 1]);
+    assert_eq!(*message.encode().concat(), [1, 2, 3, 4, 9, 5, 6, 1]);
 }

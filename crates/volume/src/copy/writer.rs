@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bytes::Bytes;
 use coracle_base::{Instant, Now};
 use coracle_raft::{self as raft, MemberKind, ProposalId};
 
@@ -54,11 +55,28 @@ struct Session {
 struct Batch {
     changes: Vec<Change>,
     bytes: usize,
+    /// The encoded batch, if its last change shares that memory.
+    entry: Option<Bytes>,
     /// The proposal that may still commit this batch.
     proposal: Option<ProposalId>,
 }
 
 impl Session {
+    /// Encodes the open batch with a last change, if that is a write, and moves its data into the
+    /// result. The working tree and the log would otherwise each keep it until a checkpoint.
+    fn encode_ending_with(&self, last: &mut Change) -> Option<Bytes> {
+        let changes = [&self.open.changes, std::slice::from_ref(last)].concat();
+        let Operation::Write { bytes, .. } = &mut last.operation else {
+            return None;
+        };
+        let session = self.id.0;
+        let sequence = self.next_sequence();
+        let entry = Command::Batch { session, sequence }.encode(&changes);
+        // The data is the last field of a change.
+        *bytes = entry.slice(entry.len() - bytes.len()..);
+        Some(entry)
+    }
+
     fn seal(&mut self) {
         if !self.open.changes.is_empty() {
             self.sealed.push_back(std::mem::take(&mut self.open));
@@ -168,7 +186,12 @@ impl VolumeCopy {
             return Err(SubmitError::Busy);
         }
         let session = self.writer.session.as_mut().ok_or(FileError::Fenced)?;
-        let change = session.working.prepare(operation, now.wall, capacity)?;
+        let mut change = session.working.prepare(operation, now.wall, capacity)?;
+        let entry = if change.size() >= self.limits.batch_bytes {
+            session.encode_ending_with(&mut change)
+        } else {
+            None
+        };
         session.working.apply(&change)?;
         if session.open.changes.is_empty() {
             session.opened_at = now.mono;
@@ -177,6 +200,7 @@ impl VolumeCopy {
         session.open.bytes += change.size();
         session.open.changes.push(change);
         if session.open.bytes >= self.limits.batch_bytes {
+            session.open.entry = entry;
             session.seal();
         }
         Ok(&session.working)
@@ -267,8 +291,9 @@ impl VolumeCopy {
                     self.last_proposal.0 += 1;
                     batch.proposal = Some(self.last_proposal);
                     let session = session.id.0;
-                    let data = Command::Batch { session, sequence }.encode(&batch.changes);
-                    proposals.push(raft::Input::Propose(self.last_proposal, data));
+                    let encode = || Command::Batch { session, sequence }.encode(&batch.changes);
+                    let data = batch.entry.take().unwrap_or_else(encode);
+                    proposals.push(raft::Input::ProposeThriftily(self.last_proposal, data));
                 }
             }
         }

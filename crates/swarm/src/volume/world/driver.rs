@@ -183,7 +183,7 @@ impl World {
         let current = running.number;
         match event {
             NodeEvent::Message { from, bytes } => {
-                let message = Message::decode(&bytes).expect("a message can be decoded");
+                let message = Message::decode(&bytes.into()).expect("a message can be decoded");
                 let sender = NODES[from].to_owned();
                 self.step(
                     node,

@@ -46,7 +46,7 @@ pub(super) struct Backlog {
 
 /// Encodes a message after its length, and pads its data to the size that it has with real limits.
 fn padded(message: &Message) -> Bytes {
-    let encoded = message.encode();
+    let encoded = message.clone().encode().concat();
     let padding = match message.traffic() {
         Traffic::Urgent => 0,
         _ => encoded.len().saturating_sub(HEADER_BYTES) * SCALE,
@@ -87,7 +87,7 @@ impl World {
 
     pub(super) fn send(&mut self, from: usize, to: usize, message: &Message) {
         let Some(links) = &mut self.network.links else {
-            return self.deliver(from, to, &message.encode());
+            return self.deliver(from, to, &message.clone().encode().concat());
         };
         let route = Route { from, to };
         if self.plan.mutation == Some(Mutation::QueuedHeartbeats) {
@@ -117,7 +117,7 @@ impl World {
         if let Some(mut padded) = message {
             let link_time = speed.time_for(padded.len());
             let length = padded.get_u32() as usize;
-            let encoded = &padded[..length];
+            let encoded = &padded.slice(..length);
             self.count_backlog(to, encoded, link_time);
             self.deliver(from, to, encoded);
         }
@@ -125,7 +125,7 @@ impl World {
 
     /// An append counts only if its receiver has advanced since the last one, so a copy that is
     /// stuck gains no time from retries.
-    fn count_backlog(&mut self, to: usize, encoded: &[u8], link_time: Duration) {
+    fn count_backlog(&mut self, to: usize, encoded: &Bytes, link_time: Duration) {
         let backlog = &mut self.network.backlog;
         let message = Message::decode(encoded).expect("a message can be decoded");
         if matches!(message.traffic(), Traffic::Entries(_))

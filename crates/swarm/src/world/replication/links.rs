@@ -26,7 +26,7 @@ impl World {
         if !self.is_linked(sender, receiver) {
             return self.note_loss(&volume, from, to);
         }
-        let bytes = message.encode();
+        let bytes = message.clone().encode().concat();
         let delays = self.network.send(sender, receiver);
         if delays.is_empty() {
             self.note_loss(&volume, from, to);
