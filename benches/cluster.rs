@@ -7,7 +7,8 @@
 //! containers-many, containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-ingress,
 //! wasm-files, wasm-density, wasm-cpu, wasm-hostile, wasm-shares, wasm-from-zero), volumes (or
 //! volumes-idle, volumes-files, volumes-costs, volumes-commits), plugins (or plugins-new,
-//! plugins-reused, plugins-echo, plugins-deploy, plugins-restart); all of them without an argument.
+//! plugins-reused, plugins-echo, plugins-deploy, plugins-restart), mounts (or mounts-handover,
+//! mounts-untar, mounts-pgbench); all of them without an argument.
 //!
 //! The part languages (or one example, as in languages-python) measures a given binary,
 //! and runs only when it is named. The parts compare, compare-guests and dev measure two given
@@ -22,8 +23,8 @@ use coracle_benches::compare::envtest;
 use coracle_benches::network::tunnel;
 use coracle_benches::{
     Report, access, calls, client, compare, containers, cpu, definitions, deletions, deployment,
-    dev, jobs, languages, lists, members, network, plugins, scale, scheduling, start, volumes,
-    wasm, writes,
+    dev, jobs, languages, lists, members, mounts, network, plugins, scale, scheduling, start,
+    volumes, wasm, writes,
 };
 
 /// The same allocator as the `coracle` binary.
@@ -126,6 +127,8 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
             )
             .await?;
         }
+        let of_mounts = |part: &str| wanted("mounts") || wanted(part);
+        mounts::measure(&mut report, of_mounts, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
         let of_languages =
             |example: &str| wanted("languages") || wanted(&format!("languages-{example}"));
         if !parts.is_empty() {

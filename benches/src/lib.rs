@@ -17,6 +17,7 @@ pub mod jobs;
 pub mod languages;
 pub mod lists;
 pub mod members;
+pub mod mounts;
 pub mod network;
 pub mod plugins;
 pub mod scale;

@@ -33,7 +33,7 @@ pub const PARTS: [&str; 4] = [
 const FILES_IMAGE: &str = "example.com/files:1";
 const WRITES_IMAGE: &str = "example.com/writes:1";
 const SQLITE_IMAGE: &str = "example.com/sqlite:1";
-const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
+pub(crate) const CLAIMS: &str = "/api/v1/namespaces/default/persistentvolumeclaims";
 const FILE_MIB: u32 = 1024;
 const IDLE_VOLUMES: usize = 100;
 /// Idle threads exit after ten seconds, and the allocator then releases their memory.
@@ -80,7 +80,7 @@ pub async fn measure(
     Ok(())
 }
 
-fn claim(name: &str, class: &str) -> Value {
+pub(crate) fn claim(name: &str, class: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
         "spec": {
@@ -170,7 +170,12 @@ async fn run_pod(
             "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": claim}}],
         },
     });
-    api.json("POST", PODS, &pod).await?;
+    run_to_end(api, name, &pod).await
+}
+
+/// Creates a pod, waits until it has succeeded, and returns its log.
+pub(crate) async fn run_to_end(api: &Api, name: &str, pod: &Value) -> anyhow::Result<Bytes> {
+    api.json("POST", PODS, pod).await?;
     let mut watch = api.watch(PODS, Some(name)).await?;
     let has_failed = loop {
         match watch.next().await?["status"]["phase"].as_str() {

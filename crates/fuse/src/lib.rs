@@ -12,6 +12,7 @@
 
 #![cfg(target_os = "linux")]
 
+mod missing;
 mod mount;
 mod mount_point;
 mod pins;

@@ -12,8 +12,8 @@ use crate::mount_point::{MountPoint, random_name};
 use crate::pins::{PinError, Pinned};
 use crate::server::{Server, Shared};
 
-/// The number of threads that serve a mount's requests. Syncs wait on one more.
-const THREADS: usize = 4;
+/// The number of threads that serve a mount's requests. At most one of them waits for a sync.
+const THREADS: usize = 5;
 const LISTINGS: Resource = Resource::bytes("FUSE directory listings");
 /// The memory for the open directories of all mounts. A namespace's share holds a million entries.
 const LISTED_BYTES_MAX: u64 = 96 << 20;
@@ -40,7 +40,7 @@ impl Mount {
         let path = point.path.join(&name);
         let shared = Arc::new(Shared::new(files));
         let listings = budgets.of(LISTINGS, LISTED_BYTES_MAX);
-        let server = Server::start(Arc::clone(&shared), name.into(), listings, owner)?;
+        let server = Server::new(Arc::clone(&shared), name.into(), listings, owner);
         let session = Session::new(server, &point.path, &config())?.spawn()?;
         Ok(Self {
             shared,
@@ -61,13 +61,15 @@ impl Mount {
     }
 
     /// Makes sure that a relative path stays inside the volume, for as long as the result is kept.
-    /// Missing directories are created.
+    /// Missing directories are created, which can take a second.
     ///
     /// # Errors
     ///
     /// Fails if any part of the path is a symbolic link.
     pub fn pin(&self, path: &Path) -> Result<Pinned, PinError> {
-        Pinned::new(&self.shared, path)
+        let pinned = Pinned::new(&self.shared, path)?;
+        self.shared.missing.wait_until_visible();
+        Ok(pinned)
     }
 }
 

@@ -87,7 +87,9 @@ impl Pinned {
                 ..current.permissions
             };
             current = match files.lookup(name) {
-                Err(FileError::NotFound) => files.create(name, NewInode::Directory, permissions),
+                Err(FileError::NotFound) => files
+                    .create(name, NewInode::Directory, permissions)
+                    .inspect(|_| shared.missing.note_creation()),
                 found => found,
             }?;
             if current.kind == FileKind::Symlink {

@@ -1,15 +1,15 @@
 //! The state of one mount, and the conversions between the kernel's types and the volume's.
 
 mod requests;
+mod syncs;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, mpsc};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use std::{io, thread};
 
 use bytes::Bytes;
 use coracle_base::Timestamp;
@@ -21,6 +21,8 @@ use coracle_volume::{
 use fuser::{Errno, FileAttr, FileHandle, FileType, INodeNo, Owner, ReplyEmpty, TimeOrNow};
 use parking_lot::Mutex;
 
+use self::syncs::Syncs;
+use crate::missing::MissingNames;
 use crate::pins::Pins;
 
 /// A volume. The alias fixes the lifetime, so that its methods can be passed as functions.
@@ -37,6 +39,7 @@ pub(crate) struct Shared {
     files: Arc<dyn FileSystem>,
     is_disconnected: AtomicBool,
     pub(crate) pins: Pins,
+    pub(crate) missing: MissingNames,
 }
 
 impl Shared {
@@ -45,6 +48,7 @@ impl Shared {
             files,
             is_disconnected: AtomicBool::new(false),
             pins: Pins::default(),
+            missing: MissingNames::default(),
         }
     }
 
@@ -76,8 +80,7 @@ pub(crate) struct Server {
     /// opening one large directory many times.
     listing_memory: Budget,
     owner: budget::Owner,
-    /// The queue of the sync thread. A program waits for its reply, so this stays short.
-    syncs: mpsc::Sender<ReplyEmpty>,
+    syncs: Syncs,
 }
 
 /// The entries of an open directory. The offset of `readdir` is an index into them, so changes to
@@ -88,19 +91,13 @@ struct Listing {
 }
 
 impl Server {
-    /// Creates the server and starts its sync thread, which ends with it.
-    pub(crate) fn start(
+    pub(crate) fn new(
         shared: Arc<Shared>,
         root_name: OsString,
         listing_memory: Budget,
         owner: budget::Owner,
-    ) -> io::Result<Self> {
-        let (syncs, queue) = mpsc::channel();
-        let own = Arc::clone(&shared);
-        thread::Builder::new()
-            .name("coracle-fuse-sync".to_owned())
-            .spawn(move || serve_syncs(&own, &queue))?;
-        Ok(Self {
+    ) -> Self {
+        Self {
             shared,
             root_name,
             lookups: Mutex::default(),
@@ -108,8 +105,8 @@ impl Server {
             listings: Mutex::default(),
             listing_memory,
             owner,
-            syncs,
-        })
+            syncs: Syncs::default(),
+        }
     }
 
     fn files(&self) -> Result<&Files, Errno> {
@@ -214,12 +211,6 @@ impl Server {
         self.listings.lock().insert(handle.0, listing);
         Ok(entries)
     }
-
-    fn queue_sync(&self, reply: ReplyEmpty) {
-        if let Err(mpsc::SendError(reply)) = self.syncs.send(reply) {
-            reply.error(Errno::EIO);
-        }
-    }
 }
 
 impl Drop for Server {
@@ -228,18 +219,6 @@ impl Drop for Server {
         // The kernel does not forget its inodes when it unmounts, and the session may go on.
         for inode in self.lookups.get_mut().keys() {
             self.shared.files.release(*inode);
-        }
-    }
-}
-
-/// Answers syncs, so that no number of them can occupy the threads that serve reads. One sync of
-/// the volume covers all that were waiting when it began.
-fn serve_syncs(shared: &Shared, queue: &mpsc::Receiver<ReplyEmpty>) {
-    for first in queue {
-        let waiting: Vec<ReplyEmpty> = std::iter::once(first).chain(queue.try_iter()).collect();
-        let synced = shared.files().and_then(FileSystem::sync);
-        for reply in waiting {
-            reply_empty(reply, synced.map_err(errno));
         }
     }
 }

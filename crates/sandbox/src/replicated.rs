@@ -7,11 +7,12 @@
 
 mod contents;
 mod locks;
+mod names;
 mod skeleton;
+mod staging;
 
 use std::any::Any;
 use std::io;
-use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 
 use coracle_volume::{FileError, FileSystem, OpenError, Volumes};
@@ -19,6 +20,7 @@ use parking_lot::Mutex;
 
 pub(crate) use self::contents::VolumeFile;
 pub use self::locks::LockHolder;
+pub use self::names::ListedName;
 pub use self::skeleton::{PendingOpen, Skeleton};
 
 /// The sessions that this process has mounted. It is global because the runtimes do not know each
@@ -28,7 +30,7 @@ static SESSIONS: Mutex<Vec<Arc<Session>>> = Mutex::new(Vec::new());
 #[derive(Debug)]
 struct Session {
     files: Weak<dyn FileSystem>,
-    /// Locked while a frontend is created, which may take long for a large volume.
+    /// Locked while a frontend is created.
     frontend: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
 }
 
@@ -46,8 +48,6 @@ pub enum MountError {
          this pod starts when the other pods that mount the claim are deleted"
     )]
     OtherRuntime,
-    #[error("this system cannot represent the volume's file {}: {cause}", .path.display())]
-    Entry { path: PathBuf, cause: io::Error },
     #[error("mount the replicated volume: {0}")]
     Io(#[from] io::Error),
 }

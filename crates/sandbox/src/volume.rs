@@ -649,11 +649,11 @@ fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Loca
         }
         Err(error) => return Err(error),
     };
-    // Resolve the name only to check that it is not a protected path.
+    // Resolve the name to check that it is not a protected path, and so that a skeleton has it.
     mounts.resolve(
         point.dir.try_clone()?,
         point.read_only,
-        None,
+        point.meter.as_ref(),
         name.as_ref(),
         Access::NoFollow,
     )?;

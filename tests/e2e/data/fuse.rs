@@ -23,6 +23,9 @@ tests! {
     pipes_and_sockets_carry_data_and_keep_their_type_over_a_failover: [Fuse, Python("socket")],
     a_program_sees_a_full_volume_and_a_failed_sync: [Fuse],
     a_pinned_sub_path_cannot_be_replaced_with_a_link: [Fuse],
+    a_sub_path_appears_although_a_program_has_just_missed_or_removed_it: [Fuse],
+    a_sync_keeps_the_earlier_writes_to_a_file_that_is_still_open: [Fuse, Python("os")],
+    a_fenced_mount_stops_opening_the_files_that_the_kernel_has_cached: [Fuse],
     the_mount_point_shows_nothing_and_is_gone_with_the_mount: [Fuse],
 }
 
@@ -130,6 +133,39 @@ fn a_pinned_sub_path_cannot_be_replaced_with_a_link() {
     drop(pinned);
     shell(&mount, "rmdir a/b; ln -s / a/b").ok();
     assert_eq!(mount.pin(Path::new("a/b")).unwrap_err(), PinError::Symlink);
+}
+
+fn a_sub_path_appears_although_a_program_has_just_missed_or_removed_it() {
+    for script in ["test ! -e a", "mkdir a; rmdir a", "mkdir a; mv a b"] {
+        let mount = mount(&empty(1 << 20));
+        shell(&mount, script).ok();
+        let _pinned = mount.pin(Path::new("a")).unwrap();
+        shell(&mount, "test -d a").ok();
+    }
+}
+
+fn a_sync_keeps_the_earlier_writes_to_a_file_that_is_still_open() {
+    let volume = empty(1 << 20);
+    let script = "python3 -c \"from os import *; \
+        write(open('file', O_WRONLY | O_CREAT), b'kept'); fsync(open('.', O_RDONLY))\"";
+    shell(&mount(&volume), script).ok();
+    let new = mount(&Arc::new(volume.fail_over()));
+    assert_eq!(shell(&new, "cat file").ok(), "kept");
+}
+
+fn a_fenced_mount_stops_opening_the_files_that_the_kernel_has_cached() {
+    let volume = empty(1 << 20);
+    let old = mount(&volume);
+    shell(&old, "echo cached >file; cat file").ok();
+    let _new = volume.fail_over();
+    eventually("the file cannot be read", || {
+        let ran = shell(&old, "cat file");
+        if ran.code == Some(0) {
+            Err(ran)
+        } else {
+            Ok(())
+        }
+    });
 }
 
 fn the_mount_point_shows_nothing_and_is_gone_with_the_mount() {

@@ -26,27 +26,37 @@ use super::{
     BLOCK_BYTES, MOUNT_POINT, Server, errno, file_attr, file_type, inode_of, mount_point_attr,
     name_in, number_of, permission_bits, reply_empty, timestamp,
 };
+use crate::missing::MISSING_TIME;
 
-/// How long the kernel caches names and attributes. It makes nearly all changes itself, but the node
-/// applies an `fsGroup` directly.
-const CACHE_TIME: Duration = Duration::from_secs(1);
+/// How long the kernel caches a name. Only the kernel removes or moves names.
+const NAME_TIME: Duration = Duration::from_hours(24);
+/// How long it caches attributes. It needs them to open a file, so this is how soon a program that
+/// only reads notices that the volume is fenced, or that the node has applied an `fsGroup`.
+const ATTRIBUTE_TIME: Duration = Duration::from_secs(1);
 /// Inode numbers are never reused.
 const GENERATION: Generation = Generation(0);
-/// The data of a file changes only through the kernel, so its cached pages stay valid.
-const OPEN_FILE: FopenFlags = FopenFlags::FOPEN_KEEP_CACHE;
 /// The length of the longest name, which `statfs` reports.
 const NAME_BYTES: u32 = 255;
 
 fn reply_entry(reply: ReplyEntry, result: Result<FileAttr, Errno>) {
     match result {
-        Ok(attr) => reply.entry(&CACHE_TIME, &attr, GENERATION),
+        Ok(attr) => reply.entry_with_ttls(&ATTRIBUTE_TIME, &NAME_TIME, &attr, GENERATION),
         Err(error) => reply.error(error),
     }
 }
 
+/// Unlike `ENOENT`, an entry with the inode number 0 is cached.
+fn reply_missing(reply: ReplyEntry) {
+    let nothing = FileAttr {
+        ino: INodeNo(0),
+        ..mount_point_attr()
+    };
+    reply.entry(&MISSING_TIME, &nothing, GENERATION);
+}
+
 fn reply_attr(reply: ReplyAttr, result: Result<FileAttr, Errno>) {
     match result {
-        Ok(attr) => reply.attr(&CACHE_TIME, &attr),
+        Ok(attr) => reply.attr(&ATTRIBUTE_TIME, &attr),
         Err(error) => reply.error(error),
     }
 }
@@ -69,6 +79,7 @@ impl Filesystem for Server {
 
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let found = if parent != MOUNT_POINT {
+            self.shared.missing.note_lookup();
             self.entry(parent, name, FileSystem::lookup)
         } else if name == self.root_name {
             let root = number_of(InodeId::ROOT);
@@ -77,7 +88,10 @@ impl Filesystem for Server {
         } else {
             Err(Errno::ENOENT)
         };
-        reply_entry(reply, found);
+        match found {
+            Err(error) if error == Errno::ENOENT => reply_missing(reply),
+            found => reply_entry(reply, found),
+        }
     }
 
     fn forget(&self, _: &Request, number: INodeNo, lookups: u64) {
@@ -180,22 +194,20 @@ impl Filesystem for Server {
         reply_entry(reply, created);
     }
 
+    /// After this reply, the kernel uses `mknod`, which leaves no handle to release.
     fn create(
         &self,
         _: &Request,
-        parent: INodeNo,
-        name: &OsStr,
-        mode: u32,
+        _parent: INodeNo,
+        _name: &OsStr,
+        _mode: u32,
         _umask: u32,
         _flags: i32,
         _kill_suid_gid: bool,
-        owner: Owner,
+        _: Owner,
         reply: ReplyCreate,
     ) {
-        match self.create_inode(parent, name, NewInode::File, mode, owner) {
-            Ok(attr) => reply.created(&CACHE_TIME, &attr, GENERATION, FileHandle(0), OPEN_FILE),
-            Err(error) => reply.error(error),
-        }
+        reply.error(Errno::ENOSYS);
     }
 
     fn link(&self, _: &Request, number: INodeNo, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
@@ -242,8 +254,10 @@ impl Filesystem for Server {
         reply_empty(reply, rename());
     }
 
+    /// After this reply, the kernel opens and closes files by itself, and keeps their cached pages.
+    /// Those stay valid, because the data of a file changes only through the kernel.
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
-        reply.opened(FileHandle(0), OPEN_FILE);
+        reply.error(Errno::ENOSYS);
     }
 
     fn read(
@@ -290,7 +304,7 @@ impl Filesystem for Server {
     }
 
     fn fsync(&self, _: &Request, _: INodeNo, _: FileHandle, _data_only: bool, reply: ReplyEmpty) {
-        self.queue_sync(reply);
+        self.syncs.answer(&self.shared, reply);
     }
 
     fn fsyncdir(
@@ -301,11 +315,11 @@ impl Filesystem for Server {
         _data_only: bool,
         reply: ReplyEmpty,
     ) {
-        self.queue_sync(reply);
+        self.syncs.answer(&self.shared, reply);
     }
 
     fn syncfs(&self, _: &Request, _: INodeNo, reply: ReplyEmpty) {
-        self.queue_sync(reply);
+        self.syncs.answer(&self.shared, reply);
     }
 
     fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {

@@ -18,8 +18,9 @@ pub(crate) mod wasi1;
 use std::io;
 use std::sync::Arc;
 
-use coracle_sandbox::replicated::PendingOpen;
+use coracle_sandbox::replicated::{ListedName, PendingOpen};
 use coracle_sandbox::usage::{Meter, Position};
+use coracle_volume::FileKind;
 use wasmtime::component::{FutureReader, Linker, Resource, ResourceTable, StreamReader};
 use wasmtime_wasi::filesystem::{
     Descriptor, Dir, File, OpenMode, WasiFilesystem, WasiFilesystemView as _,
@@ -134,6 +135,33 @@ macro_rules! error_code {
 }
 error_code!(wasi2_code, p2::bindings::filesystem::types::ErrorCode);
 error_code!(wasi3_code, p3::bindings::filesystem::types::ErrorCode);
+
+/// Defines a function that converts a replicated volume's directory entry for one WASI version.
+macro_rules! directory_entry {
+    ($name:ident, $version:ident) => {
+        fn $name(
+            listed: ListedName,
+        ) -> Result<
+            $version::bindings::filesystem::types::DirectoryEntry,
+            $version::bindings::filesystem::types::ErrorCode,
+        > {
+            use $version::bindings::filesystem::types::{
+                DescriptorType, DirectoryEntry, ErrorCode,
+            };
+
+            let type_ = match listed.kind {
+                FileKind::Directory => DescriptorType::Directory,
+                FileKind::Symlink => DescriptorType::SymbolicLink,
+                FileKind::File | FileKind::Pipe | FileKind::Socket => DescriptorType::RegularFile,
+            };
+            let name = listed.name.into_string();
+            let name = name.map_err(|_| ErrorCode::IllegalByteSequence)?;
+            Ok(DirectoryEntry { type_, name })
+        }
+    };
+}
+directory_entry!(wasi2_entry, p2);
+directory_entry!(wasi3_entry, p3);
 
 /// Links `wasi:filesystem/types` of WASI 0.2.
 pub(crate) fn add_wasi2_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
@@ -326,11 +354,16 @@ pub(crate) fn add_wasi3_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Resul
     types.define(
         "[method]descriptor.read-directory",
         |mut store, (dir,): (Handle,)| {
-            let (entries, result) = match store.data_mut().ctx().table.get(&dir)? {
-                Descriptor::Dir(dir) => entries(&dir.dir)
-                    .map_or_else(|error| (Vec::new(), Err(error)), |all| (all, Ok(()))),
-                Descriptor::File(_) => (Vec::new(), Err(ErrorCode::NotDirectory)),
+            let guest = store.data_mut();
+            let (metered, descriptor) = metered(guest, &dir)?;
+            let listed = match (metered.list_replicated(descriptor), descriptor) {
+                (Some(Ok(names)), _) => names.into_iter().map(wasi3_entry).collect(),
+                (Some(Err(error)), _) => Err(wasi3_code(&guest.network.platform, &error)),
+                (None, Descriptor::Dir(dir)) => entries(&dir.dir),
+                (None, Descriptor::File(_)) => Err(ErrorCode::NotDirectory),
             };
+            let (entries, result) =
+                listed.map_or_else(|error| (Vec::new(), Err(error)), |all| (all, Ok(())));
             let result = FutureReader::new(&mut store, async { wasmtime::error::Ok(result) })?;
             Ok(((StreamReader::new(&mut store, entries)?, result),))
         },
@@ -489,7 +522,7 @@ impl Call {
         access: Access,
     ) -> wasmtime::Result<(Handle, String)> {
         let path = path_at(guest, &dir, path)?;
-        if guest.wasi_env.mounts.is_plain() {
+        if guest.wasi_env.mounts.is_plain(path.meter.as_ref()) {
             self.meter = path.meter;
             return Ok((dir, path.path));
         }

@@ -85,7 +85,6 @@ fn add_forwarded_wasi1(linker: &mut wasmtime::Linker<Guest>) -> wasmtime::Result
     }
     forward_async! {
         fd_advise(fd: i32, offset: i64, len: i64, advice: i32);
-        fd_readdir(fd: i32, buffer: i32, len: i32, cookie: i64, out: i32);
         fd_seek(fd: i32, offset: i64, whence: i32, out: i32);
     }
     Ok(())

@@ -154,6 +154,11 @@ fn random_operations_give_the_same_results_as_in_a_local_directory_and_survive_a
         pod.volume.current().checkpoint();
         pod.fail_over();
         compare("after", &inspection);
+        // These changes meet names that the new mount has not looked up yet.
+        pod.fail_over();
+        let mut steps: Vec<String> = (0..50).map(|_| random_step(&mut rng)).collect();
+        steps.extend_from_slice(&inspection);
+        compare("again", &steps);
     }
 }
 

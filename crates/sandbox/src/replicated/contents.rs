@@ -1,4 +1,4 @@
-//! Keeps a volume and its skeleton equal, and connects the skeleton's files to their data.
+//! Keeps a volume and its skeleton consistent, and connects the skeleton's files to their data.
 //!
 //! Each change goes to the volume first, because the volume is the more likely to refuse it. If the
 //! skeleton then refuses, the volume's change is undone. If that is impossible, the two have
@@ -22,6 +22,7 @@ use coracle_volume::{
 use parking_lot::Mutex;
 
 use super::LockHolder;
+use super::staging::Staging;
 use crate::usage::{Addition, FileChange, Full, Observer, Perform};
 use crate::volume::{Identity, Location, identity, links};
 
@@ -33,6 +34,8 @@ pub(super) type Removed = Mutex<Vec<Arc<VolumeFile>>>;
 pub(crate) struct Contents {
     pub(super) files: Arc<dyn FileSystem>,
     this: Weak<Self>,
+    /// Locked while a name changes or enters the skeleton, and before `entries`.
+    pub(super) staging: Mutex<Staging>,
     /// No [`VolumeFile`] may be dropped while this is locked.
     pub(super) entries: Mutex<BTreeMap<Identity, Entry>>,
     pending_opens: Mutex<Vec<Weak<Removed>>>,
@@ -45,16 +48,19 @@ pub(super) struct Entry {
     open: Weak<VolumeFile>,
     /// Whether the file has lost its last name. The entry then ends with `open`.
     is_removed: bool,
+    /// Whether the skeleton is known to have all names of this directory.
+    pub(super) is_complete: bool,
     /// The instance that created this directory, or took it over.
     pub(super) holder: Weak<LockHolder>,
 }
 
 impl Entry {
-    fn new(inode: InodeId) -> Self {
+    pub(super) fn new(inode: InodeId) -> Self {
         Self {
             inode,
             open: Weak::new(),
             is_removed: false,
+            is_complete: false,
             holder: Weak::new(),
         }
     }
@@ -99,18 +105,12 @@ impl Drop for VolumeFile {
 }
 
 impl Contents {
-    pub(super) fn new(
-        files: Arc<dyn FileSystem>,
-        inodes: BTreeMap<Identity, InodeId>,
-    ) -> Arc<Self> {
-        let entries = inodes
-            .into_iter()
-            .map(|(identity, inode)| (identity, Entry::new(inode)))
-            .collect();
+    pub(super) fn new(files: Arc<dyn FileSystem>, staging: Staging) -> Arc<Self> {
         Arc::new_cyclic(|this| Self {
             files,
             this: this.clone(),
-            entries: Mutex::new(entries),
+            staging: Mutex::new(staging),
+            entries: Mutex::default(),
             pending_opens: Mutex::default(),
             has_diverged: AtomicBool::new(false),
         })
@@ -190,7 +190,7 @@ impl Contents {
         io::Error::new(io::ErrorKind::StorageFull, full)
     }
 
-    fn inode(&self, found: &Metadata) -> io::Result<InodeId> {
+    pub(super) fn inode(&self, found: &Metadata) -> io::Result<InodeId> {
         let entries = self.entries.lock();
         let entry = entries.get(&identity(found)).ok_or_else(not_found)?;
         Ok(entry.inode)
@@ -256,6 +256,7 @@ impl Contents {
     }
 
     fn add(&self, at: &Location, addition: Addition<'_>, perform: Perform<'_>) -> io::Result<()> {
+        let _names = self.staging.lock();
         let name = self.name(at)?;
         let added = match addition {
             Addition::File => self.create(name, NewInode::File, 0o644),
@@ -302,6 +303,7 @@ impl Contents {
     }
 
     fn remove(&self, at: &Location, perform: Perform<'_>) -> io::Result<()> {
+        let _names = self.staging.lock();
         let name = self.name(at)?;
         let lost = self.losing(at, name)?.ok_or_else(not_found)?;
         self.remove_name(name, lost.attributes.kind)?;
@@ -311,6 +313,7 @@ impl Contents {
     }
 
     fn rename(&self, from: &Location, to: &Location, perform: Perform<'_>) -> io::Result<()> {
+        let _names = self.staging.lock();
         let old = self.name(from)?;
         let new = self.name(to)?;
         let moved = self.call(|files| files.lookup(old))?;
@@ -420,7 +423,7 @@ fn not_found() -> io::Error {
 }
 
 /// Converts a volume's error into the one that a local directory would give.
-pub(super) fn host_error(error: FileError) -> io::Error {
+fn host_error(error: FileError) -> io::Error {
     let kind = match error {
         FileError::NotFound => return not_found(),
         FileError::NotDirectory => return io::Error::from_raw_os_error(ENOTDIR),

@@ -1,11 +1,9 @@
-//! A disposable directory that has the names of a replicated volume, but none of its data.
+//! A disposable directory that has the names that guests have used in a replicated volume, but none
+//! of its data.
 //!
 //! wasmtime needs a real descriptor for each of a guest's files. The skeleton provides them, and so
-//! answers every question about names, types, lengths and times. Its files are sparse, and nothing
-//! may read them: their data is only in the volume. It is never synced, because each mount builds a
-//! new one.
-
-mod build;
+//! answers every question about types, lengths and times. Its files are sparse, and nothing may read
+//! them: their data is only in the volume. It is never synced, because each mount starts a new one.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -13,16 +11,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io, thread};
 
+use cap_std::ambient_authority;
+use cap_std::fs::{Dir, Metadata};
 use coracle_disk::directories;
 use coracle_os::names::unique_prefix;
-use coracle_volume::FileSystem;
+use coracle_volume::{FileSystem, InodeId};
 use parking_lot::Mutex;
 
 use super::contents::{Contents, Removed};
-use super::{Frontend, MountError, attach};
+use super::staging::Staging;
+use super::{Frontend, ListedName, MountError, attach};
 use crate::usage::Meter;
 
-/// The name of the volume's root inside a skeleton's directory.
+/// The name of the volume's root inside a skeleton's directory. Files are staged beside it.
 const ROOT: &str = "root";
 
 /// The names of this process's skeletons. Any other one was left by a crash.
@@ -54,13 +55,19 @@ impl PendingOpen {
 }
 
 impl Skeleton {
-    /// Returns the skeleton of a session. If there is none, it is built in the directory `parent`.
+    /// Returns the skeleton of a session. If there is none, it is created in the directory `parent`.
     pub(crate) fn of(files: &Arc<dyn FileSystem>, parent: &Path) -> Result<Arc<Self>, MountError> {
         attach(files, || {
             let directory = Scratch::create(parent)?;
-            let inodes = build::build(&**files, &directory.0, ROOT)?;
+            let contents = Contents::new(Arc::clone(files), Staging::new(directory.0.clone()));
+            let top = Dir::open_ambient_dir(&directory.0, ambient_authority())?;
+            let root = files.attributes(InodeId::ROOT)?;
+            contents
+                .staging
+                .lock()
+                .place(&contents, &root, &top, ROOT.as_ref())?;
             Ok(Self {
-                contents: Contents::new(Arc::clone(files), inodes),
+                contents,
                 meter: Meter::default(),
                 directory,
             })
@@ -71,6 +78,18 @@ impl Skeleton {
     pub(crate) fn current(&self) -> Result<Arc<Self>, MountError> {
         let own = &self.directory.0;
         Self::of(&self.contents.files, own.parent().unwrap_or(own))
+    }
+
+    /// Lists an open directory in the order of its names. The host's listing would lack the names
+    /// that no guest has used yet.
+    pub fn list(&self, directory: &fs::File) -> io::Result<Vec<ListedName>> {
+        self.contents.list(&Metadata::from_file(directory)?)
+    }
+
+    /// Makes the host's listing of an open directory complete, for a caller that needs more than
+    /// [`Self::list`] returns. The first call creates a file for each name.
+    pub fn complete(&self, directory: &fs::File) -> io::Result<()> {
+        self.contents.complete(directory)
     }
 
     pub(crate) fn root(&self) -> PathBuf {

@@ -99,6 +99,93 @@ fn the_next_writer_finds_the_names_links_and_times_that_were_synced() {
     assert_eq!(next.read("d/file").unwrap(), "through a link");
 }
 
+/// Returns the next writer of a volume that has the directory `d` with these files.
+fn inherited(names: &[&str]) -> Mounted {
+    let first = Mounted::new();
+    first.at("d").create_dir().unwrap();
+    for name in names {
+        first.at(&format!("d/{name}")).write(b"data").unwrap();
+    }
+    first.fail_over()
+}
+
+#[test]
+fn only_the_names_that_are_used_get_a_file_and_their_directory_keeps_its_time() {
+    let mounted = inherited(&["a", "b", "c"]);
+    let at = mounted.at("d");
+    let on_host = || at.open_dir().unwrap().entries().unwrap().count();
+    let modified = || at.metadata().unwrap().modified().unwrap();
+    let before = modified();
+    assert_eq!(at.names(10).unwrap(), ["a", "b", "c"]);
+    assert_eq!(on_host(), 0);
+    assert_eq!(mounted.read("d/b").unwrap(), "data");
+    assert_eq!(on_host(), 1);
+
+    let skeleton = at.meter.as_ref().unwrap().skeleton().unwrap();
+    let directory = at.open_dir().unwrap().into_std_file();
+    skeleton.complete(&directory).unwrap();
+    assert_eq!(on_host(), 3);
+    assert_eq!(modified(), before);
+}
+
+#[test]
+fn unused_names_occupy_their_directory_and_move_with_it() {
+    let mounted = inherited(&["a", "b"]);
+    let not_empty = io::ErrorKind::DirectoryNotEmpty;
+    assert_eq!(mounted.at("d").remove_dir().unwrap_err().kind(), not_empty);
+    mounted.at("e").create_dir().unwrap();
+    let replaced = mounted.at("e").rename(&mounted.at("d"));
+    assert_eq!(replaced.unwrap_err().kind(), not_empty);
+
+    mounted.at("d").rename(&mounted.at("e")).unwrap();
+    assert_eq!(mounted.read("e/a").unwrap(), "data");
+    let taken = mounted.at("e/b").create_dir().unwrap_err();
+    assert_eq!(taken.kind(), io::ErrorKind::AlreadyExists);
+}
+
+#[test]
+fn an_unused_hard_link_counts_and_keeps_its_file() {
+    let first = inherited(&["a"]);
+    first.at("d/a").hard_link(&first.at("b")).unwrap();
+    first.volume.sync().unwrap();
+    let next = first.fail_over();
+    let links = |path| crate::volume::links(&next.at(path).metadata().unwrap());
+    assert_eq!(links("b"), 2);
+    next.at("b").write(b"changed").unwrap();
+    next.at("b").remove_file().unwrap();
+    assert_eq!(links("d/a"), 1);
+    assert_eq!(next.read("d/a").unwrap(), "changed");
+}
+
+#[test]
+fn looking_a_name_up_does_not_disturb_a_guest_that_changes_it() {
+    let mounted = inherited(&["a"]);
+    std::thread::scope(|scope| {
+        let changes = scope.spawn(|| {
+            for _ in 0..300 {
+                mounted.at("d/a").rename(&mounted.at("b")).unwrap();
+                mounted.at("b").hard_link(&mounted.at("d/a")).unwrap();
+                mounted.at("b").remove_file().unwrap();
+            }
+        });
+        while !changes.is_finished() {
+            mounted.at("d/a");
+            mounted.at("b");
+        }
+    });
+    assert_eq!(mounted.read("d/a").unwrap(), "data");
+}
+
+#[test]
+fn a_name_that_the_host_takes_for_another_is_refused() {
+    let mounted = inherited(&["a"]);
+    let at = mounted.at("d/a");
+    // A file system that ignores case already has this link.
+    let _ = at.dir.hard_link("a", &at.dir, "A");
+    let alias = mounted.mounts.locate(Path::new("/v/d/A"), Access::Follow);
+    assert_eq!(alias.unwrap_err().kind(), io::ErrorKind::InvalidInput);
+}
+
 #[test]
 fn a_fenced_writer_can_neither_read_nor_change_its_skeleton() {
     let old = Mounted::new();

@@ -203,6 +203,11 @@ impl Meter {
         self.skeleton.is_some()
     }
 
+    /// Returns the skeleton that the directory is, if it is one.
+    pub fn skeleton(&self) -> Option<&Arc<Skeleton>> {
+        self.skeleton.as_ref()
+    }
+
     /// Attributes the directories that this meter and its future clones create to an instance.
     #[must_use]
     pub fn held_by(self, lock_holder: Option<Arc<LockHolder>>) -> Self {

@@ -123,6 +123,17 @@ impl Location {
         self.meter.as_ref()?.lock_holder.as_ref()
     }
 
+    /// Returns up to `count` names of a directory, in no particular order.
+    pub fn names(&self, count: usize) -> io::Result<Vec<OsString>> {
+        let dir = self.open_dir()?;
+        if let Some(skeleton) = self.skeleton() {
+            let entries = skeleton.list(&dir.into_std_file())?.into_iter();
+            return Ok(entries.take(count).map(|entry| entry.name).collect());
+        }
+        let entries = dir.entries()?.take(count);
+        entries.map(|entry| Ok(entry?.file_name())).collect()
+    }
+
     /// Opens a directory, failing if a link has taken its place.
     pub fn open_dir(&self) -> io::Result<Dir> {
         open_dir(&self.dir, &self.name, &self.metadata()?)
@@ -156,10 +167,12 @@ impl Mounts {
         Ok(())
     }
 
-    /// Whether the container has no single-file mounts and no protected paths. If so, wasmtime can
-    /// resolve its paths unaided.
-    pub fn is_plain(&self) -> bool {
-        self.files.is_empty() && self.protected.is_empty()
+    /// Whether wasmtime can resolve paths unaided in the mount of `meter`. It knows nothing of
+    /// single-file mounts, protected paths, or the names that a skeleton still lacks.
+    pub fn is_plain(&self, meter: Option<&Meter>) -> bool {
+        self.files.is_empty()
+            && self.protected.is_empty()
+            && !meter.is_some_and(Meter::is_replicated)
     }
 
     /// Whether any mount is in a replicated volume.
@@ -291,7 +304,7 @@ impl Mounts {
             }
             hidden.check_name(&dir, &entry)?;
             let (_, name) = entry;
-            let found = match dir.symlink_metadata(&name) {
+            let found = match look_up(&dir, &name, meter) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 Err(_) if is_last => return Ok(location(dir, name)),
                 Err(_) if access == Access::CreateDirectories && !read_only => {
@@ -446,6 +459,14 @@ fn push_names(stack: &mut Vec<OsString>, path: &Path) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Returns the metadata of a name in the mount of `meter`, without following a link.
+fn look_up(dir: &Dir, name: &OsStr, meter: Option<&Meter>) -> io::Result<Metadata> {
+    match meter.and_then(Meter::skeleton) {
+        Some(skeleton) => skeleton.contents.look_up(dir, name),
+        None => dir.symlink_metadata(name),
+    }
 }
 
 /// Opens the directory that was found under `name`, failing if a link has since taken its place.

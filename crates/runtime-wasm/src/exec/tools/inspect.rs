@@ -65,12 +65,7 @@ pub(super) fn cat(mounts: &Mounts, path: &str, stdout: &mut dyn Write) -> io::Re
 
 /// Returns the sorted names in a directory.
 pub(super) fn names(directory: &Location) -> io::Result<Vec<OsString>> {
-    let names = directory
-        .open_dir()?
-        .entries()?
-        .take(NAMES_MAX + 1)
-        .map(|entry| Ok(entry?.file_name()));
-    let mut names = names.collect::<io::Result<Vec<_>>>()?;
+    let mut names = directory.names(NAMES_MAX + 1)?;
     if names.len() > NAMES_MAX {
         return Err(io::Error::other(format!(
             "the directory has more than {NAMES_MAX} entries"

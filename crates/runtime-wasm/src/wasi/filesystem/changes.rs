@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use coracle_os::errno::{EBADF, EISDIR, ENOTDIR, EPERM};
+use coracle_sandbox::replicated::ListedName;
 use coracle_sandbox::usage::{FileMeter, FileReader, Meter, Position};
 use wasmtime_wasi::filesystem::{Descriptor, Dir, OpenMode};
 
@@ -51,6 +52,18 @@ impl Metered {
     /// because it would find only zeros.
     pub(super) fn is_replicated(&self) -> bool {
         self.meter().is_some_and(Meter::is_replicated)
+    }
+
+    /// Lists this descriptor if it is a directory of a replicated volume. wasmtime would find only
+    /// the names that guests have used.
+    pub(super) fn list_replicated(
+        &self,
+        descriptor: &Descriptor,
+    ) -> Option<io::Result<Vec<ListedName>>> {
+        let Self::Directory(Some(meter)) = self else {
+            return None;
+        };
+        Some(meter.skeleton()?.list(file_of(descriptor)))
     }
 
     /// Returns a reader for this descriptor, which must be a readable file.

@@ -9,11 +9,11 @@ use wasmtime_wasi::filesystem::{Descriptor, WasiFilesystem, WasiFilesystemView a
 use wasmtime_wasi::p2::bindings::filesystem::types::DirectoryEntry;
 use wasmtime_wasi::{TrappableError, WasiView as _, p2, p3};
 
-use super::Handle;
+use super::{Handle, metered, wasi2_code, wasi2_entry};
 use crate::container::guest::Guest;
 use crate::wasi::host_function::Define as _;
 
-/// wasmtime's entries of a directory for WASI 0.2, sorted by name. The file system's own order
+/// The entries of a directory for WASI 0.2, sorted by name. The file system's own order
 /// differs between directories with the same names.
 struct Listing(std::vec::IntoIter<p2::FsResult<DirectoryEntry>>);
 
@@ -21,15 +21,23 @@ impl Listing {
     async fn read(guest: &mut Guest, dir: Handle) -> p2::FsResult<Resource<Self>> {
         use p2::bindings::filesystem::types::HostDescriptor as _;
 
-        let mut files = guest.filesystem();
-        let unsorted = files.read_directory(dir).await?;
-        let mut entries: Vec<_> = files.table.delete(unsorted)?.into_iter().collect();
+        let (metered, descriptor) = metered(guest, &dir).map_err(p2::FsError::trap)?;
+        let mut entries: Vec<_> = if let Some(listed) = metered.list_replicated(descriptor) {
+            let listed = listed.map_err(|error| wasi2_code(&guest.network.platform, &error))?;
+            listed
+                .into_iter()
+                .map(|name| Ok(wasi2_entry(name)?))
+                .collect()
+        } else {
+            let unsorted = guest.filesystem().read_directory(dir).await?;
+            guest.ctx().table.delete(unsorted)?.into_iter().collect()
+        };
         // Errors come last, because a guest stops at the first one.
         entries.sort_by_cached_key(|entry| {
             let name = entry.as_ref().ok().map(|entry| entry.name.clone());
             (name.is_none(), name)
         });
-        Ok(files.table.push(Self(entries.into_iter()))?)
+        Ok(guest.ctx().table.push(Self(entries.into_iter()))?)
     }
 }
 

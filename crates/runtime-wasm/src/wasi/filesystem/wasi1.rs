@@ -23,7 +23,8 @@ use wasmtime_wasi::p1::wasi_snapshot_preview1::{
 use wiggle::{GuestMemory, GuestPtr, GuestType as _};
 
 use self::descriptors::{
-    Open, fd_filestat_set_size, fd_filestat_set_times, fd_pread, fd_pwrite, fd_renumber, fd_sync,
+    Open, fd_filestat_set_size, fd_filestat_set_times, fd_pread, fd_pwrite, fd_readdir,
+    fd_renumber, fd_sync,
 };
 use super::changes::{Dated, GuestPath, Metered, NameChange, OpenRequest};
 use super::{file_of, for_wasmtime, just_opened, wasi2_code};
@@ -58,6 +59,9 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
     });
     link!(fd_pread(fd: i32, buffers: i32, count: i32, offset: i64, out: i32), |guest, memory| {
         fd_pread(guest, memory, fd, buffers, count, offset, out).await
+    });
+    link!(fd_readdir(fd: i32, buffer: i32, len: i32, cookie: i64, out: i32), |guest, memory| {
+        fd_readdir(guest, memory, fd, buffer, len, cookie, out).await
     });
     link!(fd_sync(fd: i32), |guest, _memory| fd_sync(guest, fd, SyncScope::All).await);
     link!(fd_datasync(fd: i32), |guest, _memory| fd_sync(guest, fd, SyncScope::Data).await);
@@ -114,9 +118,9 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
     // Each row has a function, and statements that shadow its arguments with their resolved values.
     // It may also name a function that runs after the call has succeeded.
     macro_rules! by_path {
-        ($call:ident; $($name:ident($($argument:ident: $type:ty),*) { $($resolve:tt)* } $(=> $after:ident($($given:ident),*))?;)*) => {$(
+        ($call:ident, $fd:ident; $($name:ident($($argument:ident: $type:ty),*) { $($resolve:tt)* } $(=> $after:ident($($given:ident),*))?;)*) => {$(
             link!($name($($argument: $type),*), |guest, memory| {
-                let code = if guest.wasi_env.mounts.is_plain() {
+                let code = if guest.wasi_env.mounts.is_plain(guest.module_files.meter($fd)) {
                     abi::$name(&mut guest.wasi, memory, $($argument),*).await?
                 } else {
                     let mut $call = Call::new(guest, memory);
@@ -137,7 +141,7 @@ pub(crate) fn add_to_linker(linker: &mut Linker<Guest>) -> wasmtime::Result<()> 
         )*};
     }
     by_path! {
-        call;
+        call, fd;
         path_readlink(fd: i32, path: i32, len: i32, target: i32, capacity: i32, out: i32) {
             let (fd, path, len) = call.resolve(fd, path, len, Access::NoFollow).await?;
             let capacity = (capacity as u32).min(PATH_MAX as u32) as i32;
@@ -354,7 +358,7 @@ async fn open_existing(
         inherited,
         mode,
     } = arguments;
-    if guest.wasi_env.mounts.is_plain() {
+    if guest.wasi_env.mounts.is_plain(path.meter.as_ref()) {
         let opened = guest
             .wasi
             .path_open(memory, fd.into(), flags, name, how, rights, inherited, mode)

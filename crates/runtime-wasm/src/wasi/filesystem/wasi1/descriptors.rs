@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
+use std::sync::Arc;
 
-use coracle_sandbox::usage::{FileReader, Position, SyncScope};
+use coracle_sandbox::usage::{FileReader, Meter, Position, SyncScope};
 use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi::p1::types::{Ciovec, Errno, Error, Fdflags, Whence};
 use wasmtime_wasi::p1::wasi_snapshot_preview1::{
@@ -62,10 +63,13 @@ impl ModuleFiles {
         self.0.get(&fd).map(|open| &open.descriptor)
     }
 
+    /// Returns the meter of a descriptor's mount.
+    pub(super) fn meter(&self, fd: i32) -> Option<&Meter> {
+        self.0.get(&fd)?.metered.meter()
+    }
+
     fn is_replicated(&self, fd: i32) -> bool {
-        self.0
-            .get(&fd)
-            .is_some_and(|open| open.metered.is_replicated())
+        self.meter(fd).is_some_and(Meter::is_replicated)
     }
 
     /// Returns a path relative to a descriptor.
@@ -184,6 +188,28 @@ pub(super) async fn fd_sync(
     let delay = guest.after_sync();
     delay.await;
     errno(synced.map_err(|error| error_of(guest, &error)))
+}
+
+pub(super) async fn fd_readdir(
+    guest: &mut PodGuest,
+    memory: &mut GuestMemory<'_>,
+    fd: i32,
+    buffer: i32,
+    len: i32,
+    cookie: i64,
+    out: i32,
+) -> wasmtime::Result<i32> {
+    let files = &guest.module_files;
+    // These entries include inode numbers, which wasmtime derives from real files.
+    if let Some(skeleton) = files.meter(fd).and_then(Meter::skeleton).cloned()
+        && let Some(Descriptor::Dir(dir)) = files.descriptor(fd)
+    {
+        let directory = Arc::clone(&dir.dir);
+        if let Err(error) = run_blocking(move || skeleton.complete(&directory)).await {
+            return errno(Err(error_of(guest, &error)));
+        }
+    }
+    abi::fd_readdir(&mut guest.wasi, memory, fd, buffer, len, cookie, out).await
 }
 
 pub(crate) async fn fd_read(

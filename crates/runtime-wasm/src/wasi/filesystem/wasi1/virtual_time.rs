@@ -8,6 +8,7 @@ use std::time::Duration;
 use cap_std::fs::{Dir, FileType};
 use coracle_os::errno::EILSEQ;
 use coracle_sandbox::attributes::NewTimes;
+use coracle_sandbox::usage::Meter;
 use wasmtime::{Caller, Linker};
 use wasmtime_wasi::filesystem::Descriptor;
 use wasmtime_wasi::p1::types::{Errno, Error, Filestat, Filetype, Fstflags};
@@ -138,6 +139,10 @@ fn read_directory(guest: &PodGuest, fd: i32, cookie: u64, capacity: u32) -> Resu
     let Some(Descriptor::Dir(dir)) = guest.module_files.descriptor(fd) else {
         return Err(Errno::Badf.into());
     };
+    if let Some(skeleton) = guest.module_files.meter(fd).and_then(Meter::skeleton) {
+        let completed = skeleton.complete(&dir.dir);
+        completed.map_err(|error| error_of(guest, &error))?;
+    }
     let first = usize::try_from(cookie).unwrap_or(usize::MAX);
     encode_entries(&guest.wasi_env.mounts, &dir.dir, first, capacity as usize)
         .map_err(|error| error_of(guest, &error))
