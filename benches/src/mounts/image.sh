@@ -2,7 +2,7 @@
 version=$(ls /usr/lib/postgresql | tail -1)
 cd "/usr/lib/postgresql/$version"
 programs="$(realpath bin/{initdb,postgres,pg_ctl,pgbench} lib/{plpgsql,dict_snowball}.so) \
-    $(echo /bin/{sh,bash,mkdir,sed,sync,tar})"
+    $(echo /bin/{sh,bash,cp,mkdir,sed,sync,tar})"
 libraries=$(ldd $programs | grep -o '/[^ ]* ' | sort -u)
 cp -rL --parents $programs $libraries "/usr/share/postgresql/$version" /usr/share/zoneinfo/UTC "$1"
 cd "$1"
