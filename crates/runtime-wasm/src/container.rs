@@ -27,7 +27,7 @@ use crate::calls::library::{self, Library};
 use crate::compiler::derived::Derived;
 use crate::compiler::program::{Code, Command, Entry, Program};
 use crate::container::guest::environment::{Environment, Stdio};
-use crate::container::guest::{Guest, States, charge_last_fuel};
+use crate::container::guest::{Guest, States, finish_run};
 use crate::container::initializer::Initializer;
 use crate::container::platform::Platform;
 use crate::container::termination::TerminationRequest;
@@ -568,13 +568,8 @@ async fn command(
 pub(crate) async fn enter(entry: Entry, mut store: Store<Guest>) -> wasmtime::Result<()> {
     let started = Instant::now();
     let result = panics::caught(call(entry, &mut store)).await;
-    charge_last_fuel(&store);
-    #[cfg(feature = "diagnostics")]
-    if let Err(error) = &result {
-        guest::keep_core_dump(&mut store, error).await;
-    }
     tracing::debug!(elapsed = ?started.elapsed(), "guest exited");
-    result
+    finish_run(&mut store, result).await
 }
 
 /// Converts the result of `wasi:cli/run`, which can only report success or failure.

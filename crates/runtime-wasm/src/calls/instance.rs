@@ -10,7 +10,7 @@ use crate::calls::job::{CallStore, Output, ScopedJob};
 use crate::calls::options::ContextValue;
 use crate::compiler::program::{Code, Linked};
 use crate::container::Container;
-use crate::container::guest::{CallScope, Guest, charge_fuel, refuel};
+use crate::container::guest::{CallScope, Guest, charge_fuel, charge_last_fuel, finish_run, refuel};
 use crate::cpu::meter::Meter;
 use crate::cpu::slices;
 use crate::memory::permits::Permit;
@@ -23,7 +23,7 @@ struct SharedStore(Arc<Mutex<Store<Guest>>>);
 impl Drop for SharedStore {
     fn drop(&mut self) {
         if let Ok(mut store) = self.0.try_lock() {
-            let _ = charge_fuel(store.as_context_mut());
+            charge_last_fuel(&mut store);
         }
     }
 }
@@ -106,27 +106,15 @@ pub(super) async fn enter(start: Start, work: Work<'_>) -> wasmtime::Result<Done
     let fuel_left = work.fuel.map(|fuel| fuel.saturating_sub(work.meter.fuel()));
     refuel(&mut store, fuel_left)?;
     let called = closure(CallStore(store), live.instance).await;
-    #[cfg(feature = "diagnostics")]
-    let called = match called {
-        Ok(output) => Ok(output),
-        Err(error) => {
-            if let Ok(mut store) = live.store.0.try_lock() {
-                crate::container::guest::keep_core_dump(&mut store, &error).await;
-            }
-            Err(error)
-        }
-    };
-    let output = called?;
 
     // If the store is still locked, the closure has kept it, and the instance cannot be reused.
     let Ok(mut store) = live.store.0.try_lock() else {
         return Ok(Done {
             instance: None,
-            output,
+            output: called?,
         });
     };
-    // If this exhausts the container's fuel, the next call finds out.
-    let _ = charge_fuel(store.as_context_mut());
+    let output = finish_run(&mut store, called).await?;
     store.data_mut().set_call(None);
     live.held_bytes = store.data().memory.instance.held();
     live.is_needed = store.data().memory.instance.is_needed();
@@ -163,7 +151,9 @@ async fn instantiate(
     }
     store.data_mut().set_call(Some(scope));
     refuel(&mut store, fuel)?;
-    let instance = pre.instantiate_async(&mut *store).await?;
+    let instance = pre.instantiate_async(&mut *store).await;
+    let instance = finish_run(&mut store, instance).await?;
+    // Unlike `finish_run`, this fails if the container has no fuel left.
     charge_fuel(store.as_context_mut())?;
     let first_bytes = store.data().memory.instance.held();
     drop(store);

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 
 use coracle_sandbox::replicated::LockHolder;
 use tokio::sync::oneshot;
-use wasmtime::{Store, StoreContextMut};
+use wasmtime::{AsContextMut as _, Store, StoreContextMut};
 use wasmtime_wasi::p1::WasiP1Ctx;
 use wasmtime_wasi::{WasiCtxView, WasiView};
 use wasmtime_wasi_http::p2::body::{HostOutgoingBody, StreamContext};
@@ -288,14 +288,29 @@ pub(crate) fn refuel(store: &mut Store<Guest>, most: Option<u64>) -> wasmtime::R
     Ok(())
 }
 
-/// Charges the fuel that an instance used between the last check and its exit.
-pub(crate) fn charge_last_fuel(store: &Store<Guest>) {
-    let guest = store.data();
-    if guest.account.consumes_fuel() {
-        let left = store.get_fuel().unwrap_or_default();
-        // If this exhausts the container's fuel, the next instance finds out.
-        let _ = guest.account.charge_fuel(guest.fuel.saturating_sub(left));
+/// Charges the fuel that an instance used between the last check and the end of its work.
+pub(crate) fn charge_last_fuel(store: &mut Store<Guest>) {
+    // If this exhausts the container's fuel, the next instance or call finds out.
+    let _ = charge_fuel(store.as_context_mut());
+}
+
+/// Charges an instance's last fuel, and keeps its core dump if it has crashed. Everything that runs
+/// a guest passes the result through here, while the store still exists.
+#[cfg_attr(
+    not(feature = "diagnostics"),
+    expect(clippy::unused_async, reason = "only a core dump waits")
+)]
+pub(crate) async fn finish_run<T>(
+    store: &mut Store<Guest>,
+    result: wasmtime::Result<T>,
+) -> wasmtime::Result<T> {
+    charge_last_fuel(store);
+    #[cfg(feature = "diagnostics")]
+    if let Err(error) = result {
+        keep_core_dump(store, &error).await;
+        return Err(error);
     }
+    result
 }
 
 /// Adds the running guest's stack to its container's profile, if one is being recorded.
@@ -322,7 +337,7 @@ fn sample_stack(context: &StoreContextMut<'_, Guest>) {
 /// Keeps a core dump of an instance if `error` is a trap and the pod asks for dumps. The container's
 /// log tells the outcome. The future is boxed, so that a healthy guest reserves no space for it.
 #[cfg(feature = "diagnostics")]
-pub(crate) fn keep_core_dump<'a>(
+fn keep_core_dump<'a>(
     store: &'a mut Store<Guest>,
     error: &'a wasmtime::Error,
 ) -> futures_util::future::BoxFuture<'a, ()> {

@@ -14,7 +14,7 @@ use wasmtime::component::{Instance, Type, Val};
 use wasmtime::error::Context as _;
 use wasmtime::{Store, bail};
 
-use super::guest::{Guest, charge_last_fuel};
+use super::guest::{Guest, finish_run};
 use super::termination::TerminationRequest;
 use super::{Container, exit, termination_requested};
 use crate::calls::snapshot::{InitializedState, Instrumented};
@@ -165,14 +165,11 @@ async fn call_and_save(
     function: String,
     instrumented: Arc<Instrumented>,
 ) -> wasmtime::Result<InitializedState> {
-    let called = call(&mut store, &code, &function).await;
-    #[cfg(feature = "diagnostics")]
-    if let Err(error) = &called {
-        super::guest::keep_core_dump(&mut store, error).await;
-    }
-    let state = instrumented.save(&mut store, called?).await;
-    charge_last_fuel(&store);
-    state
+    let state = match call(&mut store, &code, &function).await {
+        Ok(instance) => instrumented.save(&mut store, instance).await,
+        Err(error) => Err(error),
+    };
+    finish_run(&mut store, state).await
 }
 
 /// Calls a function in a new instance, and returns that instance.

@@ -48,7 +48,7 @@ use wasmtime_wasi_http::p3::bindings::http::types::ErrorCode;
 use wasmtime_wasi_http::p3::bindings::{Service, ServicePre};
 use wasmtime_wasi_http::{WasiBody, WasiHttpView as _, p3};
 
-use crate::container::guest::{Guest, charge_fuel, charge_last_fuel};
+use crate::container::guest::{Guest, charge_fuel, finish_run};
 use crate::cpu::slices;
 use crate::cpu::wakes::WakeTracker;
 use crate::http::exchange::RequestBody;
@@ -551,19 +551,14 @@ pub(crate) async fn work(
         Err(error) => {
             // Another instance would fail in the same way, so fail the queued requests.
             owner.pool().refuse();
-            return Err(error);
+            return finish_run(&mut store, Err(error)).await;
         }
     };
     let mut failing = FailureGuard(Some(&worker));
     let worked = store
         .run_concurrent(async |accessor| handle_requests(accessor, &service, &worker, &owner).await)
         .await;
-    charge_last_fuel(&store);
-    let worked = worked.flatten();
-    #[cfg(feature = "diagnostics")]
-    if let Err(error) = &worked {
-        crate::container::guest::keep_core_dump(&mut store, error).await;
-    }
+    let worked = finish_run(&mut store, worked.flatten()).await;
     worked.inspect(|()| failing.disarm())
 }
 

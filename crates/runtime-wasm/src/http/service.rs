@@ -38,7 +38,7 @@ use wasmtime_wasi_http::{WasiBody, WasiHttpView};
 
 use self::outcome::Outcome;
 use crate::compiler::program::{Code, Handler};
-use crate::container::guest::{Guest, charge_last_fuel};
+use crate::container::guest::{Guest, charge_last_fuel, finish_run};
 use crate::container::termination::TerminationRequest;
 use crate::container::{Container, exit, termination_requested};
 use crate::cpu::slices::Sliced;
@@ -702,7 +702,7 @@ struct RequestInstance {
 
 impl Drop for RequestInstance {
     fn drop(&mut self) {
-        charge_last_fuel(&self.store);
+        charge_last_fuel(&mut self.store);
         if !self.has_returned {
             self.store.data_mut().abort_bodies();
         }
@@ -736,17 +736,15 @@ async fn handle(
         .data_mut()
         .http()
         .new_response_outparam(response_sender)?;
-    let proxy = handler.instantiate_async(&mut *store).await?;
-    let result = proxy
-        .wasi_http_incoming_handler()
-        .call_handle(&mut *store, request, out)
-        .await;
+    let result = match handler.instantiate_async(&mut *store).await {
+        Ok(proxy) => {
+            let handler = proxy.wasi_http_incoming_handler();
+            handler.call_handle(&mut *store, request, out).await
+        }
+        Err(error) => Err(error),
+    };
     *has_returned = result.is_ok();
-    #[cfg(feature = "diagnostics")]
-    if let Err(error) = &result {
-        crate::container::guest::keep_core_dump(store, error).await;
-    }
-    result
+    finish_run(store, result).await
 }
 
 /// Copies the `Host` header into the request's URI, where WASI 0.3 handlers look for it. Returns

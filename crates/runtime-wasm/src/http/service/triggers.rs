@@ -9,7 +9,7 @@ use wasmtime::component::InstancePre;
 use super::{Phase, Service};
 use crate::compiler::program::{Code, Handler, Linked};
 use crate::container::exit;
-use crate::container::guest::{Guest, charge_last_fuel};
+use crate::container::guest::{Guest, finish_run};
 use crate::cpu::slices::Sliced;
 use crate::cpu::wakes::PollOnWake;
 use crate::http::trigger::{InstanceCall, Trigger, TriggerHost};
@@ -123,12 +123,7 @@ async fn enter(
         Ok(instance) => call(&mut store, instance).await,
         Err(error) => Err(error),
     };
-    charge_last_fuel(&store);
-    #[cfg(feature = "diagnostics")]
-    if let Err(error) = &result {
-        crate::container::guest::keep_core_dump(&mut store, error).await;
-    }
-    result
+    finish_run(&mut store, result).await
 }
 
 fn instance_pre(code: &Code) -> Option<&InstancePre<Guest>> {
