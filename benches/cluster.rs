@@ -113,7 +113,11 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         if containers::PARTS.into_iter().any(of_containers) {
             containers::measure(&mut report, of_containers).await?;
         }
-        let of_wasm = |part: &str| wanted("wasm") || wanted(part);
+        let of_wasm = |part: &str| match part {
+            // These measure a given binary, so they run only if they are named.
+            "wasm-http" | "wasm-ingress" => parts.iter().any(|name| name == part),
+            _ => wanted("wasm") || wanted(part),
+        };
         if wasm::PARTS.into_iter().any(of_wasm) {
             wasm::measure(&mut report, of_wasm, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
         }

@@ -44,8 +44,6 @@ pub(crate) struct Extras {
     pub(crate) node_ports: bool,
     /// The address on which to serve DNS.
     pub(crate) dns: Option<SocketAddr>,
-    /// The address on which to serve Ingresses over HTTP.
-    pub(crate) ingress: Option<SocketAddr>,
     /// Adds a node that runs containers on the Engine at this socket.
     pub(crate) docker: Option<PathBuf>,
     /// Adds a node that runs WebAssembly.
@@ -126,9 +124,6 @@ pub fn main() -> anyhow::Result<()> {
         builder = builder.node_port_address(ports_at.into());
         if let Some(address) = order.extras.dns {
             builder = builder.dns_address(address);
-        }
-        if let Some(address) = order.extras.ingress {
-            builder = builder.ingress_http(address);
         }
         let cluster = builder.start_timeout(TIMEOUT).start().await?;
         let started = Started {

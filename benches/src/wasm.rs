@@ -17,6 +17,7 @@ mod hostile;
 mod ingress;
 mod nginx;
 mod port;
+mod routes;
 pub(crate) mod serving;
 mod shares;
 mod short;
@@ -25,7 +26,7 @@ pub(crate) use density::SLEEPS;
 pub(crate) use port::ENDS;
 pub use serving::{ARGUMENT, main};
 
-/// The parts of this bench; `wasm` selects all.
+/// The parts of this bench; `wasm` selects all that need no `CORACLE_BENCH_PROGRAM`.
 pub const PARTS: [&str; 10] = [
     "wasm-start",
     "wasm-short",
@@ -77,7 +78,7 @@ pub async fn measure(
             in_time("wasm-ingress", ingress::measure(report, &guests)).await?;
         }
         if wanted("wasm-hostile") {
-            in_time("wasm-hostile", hostile::measure(report, &guests)).await?;
+            in_time("wasm-hostile", hostile::measure(report, &guests, target)).await?;
         }
         if wanted("wasm-shares") {
             in_time("wasm-shares", shares::measure(report, &guests)).await?;
@@ -110,8 +111,6 @@ struct Guests {
     hello2: PathBuf,
     /// The guest for WASI 0.3: instances that answer many requests.
     hello3: PathBuf,
-    /// The hostile guests of the tests, by name.
-    hostile: [(&'static str, PathBuf); 2],
 }
 
 /// Builds the guests of a workspace and returns their directory. It needs Rust's wasm32-wasip2
@@ -142,9 +141,17 @@ pub(crate) fn built(target: &Path, manifest: &str, kind: &str) -> anyhow::Result
     Ok(target.join("wasm32-wasip2/release"))
 }
 
-/// Builds all guests, which takes a while the first time.
+/// Builds the services, which takes a while the first time.
 fn build(target: &Path) -> anyhow::Result<Guests> {
     let serving = built(target, "benches/guests", "--examples")?.join("examples");
+    Ok(Guests {
+        hello2: serving.join("hello2.wasm"),
+        hello3: serving.join("hello3.wasm"),
+    })
+}
+
+/// Builds the hostile guests of the tests, and returns them by name.
+fn build_hostile(target: &Path) -> anyhow::Result<[(&'static str, PathBuf); 2]> {
     let files = built(target, "tests/guests", "--bins")?;
     let tasks = built(
         target,
@@ -152,12 +159,8 @@ fn build(target: &Path) -> anyhow::Result<Guests> {
         "--examples",
     )?
     .join("examples");
-    Ok(Guests {
-        hello2: serving.join("hello2.wasm"),
-        hello3: serving.join("hello3.wasm"),
-        hostile: [
-            ("hostile", files.join("hostile.wasm")),
-            ("command", tasks.join("command.wasm")),
-        ],
-    })
+    Ok([
+        ("hostile", files.join("hostile.wasm")),
+        ("command", tasks.join("command.wasm")),
+    ])
 }

@@ -2,6 +2,7 @@
 //! are recreated soon after they exit.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -99,12 +100,16 @@ enum Program {
     Built(&'static str, &'static [&'static str]),
 }
 
-pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
+pub(super) async fn measure(
+    report: &mut Report,
+    guests: &Guests,
+    target: &Path,
+) -> anyhow::Result<()> {
+    let hostile = tokio::task::block_in_place(|| super::build_hostile(target))?;
     let directory = tempfile::tempdir()?;
     let mut images = vec![(image("hello"), guests.hello3.clone())];
     images.extend(
-        guests
-            .hostile
+        hostile
             .iter()
             .map(|(name, file)| (image(name), file.clone())),
     );

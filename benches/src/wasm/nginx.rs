@@ -29,9 +29,13 @@ impl Nginx {
         Ok(Self(nginx.spawn().context("nginx cannot be started")?))
     }
 
+    pub(super) fn pid(&self) -> u32 {
+        self.0.id()
+    }
+
     /// Returns the CPU time that it has used so far.
     pub(super) fn cpu(&self) -> anyhow::Result<Duration> {
-        process_cpu(self.0.id())
+        process_cpu(self.pid())
     }
 }
 

@@ -1,8 +1,6 @@
 //! Requests to WebAssembly services through a node port, compared with a native server and with
-//! `wasmtime serve` running the same modules. Each server runs in a different process from the
-//! clients, and is reached both directly and through a node port.
+//! `wasmtime serve` running the same modules. The node is the binary in `CORACLE_BENCH_PROGRAM`.
 
-use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::net::SocketAddr;
 use std::path::Path;
@@ -15,18 +13,16 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::Guests;
-use crate::load::{Api, Measured};
-use crate::members::{Extras, Member, WasmNode, free_address};
-use crate::network::{middle, own_address, requests_for, requests_to, serve_at};
+use super::routes::{Route, alternate};
+use crate::load::Api;
+use crate::members::free_address;
+use crate::network::{own_address, requests_for};
+use crate::program::{self, Node};
 use crate::{Report, Target};
 
 /// The argument that runs the bench binary as the native server.
 pub const ARGUMENT: &str = "native";
 
-const CONNECTIONS: usize = 32;
-const REQUESTS: usize = 20_000;
-/// The routes alternate for this many rounds, so that other load affects them alike.
-const ROUNDS: usize = 3;
 /// One node port for each route that needs one.
 pub(crate) const NODE_PORTS: std::ops::Range<u16> = 30_082..30_092;
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -58,6 +54,10 @@ struct Server {
 }
 
 impl Server {
+    fn route(&self, what: &str) -> Route {
+        Route::new(what, self.address, &[self.child.id()])
+    }
+
     fn native() -> anyhow::Result<Self> {
         let mut child = Command::new(std::env::current_exe()?)
             .arg(ARGUMENT)
@@ -105,193 +105,64 @@ impl Drop for Server {
     }
 }
 
-/// A route to a server, and its measurements.
-struct Route {
-    what: String,
-    address: SocketAddr,
-    measured: Vec<Measured>,
-}
-
-impl Route {
-    fn new(what: &str, address: SocketAddr) -> Self {
-        Self {
-            what: what.to_owned(),
-            address,
-            measured: Vec::new(),
-        }
-    }
-}
-
-/// Requests over 32 connections to services of WASI 0.2 (an instance a request) and WASI 0.3
-/// (reused instances). The baselines are `wasmtime serve` with both, and a native server.
+/// Requests to services of WASI 0.2 (an instance for each request) and WASI 0.3 (reused instances).
 pub(super) async fn measure(report: &mut Report, guests: &Guests) -> anyhow::Result<()> {
     let directory = tempfile::tempdir()?;
-    let images = vec![
-        (image(2), guests.hello2.clone()),
-        (image(3), guests.hello3.clone()),
-    ];
-    let extras = Extras {
-        node_ports: true,
-        wasm: Some(WasmNode { pods: 110, images }),
-        ..Extras::default()
-    };
-    let member = Member::start(
-        &directory.path().join("one"),
-        free_address()?,
-        None,
-        &extras,
-    )?;
-    let api = member.api();
-    let mut ports = NODE_PORTS;
-    let mut door = || ports.next().context("there are enough node ports");
-
+    let node = Node::up(&program::named(program::MEASURED)?, directory.path(), &[]).await?;
     let native = Server::native()?;
-    let peers = [
-        Server::wasmtime(&guests.hello2),
-        Server::wasmtime(&guests.hello3),
-    ];
-    let mut routes = Vec::new();
-    for version in [2, 3] {
-        let port = door()?;
-        serve(&api, &format!("hello{version}"), &image(version), port).await?;
-        routes.push(Route::new(
-            &format!("a service of WASI 0.{version}"),
-            at(port),
-        ));
-    }
-    let services = routes.len();
-    let mut others = vec![(
-        "native".to_owned(),
-        "a native server".to_owned(),
-        native.address,
-    )];
-    for (version, peer) in [2, 3].into_iter().zip(&peers) {
-        match peer {
-            Ok(peer) => {
-                others.push((
-                    format!("wasmtime{version}"),
-                    format!("wasmtime serve, 0.{version}"),
-                    peer.address,
-                ));
-            }
-            Err(error) => {
-                report.figure(
-                    &format!("nothing to compare 0.{version} with: {error}"),
-                    0.0,
-                    "",
-                    Target::None,
-                );
-            }
-        }
-    }
-    for (name, what, address) in others {
-        let port = door()?;
-        serve_at(
-            &api,
-            &name,
-            node_port(port, address.port(), &Value::Null),
-            address.port(),
-            &[address.ip().to_string()],
-        )
-        .await?;
-        routes.push(Route::new(&what, address));
-        routes.push(Route::new(
-            &format!("{what}, through a node port"),
-            at(port),
-        ));
-    }
-
-    for route in &routes {
-        until_answered(route.address)
-            .await
-            .with_context(|| route.what.clone())?;
-    }
-    for _ in 0..ROUNDS {
-        for route in &mut routes {
-            let took = requests_to(route.address, CONNECTIONS, REQUESTS, true).await;
-            route
-                .measured
-                .push(took.with_context(|| route.what.clone())?);
-        }
-    }
-    for route in &routes[..services] {
-        costs(report, &member, route).await?;
-    }
-    let mut rates = BTreeMap::new();
-    for Route { what, measured, .. } in routes {
-        let measured = middle(measured);
-        report.figure(
-            &format!("requests over {CONNECTIONS} connections: {what}"),
-            measured.rate,
-            "/s",
-            Target::None,
-        );
-        report.time("  99 % within", measured.quantile(0.99), Target::None);
-        rates.insert(what, measured.rate);
-    }
-    for version in [2, 3] {
-        let ours = format!("a service of WASI 0.{version}");
-        let others = [
-            (
-                "a native server".to_owned(),
-                Target::AtLeast(if version == 2 { 0.4 } else { 0.6 }),
-            ),
-            (
-                "a native server, through a node port".to_owned(),
-                Target::None,
-            ),
-            (format!("wasmtime serve, 0.{version}"), Target::AtLeast(1.0)),
+    let services = [(2, &guests.hello2, 2.1), (3, &guests.hello3, 1.45)];
+    for ((version, module, ratio_min), port) in services.into_iter().zip(NODE_PORTS) {
+        serve_module(&node, &format!("hello{version}"), module, port).await?;
+        let wasmtime = Server::wasmtime(module)?;
+        let what = format!("a service of WASI 0.{version}");
+        // A single connection shows the cost of waking threads, which many connections hide.
+        let mut single = Route::new(&format!("{what}, one at a time"), at(port), &[node.pid()]);
+        single.connections = 1;
+        let mut routes = [
+            Route::new(&what, at(port), &[node.pid()]),
+            wasmtime.route(&format!("wasmtime serve, 0.{version}")),
+            native.route("a native server"),
+            single,
         ];
-        for (other, target) in others {
-            if let (Some(rate), Some(base)) = (rates.get(&ours), rates.get(&other)) {
-                report.figure(&format!("{ours} beside {other}"), rate / base, "", target);
-            }
+        warm_up(&node, &routes).await?;
+        alternate(report, &mut routes).await?;
+        let [ours, wasmtime, native, _] = &routes;
+        for (other, target) in [
+            (wasmtime, Target::AtLeast(ratio_min)),
+            (native, Target::None),
+        ] {
+            let what = format!("{what} beside {}", other.what);
+            report.figure(&what, ours.speed_beside(other), "", target);
         }
     }
     Ok(())
 }
 
-/// Measures the node's CPU time per request. A single connection shows the cost of waking threads,
-/// which many connections hide.
-async fn costs(report: &mut Report, member: &Member, route: &Route) -> anyhow::Result<()> {
-    for (connections, requests) in [(1, REQUESTS / 4), (CONNECTIONS, REQUESTS / 2)] {
-        let before = member.cpu()?;
-        let measured = requests_to(route.address, connections, requests, true).await?;
-        let each = member.cpu()?.saturating_sub(before).as_secs_f64() / requests as f64;
-        report.figure(
-            &format!("{}, {connections} at a time", route.what),
-            measured.rate,
-            "/s",
-            Target::None,
-        );
-        report.time("  99 % within", measured.quantile(0.99), Target::None);
-        report.figure(
-            "  the node's CPU time for each",
-            each * 1e6,
-            "us",
-            Target::None,
-        );
+/// Uses each route, and waits until the node has optimized its guests' code.
+pub(super) async fn warm_up(node: &Node, routes: &[Route]) -> anyhow::Result<()> {
+    for route in routes {
+        let answered = until_answered(route.address).await;
+        answered.with_context(|| route.what.clone())?;
+        route.send_requests().await?;
     }
-    Ok(())
+    node.until_idle().await
+}
+
+/// Imports a module, and creates its pod and its Service.
+pub(super) async fn serve_module(
+    node: &Node,
+    name: &str,
+    module: &Path,
+    port: u16,
+) -> anyhow::Result<()> {
+    let image = format!("example.com/{name}:1");
+    node.api.import(&image, std::fs::read(module)?).await?;
+    serve(&node.api, name, &image, port).await
 }
 
 /// Returns the address of a node port.
 pub(crate) fn at(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
-}
-
-/// Returns the name of the image for this WASI version.
-fn image(version: u8) -> String {
-    format!("example.com/hello:{version}")
-}
-
-/// Returns the spec of a NodePort Service.
-fn node_port(node_port: u16, port: u16, selector: &Value) -> Value {
-    let mut spec = json!({"type": "NodePort", "ports": [{"port": 80, "targetPort": port, "nodePort": node_port}]});
-    if !selector.is_null() {
-        spec["selector"] = selector.clone();
-    }
-    spec
 }
 
 /// Creates an HTTP pod and its Service.
@@ -308,7 +179,8 @@ pub(crate) async fn serve_pod(api: &Api, pod: &Value, port: u16) -> anyhow::Resu
     let name = &pod["metadata"]["name"];
     api.json("POST", "/api/v1/namespaces/default/pods", pod)
         .await?;
-    let spec = node_port(port, 8080, &json!({"app": name}));
+    let ports = json!([{"port": 80, "targetPort": 8080, "nodePort": port}]);
+    let spec = json!({"type": "NodePort", "selector": {"app": name}, "ports": ports});
     let service =
         json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec});
     api.json("POST", "/api/v1/namespaces/default/services", &service)
