@@ -47,7 +47,8 @@ jobs:
     strategy:
       matrix:
         include:
-          - {os: ubuntu-24.04, target: x86_64-unknown-linux-musl, program: coracle}
+          # The oldest runner, because the binary needs its glibc or a newer one. musl is slower.
+          - {os: ubuntu-22.04, target: x86_64-unknown-linux-gnu, program: coracle}
           - {os: macos-15, target: aarch64-apple-darwin, program: coracle}
           - {os: windows-2025, target: x86_64-pc-windows-msvc, program: coracle.exe}
     runs-on: ${{ matrix.os }}
@@ -57,8 +58,6 @@ jobs:
       PROGRAM: ${{ matrix.program }}
     steps:
       - uses: actions/checkout@v5
-      - if: runner.os == 'Linux'
-        run: sudo apt-get update && sudo apt-get install --yes musl-tools
       - run: |
           rustup toolchain install
           rustup target add "$TARGET"
