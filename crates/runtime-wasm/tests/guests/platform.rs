@@ -1,6 +1,6 @@
 //! Interfaces beyond WASI's core: configuration, logging, and the pod's lifecycle.
 
-use coracle_runtime::{PodMetadata, RuntimeCommand};
+use coracle_runtime::{ContainerId, PodMetadata, RuntimeCommand};
 use coracle_test_targets::needs_wasm_targets;
 
 use crate::support::{POD, World};
@@ -102,19 +102,36 @@ fn a_component_reports_readiness_and_repeats_are_suppressed() {
     assert_eq!(world.host.readiness_reports(), [false, true]);
 }
 
-#[needs_wasm_targets]
-#[test]
-fn the_hosts_reason_for_refusing_a_key_value_store_reaches_the_guest() {
-    let world = World::new();
+/// Starts a guest, and waits until its read has reached a store that does not answer.
+async fn read_from_silent_store(world: &World) -> ContainerId {
     let id = world.launch_component("keys", |spec| {
         spec.args = ["stock", "get", "a"].map(str::to_owned).into();
     });
+    world.host.gate_reached().await;
+    id
+}
+
+#[needs_wasm_targets]
+#[tokio::test]
+async fn a_key_value_store_that_does_not_answer_fails_the_guests_call_once_the_host_gives_up() {
+    let world = World::new();
+    let id = read_from_silent_store(&world).await;
+    world.host.open_gate();
     assert_eq!(world.exit(&id).code, 0);
-    let said = world.log(&id, "stdout");
     assert_eq!(
-        said,
-        "open Error::Other(\"there is no key-value store here\")\n"
+        world.log(&id, "stdout"),
+        "get a Err(Error::Other(\"no answer\"))\n"
     );
+}
+
+#[needs_wasm_targets]
+#[tokio::test]
+async fn a_guest_can_be_stopped_while_its_key_value_store_does_not_answer() {
+    let world = World::new();
+    let id = read_from_silent_store(&world).await;
+    world.send(RuntimeCommand::StopContainer(id.clone()));
+    assert_eq!(world.exit(&id).code, 143);
+    assert_eq!(world.log(&id, "stdout"), "");
 }
 
 #[needs_wasm_targets]

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use coracle_api::Uid;
 use coracle_runtime::{
-    ByteStream, Connecting, ContainerId, ContainerSpec, Destination, Exit, LogStream, OpenError,
-    OpenPort, ProbeAction, ProbeId, ProbeResult, PullId, PullPolicy, Resolving, Runtime,
-    RuntimeCommand, RuntimeEvent, RuntimeHost, RuntimeKind, Sandbox, StreamSpec, Usage,
+    ByteStream, Connecting, ContainerId, ContainerSpec, Destination, Exit, KeyValueCall,
+    KeyValueError, KeyValueFuture, KeyValueResponse, LogStream, OpenError, OpenPort, ProbeAction,
+    ProbeId, ProbeResult, PullId, PullPolicy, Resolving, Runtime, RuntimeCommand, RuntimeEvent,
+    RuntimeHost, RuntimeKind, Sandbox, StreamSpec, Usage,
 };
 use coracle_runtime_wasm::{WasmOptions, WasmRuntime};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -50,6 +51,13 @@ pub(crate) const GATE: u16 = 5000;
 struct Gate {
     reached: Semaphore,
     opened: Semaphore,
+}
+
+impl Gate {
+    async fn pass(&self) {
+        self.reached.add_permits(1);
+        let _ = self.opened.acquire().await;
+    }
 }
 
 impl Default for Gate {
@@ -107,8 +115,7 @@ impl coracle_runtime::TestHost for Host {
         let gate = Arc::clone(&self.gate);
         if to.port == GATE {
             return Box::pin(async move {
-                gate.reached.add_permits(1);
-                let _ = gate.opened.acquire().await;
+                gate.pass().await;
                 Err(OpenError::refused("connection refused"))
             });
         }
@@ -117,6 +124,18 @@ impl coracle_runtime::TestHost for Host {
                 .ok_or_else(|| OpenError::other("no runtime"))?
                 .open(spec)
                 .await
+        })
+    }
+
+    /// Opens every bucket. Any other call waits at the gate, and then fails.
+    fn key_value(&self, _from: &Uid, _bucket: &str, call: KeyValueCall) -> KeyValueFuture {
+        let gate = Arc::clone(&self.gate);
+        Box::pin(async move {
+            if matches!(call, KeyValueCall::Open) {
+                return Ok(KeyValueResponse::Done);
+            }
+            gate.pass().await;
+            Err(KeyValueError::Other("no answer".to_owned()))
         })
     }
 
