@@ -4,10 +4,12 @@
 //! Parts: start, deployment, cpu, writes, lists, access, scheduling, deletions, definitions, jobs,
 //! calls, members (or members-writes, members-idle, members-catch-up, members-failover), network
 //! (or network-proxy, network-dns, network-services), containers (or containers-start,
-//! containers-many, containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-ingress,
+//! containers-many, containers-tunnel), wasm (or wasm-start, wasm-short,
 //! wasm-files, wasm-density, wasm-cpu, wasm-hostile, wasm-shares, wasm-from-zero), volumes (or
 //! volumes-idle, volumes-files, volumes-costs, volumes-commits), plugins (or plugins-new,
 //! plugins-reused, plugins-echo, plugins-deploy, plugins-restart); all of them without an argument.
+//!
+//! The parts wasm-http and wasm-ingress measure a given binary, and run only when they are named.
 //!
 //! The part languages (or one example, as in languages-python) measures a given binary,
 //! and runs only when it is named. The parts compare, compare-guests and dev measure two given

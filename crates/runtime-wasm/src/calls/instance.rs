@@ -10,7 +10,9 @@ use crate::calls::job::{CallStore, Output, ScopedJob};
 use crate::calls::options::ContextValue;
 use crate::compiler::program::{Code, Linked};
 use crate::container::Container;
-use crate::container::guest::{CallScope, Guest, charge_fuel, charge_last_fuel, finish_run, refuel};
+use crate::container::guest::{
+    CallScope, Guest, charge_fuel, charge_last_fuel, finish_run, refuel,
+};
 use crate::cpu::meter::Meter;
 use crate::cpu::slices;
 use crate::memory::permits::Permit;

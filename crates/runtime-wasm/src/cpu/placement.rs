@@ -80,6 +80,11 @@ impl Spawner {
         task
     }
 
+    /// Returns whether the calling task runs where this spawner's tasks do.
+    pub(crate) fn is_current(&self) -> bool {
+        Handle::try_current().is_ok_and(|current| current.id() == self.handle.id())
+    }
+
     /// Runs `work` on this thread, but with this spawner's timers, sockets and tasks.
     pub(crate) fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
         let _entered = self.handle.enter();

@@ -27,6 +27,7 @@
 //! - Services and commands run on separate threads.
 //! - A call runs its first slice on the caller's task, and has a higher priority while it spins.
 //!   An instance that gets a large memory does not stay there ([`leave_caller_if_large`]).
+//! - So does a request's new instance, if its connection is on the services' threads.
 //! - A reused instance that wakes itself continues immediately, because tokio would otherwise wake
 //!   another thread (`wakes.rs`, `reuse.rs`).
 //! - A reused instance with several requests lets its connections read more, and then responds to
@@ -176,6 +177,11 @@ pub(crate) fn is_in_slice() -> bool {
 /// Returns whether this thread's guest is allowed to block the thread.
 pub(crate) fn may_block() -> bool {
     SINCE.get().is_some() && HAS_FILES.get()
+}
+
+/// Returns whether a tick will soon end the slice of this thread's guest, whatever the guest does.
+pub(crate) fn is_interruptible() -> bool {
+    is_in_slice() && !HAS_FILES.get()
 }
 
 /// Marks this thread's component as having files. Call this before its first file access.
@@ -554,6 +560,9 @@ impl<F: Future> Guest<F> {
         let polled = self.run(task, Slice::Begins, now);
         let nanos = time.end(Instant::now());
         self.charge_cpu(account, nanos);
+        if IS_ON_CALLER.get() {
+            BORROWED_NANOS.set(BORROWED_NANOS.get() + nanos);
+        }
         ticker
             .shares
             .record_service(nanos, account.weight.load(Ordering::Relaxed));
@@ -673,7 +682,7 @@ impl<F: Future> Sliced<F> {
         receiver
     }
 
-    /// Runs a call's first slice on this thread, which belongs to the caller. Returns the output if
+    /// Runs the first slice on this thread, which belongs to the caller. Returns the output if
     /// the guest has finished. Otherwise, it continues when this future is spawned, or in
     /// [`Self::finish_on_caller`].
     pub(crate) fn run_on_caller(&mut self) -> Option<F::Output> {
@@ -695,8 +704,6 @@ impl<F: Future> Sliced<F> {
         let polled = guest.run_on_shared_thread(ticker, &self.account, Waker::noop());
         IS_ON_CALLER.set(false);
         OVERRUN_AT.set(guest.spins.then(Instant::now));
-        let used = guest.call.as_ref().map(|meter| meter.cpu_time());
-        BORROWED_NANOS.set(BORROWED_NANOS.get() + used.unwrap_or_default().as_nanos() as u64);
         match polled {
             Poll::Ready(output) => Some(output),
             Poll::Pending => None,

@@ -7,6 +7,10 @@
 //! cannot cancel the work of just one request. That instance exits when its tasks finish, or after
 //! [`LINGER_MAX`] at the latest.
 //!
+//! An instance that takes a request normally passes the rest of the queue to another one. That
+//! costs more than a short request does, so an instance whose last request was short keeps the
+//! queue, until the end of its slice at the latest.
+//!
 //! The requests of one instance interleave only where the guest yields, so a long computation
 //! delays the other requests that the instance has taken.
 //!
@@ -71,6 +75,11 @@ const FULL_SLICES_MAX: u32 = 5;
 /// did. This bridges the gaps between batches, when it has one request or none.
 const BATCHING_POLLS: u32 = 16;
 
+/// A request is short if its handler returns within this time.
+const SHORT_REQUEST: Duration = Duration::from_micros(100);
+
+type HandlerResult = Result<Response<WasiBody>, ErrorCode>;
+
 /// A service's instances, and the requests that none of them has taken yet. The service's limits on
 /// connections and streams also limit the queue.
 #[derive(Debug, Default)]
@@ -99,6 +108,12 @@ pub(crate) struct Worker {
     load: Mutex<Load>,
     /// Whether the guest has waited since it took its last request.
     waits: AtomicBool,
+    /// Whether the last request was short.
+    is_quick: AtomicBool,
+    /// Whether the instance counts as free although it has just taken a request.
+    keeps_queue: AtomicBool,
+    /// The responses of the current slice, at most one for each open request.
+    replies: Mutex<Vec<Reply>>,
     /// Whether the instance trapped or was terminated.
     has_failed: AtomicBool,
     /// Whether the instance has sent a response since it last had no tasks. If so, that request may
@@ -127,8 +142,15 @@ struct Load {
 /// A request, with the channel for its response and a record of which instance took it.
 pub(crate) struct Job {
     request: Request<RequestBody>,
-    response_sender: oneshot::Sender<Result<Response<WasiBody>, ErrorCode>>,
+    response_sender: oneshot::Sender<HandlerResult>,
     location: Arc<Location>,
+}
+
+/// A handler's result on its way to the client.
+#[derive(Debug)]
+struct Reply {
+    sender: oneshot::Sender<HandlerResult>,
+    result: HandlerResult,
 }
 
 /// An instance's next action.
@@ -159,7 +181,7 @@ enum At {
 #[derive(Debug)]
 pub(crate) struct Ticket {
     location: Arc<Location>,
-    response_receiver: oneshot::Receiver<Result<Response<WasiBody>, ErrorCode>>,
+    response_receiver: oneshot::Receiver<HandlerResult>,
     /// Whether the response was delivered in full.
     finished: bool,
 }
@@ -174,6 +196,21 @@ impl Drop for Ticket {
 }
 
 impl Worker {
+    /// Sends a reply when the slice ends. A guest writes the body after its handler has returned,
+    /// so a connection that was woken now would need a system call for each part of the response.
+    fn reply(&self, reply: Reply) {
+        self.replies.lock().push(reply);
+        if !slices::is_interruptible() {
+            self.send_replies();
+        }
+    }
+
+    fn send_replies(&self) {
+        for reply in self.replies.lock().drain(..) {
+            let _ = reply.sender.send(reply.result);
+        }
+    }
+
     /// Records that a request's client is gone. `finished` says whether it got the whole response.
     fn leave(&self, finished: bool) {
         let mut load = self.load.lock();
@@ -216,13 +253,23 @@ impl Worker {
 
 impl Load {
     fn has_capacity(&self) -> bool {
-        !self.closed && self.taken < CONCURRENT_REQUESTS_MAX
+        self.has_capacity_beyond(0)
+    }
+
+    fn has_capacity_beyond(&self, queued: usize) -> bool {
+        !self.closed && self.taken + queued < CONCURRENT_REQUESTS_MAX
     }
 
     fn take(&mut self) {
         self.taken += 1;
         self.given += 1;
         self.closed |= self.given >= REQUESTS_MAX;
+    }
+
+    fn wake_with(&mut self, waker: &Waker) {
+        if !self.waker.as_ref().is_some_and(|own| own.will_wake(waker)) {
+            self.waker = Some(waker.clone());
+        }
     }
 
     fn wake(&mut self) {
@@ -296,6 +343,7 @@ impl Pool {
     fn next(&self, worker: &Arc<Worker>, may_take: bool) -> Next {
         let mut waiting = self.0.lock();
         waiting.forget(worker);
+        worker.keeps_queue.store(false, Ordering::Release);
         let mut load = worker.load.lock();
         if !may_take || !load.has_capacity() {
             drop(load);
@@ -316,6 +364,12 @@ impl Pool {
             drop(at);
             load.take();
             worker.waits.store(false, Ordering::Release);
+            if worker.is_quick.load(Ordering::Acquire)
+                && load.has_capacity_beyond(waiting.requests.len())
+            {
+                worker.keeps_queue.store(true, Ordering::Release);
+                waiting.free.push(Arc::clone(worker));
+            }
             return Next::Take(job);
         }
         drop(load);
@@ -342,10 +396,7 @@ impl Pool {
 
 impl Ticket {
     /// Waits for the response. Returns `None` if the instance exited without responding.
-    pub(crate) async fn response(
-        mut self,
-        is_head: bool,
-    ) -> Option<Result<Response<WasiBody>, ErrorCode>> {
+    pub(crate) async fn response(mut self, is_head: bool) -> Option<HandlerResult> {
         match (&mut self.response_receiver).await {
             Ok(Ok(response)) => {
                 // The server never reads the body of such a response.
@@ -419,7 +470,7 @@ pub(crate) struct Tracked<F, B> {
     batching_polls: u32,
 }
 
-impl<F, B: PoolOwner> Tracked<F, B> {
+impl<F: Future, B: PoolOwner> Tracked<F, B> {
     pub(crate) fn new(guest: F, worker: Arc<Worker>, service: B) -> Self {
         Self {
             guest: Box::pin(guest),
@@ -434,15 +485,10 @@ impl<F, B: PoolOwner> Tracked<F, B> {
 
     /// Passes the queued requests to other instances, because this one has become busy.
     fn give_up_requests(&self) {
-        if self.worker.waits.swap(false, Ordering::AcqRel) && self.service.pool().lose(&self.worker)
-        {
+        if self.service.pool().lose(&self.worker) {
             self.service.more();
         }
     }
-}
-
-impl<F: Future, B: PoolOwner + Unpin> Future for Tracked<F, B> {
-    type Output = F::Output;
 
     /// A guest that wakes itself has more work, so it continues until its slice ends and its output
     /// is sent together. A guest that does not wake itself is waiting for something. It is polled
@@ -451,7 +497,7 @@ impl<F: Future, B: PoolOwner + Unpin> Future for Tracked<F, B> {
     /// Requests are cheaper in batches. An instance with several requests therefore yields to its
     /// thread's other tasks, which read more requests, while other threads look for work. With a
     /// single request, that would only take CPU time from the thread that is responding.
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+    fn poll_slice(&mut self, cx: &Context<'_>) -> Poll<F::Output> {
         let has_multiple_requests = self.service.pool().has_multiple_requests(&self.worker);
         self.batching_polls = if has_multiple_requests {
             BATCHING_POLLS
@@ -459,6 +505,7 @@ impl<F: Future, B: PoolOwner + Unpin> Future for Tracked<F, B> {
             self.batching_polls.saturating_sub(1)
         };
         let mut has_worked = false;
+        let could_block = slices::may_block();
         loop {
             let Self { guest, wakes, .. } = &mut *self;
             let polled = guest
@@ -468,6 +515,12 @@ impl<F: Future, B: PoolOwner + Unpin> Future for Tracked<F, B> {
             if polled.is_ready() {
                 return polled;
             }
+            // The guest is about to use its first file, and needs a thread that may block.
+            if slices::may_block() && !could_block {
+                self.worker.is_quick.store(false, Ordering::Release);
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
             if was_woken {
                 let is_busy = slices::is_interrupted();
                 if !slices::can_continue() {
@@ -476,7 +529,9 @@ impl<F: Future, B: PoolOwner + Unpin> Future for Tracked<F, B> {
                     if self.ended_slices < FULL_SLICES_MAX {
                         slices::keep_on_shared_thread();
                     }
-                    if self.full_slices >= FULL_SLICES_MAX {
+                    if self.full_slices >= FULL_SLICES_MAX
+                        && self.worker.waits.swap(false, Ordering::AcqRel)
+                    {
                         self.give_up_requests();
                     }
                     cx.waker().wake_by_ref();
@@ -494,6 +549,19 @@ impl<F: Future, B: PoolOwner + Unpin> Future for Tracked<F, B> {
                 return Poll::Pending;
             }
         }
+    }
+}
+
+impl<F: Future, B: PoolOwner + Unpin> Future for Tracked<F, B> {
+    type Output = F::Output;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
+        let polled = self.poll_slice(cx);
+        self.worker.send_replies();
+        if self.worker.keeps_queue.swap(false, Ordering::AcqRel) {
+            self.give_up_requests();
+        }
+        polled
     }
 }
 
@@ -593,7 +661,6 @@ async fn handle_requests(
     let mut idle_since = None;
     let is_tracing = accessor.with(|mut access| access.data_mut().observer().is_tracing());
     poll_fn(|cx| {
-        worker.load.lock().waker = Some(cx.waker().clone());
         loop {
             if let Poll::Ready(Some(handled)) = in_flight.poll_next_unpin(cx) {
                 handled?;
@@ -602,12 +669,18 @@ async fn handle_requests(
                 accessor.with(|mut access| charge_fuel(access.as_context_mut()))?;
                 continue;
             }
+            let is_busy = !in_flight.is_empty() && !worker.waits.load(Ordering::Acquire);
+            if is_busy && worker.keeps_queue.load(Ordering::Acquire) {
+                // `Tracked` polls again once the guest waits.
+                return Poll::Pending;
+            }
+            worker.load.lock().wake_with(cx.waker());
             let is_free = if is_tracing {
                 in_flight.is_empty() && accessor.poll_no_interesting_tasks(cx).is_ready()
             } else {
                 // Take another request only while the current ones are waiting, or it would queue
                 // behind a busy guest.
-                in_flight.is_empty() || worker.waits.load(Ordering::Acquire)
+                !is_busy
             };
             let may_take = is_free
                 && accessor
@@ -667,15 +740,19 @@ async fn handle_job(
         let (request, sent) = p3::Request::from_http(access.data_mut().http().hooks, request);
         (request, Box::pin(sent) as Sent)
     });
+    let began = Instant::now();
     let handled = service.handle(accessor, request).await?;
+    let is_quick = slices::is_interruptible() && began.elapsed() < SHORT_REQUEST;
+    worker.is_quick.store(is_quick, Ordering::Release);
     worker.has_responded.store(true, Ordering::Release);
-    match handled {
-        Ok(response) => {
-            let response = accessor.with(|mut access| response.into_http(&mut access, sent))?;
-            let _ = response_sender.send(Ok(response));
-        }
-        Err(code) => _ = response_sender.send(Err(code)),
-    }
+    let result = match handled {
+        Ok(response) => Ok(accessor.with(|mut access| response.into_http(&mut access, sent))?),
+        Err(code) => Err(code),
+    };
+    worker.reply(Reply {
+        sender: response_sender,
+        result,
+    });
     Ok(())
 }
 
@@ -780,6 +857,42 @@ mod tests {
         let left = Instant::now();
         assert!(worker.abandoned().await.is_some());
         assert!(left.elapsed() >= LINGER_MAX);
+    }
+
+    fn quick_worker() -> Arc<Worker> {
+        Arc::new(Worker {
+            is_quick: AtomicBool::new(true),
+            ..Worker::default()
+        })
+    }
+
+    #[test]
+    fn a_quick_instance_keeps_the_queue_only_until_its_slice_ends() {
+        let service = Arc::<CountingOwner>::default();
+        let worker = quick_worker();
+        let _tickets = [(); 2].map(|()| service.pool.enqueue(request()));
+        assert!(takes(&service.pool, &worker).is_some());
+        assert!(!service.pool.needs_instance());
+
+        let spins = poll_fn(|cx| {
+            cx.waker().wake_by_ref();
+            Poll::<()>::Pending
+        });
+        let guest = pin!(Tracked::new(spins, worker, Arc::clone(&service)));
+        assert!(
+            guest
+                .poll(&mut Context::from_waker(Waker::noop()))
+                .is_pending()
+        );
+        assert_eq!(service.called.load(Ordering::Relaxed), 1);
+    }
+
+    #[test]
+    fn a_quick_instance_shares_a_queue_that_it_has_no_room_for() {
+        let pool = Pool::default();
+        let _tickets = [(); CONCURRENT_REQUESTS_MAX + 1].map(|()| pool.enqueue(request()));
+        assert!(takes(&pool, &quick_worker()).is_some());
+        assert!(pool.needs_instance());
     }
 
     #[test]

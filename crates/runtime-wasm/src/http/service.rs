@@ -41,7 +41,7 @@ use crate::compiler::program::{Code, Handler};
 use crate::container::guest::{Guest, charge_last_fuel, finish_run};
 use crate::container::termination::TerminationRequest;
 use crate::container::{Container, exit, termination_requested};
-use crate::cpu::slices::Sliced;
+use crate::cpu::slices::{self, Sliced};
 use crate::cpu::wakes::PollOnWake;
 use crate::http::exchange::{Exchanges, RequestBody, Source};
 use crate::http::http2::{self, Admitted};
@@ -576,6 +576,11 @@ impl Service {
                 "the node is shutting down\n",
             );
         };
+        // A connection with pipelined requests must not run one instance after another.
+        let starts_here = self.may_run_guest_here();
+        if starts_here {
+            slices::yield_after_a_slice().await;
+        }
         let code = self.container.program().code();
         let outcome = Outcome::of(self, &request);
         let (sender, receiver) = oneshot::channel();
@@ -586,11 +591,16 @@ impl Service {
         let parent = self.container.account.observer.parent_in(request.headers());
         let guest = in_trace(parent, handle(store, code, request, sender));
         let guest = Arc::clone(self).run_and_record(guest, permit);
-        let guest = Sliced::new(
+        let mut guest = Sliced::new(
             guest,
             Arc::clone(&self.container.account),
             self.shared.slicing.clone(),
         );
+        // Most handlers finish in one slice. They then need no task, and wake none.
+        let is_open = *self.phase.borrow() != Phase::Closed;
+        if starts_here && is_open && guest.run_on_caller().is_some() {
+            return outcome.respond(receiver.await.ok());
+        }
         let service = Arc::clone(self);
         let task = self.shared.services.spawn(async move {
             tokio::select! {
@@ -606,6 +616,11 @@ impl Service {
             guard.keep();
         }
         outcome.respond(handler_result)
+    }
+
+    /// Guests stay off the Ingress's threads, where a busy one would delay all other backends.
+    fn may_run_guest_here(&self) -> bool {
+        !self.shared.slicing.is_by_fuel() && self.shared.services.is_current()
     }
 
     /// Runs an instance and records its failure here, because the waiting client may leave at once.
