@@ -4,13 +4,15 @@
 //! Parts: start, deployment, cpu, writes, lists, access, scheduling, deletions, definitions, jobs,
 //! calls, members (or members-writes, members-idle, members-catch-up, members-failover), network
 //! (or network-proxy, network-dns, network-services), containers (or containers-start,
-//! containers-many, containers-tunnel), wasm (or wasm-start, wasm-short, wasm-http, wasm-ingress,
+//! containers-many, containers-tunnel), wasm (or wasm-start, wasm-short,
 //! wasm-files, wasm-density, wasm-cpu, wasm-hostile, wasm-shares, wasm-from-zero), volumes (or
 //! volumes-idle, volumes-files, volumes-costs, volumes-commits), plugins (or plugins-new,
 //! plugins-reused, plugins-echo, plugins-deploy, plugins-restart), mounts (or mounts-handover,
 //! mounts-untar, mounts-pgbench); all of them without an argument.
 //!
 //! The part volumes-growth needs 25 GiB of disk space, and runs only when it is named.
+//!
+//! The parts wasm-http and wasm-ingress measure a given binary, and run only when they are named.
 //!
 //! The part languages (or one example, as in languages-python) measures a given binary,
 //! and runs only when it is named. The parts compare, compare-guests and dev measure two given
@@ -118,7 +120,11 @@ fn run(parts: &[String]) -> anyhow::Result<()> {
         if containers::PARTS.into_iter().any(of_containers) {
             containers::measure(&mut report, of_containers).await?;
         }
-        let of_wasm = |part: &str| wanted("wasm") || wanted(part);
+        let of_wasm = |part: &str| match part {
+            // These measure a given binary, so they run only if they are named.
+            "wasm-http" | "wasm-ingress" => parts.iter().any(|name| name == part),
+            _ => wanted("wasm") || wanted(part),
+        };
         if wasm::PARTS.into_iter().any(of_wasm) {
             wasm::measure(&mut report, of_wasm, env!("CARGO_TARGET_TMPDIR").as_ref()).await?;
         }
