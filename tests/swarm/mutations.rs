@@ -35,7 +35,7 @@ const CAUGHT: [(Mutation, u64); 33] = [
     (Mutation::ImageNotSynced, 1),
     (Mutation::FetchedImageDropped, 1),
     (Mutation::NoFirstWriter, 11),
-    (Mutation::VolumesStopFirst, 18),
+    (Mutation::VolumesStopFirst, 8),
     (Mutation::RevocationUnchecked, 1),
     (Mutation::BlindRevocation, 1),
     (Mutation::BlindSettings, 1),
