@@ -40,7 +40,9 @@ const CAUGHT: [(Mutation, u64); 33] = [
     (Mutation::BlindRevocation, 1),
     (Mutation::BlindSettings, 1),
     (Mutation::BlindJoin, 3),
-    (Mutation::TokenNotSpent, 4),
+    // Seed 4 finds it too, but also fails without it: a removed member never exits if all the
+    // members that it knows are gone.
+    (Mutation::TokenNotSpent, 7),
     (Mutation::KeysForLeavingMember, 3),
 ];
 

@@ -173,22 +173,6 @@ impl Run<'_> {
             );
             self.c.run_for(Duration::from_millis(500));
             self.refuse_removed_dialers();
-            self.stop_removed_members_without_peers();
-        }
-    }
-
-    /// A member that was removed while it was away can only hear of that from the members that it
-    /// knows. If all of those have been removed and have exited, its owner has to stop it.
-    fn stop_removed_members_without_peers(&mut self) {
-        let running = self.c.running_members();
-        for status in self.c.statuses() {
-            let known = status.membership.members();
-            let mut peers = known.iter().filter(|id| **id != status.id).peekable();
-            let is_gone = |id: &MemberId| self.removed.contains(id) && !running.contains(id);
-            let has_lost_all_peers = peers.peek().is_some() && peers.all(is_gone);
-            if has_lost_all_peers && self.removed.contains(&status.id) && status.leader.is_none() {
-                self.c.crash(status.id);
-            }
         }
     }
 
