@@ -24,29 +24,36 @@ use crate::MemberId;
 /// How a message is queued. A group's messages of one variant arrive in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic {
-    /// A short message that a timer waits for, such as a heartbeat. It overtakes the others.
+    /// A short message that a timer waits for, such as a vote. It overtakes the others.
     Urgent,
+    /// An urgent message that commits the receiver's log up to this position.
+    Heartbeat(Position),
     /// A part of the leader's log.
     Entries(Position),
     /// Other data. Of two equal messages, one may be dropped.
     Bulk,
 }
 
-/// Where the entries of a message belong.
+/// A place in a follower's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
     pub(crate) to: MemberId,
     /// The leader's term.
     pub(crate) term: u64,
-    /// The index before the first entry.
+    /// The index before an append's first entry, or the one that a heartbeat commits.
     pub(crate) after: u64,
 }
 
 impl Traffic {
-    /// The variant's number on the wire.
+    /// Whether the message overtakes data.
+    pub fn is_urgent(self) -> bool {
+        matches!(self, Self::Urgent | Self::Heartbeat(_))
+    }
+
+    /// The number of the message's lane on the wire.
     fn class(self) -> u8 {
         match self {
-            Self::Urgent => 0,
+            Self::Urgent | Self::Heartbeat(_) => 0,
             Self::Entries(_) => 1,
             Self::Bulk => 2,
         }

@@ -140,12 +140,14 @@ impl Message {
     /// or the follower would reject it. A heartbeat may, because it refers only to entries that the
     /// follower has acknowledged.
     pub fn traffic(&self) -> Traffic {
+        let position = |after| Position {
+            to: MemberId(self.0.to),
+            term: self.0.term,
+            after,
+        };
         match self.0.get_msg_type() {
-            MessageType::MsgAppend => Traffic::Entries(Position {
-                to: MemberId(self.0.to),
-                term: self.0.term,
-                after: self.0.index,
-            }),
+            MessageType::MsgAppend => Traffic::Entries(position(self.0.index)),
+            MessageType::MsgHeartbeat => Traffic::Heartbeat(position(self.0.commit)),
             _ => Traffic::Urgent,
         }
     }

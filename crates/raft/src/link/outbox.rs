@@ -55,9 +55,13 @@ impl Outbox {
         if group.len() > usize::from(u8::MAX) {
             return false;
         }
-        let lanes = match traffic {
-            Traffic::Urgent => &mut self.urgent,
-            Traffic::Entries(_) | Traffic::Bulk => &mut self.paced,
+        if let Traffic::Heartbeat(committed) = traffic {
+            self.skip_to(group, committed);
+        }
+        let lanes = if traffic.is_urgent() {
+            &mut self.urgent
+        } else {
+            &mut self.paced
         };
         let index = find_or_add(lanes, group, traffic.class());
         let lane = &mut lanes[index];
@@ -129,6 +133,22 @@ impl Outbox {
     pub fn acknowledge(&mut self, now: Instant) {
         self.window.acknowledge(now);
     }
+
+    /// Drops the appends that begin before a follower's commit index, because it would ignore them.
+    /// They remain when a snapshot has overtaken them, and would hold up the entries after it.
+    fn skip_to(&mut self, group: &str, committed: Position) {
+        let is_obsolete = |old: Position| {
+            old.to == committed.to && old.term == committed.term && old.after < committed.after
+        };
+        for lane in self
+            .paced
+            .iter_mut()
+            .filter(|lane| *lane.id.group == *group)
+        {
+            self.bytes -= lane.drop_entries(is_obsolete);
+        }
+        self.paced.retain(|lane| !lane.messages.is_empty());
+    }
 }
 
 fn find_or_add(lanes: &mut VecDeque<Lane>, group: &str, class: u8) -> usize {
@@ -151,9 +171,14 @@ impl Lane {
     fn rewind(&mut self, new: Position) -> usize {
         let is_replaced =
             |old: Position| old.to == new.to && (old.term != new.term || old.after >= new.after);
+        self.drop_entries(is_replaced)
+    }
+
+    /// Drops the matching appends that have not begun to leave, and returns their size.
+    fn drop_entries(&mut self, is_obsolete: impl Fn(Position) -> bool) -> usize {
         let mut dropped = 0;
         self.messages.retain(|queued| match queued.traffic {
-            Traffic::Entries(old) if queued.sent == 0 && is_replaced(old) => {
+            Traffic::Entries(old) if queued.sent == 0 && is_obsolete(old) => {
                 dropped += queued.bytes.length();
                 false
             }
@@ -168,7 +193,7 @@ impl Lane {
     fn has(&self, traffic: Traffic, message: &Parts) -> bool {
         let mut latest = self.messages.iter().rev().take(COMPARED_MESSAGES);
         match traffic {
-            Traffic::Urgent => false,
+            Traffic::Urgent | Traffic::Heartbeat(_) => false,
             Traffic::Entries(_) => latest.any(|queued| queued.traffic == traffic),
             Traffic::Bulk => latest.any(|queued| queued.bytes == *message),
         }

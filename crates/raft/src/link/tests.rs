@@ -107,6 +107,32 @@ fn a_leader_that_goes_back_or_has_a_new_term_replaces_its_queued_entries() {
 }
 
 #[test]
+fn entries_that_a_snapshot_has_overtaken_are_dropped_at_the_next_heartbeat() {
+    let mut outbox = Outbox::default();
+    outbox.push("a", entries(1, 0), long(1));
+    let left = burst(&mut outbox, Instant::ZERO);
+    outbox.push("a", entries(1, 1), short("in the snapshot"));
+    outbox.push("a", entries(1, 9), short("after it"));
+    outbox.push("b", entries(1, 1), short("its group's only one"));
+    outbox.push("c", entries(1, 1), short("another group"));
+    let committed = Position {
+        to: MemberId(2),
+        term: 1,
+        after: 9,
+    };
+    for group in ["a", "b"] {
+        outbox.push(group, Traffic::Heartbeat(committed), short("heartbeat"));
+    }
+    let mut messages = deliver(&mut outbox, left);
+    let begun = messages.iter().position(|it| *it == long(1).concat());
+    messages.remove(begun.expect("a message that has begun to leave arrives"));
+    assert_eq!(
+        messages,
+        ["heartbeat", "heartbeat", "another group", "after it"]
+    );
+}
+
+#[test]
 fn full_queues_drop_large_messages_and_still_take_heartbeats() {
     let mut outbox = Outbox::default();
     let large = long(0);

@@ -33,7 +33,7 @@ impl Drop for Queued {
 pub(super) fn charge(loan: &Arc<Loan>, traffic: Traffic, message: Parts) -> Option<Parts> {
     let charged = message.length() as u64;
     // Urgent messages are small, and losing them would start an election.
-    if matches!(traffic, Traffic::Urgent) || loan.bytes() < GUARANTEED_BYTES {
+    if traffic.is_urgent() || loan.bytes() < GUARANTEED_BYTES {
         loan.overdraw(charged);
     } else {
         loan.try_grow(charged).ok()?;

@@ -47,9 +47,10 @@ pub(super) struct Backlog {
 /// Encodes a message after its length, and pads its data to the size that it has with real limits.
 fn padded(message: &Message) -> Bytes {
     let encoded = message.clone().encode().concat();
-    let padding = match message.traffic() {
-        Traffic::Urgent => 0,
-        _ => encoded.len().saturating_sub(HEADER_BYTES) * SCALE,
+    let padding = if message.traffic().is_urgent() {
+        0
+    } else {
+        encoded.len().saturating_sub(HEADER_BYTES) * SCALE
     };
     let padding = vec![0; padding.min(Limits::default().batch_bytes)];
     let length = (encoded.len() as u32).to_be_bytes();
