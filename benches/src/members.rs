@@ -231,15 +231,6 @@ impl Member {
         process_cpu(self.child.id())
     }
 
-    /// Returns the bytes that the member has had written to a disk.
-    pub(crate) fn written(&self) -> anyhow::Result<u64> {
-        let counters = std::fs::read_to_string(format!("/proc/{}/io", self.child.id()))?;
-        let bytes = counters
-            .lines()
-            .find_map(|line| line.strip_prefix("write_bytes: "));
-        Ok(bytes.context("the kernel counts writes")?.parse()?)
-    }
-
     /// Returns the member's resident memory, in bytes.
     pub(crate) fn resident(&self) -> anyhow::Result<u64> {
         process_memory(self.child.id())

@@ -4,9 +4,10 @@
 //! claims look alike. They include the checkpoint that a volume takes once it is idle.
 
 use std::ops::{AddAssign, Range};
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use serde_json::json;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -42,10 +43,12 @@ impl AddAssign for Cost {
 
 impl Cost {
     fn so_far(members: &[Member]) -> Result<Self> {
-        let mut cost = Self::default();
+        let mut cost = Self {
+            written_bytes: disk_writes()? as f64,
+            ..Self::default()
+        };
         for member in members {
             cost.cpu_seconds += member.cpu()?.as_secs_f64();
-            cost.written_bytes += member.written()? as f64;
         }
         Ok(cost)
     }
@@ -74,6 +77,28 @@ impl Cost {
     fn above(self, idle: Self) -> f64 {
         self.cpu_seconds - idle.cpu_seconds * self.seconds / idle.seconds
     }
+}
+
+/// Returns the bytes that were written to the disk of the temporary directory, by any process.
+///
+/// A process's own counter in `/proc` is no substitute. It counts a whole folio of the page cache
+/// when one page of it changes, although only that page is written.
+fn disk_writes() -> Result<u64> {
+    /// The position of "write sectors" and their size, from Linux's `Documentation/block/stat.rst`.
+    const FIELD: usize = 6;
+    const SECTOR_BYTES: u64 = 512;
+
+    let device = Command::new("stat")
+        .args(["--printf", "%Hd:%Ld"])
+        .arg(std::env::temp_dir())
+        .output()?;
+    let path = format!("/sys/dev/block/{}/stat", str::from_utf8(&device.stdout)?);
+    let counters = std::fs::read_to_string(path).context("TMPDIR must be on a block device")?;
+    let sectors = counters.split_whitespace().nth(FIELD);
+    Ok(sectors
+        .context("the kernel counts writes")?
+        .parse::<u64>()?
+        * SECTOR_BYTES)
 }
 
 /// A claim for one workload, and what that has cost so far.
