@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use coracle_api::{Object, Status};
 use coracle_base::Now;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::Watcher;
 use crate::request::negotiate::Form;
@@ -67,11 +67,12 @@ pub(super) fn error(status: &Status) -> Bytes {
     end(out)
 }
 
+/// Begins a frame. The types of events are plain words, which need no escaping.
 fn start(kind: &str, object_bytes: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(object_bytes + 160);
-    out.extend_from_slice(br#"{"type":"#);
-    out.extend_from_slice(Value::from(kind).to_string().as_bytes());
-    out.extend_from_slice(br#","object":"#);
+    out.extend_from_slice(br#"{"type":""#);
+    out.extend_from_slice(kind.as_bytes());
+    out.extend_from_slice(br#"","object":"#);
     out
 }
 

@@ -1,40 +1,34 @@
 //! Makes the watches of a busy member send several events in one write.
 //!
-//! A write to a socket costs many times as much as encoding an event. A watch pauses only after a
-//! write, so an event that follows a quiet interval is never delayed.
+//! A write to a socket costs many times as much as encoding an event, so all watches share a leaky
+//! bucket. The more of them are busy, the longer each one pauses. A watch pauses only after a
+//! write, so an event that follows a quiet period is never delayed.
 
 use std::time::Duration;
 
 use coracle_base::Instant;
 use parking_lot::Mutex;
 
-/// The length of an interval, and so the longest pause.
-const INTERVAL: Duration = Duration::from_millis(10);
-/// How many writes of all watches in an interval need no pause. They take about a tenth of a CPU.
-const UNPACED_WRITES_MAX: usize = 64;
+/// The average time between two writes of a busy member. They then take about a tenth of a CPU.
+const SPACING: Duration = Duration::from_micros(200);
+/// How many writes at once need no pause.
+const UNPACED_WRITES_MAX: u32 = 64;
+/// The longest pause, however many watches are busy.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// Counts the writes of a member's watches.
 #[derive(Debug, Default)]
-pub struct WatchPacer(Mutex<Interval>);
-
-#[derive(Debug, Default)]
-struct Interval {
-    end: Instant,
-    writes: usize,
+pub struct WatchPacer {
+    /// When the writes so far would end if they were evenly spaced.
+    busy_until: Mutex<Instant>,
 }
 
 impl WatchPacer {
     /// Counts a write. If the watch must pause after it, returns the end of the pause.
     pub(super) fn count_write(&self, now: Instant) -> Option<Instant> {
-        let mut interval = self.0.lock();
-        if now >= interval.end {
-            *interval = Interval {
-                end: now + INTERVAL,
-                writes: 0,
-            };
-        }
-        interval.writes += 1;
-        (interval.writes > UNPACED_WRITES_MAX).then_some(interval.end)
+        let mut busy_until = self.busy_until.lock();
+        *busy_until = (now.max(*busy_until) + SPACING).min(now + PAUSE_MAX);
+        (*busy_until > now + SPACING * UNPACED_WRITES_MAX).then_some(*busy_until)
     }
 }
 
@@ -43,14 +37,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn watches_pause_only_for_the_rest_of_a_busy_interval() {
+    fn pauses_begin_after_a_burst_grow_to_a_limit_and_end_with_the_load() {
         let pacer = WatchPacer::default();
         let start = Instant::ZERO;
-        let end = start + INTERVAL;
         for _ in 0..UNPACED_WRITES_MAX {
             assert_eq!(pacer.count_write(start), None);
         }
-        assert_eq!(pacer.count_write(start + INTERVAL / 2), Some(end));
-        assert_eq!(pacer.count_write(end), None);
+        let ends: Vec<_> = (0..1000)
+            .map(|_| pacer.count_write(start).unwrap())
+            .collect();
+        assert_eq!(ends[1], ends[0] + SPACING);
+        assert_eq!(ends[999], start + PAUSE_MAX);
+        assert_eq!(pacer.count_write(start + PAUSE_MAX), None);
     }
 }
