@@ -45,6 +45,11 @@ fn learners_that_are_minutes_behind_on_a_slow_link_catch_up() {
 }
 
 #[test]
+fn a_learner_does_not_wait_for_the_entries_that_its_snapshot_has() {
+    check(523..=523);
+}
+
+#[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_hundred_seeds_keep_every_promise_and_reach_the_rare_paths() {
     let totals = check(1..=100);
