@@ -11,7 +11,7 @@ use bollard::models::{Ipam, IpamConfig, Network, NetworkCreateRequest};
 use bollard::query_parameters::{InspectNetworkOptions, ListNetworksOptions};
 use futures_util::future::BoxFuture;
 
-use crate::engine::{Engine, describe, is_missing};
+use crate::engine::{Engine, describe, is_missing, pause};
 use crate::engine_errors::is_overlapping_range;
 use crate::error::DockerError;
 use crate::options::DockerOptions;
@@ -22,6 +22,8 @@ use crate::{labels, sweep};
 const RESERVE_WAIT: Duration = Duration::from_secs(5);
 /// The maximum number of ranges tried.
 const RANGES_MAX: usize = 32;
+/// How often a node that stops tries to remove its network.
+const REMOVAL_ATTEMPTS_MAX: usize = 5;
 
 /// Creates the node's network, unless it already exists with the right subnet.
 ///
@@ -188,15 +190,44 @@ fn subnet(network: &Network) -> Option<String> {
         .clone()
 }
 
-/// Removes the node's network, which must no longer have any containers.
+/// Removes the node's network after its containers. The Engine refuses while it is still removing
+/// one of them for an earlier request.
 pub(crate) async fn remove(docker: &Docker, options: &DockerOptions) {
-    match docker.remove_network(&options.network()).await {
-        Ok(()) => {}
-        Err(error) if is_missing(&error) => {}
-        Err(error) => tracing::warn!(
-            network = options.network(),
-            error = describe(&error),
-            "cannot remove the bridge network"
-        ),
+    for attempt in 1..=REMOVAL_ATTEMPTS_MAX {
+        match docker.remove_network(&options.network()).await {
+            Ok(()) => return,
+            Err(error) if is_missing(&error) => return,
+            Err(_) if attempt < REMOVAL_ATTEMPTS_MAX => pause().await,
+            Err(error) => tracing::warn!(
+                network = options.network(),
+                error = describe(&error),
+                "cannot remove the bridge network"
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use super::*;
+    use crate::fake_engine::FakeEngine;
+
+    #[tokio::test]
+    async fn a_network_is_removed_once_its_last_container_has_left() {
+        let is_in_use = AtomicBool::new(true);
+        let engine = FakeEngine::new(move |request| {
+            if !request.starts_with("DELETE /networks/") {
+                (404, Vec::new())
+            } else if is_in_use.swap(false, Ordering::Relaxed) {
+                (403, br#"{"message":"it has active endpoints"}"#.to_vec())
+            } else {
+                (204, Vec::new())
+            }
+        });
+        let options = DockerOptions::new("c1", "n1", ([10, 42, 0, 0].into(), 24));
+        remove(&engine.client().await, &options).await;
+        assert_eq!(engine.asked("DELETE /networks/"), 2);
     }
 }

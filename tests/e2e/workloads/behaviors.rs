@@ -403,6 +403,9 @@ fn pods_behave_as_wasm() {
 }
 
 fn pods_behave_as_containers() {
+    // Only the runtime's warnings say why the Engine has kept something.
+    let warnings = tracing_subscriber::fmt().with_env_filter("coracle_runtime_docker=warn");
+    let _ = warnings.with_writer(std::io::stderr).try_init();
     let docker = Docker::new();
     docker.image(SUCCEEDS, "exit 0");
     docker.image(FAILS, "exit 3");
