@@ -101,6 +101,9 @@ impl Member {
 
     /// Whether the leader has nothing to replicate or confirm. Unresponsive peers do not count,
     /// because they stay that way until the links change.
+    ///
+    /// A peer must have reported the last commit, not only the last entry. If a slow peer's
+    /// acknowledgment arrives after the last heartbeat, nothing else would tell it of that commit.
     fn is_idle(&self) -> bool {
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
@@ -112,7 +115,7 @@ impl Member {
             && raft
                 .prs()
                 .iter()
-                .all(|(_, peer)| peer.matched == last || !peer.recent_active)
+                .all(|(_, peer)| peer.committed_index == last || !peer.recent_active)
     }
 
     /// Sends a heartbeat to each peer that gets no other message. Otherwise, a quiescent peer would

@@ -50,6 +50,11 @@ fn a_learner_does_not_wait_for_the_entries_that_its_snapshot_has() {
 }
 
 #[test]
+fn a_copy_that_acknowledges_after_the_last_heartbeat_learns_of_the_commit() {
+    check(3355..=3355);
+}
+
+#[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_hundred_seeds_keep_every_promise_and_reach_the_rare_paths() {
     let totals = check(1..=100);
