@@ -442,6 +442,26 @@ fn a_copy_that_was_away_fetches_only_the_changed_blocks() {
 }
 
 #[test]
+fn a_copy_that_was_away_does_not_fetch_what_its_log_holds() {
+    let (mut group, session) = Group::with_file();
+    // Like a node that is switched off, it takes no checkpoint while it is away.
+    group.copies[2].limits.idle_time = Duration::from_hours(1);
+    for block in 0..10 {
+        group.commit(session, block, block);
+    }
+    group.advance(1);
+    group.isolate(Some(2));
+    group.commit(session, 3, 1000);
+    group.advance(60);
+    group.isolate(None);
+    group.advance(5);
+    let bodies = group.sent.iter().map(|(_, _, message)| &message.body);
+    let fetched = bodies.filter(|body| matches!(body, Body::Block(_)));
+    assert_eq!(fetched.count(), 1);
+    assert_eq!(group.disks[2].blocks, group.disks[0].blocks);
+}
+
+#[test]
 fn a_slow_receiver_gets_its_snapshot_although_the_source_replaces_every_block() {
     let (mut group, session) = Group::with_file();
     group.isolate(Some(2));

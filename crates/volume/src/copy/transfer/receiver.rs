@@ -114,6 +114,10 @@ impl VolumeCopy {
             self.end_transfer(false);
         }
         if self.checkpoints.may_write(self.now) {
+            if offer.install.is_some() {
+                // Tasks run in order, so the inspection finds the data of the log among the blocks.
+                self.checkpoints.request();
+            }
             self.transfers.started += 1;
             self.transfers.incoming = Some(Incoming {
                 source,
