@@ -235,6 +235,11 @@ impl File {
 
     /// A write to the WAL may stay pending until [`Self::flush`].
     pub(super) fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), FileError> {
+        // Only the WAL index knows how far the WAL was checkpointed. A database that is opened again
+        // repeats its last checkpoint, which would send megabytes to the other copies for one row.
+        if self.role == Role::Database && self.has_bytes(offset, bytes) {
+            return Ok(());
+        }
         if self.role != Role::Wal {
             return self.files.volume.write(self.inode, offset, bytes);
         }
@@ -248,6 +253,13 @@ impl File {
         }
         self.pending.add(offset, bytes);
         Ok(())
+    }
+
+    /// Whether a write would change nothing. The next sync also covers the earlier, equal write.
+    fn has_bytes(&self, offset: u64, bytes: &[u8]) -> bool {
+        let mut present = vec![0; bytes.len()];
+        let read = self.files.volume.read(self.inode, offset, &mut present);
+        read == Ok(bytes.len()) && present == bytes
     }
 
     /// Passes the pending writes to the volume. After a failure they stay pending, because SQLite

@@ -555,6 +555,26 @@ fn a_small_commit_is_one_change_of_the_volume() {
     );
 }
 
+#[test]
+fn a_reopened_database_does_not_write_its_last_checkpoint_again() {
+    let volume = Arc::new(Mount::new(Crashing {
+        volume: Arc::new(MemoryVolume::with_capacity(256 * MIB)),
+        remaining: AtomicUsize::new(usize::MAX),
+    }));
+    // SQLite checkpoints a WAL of 1,000 pages.
+    let fill = format!("CREATE TABLE t AS {ENDLESS} SELECT randomblob(3000) FROM n LIMIT 1100");
+    assert_eq!(run(&mut Node::on(volume.clone()).open(), &fill), "");
+    let remaining = || volume.backend().remaining.load(Ordering::Relaxed);
+    let before = remaining();
+    let mut reopened = Node::on(volume.clone()).open();
+    assert_eq!(run(&mut reopened, "INSERT INTO t VALUES (1)"), "");
+    let changes = before - remaining();
+    assert!(changes < 10, "one row took {changes} changes");
+    run(&mut reopened, "PRAGMA wal_checkpoint(TRUNCATE)");
+    let mut reader = Node::on(volume.clone()).open();
+    assert_eq!(run(&mut reader, "SELECT count(*) FROM t"), "1101");
+}
+
 fn is_reusable_after(session: &mut SessionHandle, sql: &str) -> bool {
     matches!(send(session, Request::Script(sql.into())), Reply::Ran(ran) if ran.is_reusable)
 }
