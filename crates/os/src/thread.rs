@@ -43,12 +43,19 @@ pub fn cpu_nanos() -> u64 {
     crate::win32::nanos(kernel) + crate::win32::nanos(user)
 }
 
-/// Adds to this thread's niceness. Where the kernel refuses, the thread keeps its priority.
+/// Raises this thread's niceness to that of the main thread plus `niceness`. Where the kernel
+/// refuses, the thread keeps its priority.
+///
+/// Its own niceness cannot be the base, because it may have been started by a thread of its pool.
 #[cfg(target_os = "linux")]
 pub fn lower_priority(niceness: i32) {
+    use rustix::process::{getpid, getpriority_process, setpriority_process};
+
     // On Linux, `None` means the calling thread. The kernel clamps the niceness to its maximum.
-    if let Ok(inherited) = rustix::process::getpriority_process(None) {
-        let _ = rustix::process::setpriority_process(None, inherited + niceness);
+    if let Ok(main) = getpriority_process(Some(getpid()))
+        && let Ok(inherited) = getpriority_process(None)
+    {
+        let _ = setpriority_process(None, inherited.max(main + niceness));
     }
 }
 
@@ -71,6 +78,22 @@ pub fn lower_priority(_niceness: i32) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_thread_that_its_own_pool_has_started_is_not_lowered_twice() {
+        let niceness = || rustix::process::getpriority_process(None).unwrap();
+        let expected = (niceness() + 3).min(19);
+        let second = move || {
+            lower_priority(3);
+            niceness()
+        };
+        let first = std::thread::spawn(move || {
+            lower_priority(3);
+            std::thread::spawn(second).join().unwrap()
+        });
+        assert_eq!(first.join().unwrap(), expected);
+    }
 
     #[test]
     fn a_thread_is_not_charged_while_it_waits_for_another() {
