@@ -26,7 +26,7 @@ use crate::MemberId;
 pub enum Traffic {
     /// A short message that a timer waits for, such as a vote. It overtakes the others.
     Urgent,
-    /// An urgent message that commits the receiver's log up to this position.
+    /// An urgent message to a follower that has the committed entries up to this position.
     Heartbeat(Position),
     /// A part of the leader's log.
     Entries(Position),
@@ -40,7 +40,7 @@ pub struct Position {
     pub(crate) to: MemberId,
     /// The leader's term.
     pub(crate) term: u64,
-    /// The index before an append's first entry, or the one that a heartbeat commits.
+    /// The last index that the follower has, or must have for an append.
     pub(crate) after: u64,
 }
 

@@ -147,7 +147,10 @@ impl Message {
         };
         match self.0.get_msg_type() {
             MessageType::MsgAppend => Traffic::Entries(position(self.0.index)),
-            MessageType::MsgHeartbeat => Traffic::Heartbeat(position(self.0.commit)),
+            // `Member::identify_commit` says when the index is in which field.
+            MessageType::MsgHeartbeat => {
+                Traffic::Heartbeat(position(self.0.commit.max(self.0.index)))
+            }
             _ => Traffic::Urgent,
         }
     }

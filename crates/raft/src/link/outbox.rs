@@ -134,7 +134,7 @@ impl Outbox {
         self.window.acknowledge(now);
     }
 
-    /// Drops the appends that begin before a follower's commit index, because it would ignore them.
+    /// Drops the appends that begin with committed entries which the follower already has.
     /// They remain when a snapshot has overtaken them, and would hold up the entries after it.
     fn skip_to(&mut self, group: &str, committed: Position) {
         let is_obsolete = |old: Position| {

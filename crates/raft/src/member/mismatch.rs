@@ -61,7 +61,8 @@ impl Member {
         if m.get_msg_type() == MessageType::MsgHeartbeat {
             match self.node.raft.raft_log.term(m.commit) {
                 // The entry is compacted. The receiver advances with the next append or snapshot.
-                Ok(0) | Err(_) => m.commit = 0,
+                // The outbox still needs the index, so it moves to another unused field.
+                Ok(0) | Err(_) => m.index = std::mem::take(&mut m.commit),
                 Ok(term) => m.log_term = term,
             }
         }
