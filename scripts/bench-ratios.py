@@ -12,9 +12,8 @@ BENCHES = Path(__file__).resolve().parent.parent / "benches"
 ROWS = [
     ("starting a test API server", "etcd and kube-apiserver", "bench envtest", "every 2 ms: Coracle is faster#"),
     ("the same, polled as envtest does", "etcd and kube-apiserver", "bench envtest", "as by envtest: Coracle is faster#"),
-    ("one run of the search, on two threads", "starting that pair", "scripts/bench-search.sh DIR", "of a start: all CPUs#"),
-    ("the same with mimalloc", "starting that pair", "scripts/bench-search.sh DIR", "of a start: .*?with mimalloc#"),
-    ("one run of the search, on one thread", "starting that pair", "scripts/bench-search.sh DIR", "of a start: .*?one thread#"),
+    ("API requests for ConfigMaps, 32 clients*", "etcd and kube-apiserver", "bench api-requests", "or delete, 32 at a time.*?ratio#"),
+    ("the same, 1 client*", "etcd and kube-apiserver", "bench api-requests", "or delete, 1 at a time.*?ratio#"),
     ("requests to a WASI 0.2 service*", "wasmtime serve", "bench wasm-http", "beside wasmtime serve, 0.2#"),
     ("requests to a WASI 0.3 service*", "wasmtime serve", "bench wasm-http", "beside wasmtime serve, 0.3#"),
     ("requests to a WASI 0.2 service*", "native axum", "bench wasm-http", "0.2 beside a native server#"),
@@ -23,11 +22,25 @@ ROWS = [
     ("requests for a static file of 10 KiB*", "nginx", "bench wasm-files", "the file server beside nginx#"),
     ("a guest calls its host*", "bare wasmtime", "bench calls", "1/the same in Coracle, beside that#"),
     ("the host calls an export*", "bare wasmtime", "bench calls", "1/time beside bare wasmtime#"),
+    ("the host calls an export*", "Extism", "bench calls", "1/in Extism [0-9.]+, reused.*?beside that#"),
+    ("the same with a new instance*", "Extism", "bench calls", "1/in Extism [0-9.]+, new.*?beside that#"),
+    ("an initialized Rust plugin, new instance*", "bare wasmtime", "bench plugins-new", "1/Rust, initialized.*?beside that#"),
+    ("a Rust plugin, reused instance*", "bare wasmtime", "bench plugins-reused", "1/Rust, a reused.*?beside that#"),
+    ("a Python plugin, reused instance*", "bare wasmtime", "bench plugins-reused", "1/reused instance: Transform.*?beside that#"),
     ("requests through a Service's port", "HAProxy", "bench network-proxy", "32 connections: HAProxy.*?beside HAProxy#"),
     ("new connections to a Service's port", "HAProxy", "bench network-proxy", "8 at a time: HAProxy.*?beside HAProxy#"),
     ("writes to three members, 1 client", "etcd", "bench members-writes", "fsync, 3 members, 1 clients.*?ratio#"),
     ("writes to three members, 64 clients", "etcd", "bench members-writes", "fsync, 3 members, 64 clients.*?ratio#"),
-    ("starting 100 container pods", "200 calls of docker run", "bench containers-many", "1/`docker run`.*?ratio#"),
+    ("SQLite commits, 1 client", "etcd", "bench volumes-commits", "etcd's writes of 1 KiB, 1 clients.*?ratio#"),
+    ("SQLite commits, 32 clients", "etcd", "bench volumes-commits", "etcd's writes of 1 KiB, 32 clients.*?ratio#"),
+    ("pgbench on a replicated claim, 1 client", "a local claim", "bench mounts", "pgbench through FUSE.*?ratio#"),
+    ("untar of 1,000 files on it, as root", "a local claim", "bench mounts", "untar of 1,000.*?ratio#"),
+    ("writing 1 GiB to it", "a local claim", "bench volumes-files", "writing 1 GiB.*?ratio#"),
+    ("reading that for the second time", "a local claim", "bench volumes-files", "reading 1 GiB.*?ratio#"),
+    ("writing 256 MiB to it*", "a local claim", "bench volumes-costs", "1/CPU time for 256 MiB.*?ratio#"),
+    ("2,000 small syncs on it*", "a local claim", "bench volumes-costs", "1/2,000 small syncs.*?ratio#"),
+    ("writing its eighth GiB*", "its first", "bench volumes-growth", "1/the eighth beside the first#"),
+    ("its handover with 40,000 files*", "an empty claim", "bench mounts", "1/handover with 40,000.*?ratio#"),
 ]
 HEAD = "| operation | compared with | times as fast | command |\n| --- | --- | --- | --- |\n"
 
@@ -35,7 +48,7 @@ HEAD = "| operation | compared with | times as fast | command |\n| --- | --- | -
 def measured(pattern, output):
     """The last ratio that the output has for a row."""
     found = re.findall(pattern.removeprefix("1/").replace("#", r" +([0-9.]+)"), output, re.DOTALL)
-    return float(f"{float(found[-1]) ** (-1 if pattern.startswith('1/') else 1):.3g}") if found else None
+    return float(f"{float(found[-1]) ** (-1 if pattern.startswith('1/') else 1):.2g}") if found else None
 
 
 def chart(bars):
