@@ -89,7 +89,9 @@ fn acknowledging_before_the_majority_loses_a_write() {
 #[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
 fn a_writer_that_is_not_fenced_is_found() {
-    let violation = violation_of(Mutation::NoFencing);
+    // Seed 4 finds it earlier, but by the check of progress: the successor never gets to write.
+    let failure = run(7, Some(Mutation::NoFencing)).err();
+    let violation = failure.expect("the mutation is found").violation;
     assert!(matches!(violation, Violation::NotFenced(_)), "{violation}");
 }
 
