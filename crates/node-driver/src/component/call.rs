@@ -163,7 +163,11 @@ impl<'a, R: 'a> IntoFuture for Call<'a, R> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async move { Ok(self.metered().await?.value) })
+        // Keep the target out of this future. Under the bound `R: 'a`, rustc does not cache its
+        // proof that the target is `Sync`, which adds many seconds to each build.
+        let output = send(self.target, self.request, self.options);
+        let convert = self.convert;
+        Box::pin(async move { Ok(convert(output.await?.value)) })
     }
 }
 

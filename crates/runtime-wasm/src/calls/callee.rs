@@ -126,19 +126,23 @@ impl LibraryContainer {
     }
 
     /// Runs a typed call entirely on the caller's task. Dropping the future cancels it.
-    pub fn call_borrowing<'a, 'job: 'a>(
-        &'a self,
+    pub fn call_borrowing<'job>(
+        &self,
         job: ScopedJob<'job>,
         options: CallOptions,
-    ) -> BoxFuture<'a, Attempt<Output, ScopedJob<'job>>> {
+    ) -> BoxFuture<'job, Attempt<Output, ScopedJob<'job>>> {
         let request = Request {
             job,
             options,
             bytes: 0,
         };
+        // Borrowing `self` would need a bound between two lifetimes. Under it, rustc takes many
+        // seconds to prove that the future is `Send`.
+        let shared = Arc::clone(&self.shared);
+        let container = self.container.upgrade();
         Box::pin(async move {
-            match self.container.upgrade() {
-                Some(container) => run::borrowing::call(&self.shared, container, request).await,
+            match container {
+                Some(container) => run::borrowing::call(&shared, container, request).await,
                 None => Attempt::Refused(request.job, Refusal::NotRunning),
             }
         })
