@@ -661,7 +661,7 @@ async fn a_claim_outlives_the_host_and_a_node_withdraws_what_its_host_has_lost()
         .await
         .unwrap();
     assert!(
-        request_json(&cluster, Method::Get, "/api/v1/nodes/n").await["metadata"]["labels"]["service.coracle.dev/web"]
+        request_json(&cluster, Method::Get, "/api/v1/nodes/n").await["metadata"]["labels"]["services.coracle.dev/web"]
             .is_string()
     );
     cluster.shutdown().await;
@@ -671,7 +671,7 @@ async fn a_claim_outlives_the_host_and_a_node_withdraws_what_its_host_has_lost()
     let metadata = eventually("the node withdraws the service", TIMEOUT, async || {
         let metadata =
             request_json(&cluster, Method::Get, "/api/v1/nodes/n").await["metadata"].take();
-        metadata["labels"]["service.coracle.dev/web"]
+        metadata["labels"]["services.coracle.dev/web"]
             .is_null()
             .then_some(metadata)
     })

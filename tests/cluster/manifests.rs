@@ -10,6 +10,7 @@ use http_body_util::BodyExt as _;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use serde_json::{Value, json};
 
+mod annotations;
 mod prune;
 mod refusals;
 mod rest;
@@ -341,12 +342,21 @@ async fn the_route_has_only_the_permissions_of_its_caller() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_wait_is_any_go_duration_of_up_to_an_hour() {
+    let cluster = cluster().await;
+    for target in ["apply?wait=1h", "apply?wait=1m30s"] {
+        assert_eq!(post(&cluster, target, &map("a", "1")).await.0, 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_wrong_request_writes_nothing() {
     let cluster = cluster().await;
     let a = map("a", "1");
     for target in [
         "dryrun=true",
         "dryRun=%zz",
+        "dryRun=true&dryRun=false",
         "force=yes",
         "wait=61m",
         "wait=1m&dryRun",

@@ -167,6 +167,20 @@ fn random_names_values_times_and_late_retries_are_not_reported() {
 }
 
 #[test]
+fn a_filter_that_accepts_no_fault_fails_the_search() {
+    let refusal = search(ownerless_key).filter(|_| false).run().unwrap_err();
+    assert!(
+        refusal.to_string().contains("accepts no fault"),
+        "{refusal}"
+    );
+}
+
+#[test]
+fn an_empty_plan_counts_as_no_run_with_faults() {
+    assert_eq!(search(ownerless_key).replay("[]").run().unwrap().runs, 0);
+}
+
+#[test]
 fn an_object_without_an_owner_and_a_finalizer_that_stays_need_no_fault() {
     let left = search(ownerless_key).delete(INPUT).run().unwrap_err();
     assert!(
@@ -176,7 +190,7 @@ fn an_object_without_an_owner_and_a_finalizer_that_stays_need_no_fault() {
     search(ownerless_key)
         .delete(INPUT)
         .ignore("secret/key")
-        .filter(|_| false)
+        .replay("[]")
         .run()
         .unwrap();
     let misnames_its_owner = search(async |map, client| {
@@ -366,7 +380,7 @@ fn an_ignored_name_may_contain_a_colon() {
         leaves_a_role
             .delete(INPUT)
             .ignore(ignored)
-            .filter(|_| false)
+            .replay("[]")
             .run()
             .is_ok()
     };

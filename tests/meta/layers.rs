@@ -124,7 +124,15 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-kinds", &["api", "base", "cel", "store"]),
     (
         "coracle-manifest",
-        &["api", "os", "member-handle", "routes", "store", "why"],
+        &[
+            "api",
+            "base",
+            "os",
+            "member-handle",
+            "routes",
+            "store",
+            "why",
+        ],
     ),
     (
         "coracle-member",

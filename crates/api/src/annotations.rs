@@ -8,6 +8,16 @@ pub mod interfaces;
 pub mod outgoing;
 pub mod scale_to_zero;
 
+/// The annotation that the `conflict` fault briefly adds to an object of any kind, to change it.
+pub const CONFLICT: &str = "coracle.dev/conflict";
+/// The exit code of a pod's containers on a fake node.
+pub const EXIT_CODE: &str = "coracle.dev/exit-code";
+/// The pod annotation that lists the interfaces that the host has granted. It only records them.
+/// The plugin's Role is what gives the permission.
+pub const PLUGIN_GRANTS: &str = "coracle.dev/plugin-grants";
+/// The pod annotation that marks an initialized component, so that no update skips that step.
+pub const PLUGIN_INITIALIZED: &str = "coracle.dev/plugin-initialized";
+
 /// Returns the pod annotations that grant or deny access. They cannot change after the pod is
 /// created.
 pub fn immutable() -> impl Iterator<Item = &'static str> {

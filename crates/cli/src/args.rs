@@ -562,17 +562,15 @@ fn bytes(text: &str) -> Result<u64, ParseError> {
 
 /// Parses a number followed by s, m, h or d into seconds.
 fn seconds(text: &str) -> Result<u64, ParseError> {
-    let (number, factor) = match text.char_indices().last() {
-        Some((at, 's')) => (&text[..at], 1),
-        Some((at, 'm')) => (&text[..at], 60),
-        Some((at, 'h')) => (&text[..at], 3_600),
-        Some((at, 'd')) => (&text[..at], 86_400),
-        _ => ("", 1),
+    let seconds = match text.strip_suffix('d') {
+        Some(days) => days
+            .parse::<u64>()
+            .ok()
+            .and_then(|days| days.checked_mul(86_400)),
+        None => coracle_base::parse_duration(text)
+            .filter(|time| time.subsec_nanos() == 0)
+            .map(|time| time.as_secs()),
     };
-    let seconds = number
-        .parse::<u64>()
-        .ok()
-        .and_then(|number| number.checked_mul(factor));
     seconds.ok_or(ParseError::Duration)
 }
 

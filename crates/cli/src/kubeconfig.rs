@@ -584,6 +584,16 @@ pub(crate) fn find(path: &Path) -> Result<Vec<(String, Entry)>> {
         .collect())
 }
 
+/// Returns the namespace of the context that commands use, if it names one.
+pub(crate) fn namespace(path: &Path) -> Result<Option<String>> {
+    let config = read(path)?;
+    let found = find(path)?;
+    let name = found.first().map_or(CONTEXT, |(name, _)| name);
+    let context = named(&config, "contexts", "context", name);
+    let namespace = context.and_then(|context| context["namespace"].as_str());
+    Ok(namespace.filter(|name| !name.is_empty()).map(str::to_owned))
+}
+
 /// Returns the name of the context that leads to the entry's cluster through any member, or
 /// `coracle` if there is none yet.
 pub(crate) fn context_of(path: &Path, entry: &Entry) -> Result<String> {

@@ -267,14 +267,15 @@ impl Search {
         self
     }
 
-    /// Tries only the faults that `predicate` accepts, for example to skip a known bug.
+    /// Tries only the faults that `predicate` accepts, for example to skip a known bug. The search
+    /// fails if it accepts none.
     pub fn filter(mut self, predicate: impl Fn(&Fault) -> bool + Send + Sync + 'static) -> Self {
         self.inner.filter = Box::new(predicate);
         self
     }
 
     /// Tries only this plan, given as the JSON from a report. Setting the `CORACLE_REPLAY`
-    /// environment variable has the same effect.
+    /// environment variable has the same effect. With `[]`, all runs are without faults.
     pub fn replay(mut self, plan: impl Into<String>) -> Self {
         self.inner.replay = Some(plan.into());
         self

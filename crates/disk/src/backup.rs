@@ -307,7 +307,7 @@ impl BackupHead {
                 let file = PathBuf::from(path);
                 if !file.exists() {
                     return invalid(format!(
-                        "the backup is encrypted with the cluster's keys, which were in {path}: name a copy of that file"
+                        "the backup is encrypted with the cluster's keys, which were in {path} (`coracle snapshot save` leaves a copy next to it): name a copy of that file"
                     ));
                 }
                 read_key_file(&file, path)

@@ -23,6 +23,7 @@ pub use self::column::{Cell, Column, Row};
 use crate::pod_defaults::default_template;
 use crate::strategy::{Strategy, StrategyContext};
 use crate::table;
+use crate::validation::annotations;
 use crate::validation::field::{Causes, FieldPath, same};
 use crate::validation::meta::Finalizers;
 use crate::validation::name::NameRule;
@@ -278,7 +279,9 @@ impl Rules {
 
     /// Returns the warnings for a new object (`old` is `None`) or an update.
     pub fn warnings(&self, object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-        (self.warnings)(object, old, subresource)
+        let mut warnings = (self.warnings)(object, old, subresource);
+        warnings.extend(annotations::of_object(object, old));
+        warnings
     }
 
     /// See [`Strategy::deferred_ops`].

@@ -10,6 +10,7 @@ pub mod meta;
 pub use coracle_api::name;
 
 pub(crate) mod admission;
+pub(crate) mod annotations;
 pub(crate) mod claim;
 pub(crate) mod container;
 pub mod go_value;

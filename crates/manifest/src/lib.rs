@@ -73,7 +73,7 @@ pub struct Entry {
     pub version: GroupVersion,
     pub kind: String,
     /// Empty if the object does not specify one.
-    pub(crate) namespace: String,
+    pub namespace: String,
     pub name: String,
     /// The serialized object. A parsed value would take many times as much memory.
     pub json: Bytes,

@@ -1,8 +1,10 @@
 //! The options for applying and deleting a manifest, and their query string form.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coracle_api::name::dns_label;
+use coracle_base::parse_duration;
 use coracle_routes::types::ApplyParameters;
 
 use super::Entry;
@@ -57,6 +59,8 @@ pub enum OptionsError {
         "{0:?} is not an option; the options are: namespace, dryRun, fieldManager, force, prune, applySet, wait"
     )]
     UnknownOption(String),
+    #[error("the option {0:?} is given twice")]
+    RepeatedOption(String),
 }
 
 impl ApplyOptions {
@@ -165,11 +169,14 @@ impl ApplyOptions {
     /// Parses query parameters. An unknown name is an error, because ignoring a misspelled `dryRun`
     /// would cause a real write.
     pub(crate) fn from_query(pairs: Vec<(String, String)>) -> Result<Self, OptionsError> {
+        let mut seen = BTreeSet::new();
+        if let Some((name, _)) = pairs.iter().find(|(name, _)| !seen.insert(name)) {
+            return Err(OptionsError::RepeatedOption(name.clone()));
+        }
         // As in kubectl, a client must both ask for pruning and name the set.
         let prunes = pairs
             .iter()
-            .rfind(|(name, _)| name == "prune")
-            .is_some_and(|(_, value)| value != "false");
+            .any(|(name, value)| name == "prune" && value != "false");
         if prunes != pairs.iter().any(|(name, _)| name == "applySet") {
             return Err(OptionsError::IncompletePrune);
         }
@@ -189,12 +196,7 @@ impl ApplyOptions {
                         Err(OptionsError::NotABoolean { name, value })
                     }
                     ("wait", _) => {
-                        let count =
-                            |unit| value.strip_suffix(unit)?.parse::<u32>().ok().map(u64::from);
-                        let time = count('s')
-                            .map(Duration::from_secs)
-                            .or_else(|| count('m').map(Duration::from_mins));
-                        let time = time.filter(|time| *time <= WAIT_MAX);
+                        let time = parse_duration(&value).filter(|time| *time <= WAIT_MAX);
                         Ok(options.wait(time.ok_or(OptionsError::InvalidWait)?))
                     }
                     _ => Err(OptionsError::UnknownOption(name)),

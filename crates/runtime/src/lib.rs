@@ -67,7 +67,7 @@ pub use test_host::TestHost;
 pub const FUNCTIONS_ANNOTATION: &str = "coracle.dev/functions";
 
 /// The prefix of the label on Nodes whose host provides a service. The Service's name is appended.
-pub const HOST_SERVICE_LABEL: &str = "service.coracle.dev/";
+pub const HOST_SERVICE_LABEL: &str = "services.coracle.dev/";
 
 /// Identifies one instance of a pod's container. Every restart creates a new instance.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -328,7 +328,7 @@ impl Exploration<'_> {
             )));
         }
         Ok(SearchSummary {
-            runs: 1,
+            runs: usize::from(!plan.is_empty()),
             void: matches!(run.verdict, Verdict::Void).into(),
             ..self.summary
         })
@@ -338,6 +338,11 @@ impl Exploration<'_> {
         let search = self.search;
         let mut singles = self.planner.singles();
         singles.retain(&search.filter);
+        if singles.is_empty() {
+            return Err(SearchFailure::invalid(
+                "its filter accepts no fault; to run only without faults, replay the plan []",
+            ));
+        }
         // All single faults are tried first, so neither half of a failing pair fails on its own.
         let alone: Vec<_> = singles.iter().map(|fault| vec![fault.clone()]).collect();
         let error_paths = self.try_each(&alone)?;

@@ -83,7 +83,7 @@ fn a_shared_object_whose_entry_is_removed_is_not_left_behind() {
         }
     }
     let search = without_steps(controller).apply(INPUT).delete(INPUT);
-    search.filter(|_| false).run().unwrap();
+    search.replay("[]").run().unwrap();
 }
 
 #[test]

@@ -13,6 +13,9 @@ tests! {
     the_status_gives_no_address_for_the_port_of_another_program: [],
     a_cluster_in_the_background_serves_a_file_and_explains_a_failure: [],
     a_run_removes_only_the_unused_images_of_its_own_program: [],
+    a_backup_can_be_restored_after_its_key_was_rotated_and_its_cluster_deleted: [],
+    dollar_signs_reach_a_program_as_they_were_typed: [],
+    a_context_with_another_namespace_makes_apply_and_delete_ask_for_one: [Kubectl],
 }
 
 /// Stops the background process on drop, even after a failed assertion.
@@ -173,4 +176,59 @@ fn a_run_removes_only_the_unused_images_of_its_own_program() {
     assert!(!images.contains("idle:unused"), "{images}");
     assert!(images.contains("idle:template"), "{images}");
     assert!(images.contains("other:unused"), "{images}");
+}
+
+fn a_backup_can_be_restored_after_its_key_was_rotated_and_its_cluster_deleted() {
+    let mut cluster = Cluster::up();
+    let saved = cluster.coracle(&["snapshot", "save", "tour.backup"]).ok();
+    let restore = saved
+        .lines()
+        .find_map(|line| line.strip_prefix("If all members are lost: coracle "))
+        .expect(&saved);
+    cluster.signal("TERM");
+
+    let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
+    coracle("keys rotate --data-dir data").ok();
+    coracle("down --data-dir data --delete-data --yes").ok();
+    coracle(restore).ok();
+}
+
+fn dollar_signs_reach_a_program_as_they_were_typed() {
+    let cluster = Cluster::up();
+    let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
+    let greeting = "pa$$word$(DB_HOST)";
+    let run = format!(
+        "run coracle.dev/examples/web:v1 --port 3000 -e DB_HOST=db -e DB_USER=express \
+         -e DB_PASSWORD=correct-horse -e GREETING={greeting}"
+    );
+    let ran = coracle(&run).ok();
+    let address = ran
+        .lines()
+        .find_map(|line| line.strip_prefix("Service web: http://"))
+        .expect(&ran);
+    let page = eventually("the address answers", || http_get(address, "/"));
+    assert!(page.contains(greeting), "{page}");
+
+    let manifest = coracle(&format!("{run} -o yaml -- a$(DB_HOST)")).ok();
+    assert!(manifest.contains("a$$(DB_HOST)"), "{manifest}");
+}
+
+fn a_context_with_another_namespace_makes_apply_and_delete_ask_for_one() {
+    let cluster = Cluster::up();
+    let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
+    cluster.write(
+        "z.yaml",
+        "{apiVersion: v1, kind: ConfigMap, metadata: {name: z}}",
+    );
+    coracle("apply -f z.yaml").ok();
+    cluster.kubectl("config set-context --current --namespace=shop");
+
+    for line in ["delete -f z.yaml", "delete configmap/z", "apply -f z.yaml"] {
+        let refusal = coracle(line).fails();
+        assert!(refusal.contains("choose one with --namespace"), "{refusal}");
+    }
+    assert_eq!(
+        coracle("delete -f z.yaml -n default --wait 1m30s").ok(),
+        "configmap/z deleted\n"
+    );
 }

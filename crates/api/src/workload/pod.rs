@@ -53,6 +53,12 @@ pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 /// Resources with this prefix are settings of a pod's runtime, so a node never runs out of them.
 pub const RUNTIME_RESOURCE_PREFIX: &str = "coracle.dev/";
 
+/// Escapes a word of a container's command or the value of a variable, in which a node would expand
+/// `$(NAME)` and `$$`.
+pub fn escape_references(text: &str) -> String {
+    text.replace('$', "$$")
+}
+
 /// The sysctls that affect only the pod, each with the minor version of Kubernetes that first
 /// allowed it.
 pub const SAFE_SYSCTLS: [(&str, i64); 12] = [

@@ -99,10 +99,10 @@ pub(crate) struct WorkloadOptions {
 }
 
 /// An environment variable.
-#[derive(Clone, Debug, PartialEq, serde::Serialize)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Variable {
-    name: String,
-    value: String,
+    pub(crate) name: String,
+    pub(crate) value: String,
 }
 
 #[derive(Debug, Args)]

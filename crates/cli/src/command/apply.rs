@@ -8,9 +8,9 @@ use coracle::cli::Verb;
 
 use super::compose::{self, Stack};
 use crate::args::{Apply, Files, Output};
-use crate::connection;
 use crate::manifest::{self, Manifests};
 use crate::terminal::{note, print_documents};
+use crate::{connection, kubeconfig};
 
 pub(crate) async fn apply(apply: Apply) -> Result<()> {
     let files = &apply.files;
@@ -57,6 +57,10 @@ async fn send(
     options: ApplyOptions,
 ) -> Result<()> {
     let connection = connection::connect(&files.selector).await?;
+    let entries = &manifests.objects.entries;
+    if entries.iter().any(|entry| entry.namespace.is_empty()) {
+        check_default_namespace(files)?;
+    }
     if verb == Verb::Apply && !files.dry_run {
         super::up::import(&connection, manifests).await?;
     }
@@ -81,6 +85,22 @@ async fn send(
     manifest::send(&connection, verb, &manifests.objects, &options)
         .await
         .map(drop)
+}
+
+/// Fails if this command would use `default` where kubectl would use the context's namespace. It
+/// would overwrite or delete other objects than the user sees.
+pub(super) fn check_default_namespace(files: &Files) -> Result<()> {
+    if files.namespace.is_some() || files.selector.data_dir.is_some() {
+        return Ok(());
+    }
+    let path = kubeconfig::path(files.selector.kubeconfig.as_deref())?;
+    if let Some(namespace) = kubeconfig::namespace(&path)? {
+        ensure!(
+            namespace == "default",
+            "the kubeconfig's context has the namespace {namespace:?}, but this command defaults to \"default\"; choose one with --namespace"
+        );
+    }
+    Ok(())
 }
 
 /// Adds the options that `apply` and `delete` share.

@@ -19,6 +19,7 @@ pub(crate) async fn run(delete: Delete) -> Result<()> {
         return apply::delete(&delete.files).await;
     }
     let connection = connection::connect(&delete.files.selector).await?;
+    apply::check_default_namespace(&delete.files)?;
     for name in &delete.objects {
         delete_named(&connection, name, &delete.files).await?;
     }

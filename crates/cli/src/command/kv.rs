@@ -45,11 +45,12 @@ enum Command {
         #[arg(
             required_unless_present = "file",
             conflicts_with = "file",
-            allow_negative_numbers = true
+            allow_negative_numbers = true,
+ help_heading = None
         )]
         value: Option<String>,
         /// Read the value from a file, or from stdin with -
-        #[arg(short, long)]
+        #[arg(short, long, help_heading = None)]
         file: Option<PathBuf>,
     },
     /// Delete a key
@@ -76,7 +77,7 @@ struct Key {
 
 #[derive(Debug, Args)]
 struct Owner {
-    /// The ServiceAccount that owns the bucket. Defaults to `default`
+    /// The ServiceAccount that owns the bucket, in --namespace. Defaults to `default`
     #[arg(long, value_name = "NAME")]
     service_account: Option<String>,
     /// The namespace

@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
 use coracle::cli::shell_word;
@@ -11,10 +11,11 @@ use coracle::{BackupSummary, ErrorKind};
 use coracle_disk::NewFile;
 use coracle_routes::table::SaveSnapshot;
 use coracle_routes::types::SnapshotRequest;
+use sha2::{Digest as _, Sha256};
 
 use crate::args::{BackupKey, ClusterSelector, SnapshotCommand};
 use crate::connection;
-use crate::terminal::print_line;
+use crate::terminal::{note, print_line};
 
 pub(crate) async fn run(command: SnapshotCommand) -> Result<()> {
     match command {
@@ -66,7 +67,8 @@ async fn save(
                 summary.revision,
                 file.display()
             ));
-            print_line(&match &summary.key_file {
+            let key_file = summary.key_file.as_deref().map(keep_key);
+            print_line(&match &key_file {
                 Some(key) => format!(
                     "It is encrypted with the key in {}: keep a copy of the key elsewhere; without it nobody can restore the backup.",
                     key.display()
@@ -76,7 +78,7 @@ async fn save(
                         .into()
                 }
             });
-            print_restore_command(file, passphrase_file, summary.key_file.as_deref());
+            print_restore_command(file, passphrase_file, key_file.as_deref());
             print_files(&summary);
             check_is_complete(&summary, "the backup is saved, but it lacks")
         }
@@ -90,6 +92,28 @@ async fn save(
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Returns the path of a copy of a backup's key, because `down --delete-data` and `keys rotate`
+/// destroy the original. If there can be no copy, warns and returns the original's path.
+fn keep_key(original: &Path) -> PathBuf {
+    copy_key(original).unwrap_or_else(|error| {
+        note(&format!(
+            "warning: cannot copy the key ({error}); copy it before you delete the cluster or rotate its key"
+        ));
+        original.to_owned()
+    })
+}
+
+fn copy_key(original: &Path) -> std::io::Result<PathBuf> {
+    let keys = fs::read(original)?;
+    // All backups with the same key share one copy.
+    let digest = format!("{:x}", Sha256::digest(&keys));
+    let path = original.with_extension(format!("backup-{}.key", &digest[..16]));
+    let mut copy = NewFile::begin(&path)?;
+    copy.file().write_all(&keys)?;
+    copy.finish()?;
+    Ok(path)
 }
 
 /// Prints the restore command now, because no member may be left to explain it later.

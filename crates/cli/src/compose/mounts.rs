@@ -11,10 +11,11 @@ use std::path::Path;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use coracle::api::json::{include, items, push, set, text};
+use coracle::api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
 use super::key::Key;
-use super::pod::{Draft, escape};
+use super::pod::Draft;
 use super::{SERVICE_LABEL, object_name};
 use crate::manifest::fingerprint;
 
@@ -144,7 +145,7 @@ fn fill(draft: &mut Draft<'_>, volume: &str, directory: &str) {
         "name": format!("fill-volume-{}", items(&draft.pod, "initContainers").len()),
         "image": draft.container["image"],
         "imagePullPolicy": draft.container["imagePullPolicy"],
-        "command": ["/bin/sh", "-ec", escape(FILL), "sh", escape(directory), FILLED],
+        "command": ["/bin/sh", "-ec", escape_references(FILL), "sh", escape_references(directory), FILLED],
         // Only root can keep the owners of the files.
         "securityContext": {"runAsUser": 0},
         "volumeMounts": [{"name": volume, "mountPath": FILLED}],

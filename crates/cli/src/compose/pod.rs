@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use coracle::api::json::{entries, push, set, texts};
 use coracle::api::name::qualified_name;
 use coracle::api::workload::pod::SAFE_SYSCTLS;
+use coracle::api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
 use super::images::{Image, Request, User};
@@ -225,11 +226,6 @@ pub(super) fn architecture(name: &str) -> &str {
     }
 }
 
-/// Keeps the node from expanding `$(NAME)` and `$$`.
-pub(super) fn escape(text: &str) -> String {
-    text.replace('$', "$$")
-}
-
 fn process(draft: &mut Draft<'_>) {
     let Draft { key, container, .. } = draft;
     let entrypoint = key.get("entrypoint");
@@ -238,7 +234,7 @@ fn process(draft: &mut Draft<'_>) {
     let is_cleared = entrypoint.is_set() && entrypoint.texts().concat().is_empty();
     if !is_cleared {
         for word in entrypoint.texts() {
-            push(container, "command", escape(word));
+            push(container, "command", escape_references(word));
         }
     } else if command.is_empty() {
         entrypoint.refuse("an empty entry point needs a `command`");
@@ -247,7 +243,7 @@ fn process(draft: &mut Draft<'_>) {
         push(
             container,
             if is_cleared { "command" } else { "args" },
-            escape(word),
+            escape_references(word),
         );
     }
     for variable in key.get("environment").children() {
@@ -255,7 +251,7 @@ fn process(draft: &mut Draft<'_>) {
             push(
                 container,
                 "env",
-                json!({"name": variable.name, "value": escape(value)}),
+                json!({"name": variable.name, "value": escape_references(value)}),
             );
         }
     }

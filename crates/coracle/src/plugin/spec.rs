@@ -9,9 +9,11 @@ use coracle_api::annotations::calls::{self, CallSettings, InstanceReuse};
 use coracle_api::annotations::capabilities::{Capability, DENIED_CAPABILITIES, ENFORCEMENT_LABEL};
 use coracle_api::annotations::interfaces::{self, LABEL_PREFIX};
 use coracle_api::annotations::outgoing::{ALLOWED_HOSTS, AllowedHosts};
+use coracle_api::annotations::{PLUGIN_GRANTS, PLUGIN_INITIALIZED};
 use coracle_api::name::env_name;
 use coracle_api::typed::{Container, Pod, Workload};
 use coracle_api::well_known::{HOSTNAME_LABEL, PLUGIN_LABEL, POD_TEMPLATE_HASH_LABEL};
+use coracle_api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
 use super::error::PluginError;
@@ -31,12 +33,6 @@ const ENV_BYTES_MAX: usize = 256 << 10;
 const BYTES_WITHOUT_DISK: u64 = 2 << 20;
 /// More fuel than any call can use within the longest timeout.
 const FUEL_UNLIMITED: u64 = 10_u64.pow(18);
-
-/// The pod annotation that lists the interfaces that the host has granted. It only records them.
-/// The plugin's Role is what gives the permission.
-const GRANTS: &str = "coracle.dev/plugin-grants";
-/// The pod annotation that marks an initialized component, so that no update skips that step.
-const INITIALIZED: &str = "coracle.dev/plugin-initialized";
 
 /// What a plugin may do in a [directory](super::PluginBuilder::directory) of its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -261,11 +257,10 @@ impl Settings {
             container["resources"]["limits"]["ephemeral-storage"] = bytes.to_string().into();
         }
         if !self.env.is_empty() {
-            // The node would expand `$(NAME)` in a value, unless the dollar sign is doubled.
             container["env"] = self
                 .env
                 .iter()
-                .map(|(name, value)| json!({"name": name, "value": value.replace('$', "$$")}))
+                .map(|(name, value)| json!({"name": name, "value": escape_references(value)}))
                 .collect();
         }
         container
@@ -294,10 +289,10 @@ impl Settings {
             annotations[calls::FUEL] = fuel.min(FUEL_UNLIMITED).to_string().into();
         }
         if !self.grants.is_empty() {
-            annotations[GRANTS] = joined(&self.grants).into();
+            annotations[PLUGIN_GRANTS] = joined(&self.grants).into();
         }
         if self.is_initialized {
-            annotations[INITIALIZED] = "true".into();
+            annotations[PLUGIN_INITIALIZED] = "true".into();
         }
         annotations
     }
@@ -383,7 +378,7 @@ pub(super) fn image_of(template: &Value) -> &str {
 
 /// Returns the interfaces that a pod template has been granted.
 pub(super) fn grants_of(template: &Value) -> impl Iterator<Item = &str> {
-    let grants = Pod(template).metadata().annotations().get(GRANTS);
+    let grants = Pod(template).metadata().annotations().get(PLUGIN_GRANTS);
     grants.into_iter().flat_map(|grants| grants.split(','))
 }
 
@@ -395,7 +390,7 @@ pub(super) fn counts_fuel(template: &Value) -> bool {
 
 pub(super) fn is_initialized(template: &Value) -> bool {
     let annotations = Pod(template).metadata().annotations();
-    annotations.get(INITIALIZED).is_some()
+    annotations.get(PLUGIN_INITIALIZED).is_some()
 }
 
 /// Returns the name of an interface without its version.

@@ -10,6 +10,7 @@ use crate::rules::Check::{Code, Fields, Format, MaxBytes, Nonnegative, Required}
 use crate::rules::{Cell, Generation, Rules, default, default_zero, field, one_of};
 use crate::table;
 use crate::table::text_column;
+use crate::validation::annotations;
 use crate::validation::field::{Causes, FieldPath};
 use crate::validation::go_value::shown;
 use crate::validation::label::LABEL_SELECTOR;
@@ -95,7 +96,13 @@ pub(super) fn rules() -> Rules {
 }
 
 fn warn(object: &Value, old: Option<&Value>, subresource: &str) -> Vec<String> {
-    warnings::of_owner_at(object, old, subresource, "spec.jobTemplate.spec.template.")
+    let mut all =
+        warnings::of_owner_at(object, old, subresource, "spec.jobTemplate.spec.template.");
+    if warnings::has_new_spec(object, old, subresource) {
+        let job = &object["spec"]["jobTemplate"];
+        all.extend(annotations::of_template(job, "Job", "spec.jobTemplate."));
+    }
+    all
 }
 
 fn name(name: &str) -> Vec<String> {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coracle_api::Quantity;
+use coracle_api::annotations::EXIT_CODE;
 use coracle_base::parse_duration;
 use coracle_runtime::RunMode;
 
@@ -14,8 +15,6 @@ use super::Script;
 
 /// How long a pod's containers run, as a Go duration such as `90s` or `1h30m`.
 const DELAY: &str = "pod-complete.stage.kwok.x-k8s.io/delay";
-/// The exit code of a pod's containers.
-const EXIT_CODE: &str = "coracle.dev/exit-code";
 /// The usage of each container, as quantities: `250m`, `64Mi`.
 const CPU: &str = "kwok.x-k8s.io/usage-cpu";
 const MEMORY: &str = "kwok.x-k8s.io/usage-memory";

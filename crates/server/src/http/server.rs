@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use coracle_api::annotations::CONFLICT;
 use coracle_api::{Method, Request, Status, UserInfo};
 use coracle_apiserver::RequestInfo;
 use coracle_apiserver::rbac::check_request;
@@ -35,9 +36,6 @@ use crate::audit::AuditLog;
 use crate::fault::injector::{Exchange, Injector, Outcome, Recorded};
 use crate::fault::{Effect, Fault, Subject};
 use crate::member_health::Origin;
-
-/// The annotation that is added and removed to inject a conflict.
-const CONFLICT_ANNOTATION: &str = "coracle.dev/conflict";
 
 /// Sessions, admission and limits for clients and joining machines.
 #[derive(Debug)]
@@ -336,8 +334,7 @@ impl Interception {
                 &self.info.path,
                 UserInfo::admin("coracle-faults"),
             );
-            let patch =
-                patch.json(json!({"metadata": {"annotations": {CONFLICT_ANNOTATION: value}}}));
+            let patch = patch.json(json!({"metadata": {"annotations": {CONFLICT: value}}}));
             if let Some(status) = server
                 .api
                 .respond(patch.content_type("application/merge-patch+json"))

@@ -1,6 +1,7 @@
 //! Builds a program's objects from the command line's options.
 
 use coracle::api::annotations::initialize::INITIALIZE;
+use coracle::api::workload::pod::escape_references;
 use serde_json::{Value, json};
 
 use super::images::is_in;
@@ -148,8 +149,18 @@ impl Workload<'_> {
         if let Some(memory) = &options.memory {
             container["resources"] = json!({"limits": {"memory": memory}});
         }
-        set_list(&mut container, "args", &options.arguments);
-        set_list(&mut container, "env", &options.env);
+        let arguments: Vec<_> = options
+            .arguments
+            .iter()
+            .map(|word| escape_references(word))
+            .collect();
+        let variables: Vec<_> = options
+            .env
+            .iter()
+            .map(|it| json!({"name": it.name, "value": escape_references(&it.value)}))
+            .collect();
+        set_list(&mut container, "args", &arguments);
+        set_list(&mut container, "env", &variables);
         set_list(&mut container, "envFrom", &sources);
         set_list(&mut container, "volumeMounts", &mounts);
         let mut pod = json!({"containers": [container]});

@@ -292,7 +292,9 @@ impl<'a> Workload<'a> {
             identity.note_claim(&existing);
         }
         if self.options.replicas.is_none() && existing.get("Deployment")["spec"]["replicas"] == 0 {
-            note("The Deployment stays at 0 pods; pass --replicas to change that.");
+            note(
+                "The Deployment stays at 0 pods, so the program has not been tried; pass --replicas to start it.",
+            );
         }
         if program.is_some()
             && let Some(warning) = image::missing_imports(connection, image).await

@@ -11,6 +11,7 @@ use coracle_api::well_known::{
 };
 use serde_json::Value;
 
+use crate::validation::annotations;
 use crate::validation::name::dns_label;
 
 /// Deprecated node labels, each with the version that deprecated it and its replacement.
@@ -74,7 +75,7 @@ const NULL_SELECTOR: &str = "a null labelSelector results in matching no pod";
 
 /// Returns the warnings for a new pod.
 pub(crate) fn of_pod(pod: &Value) -> Vec<String> {
-    let mut warnings = of_template(pod, "");
+    let mut warnings = of_fields(pod, "");
     warnings.extend(of_name(pod, "the Pod's hostname"));
     warnings
 }
@@ -126,9 +127,15 @@ pub(crate) fn of_name(object: &Value, used_in: &str) -> Option<String> {
     })
 }
 
-/// Returns the warnings for a pod or template. `at` is empty for a pod, and otherwise a path that
-/// ends with a dot.
+/// Returns the warnings for a template at the path `at`, which ends with a dot.
 pub(crate) fn of_template(template: &Value, at: &str) -> Vec<String> {
+    let mut warnings = of_fields(template, at);
+    warnings.extend(annotations::of_template(template, "Pod", at));
+    warnings
+}
+
+/// Returns Kubernetes' warnings for a pod or template. `at` is empty for a pod.
+fn of_fields(template: &Value, at: &str) -> Vec<String> {
     let spec = &template["spec"];
     let mut warnings = Vec::new();
     node_labels(spec, at, &mut warnings);
