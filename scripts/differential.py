@@ -27,7 +27,7 @@ KNOWN = {
     r"Coracle: .*format int32 in": "Kubernetes 1.36 checks the range of int32, and 1.34 does not",
     r"Coracle: .*must be of type k8s-short-name": "Coracle checks this format, as Kubernetes documents it",
     r"Coracle 422.*Coracle: .*(must be of type (integer,)?string: \\\"|Unsupported value: -?\d)": "Coracle checks types and enums more strictly",
-    r"^CRD.*int-or-string.*Kubernetes: .*default.*must be of type": "beside x-kubernetes-int-or-string, Coracle ignores `type` also for a default",
+    r"^CRD.*int-or-string.*Kubernetes: .*default.*(must be of type|expected XIntOrString value)": "beside x-kubernetes-int-or-string, Coracle ignores `type` also for a default",
     r"^apply.*preserve-unknown.*Coracle: .*field not declared": "below a node that preserves unknown fields, Kubernetes prunes where Coracle refuses",
     r"^apply.*(fieldManager[^\n]*(\{\}|\[\]).*before:|before:.*Kubernetes: [^\n]*null)": "an apply that empties a map or a list leaves null in 1.34, but not in 1.36.0",
     r'(other owners|Kubernetes 500).*"items": \{"x-kubernetes-preserve-unknown-fields": true\}, "x-kubernetes-list-type": "set"':
@@ -368,6 +368,44 @@ def refused_null_in_default(difference):
     return is_write and all(map(is_known, causes(difference.real)))
 
 
+def enum_with_null_in_default(difference):
+    def is_known(cause):
+        filled = defaulted(difference.spec, with_defaults_for_nulls(difference.spec, difference.sent))
+        way = list(way_to(cause, difference.spec, {"spec": difference.sent}, {"spec": filled}, difference.real))
+        if not way or cause.get("reason") != "FieldValueNotSupported":
+            return False
+        node, sent, default, real = way[-1]
+        allowed = node.get("enum", [])
+        return sent in (ABSENT, None) and default in allowed and real not in allowed
+
+    is_write = re.match(r"(create|update|merge|apply): Kubernetes 20., Coracle 422", difference.title)
+    return is_write and all(map(is_known, causes(difference.ours)))
+
+
+def immutable_values(difference, refusal, accepted):
+    """The schema, the old value and the new one for each cause. It is empty unless all causes are `self == oldSelf`."""
+    ways = [list(way_to(cause, difference.spec, difference.before, accepted)) for cause in causes(refusal)]
+    is_the_rule = all(cause["message"].endswith("failed rule: self == oldSelf") for cause in causes(refusal))
+    return [way[-1] for way in ways] if is_the_rule and all(ways) and "spec" in accepted else []
+
+
+def unchanged_set_of_numbers(difference):
+    def is_known(node, old, new):
+        is_set = node.get(X + "list-type") == "set" and child(node, 0).get("type") == "number"
+        return is_set and isinstance(old, list) and old == new and any(isinstance(item, int) for item in old)
+
+    values = immutable_values(difference, difference.real, difference.ours)
+    return values and all(is_known(*value) for value in values)
+
+
+def changed_immutable_object(difference):
+    def is_known(_node, old, new):
+        return isinstance(old, dict) and isinstance(new, dict) and old.keys() != new.keys()
+
+    values = immutable_values(difference, difference.ours, difference.real)
+    return values and all(is_known(*value) for value in values)
+
+
 def only_kubernetes_refuses(difference, is_known):
     """`is_known` gets each cause's message, the schemas on the way to its field, and the steps between them."""
     if not difference.title.startswith("CRD: Kubernetes 422, Coracle 201"):
@@ -415,6 +453,9 @@ RARE = {
     applied_null: "an applied null removes a nullable object with an unowned field in 1.34; Coracle keeps null",
     null_in_default: "both drop a null in a map's default, but 1.34 records a manager for it",
     refused_null_in_default: "1.34 refuses a null inside a default that has replaced the client's null; Coracle drops it",
+    enum_with_null_in_default: "both drop a null in a default, but 1.34 checks `enum` before that, and Coracle afterward",
+    unchanged_set_of_numbers: "in the rules of 1.34, a set of numbers that has a whole number does not equal itself",
+    changed_immutable_object: "Coracle compares objects in rules more strictly",
     default_in_items: "Kubernetes checks a default in the `items` of an object, which no value can get",
     old_self_in_items: "Kubernetes refuses `oldSelf` in the `items` of an object, where no rule can run",
     costly_comparison: "1.34 finds `self == oldSelf` too costly on a string below `additionalProperties: true`",
