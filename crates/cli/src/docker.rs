@@ -127,7 +127,7 @@ impl LocalImage {
         let exposed = self.0["Config"]["ExposedPorts"].as_object();
         let names = exposed.into_iter().flat_map(serde_json::Map::keys);
         names
-            .filter_map(|name| name.trim_end_matches("/tcp").parse().ok())
+            .filter_map(|name| name.trim_end_matches("/tcp").parse::<u16>().ok())
             .collect()
     }
 
