@@ -296,10 +296,6 @@ pub(crate) fn charge_last_fuel(store: &mut Store<Guest>) {
 
 /// Charges an instance's last fuel, and keeps its core dump if it has crashed. Everything that runs
 /// a guest passes the result through here, while the store still exists.
-#[cfg_attr(
-    not(feature = "diagnostics"),
-    expect(clippy::unused_async, reason = "only a core dump waits")
-)]
 pub(crate) async fn finish_run<T>(
     store: &mut Store<Guest>,
     result: wasmtime::Result<T>,
