@@ -46,7 +46,7 @@ enum Command {
             required_unless_present = "file",
             conflicts_with = "file",
             allow_negative_numbers = true,
- help_heading = None
+            help_heading = None
         )]
         value: Option<String>,
         /// Read the value from a file, or from stdin with -

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use coracle::api::json::{entries, push, set, texts};
 use coracle::api::name::qualified_name;
-use coracle::api::workload::pod::SAFE_SYSCTLS;
-use coracle::api::workload::pod::escape_references;
+use coracle::api::workload::pod::{SAFE_SYSCTLS, escape_references};
 use serde_json::{Value, json};
 
 use super::images::{Image, Request, User};
