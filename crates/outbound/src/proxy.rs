@@ -91,18 +91,14 @@ impl Proxies {
             values.into_iter().flatten().find(|value| !value.is_empty())
         };
         let exceptions = value("NO_PROXY").unwrap_or_default();
-        // In the library, `*` matches only names and not IP addresses.
-        if exceptions.split(',').any(|entry| entry.trim() == "*") {
-            return Self::default();
-        }
         let variable = |name: &'static str| {
             let proxy = Proxy::parse(&value(name)?);
-            // The library ignores a malformed value, which would let requests bypass the proxy. Use
-            // it only to match hosts.
+            // The hosts must match even if the value is malformed, so that their requests fail
+            // instead of bypassing the proxy.
             let hosts = Matcher::builder()
                 .all("placeholder")
                 .no(&exceptions)
-                .build();
+                .build_lossy();
             Some(Variable { name, proxy, hosts })
         };
         Self {
@@ -118,7 +114,7 @@ impl Proxies {
             Scheme::Https => self.https.as_ref()?,
             Scheme::Tcp => return None,
         };
-        let server = format!("http://{}", bracketed(host.trim_end_matches('.'))).parse::<Uri>();
+        let server = format!("http://{}", bracketed(host)).parse::<Uri>();
         if server.is_ok_and(|server| variable.hosts.intercept(&server).is_none()) {
             return None;
         }
@@ -146,7 +142,7 @@ impl Proxy {
     fn parse(value: &str) -> Option<Self> {
         let parsed = Matcher::builder()
             .all(value)
-            .build()
+            .build_lossy()
             .intercept(&Uri::from_static("http://any"))?;
         let is_tls = match parsed.uri().scheme_str()? {
             "http" => false,
