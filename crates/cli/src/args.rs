@@ -13,6 +13,7 @@ use std::path::PathBuf;
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 
+use crate::connection::{self, Connection};
 use crate::member_options::{MemberOptions, REMEMBERED};
 
 pub(crate) use everyday::{Background, Call, Output, Service, Shell, Status, Why};
@@ -163,6 +164,36 @@ pub(crate) struct ClusterSelector {
     /// The kubeconfig file to use instead of $KUBECONFIG or ~/.kube/config
     #[arg(long, value_name = "FILE")]
     pub(crate) kubeconfig: Option<PathBuf>,
+}
+
+/// The option `--namespace` of a command that works in one namespace.
+#[derive(Clone, Debug, Default, PartialEq, Eq, ClapArgs)]
+pub(crate) struct NamespaceOption {
+    /// The namespace. Defaults to that of the kubeconfig's context, or `default`
+    #[arg(
+        id = "namespace",
+        short = 'n',
+        long = "namespace",
+        value_name = "NAMESPACE"
+    )]
+    pub(crate) given: Option<String>,
+}
+
+impl NamespaceOption {
+    /// Returns the namespace of a command that is connected.
+    pub(crate) fn on<'a>(&'a self, connection: &'a Connection) -> &'a str {
+        let given = self.given.as_deref();
+        given.unwrap_or(connection.default_namespace())
+    }
+
+    /// Returns the namespace of a command that is not connected. Fails if that takes the
+    /// kubeconfig, and it cannot be read.
+    pub(crate) fn resolve(&self, selector: &ClusterSelector) -> anyhow::Result<String> {
+        match &self.given {
+            Some(given) => Ok(given.clone()),
+            None => connection::default_namespace(selector),
+        }
+    }
 }
 
 #[derive(Debug, ClapArgs)]
@@ -902,9 +933,8 @@ pub(crate) struct Logs {
     /// The container, if the pod has several
     #[arg(short, long)]
     pub(crate) container: Option<String>,
-    /// The namespace
-    #[arg(short, long, default_value = "default")]
-    pub(crate) namespace: String,
+    #[command(flatten)]
+    pub(crate) namespace: NamespaceOption,
     /// Show an earlier instance of the container: `first` is the first one that failed, and 1 to 5
     /// count back from the most recently terminated one
     #[arg(long, value_name = "first|1..5")]

@@ -39,6 +39,8 @@ const MACOS: bool = cfg!(target_os = "macos");
 /// The CLI's user agent. A member without quorum still serves reads from this agent, because they
 /// come from a person.
 const AGENT: &str = concat!("coracle/", env!("CARGO_PKG_VERSION"));
+/// The namespace that applies if neither the command nor the kubeconfig's context names one.
+pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 
 /// The decoded request body of an operation.
 type RequestOf<O> = <<O as Operation>::Request as Payload>::Value;
@@ -54,6 +56,7 @@ pub(crate) struct Connection {
     servers: Vec<String>,
     /// The index of the transport that responded last.
     last: Arc<AtomicUsize>,
+    default_namespace: String,
 }
 
 /// The default data directory.
@@ -145,7 +148,7 @@ pub(crate) async fn select(selector: &ClusterSelector) -> Result<Selected> {
 pub(crate) async fn select_known(selector: &ClusterSelector) -> Result<Option<Selected>> {
     // A user's kubeconfig never falls back to the data directory, which has the administrator's
     // token.
-    if let Some(user) = user_context(selector)? {
+    let mut selected = if let Some(user) = user_context(selector)? {
         check_expiry(&user.endpoint)?;
         let at = |server: &String| Endpoint {
             url: server.clone(),
@@ -153,13 +156,25 @@ pub(crate) async fn select_known(selector: &ClusterSelector) -> Result<Option<Se
         };
         let connection = Connection::to_endpoints(servers_in_order(&user.entry).map(at).collect())?;
         let entry = user.entry;
-        return Ok(Some(Selected { entry, connection }));
-    }
-    let Some(entry) = known_entry(selector).await? else {
+        Selected { entry, connection }
+    } else if let Some(entry) = known_entry(selector).await? {
+        let connection = Connection::to(&entry)?;
+        Selected { entry, connection }
+    } else {
         return Ok(None);
     };
-    let connection = Connection::to(&entry)?;
-    Ok(Some(Selected { entry, connection }))
+    selected.connection.default_namespace = default_namespace(selector)?;
+    Ok(Some(selected))
+}
+
+/// Returns the namespace for a command without `--namespace`. As in kubectl, that is the namespace
+/// of the kubeconfig's context. A cluster that is selected by its data directory has no context.
+pub(crate) fn default_namespace(selector: &ClusterSelector) -> Result<String> {
+    if selector.data_dir.is_some() {
+        return Ok(DEFAULT_NAMESPACE.into());
+    }
+    let path = kubeconfig::path(selector.kubeconfig.as_deref())?;
+    Ok(kubeconfig::namespace(&path)?.unwrap_or_else(|| DEFAULT_NAMESPACE.into()))
 }
 
 /// Warns if the user's certificate expires soon, and fails if it has expired. A member would only
@@ -267,6 +282,7 @@ impl Connection {
             transports: Arc::new([Transport::InProcess(InProcessClient::new(cluster))]),
             servers: Vec::new(),
             last: Arc::default(),
+            default_namespace: DEFAULT_NAMESPACE.into(),
         }
     }
 
@@ -287,7 +303,22 @@ impl Connection {
             transports,
             servers,
             last: Arc::default(),
+            default_namespace: DEFAULT_NAMESPACE.into(),
         })
+    }
+
+    /// Returns the namespace for a command without `--namespace`.
+    pub(crate) fn default_namespace(&self) -> &str {
+        &self.default_namespace
+    }
+
+    /// Returns a flag such as ` -n shop` for a suggested command. It is empty only for `default`,
+    /// and only if the context would not send that command to another namespace.
+    pub(crate) fn namespace_flag(&self, namespace: &str) -> String {
+        if namespace == DEFAULT_NAMESPACE && self.default_namespace == DEFAULT_NAMESPACE {
+            return String::new();
+        }
+        format!(" -n {namespace}")
     }
 
     /// Creates a client for only the member that the entry names.

@@ -415,13 +415,12 @@ fn put_entry(
         "user",
         Some(json!({"token": entry.token})),
     )?;
-    put(
-        config,
-        context,
-        "contexts",
-        "context",
-        Some(json!({"cluster": context, "user": context})),
-    )
+    let mut settings = json!({"cluster": context, "user": context});
+    // A running member rewrites its entry, which must not send the user's next command elsewhere.
+    if let Some(namespace) = namespace_of(config, context) {
+        settings["namespace"] = namespace.into();
+    }
+    put(config, context, "contexts", "context", Some(settings))
 }
 
 /// Returns the cluster's existing context name, or else the first name that no other cluster uses.
@@ -588,10 +587,18 @@ pub(crate) fn find(path: &Path) -> Result<Vec<(String, Entry)>> {
 pub(crate) fn namespace(path: &Path) -> Result<Option<String>> {
     let config = read(path)?;
     let found = find(path)?;
-    let name = found.first().map_or(CONTEXT, |(name, _)| name);
-    let context = named(&config, "contexts", "context", name);
-    let namespace = context.and_then(|context| context["namespace"].as_str());
-    Ok(namespace.filter(|name| !name.is_empty()).map(str::to_owned))
+    let context = match found.first() {
+        Some((name, _)) if !user::is_selected(&config) => name.as_str(),
+        _ => CONTEXT,
+    };
+    Ok(namespace_of(&config, context).map(str::to_owned))
+}
+
+fn namespace_of<'a>(config: &'a Map<String, Value>, context: &str) -> Option<&'a str> {
+    let settings = named(config, "contexts", "context", context)?;
+    settings["namespace"]
+        .as_str()
+        .filter(|name| !name.is_empty())
 }
 
 /// Returns the name of the context that leads to the entry's cluster through any member, or

@@ -32,6 +32,19 @@ impl Manifests {
         }
         Ok(())
     }
+
+    /// Gives a namespace to the objects that specify none. The server ignores it for cluster-scoped
+    /// kinds. Unlike [`ApplyOptions::namespace`], this allows objects in other namespaces.
+    pub(crate) fn set_default_namespace(&mut self, namespace: &str) -> Result<()> {
+        let entries = self.objects.entries.iter_mut();
+        for entry in entries.filter(|entry| entry.namespace.is_empty()) {
+            let mut object: serde_json::Value = serde_json::from_slice(&entry.json)?;
+            object["metadata"]["namespace"] = namespace.into();
+            entry.json = object.to_string().into();
+            entry.namespace = namespace.into();
+        }
+        Ok(())
+    }
 }
 
 /// Reads every path. `-` means stdin.

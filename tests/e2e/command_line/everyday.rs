@@ -15,7 +15,10 @@ tests! {
     a_run_removes_only_the_unused_images_of_its_own_program: [],
     a_backup_can_be_restored_after_its_key_was_rotated_and_its_cluster_deleted: [],
     dollar_signs_reach_a_program_as_they_were_typed: [],
-    a_context_with_another_namespace_makes_apply_and_delete_ask_for_one: [Kubectl],
+    a_manifest_goes_into_the_namespace_of_the_context_unless_it_names_another: [Kubectl],
+    a_user_works_in_their_own_namespace_without_naming_it: [],
+    a_suggested_command_names_the_default_namespace_if_the_context_has_another: [Kubectl],
+    the_context_keeps_its_namespace_when_the_member_restarts: [Kubectl],
 }
 
 /// Stops the background process on drop, even after a failed assertion.
@@ -197,10 +200,7 @@ fn dollar_signs_reach_a_program_as_they_were_typed() {
     let cluster = Cluster::up();
     let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
     let greeting = "pa$$word$(DB_HOST)";
-    let run = format!(
-        "run coracle.dev/examples/web:v1 --port 3000 -e DB_HOST=db -e DB_USER=express \
-         -e DB_PASSWORD=correct-horse -e GREETING={greeting}"
-    );
+    let run = format!("{RUN_EXAMPLE} -e GREETING={greeting}");
     let ran = coracle(&run).ok();
     let address = ran
         .lines()
@@ -213,22 +213,74 @@ fn dollar_signs_reach_a_program_as_they_were_typed() {
     assert!(manifest.contains("a$$(DB_HOST)"), "{manifest}");
 }
 
-fn a_context_with_another_namespace_makes_apply_and_delete_ask_for_one() {
+/// Starts a cluster whose context has the namespace `shop`.
+fn in_the_namespace_shop() -> Cluster {
+    let cluster = Cluster::up();
+    cluster.kubectl("create namespace shop");
+    cluster.kubectl("config set-context --current --namespace=shop");
+    cluster
+}
+
+fn a_manifest_goes_into_the_namespace_of_the_context_unless_it_names_another() {
+    let cluster = in_the_namespace_shop();
+    let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
+    let namespaces = || {
+        cluster
+            .kubectl("get configmaps -A --field-selector metadata.name=z -o jsonpath={..namespace}")
+    };
+    cluster.kubectl("create configmap z -n default");
+    let objects = [
+        "{apiVersion: v1, kind: Namespace, metadata: {name: other}}",
+        "{apiVersion: v1, kind: ConfigMap, metadata: {name: z, namespace: other}}",
+        "{apiVersion: v1, kind: ConfigMap, metadata: {name: z}}",
+    ];
+    cluster.write("z.yaml", &objects.join("\n---\n"));
+
+    coracle("apply -f z.yaml").ok();
+    assert_eq!(namespaces(), "default other shop");
+    let again = coracle("apply -f z.yaml").ok();
+    assert_eq!(again.matches(" unchanged\n").count(), 3, "{again}");
+
+    assert_eq!(coracle("delete configmap/z").ok(), "configmap/z deleted\n");
+    assert_eq!(namespaces(), "default other");
+
+    coracle("apply -f z.yaml").ok();
+    coracle("delete -f z.yaml --wait 1m30s").ok();
+    assert_eq!(namespaces(), "default");
+    coracle("delete configmap/z -n default").ok();
+    assert_eq!(namespaces(), "");
+}
+
+const RUN_EXAMPLE: &str = "run coracle.dev/examples/web:v1 --port 3000 -e DB_HOST=db \
+                           -e DB_USER=express -e DB_PASSWORD=correct-horse";
+
+fn a_user_works_in_their_own_namespace_without_naming_it() {
     let cluster = Cluster::up();
     let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
-    cluster.write(
-        "z.yaml",
-        "{apiVersion: v1, kind: ConfigMap, metadata: {name: z}}",
-    );
-    coracle("apply -f z.yaml").ok();
-    cluster.kubectl("config set-context --current --namespace=shop");
+    coracle("user add joe --namespace shop").ok();
+    // Every request for another namespace is forbidden.
+    let as_joe = |line: &str| coracle(&format!("{line} --kubeconfig joe.kubeconfig")).ok();
 
-    for line in ["delete -f z.yaml", "delete configmap/z", "apply -f z.yaml"] {
-        let refusal = coracle(line).fails();
-        assert!(refusal.contains("choose one with --namespace"), "{refusal}");
-    }
-    assert_eq!(
-        coracle("delete -f z.yaml -n default --wait 1m30s").ok(),
-        "configmap/z deleted\n"
-    );
+    as_joe(RUN_EXAMPLE);
+    assert!(as_joe("list").contains("deployment/web"));
+    as_joe("why deployment/web");
+    as_joe("logs deployment/web");
+    as_joe("kv set prices tea 3");
+    assert_eq!(coracle("kv get prices tea -n shop").ok(), "3");
+    assert!(as_joe("delete web").contains("deployment.apps/web deleted"));
+}
+
+fn a_suggested_command_names_the_default_namespace_if_the_context_has_another() {
+    let cluster = in_the_namespace_shop();
+    let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
+    let ran = coracle(&format!("{RUN_EXAMPLE} -n default")).ok();
+    assert!(ran.ends_with("coracle delete web -n default\n"), "{ran}");
+}
+
+fn the_context_keeps_its_namespace_when_the_member_restarts() {
+    let mut cluster = in_the_namespace_shop();
+    cluster.kill();
+    cluster.start(&[]);
+    let namespace = cluster.kubectl("config view --minify -o jsonpath={..namespace}");
+    assert_eq!(namespace, "shop");
 }

@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use super::{ClusterSelector, ParseError};
+use super::{ClusterSelector, NamespaceOption, ParseError};
 
 /// A machine-readable output format.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -30,9 +30,8 @@ pub(crate) struct Why {
     /// KIND/NAME or KIND NAME, using the same kinds as kubectl. A bare name matches any kind
     #[arg(value_name = "OBJECT", required = true, num_args = 1..=2)]
     pub(crate) object: Vec<String>,
-    /// The namespace
-    #[arg(short, long, default_value = "default")]
-    pub(crate) namespace: String,
+    #[command(flatten)]
+    pub(crate) namespace: NamespaceOption,
     /// Print the result as JSON or YAML
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,
@@ -50,9 +49,8 @@ pub(crate) struct Call {
     /// The container, if the pod has several components that export functions
     #[arg(short, long)]
     pub(crate) container: Option<String>,
-    /// The namespace
-    #[arg(short, long, default_value = "default")]
-    pub(crate) namespace: String,
+    #[command(flatten)]
+    pub(crate) namespace: NamespaceOption,
     #[command(flatten)]
     pub(crate) selector: ClusterSelector,
 }

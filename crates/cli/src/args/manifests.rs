@@ -12,8 +12,8 @@ pub(crate) struct Files {
     /// Can be repeated
     #[arg(short = 'f', long = "filename", value_name = "PATH", required = true)]
     pub(crate) paths: Vec<PathBuf>,
-    /// The namespace for objects that do not specify one, instead of `default` or the name of the
-    /// Compose project. Objects in other namespaces are rejected
+    /// The namespace for objects that do not specify one, instead of the context's namespace or the
+    /// name of the Compose project. Objects in other namespaces are rejected
     #[arg(short, long)]
     pub(crate) namespace: Option<String>,
     /// Validate the objects on the server without changing anything

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use super::{BackupKey, ClusterSelector};
+use super::{BackupKey, ClusterSelector, NamespaceOption};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Volume {
@@ -111,9 +111,8 @@ pub(crate) struct Claim {
     /// The name of the PersistentVolumeClaim
     #[arg(value_name = "CLAIM")]
     pub(crate) name: String,
-    /// The claim's namespace
-    #[arg(short, long, default_value = "default")]
-    pub(crate) namespace: String,
+    #[command(flatten)]
+    pub(crate) namespace: NamespaceOption,
     #[command(flatten)]
     pub(crate) selector: ClusterSelector,
 }

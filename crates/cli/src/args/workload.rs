@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{ClusterSelector, Output, ParseError, bytes};
+use super::{ClusterSelector, NamespaceOption, Output, ParseError, bytes};
 
 #[derive(Debug, Args)]
 pub(crate) struct Run {
@@ -93,9 +93,8 @@ pub(crate) struct WorkloadOptions {
     /// The StorageClass of a new claim. Defaults to the cluster's default
     #[arg(long, value_name = "NAME", requires = "volume")]
     pub(crate) volume_class: Option<String>,
-    /// The namespace
-    #[arg(short, long, default_value = "default")]
-    pub(crate) namespace: String,
+    #[command(flatten)]
+    pub(crate) namespace: NamespaceOption,
 }
 
 /// An environment variable.
@@ -107,9 +106,8 @@ pub(crate) struct Variable {
 
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// The namespace
-    #[arg(short, long, default_value = "default")]
-    pub(crate) namespace: String,
+    #[command(flatten)]
+    pub(crate) namespace: NamespaceOption,
     /// List the workloads of all namespaces
     #[arg(short = 'A', long, conflicts_with = "namespace")]
     pub(crate) all_namespaces: bool,

@@ -8,9 +8,9 @@ use coracle::cli::Verb;
 
 use super::compose::{self, Stack};
 use crate::args::{Apply, Files, Output};
+use crate::connection::{self, DEFAULT_NAMESPACE};
 use crate::manifest::{self, Manifests};
 use crate::terminal::{note, print_documents};
-use crate::{connection, kubeconfig};
 
 pub(crate) async fn apply(apply: Apply) -> Result<()> {
     let files = &apply.files;
@@ -28,12 +28,12 @@ pub(crate) async fn apply(apply: Apply) -> Result<()> {
         );
         options = options.prune(parent);
     }
-    send(Verb::Apply, files, &manifests, options).await
+    send(Verb::Apply, files, manifests, options).await
 }
 
 pub(super) async fn delete(files: &Files) -> Result<()> {
     let manifests = manifest::read_with_compose(&files.paths, &files.compose).await?;
-    send(Verb::Delete, files, &manifests, ApplyOptions::new()).await
+    send(Verb::Delete, files, manifests, ApplyOptions::new()).await
 }
 
 async fn print(output: Output, files: &Files, manifests: &Manifests) -> Result<()> {
@@ -53,16 +53,15 @@ async fn print(output: Output, files: &Files, manifests: &Manifests) -> Result<(
 async fn send(
     verb: Verb,
     files: &Files,
-    manifests: &Manifests,
+    mut manifests: Manifests,
     options: ApplyOptions,
 ) -> Result<()> {
     let connection = connection::connect(&files.selector).await?;
-    let entries = &manifests.objects.entries;
-    if entries.iter().any(|entry| entry.namespace.is_empty()) {
-        check_default_namespace(files)?;
+    if files.namespace.is_none() && connection.default_namespace() != DEFAULT_NAMESPACE {
+        manifests.set_default_namespace(connection.default_namespace())?;
     }
     if verb == Verb::Apply && !files.dry_run {
-        super::up::import(&connection, manifests).await?;
+        super::up::import(&connection, &manifests).await?;
     }
     if let Some(project) = &manifests.compose {
         let stack = Stack {
@@ -85,22 +84,6 @@ async fn send(
     manifest::send(&connection, verb, &manifests.objects, &options)
         .await
         .map(drop)
-}
-
-/// Fails if this command would use `default` where kubectl would use the context's namespace. It
-/// would overwrite or delete other objects than the user sees.
-pub(super) fn check_default_namespace(files: &Files) -> Result<()> {
-    if files.namespace.is_some() || files.selector.data_dir.is_some() {
-        return Ok(());
-    }
-    let path = kubeconfig::path(files.selector.kubeconfig.as_deref())?;
-    if let Some(namespace) = kubeconfig::namespace(&path)? {
-        ensure!(
-            namespace == "default",
-            "the kubeconfig's context has the namespace {namespace:?}, but this command defaults to \"default\"; choose one with --namespace"
-        );
-    }
-    Ok(())
 }
 
 /// Adds the options that `apply` and `delete` share.

@@ -11,9 +11,10 @@ use crate::terminal::write;
 
 pub(crate) async fn run(call: Call) -> Result<()> {
     let connection = connection::connect(&call.selector).await?;
-    let object = Object::named(&connection, &call.namespace, &call.object).await?;
+    let namespace = call.namespace.on(&connection);
+    let object = Object::named(&connection, namespace, &call.object).await?;
     let target = CallParameters {
-        namespace: call.namespace,
+        namespace: namespace.into(),
         resource: object.kind.to_lowercase(),
         name: object.name,
         container: call.container,

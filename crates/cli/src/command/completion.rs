@@ -13,8 +13,8 @@ use coracle_routes::table::{ListImages, ListMembers, ListTokens};
 
 use super::diagnostics::Profile;
 use crate::args::{
-    Args, ClusterSelector, Command, Image, ImageCommand, Members, MembersCommand, Shell, Token,
-    TokenCommand,
+    Args, ClusterSelector, Command, Image, ImageCommand, Members, MembersCommand, NamespaceOption,
+    Shell, Token, TokenCommand,
 };
 use crate::connection::{self, encode};
 use crate::help;
@@ -187,10 +187,11 @@ fn source(before: &[String], typed: &str) -> Option<Source> {
     }
 }
 
-fn objects(selector: ClusterSelector, kind: &str, namespace: &str) -> Option<Source> {
+fn objects(selector: ClusterSelector, kind: &str, namespace: &NamespaceOption) -> Option<Source> {
+    let namespace = namespace.resolve(&selector).ok()?;
     let path = coracle::api::Registry::builtin()
         .by_name(kind)?
-        .path(&encode(namespace), "");
+        .path(&encode(&namespace), "");
     Some(Source {
         selector,
         path,
@@ -224,7 +225,7 @@ mod tests {
             path("why -n shop", "deploy/"),
             "/apis/apps/v1/namespaces/shop/deployments"
         );
-        assert_eq!(path("why node", ""), "/api/v1/nodes");
+        assert_eq!(path("why --data-dir d node", ""), "/api/v1/nodes");
         assert_eq!(path("members remove desk --data-dir", ""), "");
     }
 }

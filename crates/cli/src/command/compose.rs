@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use self::existing::{CLAIM, Existing, is_workload, name_of, service_of};
 use super::object::collection;
 use super::run::images::{Program, remove_unused};
-use super::{image, status, up};
+use super::{image, up};
 use crate::compose::plan::{Plan, Service, State, Target};
 use crate::compose::project::Project;
 use crate::compose::{MANAGER, MANAGER_LABEL, PROJECT_LABEL, REVISION_LABEL, images, pod_of};
@@ -422,12 +422,12 @@ impl<'a> Stack<'a> {
         note(&format!(
             "The claim {0} keeps its files. Delete them with: coracle delete pvc/{0}{1}",
             name_of(claim),
-            status::scope(Some(&self.namespace))
+            self.connection.namespace_flag(&self.namespace)
         ));
     }
 
     async fn print_addresses(&self, plan: &Plan) -> Result<()> {
-        let scope = status::scope(Some(&self.namespace));
+        let scope = self.connection.namespace_flag(&self.namespace);
         for service in plan
             .objects()
             .filter(|object| object["spec"]["type"] == "LoadBalancer")

@@ -19,7 +19,6 @@ pub(crate) async fn run(delete: Delete) -> Result<()> {
         return apply::delete(&delete.files).await;
     }
     let connection = connection::connect(&delete.files.selector).await?;
-    apply::check_default_namespace(&delete.files)?;
     for name in &delete.objects {
         delete_named(&connection, name, &delete.files).await?;
     }
@@ -27,8 +26,9 @@ pub(crate) async fn run(delete: Delete) -> Result<()> {
 }
 
 async fn delete_named(connection: &Connection, name: &str, files: &Files) -> Result<()> {
-    let namespace = files.namespace.as_deref().unwrap_or("default");
-    let options = apply::with_shared_options(ApplyOptions::new(), files);
+    let given = files.namespace.as_deref();
+    let namespace = given.unwrap_or(connection.default_namespace());
+    let options = apply::with_shared_options(ApplyOptions::new(), files).namespace(namespace);
     let is_bare = !name.contains('/');
     if is_bare {
         let existing = Existing::read(connection, namespace, name).await?;

@@ -152,7 +152,8 @@ impl<'a> Session<'a> {
     fn begin(&mut self, program: &Program) -> Result<Workload<'a>> {
         // The suffix keeps the objects apart from those of `coracle run`.
         let name = format!("{}-dev", program.name);
-        let mut workload = Workload::new(self.options, Manager::Dev, name)?;
+        let namespace = self.options.namespace.on(&self.cluster.connection);
+        let mut workload = Workload::new(self.options, namespace, Manager::Dev, name)?;
         workload.node_port = self.cluster.node_port();
         let pods = workload.identity().list_of("Pod")?;
         let connection = self.cluster.connection.clone();

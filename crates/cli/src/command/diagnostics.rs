@@ -11,7 +11,7 @@ use coracle_routes::types::{ContainerParameters, ProfileParameters};
 use coracle_routes::{NoBody, Operation};
 
 use super::logs::pod_of;
-use crate::args::ClusterSelector;
+use crate::args::{ClusterSelector, NamespaceOption};
 use crate::connection::{self, Connection};
 use crate::terminal::{note, print_line};
 
@@ -25,9 +25,8 @@ pub(crate) struct Diagnosed {
     /// The container, if the pod has several
     #[arg(short, long)]
     container: Option<String>,
-    /// The namespace
-    #[arg(short, long, default_value = "default")]
-    pub(crate) namespace: String,
+    #[command(flatten)]
+    pub(crate) namespace: NamespaceOption,
     #[command(flatten)]
     pub(crate) selector: ClusterSelector,
 }
@@ -44,13 +43,14 @@ pub(crate) struct Profile {
 pub(crate) async fn profile(profile: Profile) -> Result<()> {
     let target = profile.target;
     let connection = connection::connect(&target.selector).await?;
-    let pod = pod_of(&connection, &target.namespace, &target.object).await?;
+    let namespace = target.namespace.on(&connection);
+    let pod = pod_of(&connection, namespace, &target.object).await?;
     let file = target
         .file
         .unwrap_or_else(|| format!("{pod}.profile.json").into());
     note(&format!("Profiling pod {pod} for {} s.", profile.seconds));
     let parameters = ProfileParameters {
-        namespace: target.namespace,
+        namespace: namespace.into(),
         name: pod,
         container: target.container,
         seconds: Some(profile.seconds),
@@ -65,12 +65,13 @@ pub(crate) async fn profile(profile: Profile) -> Result<()> {
 
 pub(crate) async fn core_dump(target: Diagnosed) -> Result<()> {
     let connection = connection::connect(&target.selector).await?;
-    let pod = pod_of(&connection, &target.namespace, &target.object).await?;
+    let namespace = target.namespace.on(&connection);
+    let pod = pod_of(&connection, namespace, &target.object).await?;
     let file = target
         .file
         .unwrap_or_else(|| format!("{pod}.coredump").into());
     let parameters = ContainerParameters {
-        namespace: target.namespace,
+        namespace: namespace.into(),
         name: pod,
         container: target.container,
     };

@@ -9,7 +9,7 @@ use coracle_routes::table::{ClearBucket, DeleteValue, GetValue, ListBuckets, Lis
 use coracle_routes::types::{BucketParameters, KeyParameters, NamespaceParameters};
 use serde_json::json;
 
-use crate::args::{ClusterSelector, Output};
+use crate::args::{ClusterSelector, NamespaceOption, Output};
 use crate::connection::{self, Connection};
 use crate::terminal::{note, print_documents, print_line, table, write};
 
@@ -80,9 +80,8 @@ struct Owner {
     /// The ServiceAccount that owns the bucket, in --namespace. Defaults to `default`
     #[arg(long, value_name = "NAME")]
     service_account: Option<String>,
-    /// The namespace
-    #[arg(short, long, default_value = "default")]
-    namespace: String,
+    #[command(flatten)]
+    namespace: NamespaceOption,
     #[command(flatten)]
     selector: ClusterSelector,
 }
@@ -101,7 +100,8 @@ pub(crate) async fn run(kv: Kv) -> Result<()> {
         } => list_keys(&owner, &bucket, output).await?,
         Command::Get(key) => {
             let connection = key.owner.connect().await?;
-            write(&connection.call(GetValue, &key.parameters(), &()).await?);
+            let parameters = key.parameters(&connection);
+            write(&connection.call(GetValue, &parameters, &()).await?);
         }
         Command::Set { key, value, file } => {
             let value = file.map_or_else(
@@ -110,17 +110,19 @@ pub(crate) async fn run(kv: Kv) -> Result<()> {
             )?;
             let connection = key.owner.connect().await?;
             connection
-                .call(SetValue, &key.parameters(), &value.into())
+                .call(SetValue, &key.parameters(&connection), &value.into())
                 .await?;
         }
         Command::Delete(key) => {
             let connection = key.owner.connect().await?;
-            connection.call(DeleteValue, &key.parameters(), &()).await?;
+            connection
+                .call(DeleteValue, &key.parameters(&connection), &())
+                .await?;
         }
         Command::Clear { bucket, owner } => {
             let connection = owner.connect().await?;
             let cleared = connection
-                .call(ClearBucket, &owner.bucket(&bucket), &())
+                .call(ClearBucket, &owner.bucket(&connection, &bucket), &())
                 .await?;
             print_line(&format!("Keys deleted: {}", cleared.deleted));
         }
@@ -129,18 +131,19 @@ pub(crate) async fn run(kv: Kv) -> Result<()> {
 }
 
 async fn list_buckets(owner: &Owner, output: Option<Output>) -> Result<()> {
-    let namespace = NamespaceParameters {
-        namespace: owner.namespace.clone(),
-    };
     let connection = owner.connect().await?;
-    let mut list = connection.call(ListBuckets, &namespace, &()).await?;
+    let namespace = owner.namespace.on(&connection);
+    let parameters = NamespaceParameters {
+        namespace: namespace.into(),
+    };
+    let mut list = connection.call(ListBuckets, &parameters, &()).await?;
     if let Some(name) = &owner.service_account {
         list.items.retain(|item| item.service_account == *name);
     }
     if let Some(output) = output {
         print_documents(output, &[json!(list)]);
     } else if list.items.is_empty() {
-        note(&format!("No keys found in namespace {}.", owner.namespace));
+        note(&format!("No keys found in namespace {namespace}."));
     } else {
         let mut rows = vec![["SERVICEACCOUNT", "BUCKET", "KEYS", "BYTES"].map(str::to_owned)];
         for item in list.items {
@@ -159,7 +162,7 @@ async fn list_buckets(owner: &Owner, output: Option<Output>) -> Result<()> {
 async fn list_keys(owner: &Owner, bucket: &str, output: Option<Output>) -> Result<()> {
     let connection = owner.connect().await?;
     let list = connection
-        .call(ListKeys, &owner.bucket(bucket), &())
+        .call(ListKeys, &owner.bucket(&connection, bucket), &())
         .await?;
     if let Some(output) = output {
         print_documents(output, &[json!(list)]);
@@ -190,8 +193,8 @@ fn read(file: &Path) -> Result<Vec<u8>> {
 }
 
 impl Key {
-    fn parameters(&self) -> KeyParameters {
-        let bucket = self.owner.bucket(&self.bucket);
+    fn parameters(&self, connection: &Connection) -> KeyParameters {
+        let bucket = self.owner.bucket(connection, &self.bucket);
         KeyParameters {
             namespace: bucket.namespace,
             service_account: bucket.service_account,
@@ -202,9 +205,9 @@ impl Key {
 }
 
 impl Owner {
-    fn bucket(&self, bucket: &str) -> BucketParameters {
+    fn bucket(&self, connection: &Connection, bucket: &str) -> BucketParameters {
         BucketParameters {
-            namespace: self.namespace.clone(),
+            namespace: self.namespace.on(connection).into(),
             service_account: self.service_account.as_deref().unwrap_or("default").into(),
             bucket: bucket.to_owned(),
         }

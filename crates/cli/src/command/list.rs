@@ -8,7 +8,6 @@ use coracle_routes::types::StatusParameters;
 use serde_json::Value;
 
 use super::object::collection;
-use super::status::scope;
 use crate::args::List;
 use crate::connection::{self, Connection};
 use crate::terminal::{note, print_line, table};
@@ -32,7 +31,7 @@ pub(crate) async fn run(list: List) -> Result<()> {
     let namespace = if list.all_namespaces {
         ""
     } else {
-        list.namespace.as_str()
+        list.namespace.on(&connection)
     };
     let services = connection.get(&collection("Service", namespace)?).await?;
     let verdicts = verdicts(&connection, namespace).await;
@@ -61,7 +60,7 @@ pub(crate) async fn run(list: List) -> Result<()> {
                 None => "",
                 Some(found) if found.verdict == Verdict::Waiting => ", waiting",
                 Some(found) => {
-                    let scope = scope(metadata["namespace"].as_str());
+                    let scope = connection.namespace_flag(&text(&metadata["namespace"]));
                     causes.push(format!("{name}{scope}: {}", found.cause));
                     ", failing"
                 }
@@ -88,7 +87,7 @@ pub(crate) async fn run(list: List) -> Result<()> {
             && !causes.iter().any(|cause| cause.ends_with(&found.cause))
         {
             let name = text(&metadata["name"]);
-            let scope = scope(metadata["namespace"].as_str());
+            let scope = connection.namespace_flag(&text(&metadata["namespace"]));
             causes.push(format!("service/{name}{scope}: {}", found.cause));
         }
     }

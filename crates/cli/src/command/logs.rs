@@ -23,9 +23,10 @@ pub(crate) async fn run(logs: Logs) -> Result<()> {
 }
 
 async fn print_all_pods(connection: Connection, logs: Logs) -> Result<()> {
-    let object = Object::named(&connection, &logs.namespace, &logs.pod).await?;
+    let namespace = logs.namespace.on(&connection);
+    let object = Object::named(&connection, namespace, &logs.pod).await?;
     let mut selection = Selection {
-        pods: pods_of(&connection, &logs.namespace, &object).await?,
+        pods: pods_of(&connection, namespace, &object).await?,
         container: logs.container,
         parameters: String::new(),
         tail: logs.tail,
@@ -61,7 +62,8 @@ async fn pods_of(connection: &Connection, namespace: &str, object: &Object) -> R
 
 /// Returns the path and query of the log that the arguments select.
 async fn log_path(connection: &Connection, logs: Logs) -> Result<String> {
-    let pod = pod_of(connection, &logs.namespace, &logs.pod).await?;
+    let namespace = logs.namespace.on(connection);
+    let pod = pod_of(connection, namespace, &logs.pod).await?;
     let mut query = Vec::new();
     let mut add = |name: &str, value: Option<String>| {
         query.extend(value.map(|value| format!("{name}={}", encode(&value))));
@@ -73,7 +75,7 @@ async fn log_path(connection: &Connection, logs: Logs) -> Result<String> {
     add("tailLines", logs.tail.map(|tail| tail.to_string()));
     Ok(format!(
         "/api/v1/namespaces/{}/pods/{}/log?{}",
-        encode(&logs.namespace),
+        encode(namespace),
         encode(&pod),
         query.join("&")
     ))
@@ -135,7 +137,9 @@ mod tests {
         let logs = Logs {
             pod: "deployment/d?1".into(),
             container: Some("c&follow=true".into()),
-            namespace: "n?1".into(),
+            namespace: crate::args::NamespaceOption {
+                given: Some("n?1".into()),
+            },
             instance: Some("+1".into()),
             all_pods: false,
             follow: false,

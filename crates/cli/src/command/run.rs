@@ -15,7 +15,6 @@ use coracle::api::well_known::NAMESPACE_IMAGE_HOST;
 
 use self::images::Program;
 use self::workload::{Existing, Manager, Workload};
-use super::status;
 use crate::args::{ClusterSelector, Run};
 use crate::background;
 use crate::connection::{self, Connection, Selected};
@@ -39,7 +38,8 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
         Some(program) => program.name.clone(),
         None => name_of(&run.source),
     };
-    let mut workload = Workload::new(&run.workload, Manager::Run, default_name)?;
+    let namespace = run.workload.namespace.resolve(&run.selector)?;
+    let mut workload = Workload::new(&run.workload, &namespace, Manager::Run, default_name)?;
     if let Some(output) = run.output {
         let mut image = run.source.clone();
         if let Some(program) = &program {
@@ -85,7 +85,7 @@ pub(crate) async fn run(mut run: Run) -> Result<()> {
             "Earlier images of {name} stay until you run this command again: {error}"
         ));
     }
-    let scope = status::scope(Some(&run.workload.namespace));
+    let scope = connection.namespace_flag(&namespace);
     let removal = format!("coracle delete {name}{scope}");
     if !is_ready {
         bail!(

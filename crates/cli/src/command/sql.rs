@@ -14,7 +14,7 @@ use coracle_routes::types::{DatabaseParameters, MigrationRequest, SqlRequest, Sq
 use serde_json::{Value, json};
 
 use super::object::Object;
-use crate::args::{ClusterSelector, Output};
+use crate::args::{ClusterSelector, NamespaceOption, Output};
 use crate::connection::{self, Connection, Upload};
 use crate::terminal::{print_documents, print_line, table};
 
@@ -47,18 +47,18 @@ pub(crate) struct Sql {
     /// Print the result as JSON or YAML
     #[arg(short, long, value_name = "FORMAT", conflicts_with_all = ["export", "import"])]
     output: Option<Output>,
-    /// The namespace
-    #[arg(short, long, default_value = "default")]
-    namespace: String,
+    #[command(flatten)]
+    namespace: NamespaceOption,
     #[command(flatten)]
     selector: ClusterSelector,
 }
 
 pub(crate) async fn run(sql: Sql) -> Result<()> {
     let connection = connection::connect(&sql.selector).await?;
-    let object = Object::named(&connection, &sql.namespace, &sql.object).await?;
+    let namespace = sql.namespace.on(&connection);
+    let object = Object::named(&connection, namespace, &sql.object).await?;
     let target = DatabaseParameters {
-        namespace: sql.namespace,
+        namespace: namespace.into(),
         resource: object.kind.to_lowercase(),
         name: object.name,
         database: sql.database,

@@ -73,9 +73,10 @@ pub(crate) async fn run(status: Status) -> Result<()> {
             .iter()
             .flat_map(|members| member_lines(members, machine.as_ref(), &now)),
     );
-    section("Nodes", nodes.iter().flat_map(health_lines));
-    section("Pods", pods.iter().flat_map(health_lines));
-    let failures = cause_lines(&failing).map(|line| paint(Tone::Bad, &line));
+    let health = |summary| health_lines(&connection, summary);
+    section("Nodes", nodes.iter().flat_map(health));
+    section("Pods", pods.iter().flat_map(health));
+    let failures = cause_lines(&connection, &failing).map(|line| paint(Tone::Bad, &line));
     section("Failing", failures);
     section("Volumes", volume_lines(&connection, &claim_risks).await);
     // If the caller lacks permission to list open ports, show all addresses.
@@ -135,7 +136,7 @@ pub(crate) async fn run(status: Status) -> Result<()> {
         print_line(&format!(
             "\nMore: coracle why {}{}",
             first.subject,
-            scope(first.namespace.as_deref())
+            scope(&connection, first)
         ));
     }
     Ok(())
@@ -234,7 +235,7 @@ async fn volume_lines(connection: &Connection, risks: &[String]) -> Vec<String> 
     lines
 }
 
-fn health_lines(summary: &HealthSummary) -> Vec<String> {
+fn health_lines(connection: &Connection, summary: &HealthSummary) -> Vec<String> {
     let HealthSummary {
         total,
         healthy,
@@ -251,7 +252,7 @@ fn health_lines(summary: &HealthSummary) -> Vec<String> {
         },
         &format!("{healthy} of {total} healthy"),
     )];
-    lines.extend(cause_lines(unhealthy));
+    lines.extend(cause_lines(connection, unhealthy));
     let hidden = total
         .saturating_sub(*healthy)
         .saturating_sub(unhealthy.len());
@@ -260,7 +261,10 @@ fn health_lines(summary: &HealthSummary) -> Vec<String> {
 }
 
 /// Returns one line for each run of objects with the same cause.
-fn cause_lines(objects: &[UnhealthyObject]) -> impl Iterator<Item = String> {
+fn cause_lines(
+    connection: &Connection,
+    objects: &[UnhealthyObject],
+) -> impl Iterator<Item = String> {
     let runs =
         objects.chunk_by(|one, next| one.cause == next.cause && one.namespace == next.namespace);
     runs.map(|alike| {
@@ -272,18 +276,16 @@ fn cause_lines(objects: &[UnhealthyObject]) -> impl Iterator<Item = String> {
         format!(
             "{}{}{others}: {}",
             alike[0].subject,
-            scope(alike[0].namespace.as_deref()),
+            scope(connection, &alike[0]),
             alike[0].cause
         )
     })
 }
 
-/// Returns a flag such as ` -n shop`, or an empty string for the default namespace.
-pub(super) fn scope(namespace: Option<&str>) -> String {
-    namespace
-        .filter(|namespace| *namespace != "default")
-        .map(|namespace| format!(" -n {namespace}"))
-        .unwrap_or_default()
+/// Returns the flag that selects an object's namespace, if it has one.
+fn scope(connection: &Connection, object: &UnhealthyObject) -> String {
+    let namespace = object.namespace.as_deref();
+    namespace.map_or_else(String::new, |name| connection.namespace_flag(name))
 }
 
 fn disk(machine: &Machine) -> String {

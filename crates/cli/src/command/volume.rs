@@ -139,10 +139,15 @@ async fn restore(
     force: bool,
 ) -> Result<()> {
     let connection = connection::connect(&claim.selector).await?;
-    let name = format!("{}/{}", claim.namespace, claim.name);
+    let name = format!("{}/{}", claim.namespace.on(&connection), claim.name);
     let (saved, mut archive) = coracle::cli::claim_in_backup(file, &backup_key(key)?, &name)?;
     let (code, body) = connection
-        .send(Method::GET, &claim_path(claim), None, Vec::new())
+        .send(
+            Method::GET,
+            &claim_path(&connection, claim),
+            None,
+            Vec::new(),
+        )
         .await?;
     let present = if code == 404 {
         None
@@ -245,7 +250,12 @@ async fn bind(
         json!({"metadata": {"annotations": {SELECTED_NODE: node, RESTORE_PENDING: "true"}}});
     if exists {
         connection
-            .json(Method::PATCH, &claim_path(claim), MERGE, &object)
+            .json(
+                Method::PATCH,
+                &claim_path(connection, claim),
+                MERGE,
+                &object,
+            )
             .await?;
     } else {
         object["apiVersion"] = "v1".into();
@@ -260,7 +270,7 @@ async fn bind(
         }
         let path = format!(
             "/api/v1/namespaces/{}/persistentvolumeclaims",
-            encode(&claim.namespace)
+            encode(claim.namespace.on(connection))
         );
         connection
             .json(Method::POST, &path, "application/json", &object)
@@ -280,7 +290,7 @@ async fn bind(
                 // of the claim's manifest does not wait for a restore.
                 let patch = json!({"metadata": {"annotations": {RESTORE_PENDING: null}}});
                 return connection
-                    .json(Method::PATCH, &claim_path(claim), MERGE, &patch)
+                    .json(Method::PATCH, &claim_path(connection, claim), MERGE, &patch)
                     .await
                     .map(drop);
             }
@@ -288,7 +298,7 @@ async fn bind(
             _ => bail!(
                 "no volume was provisioned for the claim; see `coracle why pvc/{} -n {}`",
                 claim.name,
-                claim.namespace
+                claim.namespace.on(connection)
             ),
         }
     }
@@ -348,9 +358,8 @@ async fn request_move(connection: &Connection, claim: &Claim, transfer: &Move) -
 
 /// Waits until the move or restore has succeeded, and returns the volume.
 async fn wait(connection: &Connection, claim: &Claim, transfer: &Move) -> Result<Value> {
-    let Claim {
-        name, namespace, ..
-    } = claim;
+    let name = &claim.name;
+    let namespace = claim.namespace.on(connection);
     note(&format!(
         "Node {} is taking over the claim. To cancel: coracle volume cancel {name} -n {namespace}",
         transfer.to
@@ -388,17 +397,17 @@ async fn until_ended(connection: &Connection, claim: &Claim, transfer: &Move) ->
     }
 }
 
-fn claim_path(claim: &Claim) -> String {
+fn claim_path(connection: &Connection, claim: &Claim) -> String {
     format!(
         "/api/v1/namespaces/{}/persistentvolumeclaims/{}",
-        encode(&claim.namespace),
+        encode(claim.namespace.on(connection)),
         encode(&claim.name)
     )
 }
 
 /// The volume of a claim, whatever its driver.
 async fn bound_volume(connection: &Connection, claim: &Claim) -> Result<Value> {
-    let found = connection.get(&claim_path(claim)).await?;
+    let found = connection.get(&claim_path(connection, claim)).await?;
     let name = found["spec"]["volumeName"]
         .as_str()
         .filter(|name| !name.is_empty());
@@ -484,7 +493,7 @@ mod tests {
         let server = Recorder::start(object.clone()).await;
         let claim = Claim {
             name: "data".into(),
-            namespace: "default".into(),
+            namespace: crate::args::NamespaceOption::default(),
             selector: ClusterSelector::default(),
         };
         // The volume is not Coracle's, which the command only learns from the response.

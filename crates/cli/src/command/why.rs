@@ -5,21 +5,33 @@ use coracle::api::events::incident::NODE_RESTARTED;
 use coracle::why::{Explanation, Incident, TimelineEntry, Verdict, relative};
 
 use crate::args::Why;
-use crate::connection;
-use crate::terminal::{Tone, paint, print_documents, print_line};
+use crate::connection::{self, Connection, DEFAULT_NAMESPACE};
+use crate::terminal::{Tone, note, paint, print_documents, print_line};
 
 pub(crate) async fn run(why: Why) -> Result<()> {
     let object = why.object.join("/");
     let (kind, name) = object.split_once('/').unwrap_or(("", &object));
-    let explanation = connection::connect(&why.selector)
-        .await?
-        .why(kind, &why.namespace, name)
-        .await?;
+    let connection = connection::connect(&why.selector).await?;
+    let namespace = why.namespace.on(&connection);
+    let explanation = connection.why(kind, namespace, name).await?;
     match why.output {
-        Some(output) => print_documents(output, &[serde_json::to_value(explanation)?]),
+        Some(output) => print_documents(output, &[serde_json::to_value(&explanation)?]),
         None => print(&explanation),
     }
+    note_namespace(&connection, namespace, &explanation);
     Ok(())
+}
+
+/// Warns if the advice would act on another namespace. A member does not know the user's context,
+/// and its commands name every namespace except `default`.
+pub(super) fn note_namespace(connection: &Connection, namespace: &str, explanation: &Explanation) {
+    let of_context = connection.default_namespace();
+    let has_command = explanation.advice.iter().any(|step| step.command.is_some());
+    if has_command && namespace == DEFAULT_NAMESPACE && of_context != DEFAULT_NAMESPACE {
+        note(&format!(
+            "The context's namespace is {of_context}, so add `-n default` to the suggested commands."
+        ));
+    }
 }
 
 pub(super) fn print(explanation: &Explanation) {

@@ -101,11 +101,7 @@ pub(crate) struct UserContext {
 /// context is that of another Coracle cluster.
 pub(crate) fn user_context(path: &Path) -> Result<Option<UserContext>> {
     let config = read(path)?;
-    let current = text(&config, "current-context");
-    let is_missing = named(&config, "contexts", "context", CONTEXT).is_none();
-    let is_administrator = entry_in(&config, CONTEXT).is_some();
-    let is_other_current = current != CONTEXT && owner_of(&config, current).is_some();
-    if is_missing || is_administrator || is_other_current {
+    if !is_selected(&config) {
         return Ok(None);
     }
     // Relative paths in a kubeconfig are resolved against its directory.
@@ -113,6 +109,15 @@ pub(crate) fn user_context(path: &Path) -> Result<Option<UserContext>> {
     load(&config, directory)
         .map(Some)
         .with_context(|| format!("cannot use {}", path.display()))
+}
+
+/// Returns whether commands use the context of [`user_context`].
+pub(super) fn is_selected(config: &Map<String, Value>) -> bool {
+    let current = text(config, "current-context");
+    let is_missing = named(config, "contexts", "context", CONTEXT).is_none();
+    let is_administrator = entry_in(config, CONTEXT).is_some();
+    let is_other_current = current != CONTEXT && owner_of(config, current).is_some();
+    !is_missing && !is_administrator && !is_other_current
 }
 
 fn load(config: &Map<String, Value>, directory: &Path) -> Result<UserContext> {

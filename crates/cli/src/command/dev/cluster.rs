@@ -89,8 +89,8 @@ impl DevCluster {
             print_line(&format!("Its Ingress gets the address {address}."));
         }
         let connection = Connection::in_process(&cluster);
-        let name = &dev.workload.namespace;
-        if name != "default" {
+        let name = dev.workload.namespace.on(&connection);
+        if name != connection::DEFAULT_NAMESPACE {
             let namespace =
                 json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
             up::apply(&connection, &Manifest::from_objects([namespace])?).await?;

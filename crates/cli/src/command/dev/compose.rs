@@ -82,8 +82,8 @@ struct Session<'a> {
 impl Session<'_> {
     fn stack(&self) -> Stack<'_> {
         let mut stack = Stack::new(self.connection, &self.project);
-        if self.dev.workload.namespace != "default" {
-            stack.namespace.clone_from(&self.dev.workload.namespace);
+        if let Some(namespace) = &self.dev.workload.namespace.given {
+            stack.namespace.clone_from(namespace);
         }
         stack
     }

@@ -23,7 +23,7 @@ pub(super) async fn run(
     image: &str,
     program: Option<&Program>,
 ) -> Result<()> {
-    let namespace = &workload.options.namespace;
+    let namespace = workload.namespace;
     let existing = workload.existing(connection).await?;
     let mut objects = workload.job_objects(image, &existing);
     workload.check_is_ours(&objects, &existing)?;
@@ -82,7 +82,7 @@ async fn create(
     let mut created = Value::Null;
     for mut object in objects {
         let kind = object["kind"].as_str().unwrap_or_default();
-        let path = collection(kind, &workload.options.namespace)?;
+        let path = collection(kind, workload.namespace)?;
         if kind == "Job" {
             if let Some(metadata) = object["metadata"].as_object_mut() {
                 metadata.remove("name");

@@ -173,7 +173,8 @@ impl Workload<'_> {
     }
 
     fn object(&self, api_version: &str, kind: &str, spec: Value) -> Value {
-        let metadata = json!({"name": self.name, "namespace": self.options.namespace, "labels": self.labels()});
+        let metadata =
+            json!({"name": self.name, "namespace": self.namespace, "labels": self.labels()});
         let mut object = json!({"apiVersion": api_version, "kind": kind, "metadata": metadata});
         object["spec"] = spec;
         object

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::images::{self, Program};
 use crate::args::WorkloadOptions;
 use crate::command::object::{Object, collection};
-use crate::command::{image, status, up, why};
+use crate::command::{image, up, why};
 use crate::connection::{Connection, encode};
 use crate::docker::LocalImage;
 use crate::manifest;
@@ -125,7 +125,7 @@ impl Identity<'_> {
     ) -> Result<()> {
         let kinds = existing.kinds_of(self.manager);
         self.delete_kinds(connection, &kinds, options).await?;
-        self.note_claim(existing);
+        self.note_claim(connection, existing);
         Ok(())
     }
 
@@ -157,12 +157,12 @@ impl Identity<'_> {
     }
 
     /// Tells the user about a claim that the program no longer mounts.
-    fn note_claim(self, existing: &Existing) {
+    fn note_claim(self, connection: &Connection, existing: &Existing) {
         if Manager::of(existing.get(CLAIM)) == Some(self.manager) {
             note(&format!(
                 "The claim {0} keeps its files. Delete them with: coracle delete pvc/{0}{1}",
                 self.name,
-                status::scope(Some(self.namespace))
+                connection.namespace_flag(self.namespace)
             ));
         }
     }
@@ -172,6 +172,7 @@ impl Identity<'_> {
 #[derive(Clone, Debug)]
 pub(crate) struct Workload<'a> {
     pub(super) options: &'a WorkloadOptions,
+    pub(super) namespace: &'a str,
     pub(super) manager: Manager,
     pub(crate) name: String,
     /// The Service's node port. With `None`, the cluster chooses one.
@@ -186,6 +187,7 @@ pub(crate) struct Workload<'a> {
 impl<'a> Workload<'a> {
     pub(crate) fn new(
         options: &'a WorkloadOptions,
+        namespace: &'a str,
         manager: Manager,
         default_name: String,
     ) -> Result<Self> {
@@ -197,6 +199,7 @@ impl<'a> Workload<'a> {
         }
         Ok(Self {
             options,
+            namespace,
             manager,
             name,
             node_port: None,
@@ -208,7 +211,7 @@ impl<'a> Workload<'a> {
 
     pub(crate) fn identity(&self) -> Identity<'_> {
         Identity {
-            namespace: &self.options.namespace,
+            namespace: self.namespace,
             name: &self.name,
             manager: self.manager,
         }
@@ -240,7 +243,7 @@ impl<'a> Workload<'a> {
     }
 
     pub(crate) async fn existing(&self, connection: &Connection) -> Result<Existing> {
-        Existing::read(connection, &self.options.namespace, &self.name).await
+        Existing::read(connection, self.namespace, &self.name).await
     }
 
     /// Fails if one of `objects` would replace an object that this command did not create.
@@ -289,7 +292,7 @@ impl<'a> Workload<'a> {
             .delete_kinds(connection, &unwanted, ApplyOptions::new())
             .await?;
         if self.options.volume.is_none() {
-            identity.note_claim(&existing);
+            identity.note_claim(connection, &existing);
         }
         if self.options.replicas.is_none() && existing.get("Deployment")["spec"]["replicas"] == 0 {
             note(
@@ -306,7 +309,7 @@ impl<'a> Workload<'a> {
 
     /// Waits for the Deployment to become ready, and prints an explanation if it does not.
     pub(crate) async fn becomes_ready(&self, connection: &Connection) -> Result<bool> {
-        let namespace = &self.options.namespace;
+        let namespace = self.namespace;
         let mut patience = Patience::new(print_line);
         loop {
             let mut explanation = connection.why("deployment", namespace, &self.name).await?;
@@ -321,6 +324,7 @@ impl<'a> Workload<'a> {
                     explanation.timeline.clear();
                 }
                 why::print(&explanation);
+                why::note_namespace(connection, namespace, &explanation);
                 return Ok(false);
             }
             tokio::time::sleep(INTERVAL).await;
@@ -332,12 +336,12 @@ impl<'a> Workload<'a> {
         if self.options.no_service {
             return Ok(());
         }
-        let service = Object::new("Service", &self.options.namespace, &self.name)?;
+        let service = Object::new("Service", self.namespace, &self.name)?;
         up::print_addresses(connection, host, &connection.get(service.path()).await?).await?;
         if self.options.internal {
             print_line(&format!(
                 "Service {0}: {0}.{1}:{2}, only inside the cluster",
-                self.name, self.options.namespace, self.port
+                self.name, self.namespace, self.port
             ));
         }
         if let Some(name) = &self.options.host {

@@ -17,10 +17,9 @@ pub(super) struct Conversion {
 }
 
 pub(super) async fn run(claim: &Claim, conversion: Conversion) -> Result<()> {
-    let Claim {
-        name, namespace, ..
-    } = claim;
     let connection = connection::connect(&claim.selector).await?;
+    let name = &claim.name;
+    let namespace = claim.namespace.on(&connection);
     let before = volume_of(&connection, claim).await?;
     let typed = PersistentVolume(&before);
     let request = match (typed.pending_move(), typed.local_node()) {

@@ -212,7 +212,7 @@ pub(super) async fn revive(claim: &Claim, revival: Revival) -> Result<()> {
         ensure!(
             Instant::now() < deadline,
             "the copy on {node} has not started yet; see `coracle why pvc/{name} -n {}`",
-            claim.namespace
+            claim.namespace.on(&connection)
         );
         tokio::time::sleep(POLL).await;
     }
