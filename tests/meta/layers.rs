@@ -13,7 +13,7 @@ const PURE: &[&str] = &[
     "coracle-controllers",
     "coracle-engine",
     "coracle-key-value",
-    "coracle-kinds",
+    "coracle-kind-rules",
     "coracle-node",
     "coracle-raft",
     "coracle-routes",
@@ -59,7 +59,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("coracle-api", &["base"]),
     (
         "coracle-apiserver",
-        &["api", "base", "cel", "kinds", "store"],
+        &["api", "base", "cel", "kind-rules", "store"],
     ),
     ("coracle-base", &[]),
     ("coracle-cel", &["api"]),
@@ -121,7 +121,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "store",
         ],
     ),
-    ("coracle-kinds", &["api", "base", "cel", "store"]),
+    ("coracle-kind-rules", &["api", "base", "cel", "store"]),
     (
         "coracle-manifest",
         &[

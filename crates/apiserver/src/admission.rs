@@ -16,7 +16,7 @@ pub(crate) mod webhooks;
 
 use coracle_api::manifest::Stage;
 use coracle_api::{GroupResource, Status, resources};
-use coracle_kinds::plugins::Plugin;
+use coracle_kind_rules::plugins::Plugin;
 use coracle_store::Derived;
 use serde_json::Value;
 

@@ -8,7 +8,7 @@ mod policy;
 use coracle_api::codec::yaml;
 use coracle_api::{Body, Registry, Request, Status, UserInfo};
 use coracle_base::Timestamp;
-use coracle_kinds::authorize::{Access, Attributes, Decision, effective_user};
+use coracle_kind_rules::authorize::{Access, Attributes, Decision, effective_user};
 use coracle_store::View;
 use policy::Recorded;
 use serde_json::{Map, Value, json};

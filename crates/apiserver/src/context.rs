@@ -5,9 +5,9 @@ use std::sync::Arc;
 use coracle_api::schema::Schema;
 use coracle_api::{Object, ObjectKey, Registry, Request, Resource, Status};
 use coracle_base::{Now, Rng};
-use coracle_kinds::authorize::{Attributes, ResourceAttributes};
-use coracle_kinds::rules::Rules;
-use coracle_kinds::strategy::StrategyContext;
+use coracle_kind_rules::authorize::{Attributes, ResourceAttributes};
+use coracle_kind_rules::rules::Rules;
+use coracle_kind_rules::strategy::StrategyContext;
 use coracle_store::View;
 
 use crate::admission::matching::Target;

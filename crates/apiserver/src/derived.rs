@@ -10,7 +10,7 @@ use std::sync::Arc;
 use coracle_api::resources::{API_SERVICES, IP_ADDRESSES};
 use coracle_api::{Attributes, Object, ObjectKey};
 use coracle_base::{Rng, Timestamp};
-use coracle_kinds::builtin::ADDRESSES;
+use coracle_kind_rules::builtin::ADDRESSES;
 use coracle_store::View;
 use serde_json::json;
 

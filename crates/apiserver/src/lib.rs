@@ -36,7 +36,7 @@ mod watcher;
 
 /// Kubernetes' RBAC: the authorizer and its rules.
 pub mod rbac {
-    pub use coracle_kinds::authorize::{Authorizer, PolicyRule, node_rules, uncovered};
+    pub use coracle_kind_rules::authorize::{Authorizer, PolicyRule, node_rules, uncovered};
 
     pub use crate::auth::component_access::{
         GuestData, ImportError, check_call, check_exec, check_guest_data, check_images,
@@ -46,10 +46,10 @@ pub mod rbac {
 }
 
 pub use admission::index::AdmissionIndex;
-pub use coracle_kinds::builtin::request_der;
-pub use coracle_kinds::client_config::ClientConfig;
-pub use coracle_kinds::plugins::{Plugin, Plugins};
-pub use coracle_kinds::strategy::{Components, Ranges, X509Error, X509Parser};
+pub use coracle_kind_rules::builtin::request_der;
+pub use coracle_kind_rules::client_config::ClientConfig;
+pub use coracle_kind_rules::plugins::{Plugin, Plugins};
+pub use coracle_kind_rules::strategy::{Components, Ranges, X509Error, X509Parser};
 pub use derived::metrics::{ContainerRates, NodeUsage, Rates};
 pub use derived::node_lease::Heartbeats;
 pub use discovery::openapi::OpenApi;

@@ -6,7 +6,7 @@
 
 use coracle_api::Status;
 use coracle_api::json::{items, text};
-use coracle_kinds::validation::field::{Causes, FieldPath};
+use coracle_kind_rules::validation::field::{Causes, FieldPath};
 use serde_json::Value;
 
 use crate::context::Context;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use coracle_api::{Object, ObjectKey, Registry, Request, Response, Revision, Status};
 use coracle_base::{Instant, Now, Rng};
-use coracle_kinds::authorize::effective_user;
+use coracle_kind_rules::authorize::effective_user;
 use coracle_store::{Applied, Refused, Transaction, View};
 
 use self::collection::Collection;

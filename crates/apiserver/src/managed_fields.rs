@@ -25,7 +25,7 @@ pub(crate) enum Change {
 
 impl Change {
     /// Applies defaults to the object that this change produced.
-    pub(crate) fn default(self, rules: &coracle_kinds::rules::Rules, object: &mut Value) {
+    pub(crate) fn default(self, rules: &coracle_kind_rules::rules::Rules, object: &mut Value) {
         if matches!(self, Self::Apply) {
             rules.default_applied(object);
         } else {

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use coracle_kinds::authorize::{Access, Authorizer};
-use coracle_kinds::strategy::{Components, Ranges, X509Parser};
+use coracle_kind_rules::authorize::{Access, Authorizer};
+use coracle_kind_rules::strategy::{Components, Ranges, X509Parser};
 use coracle_store::View;
 
 use crate::admission::index::AdmissionIndex;

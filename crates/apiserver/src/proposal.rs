@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coracle_api::{
     Attributes, DEPTH_MAX, Object, ObjectKey, Reason, Response, Status, is_deeper_than,
 };
-use coracle_kinds::rules::Rules;
+use coracle_kind_rules::rules::Rules;
 use coracle_store::{Precondition, Transaction, Write};
 use serde_json::Value;
 

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coracle_api::{Gvk, Object, Resource, Response, Revision};
 use coracle_base::Now;
-use coracle_kinds::rules::Rules;
+use coracle_kind_rules::rules::Rules;
 use serde_json::Value;
 
 use crate::extension::custom::Custom;

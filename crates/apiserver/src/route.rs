@@ -6,8 +6,8 @@ use std::sync::Arc;
 use coracle_api::cluster::aggregation::METRICS_GROUP;
 use coracle_api::manifest::Stage;
 use coracle_api::{FieldSelector, Request, Resource, Response, Status, UserInfo};
-use coracle_kinds::authorize::{Access, Attributes, ResourceAttributes, effective_user};
-use coracle_kinds::builtin;
+use coracle_kind_rules::authorize::{Access, Attributes, ResourceAttributes, effective_user};
+use coracle_kind_rules::builtin;
 use coracle_store::View;
 
 use crate::auth::{openid, review};

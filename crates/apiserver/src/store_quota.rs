@@ -12,7 +12,7 @@ use std::sync::Arc;
 use coracle_api::cluster::settings::{CLUSTERS, NAME};
 use coracle_api::resources::{ENDPOINT_SLICES, EVENTS, NODES};
 use coracle_api::{Method, ObjectKey, Status, UserInfo};
-use coracle_kinds::authorize::node;
+use coracle_kind_rules::authorize::node;
 use coracle_store::{Transaction, View, stored_size};
 use serde::Deserialize;
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use coracle_api::resources::{CUSTOM_RESOURCE_DEFINITIONS, NODES};
 use coracle_api::{Object, ObjectKey, Resource, Revision};
 use coracle_base::{Instant, Now};
-use coracle_kinds::rules::Rules;
+use coracle_kind_rules::rules::Rules;
 use coracle_store::{Change, View};
 
 use self::custom::Converter;

@@ -2,7 +2,7 @@
 
 use coracle_api::UserInfo;
 use coracle_cel::{Check, Decision};
-use coracle_kinds::authorize::{Attributes, ResourceAttributes};
+use coracle_kind_rules::authorize::{Attributes, ResourceAttributes};
 
 use crate::context::Context;
 

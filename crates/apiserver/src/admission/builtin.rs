@@ -11,7 +11,7 @@ mod quota;
 mod resize;
 
 use coracle_api::Status;
-use coracle_kinds::plugins::Plugin;
+use coracle_kind_rules::plugins::Plugin;
 use coracle_store::DeferredOp;
 use serde_json::Value;
 

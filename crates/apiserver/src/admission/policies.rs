@@ -18,8 +18,8 @@ use coracle_cel::{
     Activation, Admission, BUDGET, CompileError, Env, Error, MATCH_CONDITIONS_BUDGET, Program,
     Variable,
 };
-use coracle_kinds::match_conditions::{Conditions, MatchError};
-use coracle_kinds::policy::{compose, env_of};
+use coracle_kind_rules::match_conditions::{Conditions, MatchError};
+use coracle_kind_rules::policy::{compose, env_of};
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -12,9 +12,9 @@ use coracle_api::json::{items, text};
 use coracle_api::resources::{MUTATING_WEBHOOK_CONFIGURATIONS, VALIDATING_WEBHOOK_CONFIGURATIONS};
 use coracle_api::{GroupResource, Resource, Status, patch};
 use coracle_cel::{Admission, Env};
-use coracle_kinds::authorize::node;
-use coracle_kinds::client_config::{ClientConfig, REVIEW_VERSIONS};
-use coracle_kinds::match_conditions::Conditions;
+use coracle_kind_rules::authorize::node;
+use coracle_kind_rules::client_config::{ClientConfig, REVIEW_VERSIONS};
+use coracle_kind_rules::match_conditions::Conditions;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

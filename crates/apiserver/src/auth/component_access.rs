@@ -4,7 +4,7 @@
 use coracle_api::cluster::images::IMAGES;
 use coracle_api::resources::KEY_VALUES;
 use coracle_api::{GroupResource, ObjectKey, Request, Status, Uid};
-use coracle_kinds::authorize::{Attributes, ResourceAttributes, effective_user};
+use coracle_kind_rules::authorize::{Attributes, ResourceAttributes, effective_user};
 use coracle_store::View;
 
 use crate::ServerOptions;

@@ -3,9 +3,9 @@
 
 use coracle_api::json::{entries, items, strings, text};
 use coracle_api::{Cause, Gvk, Status, UserInfo};
-use coracle_kinds::authorize::{Access, Attributes, ResourceAttributes};
-use coracle_kinds::validation::field::{Causes, FieldPath};
-use coracle_kinds::validation::go_value::shown;
+use coracle_kind_rules::authorize::{Access, Attributes, ResourceAttributes};
+use coracle_kind_rules::validation::field::{Causes, FieldPath};
+use coracle_kind_rules::validation::go_value::shown;
 use serde_json::{Value, json};
 
 use crate::context::Run;

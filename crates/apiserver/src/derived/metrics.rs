@@ -11,7 +11,7 @@ use coracle_api::cluster::aggregation::METRICS_GROUP;
 use coracle_api::resources::{NODES, PODS};
 use coracle_api::{Attributes, GroupResource, Object, ObjectKey, Resource, Response, Status, Uid};
 use coracle_base::{Now, Timestamp};
-use coracle_kinds::rules::Rules;
+use coracle_kind_rules::rules::Rules;
 use coracle_store::View;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

@@ -14,9 +14,9 @@ use coracle_api::json::{items, set_kind, text};
 use coracle_api::registry::{Crd, version_priority};
 use coracle_api::schema::Schema;
 use coracle_api::{Fields, Gvk, Registry, Resource, Status, openapi};
-use coracle_kinds::custom::ScalePaths;
-use coracle_kinds::rules::Rules;
-use coracle_kinds::validation::field::invalid_cause;
+use coracle_kind_rules::custom::ScalePaths;
+use coracle_kind_rules::rules::Rules;
+use coracle_kind_rules::validation::field::invalid_cause;
 use coracle_store::{DeferredOp, View};
 use serde_json::Value;
 
@@ -104,7 +104,7 @@ impl Custom {
                 schema: Arc::new(Schema::of_custom(&version["schema"]["openAPIV3Schema"])),
                 rules: Arc::new(Rules {
                     deprecation,
-                    ..coracle_kinds::custom::rules(version, &stamp)
+                    ..coracle_kind_rules::custom::rules(version, &stamp)
                 }),
                 scale: ScalePaths::of(version),
                 stamp,

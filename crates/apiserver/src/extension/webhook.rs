@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coracle_api::{Response, Status};
 use coracle_base::Rng;
-use coracle_kinds::client_config::ClientConfig;
+use coracle_kind_rules::client_config::ClientConfig;
 use serde_json::Value;
 
 pub use self::script::WebhookScript;

@@ -4,8 +4,8 @@
 use coracle_api::codec::decode::Strictness;
 use coracle_api::json::strings;
 use coracle_api::{Cause, FieldSelector, LabelSelector, Request, Resource, Revision, Status};
-use coracle_kinds::rules::Rules;
-use coracle_kinds::validation::field::{
+use coracle_kind_rules::rules::Rules;
+use coracle_kind_rules::validation::field::{
     field_cause, forbidden_cause, not_supported_cause, required_cause,
 };
 use serde_json::{Value, json};

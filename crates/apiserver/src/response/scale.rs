@@ -1,7 +1,7 @@
 //! Presents an object as an `autoscaling/v1` Scale.
 
 use coracle_api::LabelSelector;
-use coracle_kinds::custom::ScalePaths;
+use coracle_kind_rules::custom::ScalePaths;
 use serde_json::{Value, json};
 
 use crate::extension::custom::Custom;

@@ -1,7 +1,7 @@
 //! `meta.k8s.io/v1` Table: the format that `kubectl get` prints.
 
 use coracle_api::Object;
-use coracle_kinds::rules::{Column, Row};
+use coracle_kind_rules::rules::{Column, Row};
 use serde_json::Value;
 
 use super::{ListMeta, Presenter, write_partial};

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use coracle_api::resources::PODS;
 use coracle_api::{Cause, GroupResource, Object, ObjectKey, Outline, Response, Status, storage};
-use coracle_kinds::builtin::{add_topology, rules_of};
-use coracle_kinds::plugins::Plugin;
+use coracle_kind_rules::builtin::{add_topology, rules_of};
+use coracle_kind_rules::plugins::Plugin;
 use coracle_store::{Precondition, View};
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ mod budget;
 use coracle_api::Status;
 use coracle_api::json::{items, set};
 use coracle_base::Now;
-use coracle_kinds::validation::field::invalid_cause;
+use coracle_kind_rules::validation::field::invalid_cause;
 use serde_json::{Value, json};
 
 use crate::admission;

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use coracle_api::{Object, Request, Response, Status, Uid};
 use coracle_base::Timestamp;
-use coracle_kinds::validation::field::{forbidden_cause, invalid_cause, not_supported_cause};
+use coracle_kind_rules::validation::field::{forbidden_cause, invalid_cause, not_supported_cause};
 use serde_json::Value;
 
 use crate::context::Context;

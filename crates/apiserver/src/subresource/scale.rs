@@ -7,8 +7,8 @@ use coracle_api::json::{restore, set_kind};
 use coracle_api::patch::merge_patch;
 use coracle_api::schema::TypeId;
 use coracle_api::{GroupResource, Gvk, Object, Status};
-use coracle_kinds::builtin::rules_of;
-use coracle_kinds::validation::field::required_cause;
+use coracle_kind_rules::builtin::rules_of;
+use coracle_kind_rules::validation::field::required_cause;
 use serde_json::{Value, json};
 
 use crate::context::Context;

@@ -10,7 +10,7 @@ use std::time::Duration;
 use coracle_api::json::strings;
 use coracle_api::resources::{NODES, PODS, SECRETS};
 use coracle_api::{Cause, GroupResource, GroupVersion, Gvk, Object, ObjectKey, Status};
-use coracle_kinds::validation::field::invalid_cause;
+use coracle_kind_rules::validation::field::invalid_cause;
 use serde_json::{Value, json};
 
 use crate::admission;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use coracle_api::{Object, ObjectKey, Revision, Status};
-use coracle_kinds::plugins::Plugin;
-use coracle_kinds::validation::meta;
+use coracle_kind_rules::plugins::Plugin;
+use coracle_kind_rules::validation::meta;
 use coracle_store::{DeferredOp, Precondition, Transaction};
 use serde_json::{Map, Value};
 
@@ -190,7 +190,7 @@ fn waits_for_account(context: &Context<'_>, value: &Value) -> bool {
         && context.options.components.runs(Plugin::ServiceAccount)
         && !context.waited
         && !context.request.user.name.starts_with("system:controller:")
-        && coracle_kinds::builtin::lacks_default_account(context.view, value)
+        && coracle_kind_rules::builtin::lacks_default_account(context.view, value)
 }
 
 /// Runs mutating admission, which must see the object without its generated name and server-set

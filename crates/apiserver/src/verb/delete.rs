@@ -69,7 +69,7 @@ pub(crate) fn plan(
     } else if object.key().resource == CUSTOM_RESOURCE_DEFINITIONS
         && object.metadata().deletion_timestamp.is_none()
     {
-        coracle_kinds::builtin::begin_deletion(&mut value, context.now);
+        coracle_kind_rules::builtin::begin_deletion(&mut value, context.now);
         Grace::Running
     } else {
         grace::begin(context.now, &mut value, options, context.is_core("pods"))

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use coracle_api::codec::decode::{DecodeError, Strictness, decode_value};
 use coracle_api::schema::TypeId;
 use coracle_api::{Body, Reason, Request, Status, StatusDetails, patch as patches};
-use coracle_kinds::validation::field::field_cause;
+use coracle_kind_rules::validation::field::field_cause;
 use serde_json::Value;
 
 use crate::context::Context;

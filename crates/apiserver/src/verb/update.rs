@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use coracle_api::{Object, Status, apply};
-use coracle_kinds::validation::field::invalid_cause;
-use coracle_kinds::validation::meta;
+use coracle_kind_rules::validation::field::invalid_cause;
+use coracle_kind_rules::validation::meta;
 use coracle_store::{Transaction, Write};
 use serde_json::Value;
 
@@ -101,7 +101,7 @@ pub(crate) fn propose_from(
         // rules can still be updated and deleted. Custom resources ratchet by their schema instead.
         let stored = strategy.validate(&before, Some(&before), subresource);
         // If the list of causes was truncated, the old ones may be hiding a new one.
-        if causes.len() < coracle_kinds::validation::field::CAUSES_MAX {
+        if causes.len() < coracle_kind_rules::validation::field::CAUSES_MAX {
             causes.retain(|cause| !stored.contains(cause));
         }
     }

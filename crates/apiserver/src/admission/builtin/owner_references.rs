@@ -5,7 +5,7 @@
 
 use coracle_api::Status;
 use coracle_api::json::{items, text};
-use coracle_kinds::authorize::{Attributes, Decision, ResourceAttributes};
+use coracle_kind_rules::authorize::{Attributes, Decision, ResourceAttributes};
 use serde_json::Value;
 
 use crate::context::Context;

@@ -5,7 +5,7 @@ use coracle_api::resources::{NODES, PODS};
 use coracle_api::typed::Container;
 use coracle_api::workload::pod::{self, RESIZABLE, quantity};
 use coracle_api::{Cause, ObjectKey, Quantity, Status};
-use coracle_kinds::validation::field::same;
+use coracle_kind_rules::validation::field::same;
 use serde_json::Value;
 
 use crate::context::Context;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coracle_api::json::text;
 use coracle_api::{LabelSelector, Object, ObjectKey, Status};
-use coracle_kinds::policy::{group_and_version, resource_of};
+use coracle_kind_rules::policy::{group_and_version, resource_of};
 use serde_json::Value;
 
 use super::Misconfigured;

@@ -15,7 +15,7 @@ use coracle_api::{
     UserInfo,
 };
 use coracle_base::Timestamp;
-use coracle_kinds::validation::name::path_segment_name;
+use coracle_kind_rules::validation::name::path_segment_name;
 use coracle_store::View;
 use serde_json::{Value, json};
 

@@ -10,10 +10,10 @@ use std::time::Duration;
 use coracle_api::Fields::{All, Only};
 use coracle_api::json::{items, restore, text};
 use coracle_api::{Attributes, Cause, Object, Revision, Status};
-use coracle_kinds::client_config::ClientConfig;
-use coracle_kinds::custom::{STAMP, STORED_VERSION};
-use coracle_kinds::validation::field::{Causes, FieldPath};
-use coracle_kinds::validation::{label, meta};
+use coracle_kind_rules::client_config::ClientConfig;
+use coracle_kind_rules::custom::{STAMP, STORED_VERSION};
+use coracle_kind_rules::validation::field::{Causes, FieldPath};
+use coracle_kind_rules::validation::{label, meta};
 use coracle_store::{View, Write};
 use serde_json::{Value, json};
 

@@ -8,7 +8,7 @@ use coracle_api::json::{items, text};
 use coracle_api::resources::POD_DISRUPTION_BUDGETS;
 use coracle_api::typed::Pod;
 use coracle_api::{LabelSelector, Object, Status};
-use coracle_kinds::builtin::rules_of;
+use coracle_kind_rules::builtin::rules_of;
 use coracle_store::{Precondition, Transaction, View};
 use serde_json::Value;
 

@@ -7,8 +7,8 @@
 use coracle_api::apply::{UpdateOptions, track_status};
 use coracle_api::codec::decode::decode_owned;
 use coracle_api::{Object, patch as patches};
-use coracle_kinds::builtin::status_check_reads_spec;
-use coracle_kinds::validation::meta::is_valid_manager;
+use coracle_kind_rules::builtin::status_check_reads_spec;
+use coracle_kind_rules::validation::meta::is_valid_manager;
 use serde_json::{Map, Value};
 
 use super::{Kind, body};

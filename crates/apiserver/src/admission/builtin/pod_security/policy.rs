@@ -3,7 +3,7 @@
 use std::fmt;
 
 use coracle_api::Cause;
-use coracle_kinds::validation::field::{Causes, FieldPath};
+use coracle_kind_rules::validation::field::{Causes, FieldPath};
 
 pub(super) use coracle_api::cluster::settings::PodSecurityLevel as Level;
 
