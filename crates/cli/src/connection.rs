@@ -57,6 +57,8 @@ pub(crate) struct Connection {
     /// The index of the transport that responded last.
     last: Arc<AtomicUsize>,
     default_namespace: String,
+    /// Whether a suggested command, which selects no cluster, works in `default`.
+    suggestions_use_default: bool,
 }
 
 /// The default data directory.
@@ -164,6 +166,11 @@ pub(crate) async fn select_known(selector: &ClusterSelector) -> Result<Option<Se
         return Ok(None);
     };
     selected.connection.default_namespace = default_namespace(selector)?;
+    // The user may paste a suggestion as it is, or add this command's selection to it.
+    let pasted = default_namespace(&ClusterSelector::default()).ok();
+    selected.connection.suggestions_use_default = selected.connection.default_namespace
+        == DEFAULT_NAMESPACE
+        && pasted.is_none_or(|namespace| namespace == DEFAULT_NAMESPACE);
     Ok(Some(selected))
 }
 
@@ -283,6 +290,7 @@ impl Connection {
             servers: Vec::new(),
             last: Arc::default(),
             default_namespace: DEFAULT_NAMESPACE.into(),
+            suggestions_use_default: true,
         }
     }
 
@@ -304,6 +312,7 @@ impl Connection {
             servers,
             last: Arc::default(),
             default_namespace: DEFAULT_NAMESPACE.into(),
+            suggestions_use_default: true,
         })
     }
 
@@ -315,7 +324,7 @@ impl Connection {
     /// Returns a flag such as ` -n shop` for a suggested command. It is empty only for `default`,
     /// and only if the context would not send that command to another namespace.
     pub(crate) fn namespace_flag(&self, namespace: &str) -> String {
-        if namespace == DEFAULT_NAMESPACE && self.default_namespace == DEFAULT_NAMESPACE {
+        if namespace == DEFAULT_NAMESPACE && self.suggestions_use_default {
             return String::new();
         }
         format!(" -n {namespace}")

@@ -535,6 +535,11 @@ pub(crate) fn remove(path: &Path, context: &str) -> Result<()> {
     }
     let _lock = Lock::take(path)?;
     let mut config = read(path)?;
+    if let Some(namespace) = namespace_of(&config, context) {
+        crate::terminal::note(&format!(
+            "The context {context} is removed with its namespace. To set it again after the next start: kubectl config set-context {context} --namespace {namespace}"
+        ));
+    }
     let replaced = replaced_by(&config, context);
     for (list, field) in [
         ("clusters", "cluster"),
@@ -583,7 +588,7 @@ pub(crate) fn find(path: &Path) -> Result<Vec<(String, Entry)>> {
         .collect())
 }
 
-/// Returns the namespace of the context that commands use, if it names one.
+/// Returns the namespace for the cluster that commands use, if its context names one.
 pub(crate) fn namespace(path: &Path) -> Result<Option<String>> {
     let config = read(path)?;
     let found = find(path)?;
@@ -591,6 +596,11 @@ pub(crate) fn namespace(path: &Path) -> Result<Option<String>> {
         Some((name, _)) if !user::is_selected(&config) => name.as_str(),
         _ => CONTEXT,
     };
+    let current = text(&config, "current-context");
+    let cluster = |name| named(&config, "contexts", "context", name)?.get("cluster");
+    // People keep a context for each namespace of a cluster, and switch between them.
+    let is_same_cluster = cluster(context).is_some() && cluster(context) == cluster(current);
+    let context = if is_same_cluster { current } else { context };
     Ok(namespace_of(&config, context).map(str::to_owned))
 }
 

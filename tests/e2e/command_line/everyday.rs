@@ -18,7 +18,9 @@ tests! {
     a_manifest_goes_into_the_namespace_of_the_context_unless_it_names_another: [Kubectl],
     a_user_works_in_their_own_namespace_without_naming_it: [],
     a_suggested_command_names_the_default_namespace_if_the_context_has_another: [Kubectl],
-    the_context_keeps_its_namespace_when_the_member_restarts: [Kubectl],
+    a_key_is_stored_in_the_namespace_of_the_context: [Kubectl],
+    the_current_context_chooses_the_namespace_if_it_leads_to_the_same_cluster: [Kubectl],
+    the_context_keeps_its_namespace_after_a_crash_and_down_says_how_to_restore_it: [Kubectl],
 }
 
 /// Stops the background process on drop, even after a failed assertion.
@@ -261,26 +263,51 @@ fn a_user_works_in_their_own_namespace_without_naming_it() {
     // Every request for another namespace is forbidden.
     let as_joe = |line: &str| coracle(&format!("{line} --kubeconfig joe.kubeconfig")).ok();
 
-    as_joe(RUN_EXAMPLE);
+    assert!(as_joe(RUN_EXAMPLE).contains("Service web: http://"));
     assert!(as_joe("list").contains("deployment/web"));
     as_joe("why deployment/web");
     as_joe("logs deployment/web");
-    as_joe("kv set prices tea 3");
-    assert_eq!(coracle("kv get prices tea -n shop").ok(), "3");
     assert!(as_joe("delete web").contains("deployment.apps/web deleted"));
 }
 
 fn a_suggested_command_names_the_default_namespace_if_the_context_has_another() {
     let cluster = in_the_namespace_shop();
     let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
-    let ran = coracle(&format!("{RUN_EXAMPLE} -n default")).ok();
-    assert!(ran.ends_with("coracle delete web -n default\n"), "{ran}");
+    for option in ["-n default", "--data-dir data"] {
+        let ran = coracle(&format!("{RUN_EXAMPLE} {option}")).ok();
+        assert!(ran.ends_with("coracle delete web -n default\n"), "{ran}");
+    }
 }
 
-fn the_context_keeps_its_namespace_when_the_member_restarts() {
+fn a_key_is_stored_in_the_namespace_of_the_context() {
+    let cluster = in_the_namespace_shop();
+    let coracle = |line: &str| cluster.coracle(&line.split(' ').collect::<Vec<_>>());
+    coracle("kv set prices tea 3").ok();
+    assert_eq!(coracle("kv get prices tea -n shop").ok(), "3");
+}
+
+fn the_current_context_chooses_the_namespace_if_it_leads_to_the_same_cluster() {
+    let cluster = in_the_namespace_shop();
+    for (target, expected) in [("coracle", "namespace prod;"), ("other", "namespace shop;")] {
+        cluster.kubectl(&format!(
+            "config set-context prod --cluster {target} --user coracle --namespace prod"
+        ));
+        cluster.kubectl("config use-context prod");
+        let listed = cluster.coracle(&["list"]).ok();
+        assert!(listed.contains(expected), "{listed}");
+    }
+}
+
+fn the_context_keeps_its_namespace_after_a_crash_and_down_says_how_to_restore_it() {
     let mut cluster = in_the_namespace_shop();
     cluster.kill();
     cluster.start(&[]);
     let namespace = cluster.kubectl("config view --minify -o jsonpath={..namespace}");
     assert_eq!(namespace, "shop");
+
+    let down = format!("{:?}", cluster.coracle(&["down"]));
+    assert!(
+        down.contains("set-context coracle --namespace shop"),
+        "{down}"
+    );
 }

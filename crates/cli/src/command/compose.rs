@@ -442,9 +442,11 @@ impl<'a> Stack<'a> {
             for port in items(spec, "ports") {
                 let protocol = text(port, "protocol");
                 let number: u16 = serde_json::from_value(port["port"].clone())?;
-                // Not every user may ask for the open ports.
                 if protocol == "TCP"
-                    && matches!(up::once_open(self.connection, number).await, Ok(None))
+                    && matches!(
+                        up::once_open(self.connection, number).await,
+                        Ok(up::PortState::Closed)
+                    )
                 {
                     print_line(&format!(
                         "Service {name}: port {number} is not open here; `kubectl describe service {}{scope}` says why.",

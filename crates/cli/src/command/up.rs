@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, bail};
 use coracle::cli::{self, CliOptions as _, Verb};
 use coracle::{Applied, ApplyOptions, AuditOptions, Cluster, Manifest};
 use coracle_routes::table::{CreateToken, ListPorts, MeetMember};
-use coracle_routes::types::{AddressParameters, OpenPorts, TokenRequest};
+use coracle_routes::types::{AddressParameters, TokenRequest};
 use serde_json::Value;
 
 use crate::args::{Audit, ComposeOptions, Docker, HostNetwork, Network, Up};
@@ -843,17 +843,32 @@ pub(super) async fn apply(connection: &Connection, objects: &Manifest) -> Result
     .await
 }
 
-/// Returns the member's ports if this node port is among them. It retries, because the port opens
+/// Whether a member listens on a Service's port.
+pub(super) enum PortState {
+    Open {
+        ip: Option<IpAddr>,
+    },
+    Closed,
+    /// The user may not list the member's ports.
+    Unknown,
+}
+
+/// Asks the member about a TCP port. It retries while the port is closed, because a port opens
 /// shortly after the Service is created.
-pub(super) async fn once_open(connection: &Connection, port: u16) -> Result<Option<OpenPorts>> {
+pub(super) async fn once_open(connection: &Connection, port: u16) -> Result<PortState> {
     for _ in 0..PORT_TRIES {
-        let open = connection.call(ListPorts, &(), &()).await?;
+        let response = connection.call_unchecked(ListPorts, &(), &()).await?;
+        if response.status() == http::StatusCode::FORBIDDEN {
+            return Ok(PortState::Unknown);
+        }
+        let open = connection::decode::<ListPorts>(response)?;
         if open.tcp.contains(&port) {
-            return Ok(Some(open));
+            let ip = open.address.and_then(|ip| ip.parse().ok());
+            return Ok(PortState::Open { ip });
         }
         tokio::time::sleep(PORT_INTERVAL).await;
     }
-    Ok(None)
+    Ok(PortState::Closed)
 }
 
 /// Prints the address of each node port of a Service.
@@ -873,18 +888,20 @@ pub(super) async fn print_addresses(
             .and_then(|port| u16::try_from(port).ok())
         {
             let name = service["metadata"]["name"].as_str().unwrap_or_default();
-            if let Some(open) = once_open(connection, node_port).await? {
-                print_line(&format!("Service {name}: http://{host}:{node_port}"));
-                let ip = open.address.and_then(|ip| ip.parse::<IpAddr>().ok());
-                if let Some(ip) = ip.filter(|ip| !ip.is_loopback()) {
-                    let address = SocketAddr::new(ip, node_port);
-                    print_line(&format!(
-                        "  It listens on {address}, so it is open to the network."
-                    ));
-                }
-            } else {
+            let state = once_open(connection, node_port).await?;
+            if matches!(state, PortState::Closed) {
                 print_line(&format!(
                     "Service {name}: node port {node_port} is not open here; `kubectl describe service {name}` says why."
+                ));
+                continue;
+            }
+            print_line(&format!("Service {name}: http://{host}:{node_port}"));
+            if let PortState::Open { ip: Some(ip) } = state
+                && !ip.is_loopback()
+            {
+                let address = SocketAddr::new(ip, node_port);
+                print_line(&format!(
+                    "  It listens on {address}, so it is open to the network."
                 ));
             }
         }

@@ -25,12 +25,10 @@ pub(crate) async fn run(why: Why) -> Result<()> {
 /// Warns if the advice would act on another namespace. A member does not know the user's context,
 /// and its commands name every namespace except `default`.
 pub(super) fn note_namespace(connection: &Connection, namespace: &str, explanation: &Explanation) {
-    let of_context = connection.default_namespace();
+    let flag = connection.namespace_flag(namespace);
     let has_command = explanation.advice.iter().any(|step| step.command.is_some());
-    if has_command && namespace == DEFAULT_NAMESPACE && of_context != DEFAULT_NAMESPACE {
-        note(&format!(
-            "The context's namespace is {of_context}, so add `-n default` to the suggested commands."
-        ));
+    if has_command && namespace == DEFAULT_NAMESPACE && !flag.is_empty() {
+        note("Your context has another namespace, so add `-n default` to the suggested commands.");
     }
 }
 
