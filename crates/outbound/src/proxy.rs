@@ -91,14 +91,19 @@ impl Proxies {
             values.into_iter().flatten().find(|value| !value.is_empty())
         };
         let exceptions = value("NO_PROXY").unwrap_or_default();
+        // Before hyper-util 0.1.23, `*` matches only names and not IP addresses.
+        if exceptions.split(',').any(|entry| entry.trim() == "*") {
+            return Self::default();
+        }
         let variable = |name: &'static str| {
             let proxy = Proxy::parse(&value(name)?);
-            // The hosts must match even if the value is malformed, so that their requests fail
-            // instead of bypassing the proxy.
+            // The library ignores a malformed value, which would let requests bypass the proxy. Use
+            // it only to match hosts.
+            #[allow(deprecated, reason = "`build_lossy` needs hyper-util 0.1.23")]
             let hosts = Matcher::builder()
                 .all("placeholder")
                 .no(&exceptions)
-                .build_lossy();
+                .build();
             Some(Variable { name, proxy, hosts })
         };
         Self {
@@ -114,7 +119,7 @@ impl Proxies {
             Scheme::Https => self.https.as_ref()?,
             Scheme::Tcp => return None,
         };
-        let server = format!("http://{}", bracketed(host)).parse::<Uri>();
+        let server = format!("http://{}", bracketed(host.trim_end_matches('.'))).parse::<Uri>();
         if server.is_ok_and(|server| variable.hosts.intercept(&server).is_none()) {
             return None;
         }
@@ -140,9 +145,10 @@ pub(crate) struct Proxy {
 impl Proxy {
     /// Parses `[http[s]://][USER:PASSWORD@]HOST[:PORT]`.
     fn parse(value: &str) -> Option<Self> {
+        #[allow(deprecated, reason = "`build_lossy` needs hyper-util 0.1.23")]
         let parsed = Matcher::builder()
             .all(value)
-            .build_lossy()
+            .build()
             .intercept(&Uri::from_static("http://any"))?;
         let is_tls = match parsed.uri().scheme_str()? {
             "http" => false,
