@@ -9,14 +9,17 @@ use coracle_api::resources::{
 use coracle_api::{GroupResource, Object, ObjectKey, Revision};
 use coracle_server::fault::Subject;
 use coracle_store::{Change, View};
+use parking_lot::Mutex;
 
-use super::fields::{Flat, Placeholders, describe, differing, pattern};
-use super::noise::{Revisions, Stored, differing_beyond_order};
+use super::fields::{Flat, ORDER_OF_NAMES, Placeholders, describe, differing, pattern};
+use super::noise::{Difference, OrderedField, Revisions, Stored, classify, differing_beyond_order};
 
 /// The maximum number of characters of a value that a difference shows.
 const VALUE_SHOWN: usize = 60;
 /// How many characters it shows before the first one that differs, if the start is left out.
 const CONTEXT_SHOWN: usize = 20;
+/// Stands for a name that the controller picks at random.
+const RANDOM_NAME: &str = "*";
 
 /// Follows a cluster's changes, except those to Events and Leases.
 pub(super) struct Changes(Revision);
@@ -90,16 +93,17 @@ impl State {
         }
     }
 
-    /// Returns the paths at which `flat`, an object of this state, differs in more than noise from
+    /// Returns where `flat`, an object of this state, differs in more than stored versions from
     /// `other_flat`, its counterpart in `other`.
     fn differing_from<'a>(
         &self,
         other: &Self,
+        key: &ObjectKey,
         flat: &'a Flat,
         other_flat: &'a Flat,
-    ) -> Vec<&'a String> {
-        let mut paths = differing_beyond_order(flat, other_flat);
-        paths.retain(|path| {
+    ) -> Vec<Difference<'a>> {
+        let mut differences = classify(key, flat, other_flat);
+        differences.retain(|Difference { path, .. }| {
             let Some((text, other_text)) = flat.get(*path).zip(other_flat.get(*path)) else {
                 return true;
             };
@@ -112,7 +116,7 @@ impl State {
                 revisions: &other.revisions,
             })
         });
-        paths
+        differences
     }
 
     /// Returns the changed objects that still exist.
@@ -130,6 +134,8 @@ pub(super) struct Problem {
     pub(super) words: String,
     /// The resource whose writes may explain it.
     pub(super) resource: Option<GroupResource>,
+    /// Set if the problem is only the order of this field's items.
+    pub(super) order_of: Option<OrderedField>,
 }
 
 impl From<String> for Problem {
@@ -137,6 +143,7 @@ impl From<String> for Problem {
         Self {
             words,
             resource: None,
+            order_of: None,
         }
     }
 }
@@ -146,6 +153,7 @@ impl Problem {
         Self {
             words: format!("{} {words}", describe(view, key)),
             resource: Some(key.resource.clone()),
+            order_of: None,
         }
     }
 }
@@ -170,7 +178,7 @@ impl Ignored {
 }
 
 /// The differences that are allowed between two states.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub struct Comparison {
     pub ignored: Vec<Ignored>,
     /// The resources for which the controller picks random names, each with the names that are
@@ -179,6 +187,8 @@ pub struct Comparison {
     /// The fields that differ between two fault-free runs, and whether one of those runs lacks the
     /// field.
     varying: BTreeMap<ObjectKey, BTreeMap<String, bool>>,
+    /// The fields whose order differs between fault-free runs. It grows during the search.
+    unordered: Mutex<BTreeSet<OrderedField>>,
 }
 
 /// Objects by key, with placeholders substituted. Objects with generated names share a key.
@@ -239,7 +249,7 @@ impl Comparison {
     }
 
     fn flatten(&self, view: &View, placeholders: &Placeholders, object: &Object) -> Flat {
-        let mut flat = placeholders.flatten(object);
+        let mut flat = placeholders.flatten(view, object);
         for field in self.ignored_of(view, object.key()).into_iter().flatten() {
             flat.retain(|path, _| {
                 !path
@@ -254,7 +264,11 @@ impl Comparison {
     pub(super) fn changed_fields(&self, view: &View, old: &Object, new: &Object) -> Vec<String> {
         let [old, new] =
             [old, new].map(|object| self.flatten(view, &Placeholders::default(), object));
-        differing(&old, &new).into_iter().cloned().collect()
+        let paths = differing(&old, &new).into_iter();
+        paths
+            .filter(|path| !path.ends_with(ORDER_OF_NAMES))
+            .cloned()
+            .collect()
     }
 
     /// Whether a change keeps a cluster from being quiet.
@@ -264,6 +278,18 @@ impl Comparison {
             (Some(old), Some(new)) => !self.changed_fields(view, old, new).is_empty(),
             _ => true,
         }
+    }
+
+    /// Returns the key that an object has in every run.
+    fn group_key(&self, placeholders: &Placeholders, key: &ObjectKey) -> ObjectKey {
+        let namespace = placeholders.replace(&key.namespace);
+        let name = placeholders.replace(&key.name);
+        let mut key = ObjectKey::new(key.resource.clone(), &namespace, &name);
+        let fixed = self.drawn.get(&key.resource);
+        if fixed.is_some_and(|fixed| !fixed.contains(&key)) {
+            key.name = RANDOM_NAME.into();
+        }
+        key
     }
 
     /// Groups the objects that either run has changed, for each of the two states.
@@ -279,16 +305,9 @@ impl Comparison {
                 .filter_map(|key| state.view.object(key))
                 .filter(|object| !is_derived(object))
             {
-                let [namespace, name] = [&object.key().namespace, &object.key().name]
-                    .map(|text| placeholders.replace(text));
-                let mut key = ObjectKey::new(object.key().resource.clone(), &namespace, &name);
+                let key = self.group_key(&placeholders, object.key());
                 let mut flat = self.flatten(&state.view, &placeholders, object);
-                if self
-                    .drawn
-                    .get(&key.resource)
-                    .is_some_and(|fixed| !fixed.contains(&key))
-                {
-                    key.name = "*".into();
+                if &*key.name == RANDOM_NAME {
                     flat.remove("metadata.name");
                 }
                 for (path, is_optional) in self.varying.get(&key).into_iter().flatten() {
@@ -346,6 +365,22 @@ impl Comparison {
                 }
             }
         }
+        self.learn_orders(one, other);
+    }
+
+    /// Learns which orders are random, by comparing the states of two fault-free runs.
+    pub(super) fn learn_orders(&self, one: &[State], other: &[State]) {
+        for (one, other) in one.iter().zip(other) {
+            let problems = self.differences(one, other).into_iter();
+            let fields = problems.filter_map(|problem| problem.order_of);
+            self.unordered.lock().extend(fields);
+        }
+    }
+
+    /// Returns whether a problem is only an order in which fault-free runs differ too.
+    pub(super) fn is_noise(&self, problem: &Problem) -> bool {
+        let field = problem.order_of.as_ref();
+        field.is_some_and(|field| self.unordered.lock().contains(field))
     }
 
     /// Returns how a run's state differs from that of the fault-free run, worst first.
@@ -393,19 +428,23 @@ impl Comparison {
                 }
                 _ => {
                     for (usual, flat) in usual.iter().zip(group) {
-                        for path in found.differing_from(expected, flat, usual) {
+                        for Difference { path, order_of } in
+                            found.differing_from(expected, key, flat, usual)
+                        {
                             let [usual, value] = shown([usual, flat], path);
-                            fields.push(problem(
-                                key,
-                                &format!(
-                                    "differs: {path} is {value}, but {usual} without the fault"
-                                ),
-                            ));
+                            let words = format!(
+                                "differs: {path} is {value}, but {usual} without the fault"
+                            );
+                            fields.push(Problem {
+                                order_of,
+                                ..problem(key, &words)
+                            });
                         }
                     }
                 }
             }
         }
+        fields.retain(|problem| !self.is_noise(problem));
         problems.append(&mut fields);
         problems
     }
@@ -415,6 +454,7 @@ impl Comparison {
     pub(super) fn changes_at_restart(&self, before: &State, after: &State) -> Vec<Problem> {
         let view = &after.view;
         let placeholders = Placeholders::within_run();
+        let across_runs = Placeholders::of(before.objects());
         let mut problems = Vec::new();
         for old in before.objects() {
             let key = old.key();
@@ -431,12 +471,17 @@ impl Comparison {
             };
             let old = self.flatten(view, &placeholders, old);
             let new = self.flatten(view, &placeholders, new);
-            for path in after.differing_from(before, &new, &old) {
+            let group = self.group_key(&across_runs, key);
+            for Difference { path, order_of } in after.differing_from(before, &group, &new, &old) {
                 let [is, was] = shown([&new, &old], path);
                 let words = format!("changes after the restart: {path} is {is}, but was {was}");
-                problems.push(Problem::of(view, key, &words));
+                problems.push(Problem {
+                    order_of,
+                    ..Problem::of(view, key, &words)
+                });
             }
         }
+        problems.retain(|problem| !self.is_noise(problem));
         problems
     }
 }

@@ -4,9 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coracle_api::resources::{PODS, SERVICES};
+use coracle_api::schema::ListType;
 use coracle_api::{Fields, Object, ObjectKey};
 use coracle_store::View;
 use serde_json::Value;
+
+use super::lists::{ObjectSchema, ValueSchema};
 
 /// Fields that count writes or restarts, or that the cluster assigns randomly or in order of
 /// arrival.
@@ -33,6 +36,9 @@ const ASSIGNED: [&str; 19] = [
 ];
 /// The number of characters that the API server appends to a `generateName`.
 const SUFFIX_BYTES: usize = 5;
+
+/// Ends the path that holds the order of a list's named items. Their own paths have no position.
+pub(super) const ORDER_OF_NAMES: &str = "[*].name";
 
 /// An object's values as JSON, keyed by paths such as `spec.containers[web].image`.
 pub(super) type Flat = BTreeMap<String, String>;
@@ -176,17 +182,18 @@ impl Placeholders {
             .map(|(word, placeholder)| (word.len(), placeholder.as_str()))
     }
 
-    pub(super) fn flatten(&self, object: &Object) -> Flat {
+    pub(super) fn flatten(&self, view: &View, object: &Object) -> Flat {
         const WANTED: Fields = Fields::Except(&[(
             "metadata",
             Fields::Except(&[("managedFields", Fields::Nothing)]),
         )]);
         let mut flat = Flat::new();
-        self.add(&object.fields(WANTED), "", &mut flat);
+        let schema = ObjectSchema::of(&view.registry(), &object.key().resource);
+        self.add(&object.fields(WANTED), schema.root(), "", &mut flat);
         flat
     }
 
-    fn add(&self, value: &Value, path: &str, flat: &mut Flat) {
+    fn add(&self, value: &Value, schema: ValueSchema<'_>, path: &str, flat: &mut Flat) {
         match value {
             Value::Null => {}
             Value::Object(fields) => {
@@ -195,43 +202,58 @@ impl Placeholders {
                     .filter(|(name, _)| path == "data" || !ASSIGNED.contains(&name.as_str()))
                 {
                     let dot = if path.is_empty() { "" } else { "." };
-                    self.add(value, &format!("{path}{dot}{}", self.replace(name)), flat);
+                    let path = format!("{path}{dot}{}", self.replace(name));
+                    self.add(value, schema.field(name), &path, flat);
                 }
             }
-            // Finalizers, conditions and other named items may be in order of arrival, so compare
-            // them regardless of position.
+            // A report shows all finalizers together.
             Value::Array(items) if path == "metadata.finalizers" => {
                 let mut names: Vec<_> = items.iter().filter_map(Value::as_str).collect();
                 names.sort_unstable();
                 flat.extend((!names.is_empty()).then(|| (path.to_owned(), format!("{names:?}"))));
             }
-            Value::Array(items) => {
-                let key = if path.ends_with("conditions") {
-                    "type"
-                } else {
-                    "name"
-                };
-                let mut seen = BTreeMap::<String, usize>::new();
-                for (index, item) in items.iter().enumerate() {
-                    let name = item[key]
-                        .as_str()
-                        .map_or_else(|| index.to_string(), |name| self.replace(name));
-                    let count = seen
-                        .entry(name.clone())
-                        .and_modify(|count| *count += 1)
-                        .or_insert(1);
-                    let number = if *count > 1 {
-                        format!(" #{count}")
-                    } else {
-                        String::new()
-                    };
-                    self.add(item, &format!("{path}[{name}{number}]"), flat);
-                }
-            }
+            Value::Array(items) => self.add_list(items, schema, path, flat),
             Value::String(text) => {
                 drop(flat.insert(path.to_owned(), format!("{:?}", self.replace(text))));
             }
             other => drop(flat.insert(path.to_owned(), other.to_string())),
+        }
+    }
+
+    fn add_list(&self, items: &[Value], schema: ValueSchema<'_>, path: &str, flat: &mut Flat) {
+        let mut items: Vec<_> = items.iter().collect();
+        let masked = |value: &Value| self.replace(&value.to_string());
+        // The sort is stable, so an atomic list keeps its order.
+        items.sort_by_cached_key(|item| match schema.list_type {
+            ListType::Atomic => String::new(),
+            ListType::Set => masked(item),
+            ListType::Map(keys) => keys.iter().map(|key| masked(&item[key]) + ",").collect(),
+        });
+        // By Kubernetes' API conventions, conditions are a map even if a CRD does not say so.
+        let has_conditions = path.ends_with("conditions");
+        let key = if has_conditions { "type" } else { "name" };
+        let mut names = Vec::new();
+        let mut seen = BTreeMap::<String, usize>::new();
+        for (index, item) in items.into_iter().enumerate() {
+            let name = item[key].as_str().map(|name| self.replace(name));
+            names.extend(name.clone());
+            let name = name.unwrap_or_else(|| index.to_string());
+            let count = seen.entry(name.clone()).or_default();
+            *count += 1;
+            let number = if *count > 1 {
+                format!(" #{count}")
+            } else {
+                String::new()
+            };
+            self.add(
+                item,
+                schema.item(),
+                &format!("{path}[{name}{number}]"),
+                flat,
+            );
+        }
+        if names.len() > 1 && *schema.list_type == ListType::Atomic && !has_conditions {
+            flat.insert(format!("{path}{ORDER_OF_NAMES}"), format!("{names:?}"));
         }
     }
 }

@@ -13,7 +13,7 @@
 //! | `run`, `remains` | one run of a scenario, and its checks |
 //! | `idle` | the check that a run without faults has exercised the controller |
 //! | `plans` | the faults that earlier runs suggest |
-//! | `compare`, `fields`, `noise` | the differences of two states, and those that mean nothing |
+//! | `compare`, `fields`, `lists`, `noise` | the differences of two states, and which ones count |
 //! | `report` | the text of a failure |
 
 #[cfg(feature = "client")]
@@ -22,6 +22,7 @@ pub mod compare;
 pub mod controller;
 mod fields;
 mod idle;
+mod lists;
 mod noise;
 #[cfg(feature = "client")]
 pub mod objects;

@@ -1,6 +1,5 @@
-//! Recognizes differences that correct controllers cause too: the order of a hash map, and a stored
-//! `resourceVersion`. Two fault-free runs need not reveal either. Also finds signs that a
-//! controller reads the machine's clock.
+//! Recognizes differences that correct controllers may cause too: another order of the same items,
+//! and a stored `resourceVersion`. Also finds signs that a controller reads the machine's clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +9,7 @@ use coracle_base::Timestamp;
 use coracle_member_handle::clock::Clock;
 use coracle_store::View;
 
-use super::fields::{Flat, describe, differing};
+use super::fields::{Flat, ORDER_OF_NAMES, describe, differing};
 
 /// The maximum number of revisions that a run remembers.
 const REVISIONS_MAX: usize = 10_000;
@@ -47,6 +46,42 @@ pub(crate) fn differing_beyond_order<'a>(one: &'a Flat, other: &'a Flat) -> Vec<
         !has_same_values(path) || one_lists.get(list) != other_lists.get(list)
     });
     paths
+}
+
+/// A field whose items can be in one order or another.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct OrderedField {
+    object: ObjectKey,
+    /// The path without its list positions.
+    field: String,
+}
+
+/// A path at which two objects differ.
+pub(crate) struct Difference<'a> {
+    pub(crate) path: &'a String,
+    /// Set if only the order of items differs.
+    pub(crate) order_of: Option<OrderedField>,
+}
+
+/// Returns the differences between two versions of `object`.
+pub(crate) fn classify<'a>(
+    object: &ObjectKey,
+    one: &'a Flat,
+    other: &'a Flat,
+) -> Vec<Difference<'a>> {
+    let beyond_order = differing_beyond_order(one, other);
+    let mut differences = Vec::new();
+    for path in differing(one, other) {
+        let order_of = (!beyond_order.contains(&path)).then(|| OrderedField {
+            object: object.clone(),
+            field: without_positions(path),
+        });
+        // An item that only one list has is reported under its own path.
+        if order_of.is_some() || !path.ends_with(ORDER_OF_NAMES) {
+            differences.push(Difference { path, order_of });
+        }
+    }
+    differences
 }
 
 /// A path that is split at its first list position, as in `spec.rules`, `0` and `.host`.
@@ -115,9 +150,13 @@ fn sorted_text(value: &str) -> String {
     }
 }
 
-/// A block is a line and the lines after it that are indented further.
+/// A block is a line and the lines after it that are indented further, or an INI file's section.
 fn sorted_blocks(mut lines: &[&str]) -> String {
-    let indent = |line: &str| line.len() - line.trim_start().len();
+    // A section's header has `None`, which is less than any indentation.
+    let indent = |line: &str| {
+        let is_header = line.starts_with('[') && line.ends_with(']');
+        (!is_header).then(|| line.len() - line.trim_start().len())
+    };
     let mut blocks = Vec::new();
     while let Some((head, rest)) = lines.split_first() {
         let deeper = rest.iter().take_while(|line| indent(line) > indent(head));
@@ -345,6 +384,7 @@ mod tests {
     #[test]
     fn items_inside_a_string_are_compared_whole_too() {
         for (form, separator) in [
+            ("[HOST]\nto = BACKEND\n", ""),
             ("- host: HOST\n  to: BACKEND\n", ""),
             ("server {\n\tname HOST;\n\tpass BACKEND;\n}", "\n\n"),
             (r#"{"host":"HOST","to":["BACKEND"]}"#, ","),

@@ -11,6 +11,7 @@ use coracle_server::fault::{Fault, Subject};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::compare::{Problem, State};
 use super::idle;
 use super::plans::{self, ErrorPath, Planner};
 use super::report::{self, Origin, REPLAY, Report, plan_text};
@@ -23,6 +24,9 @@ pub const RUNS_MAX: usize = 2_000;
 /// The default limit on the runs with a second fault. Their number can grow with the square of the
 /// controller's requests.
 pub const SECOND_FAULTS_MAX: usize = 100;
+/// The maximum number of further fault-free runs that show whether an order is random. Go reverses
+/// a map with two entries only one time in eight, and this many runs miss that once in 200 searches.
+const ORDER_RUNS_MAX: u64 = 40;
 /// The maximum number of replicas. Two already show what leader election can get wrong.
 const REPLICAS_MAX: usize = 5;
 /// The maximum number of threads, each of which holds a whole cluster.
@@ -138,6 +142,8 @@ pub struct Search {
     pub origin: Origin,
     /// Gets one line at the start of each run.
     pub progress: fn(&str),
+    /// How many of the [`ORDER_RUNS_MAX`] runs have been made.
+    order_runs: Mutex<u64>,
 }
 
 /// The fault-free runs that another run is compared with.
@@ -178,6 +184,7 @@ impl Search {
             replay: None,
             origin,
             progress: |_| (),
+            order_runs: Mutex::new(0),
         }
     }
 
@@ -287,6 +294,12 @@ impl Search {
         let Verdict::Failed(problems) = &run.verdict else {
             return Ok(run);
         };
+        if let Some(expected) = expected
+            && self.are_random_orders(problems, expected)?
+        {
+            // The run has ended early. It cannot fail for the same fields again.
+            return self.attempt(seed, plan, baseline);
+        }
         let report = Report {
             steps: &self.scenario.steps,
             origin: &self.origin,
@@ -300,6 +313,33 @@ impl Search {
             problems: words.collect(),
             plan: run.happened.clone(),
         })
+    }
+
+    /// Returns whether all problems are orders that differ without faults too. The first runs may
+    /// have agreed on the order of a hash map by chance, so this makes more of them.
+    fn are_random_orders(
+        &self,
+        problems: &[Problem],
+        expected: &[State],
+    ) -> Result<bool, SearchFailure> {
+        if problems.iter().any(|problem| problem.order_of.is_none()) {
+            return Ok(false);
+        }
+        let comparison = &self.scenario.comparison;
+        // Other threads wait here, because these runs may answer their question too.
+        let mut runs = self.order_runs.lock();
+        while !problems.iter().all(|problem| comparison.is_noise(problem)) {
+            if *runs == ORDER_RUNS_MAX {
+                return Ok(false);
+            }
+            *runs += 1;
+            (self.progress)(&format!(
+                "run {runs} of up to {ORDER_RUNS_MAX} without faults, to see if an order is random"
+            ));
+            let other = self.attempt(self.seed.wrapping_add(1 + *runs), &[], None)?;
+            comparison.learn_orders(expected, &other.states);
+        }
+        Ok(true)
     }
 
     fn thread_count(&self) -> usize {

@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use coracle::{Effect, Search};
 use coracle_member_handle::clock::Clock;
 use futures_util::StreamExt as _;
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, PodTemplate};
 use k8s_openapi::api::rbac::v1::Role;
 use kube::api::{ListParams, Patch, PatchParams, PostParams};
 use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{Config, watcher};
 use kube::{Api, Client, ResourceExt as _};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{INPUT, apply_key, ownerless_key, patch, reconciler, search, without_steps};
 
@@ -54,16 +54,83 @@ fn the_order_of_a_hash_map_may_differ() {
             .await
             .map(drop)
     }
+    static STARTS: AtomicUsize = AtomicUsize::new(0);
     let controller = |client: Client| {
-        let attempts = AtomicUsize::new(0);
+        let start = STARTS.fetch_add(1, Ordering::Relaxed);
         reconciler(client, move |_, client| {
-            // The runs without faults happen to agree on the order, and a retry does not.
+            // The first three runs, which have no faults, happen to agree on the order.
             let mut verbs = ["get", "list", "watch"];
-            verbs.rotate_left(attempts.fetch_add(1, Ordering::Relaxed) % 3);
+            verbs.rotate_left(start / 3 % 3);
             apply_role(client, verbs)
         })
     };
     survives_errors(without_steps(controller).apply(INPUT));
+}
+
+/// Searches a controller that makes a pod template from two words, and swaps them when it retries.
+fn swapping(template: fn(&str, &str) -> Value) -> Search {
+    let controller = move |client: Client| {
+        let attempts = AtomicUsize::new(0);
+        reconciler(client, move |_, client| {
+            let template = match attempts.fetch_add(1, Ordering::Relaxed) {
+                0 => template("a", "b"),
+                _ => template("b", "a"),
+            };
+            let object = json!({
+                "apiVersion": "v1",
+                "kind": "PodTemplate",
+                "metadata": {"name": "web"},
+                "template": template,
+            });
+            async move {
+                Api::<PodTemplate>::default_namespaced(client)
+                    .patch("web", &PatchParams::apply("test"), &Patch::Apply(object))
+                    .await
+                    .map(drop)
+            }
+        })
+    };
+    without_steps(controller).apply(INPUT)
+}
+
+#[test]
+fn an_order_that_only_a_fault_changes_is_a_bug() {
+    let search = swapping(|first, second| {
+        let ini = format!("[read]\nhost={first}\n[write]\nhost={second}\n");
+        json!({
+            "metadata": {"annotations": {"ini": ini}},
+            "spec": {"containers": [{"name": "web", "image": "web"}]},
+        })
+    });
+    let report = search.run().unwrap_err().to_string();
+    assert!(report.contains("annotations.ini is"), "{report}");
+
+    let search = swapping(|first, second| {
+        json!({"spec": {
+            "initContainers": [{"name": first, "image": "web"}, {"name": second, "image": "web"}],
+            "containers": [{"name": "web", "image": "web", "args": [first, second]}],
+        }})
+    });
+    let report = search.run().unwrap_err().to_string();
+    for words in [
+        r#"args[0] is "b""#,
+        r#"initContainers[*].name is ["b", "a"]"#,
+    ] {
+        assert!(report.contains(words), "{report}");
+    }
+}
+
+#[test]
+fn the_order_may_differ_where_the_schema_has_a_set_or_a_map() {
+    survives_errors(swapping(|first, second| {
+        json!({
+            "metadata": {"finalizers": [format!("x.io/{first}"), format!("x.io/{second}")]},
+            "spec": {
+                "containers": [{"name": "web", "image": "web"}],
+                "volumes": [{"name": first}, {"name": second}],
+            },
+        })
+    }));
 }
 
 #[test]
