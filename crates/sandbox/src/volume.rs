@@ -9,6 +9,7 @@ mod changes;
 mod error;
 mod mounts;
 mod root;
+mod symlinks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -317,12 +318,15 @@ impl PodDir {
         mounts.attributes.clone_from(&node.attributes);
         let mut single_files = Vec::new();
         // Register all protected paths before resolving any mount, so that no mount can expose one.
-        for (_, protected) in spec
-            .mounts
-            .iter()
-            .filter_map(|mount| node.host_paths.get(&mount.volume))
-        {
+        for mount in &spec.mounts {
+            let Some((path, protected)) = node.host_paths.get(&mount.volume) else {
+                continue;
+            };
             mounts.protect(protected);
+            if !mount.read_only {
+                let mounted = path.join(mount.sub_path.as_deref().unwrap_or_default());
+                mounts.writable.extend(mounted.canonicalize());
+            }
         }
         for (number, mount) in spec.mounts.iter().enumerate() {
             let copy = own.join(format!("copy-{number}"));
@@ -508,6 +512,7 @@ impl PodDir {
                 name: ".".into(),
                 read_only,
                 meter: meter.clone(),
+                is_on_node: false,
             })
         };
         let path = sub_path.map(relative).transpose()?;
@@ -645,6 +650,7 @@ fn mount_point(mounts: &mut Mounts, root: &Root, path: &Path) -> io::Result<Loca
                 name: name.to_owned(),
                 read_only: false,
                 meter: None,
+                is_on_node: false,
             }
         }
         Err(error) => return Err(error),

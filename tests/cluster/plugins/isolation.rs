@@ -173,6 +173,33 @@ async fn a_plugin_reads_and_writes_only_the_directories_of_the_host_that_it_is_g
     cluster.shutdown().await;
 }
 
+#[cfg(unix)]
+#[needs_wasm_targets]
+#[tokio::test]
+async fn no_link_leads_a_nested_directory_out_of_a_writable_one() {
+    let top = tempfile::tempdir().unwrap();
+    let outer = top.path().join("outer");
+    let inner = outer.join("inner");
+    std::fs::create_dir_all(&inner).unwrap();
+    std::fs::write(inner.join("first"), "four").unwrap();
+    let thresholds = "nodefs.available<1".parse().unwrap();
+    let cluster = host().eviction_hard(thresholds).start().await.unwrap();
+    let deploy = |name| {
+        tenant(&cluster, name)
+            .directory(&outer, "/outer", FileAccess::ReadWrite)
+            .directory(&inner, "/inner", FileAccess::ReadOnly)
+            .deploy()
+    };
+    let plugin = deploy("before").await.unwrap();
+    assert_eq!(attempt(&plugin, "read", "/inner/first").await, "4");
+
+    std::fs::remove_dir_all(&inner).unwrap();
+    std::os::unix::fs::symlink("..", &inner).unwrap();
+    let words = "a link leads out of the writable directory";
+    assert_refused(deploy("after").await, PluginErrorKind::StartFailed, words);
+    cluster.shutdown().await;
+}
+
 #[needs_wasm_targets]
 #[tokio::test(start_paused = true)]
 async fn a_plugins_keys_are_its_own_survive_a_rollout_and_go_with_it() {

@@ -213,6 +213,9 @@ impl<'a, B: Bindings> PluginBuilder<'a, B> {
 
     /// Shows a directory of the host to the plugin at `path`. Both paths must be absolute. Each
     /// replica uses the directory of its own machine, so all members should have it.
+    ///
+    /// The plugin cannot create or move symbolic links there, because the host would follow them.
+    /// It does not start if one of its directories leads through a link out of a writable one.
     pub fn directory(
         mut self,
         on_host: impl Into<PathBuf>,

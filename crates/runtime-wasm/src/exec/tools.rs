@@ -437,6 +437,7 @@ fn place<R: Read>(mounts: &Mounts, path: &Path, entry: &mut tar::Entry<'_, R>) -
             let target = entry
                 .link_name()?
                 .ok_or_else(|| io::Error::other("the link has no target"))?;
+            at.check_new_link()?;
             vacate()?;
             at.symlink(&target)
         }

@@ -1,7 +1,9 @@
 //! Mounts of single files and host paths, for guests of each WASI version.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
 
 use coracle_runtime::{
     ContainerId, ContainerSpec, Mount, Propagation, RuntimeCommand, VolumeFile, VolumeSource,
@@ -199,6 +201,44 @@ fn a_write_to_a_mounted_file_reaches_its_volume_or_fails() {
 
 #[needs_wasm_targets]
 #[test]
+fn a_guest_neither_creates_nor_moves_a_link_in_a_directory_of_the_node() {
+    let world = world();
+    for program in PROGRAMS {
+        let node = tempfile::tempdir().unwrap();
+        let shared = node.path().join("shared");
+        fs::create_dir_all(shared.join("a/b/c")).unwrap();
+        fs::create_dir_all(shared.join("plain/inner")).unwrap();
+        fs::write(shared.join("note"), "marker").unwrap();
+        symlink("../../../note", shared.join("a/b/c/link")).unwrap();
+        write(
+            &world,
+            "shared",
+            host_path(&shared, &[node.path().join("data")]),
+        );
+        let steps = [
+            ("symlink:..:/shared/new", "fails"),
+            ("symlink:a:/shared/new", "fails"),
+            ("rename:/shared/a/b/c/link:/shared/new", "fails"),
+            ("link:/shared/a/b/c/link:/shared/new", "fails"),
+            ("rename:/shared/a/b:/shared/new", "fails"),
+            ("symlink:..:/tmp/own", "ok"),
+            ("rename:/tmp/own:/shared/new", "cross-device"),
+            ("read:/shared/a/b/c/link", "marker"),
+            ("rename:/shared/plain:/shared/a/plain", "ok"),
+            ("remove:/shared/a/b/c/link", "ok"),
+        ];
+        check(
+            &world,
+            program,
+            "plants",
+            &[mount("shared", "/shared")],
+            &steps,
+        );
+    }
+}
+
+#[needs_wasm_targets]
+#[test]
 fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
     let world = world();
     for program in PROGRAMS {
@@ -208,6 +248,8 @@ fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
         for file in ["share/data/token", "config", "note"] {
             fs::write(home.join(file), "marker").unwrap();
         }
+        symlink("share/data", home.join("directory")).unwrap();
+        symlink("share/data/token", home.join("file")).unwrap();
         let protected = ["share/data", "config", "later"].map(|name| home.join(name));
         write(&world, "root", host_path(Path::new("/"), &protected));
         let steps = [
@@ -217,8 +259,6 @@ fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
             ("rename:~/share/mine:~/mine", "ok"),
             ("link:~/mine/file:~/mine/again", "ok"),
             ("remove:~/mine/file", "ok"),
-            ("symlink:share/data:~/directory", "ok"),
-            ("symlink:share/data/token:~/file", "ok"),
             ("read:~/share/data/token", "fails"),
             ("read:~/mine/../share/data/token", "fails"),
             ("read:~/directory/token", "fails"),
@@ -255,7 +295,7 @@ fn a_mount_of_the_nodes_root_shows_everything_but_the_protected_paths() {
 
 #[test]
 #[ignore = "slow; run `cargo test --workspace --tests -- --ignored`"]
-fn a_guest_that_swaps_links_gets_no_other_guest_into_a_protected_directory() {
+fn a_program_that_swaps_links_gets_no_guest_into_a_protected_directory() {
     let world = world();
     let node = tempfile::tempdir().unwrap();
     fs::create_dir(node.path().join("data")).unwrap();
@@ -265,27 +305,33 @@ fn a_guest_that_swaps_links_gets_no_other_guest_into_a_protected_directory() {
         "home",
         host_path(node.path(), &[node.path().join("data")]),
     );
-    let start = |container: &str, args: &[&str]| {
-        let id = ContainerId {
-            pod: POD.into(),
-            container: container.to_owned(),
-            instance: 0,
-        };
-        let args = args.iter().map(|arg| (*arg).to_owned()).collect();
-        let mounts = vec![mount("home", "/data")];
-        world
-            .create(ContainerSpec {
-                id: id.clone(),
-                args,
-                mounts,
-                ..spec("wasi2")
-            })
-            .unwrap();
-        world.start(&id).unwrap();
-        id
+    fs::create_dir(node.path().join("inside")).unwrap();
+    fs::write(node.path().join("inside/secret"), "inside").unwrap();
+    symlink("data", node.path().join("outside")).unwrap();
+    let mut looks = ContainerSpec {
+        args: vec!["look".to_owned(), "3000".to_owned()],
+        mounts: vec![mount("home", "/data")],
+        ..spec("wasi2")
     };
-    world.wait_for_output(&start("swaps", &["swap", "1000000000", "data"]));
-    let looks = start("looks", &["look", "10000"]);
-    assert_eq!(world.exit(&looks).code, 0);
-    assert_eq!(world.log(&looks, "stdout"), "some inside, 0 outside\n");
+    // Without a CPU request, the guest would give way to the thread below.
+    looks.limits.cpu_weight = 1_000;
+    let id = looks.id.clone();
+    world.create(looks).unwrap();
+
+    // The thread ends when the sender is dropped, also after a panic.
+    let (running, stop) = mpsc::channel::<()>();
+    let swapping = std::thread::spawn(move || {
+        let spot = node.path().join("spot");
+        while stop.try_recv() == Err(mpsc::TryRecvError::Empty) {
+            for name in ["inside", "outside"] {
+                fs::rename(node.path().join(name), &spot).unwrap();
+                fs::rename(&spot, node.path().join(name)).unwrap();
+            }
+        }
+    });
+    world.start(&id).unwrap();
+    assert_eq!(world.exit(&id).code, 0);
+    assert_eq!(world.log(&id, "stdout"), "some inside, 0 outside\n");
+    drop(running);
+    swapping.join().unwrap();
 }

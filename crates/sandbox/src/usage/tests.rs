@@ -25,6 +25,7 @@ fn at(pod: &PodUsage, directory: &Path, name: &str) -> Location {
         name: name.into(),
         read_only: false,
         meter: pod.volume("v"),
+        is_on_node: false,
     }
 }
 

@@ -167,6 +167,7 @@ impl Tree {
             name: entry.name.clone(),
             read_only: false,
             meter: None,
+            is_on_node: false,
         })
     }
 

@@ -95,8 +95,9 @@ impl Location {
         }
     }
 
-    /// Creates a symbolic link. An absolute target is rejected.
+    /// Creates a symbolic link. An absolute target is rejected, and so is any link in a `hostPath`.
     pub fn symlink(&self, target: &Path) -> io::Result<()> {
+        self.check_new_link()?;
         self.create(Addition::Symlink { target }, || {
             self.dir.symlink(target, &self.name)
         })
@@ -151,6 +152,7 @@ impl Location {
     /// that is in another volume.
     pub fn hard_link(&self, to: &Self) -> io::Result<()> {
         let meter = self.meter_shared_with(to)?;
+        self.check_moved_links(to)?;
         let mut change = meter.begin();
         to.check_vacant()?;
         // The directory may need another block for the name.
@@ -166,6 +168,7 @@ impl Location {
     /// another volume.
     pub fn rename(&self, to: &Self) -> io::Result<()> {
         let meter = self.meter_shared_with(to)?;
+        self.check_moved_links(to)?;
         let mut change = meter.begin();
         let moved = identity(&self.metadata()?);
         let replaced = to.metadata().ok();

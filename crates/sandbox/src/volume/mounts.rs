@@ -43,6 +43,8 @@ pub struct Mounts {
     host_files: BTreeMap<PathBuf, PathBuf>,
     /// The absolute paths to hide. Empty if the container mounts no path of the node.
     protected: Vec<PathBuf>,
+    /// The canonical paths of the node's directories that the container may write.
+    pub(super) writable: Vec<PathBuf>,
 }
 
 /// A single file of a volume.
@@ -89,6 +91,8 @@ pub struct Location {
     pub read_only: bool,
     /// Counts the mount's changes, or `None` if the mount is not metered.
     pub meter: Option<Meter>,
+    /// Whether this is in a directory that the node shares with other programs, as a `hostPath` is.
+    pub is_on_node: bool,
 }
 
 impl Location {
@@ -175,6 +179,11 @@ impl Mounts {
             && !meter.is_some_and(Meter::is_replicated)
     }
 
+    /// Whether the mount of `meter` may be a directory of the node, which has no meter.
+    fn is_on_node(&self, meter: Option<&Meter>) -> bool {
+        meter.is_none() && !self.protected.is_empty()
+    }
+
     /// Whether any mount is in a replicated volume.
     pub fn has_replicated(&self) -> bool {
         self.skeletons().next().is_some()
@@ -259,6 +268,7 @@ impl Mounts {
             name,
             read_only,
             meter: meter.cloned(),
+            is_on_node: self.is_on_node(meter),
         };
         let bytes = path.as_os_str().as_encoded_bytes();
         match bytes.len() {
@@ -299,6 +309,7 @@ impl Mounts {
                         name: file.name.clone(),
                         read_only: file.read_only,
                         meter: file.directory.meter.clone(),
+                        is_on_node: self.is_on_node(file.directory.meter.as_ref()),
                     }),
                 };
             }
@@ -338,7 +349,7 @@ impl Mounts {
     }
 
     /// Resolves an absolute path on the node. Only the part that already exists may contain links
-    /// to absolute paths.
+    /// to absolute paths. Once the path has entered a writable mount, no link may lead out of that.
     pub(super) fn resolve_host_path(&self, path: &Path, access: Access) -> io::Result<Location> {
         // A network share could expose a protected directory without its parents, and its server
         // would receive this user's credentials.
@@ -355,8 +366,30 @@ impl Mounts {
             .find_map(|above| Some((above, above.canonicalize().ok()?)));
         let (above, mut resolved) = existing.ok_or_else(|| errno(ENOENT))?;
         resolved.extend(path.strip_prefix(above).into_iter().flatten());
-        let top = resolved.ancestors().last().unwrap_or(&resolved);
-        let rest = Path::new(".").join(resolved.strip_prefix(top).unwrap_or(&resolved));
+        if let Some(outer) = self.writable_above(path) {
+            let rest = resolved
+                .strip_prefix(outer)
+                .map_err(|_| leads_out_of(outer))?;
+            let start = self.resolve_canonical(outer, Access::Follow)?.open_dir()?;
+            return self.resolve(start, false, None, &Path::new(".").join(rest), access);
+        }
+        self.resolve_canonical(&resolved, access)
+    }
+
+    /// Returns the outermost writable mount that a path passes through.
+    fn writable_above(&self, path: &Path) -> Option<&PathBuf> {
+        let parents = path.ancestors().skip(1);
+        parents
+            .filter_map(|parent| {
+                let parent = parent.canonicalize().ok()?;
+                self.writable.iter().find(|outer| parent.starts_with(outer))
+            })
+            .last()
+    }
+
+    fn resolve_canonical(&self, resolved: &Path, access: Access) -> io::Result<Location> {
+        let top = resolved.ancestors().last().unwrap_or(resolved);
+        let rest = Path::new(".").join(resolved.strip_prefix(top).unwrap_or(resolved));
         self.resolve(
             Dir::open_ambient_dir(top, ambient_authority())?,
             false,
@@ -440,6 +473,14 @@ impl Hidden {
 
 fn protected() -> io::Error {
     let reason = "the node hides its data, its keys, its kubeconfig, /proc and devices from WebAssembly pods";
+    io::Error::new(io::ErrorKind::PermissionDenied, reason)
+}
+
+fn leads_out_of(mount: &Path) -> io::Error {
+    let reason = format!(
+        "a link leads out of the writable directory {}; mount the link's target instead",
+        mount.display()
+    );
     io::Error::new(io::ErrorKind::PermissionDenied, reason)
 }
 
